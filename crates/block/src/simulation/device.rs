@@ -99,6 +99,16 @@ impl SimDevice {
         Some(buf.unwrap_or_default())
     }
 
+    async fn zero(&self, offset_bytes: u64, length_bytes: u64, is_discard: bool) -> io::Result<()> {
+        self.check(offset_bytes, length_bytes, 0)?;
+        let change = Change::Zero {
+            offset_bytes,
+            length_bytes,
+            is_discard,
+        };
+        self.run(Task::Change(change), None).await.0
+    }
+
     async fn run(&self, task: Task, buf: Option<BytesMut>) -> (io::Result<()>, Option<BytesMut>) {
         let at = (self.disk, self.door());
         let number = self.world.inner.lock().begin(at, &self.counts, task, buf);
@@ -257,19 +267,14 @@ impl BlockDevice for SimDevice {
         length_bytes: u64,
         _deallocate: bool,
     ) -> io::Result<()> {
-        self.check(offset_bytes, length_bytes, 0)?;
-        let change = Change::Zero {
-            offset_bytes,
-            length_bytes,
-        };
-        self.run(Task::Change(change), None).await.0
+        self.zero(offset_bytes, length_bytes, false).await
     }
 
     /// The last quarter stays as it was, the rest reads as zeroes then: nobody may count on either.
     async fn discard(&self, offset_bytes: u64, length_bytes: u64) -> io::Result<()> {
         let alignment = self.alignment_bytes() as u64;
         let length_bytes = length_bytes / 4 * 3 / alignment * alignment;
-        self.write_zeroes(offset_bytes, length_bytes, true).await
+        self.zero(offset_bytes, length_bytes, true).await
     }
 
     async fn allocation(&self, offset_bytes: u64, length_bytes: u64) -> io::Result<Allocation> {

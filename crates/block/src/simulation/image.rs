@@ -150,6 +150,7 @@ pub(super) enum Change {
     Zero {
         offset_bytes: u64,
         length_bytes: u64,
+        is_discard: bool,
     },
 }
 
@@ -163,6 +164,7 @@ impl Change {
             Change::Zero {
                 offset_bytes,
                 length_bytes,
+                ..
             } => image.zero(*offset_bytes, *length_bytes),
         }
     }
@@ -176,6 +178,7 @@ impl Change {
             Change::Zero {
                 offset_bytes,
                 length_bytes,
+                ..
             } => (
                 *offset_bytes,
                 *length_bytes,
@@ -213,6 +216,7 @@ impl Change {
             Change::Zero {
                 offset_bytes,
                 length_bytes,
+                ..
             } => *offset_bytes..*offset_bytes + *length_bytes,
         }
     }
@@ -236,9 +240,14 @@ impl Change {
                 offset_bytes: *offset_bytes,
                 data: data.slice(..length as usize),
             },
-            Change::Zero { offset_bytes, .. } => Change::Zero {
+            Change::Zero {
+                offset_bytes,
+                is_discard,
+                ..
+            } => Change::Zero {
                 offset_bytes: *offset_bytes,
                 length_bytes: length,
+                is_discard: *is_discard,
             },
         }
     }

@@ -65,6 +65,8 @@ pub struct Landing<'a> {
     pub length_bytes: u64,
     /// The data; `None` for zeroes.
     pub data: Option<&'a [u8]>,
+    /// Zeroes by which the space is given back ([`BlockDevice::discard`](crate::BlockDevice::discard)).
+    pub is_discard: bool,
     /// What the disk holds until then.
     pub before: &'a Image,
 }

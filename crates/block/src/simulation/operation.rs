@@ -257,6 +257,13 @@ impl Inner {
                             Change::Write { data, .. } => Some(data),
                             Change::Zero { .. } => None,
                         },
+                        is_discard: matches!(
+                            change,
+                            Change::Zero {
+                                is_discard: true,
+                                ..
+                            }
+                        ),
                         before: &self.disks[disk].image,
                     });
                 }

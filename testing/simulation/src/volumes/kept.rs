@@ -78,6 +78,6 @@ pub const KEPT: &[Kept] = &[
     },
     Kept {
         seed: 7_712_664,
-        reason: "a mirror that wrote at once, without waiting, wrote where the volume had given the place back",
+        reason: "the copier of a volume that was being deleted copied a hole, and the model took these zeroes for space given back",
     },
 ];

@@ -246,7 +246,9 @@ async fn delete(life: &Life) {
         model.pending.insert(id, Pending::Delete(number));
     }
     life.owners.lock().refresh(&life.pool);
+    life.owners.lock().zeroes(number, true);
     let result = life.pool.volume_delete(&name).await;
+    life.owners.lock().zeroes(number, false);
     let gone = went_well(life, "delete", result);
     let mut model = life.model.borrow_mut();
     settled(&mut model, id, &gone);

@@ -24,7 +24,7 @@ pub struct Owners {
     past: BTreeMap<u32, Vec<Extent>>,
     /// Runs that no record has and that were zeroed since one had them: they were given back, and may be given to others.
     given_back: Vec<Extent>,
-    /// Clients' zeroings under way, by volume: they may be on their way to what the volume had a moment ago.
+    /// How many may write zeroes to what a volume had a moment ago, by volume: see [`Owners::zeroes`].
     zeroing: BTreeMap<u32, usize>,
     /// What was found wrong.
     pub violation: Option<String>,
@@ -121,7 +121,8 @@ impl Owners {
         self.seen = now;
     }
 
-    /// A client zeroes something of a volume, or has.
+    /// Something begins or ends during which zeroes may be a volume's own, although no record has their place: a client's
+    /// unmap, or the deletion of a volume whose copier ends its chunks, holes among them.
     pub fn zeroes(&mut self, number: u32, begins: bool) {
         let count = self.zeroing.entry(number).or_default();
         *count = if begins {
@@ -149,10 +150,12 @@ impl Owners {
         };
         let overlaps = |extent: &Extent| overlap(extent, &run);
         let mut owned = self.seen.values().flat_map(|record| record.extents());
-        let a_client = self.past.iter().any(|(number, past)| {
-            self.zeroing.get(number).is_some_and(|count| *count > 0) && past.iter().any(overlaps)
-        });
-        if !owned.any(overlaps) && !a_client && !self.given_back.contains(&run) {
+        let is_its_own = !landing.is_discard
+            && self.past.iter().any(|(number, past)| {
+                self.zeroing.get(number).is_some_and(|count| *count > 0)
+                    && past.iter().any(overlaps)
+            });
+        if !owned.any(overlaps) && !is_its_own && !self.given_back.contains(&run) {
             self.given_back.push(run);
         }
     }
