@@ -79,6 +79,13 @@ struct Place<'a, D> {
 }
 
 impl<D: BlockDevice> Place<'_, D> {
+    /// Writes when the device takes all of it without waiting. `false`: nothing is known of the range.
+    fn write_now(&self, layout: &Layout<D>, data: &Bytes) -> bool {
+        !layout.durability.is_wanted()
+            && !layout.read_modify_write
+            && self.device.write_now(self.range.device_offset_bytes, data)
+    }
+
     fn write(
         &self,
         layout: &Layout<D>,
@@ -340,7 +347,10 @@ impl<D: BlockDevice> Volume<D> {
         };
         let result = match (layout.two_places(&run), &change) {
             (Some([one, other]), Change::Data(data)) => {
-                // The common case, without allocating.
+                if one.write_now(layout, data) && other.write_now(layout, data) {
+                    return Ok(());
+                }
+                // The common case of what takes time, without allocating.
                 let first = pin!(one.write(layout, data));
                 let second = pin!(other.write(layout, data));
                 let mut together = together();
