@@ -193,18 +193,6 @@ pub trait BlockDevice: Send + Sync + 'static {
     fn let_go(&self, _key: u64) -> impl Future<Output = io::Result<()>> {
         std::future::ready(Ok(()))
     }
-
-    /// Time since some fixed moment, on the clock of the runtime that drives the device; it never goes back.
-    fn now(&self) -> Duration;
-
-    /// Waits for `duration` on that clock.
-    fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
-
-    /// Waits for a second or two on that clock. For those who will hardly ever wait to the end: beginning and giving up
-    /// should cost as little as can be.
-    fn pause(&self) -> impl Future<Output = ()> {
-        self.sleep(Duration::from_secs(1))
-    }
 }
 
 /// What can be said of a device without reading it.

@@ -3,10 +3,12 @@
 //! Files and block devices implement it (the crate `reactor`), and so do simulated disks that fail and crash in every way that
 //! real ones do ([`simulation`], by the feature of that name). [`join`] runs operations on several devices together,
 //! [`GroupFlush`] one flush for all who wait for one, and [`answer`] is for devices whose answers come from other threads.
+//! Who waits for them has a [`Clock`].
 #![forbid(unsafe_code)]
 
 pub mod answer;
 mod bytes;
+mod clock;
 mod device;
 mod group_flush;
 pub mod join;
@@ -16,6 +18,7 @@ pub mod simulation;
 mod taken;
 
 pub use bytes::{first_difference, is_zero};
+pub use clock::{Clock, TimeSource, Wait};
 pub use device::{
     Allocation, Below, BlockDevice, Condition, IO_ALIGNMENT_BYTES, Place, Room, SECTOR_BYTES,
     aligned_buffer,

@@ -425,18 +425,6 @@ impl BlockDevice for IscsiDisk {
         self.shared.taking.set(0);
         scsi_client::let_go(std::slice::from_ref(self), key).await
     }
-
-    fn now(&self) -> Duration {
-        reactor::now()
-    }
-
-    async fn sleep(&self, duration: Duration) {
-        reactor::sleep(duration).await;
-    }
-
-    fn pause(&self) -> impl Future<Output = ()> {
-        reactor::pause()
-    }
 }
 
 impl Drop for IscsiDisk {

@@ -85,7 +85,7 @@ impl RangeLock {
 
     /// Registers an ordinary transfer of `length` blocks at `start`, and waits until no earlier exclusive range
     /// overlaps it. `None` when the lock is off: then there is nothing to wait for.
-    pub async fn shared(&self, start: u64, length: u64) -> Option<RangeGuard<'_>> {
+    pub async fn shared(&self, start: u64, length: u64) -> Option<LockedBlocks<'_>> {
         if !self.is_on() {
             return None;
         }
@@ -108,7 +108,7 @@ impl RangeLock {
 
     /// Registers an exclusive range and waits until it is alone. `None` when the lock is off (again), or not armed
     /// yet: the caller turns it on, drains, arms it, and tries again.
-    pub async fn exclusive(&self, start: u64, length: u64) -> Option<RangeGuard<'_>> {
+    pub async fn exclusive(&self, start: u64, length: u64) -> Option<LockedBlocks<'_>> {
         let guard = {
             let mut table = self.table.lock();
             if !table.armed {
@@ -127,7 +127,7 @@ impl RangeLock {
         start: u64,
         length: u64,
         exclusive: bool,
-    ) -> RangeGuard<'_> {
+    ) -> LockedBlocks<'_> {
         let id = table.next_id;
         table.next_id += 1;
         table.entries.push(Entry {
@@ -136,17 +136,17 @@ impl RangeLock {
             end: start.saturating_add(length),
             exclusive,
         });
-        RangeGuard { lock: self, id }
+        LockedBlocks { lock: self, id }
     }
 }
 
 /// A registered range; dropping it lets the next ones in.
-pub struct RangeGuard<'a> {
+pub struct LockedBlocks<'a> {
     lock: &'a RangeLock,
     id: u64,
 }
 
-impl RangeGuard<'_> {
+impl LockedBlocks<'_> {
     async fn granted(&self) {
         loop {
             if self.lock.table.lock().granted(self.id) {
@@ -161,7 +161,7 @@ impl RangeGuard<'_> {
     }
 }
 
-impl Drop for RangeGuard<'_> {
+impl Drop for LockedBlocks<'_> {
     fn drop(&mut self) {
         let mut table = self.lock.table.lock();
         table.entries.retain(|entry| entry.id != self.id);

@@ -20,7 +20,7 @@ use crate::access::{self, Row};
 use crate::commands::plan::Plan;
 use crate::commands::{self, Reply, read_write, window};
 use crate::gate::{GateWord, Grant};
-use crate::range_lock::RangeGuard;
+use crate::range_lock::LockedBlocks;
 use crate::response::{Failure, Outcome, Response};
 use crate::session::Attached;
 use crate::task_set::{AbortedBy, TaskSlot};
@@ -373,7 +373,7 @@ impl<'a, D: BlockDevice> Admitted<'a, D> {
     }
 
     /// Shares the blocks with other ordinary transfers, against COMPARE AND WRITE and the like.
-    pub(crate) async fn share(&self, lba: u64, blocks: u64) -> Option<RangeGuard<'_>> {
+    pub(crate) async fn share(&self, lba: u64, blocks: u64) -> Option<LockedBlocks<'_>> {
         let ranges = &self.unit().ranges;
         if ranges.is_on() {
             ranges.shared(lba, blocks).await

@@ -378,18 +378,6 @@ impl BlockDevice for RbdDisk {
         self.ask(move |image| Holder::of(image)?.let_go(&Key::Head(key)))
             .await
     }
-
-    fn now(&self) -> Duration {
-        reactor::now()
-    }
-
-    async fn sleep(&self, duration: Duration) {
-        reactor::sleep(duration).await;
-    }
-
-    fn pause(&self) -> impl Future<Output = ()> {
-        reactor::pause()
-    }
 }
 
 impl std::fmt::Debug for RbdDisk {

@@ -34,4 +34,4 @@ pub use net::{Accepted, TcpListener, TcpStream};
 pub use pool::unblock;
 pub use runtime::{Handle, Reactors, Runtime, StartError, block_on};
 pub use sys::{ScsiAnswer, broadcast_arp, hang_up, scsi_command};
-pub use time::{Elapsed, Sleep, now, pause, sleep, sleep_until, timeout};
+pub use time::{Elapsed, Sleep, clock, now, sleep, sleep_until, timeout};

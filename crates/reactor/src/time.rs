@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 
 use slab::Slab;
 
+use block::{Clock, TimeSource, Wait};
+
 use crate::executor::Core;
 
 /// The timers of one reactor, by deadline, then in the order they were set.
@@ -97,15 +99,31 @@ impl Timers {
     }
 }
 
-/// Time since some fixed moment of this process: the clock of all devices.
+/// Time since some fixed moment of this process.
 pub fn now() -> Duration {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     START.elapsed()
 }
 
-/// Waits for a second or two. Costs less than [`sleep`], for those who will hardly ever wait to the end.
-pub fn pause() -> impl Future<Output = ()> {
-    Pause::default()
+/// The clock of all reactors: it shows [`now`].
+pub fn clock() -> Clock {
+    Clock::new(ReactorTime)
+}
+
+struct ReactorTime;
+
+impl TimeSource for ReactorTime {
+    fn now(&self) -> Duration {
+        now()
+    }
+
+    fn sleep(&self, duration: Duration) -> Wait<'_> {
+        Box::pin(async move { sleep(duration).await })
+    }
+
+    fn pause(&self) -> Wait<'_> {
+        Box::pin(Pause::default())
+    }
 }
 
 /// A future that is ready after one to two seconds. Costs less than [`Sleep`], for those who will hardly ever wait to the

@@ -6,7 +6,6 @@ mod remote;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use block::{Allocation, BlockDevice, Condition, Taken};
 use bytes::{Bytes, BytesMut};
@@ -210,18 +209,6 @@ impl BlockDevice for Disk {
             Medium::Iscsi(disk) => disk.let_go(key).await,
             Medium::Rbd(disk) => disk.let_go(key).await,
         }
-    }
-
-    fn now(&self) -> Duration {
-        reactor::now()
-    }
-
-    async fn sleep(&self, duration: Duration) {
-        reactor::sleep(duration).await;
-    }
-
-    fn pause(&self) -> impl Future<Output = ()> {
-        reactor::pause()
     }
 }
 

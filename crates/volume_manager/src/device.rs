@@ -26,7 +26,7 @@ use pin_project_lite::pin_project;
 use uuid::Uuid;
 
 use crate::error::VolumeError;
-use block::{Allocation, BlockDevice, GroupFlush};
+use block::{Allocation, BlockDevice, Clock, GroupFlush};
 
 mod condition;
 mod health;
@@ -44,8 +44,7 @@ pub struct Device<D> {
     uuid: Uuid,
     name: String,
     path: ArcSwap<String>,
-    /// What it was opened as first: all incarnations have the same clock.
-    clock: Arc<D>,
+    clock: Clock,
     opened: ArcSwap<Opened<D>>,
     /// Earlier incarnations that may still have operations in flight.
     retired: Mutex<Vec<Arc<D>>>,
@@ -91,7 +90,6 @@ pin_project! {
         device: &'a Device<D>,
         kind: Kind,
         bytes: u64,
-        // On the device's clock.
         began: Option<Duration>,
     }
 }
@@ -105,10 +103,10 @@ impl<D: BlockDevice, F: Future> Future for Timed<'_, D, F> {
             return this.operation.poll(context);
         }
         let device = *this.device;
-        let began = *this.began.get_or_insert_with(|| device.now());
+        let began = *this.began.get_or_insert_with(|| device.clock.now());
         let polled = this.operation.poll(context);
         if polled.is_ready() {
-            let took = device.now().saturating_sub(began);
+            let took = device.clock.now().saturating_sub(began);
             device.done.own().done(*this.kind, *this.bytes, took);
         }
         polled
@@ -117,12 +115,12 @@ impl<D: BlockDevice, F: Future> Future for Timed<'_, D, F> {
 
 impl<D: BlockDevice> Device<D> {
     /// Wraps `inner` under its identity in the pool.
-    pub fn new(uuid: Uuid, name: String, path: String, inner: Arc<D>) -> Self {
+    pub fn new(uuid: Uuid, name: String, path: String, inner: Arc<D>, clock: Clock) -> Self {
         Device {
             uuid,
             name,
             path: ArcSwap::from_pointee(path),
-            clock: inner.clone(),
+            clock,
             opened: ArcSwap::from_pointee(Opened::new(1, inner)),
             retired: Mutex::default(),
             errors: ErrorCounters::default(),
@@ -208,12 +206,13 @@ impl<D: BlockDevice> Device<D> {
     /// The last thing that went wrong, in words, and how long ago.
     pub fn last_error(&self) -> Option<(String, Duration)> {
         let last = self.last_error.load_full()?;
-        Some((last.1.clone(), self.now().saturating_sub(last.0)))
+        Some((last.1.clone(), self.clock.now().saturating_sub(last.0)))
     }
 
     fn note(&self, counter: &AtomicU64, what: String) {
         ErrorCounters::count(counter);
-        self.last_error.store(Some(Arc::new((self.now(), what))));
+        self.last_error
+            .store(Some(Arc::new((self.clock.now(), what))));
     }
 
     /// Takes the device out of use: operations that begin later fail at once, with `reason` when there was none
@@ -282,44 +281,23 @@ impl<D: BlockDevice> Device<D> {
         self.in_use.ask()
     }
 
-    /// Time on the device's clock.
-    pub fn now(&self) -> Duration {
-        self.clock.now()
+    /// The clock of its pool.
+    pub fn clock(&self) -> &Clock {
+        &self.clock
     }
 
-    /// Waits on the device's clock, also when the device is failed.
-    pub async fn sleep(&self, duration: Duration) {
-        self.clock.sleep(duration).await;
-    }
-
-    /// Waits for a second or two on the device's clock: see [`BlockDevice::pause`].
-    pub fn pause(&self) -> impl Future<Output = ()> {
-        self.clock.pause()
-    }
-
-    /// Runs `operation` for at most `limit` on the device's clock; `None` when it was given up, which is counted as a
+    /// Runs `operation` for at most `limit`; `None` when it was given up, which is counted as a
     /// hang. The operation is then abandoned: see [`Device::abandoned`].
     pub async fn within<T>(
         &self,
         limit: Duration,
         operation: impl Future<Output = T>,
     ) -> Option<T> {
-        let result = self.at_most(limit, operation).await;
+        let result = self.clock.at_most(limit, operation).await;
         if result.is_none() {
             self.count_hang();
         }
         result
-    }
-
-    /// Waits for anything for at most `limit` on the device's clock; `None` when it was given up, which says nothing of the
-    /// device.
-    pub async fn at_most<T>(&self, limit: Duration, waiting: impl Future<Output = T>) -> Option<T> {
-        let done = async { Some(waiting.await) };
-        let given_up = async {
-            self.sleep(limit).await;
-            None
-        };
-        futures_lite::future::or(done, given_up).await
     }
 
     /// As [`Device::within`], with an error that tells what was given up.
@@ -332,10 +310,8 @@ impl<D: BlockDevice> Device<D> {
         name: &'static str,
         operation: impl Future<Output = T>,
     ) -> Result<T, VolumeError> {
-        self.within(limit, operation).await.ok_or_else(|| {
-            let problem = format!("no answer within {} s", limit.as_secs());
-            self.error(name, io::Error::new(io::ErrorKind::TimedOut, problem))
-        })
+        let result = self.within(limit, operation).await;
+        result.ok_or_else(|| VolumeError::hang(self.name.clone(), name, limit))
     }
 
     /// Runs `operation` until the device is failed ([`Device::fail`]), which ends the waiting for one that hangs.
@@ -494,13 +470,13 @@ impl<D: BlockDevice> Device<D> {
     pub async fn first_flush(&self, limit: Duration) -> Result<(), VolumeError> {
         let opened = self.opened("flush")?;
         let size_bytes = self.size_bytes();
-        let (mut done_bytes, mut told) = (0, self.now());
+        let (mut done_bytes, mut told) = (0, self.clock.now());
         while done_bytes < size_bytes {
             let part = opened.inner.write_back(done_bytes);
             let written = self.in_time(limit, "flush", part).await?;
             done_bytes = written.map_err(|source| self.error("flush", source))?;
-            if self.now() - told >= TELL_EVERY {
-                told = self.now();
+            if self.clock.now() - told >= TELL_EVERY {
+                told = self.clock.now();
                 let percent = done_bytes.saturating_mul(100) / size_bytes;
                 tracing::info!(
                     path = self.path(),

@@ -1,6 +1,7 @@
 //! Errors of the data path.
 
 use std::io;
+use std::time::Duration;
 
 use thiserror::Error;
 
@@ -73,6 +74,16 @@ pub enum VolumeError {
 }
 
 impl VolumeError {
+    /// A device has not answered within `limit`.
+    pub(crate) fn hang(device: String, operation: &'static str, limit: Duration) -> Self {
+        let problem = format!("no answer within {} s", limit.as_secs());
+        VolumeError::Device {
+            device,
+            operation,
+            source: io::Error::new(io::ErrorKind::TimedOut, problem),
+        }
+    }
+
     /// An operation that was given up because the device did not answer: it may still take place.
     pub fn is_hang(&self) -> bool {
         matches!(self, VolumeError::Device { source, .. } if source.kind() == io::ErrorKind::TimedOut)

@@ -21,7 +21,7 @@ const FOR_EVER: u64 = u64::MAX;
 /// The right to answer initiators.
 #[derive(Debug)]
 pub struct Lease {
-    /// Until when it is in force, in nanoseconds of the devices' clock.
+    /// Until when it is in force, in nanoseconds of the pool's clock.
     until: AtomicU64,
     signs: Mutex<Signs>,
     renewed: Event,

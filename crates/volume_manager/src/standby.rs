@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
+use block::{BlockDevice, Clock, IO_ALIGNMENT_BYTES, aligned_buffer};
 use uuid::Uuid;
 
 use crate::device::Device;
@@ -205,8 +205,9 @@ impl Watch {
 pub async fn identify<D: BlockDevice>(
     path: String,
     disk: std::sync::Arc<D>,
+    clock: Clock,
 ) -> Result<Label, LabelError> {
-    label::read(&Device::new(Uuid::nil(), path.clone(), path, disk)).await
+    label::read(&Device::new(Uuid::nil(), path.clone(), path, disk, clock)).await
 }
 
 /// The mark on a device; `None` when there is none.

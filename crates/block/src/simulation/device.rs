@@ -6,7 +6,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
@@ -165,43 +164,6 @@ impl Drop for Running<'_> {
     }
 }
 
-/// Wakes up at a moment of the world's clock.
-struct Sleep<'a> {
-    world: &'a SimWorld,
-    until: Duration,
-    number: Option<u64>,
-}
-
-impl Future for Sleep<'_> {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let world = self.world;
-        let mut inner = world.inner.lock();
-        if inner.now >= self.until {
-            return Poll::Ready(());
-        }
-        let until = self.until;
-        let number = *self.number.get_or_insert_with(|| inner.add_sleeper(until));
-        if inner.scheduled {
-            inner.sleepers.insert(number, Some(context.waker().clone()));
-        } else {
-            // Nobody knows whether anything else could run: time goes on a little at each look.
-            inner.now += Duration::from_millis(1);
-            context.waker().wake_by_ref();
-        }
-        Poll::Pending
-    }
-}
-
-impl Drop for Sleep<'_> {
-    fn drop(&mut self) {
-        if let Some(number) = self.number {
-            self.world.inner.lock().sleepers.remove(&number);
-        }
-    }
-}
-
 impl BlockDevice for SimDevice {
     fn size_bytes(&self) -> u64 {
         self.world.inner.lock().disks[self.disk].size_bytes
@@ -323,19 +285,5 @@ impl BlockDevice for SimDevice {
             disk.taken_with = None;
         }
         Ok(())
-    }
-
-    fn now(&self) -> Duration {
-        self.world.time()
-    }
-
-    async fn sleep(&self, duration: Duration) {
-        let until = self.world.inner.lock().now + self.world.clock.lasts(duration);
-        Sleep {
-            world: &self.world,
-            until,
-            number: None,
-        }
-        .await;
     }
 }

@@ -31,7 +31,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use clock::Clock;
+use crate::Clock;
+use clock::Skew;
 use disk::Disk;
 use history::Event;
 use image::Change;
@@ -106,7 +107,7 @@ impl Inner {
 #[derive(Clone)]
 pub struct SimWorld {
     inner: Arc<Mutex<Inner>>,
-    clock: Clock,
+    skew: Skew,
 }
 
 impl Default for SimWorld {
@@ -119,7 +120,7 @@ impl SimWorld {
     /// A world without disks in which chance follows from `seed`.
     pub fn seeded(seed: u64) -> SimWorld {
         SimWorld {
-            clock: Clock::default(),
+            skew: Skew::default(),
             inner: Arc::new(Mutex::new(Inner {
                 disks: Vec::new(),
                 random: Random::new(seed),
@@ -350,16 +351,21 @@ impl SimWorld {
         })
     }
 
+    /// The clock that shows [`SimWorld::time`].
+    pub fn clock(&self) -> Clock {
+        Clock::new(self.clone())
+    }
+
     /// The time now.
     pub fn time(&self) -> Duration {
-        self.clock.shows(self.inner.lock().now)
+        self.skew.shows(self.inner.lock().now)
     }
 
     /// The same world, as a machine knows it whose clock is `ahead` and goes on by `pace` thousandths of a second in each.
     pub fn with_clock(&self, ahead: Duration, pace: u32) -> SimWorld {
         SimWorld {
             inner: self.inner.clone(),
-            clock: Clock::new(ahead, pace),
+            skew: Skew::new(ahead, pace),
         }
     }
 

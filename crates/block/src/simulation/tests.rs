@@ -27,16 +27,16 @@ fn disk(seed: u64) -> (SimWorld, Arc<SimDevice>) {
 
 #[test]
 fn hours_cost_nothing_and_sleepers_wake_in_order() {
-    let (world, device) = disk(1);
+    let world = SimWorld::seeded(1);
     let woken = Rc::new(RefCell::new(Vec::new()));
     let start = world.time();
     world.run(async {
         let tasks: Vec<_> = [3u64, 1, 2]
             .into_iter()
             .map(|hours| {
-                let (device, woken) = (device.clone(), woken.clone());
+                let (clock, woken) = (world.clock(), woken.clone());
                 spawn(async move {
-                    device.sleep(Duration::from_secs(3600 * hours)).await;
+                    clock.sleep(Duration::from_secs(3600 * hours)).await;
                     woken.borrow_mut().push(hours);
                 })
             })
@@ -188,11 +188,12 @@ fn a_hanging_write_whose_future_was_dropped_lands_later() {
                 .once(),
         );
         let write = device.write(0, data(1, 512));
-        let patience = device.sleep(Duration::from_secs(1));
+        let clock = world.clock();
+        let patience = clock.sleep(Duration::from_secs(1));
         or(async { drop(write.await) }, patience).await;
         assert_eq!((device.in_flight(), device.abandoned()), (1, 1));
         assert_eq!(read(&device, 0, 512).await[0], 0);
-        device.sleep(Duration::from_secs(60)).await;
+        clock.sleep(Duration::from_secs(60)).await;
         assert_eq!((device.in_flight(), device.abandoned()), (0, 0));
         assert_eq!(read(&device, 0, 512).await[0], 1);
         // For ever, until somebody resumes it.
@@ -200,10 +201,10 @@ fn a_hanging_write_whose_future_was_dropped_lands_later() {
         let mut write = Box::pin(device.write(512, data(2, 512)));
         assert!(poll_once(&mut write).await.is_none());
         drop(write);
-        device.sleep(Duration::from_secs(3600)).await;
+        clock.sleep(Duration::from_secs(3600)).await;
         assert_eq!(device.in_flight(), 1);
         world.resume(0);
-        device.sleep(Duration::from_secs(1)).await;
+        clock.sleep(Duration::from_secs(1)).await;
         assert_eq!(device.in_flight(), 0);
         assert_eq!(read(&device, 512, 512).await[0], 2);
     });

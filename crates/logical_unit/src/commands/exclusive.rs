@@ -7,7 +7,7 @@ use scsi::cdb::{CompareAndWrite, Transfer, WriteAtomic16};
 
 use super::read_write::{read_into, write_from};
 use super::{Reply, medium_failure};
-use crate::range_lock::RangeGuard;
+use crate::range_lock::LockedBlocks;
 use crate::response::Failure;
 use crate::task::{Admitted, Task};
 
@@ -16,7 +16,7 @@ async fn exclude<D: BlockDevice>(
     task: &Task<D>,
     lba: u64,
     blocks: u64,
-) -> Result<(Admitted<'_, D>, RangeGuard<'_>), Failure> {
+) -> Result<(Admitted<'_, D>, LockedBlocks<'_>), Failure> {
     let unit = &task.attached().unit;
     loop {
         if !unit.ranges.is_armed() {

@@ -106,8 +106,6 @@ pub struct TestDevice {
     /// Only the next write fails.
     pub fail_one_write: AtomicBool,
     flush_count: AtomicU64,
-    /// Goes on while somebody sleeps.
-    clock_ms: AtomicU64,
 }
 
 impl TestDevice {
@@ -124,7 +122,6 @@ impl TestDevice {
             lie_about_writes: AtomicBool::new(false),
             fail_one_write: AtomicBool::new(false),
             flush_count: AtomicU64::new(0),
-            clock_ms: AtomicU64::new(0),
         }
     }
 
@@ -295,16 +292,24 @@ impl BlockDevice for TestDevice {
     fn in_flight(&self) -> u64 {
         0
     }
+}
 
+/// A millisecond goes by whenever somebody who waits has a turn.
+#[derive(Default)]
+pub struct TestTime(AtomicU64);
+
+impl block::TimeSource for TestTime {
     fn now(&self) -> Duration {
-        Duration::from_millis(self.clock_ms.load(SeqCst))
+        Duration::from_millis(self.0.load(SeqCst))
     }
 
-    async fn sleep(&self, duration: Duration) {
-        let until = self.now() + duration;
-        while self.now() < until {
-            self.clock_ms.fetch_add(1, SeqCst);
-            futures_lite::future::yield_now().await;
-        }
+    fn sleep(&self, duration: Duration) -> block::Wait<'_> {
+        Box::pin(async move {
+            let until = self.now() + duration;
+            while self.now() < until {
+                self.0.fetch_add(1, SeqCst);
+                futures_lite::future::yield_now().await;
+            }
+        })
     }
 }

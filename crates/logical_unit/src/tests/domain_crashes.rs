@@ -34,7 +34,9 @@ async fn open(world: &SimWorld) -> Pool<SimDevice> {
         path: format!("/disk{disk}"),
         device: world.device(disk),
     });
-    Pool::open(sources.collect(), BOOT).await.unwrap()
+    Pool::open(sources.collect(), BOOT, world.clock())
+        .await
+        .unwrap()
 }
 
 /// `a` and `b` are registered, `a` holds.
@@ -104,7 +106,7 @@ fn a_restart_finds_all_volumes_fenced_or_none() {
         world.add(48 << 20, 4096);
     }
     run(async {
-        let pool = Pool::open(Vec::new(), BOOT).await.unwrap();
+        let pool = Pool::open(Vec::new(), BOOT, world.clock()).await.unwrap();
         for disk in 0..DISKS {
             let source = DeviceSource {
                 path: format!("/disk{disk}"),
@@ -179,7 +181,7 @@ fn a_volume_whose_keys_are_destroyed_keeps_nobody_from_being_fenced_elsewhere() 
     run(async {
         let world = SimWorld::default();
         world.add(48 << 20, 4096);
-        let pool = Pool::open(Vec::new(), BOOT).await.unwrap();
+        let pool = Pool::open(Vec::new(), BOOT, world.clock()).await.unwrap();
         let source = DeviceSource {
             path: "/disk0".into(),
             device: world.device(0),
@@ -202,7 +204,7 @@ fn a_volume_whose_keys_are_destroyed_keeps_nobody_from_being_fenced_elsewhere() 
             path: "/disk0".into(),
             device: world.device(0),
         }];
-        let pool = Pool::open(sources, BOOT).await.unwrap();
+        let pool = Pool::open(sources, BOOT, world.clock()).await.unwrap();
         let target = serve(&pool).await;
         let volumes: Vec<_> = pool.volumes().iter().map(|volume| volume.uuid()).collect();
         let results = target.fence_all(&volumes, &order(&["a"], &["b"])).await;

@@ -143,9 +143,13 @@ impl World {
 
     async fn on_with(device: TestDevice, block_size: BlockSize) -> Self {
         let device = Arc::new(device);
-        let pool = Pool::open(Vec::new(), uuid::Uuid::from_u128(1))
-            .await
-            .unwrap();
+        let pool = Pool::open(
+            Vec::new(),
+            uuid::Uuid::from_u128(1),
+            block::Clock::new(device::TestTime::default()),
+        )
+        .await
+        .unwrap();
         let source = DeviceSource {
             path: "memory".into(),
             device: device.clone(),

@@ -16,7 +16,7 @@ const BOOT: uuid::Uuid = uuid::Uuid::from_u128(1);
 /// A disk with the volume `v` of [`BLOCKS`] blocks that everybody may write.
 pub async fn create(world: &SimWorld) -> Pool<SimDevice> {
     world.add(48 << 20, 4096);
-    let pool = Pool::open(Vec::new(), BOOT).await.unwrap();
+    let pool = Pool::open(Vec::new(), BOOT, world.clock()).await.unwrap();
     pool.device_add("d", disk(world)).await.unwrap();
     let request = CreateVolume {
         name: "v".into(),
@@ -30,7 +30,9 @@ pub async fn create(world: &SimWorld) -> Pool<SimDevice> {
 
 /// The pool that is on the disk.
 pub async fn open(world: &SimWorld) -> Pool<SimDevice> {
-    Pool::open(vec![disk(world)], BOOT).await.unwrap()
+    Pool::open(vec![disk(world)], BOOT, world.clock())
+        .await
+        .unwrap()
 }
 
 fn disk(world: &SimWorld) -> DeviceSource<SimDevice> {

@@ -16,7 +16,6 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
 use block::{Allocation, BlockDevice, Condition, GroupFlush};
 use bytes::{Bytes, BytesMut};
@@ -354,17 +353,5 @@ impl BlockDevice for FileDevice {
 
     fn close(&self) {
         self.file.close();
-    }
-
-    fn now(&self) -> Duration {
-        crate::time::now()
-    }
-
-    async fn sleep(&self, duration: Duration) {
-        crate::time::sleep(duration).await;
-    }
-
-    fn pause(&self) -> impl Future<Output = ()> {
-        crate::time::pause()
     }
 }

@@ -143,7 +143,7 @@ fn assemble(
         .collect();
     let server = server.clone();
     super::on_reactor(control, move || async move {
-        Pool::open_as(sources, server).await
+        Pool::open_as(sources, server, reactor::clock()).await
     })
 }
 

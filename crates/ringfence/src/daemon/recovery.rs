@@ -85,7 +85,7 @@ impl Offline {
         }
         let from = from.map(|path| path.display().to_string());
         let recovery = on_reactor(handle(&runtime), move || async move {
-            Recovery::survey(sources, from.as_deref()).await
+            Recovery::survey(sources, from.as_deref(), reactor::clock()).await
         })?
         .map_err(|error| explain(&error))?;
         Ok(Self { runtime, recovery })

@@ -325,7 +325,7 @@ mod tests {
             device: Arc::new(Disk::file(device, Arc::default())),
         };
         let opened = control.spawn(move || async move {
-            let pool = Pool::open(Vec::new(), Uuid::from_u128(1)).await?;
+            let pool = Pool::open(Vec::new(), Uuid::from_u128(1), reactor::clock()).await?;
             pool.device_add("d0", source).await?;
             Ok::<_, volume_manager::PoolError>(Arc::new(pool))
         });

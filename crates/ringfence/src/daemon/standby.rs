@@ -320,7 +320,7 @@ impl Standby {
             let pool = self.pool;
             let (path, disk) = (member.path.display().to_string(), Arc::clone(&member.disk));
             let label = on_reactor(&self.control, move || async move {
-                reactor::timeout(PROMPT, standby::identify(path, disk)).await
+                reactor::timeout(PROMPT, standby::identify(path, disk, reactor::clock())).await
             });
             // Whoever removes a device erases its label.
             let has_left = match label {
@@ -449,7 +449,7 @@ fn open(opener: &Opener, control: &Handle, entry: &Entry, pool: Uuid) -> Result<
     let disk = Arc::new(opener.open(entry)?);
     let (path, asked) = (entry.path.display().to_string(), Arc::clone(&disk));
     let label = on_reactor(control, move || async move {
-        standby::identify(path, asked).await
+        standby::identify(path, asked, reactor::clock()).await
     })?;
     let label = label.map_err(|error| Failure::failed(error.to_string()));
     match label {

@@ -9,7 +9,13 @@ use block::simulation::{Effect, Fault, Operations, SimDevice, SimWorld};
 fn device() -> (SimWorld, Device<SimDevice>) {
     let world = SimWorld::default();
     let inner = world.add(1 << 20, 4096);
-    let device = Device::new(Uuid::from_u128(1), "d0".into(), "/a".into(), inner);
+    let device = Device::new(
+        Uuid::from_u128(1),
+        "d0".into(),
+        "/a".into(),
+        inner,
+        world.clock(),
+    );
     (world, device)
 }
 
@@ -123,7 +129,7 @@ fn what_was_given_up_is_told_through_every_incarnation() {
         device.bring_online(world.device(0), "/a".into());
         assert_eq!(device.abandoned(), 1, "it may still land");
         world.resume(0);
-        device.sleep(limit).await;
+        device.clock().sleep(limit).await;
         assert_eq!(device.abandoned(), 0);
     });
 }
@@ -161,7 +167,7 @@ fn a_failed_device_is_released_when_everything_has_ended() {
         device.fail("it hangs");
         assert_eq!(device.release(), Err(1), "a write may still land");
         world.resume(0);
-        device.sleep(limit).await;
+        device.clock().sleep(limit).await;
         assert_eq!(device.release(), Ok(()));
         device.bring_online(world.device(0), "/a".into());
         device.write(0, page()).await.unwrap();
@@ -174,12 +180,12 @@ fn an_operation_without_end_is_given_up() {
     let (_, device) = device();
     block_on(async {
         let limit = Duration::from_secs(1);
-        let before = device.now();
+        let before = device.clock().now();
         assert_eq!(
             device.within(limit, std::future::pending::<()>()).await,
             None
         );
-        assert!(device.now() - before >= limit);
+        assert!(device.clock().now() - before >= limit);
         assert_eq!(device.errors().hangs, 1);
         assert_eq!(
             device.within(limit, device.flush()).await.map(|_| ()),
@@ -192,6 +198,7 @@ fn an_operation_without_end_is_given_up() {
 /// A disk that is cut short, so that reads end early, or one with much that was not written back.
 struct Odd {
     disk: Arc<SimDevice>,
+    clock: block::Clock,
     cut_short: bool,
     /// What a quarter of it takes to be written back.
     quarter_takes: Duration,
@@ -222,7 +229,7 @@ impl BlockDevice for Odd {
     }
 
     async fn write_back(&self, offset_bytes: u64) -> io::Result<u64> {
-        self.sleep(self.quarter_takes).await;
+        self.clock.sleep(self.quarter_takes).await;
         Ok(offset_bytes + self.size_bytes() / 4)
     }
 
@@ -237,24 +244,24 @@ impl BlockDevice for Odd {
     fn in_flight(&self) -> u64 {
         self.disk.in_flight()
     }
-
-    fn now(&self) -> Duration {
-        self.disk.now()
-    }
-
-    async fn sleep(&self, duration: Duration) {
-        self.disk.sleep(duration).await;
-    }
 }
 
 #[test]
 fn a_device_that_was_cut_short_is_not_made_longer_again() {
+    let world = SimWorld::default();
     let inner = Arc::new(Odd {
-        disk: SimWorld::default().add(1 << 20, 4096),
+        disk: world.add(1 << 20, 4096),
+        clock: world.clock(),
         cut_short: true,
         quarter_takes: Duration::ZERO,
     });
-    let device = Device::new(Uuid::from_u128(1), "d0".into(), "/a".into(), inner);
+    let device = Device::new(
+        Uuid::from_u128(1),
+        "d0".into(),
+        "/a".into(),
+        inner,
+        world.clock(),
+    );
     block_on(async {
         device.write(0, page()).await.unwrap();
         assert!(device.read(0, aligned_buffer(4096)).await.0.is_err());
@@ -268,12 +275,20 @@ fn a_device_that_was_cut_short_is_not_made_longer_again() {
 fn a_first_flush_may_take_long_and_must_go_on() {
     let limit = Duration::from_secs(30);
     for (seconds, is_well) in [(20, true), (40, false)] {
+        let world = SimWorld::default();
         let inner = Arc::new(Odd {
-            disk: SimWorld::default().add(1 << 20, 4096),
+            disk: world.add(1 << 20, 4096),
+            clock: world.clock(),
             cut_short: false,
             quarter_takes: Duration::from_secs(seconds),
         });
-        let device = Device::new(Uuid::from_u128(1), "d0".into(), "/a".into(), inner);
+        let device = Device::new(
+            Uuid::from_u128(1),
+            "d0".into(),
+            "/a".into(),
+            inner,
+            world.clock(),
+        );
         let flushed = block_on(device.first_flush(limit));
         assert_eq!(flushed.is_ok(), is_well, "{flushed:?}");
         assert!(is_well || flushed.is_err_and(|error| error.is_hang()));

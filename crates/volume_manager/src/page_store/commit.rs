@@ -251,7 +251,11 @@ impl<D: BlockDevice> PageStore<D> {
         for index in &asked {
             self.replicas[*index].writing = true;
         }
-        let Some(clock) = self.replicas.first().map(|state| &state.replica.device) else {
+        let Some(clock) = self
+            .replicas
+            .first()
+            .map(|state| state.replica.device.clock())
+        else {
             self.unsettled = None;
             return if need == 0 {
                 Ok(())

@@ -168,7 +168,7 @@ pub(super) async fn read_all<D: BlockDevice>(
         .map(geometry_of)
         .collect::<Result<Vec<_>, _>>()?;
     let silent = || HeaderRead::Unreadable("no answer".into());
-    let Some(clock) = replicas.first().map(|replica| &replica.device) else {
+    let Some(clock) = replicas.first().map(|replica| replica.device.clock()) else {
         return Ok((Vec::new(), verdict(&[])));
     };
     let copies = join_with_patience(

@@ -11,7 +11,7 @@ use crate::error::VolumeError;
 use block::BlockDevice;
 use block::join::{boxed, join_all};
 
-/// How long a commit that is durable on a majority waits for the other replicas, on their devices' clock.
+/// How long a commit that is durable on a majority waits for the other replicas.
 pub const STRAGGLER_PATIENCE: Duration = Duration::from_secs(1);
 
 /// How long an opening that has what a majority says waits for the other replicas.

@@ -27,6 +27,7 @@ fn replicas(world: &SimWorld, disks: &[usize]) -> Vec<Replica<SimDevice>> {
                 format!("d{disk}"),
                 String::new(),
                 world.device(disk),
+                world.clock(),
             )),
             offset_bytes: 8192,
             length_bytes: AREA_BYTES,

@@ -240,15 +240,12 @@ impl<D: BlockDevice> Pool<D> {
         loop {
             let mut inner = self.inner.lock().await;
             let settled = self.settle(&mut inner).await;
-            let clock = inner.devices.values().next().cloned();
             drop(inner);
-            match (settled, clock) {
-                (Err(error), Some(clock)) => {
-                    tracing::warn!(%error, "the outcome of a change is not known yet");
-                    clock.sleep(LOOK_AGAIN).await;
-                }
-                _ => return volume.record(),
-            }
+            let Err(error) = settled else {
+                return volume.record();
+            };
+            tracing::warn!(%error, "the outcome of a change is not known yet");
+            self.clock.sleep(LOOK_AGAIN).await;
         }
     }
 }

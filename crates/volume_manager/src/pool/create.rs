@@ -109,7 +109,8 @@ impl<D: BlockDevice> Pool<D> {
         inner.commit(changes).await?;
         reserved.committed();
         let volume = Arc::new(
-            Volume::new(record, layout, private_region).with_reports(self.keeper.reports.clone()),
+            Volume::new(record, layout, private_region, self.clock.clone())
+                .with_reports(self.keeper.reports.clone()),
         );
         self.update_volumes(|volumes| volumes.insert(lun, volume.clone()));
         Ok(volume)

@@ -65,18 +65,9 @@ impl<D: BlockDevice> Pool<D> {
     /// [`PoolError`] before anything has ended: the pool is as before.
     pub async fn export(&self) -> Result<(), PoolError> {
         // Without the lock: a flush may wait for a plex to be detached, which is a commit.
-        let clock = self.inner.lock().await.devices.values().next().cloned();
         let volumes = self.volumes();
         let served = volumes.iter().filter(|volume| volume.fault().is_none());
-        let flushes = served.clone().map(|volume| {
-            let clock = clock.clone();
-            boxed(async move {
-                match clock {
-                    Some(clock) => clock.in_time(PATIENCE, "flush", volume.flush()).await?,
-                    None => volume.flush().await,
-                }
-            })
-        });
+        let flushes = served.map(|volume| boxed(volume.flush_in_time(PATIENCE)));
         for flushed in join_all(flushes).await {
             flushed?;
         }
@@ -95,7 +86,6 @@ impl<D: BlockDevice> Pool<D> {
         }
         let volumes = self.volumes();
         let closes = volumes.iter().map(|volume| {
-            let clock = clock.clone();
             boxed(async move {
                 let close = async {
                     volume.close().await;
@@ -103,13 +93,7 @@ impl<D: BlockDevice> Pool<D> {
                         region.close().await;
                     }
                 };
-                match clock {
-                    Some(clock) => clock.within(PATIENCE, close).await.is_some(),
-                    None => {
-                        close.await;
-                        true
-                    }
-                }
+                self.clock.at_most(PATIENCE, close).await.is_some()
             })
         });
         let stuck = join_all(closes)
@@ -131,8 +115,11 @@ impl<D: BlockDevice> Pool<D> {
             // Whoever still has it, a task of the keeper or a volume that grows, begins nothing more on it.
             device.fail("its pool was exported");
         }
-        if let Some(clock) = clock
-            && clock.at_most(PATIENCE, released(&devices)).await.is_none()
+        if self
+            .clock
+            .at_most(PATIENCE, released(&devices))
+            .await
+            .is_none()
         {
             tracing::warn!("operations are still in flight on devices of the exported pool");
         }
@@ -144,7 +131,7 @@ impl<D: BlockDevice> Pool<D> {
 async fn released<D: BlockDevice>(devices: &BTreeMap<Uuid, Arc<Device<D>>>) {
     for device in devices.values() {
         while device.release().is_err() {
-            device.sleep(LOOK_AGAIN).await;
+            device.clock().sleep(LOOK_AGAIN).await;
         }
     }
 }

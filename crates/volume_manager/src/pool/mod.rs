@@ -39,7 +39,7 @@ use uuid::Uuid;
 use crate::config::{Change, Config, ConfigStore, DeviceRole};
 use crate::device::{Device, DeviceHealth};
 use crate::volume::Volume;
-use block::BlockDevice;
+use block::{BlockDevice, Clock};
 
 pub use devices::{
     DeviceClosed, DeviceState, DeviceUsage, Ends, PROBE_BYTES, WITNESS_BYTES, recognise,
@@ -61,6 +61,7 @@ pub use volumes::VolumeSettings;
 /// A pool, open. Shared by everyone; changes are serialized inside. A change that has begun must be run to its end.
 pub struct Pool<D> {
     boot_id: Uuid,
+    clock: Clock,
     life: keeper::Life,
     inner: Mutex<Inner<D>>,
     /// By LUN.

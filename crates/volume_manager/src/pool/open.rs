@@ -22,10 +22,9 @@ use crate::page_store::Replica;
 use crate::private_region::PrivateRegion;
 use crate::translate::{Area, Map};
 use crate::volume::regions::RegionTracker;
-use crate::volume::reports::Reports;
 use crate::volume::{Layout, Volume};
-use block::BlockDevice;
 use block::join::{boxed, join_all};
+use block::{BlockDevice, Clock};
 
 /// Volumes opened at the same time.
 const OPEN_TOGETHER: usize = 64;
@@ -38,8 +37,8 @@ pub(super) struct Labelled<D> {
 
 impl<D: BlockDevice> Pool<D> {
     /// Opens the pool that lives on `devices`; with no device, a pool that is empty until the first `device_add`.
-    /// `boot_id` is the kernel's (/proc/sys/kernel/random/boot_id). Volumes whose devices are missing or whose private
-    /// region cannot be trusted are there with a [`Volume::fault`].
+    /// `boot_id` is the kernel's (/proc/sys/kernel/random/boot_id), `clock` that of whatever drives the devices. Volumes
+    /// whose devices are missing or whose private region cannot be trusted are there with a [`Volume::fault`].
     ///
     /// A minority of devices may be missing or unusable. A device that says it is of the pool but is not in its
     /// configuration (an addition that was interrupted) is left out.
@@ -48,8 +47,12 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`]; nothing is served that is not proven current.
-    pub async fn open(devices: Vec<DeviceSource<D>>, boot_id: Uuid) -> Result<Pool<D>, PoolError> {
-        Self::open_with(devices, boot_id, None, None).await
+    pub async fn open(
+        devices: Vec<DeviceSource<D>>,
+        boot_id: Uuid,
+        clock: Clock,
+    ) -> Result<Pool<D>, PoolError> {
+        Self::open_with(devices, boot_id, None, None, clock).await
     }
 
     /// As [`Pool::open`], for devices that other machines may reach: refused while another one serves the pool. What `server`
@@ -60,8 +63,9 @@ impl<D: BlockDevice> Pool<D> {
     pub async fn open_as(
         devices: Vec<DeviceSource<D>>,
         server: Server,
+        clock: Clock,
     ) -> Result<Pool<D>, PoolError> {
-        Self::open_with(devices, server.boot, Some(server), None).await
+        Self::open_with(devices, server.boot, Some(server), None, clock).await
     }
 
     /// As [`Pool::open_as`], for a head: it takes the devices from the others, and no registration is lost, since for the
@@ -73,8 +77,9 @@ impl<D: BlockDevice> Pool<D> {
         devices: Vec<DeviceSource<D>>,
         server: Server,
         head: Head,
+        clock: Clock,
     ) -> Result<Pool<D>, PoolError> {
-        Self::open_with(devices, server.boot, Some(server), Some(head)).await
+        Self::open_with(devices, server.boot, Some(server), Some(head), clock).await
     }
 
     async fn open_with(
@@ -82,10 +87,12 @@ impl<D: BlockDevice> Pool<D> {
         boot_id: Uuid,
         server: Option<Server>,
         head: Option<Head>,
+        clock: Clock,
     ) -> Result<Pool<D>, PoolError> {
         let pool = Pool {
             boot_id,
-            life: Life::new(server, head),
+            life: Life::new(server, head, clock.clone()),
+            clock,
             inner: Mutex::new(Inner::default()),
             volumes: ArcSwap::default(),
             keeper: super::keeper::Keeper::default(),
@@ -105,7 +112,9 @@ impl<D: BlockDevice> Pool<D> {
         inner: &mut Inner<D>,
         devices: Vec<DeviceSource<D>>,
     ) -> Result<(), PoolError> {
-        let read = devices.into_iter().map(|source| boxed(read_label(source)));
+        let read = devices
+            .into_iter()
+            .map(|source| boxed(read_label(source, self.clock.clone())));
         let (mut offers, labelled): (Vec<OfferedDevice>, Vec<Option<Labelled<D>>>) =
             join_all(read).await.into_iter().unzip();
         let mut labelled: Vec<Labelled<D>> = labelled.into_iter().flatten().collect();
@@ -194,14 +203,7 @@ impl<D: BlockDevice> Pool<D> {
         } else {
             self.restart()
         };
-        let mut volumes = open_volumes(
-            &handles,
-            config.config(),
-            self.boot_id,
-            restart,
-            &self.keeper.reports,
-        )
-        .await?;
+        let mut volumes = open_volumes(self, &handles, config.config(), restart).await?;
         if handover {
             // Every private region has this boot's identity now: from here on a reboot is one again.
             let mut record = config.config().pool.clone();
@@ -279,16 +281,12 @@ impl<D: BlockDevice> Pool<D> {
         for record in config.config().volumes.values() {
             if !uuids.contains(&record.uuid) {
                 let map = Arc::new(map_of(record)?);
-                let boot_id = self.boot_id;
-                let restart = self.restart();
-                let reports = &self.keeper.reports;
                 let volume = open_volume(
+                    self,
                     &at_rest(&inner.devices),
                     record.clone(),
                     map,
-                    boot_id,
-                    restart,
-                    reports,
+                    self.restart(),
                 )
                 .await;
                 known.insert(record.lun, Arc::new(volume));
@@ -341,9 +339,16 @@ pub(super) enum Restart {
 /// What a device says about itself.
 pub(super) async fn read_label<D: BlockDevice>(
     source: DeviceSource<D>,
+    clock: Clock,
 ) -> (OfferedDevice, Option<Labelled<D>>) {
     let DeviceSource { path, device } = source;
-    let unnamed = Device::new(Uuid::nil(), path.clone(), path.clone(), device.clone());
+    let unnamed = Device::new(
+        Uuid::nil(),
+        path.clone(),
+        path.clone(),
+        device.clone(),
+        clock.clone(),
+    );
     let reading = async {
         // What an earlier process wrote and did not flush must not be believed before it is durable.
         unnamed.first_flush(PATIENCE).await?;
@@ -365,7 +370,13 @@ pub(super) async fn read_label<D: BlockDevice>(
         device: label.device,
         areas: label.areas,
     };
-    let device = Device::new(label.device, label.name.clone(), path.clone(), device);
+    let device = Device::new(
+        label.device,
+        label.name.clone(),
+        path.clone(),
+        device,
+        clock,
+    );
     let labelled = Labelled {
         label,
         device: Arc::new(device),
@@ -432,15 +443,14 @@ pub(super) fn check(config: &Config) -> Result<(), PoolError> {
 /// The volume, not served.
 pub(super) fn with_fault<D: BlockDevice>(volume: &Volume<D>, fault: String) -> Arc<Volume<D>> {
     let record = VolumeRecord::clone(&volume.record());
-    Arc::new(Volume::faulted(record, volume.map(), fault))
+    Arc::new(volume.with_fault(record, fault))
 }
 
 async fn open_volumes<D: BlockDevice>(
+    pool: &Pool<D>,
     devices: &BTreeMap<Uuid, Arc<Device<D>>>,
     config: &Config,
-    boot_id: Uuid,
     restart: Restart,
-    reports: &Arc<Reports>,
 ) -> Result<Vec<Arc<Volume<D>>>, PoolError> {
     let records: Vec<(&VolumeRecord, Arc<Map>)> = config
         .volumes
@@ -451,12 +461,11 @@ async fn open_volumes<D: BlockDevice>(
     for batch in records.chunks(OPEN_TOGETHER) {
         let opened = join_all(batch.iter().map(|(record, map)| {
             boxed(open_volume(
+                pool,
                 devices,
                 (*record).clone(),
                 map.clone(),
-                boot_id,
                 restart,
-                reports,
             ))
         }))
         .await;
@@ -485,24 +494,24 @@ pub(super) fn at_rest<D: BlockDevice>(
 
 /// Opens one volume; what is wrong with it becomes its fault.
 pub(super) async fn open_volume<D: BlockDevice>(
+    pool: &Pool<D>,
     devices: &BTreeMap<Uuid, Arc<Device<D>>>,
     record: VolumeRecord,
     map: Arc<Map>,
-    boot_id: Uuid,
     restart: Restart,
-    reports: &Arc<Reports>,
 ) -> Volume<D> {
+    let (boot_id, clock) = (pool.boot_id, &pool.clock);
     if record.keys_doubtful {
         let fault = doubtful(&record.name);
-        return Volume::faulted(record, map, fault);
+        return Volume::faulted(record, map, fault, clock.clone());
     }
     let tracker = match RegionTracker::open_if_needed(&record, &map, devices).await {
         Ok(tracker) => tracker,
-        Err(error) => return Volume::faulted(record, map, error.to_string()),
+        Err(error) => return Volume::faulted(record, map, error.to_string(), clock.clone()),
     };
     let layout = match Layout::new(&record, Map::clone(&map), devices, tracker) {
         Ok(layout) => layout,
-        Err(fault) => return Volume::faulted(record, map, fault),
+        Err(fault) => return Volume::faulted(record, map, fault, clock.clone()),
     };
     let replicas = keys_replicas(devices, &record, &map);
     let (uuid, persist) = (record.uuid, record.persist);
@@ -512,9 +521,10 @@ pub(super) async fn open_volume<D: BlockDevice>(
     };
     let private_region = match opened {
         Ok(private_region) => private_region,
-        Err(error) => return Volume::faulted(record, map, error.to_string()),
+        Err(error) => return Volume::faulted(record, map, error.to_string(), clock.clone()),
     };
-    let volume = Volume::new(record, layout, private_region).with_reports(reports.clone());
+    let volume = Volume::new(record, layout, private_region, clock.clone())
+        .with_reports(pool.keeper.reports.clone());
     match volume.replay_intents().await {
         Ok(0) => volume,
         Ok(replayed) => {
@@ -529,6 +539,7 @@ pub(super) async fn open_volume<D: BlockDevice>(
             VolumeRecord::clone(&volume.record()),
             map,
             format!("an atomic write that was in flight could not be finished: {error}"),
+            clock.clone(),
         ),
     }
 }

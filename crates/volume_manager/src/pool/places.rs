@@ -189,7 +189,7 @@ impl<D: BlockDevice> Pool<D> {
         };
         let looks = devices.iter().map(|device| {
             boxed(async move {
-                let condition = device.at_most(LOOK_PATIENCE, device.condition()).await;
+                let condition = self.clock.at_most(LOOK_PATIENCE, device.condition()).await;
                 Some((device.uuid(), condition?.ok()?))
             })
         });

@@ -166,10 +166,7 @@ impl<D: BlockDevice> Pool<D> {
         // The keeper and jobs must not go on with what they know of the old replicas. They may hang with these.
         let volume = self.volume(name)?;
         let changing = self.change_keys(&volume);
-        let changing = match self.snapshot().await.devices.into_values().next() {
-            Some(clock) => clock.at_most(PATIENCE, changing).await,
-            None => Some(changing.await),
-        };
+        let changing = self.clock.at_most(PATIENCE, changing).await;
         let Some(_keys) = changing else {
             return Err(PoolError::KeysBusy {
                 volume: name.into(),
@@ -197,12 +194,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         let chosen = chosen(&said, &keys, name, from, token)?;
         if let Ok(region) = volume.private_region() {
-            // The versions above come from at least one device.
-            let clock = keys.replicas.first().map(|replica| &replica.device);
-            let closed = match clock {
-                Some(device) => device.within(PATIENCE, region.close()).await,
-                None => None,
-            };
+            let closed = self.clock.at_most(PATIENCE, region.close()).await;
             if closed.is_none() {
                 return Err(PoolError::KeysBusy {
                     volume: name.into(),
@@ -336,15 +328,7 @@ impl<D: BlockDevice> Pool<D> {
         let map = Arc::new(map_of(&record)?);
         let lun = record.lun;
         let mut opened = Arc::new(
-            open_volume(
-                &at_rest(&inner.devices),
-                record,
-                map,
-                self.boot_id,
-                self.restart(),
-                &self.keeper.reports,
-            )
-            .await,
+            open_volume(self, &at_rest(&inner.devices), record, map, self.restart()).await,
         );
         if let Some(store) = &mut inner.config {
             let detached = self.detach_missing(store, &inner.devices, vec![opened.clone()]);

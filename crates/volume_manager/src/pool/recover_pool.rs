@@ -31,8 +31,8 @@ use crate::device::Device;
 use crate::page_store::StoreError;
 use crate::volume::regions::RegionTracker;
 use crate::volume::regions::complete::Complete;
-use block::BlockDevice;
 use block::join::{boxed, join_all};
+use block::{BlockDevice, Clock};
 
 pub(super) use plan::{believe_only, doubtful};
 
@@ -94,8 +94,11 @@ impl<D: BlockDevice> Recovery<D> {
     pub async fn survey(
         devices: Vec<DeviceSource<D>>,
         from: Option<&str>,
+        clock: Clock,
     ) -> Result<Recovery<D>, PoolError> {
-        let read = devices.into_iter().map(|source| boxed(read_label(source)));
+        let read = devices
+            .into_iter()
+            .map(|source| boxed(read_label(source, clock.clone())));
         let (offers, labelled): (Vec<OfferedDevice>, Vec<Option<Labelled<D>>>) =
             join_all(read).await.into_iter().unzip();
         let labelled: Vec<Labelled<D>> = labelled.into_iter().flatten().collect();

@@ -48,7 +48,7 @@ fn source(world: &SimWorld, disk: usize) -> DeviceSource<SimDevice> {
 
 async fn open(world: &SimWorld, disks: &[usize]) -> Result<Pool<SimDevice>, PoolError> {
     let sources = disks.iter().map(|disk| source(world, *disk)).collect();
-    Pool::open(sources, BOOT).await
+    Pool::open(sources, BOOT, world.clock()).await
 }
 
 /// A pool on all disks of the world, named d0, d1, ...

@@ -33,6 +33,7 @@ fn replicas(world: &SimWorld, disks: usize) -> Vec<Replica<SimDevice>> {
                 format!("d{disk}"),
                 String::new(),
                 world.device(disk),
+                world.clock(),
             )),
             offset_bytes: 1 << 20,
             length_bytes: MIN_REGION_BYTES,
@@ -510,7 +511,10 @@ fn the_health_of_replicas_is_told_while_a_commit_hangs() {
         let committing = region.clone();
         let commit =
             block::simulation::spawn(async move { committing.commit(&registered(1)).await });
-        device.sleep(std::time::Duration::from_secs(60)).await;
+        device
+            .clock()
+            .sleep(std::time::Duration::from_secs(60))
+            .await;
         assert!(!commit.is_done());
         assert_eq!(region.health().await.len(), 3);
         assert_eq!(region.is_unsettled(), None);

@@ -380,21 +380,16 @@ impl<D: BlockDevice> Volume<D> {
     ) -> Result<(), SyncError> {
         // What still has an older layout may have a plex that comes back in sight. Not for ever: it may wait for a plex to be
         // detached, and whoever does that may wait for the caller.
-        let clock = self.layout()?.clock().cloned();
-        if let Some(clock) = clock {
-            let drained = async {
-                self.drained().await;
-                true
-            };
-            let late = async {
-                clock.sleep(HANG_LIMIT).await;
-                false
-            };
-            if !futures_lite::future::or(drained, late).await {
-                return Err(self
-                    .impossible("operations in flight do not end".into())
-                    .into());
-            }
+        self.layout()?;
+        if self
+            .clock
+            .at_most(HANG_LIMIT, self.drained())
+            .await
+            .is_none()
+        {
+            return Err(self
+                .impossible("operations in flight do not end".into())
+                .into());
         }
         let map = Map::new(next).map_err(|error| self.impossible(error.to_string()))?;
         let known = self.tracker.load_full();
@@ -486,22 +481,15 @@ impl<D: BlockDevice> Volume<D> {
                 new: None,
             });
         };
-        let clock = {
-            let layout = self.layout()?;
-            layout.clock().cloned()
-        };
+        self.layout()?;
         let everything = self.table.take(0..u64::MAX, Use::Write);
         // An operation that waits for a plex to be detached may take as long as the keeper does, and the keeper may wait
         // for the caller.
-        let everything = match &clock {
-            Some(device) => futures_lite::future::or(async { Some(everything.await) }, async {
-                device.sleep(2 * HANG_LIMIT).await;
-                None
-            })
+        let everything = self
+            .clock
+            .at_most(2 * HANG_LIMIT, everything)
             .await
-            .ok_or_else(|| self.impossible("operations in flight do not end".into()))?,
-            None => everything.await,
-        };
+            .ok_or_else(|| self.impossible("operations in flight do not end".into()))?;
         let changing = self.changing.lock().await;
         let layout = self.layout()?;
         let new = old.resized(next)?;

@@ -204,9 +204,16 @@ impl<D: BlockDevice> Layout<D> {
             .sum()
     }
 
-    /// Any device that is there: all have the same clock.
-    pub(super) fn clock(&self) -> Option<&Arc<Device<D>>> {
-        self.devices.iter().flatten().map(|m| &m.device).next()
+    /// After an operation on these devices was given up: counts a hang for those on which it goes on, and names them.
+    pub(super) fn count_hangs(&self, devices: impl Iterator<Item = usize>) -> Vec<&str> {
+        let mut names = Vec::new();
+        for member in devices.filter_map(|index| self.devices.get(index)?.as_ref()) {
+            if member.device.abandoned() > 0 {
+                member.device.count_hang();
+                names.push(member.device.name());
+            }
+        }
+        names
     }
 
     /// The public region of the only plex of a volume without a tracker.

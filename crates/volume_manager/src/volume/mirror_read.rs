@@ -249,12 +249,11 @@ impl<D: BlockDevice> Volume<D> {
                 let _reading = plex.slot.as_deref().map(Reading::new);
                 layout.read(area, run.start, buf).await
             };
-            let Some(device) = layout.clock().filter(|_| plexes != 0) else {
+            if plexes == 0 {
                 // The last one: it takes as long as it takes.
-                let (result, buf) = read.await;
-                return (result, buf);
-            };
-            match device.within(HANG_LIMIT, read).await {
+                return read.await;
+            }
+            match self.ask_plex(layout, plex.position, read).await {
                 Some((Ok(()), buf)) => return (Ok(()), buf),
                 Some((Err(error), same)) => {
                     buf = same;
@@ -311,8 +310,7 @@ impl<D: BlockDevice> Volume<D> {
             };
             let buf = aligned_buffer((range.end - range.start) as usize);
             let read = layout.read(area, range.start, buf);
-            let Some(device) = layout.clock() else { return };
-            let Some((Ok(()), buf)) = device.within(HANG_LIMIT, read).await else {
+            let Some((Ok(()), buf)) = self.ask_plex(layout, other.position, read).await else {
                 continue;
             };
             let mut together =
@@ -329,6 +327,20 @@ impl<D: BlockDevice> Volume<D> {
             }
             return;
         }
+    }
+
+    /// Waits for an operation on the plex at `position` of the map; `None` when it was given up, after [`HANG_LIMIT`].
+    pub(super) async fn ask_plex<T>(
+        &self,
+        layout: &Layout<D>,
+        position: usize,
+        operation: impl Future<Output = T>,
+    ) -> Option<T> {
+        let answer = self.clock.at_most(HANG_LIMIT, operation).await;
+        if answer.is_none() {
+            layout.count_hangs(layout.map.plex_devices(position).iter().copied());
+        }
+        answer
     }
 
     pub(super) async fn mirror_allocation(

@@ -317,7 +317,6 @@ impl<D: BlockDevice> Volume<D> {
     ) -> PlexFanOut<'a, D> {
         PlexFanOut {
             volume: self,
-            layout,
             tracker,
             what,
             names: layout.plexes.iter().map(|plex| plex.uuid).collect(),

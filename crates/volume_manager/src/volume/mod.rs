@@ -23,6 +23,7 @@ mod write_table;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::{Bytes, BytesMut};
@@ -35,7 +36,7 @@ use crate::translate::Map;
 use atomic_write::IntentSlots;
 use awaited::AllAwaited;
 use block::join::boxed;
-use block::{Allocation, BlockDevice};
+use block::{Allocation, BlockDevice, Clock};
 use durability::Durability;
 use layout::Generations;
 use mirror_write::Change;
@@ -99,6 +100,7 @@ pub struct Volume<D> {
     uuid: Uuid,
     lun: u16,
     block_size: BlockSize,
+    clock: Clock,
     record: ArcSwap<VolumeRecord>,
     durability: Arc<Durability>,
     map: ArcSwap<Map>,
@@ -130,11 +132,12 @@ impl<D: BlockDevice> Volume<D> {
         record: VolumeRecord,
         layout: Layout<D>,
         private_region: PrivateRegion<D>,
+        clock: Clock,
     ) -> Volume<D> {
         Volume {
             private_region: Some(private_region),
             fault: None,
-            ..Volume::faulted(record, layout.map.clone(), String::new())
+            ..Volume::faulted(record, layout.map.clone(), String::new(), clock)
         }
         .with_layout(layout)
     }
@@ -153,11 +156,17 @@ impl<D: BlockDevice> Volume<D> {
     }
 
     /// A volume that is not served, and why.
-    pub(crate) fn faulted(record: VolumeRecord, map: Arc<Map>, fault: String) -> Volume<D> {
+    pub(crate) fn faulted(
+        record: VolumeRecord,
+        map: Arc<Map>,
+        fault: String,
+        clock: Clock,
+    ) -> Volume<D> {
         Volume {
             uuid: record.uuid,
             lun: record.lun,
             block_size: record.block_size,
+            clock,
             durability: Arc::new(Durability::of(&record)),
             record: ArcSwap::from_pointee(record),
             map: ArcSwap::new(map),
@@ -175,6 +184,11 @@ impl<D: BlockDevice> Volume<D> {
             reports: Arc::default(),
             awaited: AllAwaited::default(),
         }
+    }
+
+    /// The same volume with this record, not served.
+    pub(crate) fn with_fault(&self, record: VolumeRecord, fault: String) -> Volume<D> {
+        Volume::faulted(record, self.map(), fault, self.clock.clone())
     }
 
     /// What writes wait for, when one copy failed them and the other one does not answer.
@@ -404,6 +418,23 @@ impl<D: BlockDevice> Volume<D> {
             return layout.flush(layout.only()).await;
         }
         self.mirror_flush(layout).await
+    }
+
+    /// As [`Volume::flush`], for at most `limit`.
+    ///
+    /// # Errors
+    /// [`VolumeError`]; where time is up, a hang of the devices that have not answered.
+    pub(crate) async fn flush_in_time(&self, limit: Duration) -> Result<(), VolumeError> {
+        if let Some(flushed) = self.clock.at_most(limit, self.flush()).await {
+            return flushed;
+        }
+        let layout = self.layout()?;
+        let hung = layout.count_hangs(0..layout.map.data_devices().len());
+        let device = match hung.is_empty() {
+            true => format!("of volume {}", self.record.load().name),
+            false => hung.join(", "),
+        };
+        Err(VolumeError::hang(device, "flush", limit))
     }
 
     /// Makes the range read as zeroes; with `deallocate` gives its space back to the devices where they can. As durable as

@@ -43,9 +43,9 @@ use std::time::Duration;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
+use super::Volume;
 use super::regions::RegionTracker;
 use super::reports::{Report, Trouble};
-use super::{Layout, Volume};
 use crate::error::VolumeError;
 use block::BlockDevice;
 
@@ -107,7 +107,6 @@ pub(crate) type Failure = (Uuid, String);
 /// The operation.
 pub(super) struct PlexFanOut<'a, D> {
     pub(super) volume: &'a Volume<D>,
-    pub(super) layout: &'a Layout<D>,
     pub(super) tracker: &'a RegionTracker<D>,
     pub(super) what: OperationKind,
     /// The plexes.
@@ -247,7 +246,7 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
         if self.is_quiet && self.run_quietly().await {
             return;
         }
-        let layout = self.layout;
+        let clock = &self.volume.clock;
         let mut timer = pin!(None);
         poll_fn(|context| {
             if self.poll(context) {
@@ -257,10 +256,7 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
                 if !self.any_ended() {
                     return Poll::Pending;
                 }
-                let Some(device) = layout.clock() else {
-                    return Poll::Pending;
-                };
-                timer.set(Some(device.sleep(HANG_LIMIT)));
+                timer.set(Some(clock.sleep(HANG_LIMIT)));
             }
             match timer.as_mut().as_pin_mut() {
                 Some(timer) => timer.poll(context),
@@ -273,16 +269,14 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
     /// Runs all parts without looking which of them ends first, for a second or two: true when all have ended. As long as
     /// nothing is wrong a task is woken once; a hang is noticed that much later.
     async fn run_quietly(&mut self) -> bool {
-        let Some(device) = self.layout.clock() else {
-            return false;
-        };
+        let clock = &self.volume.clock;
         let mut timer = pin!(None);
         poll_fn(|context| {
             if self.poll_quietly(context) {
                 return Poll::Ready(true);
             }
             if timer.is_none() {
-                timer.set(Some(device.pause()));
+                timer.set(Some(clock.pause()));
             }
             match timer.as_mut().as_pin_mut() {
                 Some(timer) => timer.poll(context).map(|()| false),
@@ -500,7 +494,7 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
     /// The plexes that failed or did not answer. They are reported, unless none has answered.
     pub(super) async fn for_keeper(mut self) -> Result<(), Vec<Failure>> {
         {
-            let layout = self.layout;
+            let clock = &self.volume.clock;
             let mut timer = pin!(None);
             // Some plex had ended it when the timer was set: the others lag behind.
             let mut lagging = false;
@@ -512,7 +506,7 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
                     let ended = self.any_ended();
                     if timer.is_none() || ended && !lagging {
                         lagging = ended;
-                        timer.set(layout.clock().map(|device| device.sleep(HANG_LIMIT)));
+                        timer.set(Some(clock.sleep(HANG_LIMIT)));
                     }
                     match timer.as_mut().as_pin_mut() {
                         Some(timer) => ready!(timer.poll(context)),

@@ -28,7 +28,9 @@ fn volume(
 ) -> (SimWorld, Pool<SimDevice>, Arc<Volume<SimDevice>>) {
     let world = SimWorld::default();
     block_on(async {
-        let pool = Pool::open(Vec::new(), Uuid::nil()).await.unwrap();
+        let pool = Pool::open(Vec::new(), Uuid::nil(), world.clock())
+            .await
+            .unwrap();
         for disk in 0..2 {
             let device = world.add(16 * MIB, alignment);
             let path = format!("/disk{disk}");

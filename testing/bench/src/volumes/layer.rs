@@ -222,7 +222,7 @@ struct Subjects {
 impl Subjects {
     async fn open(folder: &Path, caching: Caching) -> Result<Self> {
         std::fs::create_dir_all(folder)?;
-        let pool = Pool::open(Vec::new(), uuid::Uuid::new_v4()).await?;
+        let pool = Pool::open(Vec::new(), uuid::Uuid::new_v4(), reactor::clock()).await?;
         let mut files = Vec::new();
         for name in ["d1", "d2", "d3"] {
             let path = folder.join(name);

@@ -4,8 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use block::aligned_buffer;
 use block::simulation::{Effect, Fault, Operations, SimWorld, Stop, spawn};
-use block::{BlockDevice as _, aligned_buffer};
 use futures_lite::future::or;
 use random::Random;
 use volume_manager::{DeviceSource, Pool};
@@ -111,7 +111,7 @@ impl History {
         let (world, boot) = (self.world.clone(), self.boot);
         let devices = 1 + self.random.below(world.disks() as u64) as usize;
         self.world.run(async {
-            let Ok(pool) = Pool::open(Vec::new(), boot_id(boot)).await else {
+            let Ok(pool) = Pool::open(Vec::new(), boot_id(boot), world.clock()).await else {
                 violation("an empty pool does not open");
             };
             for disk in 0..devices {
@@ -311,7 +311,7 @@ fn look(life: &Life, random: &mut Random, boot: u64) {
                     let keeper = spawn(async move { keeper.keep().await });
                     let most = [3_000, 300_000, 10_000_000][random.below(3) as usize];
                     world
-                        .device(0)
+                        .clock()
                         .sleep(Duration::from_micros(random.below(most)))
                         .await;
                     verify::check(&opened.pool, &mut model, &life.counters).await;

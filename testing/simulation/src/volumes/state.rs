@@ -281,9 +281,7 @@ impl Life {
 
     /// Waits on the clock of the world.
     pub async fn sleep(&self, duration: Duration) {
-        use block::BlockDevice as _;
-        let device = self.world.device(0);
-        device.sleep(duration).await;
+        self.world.clock().sleep(duration).await;
     }
 
     /// Waits before something new is begun, as long as there is a rest.

@@ -90,7 +90,7 @@ pub async fn open_where(
             device: world.device(*disk),
         })
         .collect();
-    let pool = match Pool::open(sources, boot_id(*boot)).await {
+    let pool = match Pool::open(sources, boot_id(*boot), world.clock()).await {
         Ok(_) if minority => violation("a minority of the devices opens"),
         Ok(pool) => Arc::new(pool),
         Err(_) if minority => return None,

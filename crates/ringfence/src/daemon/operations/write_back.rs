@@ -121,14 +121,6 @@ mod tests {
         fn in_flight(&self) -> u64 {
             0
         }
-
-        fn now(&self) -> Duration {
-            Duration::ZERO
-        }
-
-        async fn sleep(&self, duration: Duration) {
-            reactor::sleep(duration).await;
-        }
     }
 
     /// What came of it, how far it got, and whether the disk was flushed.

@@ -116,7 +116,7 @@ impl Standby {
             },
         );
         let opened = on_reactor(&self.control, move || async move {
-            Pool::open_as_head(sources, server, head).await
+            Pool::open_as_head(sources, server, head, reactor::clock()).await
         })?;
         match opened {
             Ok(pool) => Ok(Some(Arc::new(pool))),

@@ -66,7 +66,7 @@ fn a_commit_waits_a_second_for_one_that_hangs_and_then_never_again() {
         ));
         every_majority_shows(&world, &all, 5).await;
         world.resume(1);
-        hung.sleep(Duration::from_secs(1)).await;
+        hung.clock().sleep(Duration::from_secs(1)).await;
         assert_eq!(hung.abandoned(), 0);
         every_majority_shows(&world, &all, 5).await;
         store.repair(uuid).await.unwrap();
@@ -99,7 +99,7 @@ fn a_header_that_lands_late_is_outvoted() {
             for value in 2..6 {
                 if value == lands_after {
                     world.resume(2);
-                    hung.sleep(Duration::from_secs(1)).await;
+                    hung.clock().sleep(Duration::from_secs(1)).await;
                 }
                 // The rest of its device works: it could be repaired, and must not be before.
                 let repaired = store.repair(Uuid::from_u128(3)).await;
@@ -108,7 +108,7 @@ fn a_header_that_lands_late_is_outvoted() {
                 every_majority_shows(&world, &all, value).await;
             }
             world.resume(2);
-            hung.sleep(Duration::from_secs(1)).await;
+            hung.clock().sleep(Duration::from_secs(1)).await;
             every_majority_shows(&world, &all, 5).await;
         });
     }
@@ -126,7 +126,7 @@ fn without_a_majority_a_commit_waits_for_what_hangs() {
             let result = store.commit(record(1), Vec::new()).await;
             (store, result)
         });
-        device.sleep(Duration::from_secs(3600)).await;
+        device.clock().sleep(Duration::from_secs(3600)).await;
         assert!(!commit.is_done());
         world.resume(1);
         let (store, result) = commit.await;
@@ -149,7 +149,10 @@ fn with_a_limit_a_commit_gives_a_majority_up_that_hangs() {
         assert!(world.time() - began < Duration::from_secs(25));
         world.resume(0);
         world.resume(1);
-        device_of(&store, 0).sleep(Duration::from_secs(1)).await;
+        device_of(&store, 0)
+            .clock()
+            .sleep(Duration::from_secs(1))
+            .await;
         let own = store.replicas().map(|(replica, _)| replica.clone());
         let store = store.reopen(own.collect()).await.unwrap();
         assert_eq!(contents(&store).await.0, 1, "all of it has landed");
@@ -172,7 +175,7 @@ fn failing_a_device_ends_the_waiting_for_it() {
             let result = store.commit(record(1), Vec::new()).await;
             (store, result)
         });
-        third.sleep(Duration::from_secs(10)).await;
+        third.clock().sleep(Duration::from_secs(10)).await;
         assert!(!commit.is_done());
         first.fail("the operator said so");
         second.fail("the operator said so");
@@ -213,7 +216,10 @@ fn when_errors_make_a_majority_impossible_one_that_hangs_is_not_waited_for() {
         assert_eq!(contents(&store).await.0, 1);
         store.commit(record(3), Vec::new()).await.unwrap();
         world.resume(0);
-        device_of(&store, 0).sleep(Duration::from_secs(1)).await;
+        device_of(&store, 0)
+            .clock()
+            .sleep(Duration::from_secs(1))
+            .await;
         every_majority_shows(&world, &[0, 1, 2], 3).await;
         store.repair(Uuid::from_u128(1)).await.unwrap();
         assert_eq!(stale(&store), [false; 3]);
@@ -268,7 +274,7 @@ fn a_dropped_commit_is_settled_only_when_its_writes_have_ended() {
             assert!(store.reopen(own.clone()).await.is_err());
         }
         world.resume(0);
-        device.sleep(limit).await;
+        device.clock().sleep(limit).await;
         let mut store = store.reopen(own).await.unwrap();
         assert_eq!(contents(&store).await.0, 0);
         store.commit(record(2), Vec::new()).await.unwrap();
@@ -293,7 +299,7 @@ fn a_member_that_hangs_while_it_is_added_is_not_one() {
         let again = store.add_member(new.clone(), record(3), Vec::new()).await;
         assert!(matches!(again, Err(StoreError::NotRepairable { .. })));
         world.resume(3);
-        new.device.sleep(Duration::from_secs(1)).await;
+        new.device.clock().sleep(Duration::from_secs(1)).await;
         every_majority_shows(&world, &all, 2).await;
         let found = open(&world.after(Stop::Kill, 1), &[0, 1, 2, 3])
             .await
@@ -326,7 +332,7 @@ fn a_replica_that_hung_while_it_was_opened_again_is_not_written_before_that_has_
         assert!(store.reopen(all.clone()).await.is_err());
         assert!(store.reopen(all.clone()).await.is_err(), "it still hangs");
         world.resume(1);
-        all[1].device.sleep(Duration::from_secs(1)).await;
+        all[1].device.clock().sleep(Duration::from_secs(1)).await;
         let mut store = store.reopen(all).await.unwrap();
         store.commit(record(3), Vec::new()).await.unwrap();
         world.revive(2);

@@ -40,7 +40,7 @@ fn what_an_opening_gave_up_that_came_to_nothing_does_not_land_over_later_commits
             Some(StoreError::NotCommitted { tried: false, .. })
         ));
         world.resume(0);
-        device.sleep(Duration::from_secs(1)).await;
+        device.clock().sleep(Duration::from_secs(1)).await;
         assert_eq!(device.abandoned(), 0);
         let mut store = store.reopen(own).await.unwrap();
         for value in 3..5 {
@@ -72,14 +72,14 @@ fn a_minority_with_late_writes_of_an_opening_that_came_to_nothing_is_outvoted() 
             "two may not be written"
         );
         world.resume(1);
-        device.sleep(Duration::from_secs(1)).await;
+        device.clock().sleep(Duration::from_secs(1)).await;
         let mut store = store.reopen(own).await.unwrap();
         for value in 3..9 {
             store.commit(record(value), Vec::new()).await.unwrap();
             every_majority_shows(&world, &all, value).await;
         }
         world.resume(2);
-        device.sleep(Duration::from_secs(1)).await;
+        device.clock().sleep(Duration::from_secs(1)).await;
         every_majority_shows(&world, &all, 8).await;
     });
 }

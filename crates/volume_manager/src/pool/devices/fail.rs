@@ -183,18 +183,17 @@ impl<D: BlockDevice> Pool<D> {
     /// tried without success, and after a while in any case.
     pub(super) async fn detach_soon(&self, volume: &Arc<Volume<D>>, device: Uuid) {
         self.keeper.not_hopeless(volume.uuid());
-        let clock = self.handle_of(device);
-        let (Some(clock), true) = (clock, self.keeper.is_running()) else {
+        if self.handle_of(device).is_none() || !self.keeper.is_running() {
             return self.detach_troubled(volume).await;
-        };
+        }
         // The keeper's task is never dropped half-way, whatever it waits for.
         self.keeper.wake();
-        let until = clock.now().saturating_add(DETACH_PATIENCE);
-        while clock.now() < until
+        let until = self.clock.now().saturating_add(DETACH_PATIENCE);
+        while self.clock.now() < until
             && !attached_on(volume, device).is_empty()
             && !self.keeper.is_hopeless(volume.uuid())
         {
-            clock.sleep(LOOK_AGAIN).await;
+            self.clock.sleep(LOOK_AGAIN).await;
         }
     }
 
@@ -243,7 +242,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         // A commit that waits for this very device has the lock; then nothing is known, and it must be failed.
         let late = async {
-            handle.sleep(COMMIT_PATIENCE).await;
+            self.clock.sleep(COMMIT_PATIENCE).await;
             None
         };
         if let Some(inner) = or(async { Some(self.inner.lock().await) }, late).await {

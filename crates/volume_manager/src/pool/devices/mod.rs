@@ -111,7 +111,13 @@ impl<D: BlockDevice> Pool<D> {
         let DeviceSource { path, device } = source;
         let size_bytes = device.size_bytes();
         let uuid = fresh_uuid();
-        let device = Arc::new(Device::new(uuid, name.to_owned(), path.clone(), device));
+        let device = Arc::new(Device::new(
+            uuid,
+            name.to_owned(),
+            path.clone(),
+            device,
+            self.clock.clone(),
+        ));
         let areas = Areas::of(size_bytes).ok_or(PoolError::DeviceTooSmall {
             path: path.clone(),
             size_bytes,
@@ -294,30 +300,23 @@ impl<D: BlockDevice> Pool<D> {
     async fn wait_until_free(&self, name: &str) {
         let mut began = None;
         loop {
-            let device = {
-                let inner = self.inner.lock().await;
-                let Some(config) = inner.config.as_ref().map(ConfigStore::config) else {
-                    return;
-                };
-                let mut devices = config.devices.values();
-                let Some(record) = devices.find(|device| device.name == name) else {
-                    return;
-                };
-                if !uses(config, record.uuid).is_empty() || !inner.space.is_held_on(record.uuid) {
-                    return;
-                }
-                // One that is not there has no clock; any other will do.
-                let known = inner.devices.get(&record.uuid);
-                match known.or_else(|| inner.devices.values().next()) {
-                    Some(device) => device.clone(),
-                    None => return,
-                }
+            let inner = self.inner.lock().await;
+            let Some(config) = inner.config.as_ref().map(ConfigStore::config) else {
+                return;
             };
-            let now = device.now();
+            let mut devices = config.devices.values();
+            let Some(record) = devices.find(|device| device.name == name) else {
+                return;
+            };
+            if !uses(config, record.uuid).is_empty() || !inner.space.is_held_on(record.uuid) {
+                return;
+            }
+            drop(inner);
+            let now = self.clock.now();
             if now.saturating_sub(*began.get_or_insert(now)) >= FREE_PATIENCE {
                 return;
             }
-            device.sleep(FREE_LOOK).await;
+            self.clock.sleep(FREE_LOOK).await;
         }
     }
 
@@ -353,8 +352,7 @@ impl<D: BlockDevice> Pool<D> {
             }
             Err(error) => {
                 tracing::debug!(name, %error, "a replaced device cannot leave yet");
-                let now = snapshot.devices.values().next().map(|clock| clock.now());
-                self.keeper.device_stays(old, now.unwrap_or_default());
+                self.keeper.device_stays(old, self.clock.now());
             }
         }
     }

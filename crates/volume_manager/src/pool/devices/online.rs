@@ -126,6 +126,7 @@ impl<D: BlockDevice> Pool<D> {
             name.into(),
             source.path.clone(),
             source.device.clone(),
+            self.clock.clone(),
         );
         offered.first_flush(ANSWER_PATIENCE).await?;
         let label = offered
@@ -155,8 +156,8 @@ impl<D: BlockDevice> Pool<D> {
             .take_back(record, source, offered, &closed, leaving)
             .await;
         // What was reported until now was of the old opening.
-        if let (Some(clock), false) = (self.handle_of(uuid), closed.is_empty()) {
-            self.note_reports(clock.now());
+        if !closed.is_empty() {
+            self.note_reports(self.clock.now());
         }
         let opened = self.reopen(&closed).await;
         drop(closed);
@@ -184,9 +185,9 @@ impl<D: BlockDevice> Pool<D> {
         name: &str,
     ) -> Result<Vec<Closed<'_, D>>, PoolError> {
         let devices = self.snapshot().await.devices;
-        let Some(clock) = devices.get(&device) else {
+        if !devices.contains_key(&device) {
             return Ok(Vec::new());
-        };
+        }
         let restless = |volume: &Volume<D>| {
             PoolError::from(JobError::NotAtRest {
                 volume: volume.record().name.clone(),
@@ -195,7 +196,10 @@ impl<D: BlockDevice> Pool<D> {
         };
         let mut quiet = Vec::new();
         for volume in volumes {
-            let changing = clock.at_most(REST_PATIENCE, self.change(&volume)).await;
+            let changing = self
+                .clock
+                .at_most(REST_PATIENCE, self.change(&volume))
+                .await;
             let changing = changing.ok_or_else(|| restless(&volume))?;
             let record = volume.record();
             let hangs = |uuid| {
@@ -220,7 +224,7 @@ impl<D: BlockDevice> Pool<D> {
                     wait_until_quiet(used).await;
                 }
             };
-            if clock.at_most(REST_PATIENCE, ending).await.is_none() {
+            if self.clock.at_most(REST_PATIENCE, ending).await.is_none() {
                 // It stays closed: what is left in flight must not meet a new opening. The next try goes on from here.
                 let error = restless(volume);
                 if let Err(error) = self.reopen(&quiet[..at]).await {

@@ -115,12 +115,7 @@ impl<D: BlockDevice> Pool<D> {
 
     async fn cancel(&self, volume: &Arc<Volume<D>>, id: Uuid) -> Result<(), PoolError> {
         // A detach has them until the configuration has a quorum.
-        let changing = self.change(volume);
-        let clock = self.snapshot().await.devices.into_values().next();
-        let changing = match &clock {
-            Some(clock) => clock.at_most(PATIENCE, changing).await,
-            None => Some(changing.await),
-        };
+        let changing = self.clock.at_most(PATIENCE, self.change(volume)).await;
         let (keys, plexes) = changing.ok_or_else(|| JobError::NotNow {
             volume: volume.record().name.clone(),
         })?;
@@ -170,11 +165,7 @@ impl<D: BlockDevice> Pool<D> {
             })
             .await;
         if let Err(error) = changed {
-            let known = plexes.known_record();
-            let known = match &clock {
-                Some(clock) => clock.at_most(PATIENCE, known).await,
-                None => Some(known.await),
-            };
+            let known = self.clock.at_most(PATIENCE, plexes.known_record()).await;
             let known = known.ok_or_else(|| JobError::NotKnown {
                 volume: record.name.clone(),
                 problem: error.to_string(),

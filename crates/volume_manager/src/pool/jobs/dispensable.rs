@@ -27,9 +27,7 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
             .map(|f| f.0)
             .collect();
         let snapshot = pool.snapshot().await;
-        if let Some(clock) = snapshot.devices.values().next() {
-            pool.note_reports(clock.now());
-        }
+        pool.note_reports(pool.clock.now());
         let record = volume.record();
         silent.extend(pool.keeper.troubled_plexes(record.uuid));
         let unusable = |plex: &&Plex| snapshot.plex_unusable(plex).is_some();

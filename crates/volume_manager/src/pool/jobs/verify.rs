@@ -69,17 +69,16 @@ impl<D: BlockDevice> Pool<D> {
             ..Verified::default()
         };
         let size_bytes = volume.size_bytes();
-        let clock = self.snapshot().await.devices.values().next().cloned();
-        let (Some(clock), true) = (clock, volume.record().plexes.len() > 1) else {
+        if volume.record().plexes.len() <= 1 {
             // One copy: nothing to compare it with.
             verified.stopped = !progress(size_bytes, size_bytes);
             return Ok(verified);
-        };
+        }
         let load = {
             let volume = volume.clone();
             move || volume.client_load()
         };
-        let pacer = Arc::new(Pacer::new(clock, Box::new(load)));
+        let pacer = Arc::new(Pacer::new(self.clock.clone(), Box::new(load)));
         let mut region = 0;
         while region < volume.regions() {
             let record = volume.record();

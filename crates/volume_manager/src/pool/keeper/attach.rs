@@ -34,9 +34,9 @@ impl<D: BlockDevice> Pool<D> {
     pub(super) async fn attach_ready(&self, volume: &Arc<Volume<D>>) {
         let plexes = self.change_plexes(volume).await;
         let snapshot = self.snapshot().await;
-        let Some(clock) = snapshot.devices.values().next().cloned() else {
+        if !snapshot.has_pool() {
             return;
-        };
+        }
         let record = volume.record();
         let ready: Vec<&Plex> = record
             .plexes
@@ -67,7 +67,7 @@ impl<D: BlockDevice> Pool<D> {
             .map_err(|error| error.to_string());
         if done.is_ok() {
             // Nothing that began before is left: whatever was said of them until now is old.
-            self.note_reports(clock.now());
+            self.note_reports(self.clock.now());
             self.forget_trouble(volume.uuid(), &coming);
             done = plexes
                 .commit(|record| {
@@ -92,7 +92,11 @@ impl<D: BlockDevice> Pool<D> {
         let mut known = self.keeper.volume(volume.uuid());
         for plex in &coming {
             // A device that comes and goes is taken back ever more slowly: what worked is forgotten by the next restart only.
-            known.attach.entry(*plex).or_default().failed(clock.now());
+            known
+                .attach
+                .entry(*plex)
+                .or_default()
+                .failed(self.clock.now());
             known.hopeless.remove(plex);
         }
         known.copy.worked();

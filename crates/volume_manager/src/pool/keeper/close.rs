@@ -34,18 +34,11 @@ impl<D: BlockDevice> Pool<D> {
                 }
             }
         }
-        let Some(clock) = self.snapshot().await.devices.values().next().cloned() else {
-            return Ok(());
-        };
         for batch in self.volumes().chunks(TOGETHER) {
             join_all(batch.iter().filter(|v| v.fault().is_none()).map(|volume| {
                 boxed(async {
-                    let late = async {
-                        clock.sleep(PATIENCE).await;
-                        false
-                    };
-                    let closed = async { volume.close_clean().await.is_ok() };
-                    if !or(closed, late).await {
+                    let closed = self.clock.at_most(PATIENCE, volume.close_clean()).await;
+                    if !matches!(closed, Some(Ok(_))) {
                         let name = &volume.record().name;
                         tracing::warn!(volume = name, "not stopped in order");
                     }
@@ -59,15 +52,12 @@ impl<D: BlockDevice> Pool<D> {
     /// Ends the I/O of a volume that is deleted. What waits there for a plex that failed gets its error: nobody decides about
     /// plexes of a volume that is no more.
     pub(in crate::pool) async fn drain_deleted(&self, volume: &Volume<D>) {
-        let Some(clock) = self.snapshot().await.devices.values().next().cloned() else {
-            return volume.close().await;
-        };
         let refuse = async {
             loop {
                 for plex in &volume.record().plexes {
                     volume.last_copy(plex.uuid);
                 }
-                clock.sleep(REFUSE_EVERY).await;
+                self.clock.sleep(REFUSE_EVERY).await;
             }
         };
         or(volume.close(), refuse).await;

@@ -21,7 +21,7 @@ impl<D: BlockDevice> Pool<D> {
                 return;
             };
             drop(inner);
-            let now = device.now();
+            let now = self.clock.now();
             // Where its copy is, the label says; read without the lock.
             let replica = if absent {
                 Self::config_place(&device).await
@@ -77,7 +77,7 @@ impl<D: BlockDevice> Pool<D> {
             && device.is_online()
             && device.abandoned() == 0
             && known.hung_since.is_none()
-            && known.config.is_over(device.now()))
+            && known.config.is_over(self.clock.now()))
         .then(|| device.clone())
     }
 

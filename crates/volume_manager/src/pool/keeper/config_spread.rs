@@ -51,7 +51,7 @@ impl<D: BlockDevice> Pool<D> {
                 }
                 Err(error) => {
                     let mut known = self.keeper.device(device.uuid());
-                    known.config.failed(device.now());
+                    known.config.failed(self.clock.now());
                     tracing::warn!(
                         device = device.name(),
                         error,

@@ -85,9 +85,9 @@ impl<D: BlockDevice> Pool<D> {
     /// Copies until there is nothing left that can be copied now, or the pacer was stopped.
     pub(super) async fn copy(&self, volume: &Arc<Volume<D>>) {
         let snapshot = self.snapshot().await;
-        let Some(clock) = snapshot.devices.values().next().cloned() else {
+        if !snapshot.has_pool() {
             return;
-        };
+        }
         let record = volume.record();
         let load = {
             let volume = volume.clone();
@@ -104,7 +104,7 @@ impl<D: BlockDevice> Pool<D> {
                 load
             }
         };
-        let pacer = Arc::new(Pacer::new(clock.clone(), Box::new(load)));
+        let pacer = Arc::new(Pacer::new(self.clock.clone(), Box::new(load)));
         {
             let mut state = self.keeper.state.lock();
             let known = state.volumes.entry(volume.uuid()).or_default();
@@ -122,7 +122,7 @@ impl<D: BlockDevice> Pool<D> {
         let mut settled: BTreeSet<u32> = BTreeSet::new();
         let mut failure: Option<String> = None;
         let mut copied: Vec<u32> = Vec::new();
-        let mut finished_at = clock.now();
+        let mut finished_at = self.clock.now();
         let ended: RefCell<Vec<Ended>> = RefCell::default();
         let mut running: Tasks<'_, u32> = Tasks::new();
         loop {
@@ -187,10 +187,10 @@ impl<D: BlockDevice> Pool<D> {
                 }
             }
             let idle = running.count(|_| true) == 0;
-            let due = clock.now().saturating_sub(finished_at) >= FINISH_AFTER;
+            let due = self.clock.now().saturating_sub(finished_at) >= FINISH_AFTER;
             if !copied.is_empty() && (idle || due || copied.len() >= FINISH_REGIONS) {
                 let regions = std::mem::take(&mut copied);
-                finished_at = clock.now();
+                finished_at = self.clock.now();
                 let finished = running.drive(volume.finish(&regions)).await;
                 regions.iter().for_each(|region| pacer.forget(*region));
                 match finished {
@@ -209,7 +209,7 @@ impl<D: BlockDevice> Pool<D> {
             running.run(pending()).await;
         }
         drop(running);
-        self.copy_ended(volume, clock.now(), lost, failure, pacer.is_stopped());
+        self.copy_ended(volume, self.clock.now(), lost, failure, pacer.is_stopped());
     }
 
     /// Whether an operator paused the job, and the resync.
@@ -286,16 +286,13 @@ impl<D: BlockDevice> Pool<D> {
     /// Ends the job of a volume when everything is copied.
     pub(super) async fn end_job(&self, volume: &Arc<Volume<D>>) {
         let outcome = self.finish_job(volume).await;
-        let clock = self.snapshot().await.devices.values().next().cloned();
         let mut known = self.keeper.volume(volume.uuid());
         match outcome {
             Ok(true) => known.gets_on(),
             Ok(false) => {}
             Err(error) => {
                 tracing::warn!(volume = volume.record().name, %error, "a job cannot end yet");
-                if let Some(clock) = clock {
-                    known.finish.failed(clock.now());
-                }
+                known.finish.failed(self.clock.now());
                 known.stall = Some(Stall {
                     reason: error.to_string(),
                     ranges: Vec::new(),
@@ -311,7 +308,7 @@ async fn step_of<D: BlockDevice>(
     volume: &Volume<D>,
     region: u32,
     step: Step,
-    pacer: &Arc<Pacer<D>>,
+    pacer: &Arc<Pacer>,
 ) -> Ended {
     let failed = |error: SyncError| Ended::Failed(region, error.to_string());
     match step {

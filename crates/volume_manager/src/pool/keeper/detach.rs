@@ -145,13 +145,13 @@ impl<D: BlockDevice> Pool<D> {
     pub(in crate::pool) async fn detach_troubled(&self, volume: &Arc<Volume<D>>) {
         let plexes = self.change_plexes(volume).await;
         let snapshot = self.snapshot().await;
-        let Some(clock) = snapshot.devices.values().next().cloned() else {
+        if !snapshot.has_pool() {
             return;
-        };
+        }
         let mut all: BTreeMap<Uuid, Trouble> = BTreeMap::new();
         for _ in 0..ROUNDS {
             let record = volume.record();
-            all.extend(self.troubled(&snapshot, volume, &record, clock.now(), true));
+            all.extend(self.troubled(&snapshot, volume, &record, self.clock.now(), true));
             all.retain(|uuid, _| {
                 record
                     .plexes
@@ -179,7 +179,7 @@ impl<D: BlockDevice> Pool<D> {
                     // A region became stale elsewhere since the decision; or another plex has just come, and counts as
                     // soon as nobody uses an older layout. Decide again.
                     Err(DetachError::LastCopy { .. }) => {
-                        or(volume.drained(), clock.sleep(DECIDE_AGAIN)).await;
+                        or(volume.drained(), self.clock.sleep(DECIDE_AGAIN)).await;
                         continue;
                     }
                 }
@@ -199,18 +199,18 @@ impl<D: BlockDevice> Pool<D> {
                             }
                         }
                         if volume.mark_stale(plex, &regions).await.is_err() {
-                            self.no_other_copy(volume, plex, &trouble, clock.now());
+                            self.no_other_copy(volume, plex, &trouble, self.clock.now());
                         }
                     }
                     Decision::LastCopy => {
-                        self.no_other_copy(volume, plex, &trouble, clock.now());
+                        self.no_other_copy(volume, plex, &trouble, self.clock.now());
                     }
                 }
             }
         }
         // Logs that cannot be written, again and again: whoever waits gets an error rather than silence.
         for (plex, trouble) in &all {
-            self.no_other_copy(volume, *plex, trouble, clock.now());
+            self.no_other_copy(volume, *plex, trouble, self.clock.now());
         }
         self.keeper.wake();
     }
@@ -304,11 +304,7 @@ impl<D: BlockDevice> Pool<D> {
                 volume.last_copy(*plex);
             }
             self.config_trouble(&error);
-            let clock = self.snapshot().await.devices.values().next().cloned();
-            match clock {
-                Some(clock) => clock.sleep(COMMIT_AGAIN).await,
-                None => return,
-            }
+            self.clock.sleep(COMMIT_AGAIN).await;
         }
         volume.allow_writes();
         self.config_well();

@@ -177,8 +177,8 @@ impl Life {
                 moved |= !stood_still;
             }
         }
-        if moved && let Some(clock) = devices.first() {
-            clock.sleep(LEASE_IS_OVER).await;
+        if moved {
+            self.clock.sleep(LEASE_IS_OVER).await;
         }
         Ok(had)
     }
@@ -203,7 +203,7 @@ impl Life {
             }
         }
         let mark = mark_of(device).await;
-        device
+        self.clock
             .at_most(PATIENCE, self.write(pool, device, true))
             .await;
         Ok(Some(!mark.is_some_and(|mark| is_alive(&mark))))
@@ -261,9 +261,9 @@ impl<D: BlockDevice> Pool<D> {
             return vec![device];
         }
         let mut lost = self.strange_devices().await;
-        if let Some((_, device)) = lost.first() {
+        if !lost.is_empty() {
             // One that is being taken right now looks the same.
-            device.sleep(2 * PATIENCE).await;
+            self.clock.sleep(2 * PATIENCE).await;
             let still = self.strange_devices().await;
             lost.retain(|(uuid, _)| still.iter().any(|(other, _)| other == uuid));
         }
@@ -280,7 +280,7 @@ impl<D: BlockDevice> Pool<D> {
         let asking = devices.into_iter().map(|(uuid, device)| {
             boxed(async move {
                 let disk = device.bare().filter(|_| device.is_online())?;
-                let taken = device.at_most(PATIENCE, disk.is_taken_with(key)).await;
+                let taken = self.clock.at_most(PATIENCE, disk.is_taken_with(key)).await;
                 matches!(taken, Some(Ok(false))).then_some((uuid, device.clone()))
             })
         });
@@ -346,7 +346,7 @@ async fn take<D: BlockDevice>(
     let Some(disk) = device.bare() else {
         return Err(io::Error::other("the device has failed"));
     };
-    match device.at_most(PATIENCE, disk.take(key)).await {
+    match device.clock().at_most(PATIENCE, disk.take(key)).await {
         Some(Err(error))
             if error.kind() == io::ErrorKind::Unsupported && unreserved.admits(device.uuid()) =>
         {
@@ -381,7 +381,7 @@ async fn let_go<'a, D: BlockDevice>(devices: impl Iterator<Item = &'a Arc<Device
     let going = devices.map(|device| {
         boxed(async move {
             let Some(disk) = device.bare() else { return };
-            if let Some(Err(error)) = device.at_most(PATIENCE, disk.let_go(key)).await {
+            if let Some(Err(error)) = device.clock().at_most(PATIENCE, disk.let_go(key)).await {
                 tracing::warn!(path = device.path(), %error, "it stays taken");
             }
         })

@@ -78,9 +78,9 @@ impl<D: BlockDevice> Pool<D> {
         };
         let keys = self.change_keys(&volume).await;
         let snapshot = self.snapshot().await;
-        let Some(clock) = snapshot.devices.values().next().cloned() else {
+        if !snapshot.has_pool() {
             return;
-        };
+        }
         // A change of the replicas that was cut off, or a commit whose user does not come again: nothing can be changed there
         // until it is read again, and nobody else may do so for a long time.
         if region.is_unsettled() == Some(true) {
@@ -94,13 +94,13 @@ impl<D: BlockDevice> Pool<D> {
             if let Err(error) = settled {
                 let name = &volume.record().name;
                 tracing::debug!(volume = name, %error, "the keys cannot be read again yet");
-                known.keys.failed(clock.now());
+                known.keys.failed(self.clock.now());
                 return;
             }
             known.finish.worked();
         }
         let busy = async {
-            clock.sleep(BUSY).await;
+            self.clock.sleep(BUSY).await;
             None
         };
         let Some(Ok(mut health)) = or(async { Some(region.health_now().await) }, busy).await else {
@@ -126,7 +126,7 @@ impl<D: BlockDevice> Pool<D> {
             .keys
             .iter()
             .any(|keys| !members.contains(&keys.uuid) && !in_job(&keys.uuid));
-        let lost = self.note_lost_keys(&record, &health, clock.now());
+        let lost = self.note_lost_keys(&record, &health, self.clock.now());
         let unneeded = unneeded(&snapshot, &record);
         if well == health.len()
             && !leftover
@@ -143,7 +143,7 @@ impl<D: BlockDevice> Pool<D> {
             Ok(false) => {}
             Err(error) => {
                 tracing::debug!(volume = record.name, %error, "the keys could not be mended yet");
-                known.keys.failed(clock.now());
+                known.keys.failed(self.clock.now());
             }
         }
     }

@@ -30,7 +30,7 @@ use crate::notice::{NOTICE_OFFSET_BYTES, Notice};
 use crate::pool::{Pool, PoolError};
 use crate::standby;
 use block::join::{boxed, join_all};
-use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
+use block::{BlockDevice, Clock, IO_ALIGNMENT_BYTES, aligned_buffer};
 
 /// Between two writings of a mark.
 const RENEW_EVERY: Duration = Duration::from_secs(1);
@@ -54,6 +54,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 pub(in crate::pool) struct Life {
     /// `None`: it says nothing, since nobody else reaches its devices.
     me: Option<Server>,
+    pub(super) clock: Clock,
     /// What it takes devices with; 0 when it is no head.
     pub(super) key: AtomicU64,
     /// Who is to serve next; 0 for whoever comes.
@@ -75,12 +76,13 @@ pub(in crate::pool) struct Life {
 }
 
 impl Life {
-    pub(in crate::pool) fn new(me: Option<Server>, head: Option<Head>) -> Self {
+    pub(in crate::pool) fn new(me: Option<Server>, head: Option<Head>, clock: Clock) -> Self {
         let Head { key, still, alone } = head.unwrap_or_default();
         let lease = Arc::<Lease>::default();
         lease.limit(key != 0);
         Life {
             me,
+            clock,
             key: AtomicU64::new(key),
             heir: AtomicU64::new(0),
             still,
@@ -198,7 +200,7 @@ impl Life {
         if serving {
             *notice = self.write_notice(pool, &*disk, *notice).await;
         }
-        let begun = disk.now();
+        let begun = self.clock.now();
         let mark = Mark {
             server: me.clone(),
             pool,
@@ -231,7 +233,7 @@ impl Life {
         join_all(devices.iter().map(|device| {
             boxed(async move {
                 let writing = self.write(pool, device, serving);
-                device.at_most(PATIENCE, writing).await;
+                self.clock.at_most(PATIENCE, writing).await;
             })
         }))
         .await;
@@ -268,10 +270,10 @@ impl Life {
         if !found.is_empty() && found.iter().all(mine) {
             return Ok(all());
         }
-        let Some(clock) = devices.first() else {
+        if devices.is_empty() {
             return Ok(all());
-        };
-        clock.sleep(STANDS).await;
+        }
+        self.clock.sleep(STANDS).await;
         for device in devices {
             let Some(mark) = mark_of(device).await else {
                 continue;
@@ -308,14 +310,11 @@ impl Life {
     /// Renews the marks of devices, for ever.
     async fn renew<D: BlockDevice>(&self, pool: Uuid, devices: &[Arc<Device<D>>]) {
         let mut tasks = Tasks::new();
-        let Some(clock) = devices.first() else {
-            return std::future::pending().await;
-        };
         loop {
             for device in devices {
                 tasks.start(device.uuid(), self.write(pool, device, true));
             }
-            tasks.drive(clock.sleep(self.renew_every())).await;
+            tasks.drive(self.clock.sleep(self.renew_every())).await;
         }
     }
 
@@ -357,8 +356,8 @@ impl<D: BlockDevice> Pool<D> {
                 }
                 known = config.map(|config| (config.pool.uuid, devices));
             }
-            let clock = known.as_ref().and_then(|(_, devices)| devices.first());
-            let (Some((pool, devices)), Some(clock)) = (&known, clock) else {
+            let Some((pool, devices)) = known.as_ref().filter(|(_, devices)| !devices.is_empty())
+            else {
                 known = None;
                 tasks.drive(woken).await;
                 continue;
@@ -371,7 +370,7 @@ impl<D: BlockDevice> Pool<D> {
                     });
                 }
             }
-            tasks.drive(clock.sleep(self.life.renew_every())).await;
+            tasks.drive(self.clock.sleep(self.life.renew_every())).await;
         }
     }
 
@@ -390,7 +389,7 @@ impl<D: BlockDevice> Pool<D> {
 async fn look<D: BlockDevice>(device: &Device<D>) -> Option<Vec<u8>> {
     let disk = device.bare()?;
     let reading = disk.read_fresh(MARK_OFFSET_BYTES, aligned_buffer(IO_ALIGNMENT_BYTES));
-    let (result, buf) = device.at_most(SILENT, reading).await?;
+    let (result, buf) = device.clock().at_most(SILENT, reading).await?;
     result.ok()?;
     Some(buf[..MARK_BYTES].to_vec())
 }
@@ -429,8 +428,8 @@ async fn watch<D: BlockDevice>(
     }
     let mut still = 0;
     for _ in 0..MOST_LOOKS {
-        device.sleep(LOOK_EVERY).await;
-        let began = device.now();
+        device.clock().sleep(LOOK_EVERY).await;
+        let began = device.clock().now();
         let Some(sector) = look(device).await else {
             continue;
         };
@@ -443,7 +442,7 @@ async fn watch<D: BlockDevice>(
             let who = now.or(mark);
             return Err(who.map_or_else(|| maybe_served(device), |who| served(device, &who)));
         }
-        still += u32::from(device.now().saturating_sub(began) <= PROMPT);
+        still += u32::from(device.clock().now().saturating_sub(began) <= PROMPT);
         if still >= LOOKS {
             if let Some(mark) = &mark {
                 let (machine, path) = (name_of(mark), device.path());

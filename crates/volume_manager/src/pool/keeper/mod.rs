@@ -81,7 +81,7 @@ pub(super) struct Keeper<D> {
     pub(super) reports: Arc<Reports>,
     /// The devices as the last look found them.
     handles: ArcSwap<BTreeMap<Uuid, Arc<Device<D>>>>,
-    state: parking_lot::Mutex<State<D>>,
+    state: parking_lot::Mutex<State>,
     retired: parking_lot::Mutex<Vec<PendingFree<D>>>,
 }
 
@@ -125,6 +125,11 @@ pub(super) struct Snapshot<D> {
 }
 
 impl<D: BlockDevice> Snapshot<D> {
+    /// Not before the first device is added, nor after an export.
+    fn has_pool(&self) -> bool {
+        !self.devices.is_empty()
+    }
+
     pub(super) fn name(&self, device: Uuid) -> String {
         self.records
             .get(&device)
@@ -194,15 +199,15 @@ impl<D: BlockDevice> Pool<D> {
                 .store(Arc::new(snapshot.devices.clone()));
             self.scan(&snapshot, &mut tasks);
             let tick = async {
-                match snapshot.devices.values().next() {
-                    Some(clock) => clock.sleep(TICK).await,
-                    None => std::future::pending().await,
+                match snapshot.has_pool() {
+                    true => self.clock.sleep(TICK).await,
+                    false => std::future::pending().await,
                 }
             };
             tasks.run(or(tick, or(woken, reported))).await;
-            if let Some(clock) = snapshot.devices.values().next() {
+            if snapshot.has_pool() {
                 // However often something ends or calls: the keeper never takes a processor for itself.
-                tasks.drive(clock.sleep(BREATH)).await;
+                tasks.drive(self.clock.sleep(BREATH)).await;
             }
         }
     }

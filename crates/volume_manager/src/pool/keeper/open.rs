@@ -44,7 +44,7 @@ impl<D: BlockDevice> Pool<D> {
                 });
                 if named != fault {
                     let record = VolumeRecord::clone(&volume.record());
-                    *volume = Arc::new(Volume::faulted(record, volume.map(), named));
+                    *volume = Arc::new(volume.with_fault(record, named));
                 }
             }
         }

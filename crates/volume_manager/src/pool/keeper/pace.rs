@@ -12,10 +12,9 @@ use event_listener::Event;
 use futures_lite::future::or;
 use parking_lot::Mutex;
 
-use crate::device::Device;
 use crate::volume::ClientLoad;
 use crate::volume::regions::copy::Pace;
-use block::BlockDevice;
+use block::Clock;
 
 /// Chunk and chunks in flight while no client is active.
 const IDLE_CHUNK_BYTES: u64 = 512 * 1024;
@@ -101,24 +100,21 @@ enum Turn {
 }
 
 /// Gives permits to copy, for one volume.
-pub(crate) struct Pacer<D> {
-    clock: Arc<Device<D>>,
+pub(crate) struct Pacer {
+    clock: Clock,
     load: Box<dyn Fn() -> ClientLoad + Send + Sync>,
     state: Mutex<State>,
     changed: Event,
 }
 
 /// A chunk may be in flight; dropped when it is not any more.
-pub(crate) struct Permit<D: BlockDevice> {
-    pacer: Arc<Pacer<D>>,
+pub(crate) struct Permit {
+    pacer: Arc<Pacer>,
     began: Duration,
 }
 
-impl<D: BlockDevice> Pacer<D> {
-    pub(crate) fn new(
-        clock: Arc<Device<D>>,
-        load: Box<dyn Fn() -> ClientLoad + Send + Sync>,
-    ) -> Self {
+impl Pacer {
+    pub(crate) fn new(clock: Clock, load: Box<dyn Fn() -> ClientLoad + Send + Sync>) -> Self {
         let operations = load().operations;
         let done_at = clock.now();
         Pacer {
@@ -204,7 +200,7 @@ impl<D: BlockDevice> Pacer<D> {
     }
 
     /// Waits until a chunk of `bytes` may be copied; `None` after [`Pacer::stop`].
-    async fn next_permit(self: &Arc<Self>, bytes: u64) -> Option<Permit<D>> {
+    async fn next_permit(self: &Arc<Self>, bytes: u64) -> Option<Permit> {
         loop {
             let changed = self.changed.listen();
             match self.turn(bytes) {
@@ -222,10 +218,10 @@ impl<D: BlockDevice> Pacer<D> {
     }
 }
 
-impl<D: BlockDevice> Pace for Arc<Pacer<D>> {
-    type Permit = Permit<D>;
+impl Pace for Arc<Pacer> {
+    type Permit = Permit;
 
-    async fn permit(&self, bytes: u64) -> Option<Permit<D>> {
+    async fn permit(&self, bytes: u64) -> Option<Permit> {
         self.next_permit(bytes).await
     }
 
@@ -241,7 +237,7 @@ impl<D: BlockDevice> Pace for Arc<Pacer<D>> {
     }
 }
 
-impl<D: BlockDevice> Drop for Permit<D> {
+impl Drop for Permit {
     fn drop(&mut self) {
         let now = self.pacer.clock.now();
         let took = now.saturating_sub(self.began);
@@ -257,28 +253,11 @@ impl<D: BlockDevice> Drop for Permit<D> {
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    use uuid::Uuid;
-
     use super::*;
-    use block::simulation::{SimDevice, SimWorld};
-
-    fn clock(world: &SimWorld) -> Arc<Device<SimDevice>> {
-        let disk = world.add(16 << 20, 512);
-        Arc::new(Device::new(
-            Uuid::from_u128(1),
-            "d".into(),
-            "/d".into(),
-            disk,
-        ))
-    }
+    use block::simulation::SimWorld;
 
     /// Chunks of `chunk` that `pacer` lets through in `seconds`, each taking `took`.
-    async fn copied(
-        pacer: &Arc<Pacer<SimDevice>>,
-        clock: &Device<SimDevice>,
-        seconds: u64,
-        took: Duration,
-    ) -> u64 {
+    async fn copied(pacer: &Arc<Pacer>, clock: &Clock, seconds: u64, took: Duration) -> u64 {
         let end = clock.now() + Duration::from_secs(seconds);
         let mut bytes = 0;
         while clock.now() < end {
@@ -294,7 +273,7 @@ mod tests {
     #[test]
     fn a_rate_is_kept() {
         let world = SimWorld::seeded(1);
-        let clock = clock(&world);
+        let clock = world.clock();
         world.run(async {
             let pacer = Arc::new(Pacer::new(clock.clone(), Box::new(ClientLoad::default)));
             for rate in [300_000, 1 << 20, 50 << 20] {
@@ -312,7 +291,7 @@ mod tests {
     #[test]
     fn several_keep_to_one_rate_and_a_new_one_counts_at_once() {
         let world = SimWorld::seeded(4);
-        let clock = clock(&world);
+        let clock = world.clock();
         world.run(async {
             let rate = 10 << 20;
             let limit = Limit::new(rate);
@@ -346,7 +325,7 @@ mod tests {
     #[test]
     fn it_rests_while_clients_are_active_and_goes_on_after_them() {
         let world = SimWorld::seeded(2);
-        let clock = clock(&world);
+        let clock = world.clock();
         world.run(async {
             let operations = Arc::new(AtomicU64::new(0));
             let seen = operations.clone();
@@ -358,13 +337,13 @@ mod tests {
             let took = Duration::from_millis(1);
             let idle = copied(&pacer, &clock, 2, took).await;
             assert_eq!(pacer.chunk_bytes(), IDLE_CHUNK_BYTES);
-            let device = clock.clone();
+            let its_clock = clock.clone();
             let client = block::simulation::spawn({
                 let operations = operations.clone();
                 async move {
                     for _ in 0..40 {
                         operations.fetch_add(1, Ordering::SeqCst);
-                        device.sleep(Duration::from_millis(50)).await;
+                        its_clock.sleep(Duration::from_millis(50)).await;
                     }
                 }
             });
@@ -383,7 +362,7 @@ mod tests {
     #[test]
     fn so_many_chunks_are_in_flight_and_no_more() {
         let world = SimWorld::seeded(3);
-        let clock = clock(&world);
+        let clock = world.clock();
         world.run(async {
             let pacer = Arc::new(Pacer::new(clock, Box::new(ClientLoad::default)));
             let mut held = Vec::new();

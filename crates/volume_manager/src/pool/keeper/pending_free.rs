@@ -112,6 +112,6 @@ impl<D: BlockDevice> Pool<D> {
 /// Waits until nothing is in flight on a device that somebody gave up.
 pub(in crate::pool) async fn wait_until_quiet<D: BlockDevice>(device: &Device<D>) {
     while device.abandoned() > 0 {
-        device.sleep(LOOK_AGAIN).await;
+        device.clock().sleep(LOOK_AGAIN).await;
     }
 }

@@ -55,10 +55,10 @@ pub(super) enum Key {
 
 impl<D: BlockDevice> Pool<D> {
     pub(super) fn scan<'a>(&'a self, snapshot: &Snapshot<D>, tasks: &mut Tasks<'a, Key>) {
-        let Some(clock) = snapshot.devices.values().next() else {
+        if !snapshot.has_pool() {
             return;
-        };
-        let now = clock.now();
+        }
+        let now = self.clock.now();
         self.note_reports(now);
         if self.keeper.state.lock().closing {
             return;

@@ -79,7 +79,8 @@ pub(in crate::pool) struct Stall {
 }
 
 /// What the keeper knows of a volume. Others speak to it through [`Keeper`].
-pub(super) struct VolumeKeeper<D> {
+#[derive(Default)]
+pub(super) struct VolumeKeeper {
     /// Held by whoever changes which plexes there are or which of them take part.
     pub(super) plexes_change: Arc<Mutex<()>>,
     /// Held by whoever changes which replicas of the keys there are, from the look at the members to the commit of the
@@ -94,7 +95,7 @@ pub(super) struct VolumeKeeper<D> {
     pub(super) drained: Option<Arc<VolumeRecord>>,
     /// Detached plexes, and when to attach them again.
     pub(super) attach: BTreeMap<Uuid, Backoff>,
-    pub(super) pacer: Option<Arc<Pacer<D>>>,
+    pub(super) pacer: Option<Arc<Pacer>>,
     pub(super) copy: Backoff,
     pub(super) stall: Option<Stall>,
     /// The stall was told of.
@@ -114,39 +115,12 @@ pub(super) struct VolumeKeeper<D> {
     pub(super) keys_lost: BTreeMap<Uuid, Duration>,
 }
 
-impl<D> VolumeKeeper<D> {
+impl VolumeKeeper {
     /// The job of the volume, or its end, is not held up by anything.
     pub(super) fn gets_on(&mut self) {
         self.finish.worked();
         self.stall = None;
         self.stall_told = false;
-    }
-}
-
-impl<D> Default for VolumeKeeper<D> {
-    fn default() -> Self {
-        VolumeKeeper {
-            plexes_change: Arc::default(),
-            keys_change: Arc::default(),
-            keys_refused: BTreeSet::new(),
-            trouble: BTreeMap::new(),
-            hopeless: BTreeMap::new(),
-            drained: None,
-            attach: BTreeMap::new(),
-            pacer: None,
-            copy: Backoff::default(),
-            stall: None,
-            stall_told: false,
-            finish: Backoff::default(),
-            resync_paused: false,
-            resync_rate: None,
-            resync_bytes: None,
-            sweep_at: Duration::ZERO,
-            intents_at: Duration::ZERO,
-            keys: Backoff::default(),
-            keys_at: Duration::ZERO,
-            keys_lost: BTreeMap::new(),
-        }
     }
 }
 
@@ -171,8 +145,9 @@ pub(super) struct DeviceKeeper {
 }
 
 /// Everything.
-pub(super) struct State<D> {
-    pub(super) volumes: BTreeMap<Uuid, VolumeKeeper<D>>,
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) volumes: BTreeMap<Uuid, VolumeKeeper>,
     pub(super) devices: BTreeMap<Uuid, DeviceKeeper>,
     /// Rates that the jobs which empty a device keep to together, by device and rate.
     limits: BTreeMap<(Uuid, u64), Weak<Limit>>,
@@ -183,20 +158,7 @@ pub(super) struct State<D> {
     pub(super) closing: bool,
 }
 
-impl<D> Default for State<D> {
-    fn default() -> Self {
-        State {
-            volumes: BTreeMap::new(),
-            devices: BTreeMap::new(),
-            config_lost: false,
-            closing: false,
-            limits: BTreeMap::new(),
-            config_at: Duration::ZERO,
-        }
-    }
-}
-
-impl<D> State<D> {
+impl State {
     /// The limit of a rate for the job of a volume, or its resynchronization. Jobs that empty one device at the same rate share
     /// it: the rate is the operator's for all of them.
     pub(super) fn limit(&mut self, record: &VolumeRecord, rate: Option<u64>) -> Option<Arc<Limit>> {

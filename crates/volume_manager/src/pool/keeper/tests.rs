@@ -54,7 +54,7 @@ pub(super) fn source(world: &SimWorld, disk: usize) -> DeviceSource<SimDevice> {
 
 pub(super) async fn open(world: &SimWorld, disks: &[usize]) -> (TestPool, Arc<EventList>) {
     let sources = disks.iter().map(|disk| source(world, *disk)).collect();
-    let pool = Arc::new(Pool::open(sources, BOOT).await.unwrap());
+    let pool = Arc::new(Pool::open(sources, BOOT, world.clock()).await.unwrap());
     (pool.clone(), watch(&pool))
 }
 
@@ -75,7 +75,7 @@ pub(super) async fn pool(world: &SimWorld, mib: &[u64]) -> (TestPool, Arc<EventL
     for size in mib {
         world.add(size * MIB, 512);
     }
-    let pool = Arc::new(Pool::open(Vec::new(), BOOT).await.unwrap());
+    let pool = Arc::new(Pool::open(Vec::new(), BOOT, world.clock()).await.unwrap());
     let events = watch(&pool);
     for disk in 0..mib.len() {
         add(&pool, world, disk).await;
@@ -106,7 +106,7 @@ pub(super) fn request(name: &str, mib: u64, mirrors: usize, on: &[&str]) -> Crea
 
 /// Sleeps until `is` holds, for at most `seconds` of virtual time.
 pub(super) async fn until(world: &SimWorld, seconds: u64, what: &str, is: impl Fn() -> bool) {
-    let clock = world.device(0);
+    let clock = world.clock();
     for _ in 0..seconds * 20 {
         if is() {
             return;
@@ -123,7 +123,7 @@ pub(super) async fn event(
     what: &str,
     is: impl Fn(&PoolEvent) -> bool,
 ) {
-    let clock = world.device(0);
+    let clock = world.clock();
     for _ in 0..4000 {
         if events.any(&is) {
             return;
@@ -332,7 +332,7 @@ impl Client {
         for writer in 0..writers {
             let client = self.clone();
             let world = world.clone();
-            let clock = world.device(0);
+            let clock = world.clock();
             spawn(async move {
                 while !client.stop.get() {
                     let blocks = client.limit.get() / writers;

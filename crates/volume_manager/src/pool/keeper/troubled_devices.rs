@@ -36,7 +36,7 @@ impl<D: BlockDevice> Pool<D> {
                 if let Err(error) = self.device_down(uuid, &reason).await {
                     self.config_trouble(&error);
                     self.keeper.device(uuid).suspect = Some(reason);
-                    device.sleep(Duration::from_secs(1)).await;
+                    self.clock.sleep(Duration::from_secs(1)).await;
                     return;
                 }
             } else if !device.is_online() && !told {
@@ -83,7 +83,7 @@ impl<D: BlockDevice> Pool<D> {
         let answers = device.is_online()
             && device.abandoned() == 0
             && matches!(device.within(PROBE, label::read(device)).await, Some(Ok(_)));
-        let now = device.now();
+        let now = self.clock.now();
         let mut known = self.keeper.device(uuid);
         if answers {
             known.hung_since = None;

@@ -70,7 +70,7 @@ impl<D: BlockDevice> Keeper<D> {
     // ---- volumes
 
     /// What is known of a volume. The caller asks for nothing else meanwhile.
-    pub(super) fn volume(&self, volume: Uuid) -> MappedMutexGuard<'_, VolumeKeeper<D>> {
+    pub(super) fn volume(&self, volume: Uuid) -> MappedMutexGuard<'_, VolumeKeeper> {
         MutexGuard::map(self.state.lock(), |state| {
             state.volumes.entry(volume).or_default()
         })

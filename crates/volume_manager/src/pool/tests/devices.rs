@@ -324,7 +324,13 @@ fn the_whole_way_as_a_table() {
                     drop(pool);
                     // Its label says that it was larger.
                     let handle = world.device(2);
-                    let device = Device::new(Uuid::nil(), String::new(), String::new(), handle);
+                    let device = Device::new(
+                        Uuid::nil(),
+                        String::new(),
+                        String::new(),
+                        handle,
+                        world.clock(),
+                    );
                     let mut label = crate::label::read(&device).await.unwrap();
                     label.size_bytes = 64 * MIB;
                     crate::label::write(&device, &label).await.unwrap();

@@ -8,7 +8,7 @@ const ELSEWHERE: Uuid = Uuid::from_u128(0xe15e);
 
 async fn open_elsewhere(world: &SimWorld, disks: &[usize]) -> Result<Pool<SimDevice>, PoolError> {
     let sources = disks.iter().map(|disk| source(world, *disk)).collect();
-    Pool::open(sources, ELSEWHERE).await
+    Pool::open(sources, ELSEWHERE, world.clock()).await
 }
 
 async fn keys(pool: &Pool<SimDevice>, volume: &str) -> State {
@@ -139,7 +139,7 @@ fn a_crash_at_any_moment_of_a_handover() {
                 let images = (0..3).map(|disk| world.image(disk)).collect();
                 let world = world.with_images(images);
                 let sources = (0..3).map(|disk| source(&world, disk)).collect();
-                let pool = Pool::open(sources, boot).await.unwrap();
+                let pool = Pool::open(sources, boot, world.clock()).await.unwrap();
                 assert!(!pool.info().await.unwrap().handover);
                 let mut kept = Vec::new();
                 for volume in pool.volumes() {
@@ -186,7 +186,7 @@ fn the_mark_goes_after_the_last_stamp() {
         block_on(async {
             // Looked at with the boot identity of the export: it stamps nothing by itself where the stamp is that.
             let sources: Vec<_> = (0..3).map(|disk| source(&world, disk)).collect();
-            let pool = Pool::open(Vec::new(), BOOT).await.unwrap();
+            let pool = Pool::open(Vec::new(), BOOT, world.clock()).await.unwrap();
             let marked = read_config(&world).await.pool.handover;
             pool.import(sources).await.unwrap();
             let kept: Vec<bool> = {
@@ -215,6 +215,7 @@ async fn read_config(world: &SimWorld) -> Config {
             String::new(),
             String::new(),
             world.device(disk),
+            world.clock(),
         );
         let label = crate::label::read(&device).await.unwrap();
         pool = label.pool;

@@ -19,7 +19,7 @@ fn a_volume_that_is_deleted_while_it_grows_stays_deleted() {
             let (grow, delete) = zip(pool.volume_grow("v", 30 * MIB), async {
                 // At any moment of it.
                 let wait = std::time::Duration::from_micros(100 * seed);
-                world.device(0).sleep(wait).await;
+                world.clock().sleep(wait).await;
                 pool.volume_delete("v").await
             })
             .await;
@@ -61,7 +61,7 @@ fn a_volume_does_not_grow_twice_at_once() {
         );
         pool.volume_grow("v", 31 * MIB).await.unwrap();
         // One that is given up half-way is not in the way of others, once what it had begun has ended.
-        let clock = world.device(0);
+        let clock = world.clock();
         let late = async {
             clock.sleep(std::time::Duration::from_micros(50)).await;
             Ok(())
@@ -106,14 +106,11 @@ fn a_change_does_not_wait_for_zeroes_of_another() {
             let pool = pool.clone();
             simulation::spawn(async move { pool.volume_create(slow).await.map(drop) })
         };
-        let start = world.device(0).now();
-        world
-            .device(0)
-            .sleep(std::time::Duration::from_secs(1))
-            .await;
+        let start = world.clock().now();
+        world.clock().sleep(std::time::Duration::from_secs(1)).await;
         pool.grant("v", "*", Access::Rw).await.unwrap();
         pool.volume_grow("v", 5 * MIB).await.unwrap();
-        assert!(world.device(0).now() - start < std::time::Duration::from_secs(20));
+        assert!(world.clock().now() - start < std::time::Duration::from_secs(20));
         assert!(
             pool.volume("slow").is_err(),
             "it is not there before its zeroes are"

@@ -234,10 +234,7 @@ impl<D: BlockDevice> Volume<D> {
         };
         let buf = aligned_buffer((range.end - range.start) as usize);
         let read = layout.read(area, range.start, buf);
-        let Some(clock) = layout.clock() else {
-            return Read::Failed;
-        };
-        match clock.within(HANG_LIMIT, read).await {
+        match self.ask_plex(layout, plex.position, read).await {
             Some((Ok(()), buf)) => Read::Done(buf),
             Some((Err(_), _)) => Read::Failed,
             None => {
@@ -393,12 +390,11 @@ impl<D: BlockDevice> Volume<D> {
     /// A range that the first source has no storage for: zeroes that need not be read.
     async fn hole(&self, layout: &Layout<D>, sources: u8, range: &Range<u64>) -> Option<Found> {
         let index = sources.trailing_zeros() as usize;
-        let area = Area::Public {
-            plex: layout.plexes.get(index)?.position,
-        };
+        let plex = layout.plexes.get(index)?.position;
+        let area = Area::Public { plex };
         let length_bytes = range.end - range.start;
         let asked = layout.allocation(area, range.start, length_bytes);
-        let answer = layout.clock()?.within(HANG_LIMIT, asked).await?.ok()?;
+        let answer = self.ask_plex(layout, plex, asked).await?.ok()?;
         (!answer.allocated && answer.length_bytes >= length_bytes).then(|| Found {
             range: range.clone(),
             data: vec![0; length_bytes as usize].into(),

@@ -247,7 +247,7 @@ impl<D: BlockDevice> RegionTracker<D> {
                     result?;
                 }
                 (Turn::WaitFor(device), Some(listener)) => {
-                    let again = device.sleep(LOOK_AGAIN);
+                    let again = device.clock().sleep(LOOK_AGAIN);
                     futures_lite::future::or(listener, again).await;
                 }
                 (Turn::WaitFor(_), None) => {}

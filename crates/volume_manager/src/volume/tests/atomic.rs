@@ -37,7 +37,9 @@ fn after_a_power_cut_an_atomic_write_is_there_whole_or_not_at_all() {
                         device: world.device(disk),
                     })
                     .collect();
-                let pool = Pool::open(sources, Uuid::nil()).await.unwrap();
+                let pool = Pool::open(sources, Uuid::nil(), world.clock())
+                    .await
+                    .unwrap();
                 let volume = pool.volume("v").unwrap();
                 assert_eq!(volume.fault(), None);
                 let (result, found) = volume.read(at, BytesMut::zeroed(length)).await;
@@ -89,7 +91,9 @@ fn an_intent_that_stays_stops_writes_until_the_pool_is_opened_again() {
                     device: world.device(disk),
                 })
                 .collect();
-            let pool = Pool::open(sources, Uuid::nil()).await.unwrap();
+            let pool = Pool::open(sources, Uuid::nil(), world.clock())
+                .await
+                .unwrap();
             let volume = pool.volume("v").unwrap();
             let (_, found) = volume.read(0, BytesMut::zeroed(4096)).await;
             let expected = if fuse == 0 { 1 } else { 2 };
@@ -147,7 +151,9 @@ fn an_intent_that_stays_comes_to_its_end_without_a_restart() {
                         device: world.device(disk),
                     })
                     .collect();
-                let pool = Pool::open(sources, Uuid::nil()).await.unwrap();
+                let pool = Pool::open(sources, Uuid::nil(), world.clock())
+                    .await
+                    .unwrap();
                 let volume = pool.volume("v").unwrap();
                 let (result, found) = volume.read(at, BytesMut::zeroed(length)).await;
                 result.unwrap();

@@ -9,7 +9,6 @@ use super::lab::*;
 use super::model::{Model, content};
 use super::*;
 use crate::config::PlexState;
-use block::BlockDevice;
 use block::simulation::{self, Effect, Fault, Operations, Random, Stop};
 
 const VOLUME_BYTES: u64 = 3 * MIB;
@@ -102,7 +101,7 @@ impl Clients {
 
 /// Disk trouble, and what an operator and the keeper do about it later.
 async fn trouble(lab: Lab, volume: Arc<Volume<SimDevice>>, devices: Devices, clients: Rc<Clients>) {
-    let clock = lab.world.device(0);
+    let clock = lab.world.clock();
     loop {
         clock
             .sleep(Duration::from_micros(500 + clients.below(8000)))
@@ -175,7 +174,7 @@ async fn mend(lab: &Lab, volume: &Volume<SimDevice>, devices: &Devices) {
             device.bring_online(lab.world.device(disk), device.path());
         }
         while device.abandoned() > 0 {
-            device.sleep(Duration::from_millis(1)).await;
+            device.clock().sleep(Duration::from_millis(1)).await;
         }
     }
     let mut next = VolumeRecord::clone(&volume.record());
@@ -217,7 +216,7 @@ fn campaign(seed: u64, rounds: u32) -> (u32, u32) {
         let faults = random.within(0..3) > 0;
         lab.world.clone().run(async {
             let (devices, volume) = lab.volume(round == 0).await;
-            let clock = lab.world.device(0);
+            let clock = lab.world.clock();
             drop(simulation::spawn(
                 lab.clone().keep(volume.clone(), devices.clone()),
             ));
@@ -244,7 +243,7 @@ fn campaign(seed: u64, rounds: u32) -> (u32, u32) {
                 drop(simulation::spawn(trouble));
             }
             let sweeper = volume.clone();
-            let sweeps = lab.world.device(0);
+            let sweeps = lab.world.clock();
             drop(simulation::spawn(async move {
                 loop {
                     sweeps.sleep(Duration::from_millis(3)).await;

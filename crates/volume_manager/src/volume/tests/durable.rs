@@ -8,7 +8,9 @@ const BLOCKS: usize = 24;
 
 /// A pool on three disks with a volume `v` of one or two copies.
 async fn pool(world: &SimWorld, mirrors: usize, writes: Writes) -> Pool<SimDevice> {
-    let pool = Pool::open(Vec::new(), Uuid::nil()).await.unwrap();
+    let pool = Pool::open(Vec::new(), Uuid::nil(), world.clock())
+        .await
+        .unwrap();
     for disk in 0..3 {
         let device = world.add(16 * MIB, if disk == 0 { 4096 } else { 512 });
         let path = format!("/disk{disk}");
@@ -85,7 +87,9 @@ fn lost(mirrors: usize, writes: Writes, set: Option<Writes>) -> (usize, usize) {
                 path: format!("/disk{disk}"),
                 device: world.device(disk),
             });
-            let pool = Pool::open(sources.collect(), Uuid::nil()).await.unwrap();
+            let pool = Pool::open(sources.collect(), Uuid::nil(), world.clock())
+                .await
+                .unwrap();
             let volume = pool.volume("v").unwrap();
             let (result, found) = volume.read(0, BytesMut::zeroed(BLOCKS * SECTOR)).await;
             result.unwrap();

@@ -11,7 +11,6 @@ use crate::translate::Area;
 use crate::volume::regions::copy::Pace;
 use crate::volume::regions::{DetachError, RegionTracker, Regions};
 use crate::volume::reports::{Report, Reports};
-use block::BlockDevice;
 use block::simulation::Stop;
 
 pub(super) type Devices = BTreeMap<Uuid, Arc<Device<SimDevice>>>;
@@ -154,7 +153,13 @@ impl Lab {
             .map(|disk| {
                 let name = format!("d{disk}");
                 let device = self.world.device(disk);
-                let device = Device::new(disk_uuid(disk), name.clone(), name, device);
+                let device = Device::new(
+                    disk_uuid(disk),
+                    name.clone(),
+                    name,
+                    device,
+                    self.world.clock(),
+                );
                 (disk_uuid(disk), Arc::new(device))
             })
             .collect()
@@ -183,6 +188,7 @@ impl Lab {
                     "keys".into(),
                     "keys".into(),
                     SimWorld::default().add(2 * MIB, 512),
+                    self.world.clock(),
                 )),
                 offset_bytes: 0,
                 length_bytes: 1088 * 1024,
@@ -192,7 +198,8 @@ impl Lab {
         )
         .await
         .unwrap();
-        let volume = Volume::new(record, layout, region).with_reports(self.reports.clone());
+        let volume = Volume::new(record, layout, region, self.world.clock())
+            .with_reports(self.reports.clone());
         if !create {
             volume.replay_intents().await.unwrap();
         }
@@ -214,7 +221,7 @@ impl Lab {
 
     /// Commits a record: a crash comes before, after, or while nobody knows yet.
     pub(super) async fn commit(&self, record: &VolumeRecord) {
-        let clock = self.world.device(0);
+        let clock = self.world.clock();
         let pause = || Duration::from_micros(self.world.chance(0..1000));
         clock.sleep(pause()).await;
         *self.record.lock() = record.clone();
@@ -258,7 +265,7 @@ impl Lab {
                     // Nobody could be told: both have failed.
                     Err(DetachError::Logs(_)) => {
                         volume.last_copy(plex);
-                        let clock = self.world.device(0);
+                        let clock = self.world.clock();
                         clock.sleep(Duration::from_millis(10)).await;
                     }
                 }

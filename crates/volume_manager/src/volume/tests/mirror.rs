@@ -120,6 +120,33 @@ fn left_behind(plex: usize) {
 }
 
 #[test]
+fn a_hang_is_counted_for_the_device_that_hangs() {
+    for hung in [0, 1] {
+        let lab = Lab::new(2, &[512, 512], &[&[0], &[1]], 4 * MIB);
+        lab.world.run(async {
+            let (devices, volume) = lab.volume(true).await;
+            fill(&volume, 0, 4096, 1).await;
+            lab.world.hang(hung);
+            let hangs = |disk| devices[&disk_uuid(disk)].errors().hangs;
+            // Two at a time, so that both plexes are asked.
+            for at in (0..4 * MIB).step_by(MIB as usize / 4) {
+                zip(read(&volume, at, 4096), read(&volume, at, 4096)).await;
+            }
+            assert_eq!(hangs(1 - hung), 0);
+            assert!(hangs(hung) > 0);
+
+            let error = volume.flush_in_time(HANG_LIMIT).await.unwrap_err();
+            let name = devices[&disk_uuid(hung)].name();
+            assert_eq!(
+                error.to_string(),
+                format!("device {name}: flush failed: no answer within 5 s")
+            );
+            assert_eq!(hangs(1 - hung), 0);
+        });
+    }
+}
+
+#[test]
 fn a_read_that_begins_during_a_write_returns_what_was_written() {
     let lab = Lab::new(3, &[512, 512], &[&[0], &[1]], 4 * MIB);
     lab.world.run(async {
@@ -463,8 +490,7 @@ fn a_device_that_is_missing_at_open_is_detached_and_what_it_had_in_flight_is_sta
             // In flight at the crash: disk 0 has it, disk 1 has neither the data nor the dirty bit.
             lab.world.hang(1);
             let write = volume.write(0, vec![2; 4096].into());
-            let clock = lab.world.device(0);
-            use block::BlockDevice;
+            let clock = lab.world.clock();
             let wait = clock.sleep(Duration::from_millis(400));
             futures_lite::future::or(async { drop(write.await) }, wait).await;
         });
@@ -547,8 +573,8 @@ fn deleting_a_volume_ends_what_waits_for_a_plex() {
                     })
                 })
                 .collect();
-            let clock = lab.world.device(0);
-            block::BlockDevice::sleep(&*clock, 2 * HANG_LIMIT).await;
+            let clock = lab.world.clock();
+            clock.sleep(2 * HANG_LIMIT).await;
             assert!(!waiting[0].is_done() && !waiting[1].is_done());
             volume.close().await;
             for task in waiting {

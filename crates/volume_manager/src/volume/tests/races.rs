@@ -10,7 +10,6 @@ use super::*;
 use crate::config::PlexState;
 use crate::volume::regions::Regions;
 use crate::volume::regions::log_page::{LOG_BYTES, LOG_OFFSET};
-use block::BlockDevice;
 use block::simulation::{Effect, Fault, Operations, Stop, spawn};
 
 /// Where the first MiB of the volume is on each disk.
@@ -78,7 +77,7 @@ fn no_replay_undoes_what_was_answered_while_a_plex_was_about_to_leave() {
             lab.reports.listen().await;
             volume.begin_detach(&[plex_uuid(1)]).await.unwrap();
             // The commit takes its time, and then there is a crash.
-            lab.world.device(0).sleep(Duration::from_secs(2)).await;
+            lab.world.clock().sleep(Duration::from_secs(2)).await;
         };
         or(client, keeper).await;
     });
@@ -160,7 +159,7 @@ fn nothing_old_lands_after_a_write_to_the_only_plex_that_is_left() {
                     _ => drop(read(&there, 0, 4096).await),
                 }
             });
-            let clock = lab.world.device(0);
+            let clock = lab.world.clock();
             clock.sleep(Duration::from_millis(100)).await;
             let next = with(&volume, |plexes| drop(plexes.remove(0)));
             publish(&lab, &volume, &devices, next).await;
@@ -245,7 +244,7 @@ fn attaching_does_not_wait_for_a_write_that_waits_for_a_detach() {
         let (devices, volume) = lab.volume(true).await;
         lab.world.inject(1, on_changes(Effect::Hang(None), FIRST));
         let mut write = Box::pin(volume.write(0, vec![1; 4096].into()));
-        let clock = lab.world.device(0);
+        let clock = lab.world.clock();
         let wait = clock.sleep(Duration::from_millis(100));
         or(async { drop((&mut write).await) }, wait).await;
         lab.detach(&volume, &devices, &[plex_uuid(2)])
@@ -306,7 +305,7 @@ fn a_replay_is_missed_by_a_detached_plex() {
             let log = log..log + LOG_BYTES as u64;
             lab.world.inject(0, on_changes(Effect::Hang(None), log));
             let atomic = volume.write_atomic(0, vec![2; 4096].into());
-            let clock = lab.world.device(1);
+            let clock = lab.world.clock();
             let wait = clock.sleep(Duration::from_millis(500));
             or(async { drop(atomic.await) }, wait).await;
         });
@@ -333,7 +332,7 @@ fn an_error_waits_for_what_hangs_on_another_plex() {
         lab.world.inject(1, on_changes(Effect::Error, FIRST));
         lab.world.inject(2, on_changes(Effect::Hang(None), FIRST));
         let mut write = Box::pin(volume.write(0, vec![1; 4096].into()));
-        let clock = lab.world.device(0);
+        let clock = lab.world.clock();
         let keeper = async {
             clock.sleep(2 * HANG_LIMIT).await;
             volume.last_copy(plex_uuid(1));
@@ -357,7 +356,7 @@ fn a_write_that_failed_on_what_is_the_only_plex_now_is_answered() {
         let (devices, volume) = lab.volume(true).await;
         lab.world.inject(1, on_changes(Effect::Error, FIRST));
         let write = async { Some(volume.write(0, vec![1; 4096].into()).await.is_ok()) };
-        let clock = lab.world.device(0);
+        let clock = lab.world.clock();
         let removed = async {
             lab.reports.listen().await;
             let next = with(&volume, |plexes| drop(plexes.remove(0)));
@@ -446,7 +445,7 @@ fn a_write_that_reaches_only_a_copy_that_became_valid_is_done() {
         let next = with(&volume, back(1));
         lab.attach(&volume, &devices, next, &[]).await;
         volume.sync_region(0, &Unpaced).await.unwrap();
-        let clock = lab.world.device(0);
+        let clock = lab.world.clock();
         let hang = |seconds| Effect::Hang(Some(Duration::from_secs(seconds)));
         lab.world.inject(0, on_changes(Effect::Error, FIRST).once());
         lab.world.inject(1, on_changes(hang(10), FIRST).once());

@@ -98,9 +98,9 @@ async fn leave(branch: &mut Branch<'_>, away: &BTreeSet<usize>) -> Option<(Left,
         0 => Left::Torn,
         1 => {
             let moment = branch.random.below(60_000);
-            let late = branch.world.device(0);
+            let clock = branch.world.clock();
             let late = async {
-                late.sleep(Duration::from_micros(moment)).await;
+                clock.sleep(Duration::from_micros(moment)).await;
                 Left::Perhaps
             };
             or(export(&opened.pool, keeping), late).await
@@ -207,7 +207,7 @@ fn interrupted_import(branch: &mut Branch<'_>) {
             .collect();
         let boot = boot_id(branch.boot);
         let import = async {
-            drop(Pool::open(sources, boot).await);
+            drop(Pool::open(sources, boot, there.clock()).await);
         };
         or(import, branch_sleep(&there, branch.random.below(30_000))).await;
     });
@@ -215,5 +215,5 @@ fn interrupted_import(branch: &mut Branch<'_>) {
 }
 
 async fn branch_sleep(world: &block::simulation::SimWorld, micros: u64) {
-    world.device(0).sleep(Duration::from_micros(micros)).await;
+    world.clock().sleep(Duration::from_micros(micros)).await;
 }

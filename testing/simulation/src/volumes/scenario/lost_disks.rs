@@ -12,7 +12,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use block::BlockDevice as _;
 use volume_manager::DeviceSource;
 use volume_manager::config::DeviceRole;
 use volume_manager::label::COPY_OFFSETS_BYTES;
@@ -262,7 +261,7 @@ async fn keys_come(branch: &mut Branch<'_>, opened: &Opened, lost: &BTreeSet<usi
 }
 
 async fn second(branch: &Branch<'_>) {
-    branch.world.device(0).sleep(Duration::from_secs(1)).await;
+    branch.world.clock().sleep(Duration::from_secs(1)).await;
 }
 
 async fn weak_keys(branch: &Branch<'_>, opened: &Opened, lost: &BTreeSet<usize>) -> Option<String> {

@@ -12,7 +12,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use block::BlockDevice as _;
 use block::simulation::{SimDevice, SimWorld, Stop, Task, spawn};
 use random::Random;
 use uuid::Uuid;
@@ -123,7 +122,7 @@ impl Branch<'_> {
     async fn sleep(&mut self, longest: Duration) {
         let micros = self.random.below(longest.as_micros() as u64);
         self.world
-            .device(0)
+            .clock()
             .sleep(Duration::from_micros(micros))
             .await;
     }

@@ -9,7 +9,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use block::BlockDevice as _;
 use futures_lite::future::or;
 use volume_manager::DeviceSource;
 use volume_manager::config::DeviceRole;
@@ -40,7 +39,7 @@ pub(super) fn scenario(branch: &mut Branch<'_>) {
         branch.check(&opened).await;
         if interrupted {
             let moment = branch.random.below(20_000);
-            let clock = branch.world.device(0);
+            let clock = branch.world.clock();
             let late = async {
                 clock.sleep(Duration::from_micros(moment)).await;
             };
@@ -129,7 +128,7 @@ async fn keys_come(branch: &Branch<'_>, opened: &Opened) {
         if problem.is_empty() {
             return;
         }
-        let clock = branch.world.device(0);
+        let clock = branch.world.clock();
         clock.sleep(Duration::from_secs(1)).await;
     }
     violation(&format!("the keys do not come to the witness: {problem}"));
@@ -150,7 +149,7 @@ async fn leave(branch: &mut Branch<'_>, opened: &Opened) {
             branch.model.devices.remove("witness");
             return;
         }
-        let clock = branch.world.device(0);
+        let clock = branch.world.clock();
         clock.sleep(Duration::from_secs(1)).await;
     }
     // A volume whose operator wants its keys there, or with a job, keeps it.

@@ -74,7 +74,8 @@ impl Operations {
     /// Pool and identity of a device.
     fn identify(&self, entry: &Entry, disk: &Arc<Disk>) -> Result<(Uuid, Uuid), Failure> {
         let (path, disk) = (entry.path.display().to_string(), Arc::clone(disk));
-        let label = self.run(move || async move { standby::identify(path, disk).await })?;
+        let label =
+            self.run(move || async move { standby::identify(path, disk, reactor::clock()).await })?;
         label
             .map(|label| (label.pool, label.device))
             .map_err(|error| {

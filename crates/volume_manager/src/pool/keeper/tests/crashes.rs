@@ -27,7 +27,7 @@ const STORIES: [Story; 7] = [
 ];
 
 async fn tell(story: Story, pool: &TestPool, world: &SimWorld) {
-    let clock = world.device(0);
+    let clock = world.clock();
     match story {
         Story::AddMirror => {
             let on = names(&["d3"]);
@@ -102,7 +102,7 @@ fn one_crash(story: Story, seed: u64, stop: Stop) {
         client.load(&world, 3, Duration::from_micros(500));
         let generation = Rc::new(Cell::new(0));
         {
-            let (volume, generation, clock) = (volume.clone(), generation.clone(), world.device(0));
+            let (volume, generation, clock) = (volume.clone(), generation.clone(), world.clock());
             spawn(async move {
                 let region = volume.private_region().unwrap();
                 for next in 1.. {
@@ -119,7 +119,7 @@ fn one_crash(story: Story, seed: u64, stop: Stop) {
             spawn(async move { tell(story, &pool, &world).await })
         };
         let wait = Duration::from_micros(world.chance(0..700_000));
-        world.device(0).sleep(wait).await;
+        world.clock().sleep(wait).await;
         drop(told);
         (world.after(stop, seed), client, generation.get())
     });
@@ -154,7 +154,7 @@ fn one_crash(story: Story, seed: u64, stop: Stop) {
             if is_whole(&volume) {
                 break;
             }
-            world.device(0).sleep(Duration::from_millis(50)).await;
+            world.clock().sleep(Duration::from_millis(50)).await;
         }
         assert!(
             is_whole(&volume),
@@ -164,14 +164,14 @@ fn one_crash(story: Story, seed: u64, stop: Stop) {
             events.all()
         );
         client.stop();
-        world.device(0).sleep(Duration::from_secs(1)).await;
+        world.clock().sleep(Duration::from_secs(1)).await;
         assert_eq!(client.errors.get(), 0, "{:#?}", events.all());
         until(&world, 60, "whole", || is_whole(&volume)).await;
         plexes_are_the_same(&world, &pool, &volume).await;
         client.check_all().await;
         for _ in 0..60 {
             // What the keeper still does with keys may hold some for a while.
-            world.device(0).sleep(Duration::from_secs(1)).await;
+            world.clock().sleep(Duration::from_secs(1)).await;
             if space_adds_up(&pool).await.is_ok() {
                 break;
             }

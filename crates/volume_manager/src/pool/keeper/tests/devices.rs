@@ -26,7 +26,7 @@ fn a_device_that_dies_is_detached_without_an_error_and_resynchronized_when_it_is
             let client = Client::new(&volume);
             client.fill().await;
             client.load(&world, 4, PAUSE);
-            world.device(0).sleep(Duration::from_secs(1)).await;
+            world.clock().sleep(Duration::from_secs(1)).await;
             world.die(1);
             event(&world, &events, "detach", is_detached).await;
             event(
@@ -39,7 +39,7 @@ fn a_device_that_dies_is_detached_without_an_error_and_resynchronized_when_it_is
             let info = pool.device("d1").await.unwrap();
             assert!(info.failed.is_some());
             let before = client.writes.get();
-            world.device(0).sleep(Duration::from_secs(2)).await;
+            world.clock().sleep(Duration::from_secs(2)).await;
             assert!(client.writes.get() > before + 100, "the load goes on");
             assert_eq!(client.errors.get(), 0);
             // The keys found a third device long ago; those on d1 went elsewhere or wait.
@@ -48,7 +48,7 @@ fn a_device_that_dies_is_detached_without_an_error_and_resynchronized_when_it_is
             event(&world, &events, "attach", is_attached).await;
             until(&world, 60, "resync", || is_whole(&volume)).await;
             client.stop();
-            world.device(0).sleep(Duration::from_secs(1)).await;
+            world.clock().sleep(Duration::from_secs(1)).await;
             plexes_are_the_same(&world, &pool, &volume).await;
             client.check_all().await;
             assert_eq!(client.errors.get(), 0);
@@ -70,11 +70,11 @@ fn a_device_that_hangs_is_detached_and_taken_back_by_itself() {
             let client = Client::new(&volume);
             client.fill().await;
             client.load(&world, 4, PAUSE);
-            world.device(0).sleep(Duration::from_secs(1)).await;
+            world.clock().sleep(Duration::from_secs(1)).await;
             world.hang(0);
             event(&world, &events, "detach", is_detached).await;
             let before = client.writes.get();
-            world.device(1).sleep(Duration::from_secs(5)).await;
+            world.clock().sleep(Duration::from_secs(5)).await;
             assert!(client.writes.get() > before + 100, "the load goes on");
             assert!(!events.any(is_attached), "it still hangs");
             world.resume(0);
@@ -88,7 +88,7 @@ fn a_device_that_hangs_is_detached_and_taken_back_by_itself() {
             event(&world, &events, "attach", is_attached).await;
             until(&world, 120, "resync", || is_whole(&volume)).await;
             client.stop();
-            world.device(0).sleep(Duration::from_secs(1)).await;
+            world.clock().sleep(Duration::from_secs(1)).await;
             plexes_are_the_same(&world, &pool, &volume).await;
             client.check_all().await;
             assert_eq!(client.errors.get(), 0);
@@ -118,7 +118,7 @@ fn what_hangs_in_one_volume_holds_up_no_other() {
         }
         // The only copies of five volumes hang, in the middle of being copied.
         world.hang(4);
-        world.device(0).sleep(Duration::from_secs(30)).await;
+        world.clock().sleep(Duration::from_secs(30)).await;
         pool.volume_add_mirror("v", &names(&["d1"]), None)
             .await
             .unwrap();
@@ -312,7 +312,7 @@ fn keys_go_elsewhere_at_once_when_a_device_is_lost_and_are_repaired_when_it_come
         let hung: usize = spare[1..].parse().unwrap();
         world.hang(hung);
         region.commit(&keys(4)).await.unwrap();
-        world.device(0).sleep(Duration::from_secs(2)).await;
+        world.clock().sleep(Duration::from_secs(2)).await;
         world.resume(hung);
         event(&world, &events, "repaired", |event| {
             matches!(event, PoolEvent::KeysReplicaRepaired { device, .. } if device == spare)
@@ -369,14 +369,14 @@ fn a_witness_that_stayed_behind_is_replaced_and_one_that_is_not_needed_is_left()
         // Carried to another machine without the witness.
         let (pool, events) = open(&world, &[0, 1]).await;
         keep(&pool);
-        world.device(0).sleep(Duration::from_secs(5)).await;
+        world.clock().sleep(Duration::from_secs(5)).await;
         assert!(pool.witness_needed().await);
         pool.witness_add(source(&world, 3)).await.unwrap();
         event(&world, &events, "rebuilt", |event| {
             matches!(event, PoolEvent::KeysReplicaRebuilt { .. })
         })
         .await;
-        world.device(0).sleep(Duration::from_secs(5)).await;
+        world.clock().sleep(Duration::from_secs(5)).await;
         let gone = pool.witnesses_to_remove().await;
         assert_eq!(gone.len(), 1, "{gone:?}");
         assert!(gone[0].volumes.is_empty() && !gone[0].present, "{gone:?}");
@@ -390,7 +390,7 @@ fn a_witness_that_stayed_behind_is_replaced_and_one_that_is_not_needed_is_left()
                 pool.device_remove(&gone[0].name).await.unwrap();
                 return;
             }
-            world.device(0).sleep(Duration::from_secs(1)).await;
+            world.clock().sleep(Duration::from_secs(1)).await;
         }
         panic!("{:?} {:#?}", pool.witnesses_to_remove().await, events.all());
     });
@@ -413,7 +413,7 @@ fn of_two_witnesses_one_stays() {
             drop(pool);
             let (pool, _) = open(&world, &[0, 1]).await;
             keep(&pool);
-            let clock = world.device(0);
+            let clock = world.clock();
             clock.sleep(Duration::from_secs(5)).await;
             pool.witness_add(source(&world, 3)).await.unwrap();
             clock.sleep(Duration::from_secs(pause_s)).await;
@@ -456,7 +456,7 @@ fn one_device_after_the_other_fails_and_comes_back() {
             if seed != 30 {
                 client.load(&world, 3, PAUSE);
             }
-            let clock = world.device(1);
+            let clock = world.clock();
             for disk in [0, 2, 0] {
                 let name = format!("d{disk}");
                 pool.device_fail(&name).await.unwrap();
@@ -515,7 +515,7 @@ fn a_device_with_the_only_copy_comes_back_with_a_volume_that_is_opened_anew() {
             }
             client.flush().await;
             client.load(&world, 3, PAUSE);
-            world.device(2).sleep(Duration::from_millis(50)).await;
+            world.clock().sleep(Duration::from_millis(50)).await;
             // The device with the only copy of that loses a flush.
             world.fail(0, false, false, true);
             assert!(old.flush().await.is_err());
@@ -526,7 +526,7 @@ fn a_device_with_the_only_copy_comes_back_with_a_volume_that_is_opened_anew() {
             assert!(region.commit(&keys(8)).await.is_err());
             assert!(!client.write(3).await);
             client.stop();
-            world.device(2).sleep(Duration::from_secs(1)).await;
+            world.clock().sleep(Duration::from_secs(1)).await;
             let volume = pool.volume("v").unwrap();
             assert!(!Arc::ptr_eq(&old, &volume));
             assert_eq!(volume.fault(), None);
@@ -591,7 +591,7 @@ fn a_device_with_a_part_of_the_only_copy_comes_back_in_the_middle_of_a_resync() 
                 if let Ok(info) = pool.job_control("v", JobControl::Pause).await {
                     break info;
                 }
-                world.device(2).sleep(Duration::from_micros(500)).await;
+                world.clock().sleep(Duration::from_micros(500)).await;
             };
             assert_eq!(paused.to, ["d1"]);
             assert!(!is_whole(&old), "there is something left to copy");
@@ -599,11 +599,11 @@ fn a_device_with_a_part_of_the_only_copy_comes_back_in_the_middle_of_a_resync() 
             // Whoever flushes first finds out.
             drop(old.flush().await);
             while pool.device("d0").await.unwrap().online {
-                world.device(2).sleep(PAUSE).await;
+                world.clock().sleep(PAUSE).await;
             }
             world.fail(0, false, false, false);
             client.stop();
-            world.device(2).sleep(Duration::from_secs(1)).await;
+            world.clock().sleep(Duration::from_secs(1)).await;
             pool.device_online("d0", source(&world, 0)).await.unwrap();
             client.model.borrow_mut().power_failed();
             let volume = pool.volume("v").unwrap();

@@ -20,7 +20,7 @@ async fn keys_on(pool: &TestPool, volume: &str) -> Vec<String> {
 }
 
 async fn wait(world: &SimWorld, seconds: u64) {
-    world.device(0).sleep(Duration::from_secs(seconds)).await;
+    world.clock().sleep(Duration::from_secs(seconds)).await;
 }
 
 async fn no_job(world: &SimWorld, pool: &TestPool) {

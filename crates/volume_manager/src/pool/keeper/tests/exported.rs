@@ -26,7 +26,7 @@ fn what_was_free_before_an_export_is_left_alone_after_the_import() {
                 None
             };
             pool.export().await.unwrap();
-            let elsewhere = Pool::open(Vec::new(), Uuid::from_u128(0xe15e))
+            let elsewhere = Pool::open(Vec::new(), Uuid::from_u128(0xe15e), world.clock())
                 .await
                 .unwrap();
             elsewhere.import(vec![source(&world, 0)]).await.unwrap();
@@ -46,7 +46,7 @@ fn what_was_free_before_an_export_is_left_alone_after_the_import() {
             if let Some(late) = late {
                 pool.retire(late);
             }
-            world.device(0).sleep(Duration::from_secs(5)).await;
+            world.clock().sleep(Duration::from_secs(5)).await;
             client.again(&pool.volume("new").unwrap()).check_all().await;
         });
     }

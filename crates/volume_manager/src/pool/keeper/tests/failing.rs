@@ -80,7 +80,7 @@ fn a_device_with_the_majority_of_keys_is_failed_only_when_that_is_meant() {
             );
         }
         pool.device_online("d4", source(&world, 4)).await.unwrap();
-        let clock = world.device(0);
+        let clock = world.clock();
         clock.sleep(Duration::from_secs(30)).await;
         let found = one.private_region().unwrap().recover().await.unwrap();
         assert_eq!(found, keys(1));
@@ -112,7 +112,7 @@ fn the_second_of_two_devices_with_keys_is_refused_while_the_first_is_away() {
             if current().await {
                 break;
             }
-            world.device(0).sleep(Duration::from_secs(1)).await;
+            world.clock().sleep(Duration::from_secs(1)).await;
         }
         assert_eq!(losses(&pool, "d4").await, []);
     });
@@ -190,7 +190,7 @@ fn the_last_copy_that_answers_is_not_given_up() {
             let client = Client::new(&volume);
             client.fill().await;
             client.flush().await;
-            let clock = world.device(2);
+            let clock = world.clock();
             clock.sleep(Duration::from_secs(10)).await;
             // The configuration is looked at now and then, with reads: only what is written to fails.
             let broken = if hangs {

@@ -43,7 +43,7 @@ fn what_a_crash_took_does_not_come_back_from_the_first_mirror() {
                         let data = filled(block + 1);
                         volume.write(block * 64 * BLOCK, data).await.unwrap();
                         let pause = world.chance(0..150);
-                        world.device(0).sleep(Duration::from_micros(pause)).await;
+                        world.clock().sleep(Duration::from_micros(pause)).await;
                     }
                 }
             });
@@ -51,7 +51,7 @@ fn what_a_crash_took_does_not_come_back_from_the_first_mirror() {
                 .await
                 .unwrap();
             let moment = Duration::from_micros(world.chance(0..20_000));
-            world.device(0).sleep(moment).await;
+            world.clock().sleep(moment).await;
             drop(writer);
         });
         let after = world.after(Stop::PowerCut, seed);

@@ -27,7 +27,9 @@ pub(super) async fn prepare(world: &SimWorld) {
     for _ in 0..DISKS {
         world.add(64 * MIB, 512);
     }
-    let pool = Pool::open_as(Vec::new(), machine(99)).await.unwrap();
+    let pool = Pool::open_as(Vec::new(), machine(99), world.clock())
+        .await
+        .unwrap();
     let pool = Arc::new(pool);
     for disk in 0..DISKS {
         add(&pool, world, disk).await;
@@ -40,8 +42,12 @@ pub(super) async fn prepare(world: &SimWorld) {
 }
 
 /// Looks at the marks until it is this head's turn.
-pub(super) async fn turn(disks: &[Arc<SimDevice>], watch: &mut Watch) -> Takeover {
-    let clock = &disks[0];
+pub(super) async fn turn(
+    world: &SimWorld,
+    disks: &[Arc<SimDevice>],
+    watch: &mut Watch,
+) -> Takeover {
+    let clock = world.clock();
     loop {
         for (disk, handle) in disks.iter().enumerate() {
             let (device, begun) = (Uuid::from_u128(disk as u128), clock.now());
@@ -67,20 +73,20 @@ async fn take_over(world: &SimWorld, number: u64) -> TestPool {
     let mut watch = Watch::new(machine(number), number);
     watch.has_devices(DISKS);
     loop {
-        let Takeover { still, .. } = turn(&disks, &mut watch).await;
+        let Takeover { still, .. } = turn(world, &disks, &mut watch).await;
         let head = Head {
             key: number,
             still,
             alone: false,
         };
-        match Pool::open_as_head(sources(world), machine(number), head).await {
+        match Pool::open_as_head(sources(world), machine(number), head, world.clock()).await {
             Ok(pool) => return Arc::new(pool),
             Err(_) => {
                 let pause = Duration::from_millis(world.chance(200..3000));
                 watch.failed(world.time(), pause);
             }
         }
-        disks[0].sleep(Duration::from_millis(250)).await;
+        world.clock().sleep(Duration::from_millis(250)).await;
     }
 }
 
@@ -114,7 +120,7 @@ impl Serving {
         while let left = self.frozen_until.get().saturating_sub(self.world.time())
             && !left.is_zero()
         {
-            self.world.device(0).sleep(left).await;
+            self.world.clock().sleep(left).await;
         }
     }
 
@@ -224,7 +230,7 @@ impl Truth {
             pool.keep_document("test", "number", body).await.is_ok()
         });
         let late = async {
-            world.device(0).sleep(Duration::from_secs(5)).await;
+            world.clock().sleep(Duration::from_secs(5)).await;
             false
         };
         let noted = or(noting, late).await;
@@ -247,7 +253,7 @@ impl Truth {
                         _ => truth.recall(&world).await,
                     }
                     let pause = Duration::from_micros(world.chance(100..50_000));
-                    world.device(0).sleep(pause).await;
+                    world.clock().sleep(pause).await;
                 }
             }));
         }
@@ -273,7 +279,7 @@ impl Truth {
 
 /// A machine: it stands by, serves until its disks are another head's, begins anew.
 async fn machine_lives(world: SimWorld, truth: Rc<Truth>, number: u64) {
-    let clock = world.device(0);
+    let clock = world.clock();
     loop {
         let pool = take_over(&world, number).await;
         truth.takeovers.set(truth.takeovers.get() + 1);
@@ -297,7 +303,7 @@ async fn machine_lives(world: SimWorld, truth: Rc<Truth>, number: u64) {
 }
 
 pub(super) async fn something_happens(world: &SimWorld, truth: &Truth) {
-    let clock = world.device(0);
+    let clock = world.clock();
     let millis = |from, to| Duration::from_millis(world.chance(from..to));
     match world.chance(0..6) {
         0 | 1 => {
@@ -401,7 +407,7 @@ fn a_head_that_was_named_goes_on_at_once() {
             let world = world.clone();
             spawn(async move { (number, take_over(&world, number).await) })
         });
-        world.device(0).sleep(Duration::from_secs(10)).await;
+        world.clock().sleep(Duration::from_secs(10)).await;
         let opening = first.last_sign().0;
         first.leave_to(3);
         first.close().await.unwrap();
@@ -411,7 +417,7 @@ fn a_head_that_was_named_goes_on_at_once() {
         let (number, pool) = third.await;
         assert!(number == 3 && world.time() - began < Duration::from_secs(1));
         let _life = live(&pool);
-        world.device(0).sleep(Duration::from_secs(10)).await;
+        world.clock().sleep(Duration::from_secs(10)).await;
         assert_eq!(pool.last_sign().0, opening + 1);
         second.cancel();
     });
@@ -422,7 +428,9 @@ fn a_pool_is_shared_and_no_more() {
     let world = SimWorld::seeded(3);
     world.run(async {
         prepare(&world).await;
-        let pool = Pool::open_as(sources(&world), machine(1)).await.unwrap();
+        let pool = Pool::open_as(sources(&world), machine(1), world.clock())
+            .await
+            .unwrap();
         let pool = Arc::new(pool);
         let _life = live(&pool);
         pool.share(1).await.unwrap();
@@ -434,7 +442,7 @@ fn a_pool_is_shared_and_no_more() {
                 .await
                 .is_err()
         );
-        world.device(0).sleep(Duration::from_secs(5)).await;
+        world.clock().sleep(Duration::from_secs(5)).await;
         assert!(pool.lease().is_in_force(world.time()));
         // A disk that comes later is taken too, one that cannot be is not added.
         world.add(64 * MIB, 512);

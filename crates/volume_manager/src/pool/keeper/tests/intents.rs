@@ -35,7 +35,7 @@ fn a_volume_takes_writes_again_after_an_atomic_write_that_failed() {
                 }
                 world.clear_faults(0);
                 world.clear_faults(1);
-                world.device(2).sleep(Duration::from_secs(20)).await;
+                world.clock().sleep(Duration::from_secs(20)).await;
                 assert_eq!(volume.writes_refused(), None);
                 for block in 0..4 {
                     assert!(client.write(block).await, "{mirrors} {skip}");
@@ -78,11 +78,11 @@ fn a_device_that_is_brought_back_takes_what_was_stuck() {
             }
             refused += u32::from(volume.has_stuck_intents());
             world.clear_faults(0);
-            world.device(1).sleep(Duration::from_secs(5)).await;
+            world.clock().sleep(Duration::from_secs(5)).await;
             if !pool.device("d0").await.unwrap().online {
                 pool.device_online("d0", source(&world, 0)).await.unwrap();
             }
-            world.device(1).sleep(Duration::from_secs(5)).await;
+            world.clock().sleep(Duration::from_secs(5)).await;
             assert_eq!(pool.volume("v").unwrap().writes_refused(), None);
             let written = pool
                 .volume("v")

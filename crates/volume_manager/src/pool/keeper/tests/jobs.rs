@@ -42,9 +42,9 @@ fn mirrors_are_added_and_removed_under_load() {
         pool.volume_remove_mirror("v", WhichPlex::On("d0".into()))
             .await
             .unwrap();
-        world.device(0).sleep(Duration::from_secs(2)).await;
+        world.clock().sleep(Duration::from_secs(2)).await;
         client.stop();
-        world.device(0).sleep(Duration::from_secs(1)).await;
+        world.clock().sleep(Duration::from_secs(1)).await;
         assert_eq!(volume.record().plexes.len(), 1);
         client.check_all().await;
         assert_eq!(client.errors.get(), 0);
@@ -82,7 +82,7 @@ fn a_volume_migrates_with_its_keys_to_another_layout_under_load() {
             let generation = Rc::new(Cell::new(0));
             let fencing = {
                 let (volume, generation, clock) =
-                    (volume.clone(), generation.clone(), world.device(0));
+                    (volume.clone(), generation.clone(), world.clock());
                 spawn(async move {
                     let region = volume.private_region().unwrap();
                     for next in 1..60 {
@@ -105,7 +105,7 @@ fn a_volume_migrates_with_its_keys_to_another_layout_under_load() {
             event(&world, &events, "done", is_done).await;
             fencing.await;
             client.stop();
-            world.device(0).sleep(Duration::from_secs(2)).await;
+            world.clock().sleep(Duration::from_secs(2)).await;
             client.check_all().await;
             assert_eq!(client.errors.get(), 0);
             plexes_are_the_same(&world, &pool, &volume).await;
@@ -148,7 +148,7 @@ fn a_job_is_paused_resumed_slowed_and_cancelled() {
         pool.volume_add_mirror("v", &names(&["d1"]), rate)
             .await
             .unwrap();
-        let clock = world.device(0);
+        let clock = world.clock();
         clock.sleep(Duration::from_secs(6)).await;
         let info = pool.jobs().await.remove(0);
         assert_eq!(info.limit_bytes_per_second, rate);
@@ -225,7 +225,7 @@ fn a_device_is_evacuated_and_replaced_under_load() {
             if is_empty(&pool, "d0").await {
                 break;
             }
-            world.device(0).sleep(Duration::from_millis(100)).await;
+            world.clock().sleep(Duration::from_millis(100)).await;
         }
         assert!(is_empty(&pool, "d0").await, "{:#?}", events.all());
         until(&world, 60, "all whole", || {
@@ -251,7 +251,7 @@ fn a_device_is_evacuated_and_replaced_under_load() {
         for client in &clients {
             client.stop();
         }
-        world.device(2).sleep(Duration::from_secs(1)).await;
+        world.clock().sleep(Duration::from_secs(1)).await;
         for client in &clients {
             assert_eq!(client.errors.get(), 0);
             client.check_all().await;
@@ -300,7 +300,7 @@ fn a_dead_device_is_replaced_from_the_mirror() {
         .await;
         until(&world, 30, "whole", || is_whole(&volume)).await;
         client.stop();
-        world.device(1).sleep(Duration::from_secs(1)).await;
+        world.clock().sleep(Duration::from_secs(1)).await;
         assert_eq!(client.errors.get(), 0);
         plexes_are_the_same(&world, &pool, &volume).await;
         client.check_all().await;
@@ -325,7 +325,7 @@ fn when_the_only_source_dies_the_job_stalls_says_what_is_lost_and_goes_on_when_i
             ..Migrate::default()
         };
         pool.volume_migrate("v", request).await.unwrap();
-        world.device(1).sleep(Duration::from_secs(3)).await;
+        world.clock().sleep(Duration::from_secs(3)).await;
         world.fail(0, true, true, false);
         pool.job_control("v", JobControl::Rate(None)).await.unwrap();
         event(&world, &events, "stalled", |event| {
@@ -362,7 +362,7 @@ fn growing_and_punching_holes_while_a_mirror_is_added() {
         pool.volume_add_mirror("v", &names(&["d1"]), Some(2 * MIB))
             .await
             .unwrap();
-        world.device(0).sleep(Duration::from_secs(2)).await;
+        world.clock().sleep(Duration::from_secs(2)).await;
         volume.write_zeroes(4 * MIB, 3 * MIB, true).await.unwrap();
         for block in (4 * MIB / BLOCK) as usize..(7 * MIB / BLOCK) as usize {
             client.model.borrow_mut().zeroed(block);
@@ -371,7 +371,7 @@ fn growing_and_punching_holes_while_a_mirror_is_added() {
         pool.job_control("v", JobControl::Rate(None)).await.unwrap();
         event(&world, &events, "done", is_done).await;
         client.stop();
-        world.device(0).sleep(Duration::from_secs(1)).await;
+        world.clock().sleep(Duration::from_secs(1)).await;
         until(&world, 30, "whole", || is_whole(&volume)).await;
         assert_eq!(client.errors.get(), 0);
         plexes_are_the_same(&world, &pool, &volume).await;
@@ -430,7 +430,7 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
         let mut in_the_middle = 0;
         for delay_ms in 1..16 {
             let removing = {
-                let (pool, clock) = (pool.clone(), world.device(0));
+                let (pool, clock) = (pool.clone(), world.clock());
                 spawn(async move {
                     clock.sleep(Duration::from_millis(delay_ms)).await;
                     let any = WhichPlex::Any;
@@ -489,10 +489,10 @@ fn a_job_that_is_cancelled_while_its_end_waits_leaves_no_keys_that_the_record_do
             plexes.all(|plex| plex.is_attached() && volume.stale_count(plex.uuid) == 0)
         })
         .await;
-        world.device(0).sleep(Duration::from_secs(2)).await;
+        world.clock().sleep(Duration::from_secs(2)).await;
         drop(held);
         cancelling.await.unwrap();
-        world.device(0).sleep(Duration::from_secs(2)).await;
+        world.clock().sleep(Duration::from_secs(2)).await;
         let record = volume.record();
         assert_eq!((&record.job, record.plexes.len()), (&None, 1));
         let members = region.health_now().await.unwrap();
@@ -546,7 +546,7 @@ fn a_job_is_cancelled_after_keys_that_it_was_to_move_were_lost() {
             matches!(event, PoolEvent::KeysReplicaRebuilt { .. })
         })
         .await;
-        world.device(5).sleep(Duration::from_secs(5)).await;
+        world.clock().sleep(Duration::from_secs(5)).await;
         let record = volume.record();
         assert!(record.keys.iter().all(|keys| keys.uuid != lost.uuid));
         pool.job_control("v", JobControl::Cancel).await.unwrap();
@@ -572,7 +572,7 @@ fn a_job_begins_while_keys_come_to_the_new_disk() {
             let disk = world.disks();
             world.add(64 * MIB, 4096);
             add(&pool, &world, disk).await;
-            world.device(0).sleep(delay).await;
+            world.clock().sleep(delay).await;
             let before = keys();
             let begun = pool.volume_add_mirror("v", &names(&["d1"]), None).await;
             assert!(begun.is_ok(), "after {delay:?}: {begun:?}");

@@ -59,7 +59,7 @@ fn a_migration_leaves_no_fewer_copies_of_the_keys() {
             while volume.record().job.is_some() {
                 let health = region.health_now().await.unwrap();
                 assert!(health.len() >= 3, "{health:?}");
-                world.device(0).sleep(Duration::from_millis(1)).await;
+                world.clock().sleep(Duration::from_millis(1)).await;
             }
             let health = region.health_now().await.unwrap();
             let whole = |info: &crate::page_store::ReplicaInfo| {
@@ -91,7 +91,7 @@ fn a_change_of_the_keys_that_was_cut_off_goes_on() {
             region.is_unsettled() == Some(true)
         })
         .await;
-        world.device(0).sleep(Duration::from_secs(30)).await;
+        world.clock().sleep(Duration::from_secs(30)).await;
         assert!(volume.record().job.is_some());
         pool.device_online("d3", source(&world, 3)).await.unwrap();
         until(&world, 60, "the end of the job", || {
@@ -140,7 +140,7 @@ fn a_lost_replica_more_than_there_should_be_leaves() {
         let lost: usize = other.device_name[1..].parse().unwrap();
         world.die(lost);
         region.commit(&keys(1)).await.unwrap();
-        world.device(0).sleep(Duration::from_secs(60)).await;
+        world.clock().sleep(Duration::from_secs(60)).await;
         let health = region.health_now().await.unwrap();
         let whole = health
             .iter()
@@ -175,7 +175,7 @@ async fn until_current_on(world: &SimWorld, volume: &Volume<SimDevice>, devices:
         {
             return;
         }
-        world.device(0).sleep(Duration::from_millis(50)).await;
+        world.clock().sleep(Duration::from_millis(50)).await;
     }
     panic!("{:?}", region.health_now().await);
 }

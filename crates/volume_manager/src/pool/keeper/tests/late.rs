@@ -27,7 +27,7 @@ fn nothing_is_copied_to_where_the_copy_that_is_replaced_has_its_data() {
         let volume = pool.volume_create(striped).await.unwrap();
         let client = Client::new(&volume);
         client.fill().await;
-        let clock = world.device(0);
+        let clock = world.clock();
         clock.sleep(Duration::from_secs(10)).await;
         let columns = volume.record().plexes[1].columns.clone();
         let stays = columns[0].extents[0];
@@ -126,7 +126,7 @@ fn a_copy_that_could_not_be_taken_out_in_time_does_not_stay_half_way() {
         let hangs = Fault::new(Effect::Hang(None)).on(Operations::CHANGES);
         world.inject(1, hangs.range(log).once());
         assert!(client.write(0).await);
-        let clock = world.device(2);
+        let clock = world.clock();
         clock.sleep(Duration::from_secs(120)).await;
         world.resume(1);
         until(&world, 900, "whole", || is_whole(&volume)).await;

@@ -15,7 +15,9 @@ fn machine(name: &str, number: u128) -> Server {
 
 async fn open_as(world: &SimWorld, disks: &[usize], server: Server) -> Result<TestPool, PoolError> {
     let sources = disks.iter().map(|disk| source(world, *disk)).collect();
-    Ok(Arc::new(Pool::open_as(sources, server).await?))
+    Ok(Arc::new(
+        Pool::open_as(sources, server, world.clock()).await?,
+    ))
 }
 
 /// What a daemon runs; ends with the task.
@@ -32,7 +34,7 @@ async fn served(world: &SimWorld, disks: usize) -> (TestPool, Task<()>) {
         world.add(64 * MIB, 512);
         add(&pool, world, disk).await;
     }
-    world.device(0).sleep(Duration::from_secs(2)).await;
+    world.clock().sleep(Duration::from_secs(2)).await;
     (pool, life)
 }
 
@@ -59,7 +61,7 @@ fn what_a_machine_serves_no_other_one_takes() {
         let before: Vec<_> = (0..3).map(|disk| world.image(disk)).collect();
         refuses(open_as(&world, &[0, 1, 2], machine("stor2", 2)).await);
         refuses(open_as(&world, &[2, 1], machine("stor2", 2)).await);
-        refuses(Recovery::survey(vec![source(&world, 0)], None).await);
+        refuses(Recovery::survey(vec![source(&world, 0)], None, world.clock()).await);
 
         world.add(64 * MIB, 512);
         let other = open_as(&world, &[], machine("stor2", 2)).await.unwrap();
@@ -94,7 +96,7 @@ fn a_device_that_another_machine_serves_does_not_come_back() {
             loop {
                 stolen.counter += 1;
                 writer.overwrite(2, MARK_OFFSET_BYTES, &stolen.encode());
-                writer.device(0).sleep(Duration::from_secs(1)).await;
+                writer.clock().sleep(Duration::from_secs(1)).await;
             }
         });
         refuses(second.device_online("d2", source(&world, 2)).await);
@@ -135,7 +137,7 @@ fn a_stop_in_order_and_an_export_set_the_mark_free() {
             } else {
                 pool.leave().await;
             }
-            world.device(0).sleep(Duration::from_secs(5)).await;
+            world.clock().sleep(Duration::from_secs(5)).await;
             for disk in 0..3 {
                 assert!(!mark(&world, disk).unwrap().serving, "disk {disk}");
             }
@@ -159,7 +161,7 @@ fn of_several_machines_that_come_together_one_at_most_goes_on() {
                 let world = world.clone();
                 spawn(async move {
                     let delay = Duration::from_micros(world.chance(0..3000));
-                    world.device(0).sleep(delay).await;
+                    world.clock().sleep(delay).await;
                     let server = machine(&format!("stor{number}"), number);
                     let pool = open_as(&world, &[0, 1, 2], server).await;
                     pool.map(|pool| (live(&pool), pool))
@@ -183,7 +185,7 @@ fn a_device_that_hangs_is_left_alone_and_holds_up_no_mark() {
     world.run(async {
         let (pool, _life) = served(&world, 3).await;
         world.hang(0);
-        let clock = world.device(1);
+        let clock = world.clock();
         clock.sleep(Duration::from_secs(2)).await;
         let counters = || [1, 2].map(|disk| mark(&world, disk).unwrap().counter);
         let (before, waiting) = (counters(), world.device(0).in_flight());

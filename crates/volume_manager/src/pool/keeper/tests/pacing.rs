@@ -57,14 +57,14 @@ fn volumes_that_leave_a_device_share_the_rate() {
         let done = async || -> u64 { pool.jobs().await.iter().map(|job| job.done_bytes).sum() };
         let rate = Some(2 * MIB);
         assert_eq!(pool.device_evacuate("d0", rate).await.unwrap().len(), 4);
-        world.device(0).sleep(Duration::from_secs(10)).await;
+        world.clock().sleep(Duration::from_secs(10)).await;
         let all = done().await;
         assert!((15 * MIB..26 * MIB).contains(&all), "{all}");
         // One that gets another rate has it for itself.
         pool.job_control("b", JobControl::Rate(Some(4 * MIB)))
             .await
             .unwrap();
-        world.device(0).sleep(Duration::from_secs(2)).await;
+        world.clock().sleep(Duration::from_secs(2)).await;
         let more = done().await - all;
         assert!((9 * MIB..16 * MIB).contains(&more), "{more}");
     });
@@ -87,7 +87,7 @@ fn a_copy_of_large_regions_gets_on() {
             .unwrap();
         let mut before = 0;
         for _ in 0..4 {
-            world.device(0).sleep(Duration::from_secs(5)).await;
+            world.clock().sleep(Duration::from_secs(5)).await;
             let done = pool.jobs().await[0].done_bytes;
             let more = done - before;
             assert!((40 * MIB..60 * MIB).contains(&more), "{more}");

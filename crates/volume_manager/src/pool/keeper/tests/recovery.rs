@@ -12,7 +12,7 @@ async fn mirrored(world: &SimWorld) -> (TestPool, Client) {
     for mib in [64, 64, 32, 64, 32] {
         world.add(mib * MIB, 512);
     }
-    let pool = Arc::new(Pool::open(Vec::new(), BOOT).await.unwrap());
+    let pool = Arc::new(Pool::open(Vec::new(), BOOT, world.clock()).await.unwrap());
     add(&pool, world, 0).await;
     add(&pool, world, 1).await;
     pool.witness_add(source(world, 2)).await.unwrap();
@@ -34,7 +34,7 @@ async fn commit(volume: &Volume<SimDevice>, generation: u32) {
 
 async fn survey(world: &SimWorld, disks: &[usize]) -> Result<Recovery<SimDevice>, PoolError> {
     let sources = disks.iter().map(|disk| source(world, *disk)).collect();
-    Recovery::survey(sources, None).await
+    Recovery::survey(sources, None, world.clock()).await
 }
 
 /// Chooses the keys that `device` has, and serves the volume.
@@ -65,7 +65,11 @@ fn the_disk_that_is_left_goes_on_and_a_new_one_mirrors_it() {
             survey(&world, &[0, 2]).await.err(),
             Some(PoolError::NothingToRecover)
         ));
-        assert!(Pool::open(vec![source(&world, 0)], BOOT).await.is_err());
+        assert!(
+            Pool::open(vec![source(&world, 0)], BOOT, world.clock())
+                .await
+                .is_err()
+        );
 
         let recovery = survey(&world, &[0]).await.unwrap();
         let info = recovery.info().clone();
@@ -76,7 +80,9 @@ fn the_disk_that_is_left_goes_on_and_a_new_one_mirrors_it() {
         assert!(info.volumes[0].complete && info.volumes[0].missing == ["d1"]);
         drop(recovery);
         assert!(
-            Pool::open(vec![source(&world, 0)], BOOT).await.is_err(),
+            Pool::open(vec![source(&world, 0)], BOOT, world.clock())
+                .await
+                .is_err(),
             "looking changes nothing"
         );
 
@@ -138,7 +144,7 @@ fn what_comes_back_is_copied_to_and_never_believed() {
         let volume = choose_keys(&pool, "v", "d0").await;
         let client = client.again(&volume);
         client.check_all().await;
-        world.device(0).sleep(Duration::from_secs(10)).await;
+        world.clock().sleep(Duration::from_secs(10)).await;
         assert!(!is_whole(&volume), "not by itself");
         assert_eq!(pool.info().await.unwrap().config_members, 1);
 
@@ -162,7 +168,11 @@ fn what_comes_back_is_copied_to_and_never_believed() {
         // From here on it counts: both are needed.
         drop(pool);
         let world = world.after(Stop::Kill, 3);
-        assert!(Pool::open(vec![source(&world, 0)], BOOT).await.is_err());
+        assert!(
+            Pool::open(vec![source(&world, 0)], BOOT, world.clock())
+                .await
+                .is_err()
+        );
         let (pool, _) = open(&world, &[0, 1]).await;
         client.again(&pool.volume("v").unwrap()).check_all().await;
     });
@@ -241,7 +251,10 @@ fn crashes() {
         let mark = crash.mark;
         let world = world.with_images(crash.images);
         world.run(async {
-            if Pool::open(vec![source(&world, 0)], BOOT).await.is_err() {
+            if Pool::open(vec![source(&world, 0)], BOOT, world.clock())
+                .await
+                .is_err()
+            {
                 assert_eq!(mark, None);
                 before += 1;
                 let (pool, _) = open(&world, &[0, 1, 2]).await;

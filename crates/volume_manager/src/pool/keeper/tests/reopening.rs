@@ -29,7 +29,7 @@ async fn half_copied(world: &SimWorld, pool: &TestPool) -> Client {
     client.flush().await;
     pool.device_online("d1", source(world, 1)).await.unwrap();
     while pool.job_control("v", JobControl::Pause).await.is_err() {
-        world.device(2).sleep(Duration::from_micros(500)).await;
+        world.clock().sleep(Duration::from_micros(500)).await;
     }
     until(world, 30, "both take part", || {
         let record = old.record();
@@ -49,7 +49,7 @@ async fn lose_a_flush(world: &SimWorld, pool: &TestPool) {
     // With a majority elsewhere it is no error.
     drop(volume.private_region().unwrap().commit(&keys(1)).await);
     while pool.device("d0").await.unwrap().online {
-        world.device(2).sleep(Duration::from_millis(1)).await;
+        world.clock().sleep(Duration::from_millis(1)).await;
     }
     world.fail(0, false, false, false);
 }
@@ -72,7 +72,7 @@ fn a_write_that_is_stuck_does_not_reach_the_volume_that_is_opened_anew() {
                 let client = client.clone();
                 spawn(async move { client.write(block).await })
             };
-            world.device(2).sleep(Duration::from_millis(100)).await;
+            world.clock().sleep(Duration::from_millis(100)).await;
             if world.going_wrong(1) == 0 {
                 // Its error came before d1 was asked.
                 assert!(!writing.await);
@@ -117,7 +117,7 @@ fn a_flush_that_is_under_way_when_the_volume_closes_does_not_succeed() {
             let stop = Rc::new(Cell::new(false));
             let flushed = Rc::new(Cell::new(0));
             for _ in 0..4 {
-                let (volume, clock) = (client.volume.clone(), world.device(2));
+                let (volume, clock) = (client.volume.clone(), world.clock());
                 let (stop, flushed) = (stop.clone(), flushed.clone());
                 spawn(async move {
                     while !stop.get() {
@@ -126,7 +126,7 @@ fn a_flush_that_is_under_way_when_the_volume_closes_does_not_succeed() {
                     }
                 });
             }
-            world.device(2).sleep(Duration::from_secs(1)).await;
+            world.clock().sleep(Duration::from_secs(1)).await;
             world.forget(0);
             pool.device_online("d0", source(&world, 0)).await.unwrap();
             stop.set(true);
@@ -198,7 +198,7 @@ fn the_only_copy_of_a_volume_that_hangs_at_the_start_keeps_no_other_from_being_s
         // What was given up was a read; as long as it may be something else, the volume is not opened there.
         assert!(pool.volume_reopen("v").await.unwrap().fault().is_some());
         world.resume(0);
-        world.device(1).sleep(Duration::from_secs(1)).await;
+        world.clock().sleep(Duration::from_secs(1)).await;
         assert_eq!(pool.volume_reopen("v").await.unwrap().fault(), None);
     });
 }

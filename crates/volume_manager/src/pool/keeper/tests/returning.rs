@@ -35,7 +35,7 @@ fn the_configuration_does_not_outgrow_a_small_device_that_is_away() {
         );
         pool.device_online("d2", source(&world, 2)).await.unwrap();
         while !pool.device("d2").await.unwrap().config_current {
-            world.device(0).sleep(Duration::from_secs(1)).await;
+            world.clock().sleep(Duration::from_secs(1)).await;
         }
         let volume = pool.volume("small").unwrap();
         assert_eq!(volume.fault(), None);

@@ -28,7 +28,7 @@ fn writes_that_fail_in_two_ways_on_the_last_copy_have_their_end() {
         })
         .await;
         pool.job_control("v", JobControl::Pause).await.unwrap();
-        let clock = world.device(2);
+        let clock = world.clock();
         clock.sleep(Duration::from_secs(10)).await;
         let stale = volume.stale_of(fresh).unwrap();
         assert!(!stale.get(0) && !stale.get(1) && !stale.is_empty());
@@ -50,7 +50,7 @@ fn writes_that_fail_in_two_ways_on_the_last_copy_have_their_end() {
 
 /// Whether it ends within a minute.
 async fn ends<T>(world: &SimWorld, work: impl Future<Output = T>) -> bool {
-    let clock = world.device(2);
+    let clock = world.clock();
     let late = async {
         clock.sleep(Duration::from_secs(60)).await;
         false

@@ -44,7 +44,7 @@ fn a_start_that_cannot_record_a_new_path() {
         drop(pool);
         let mut sources: Vec<_> = [0, 1].iter().map(|disk| source(&world, *disk)).collect();
         sources[1].path = "/dev/sdq".into();
-        let pool = Arc::new(Pool::open(sources, BOOT).await.unwrap());
+        let pool = Arc::new(Pool::open(sources, BOOT, world.clock()).await.unwrap());
         pool.device_online("d0", source(&world, 0)).await.unwrap();
     });
 }
@@ -87,7 +87,7 @@ fn an_import_with_one_that_had_failed() {
         world.add(crate::pool::WITNESS_BYTES, 512);
         pool.witness_add(source(&world, 2)).await.unwrap();
         let client = filled_volume(&pool, request("v", 4, 2, &["d0", "d1"])).await;
-        world.device(0).sleep(Duration::from_secs(30)).await;
+        world.clock().sleep(Duration::from_secs(30)).await;
         pool.device_fail("d0").await.unwrap();
         pool.close().await.unwrap();
         pool.export().await.unwrap();

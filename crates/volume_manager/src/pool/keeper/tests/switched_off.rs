@@ -33,7 +33,7 @@ impl Machine {
 
     async fn pause(&self, millis: std::ops::Range<u64>) {
         let pause = Duration::from_millis(self.world.chance(millis));
-        self.world.device(0).sleep(pause).await;
+        self.world.clock().sleep(pause).await;
     }
 
     /// Opens a disk for a process of this boot.
@@ -87,7 +87,7 @@ impl Machine {
         watch.has_devices(DISKS);
         let disks: Vec<_> = (0..DISKS).map(|disk| self.device(boot, disk)).collect();
         let pool = loop {
-            let Takeover { still, alone } = turn(&disks, &mut watch).await;
+            let Takeover { still, alone } = turn(&self.world, &disks, &mut watch).await;
             if !alone {
                 match self.fence(all).await {
                     true => watch.others_are_off(),
@@ -105,7 +105,7 @@ impl Machine {
             };
             let (key, sources) = (self.number, (0..DISKS).map(source).collect());
             let head = Head { key, still, alone };
-            match Pool::open_as_head(sources, server.clone(), head).await {
+            match Pool::open_as_head(sources, server.clone(), head, self.world.clock()).await {
                 Ok(pool) => break Arc::new(pool),
                 Err(_) => watch.failed(self.world.time(), Duration::from_secs(1)),
             }
@@ -199,7 +199,7 @@ fn a_disk_that_others_cannot_be_kept_from_is_missing() {
                 alone,
                 ..Head::default()
             };
-            let opened = Pool::open_as_head(sources(&world), machine(1), head).await;
+            let opened = Pool::open_as_head(sources(&world), machine(1), head, world.clock()).await;
             opened.unwrap()
         };
         let pool = open(false).await;

@@ -38,13 +38,13 @@ fn whoever_cancels_without_a_quorum_is_answered() {
             assert!(took < Duration::from_secs(120), "{took:?}");
             world.resume(1);
             world.resume(2);
-            world.device(0).sleep(Duration::from_secs(90)).await;
+            world.clock().sleep(Duration::from_secs(90)).await;
             if volume.record().job.is_some() {
                 pool.job_control("v", JobControl::Cancel).await.unwrap();
             }
             assert_eq!(volume.record().plexes.len(), 1);
             for _ in 0..60 {
-                world.device(0).sleep(Duration::from_secs(1)).await;
+                world.clock().sleep(Duration::from_secs(1)).await;
             }
             assert_eq!(free_of(&pool).await, free);
             assert!(client.write(1).await);
@@ -95,7 +95,7 @@ fn a_job_is_not_cancelled_while_a_copy_cannot_be_taken_out() {
         assert_eq!(volume.record().plexes.len(), 3, "as it was");
         world.revive(1);
         pool.device_online("d1", source(&world, 1)).await.unwrap();
-        world.device(0).sleep(Duration::from_secs(10)).await;
+        world.clock().sleep(Duration::from_secs(10)).await;
         pool.job_control("v", JobControl::Cancel).await.unwrap();
         until(&world, 60, "whole", || is_whole(&volume)).await;
         assert_eq!(volume.record().plexes.len(), 2);
@@ -177,7 +177,7 @@ fn nobody_gets_the_space_of_a_removed_copy_while_a_write_may_land_there() {
             let volume = volume.clone();
             spawn(async move { volume.write(0, data(2)).await })
         };
-        world.device(0).sleep(Duration::from_millis(10)).await;
+        world.clock().sleep(Duration::from_millis(10)).await;
         // The header reaches one disk of three.
         for disk in [1, 2] {
             world.inject(disk, on_config(Effect::Error).after(1).once());
@@ -196,7 +196,7 @@ fn nobody_gets_the_space_of_a_removed_copy_while_a_write_may_land_there() {
         result.unwrap();
         assert!(block::is_zero(&found), "somebody else's write");
         let free = free_of(&pool).await;
-        world.device(0).sleep(Duration::from_secs(20)).await;
+        world.clock().sleep(Duration::from_secs(20)).await;
         assert!(free_of(&pool).await[1] > free[1], "now it is free");
     });
 }
@@ -239,7 +239,7 @@ fn a_job_that_is_cancelled_after_its_keys_were_moved_gives_them_back() {
             health.iter().map(|info| info.uuid).collect()
         };
         for _ in 0..100 {
-            world.device(0).sleep(Duration::from_millis(100)).await;
+            world.clock().sleep(Duration::from_millis(100)).await;
             if members().await == fresh {
                 break;
             }
@@ -296,7 +296,7 @@ fn a_deletion_that_is_found_later_holds_nobody_up() {
             let volume = volume.clone();
             spawn(async move { volume.write(0, vec![7; 4096].into()).await })
         };
-        world.device(0).sleep(Duration::from_millis(10)).await;
+        world.clock().sleep(Duration::from_millis(10)).await;
         delete_without_a_word(&pool, &world).await;
         let began = world.time();
         let other = pool.volume_create(request("w", 8, 1, &["d0"])).await;
@@ -308,7 +308,7 @@ fn a_deletion_that_is_found_later_holds_nobody_up() {
         let (result, found) = other.read(0, block::aligned_buffer(8 << 20)).await;
         result.unwrap();
         assert!(block::is_zero(&found), "somebody else's write");
-        world.device(0).sleep(Duration::from_secs(20)).await;
+        world.clock().sleep(Duration::from_secs(20)).await;
         assert_eq!(free_of(&pool).await, free, "its space is free");
     });
 }
@@ -336,7 +336,7 @@ fn keys_of_a_deleted_volume_that_land_late_land_on_nobodys() {
             let volume = volume.clone();
             spawn(async move { volume.private_region().unwrap().commit(&keys(1)).await })
         };
-        world.device(0).sleep(Duration::from_millis(10)).await;
+        world.clock().sleep(Duration::from_millis(10)).await;
         delete_without_a_word(&pool, &world).await;
         let other = pool.volume_create(request("w", 8, 1, &["d1"])).await;
         let other = other.unwrap();

@@ -1,0 +1,59 @@
+//! The time of those who wait for devices: the reactors' in the daemon, a virtual one in simulations.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A wait, driven by the thread that polls it. Its time counts from the first poll.
+pub type Wait<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
+
+/// Where a [`Clock`] has its time from.
+pub trait TimeSource: Send + Sync + 'static {
+    /// See [`Clock::now`].
+    fn now(&self) -> Duration;
+
+    /// See [`Clock::sleep`].
+    fn sleep(&self, duration: Duration) -> Wait<'_>;
+
+    /// See [`Clock::pause`].
+    fn pause(&self) -> Wait<'_> {
+        self.sleep(Duration::from_secs(1))
+    }
+}
+
+/// The clock of the runtime that drives devices. Clones show the same time.
+#[derive(Clone)]
+pub struct Clock(Arc<dyn TimeSource>);
+
+impl Clock {
+    /// The clock that shows the time of `source`.
+    pub fn new(source: impl TimeSource) -> Self {
+        Clock(Arc::new(source))
+    }
+
+    /// Time since some fixed moment; it never goes back.
+    pub fn now(&self) -> Duration {
+        self.0.now()
+    }
+
+    /// Waits for `duration`.
+    pub fn sleep(&self, duration: Duration) -> Wait<'_> {
+        self.0.sleep(duration)
+    }
+
+    /// Waits for a second or two. For those who will hardly ever wait to the end: it costs less to begin and to give up.
+    pub fn pause(&self) -> Wait<'_> {
+        self.0.pause()
+    }
+
+    /// Waits for anything for at most `limit`; `None` when it was given up. What is ready at once sets no timer.
+    pub async fn at_most<T>(&self, limit: Duration, waiting: impl Future<Output = T>) -> Option<T> {
+        let done = async { Some(waiting.await) };
+        let given_up = async {
+            self.sleep(limit).await;
+            None
+        };
+        futures_lite::future::or(done, given_up).await
+    }
+}
