@@ -305,7 +305,12 @@ fn client(programs: &Path, known: Client, seed: u64, arguments: &Arguments) -> R
         false => CLIENTS_LIMIT,
     };
     let finished = finish(&mut e2e, limit).context("the step hangs")?;
-    ensure!(finished.code == 0, "{}", tail(&finished.text(), 200));
+    ensure!(
+        finished.code == 0,
+        "{}{}",
+        finished.stderr,
+        tail(&finished.stdout, 200)
+    );
     let words = finished.stdout.lines().next_back();
     Ok(words.unwrap_or_default().to_owned())
 }

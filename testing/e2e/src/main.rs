@@ -72,7 +72,11 @@ fn main() -> ExitCode {
     match run(&Arguments::parse().command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{error:#}");
+            // First what went wrong: what is said around it has whole logs.
+            eprintln!("{}", error.root_cause());
+            for context in error.chain().rev().skip(1) {
+                eprintln!("in: {context}");
+            }
             ExitCode::FAILURE
         }
     }

@@ -203,13 +203,15 @@ pub fn signal(pid: u32, signal: Signal) -> Result<()> {
     Ok(kill_process(pid, signal)?)
 }
 
-/// Calls `probe` every 20 ms until it returns a value.
+/// Calls `probe` until it returns a value: every 20 ms, and less often where it takes long, so that what is waited for has
+/// the processors.
 ///
 /// # Errors
 /// When it has returned none within `limit`.
 pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Option<T>) -> Result<T> {
     let start = Instant::now();
     loop {
+        let begun = Instant::now();
         if let Some(value) = probe() {
             return Ok(value);
         }
@@ -218,7 +220,8 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Optio
             "waited {} s in vain for {what}",
             limit.as_secs()
         );
-        std::thread::sleep(Duration::from_millis(20));
+        let pause = begun.elapsed() * 3;
+        std::thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_millis(250)));
     }
 }
 

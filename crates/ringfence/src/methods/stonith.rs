@@ -249,8 +249,8 @@ mod tests {
     #[test]
     fn an_agent_that_hangs_is_killed_with_its_children() {
         let directory = tempfile::tempdir().unwrap();
-        let mark = directory.path().join("late");
-        let body = format!("(sleep 1; touch {}) & sleep 600", mark.display());
+        let lock = directory.path().join("lock");
+        let body = format!("flock {} sleep 600 & sleep 600", lock.display());
         let agent = agent(directory.path(), &body);
         let failure =
             fence(&agent, &Options::new(), "vm1", Duration::from_millis(300)).unwrap_err();
@@ -258,9 +258,10 @@ mod tests {
             matches!(failure, MethodFailure::TimedOut { .. }),
             "{failure}"
         );
-        // The group is gone when the call returns: nobody is left to touch the mark.
-        std::thread::sleep(Duration::from_millis(1500));
-        assert!(!mark.exists());
+        // A child that was left would keep the lock.
+        let lock = std::fs::File::create(lock).unwrap();
+        let is_free = || lock.try_lock().ok();
+        tools::process::wait_for("the lock", Duration::from_secs(120), is_free).unwrap();
     }
 
     #[test]

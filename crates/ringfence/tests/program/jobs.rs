@@ -2,9 +2,8 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
-use crate::common::Daemon;
+use crate::common::{Daemon, wait_until};
 use serde_json::json;
 
 /// Two devices, and the volume `v` on the first.
@@ -21,11 +20,9 @@ fn a_job_that_ended_before_anybody_waited_has_an_outcome() {
     let daemon = daemon();
     daemon.fails(5, &["job", "wait", "v"]);
     daemon.json(&["volume", "migrate", "v", "--to", "d2", "--detach"]);
-    let deadline = Instant::now() + Duration::from_secs(120);
-    while daemon.json(&["job", "list"]) != json!([]) {
-        assert!(Instant::now() < deadline, "the job does not end");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait_until("the end of the job", || {
+        daemon.json(&["job", "list"]) == json!([])
+    });
     daemon.json(&["volume", "rename", "v", "w"]);
     let done = daemon.json(&["job", "wait", "w"]);
     assert_eq!(

@@ -1,8 +1,8 @@
 //! A member without any other way to the head races, is answered and comes back through the mailbox alone.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::common::Daemon;
+use crate::common::{Daemon, wait_for};
 use bytes::Bytes;
 use fencing::SlotSet;
 use fencing::mailbox::{AnswerVerdict, CopyWrite, HEAD, HeadArea, MemberSlot, SlotClaim, Status};
@@ -79,14 +79,7 @@ impl Member {
 
     /// Waits until the head says what `look` finds.
     fn hears<T>(&mut self, what: &str, look: impl Fn(&HeadArea) -> Option<T>) -> T {
-        let deadline = Instant::now() + Duration::from_secs(120);
-        loop {
-            if let Some(found) = self.head().as_ref().and_then(&look) {
-                return found;
-            }
-            assert!(Instant::now() < deadline, "never heard: {what}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait_for(what, || self.head().as_ref().and_then(&look))
     }
 }
 
@@ -150,7 +143,7 @@ fn a_race_and_a_return_through_the_mailbox() {
     // The boot that was fenced stays fenced; the next one comes back.
     b.say(|said| said.wants_unfence = true);
     std::thread::sleep(Duration::from_millis(800));
-    assert!(b.head().unwrap().members[&1].fenced.is_some());
+    assert!(b.hears("anything", |head| Some(head.members[&1].fenced.is_some())));
     b.say(|said| said.incarnation = Uuid::new_v4());
     b.hears("that b has access again", |head| {
         head.members.get(&1)?.fenced.is_none().then_some(())

@@ -1,9 +1,7 @@
 //! The real daemon: layouts, mirrors, jobs, devices that fail, pools that move, keys that are lost. An initiator is
 //! logged in meanwhile, and must not notice.
 
-use std::time::{Duration, Instant};
-
-use crate::common::{Daemon, await_events, text};
+use crate::common::{Daemon, await_events, text, wait_until};
 use bytes::Bytes;
 use initiator::{Config, ReservationType, Session};
 use scsi::Lun;
@@ -86,14 +84,6 @@ fn wait(daemon: &Daemon, arguments: &[&str]) -> Value {
         assert!(line["progress"]["total_bytes"].is_u64(), "{line}");
     }
     last
-}
-
-fn eventually(what: &str, mut is: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(120);
-    while !is() {
-        assert!(Instant::now() < deadline, "{what} does not happen");
-        std::thread::sleep(Duration::from_millis(50));
-    }
 }
 
 fn names(value: &Value) -> Vec<&str> {
@@ -313,7 +303,7 @@ fn jobs_are_paused_limited_cancelled_and_outlive_the_daemon() {
     daemon.restart(&PORTAL);
     assert_eq!(show(&daemon)["state"], "paused", "also over a crash");
     daemon.json(&["job", "cancel", "v"]);
-    eventually("the end of the job", || {
+    wait_until("the end of the job", || {
         daemon.json(&["job", "list"]) == json!([])
     });
     assert_eq!(
@@ -361,7 +351,7 @@ fn a_device_fails_comes_back_and_is_evacuated() {
     fill(&mut vm, 8);
     let back = daemon.json(&["device", "online", "d2"]);
     assert_ne!(back["state"], "failed");
-    eventually("the resync", || {
+    wait_until("the resync", || {
         daemon.json(&["volume", "show", "v"])["health"] == "good"
     });
     assert_eq!(
@@ -445,7 +435,7 @@ fn a_pool_moves_to_another_daemon_with_volumes_grants_and_keys() {
         );
     }
     // It is there again at the next start, with a witness of its own.
-    eventually("a witness", || {
+    wait_until("a witness", || {
         let devices = new.json(&["device", "list"]);
         let mut devices = devices.as_array().unwrap().iter();
         devices.len() == 3 && devices.all(|device| device["state"] == "online")
@@ -482,7 +472,7 @@ fn either_of_two_disks_may_be_lost() {
         std::fs::rename(daemon.path("away"), daemon.path(lost)).unwrap();
         let device = lost.strip_suffix(".img").unwrap();
         daemon.json(&["device", "online", device]);
-        eventually("the resync", || {
+        wait_until("the resync", || {
             daemon.json(&["volume", "show", "v"])["health"] == "good"
         });
     }
@@ -514,7 +504,7 @@ fn a_dead_disk_with_the_only_copy_is_replaced_once_its_volume_is_given_up() {
     assert!(message.contains("ringfence volume delete v"), "{message}");
     daemon.json(&["volume", "delete", "v"]);
     wait(&daemon, &["device", "replace", "d1", "d3"]);
-    eventually("two whole copies", || {
+    wait_until("two whole copies", || {
         daemon.json(&["volume", "show", "mirror"])["health"] == "good"
     });
     daemon.fails(5, &["device", "show", "d1"]);

@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
@@ -12,8 +11,10 @@ use scsi::Lun;
 use serde_json::Value;
 
 use crate::context::Context;
+use crate::storage::lab::LIMIT;
 use crate::targets::ringfence::Ringfence;
 use crate::targets::{Target, loopback_portals};
+use tools::process::wait_for;
 
 /// The type of the reservations: who is not registered may not write.
 pub(super) const TYPE: ReservationType = ReservationType::WriteExclusiveRegistrantsOnly;
@@ -344,10 +345,7 @@ pub(super) fn last_record(areas: &[Vec<u8>]) -> u64 {
 
 /// Waits until `probe` gives true, or says what did not come true.
 pub(super) fn until(what: &str, mut probe: impl FnMut() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while !probe()? {
-        ensure!(Instant::now() < deadline, "it never came true: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    Ok(())
+    wait_for(what, LIMIT, || {
+        probe().map(|is| is.then_some(())).transpose()
+    })?
 }

@@ -1,7 +1,5 @@
 //! Fencing methods.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use initiator::Error;
 use iscsi::initiator::Fatal;
@@ -263,7 +261,6 @@ fn not_proven(lab: &Lab) -> Result<()> {
         .daemon
         .cli_json(&["fence", "pair", "b", "--method", "reservation"])?;
     ensure!(done["proven"] == "reservation", "{done}");
-    std::thread::sleep(Duration::from_millis(100));
     lab.daemon.cli_ok(&["unfence", "pair", "b"])?;
     Ok(())
 }

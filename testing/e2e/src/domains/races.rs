@@ -1,8 +1,5 @@
 //! Races of all outcomes, while every member writes records with sequence numbers.
 
-use std::thread;
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use scsi::Lun;
 use serde_json::{Value, json};
@@ -72,8 +69,7 @@ fn majority_beats_minority(lab: &Lab, nodes: Vec<Node>, luns: &[Lun]) -> Result<
         .into_iter()
         .zip(0..)
         .map(|(node, area)| Writer::start(node, area))
-        .collect();
-    thread::sleep(Duration::from_millis(300));
+        .collect::<Result<_>>()?;
     // Somebody who may read what the members write, and is none of them.
     let reader = initiator_of("reader");
     for volume in VOLUMES {
@@ -98,7 +94,7 @@ fn majority_beats_minority(lab: &Lab, nodes: Vec<Node>, luns: &[Lun]) -> Result<
         code == LOST && verdict["verdict"] == "lost" && verdict["fenced"] == json!(["c"]),
         "{code}: {verdict}"
     );
-    thread::sleep(Duration::from_millis(300));
+    writers[2].wait_until_refused()?;
     let mut ended = Vec::new();
     for writer in writers {
         ended.push(writer.end()?);

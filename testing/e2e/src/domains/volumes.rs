@@ -46,13 +46,12 @@ pub(super) fn run(lab: &mut Lab, seed: u64) -> Result<String> {
     );
 
     let mut observer = Node::observer(lab, "reader", &[late])?;
-    let writer = Writer::start(b, AREA);
-    std::thread::sleep(Duration::from_millis(200));
+    let writer = Writer::start(b, AREA)?;
     lab.daemon
         .cli_ok(&["domain", "volume", "add", "web", "late"])?;
     // From here on not one byte of b lands.
     let then = observer.area(AREA)?;
-    std::thread::sleep(Duration::from_millis(200));
+    writer.wait_until_refused()?;
     let (b, error) = writer.end()?;
     ensure!(
         matches!(error, Some(initiator::Error::Command(_))),

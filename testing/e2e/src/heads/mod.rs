@@ -40,6 +40,8 @@ const DEVICES: [&str; 3] = ["san0", "san1", "san2"];
 const RATE: &str = "6M";
 /// How long a head is frozen, where that is not left to chance.
 const FROZEN: Duration = Duration::from_secs(8);
+/// Nobody takes over from a head that is away for less than this: its lease.
+const SHORT: Duration = Duration::from_secs(2);
 /// The longest by chance, in seconds.
 const FROZEN_MAX_S: u64 = 60;
 /// How long everything may take to be well again after a round.
@@ -254,6 +256,18 @@ impl Cluster {
         }
     }
 
+    /// Waits until the other head says that it serves in the place of this one.
+    fn wait_for_takeover(&self, from: usize) -> Result<()> {
+        let other = 1 - from;
+        process::wait_for("the other head to take over", PATIENCE, || {
+            let shown = self.heads[other].cli_json(&["head", "list"]).ok()?;
+            let mut heads = shown.as_array()?.iter();
+            heads
+                .any(|head| head["head"] == NAMES[other] && head["serving"] == true)
+                .then_some(())
+        })
+    }
+
     fn signal(&self, head: usize, signal: Signal) -> Result<()> {
         process::signal(self.heads[head].pid().context("a running head")?, signal)
     }
@@ -317,6 +331,7 @@ impl Cluster {
         let head = self.wait_until_well()?;
         let name = NAMES[head];
         begin();
+        let begun = Instant::now();
         match blow {
             Blow::RestartInPlace => {
                 self.heads[head].kill()?;
@@ -324,25 +339,30 @@ impl Cluster {
             }
             Blow::Kill => {
                 self.heads[head].kill()?;
-                std::thread::sleep(Duration::from_secs(6));
+                self.wait_for_takeover(head)?;
                 self.heads[head].start()?;
             }
-            Blow::Stall | Blow::Freeze => {
+            Blow::Stall => {
                 self.signal(head, Signal::STOP)?;
-                std::thread::sleep(match blow {
-                    Blow::Stall => Duration::from_secs(1),
-                    _ => self.frozen,
-                });
+                std::thread::sleep(Duration::from_secs(1));
+                self.signal(head, Signal::CONT)?;
+            }
+            Blow::Freeze => {
+                self.signal(head, Signal::STOP)?;
+                std::thread::sleep(self.frozen);
+                self.wait_for_takeover(head)?;
                 self.signal(head, Signal::CONT)?;
             }
             Blow::CutOff => {
                 self.network.plug(name, &["front", "san"], false)?;
                 std::thread::sleep(Duration::from_secs(8));
+                self.wait_for_takeover(head)?;
                 self.network.plug(name, &["front", "san"], true)?;
             }
             Blow::LoseDisks => {
                 self.network.plug(name, &["san"], false)?;
                 std::thread::sleep(Duration::from_secs(8));
+                self.wait_for_takeover(head)?;
                 self.network.plug(name, &["san"], true)?;
             }
             Blow::Switch => {
@@ -371,8 +391,11 @@ impl Cluster {
             }
             Blow::DiskForgets => self.storage.forget(PATIENCE)?,
         }
+        let was_short = begun.elapsed() < SHORT;
         let now = self.wait_until_well()?;
         let stays = match blow {
+            // A busy machine made it last so long that the other one may rightly have taken over.
+            Blow::RestartInPlace | Blow::Stall if !was_short => return Ok(()),
             Blow::RestartInPlace | Blow::Stall | Blow::DisksStandStill | Blow::DiskForgets => true,
             // Whoever is the first.
             Blow::KillAndFreeze | Blow::PowerLoss => return Ok(()),

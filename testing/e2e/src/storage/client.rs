@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -18,6 +18,7 @@ use scsi::unmap::UnmapBlockDescriptor;
 
 use super::ledger::{Allowed, BLOCK_BYTES, Ledger};
 use random::Random;
+use tools::process::wait_for;
 
 const DEPTH: usize = 6;
 /// The most blocks of one command.
@@ -26,6 +27,8 @@ const BLOCKS_MOST: usize = 24;
 const PATIENCE: Duration = Duration::from_secs(90);
 /// From this throw of a hundred on the client flushes.
 const FLUSH_DICE: u64 = 97;
+/// Commands that [`Running::goes_on`] waits for: some of each kind.
+const SOME_COMMANDS: u64 = 100;
 /// Blocks read at a time by [`Client::verify`].
 const VERIFY_BLOCKS: usize = 64;
 
@@ -242,9 +245,9 @@ impl Client {
     ///
     /// # Errors
     /// When a command ends otherwise than with GOOD, takes longer than any pause may, or a read gives what it may not.
-    fn run(&mut self, stop: &AtomicBool, logged_in: impl FnOnce()) -> Result<Ended> {
+    fn run(&mut self, shared: &Shared, logged_in: impl FnOnce()) -> Result<Ended> {
         let mut outstanding = HashMap::new();
-        let result = self.session(stop, &mut outstanding, logged_in);
+        let result = self.session(shared, &mut outstanding, logged_in);
         self.ledger.lose_connection();
         match result {
             Ok(()) => Ok(Ended::Stopped),
@@ -268,8 +271,8 @@ impl Client {
 
     /// Runs it in a thread of its own; returns when it has logged in, so that it is told of what happens next.
     pub fn spawn(self) -> Running {
-        let stop = Arc::new(AtomicBool::new(false));
-        let told = Arc::clone(&stop);
+        let shared = Arc::<Shared>::default();
+        let told = Arc::clone(&shared);
         let mut client = self;
         let (sender, logged_in) = mpsc::channel::<()>();
         let thread = std::thread::spawn(move || {
@@ -278,24 +281,25 @@ impl Client {
         });
         // Nothing is sent: the sender goes when it has logged in, or with the thread.
         let _ = logged_in.recv();
-        Running { stop, thread }
+        Running { shared, thread }
     }
 
     fn session(
         &mut self,
-        stop: &AtomicBool,
+        shared: &Shared,
         outstanding: &mut HashMap<u32, Outstanding>,
         logged_in: impl FnOnce(),
     ) -> Result<()> {
         let mut session = self.log_in()?;
         session.set_timeout(self.patience);
         logged_in();
-        while !stop.load(Ordering::Relaxed) {
+        while !shared.stop.load(Ordering::Relaxed) {
             while outstanding.len() < DEPTH {
                 let (command, entry) = self.choose();
                 outstanding.insert(session.submit(command)?, entry);
             }
             self.end_one(&mut session, outstanding)?;
+            shared.answered.fetch_add(1, Ordering::Relaxed);
             if !self.pace.is_zero() {
                 std::thread::sleep(self.pace);
             }
@@ -503,10 +507,17 @@ impl Client {
     }
 }
 
+/// Between a client at work and who started it.
+#[derive(Debug, Default)]
+struct Shared {
+    stop: AtomicBool,
+    answered: AtomicU64,
+}
+
 /// A client at work in its thread.
 #[derive(Debug)]
 pub struct Running {
-    stop: Arc<AtomicBool>,
+    shared: Arc<Shared>,
     thread: JoinHandle<(Client, Result<Ended>)>,
 }
 
@@ -516,12 +527,24 @@ impl Running {
         self.thread.is_finished()
     }
 
+    /// Waits until some more commands are answered, or it has ended: [`Running::stop`] says why.
+    ///
+    /// # Errors
+    /// When it stands still.
+    pub fn goes_on(&self) -> Result<()> {
+        let answered = || self.shared.answered.load(Ordering::Relaxed);
+        let enough = answered() + SOME_COMMANDS;
+        wait_for("the client to go on", 2 * PATIENCE, || {
+            (answered() >= enough || self.has_ended()).then_some(())
+        })
+    }
+
     /// Tells it to stop, and waits until all its commands are answered.
     ///
     /// # Errors
     /// When it has seen what may not be, or lost its connection.
     pub fn stop(self) -> Result<Client> {
-        self.stop.store(true, Ordering::Relaxed);
+        self.shared.stop.store(true, Ordering::Relaxed);
         let (client, ended) = self.join()?;
         match ended {
             Ended::Stopped => Ok(client),

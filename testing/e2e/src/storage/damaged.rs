@@ -7,7 +7,6 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -41,7 +40,10 @@ pub fn run(context: &Context) -> Result<String> {
     let mut client = lab.client(lun, SIZE_MIB, context.seed)?;
     let mut model = Model::default();
     let registrars = Registrars::start(&lab, lun, &model, context.seed)?;
-    std::thread::sleep(Duration::from_millis(300));
+    tools::process::wait_for("keys that have changed often", super::lab::LIMIT, || {
+        let keys = lab.daemon.cli_json(&["keys", VOLUME]).ok()?;
+        (keys["generation"].as_u64()? >= 20).then_some(())
+    })?;
     registrars.stop(&mut model)?;
     let mut random = Random::new(context.seed);
 
@@ -159,7 +161,7 @@ fn cut_short(lab: &Lab, mut client: Client) -> Result<Client> {
     client.verify().context("reading everything")?;
     lab.wait_for_volume(VOLUME, "degraded", |volume| volume["health"] == "degraded")?;
     let load = client.spawn();
-    std::thread::sleep(Duration::from_millis(500));
+    load.goes_on()?;
     // It may not be taken for whole again, and is not needed for its own replacement.
     let finished = lab
         .daemon

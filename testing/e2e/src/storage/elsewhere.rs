@@ -2,7 +2,6 @@
 //! does not matter, a stale device is recognized and repaired, and too few devices are not believed.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use initiator::ReservationType;
@@ -62,7 +61,7 @@ pub fn run(context: &Context) -> Result<String> {
         .into_iter()
         .map(|(name, client)| {
             let load = client.spawn();
-            std::thread::sleep(Duration::from_millis(300));
+            load.goes_on()?;
             Ok((name, load.stop()?))
         })
         .collect::<Result<_>>()?;

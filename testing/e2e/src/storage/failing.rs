@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use fuser::Errno;
 use serde_json::Value;
 
-use super::client::Client;
+use super::client::{Client, Running};
 use super::failing_files::{FailingFiles, Fault, Release};
 use super::lab::Lab;
 use super::loops::LoopDevice;
@@ -119,10 +119,10 @@ struct World {
 impl World {
     /// Runs `events` while client and nexuses are at work; then checks that neither has seen an error, the keys are the
     /// acknowledged ones, and the data are right.
-    fn under_load(&mut self, lab: &Lab, events: impl FnOnce() -> Result<()>) -> Result<()> {
+    fn under_load(&mut self, lab: &Lab, events: impl FnOnce(&Running) -> Result<()>) -> Result<()> {
         let load = self.client.take().context("a client")?.spawn();
         let registrars = Registrars::start(lab, self.lun, &self.model, self.seed)?;
-        let happened = events();
+        let happened = events(&load);
         let stopped = load.stop();
         self.reservations += registrars.stop(&mut self.model)?;
         let mut client = stopped?;
@@ -148,8 +148,8 @@ fn broken_and_back(
     fault: Fault,
 ) -> Result<()> {
     let detached_before = lab.events("plex-detached")?.len();
-    world.under_load(lab, || {
-        std::thread::sleep(Duration::from_millis(300));
+    world.under_load(lab, |load| {
+        load.goes_on()?;
         files.set("d2", fault);
         lab.wait_for_volume(VOLUME, "degraded", |volume| volume["health"] != "good")?;
         wait_for("an event that tells of the plex", LIMIT, || {
@@ -157,7 +157,7 @@ fn broken_and_back(
             (events.len() > detached_before).then_some(())
         })?;
         // Some traffic on the copy that is left.
-        std::thread::sleep(Duration::from_millis(500));
+        load.goes_on()?;
         ensure!(
             fault != Fault::Hangs || files.hanging("d2") > 0,
             "nothing hangs"
@@ -167,11 +167,11 @@ fn broken_and_back(
     if fault == Fault::Gone {
         keys_elsewhere(lab).context("a new copy of the keys")?;
     }
-    world.under_load(lab, || {
+    world.under_load(lab, |load| {
         files.set("d2", Fault::None);
         // What hung lands now, long after the plex was given up.
         files.release("d2", Release::Late);
-        std::thread::sleep(Duration::from_millis(200));
+        load.goes_on()?;
         back_online(lab, "d2")?;
         lab.wait_until_good(VOLUME).map(drop)
     })?;
@@ -210,12 +210,12 @@ fn keys_elsewhere(lab: &Lab) -> Result<()> {
 fn reads(lab: &Lab, files: &FailingFiles, world: &mut World) -> Result<()> {
     let errors = |lab: &Lab| lab.device("d2").ok()?["errors"]["read"].as_u64();
     let before = errors(lab).context("a count of read errors")?;
-    world.under_load(lab, || {
+    world.under_load(lab, |load| {
         files.set("d2", Fault::Reads);
         wait_for("read errors of d2", LIMIT, || {
             errors(lab).filter(|count| *count > before)
         })?;
-        std::thread::sleep(Duration::from_millis(500));
+        load.goes_on()?;
         files.set("d2", Fault::None);
         Ok(())
     })?;
@@ -227,9 +227,9 @@ fn reads(lab: &Lab, files: &FailingFiles, world: &mut World) -> Result<()> {
 /// A device that is merely slow is not given up.
 fn slow(lab: &Lab, files: &FailingFiles, world: &mut World) -> Result<()> {
     let before = lab.events("plex-detached")?.len();
-    world.under_load(lab, || {
+    world.under_load(lab, |load| {
         files.set("d2", Fault::Slow(Duration::from_millis(40)));
-        std::thread::sleep(Duration::from_secs(3));
+        load.goes_on()?;
         files.set("d2", Fault::None);
         Ok(())
     })?;
@@ -245,15 +245,14 @@ fn slow(lab: &Lab, files: &FailingFiles, world: &mut World) -> Result<()> {
 fn read_only_block_device(lab: &Lab, folder: &Path, world: &mut World) -> Result<()> {
     let device = LoopDevice::create(&folder.join("loop.img"), DEVICE_MIB)?;
     lab.add_path("loop", device.path())?;
-    world.under_load(lab, || {
+    world.under_load(lab, |load| {
         lab.cli(&["volume", "add-mirror", VOLUME, "--on", "loop", "--detach"])?;
         lab.wait_until_good(VOLUME)?;
         device.set_read_only(true)?;
         lab.wait_for_volume(VOLUME, "degraded", |volume| volume["health"] != "good")?;
-        std::thread::sleep(Duration::from_millis(300));
-        Ok(())
+        load.goes_on()
     })?;
-    world.under_load(lab, || {
+    world.under_load(lab, |_| {
         device.set_read_only(false)?;
         back_online(lab, "loop")?;
         lab.wait_until_good(VOLUME).map(drop)

@@ -148,7 +148,6 @@ impl Lab {
         let what = format!("volume {name} to be {what}");
         let mut last = Value::Null;
         let found = wait_for(&what, LIMIT, || {
-            std::thread::sleep(Duration::from_millis(80));
             last = self.volume(name).ok()?;
             wanted(&last).then(|| last.clone())
         });

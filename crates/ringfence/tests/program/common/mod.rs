@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -199,22 +199,12 @@ pub fn text(path: &Path) -> &str {
 }
 
 /// Waits until `is` gives something.
-pub fn wait_for<T>(what: &str, is: impl Fn() -> Option<T>) -> T {
-    let begun = Instant::now();
-    loop {
-        if let Some(found) = is() {
-            return found;
-        }
-        assert!(
-            begun.elapsed() < Duration::from_secs(120),
-            "in vain: {what}"
-        );
-        std::thread::sleep(Duration::from_millis(50));
-    }
+pub fn wait_for<T>(what: &str, is: impl FnMut() -> Option<T>) -> T {
+    tools::process::wait_for(what, Duration::from_secs(120), is).unwrap()
 }
 
 /// Waits until it is so.
-pub fn wait_until(what: &str, done: impl Fn() -> bool) {
+pub fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
     wait_for(what, || done().then_some(()));
 }
 
