@@ -1,21 +1,18 @@
 //! The content of a disk, and changes of it.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::chunks::{CHUNK_BYTES, Chunk, Chunks};
 use crate::{Allocation, SECTOR_BYTES, first_difference};
 use random::Random;
-
-const CHUNK_BYTES: u64 = 4096;
-type Chunk = [u8; CHUNK_BYTES as usize];
 
 /// The content of a disk; what was never written is zero and costs nothing. Cloning is cheap.
 #[derive(Clone, Default)]
 pub struct Image {
-    chunks: BTreeMap<u64, Arc<Chunk>>,
+    chunks: Chunks,
 }
 
 impl Image {
@@ -23,7 +20,7 @@ impl Image {
     pub fn read(&self, offset_bytes: u64, buf: &mut [u8]) {
         for (at, within, part) in pieces(offset_bytes, buf.len()) {
             let out = &mut buf[part.clone()];
-            match self.chunks.get(&at) {
+            match self.chunks.get(at) {
                 Some(chunk) => out.copy_from_slice(&chunk[within..within + part.len()]),
                 None => out.fill(0),
             }
@@ -35,13 +32,13 @@ impl Image {
         for (at, within, part) in pieces(offset_bytes, data.len()) {
             let data = &data[part];
             if let Ok(whole) = <&Chunk>::try_from(data) {
-                self.chunks.insert(at, Arc::new(*whole));
+                *self.chunks.slot(at) = Some(Arc::new(*whole));
                 continue;
             }
             let chunk = self
                 .chunks
-                .entry(at)
-                .or_insert_with(|| Arc::new([0; CHUNK_BYTES as usize]));
+                .slot(at)
+                .get_or_insert_with(|| Arc::new([0; CHUNK_BYTES as usize]));
             Arc::make_mut(chunk)[within..within + data.len()].copy_from_slice(data);
         }
     }
@@ -60,10 +57,10 @@ impl Image {
         let whole: Vec<u64> = self
             .chunks
             .range(first / CHUNK_BYTES..last / CHUNK_BYTES)
-            .map(|(at, _)| *at)
+            .map(|(at, _)| at)
             .collect();
         for at in whole {
-            self.chunks.remove(&at);
+            *self.chunks.slot(at) = None;
         }
     }
 
@@ -101,9 +98,6 @@ impl Image {
     /// Calls `look` with each block of 4096 bytes in a range of such blocks that was ever written.
     pub(super) fn each_written(&self, range: Range<u64>, mut look: impl FnMut(u64, &[u8])) {
         let chunks = range.start.div_ceil(CHUNK_BYTES)..range.end / CHUNK_BYTES;
-        if chunks.is_empty() {
-            return;
-        }
         for (at, chunk) in self.chunks.range(chunks) {
             look(at * CHUNK_BYTES, &chunk[..]);
         }
@@ -112,9 +106,9 @@ impl Image {
     pub(super) fn allocation(&self, offset_bytes: u64, length_bytes: u64) -> Allocation {
         let at = offset_bytes / CHUNK_BYTES;
         let end = (offset_bytes + length_bytes).div_ceil(CHUNK_BYTES);
-        let allocated = self.chunks.contains_key(&at);
+        let allocated = self.chunks.get(at).is_some();
         let mut next = at + 1;
-        while next < end && self.chunks.contains_key(&next) == allocated {
+        while next < end && self.chunks.get(next).is_some() == allocated {
             next += 1;
         }
         Allocation {

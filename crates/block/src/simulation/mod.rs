@@ -13,6 +13,7 @@
 //! and in any order. [`SimWorld::after`] gives the world after a power cut, or after the death of the process, at this
 //! moment; [`SimWorld::crashes`] walks a recorded history and makes images for every moment of it.
 
+mod chunks;
 mod clock;
 mod device;
 mod disk;

@@ -177,6 +177,19 @@ impl TestDevice {
 }
 
 impl Content {
+    fn read(&self, mut at: u64, mut buf: &mut [u8]) {
+        while !buf.is_empty() {
+            let within = (at % CHUNK) as usize;
+            let (part, rest) = buf.split_at_mut(buf.len().min(CHUNK as usize - within));
+            match self.chunks.get(&(at / CHUNK)) {
+                Some(chunk) => part.copy_from_slice(&chunk[within..within + part.len()]),
+                None => part.fill(0),
+            }
+            at += part.len() as u64;
+            buf = rest;
+        }
+    }
+
     fn write(&mut self, offset: u64, data: &[u8]) {
         let mut done = 0;
         while done < data.len() {
@@ -206,12 +219,7 @@ impl BlockDevice for TestDevice {
         if let Err(error) = self.check(offset, buf.len() as u64, &self.fail_reads) {
             return (Err(error), buf);
         }
-        let content = self.content.lock();
-        for (index, byte) in buf.iter_mut().enumerate() {
-            let at = offset + index as u64;
-            let chunk = content.chunks.get(&(at / CHUNK));
-            *byte = chunk.map_or(0, |chunk| chunk[(at % CHUNK) as usize]);
-        }
+        self.content.lock().read(offset, &mut buf);
         (Ok(()), buf)
     }
 

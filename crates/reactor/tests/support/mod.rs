@@ -74,13 +74,5 @@ pub async fn recv_exact(stream: &TcpStream, count: usize) -> Bytes {
 /// Bytes that tell where they belong.
 #[allow(dead_code, reason = "not every test file needs it")]
 pub fn pattern(seed: u64, length: usize) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    (0..length)
-        .map(|_| {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            state as u8
-        })
-        .collect()
+    random::Random::new(seed).bytes(length)
 }
