@@ -15,7 +15,7 @@ const PROBE_LIMIT: Duration = Duration::from_secs(10);
 pub enum Accelerator {
     /// The host's own processor.
     Kvm,
-    /// QEMU's translator, with every processor feature it has.
+    /// QEMU's translator, as a processor without the features that it is slow at.
     Tcg,
 }
 
@@ -24,7 +24,7 @@ impl Accelerator {
     pub fn arguments(self) -> [&'static str; 4] {
         match self {
             Self::Kvm => ["-accel", "kvm", "-cpu", "max"],
-            Self::Tcg => ["-accel", "tcg,thread=multi", "-cpu", "max"],
+            Self::Tcg => ["-accel", "tcg,thread=multi", "-cpu", "Nehalem"],
         }
     }
 

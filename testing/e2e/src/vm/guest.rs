@@ -14,6 +14,10 @@ use crate::vm::network::{Network, Seat};
 use crate::vm::qmp;
 use tools::process::{Background, command, run, tail, wait_for};
 
+/// Parameters of the kernel that spare an emulator work. Above all `norandmaps`: what it has translated is of use to the next process
+/// only at the same address.
+const FASTER: &str = "norandmaps mitigations=off cryptomgr.notests init_on_alloc=0";
+
 /// A running guest. Dropped, it is switched off at once.
 #[derive(Debug)]
 pub struct Guest {
@@ -467,7 +471,7 @@ fn qemu(
         .arg(&image.initrd);
     // no_timer_check: on a loaded machine an emulated timer may be late for the kernel's test of it, which panics.
     qemu.arg("-append").arg(format!(
-        "console=ttyS0 no_timer_check root=/dev/vda rw {} net.ifnames=0 panic=-1 rf.name={name} rf.iqn={initiator} rf.addr={}",
+        "console=ttyS0 no_timer_check {FASTER} root=/dev/vda rw {} net.ifnames=0 panic=-1 rf.name={name} rf.iqn={initiator} rf.addr={}",
         image.init,
         seat.addresses.join(",")
     ));

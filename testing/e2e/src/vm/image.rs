@@ -16,9 +16,30 @@ const INIT: &str = include_str!("../../vm/init");
 const SERVICE: &str = include_str!("../../vm/rf.service");
 const MULTIPATH: &str = include_str!("../../vm/multipath.conf");
 /// Counted up when this file changes what it builds.
-const RECIPE_VERSION: u32 = 3;
+const RECIPE_VERSION: u32 = 4;
 const SIZE_MIB: u32 = 1400;
-const LIMIT: Duration = Duration::from_secs(900);
+const LIMIT: Duration = Duration::from_secs(1500);
+/// Drivers of the kernel package that no guest can meet; they would be half of the image.
+const UNUSED_DRIVERS: &[&str] = &[
+    "drivers/ata",
+    "drivers/bluetooth",
+    "drivers/comedi",
+    "drivers/gpu",
+    "drivers/iio",
+    "drivers/infiniband",
+    "drivers/isdn",
+    "drivers/media",
+    "drivers/net/can",
+    "drivers/net/ethernet",
+    "drivers/net/usb",
+    "drivers/net/wireless",
+    "drivers/staging",
+    "drivers/usb",
+    "net/bluetooth",
+    "net/mac80211",
+    "net/wireless",
+    "sound",
+];
 
 /// A built image.
 #[derive(Debug, Clone)]
@@ -157,7 +178,6 @@ fn build(work: &Path, sources: &[Source]) -> Result<()> {
     )?;
     prepare_apt(&root, sources)?;
     install_packages(&root)?;
-    strip(&root)?;
     install_init(&root)?;
     fs::copy(
         newest(&root.join("boot"), "vmlinuz-")?,
@@ -199,10 +219,15 @@ fn prepare_apt(root: &Path, sources: &[Source]) -> Result<()> {
     fs::copy("/etc/resolv.conf", root.join("etc/resolv.conf"))?;
     // No service starts in the chroot, and what no test reads is not unpacked.
     write_executable(&root.join("usr/sbin/policy-rc.d"), "#!/bin/sh\nexit 101\n")?;
-    fs::write(
-        root.join("etc/dpkg/dpkg.cfg.d/slim"),
-        "path-exclude=/usr/share/doc/*\npath-exclude=/usr/share/man/*\npath-exclude=/usr/share/locale/*\n",
-    )?;
+    let texts = ["doc", "man", "locale"].map(|folder| format!("/usr/share/{folder}"));
+    let drivers = UNUSED_DRIVERS
+        .iter()
+        .map(|folder| format!("*/modules/*/kernel/{folder}"));
+    let left_out: String = drivers
+        .chain(texts)
+        .map(|folder| format!("path-exclude={folder}/*\n"))
+        .collect();
+    fs::write(root.join("etc/dpkg/dpkg.cfg.d/slim"), left_out)?;
     Ok(())
 }
 
@@ -229,39 +254,6 @@ fn install_packages(root: &Path) -> Result<()> {
         unpack.join(" ")
     );
     run_within(command("chroot", [root]).args(["sh", "-c", &script]), LIMIT).map(drop)
-}
-
-/// Drops drivers of the kernel package that no guest can meet; they are half of the image.
-fn strip(root: &Path) -> Result<()> {
-    let modules = newest(&root.join("usr/lib/modules"), "")?.join("kernel");
-    for folder in [
-        "drivers/ata",
-        "drivers/bluetooth",
-        "drivers/comedi",
-        "drivers/gpu",
-        "drivers/iio",
-        "drivers/infiniband",
-        "drivers/isdn",
-        "drivers/media",
-        "drivers/net/can",
-        "drivers/net/ethernet",
-        "drivers/net/usb",
-        "drivers/net/wireless",
-        "drivers/staging",
-        "drivers/usb",
-        "net/bluetooth",
-        "net/mac80211",
-        "net/wireless",
-        "sound",
-    ] {
-        let path = modules.join(folder);
-        if path.exists() {
-            fs::remove_dir_all(path)?;
-        }
-    }
-    let version = newest(&root.join("usr/lib/modules"), "")?;
-    let version = version.file_name().context("a kernel version")?;
-    run(command("chroot", [root]).arg("depmod").arg(version)).map(drop)
 }
 
 fn install_init(root: &Path) -> Result<()> {
