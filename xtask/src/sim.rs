@@ -1,10 +1,12 @@
 //! `cargo xtask sim`: histories that follow from a seed (`testing/simulation`), and the short runs of `cargo xtask test`.
 
+use std::path::PathBuf;
 use std::process::Command;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use tools::checkout::{build_simulation, cargo};
+use tools::checkout::{build_simulation, cargo, test_simulation};
 use tools::process::{finish, tail};
 
 use crate::Passed;
@@ -14,10 +16,9 @@ const SHORT_LIMIT: Duration = Duration::from_secs(900);
 /// The run inside `cargo xtask test` goes through the histories that once broke something and so many others, the same
 /// ones each time: it fails for what was changed, not for what chance finds. Chance belongs to `cargo xtask sim`.
 const SHORT: &[&str] = &["--kept", "--histories=30"];
-/// These end with the histories or the time.
 const SHORT_RACES: &[&[&str]] = &[
-    &["--domains", "--histories=4000", "--minutes=0.2"],
-    &["--domains", "--nodes", "--histories=1000", "--minutes=0.2"],
+    &["--domains", "--histories=4000"],
+    &["--domains", "--nodes", "--histories=1000"],
 ];
 
 /// A run with one of these is about something else than everything.
@@ -71,8 +72,17 @@ pub fn short_races(seed: Option<u64>) -> Result<String> {
     Ok(words?.join("; "))
 }
 
+/// The program, after its own tests have shown that it finds what is planted.
+fn tested() -> Result<&'static PathBuf> {
+    static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
+    match PROGRAM.get() {
+        Some(program) => Ok(program),
+        None => test_simulation().map(|program| PROGRAM.get_or_init(|| program)),
+    }
+}
+
 fn short(seed: Option<u64>, arguments: &[&str]) -> Result<String> {
-    let mut simulation = Command::new(build_simulation()?);
+    let mut simulation = Command::new(tested()?);
     let seed = seed.unwrap_or(1);
     simulation.args(arguments).arg(format!("--seed={seed}"));
     let finished = finish(&mut simulation, SHORT_LIMIT)?;

@@ -13,7 +13,7 @@ use tools::process::{command, finish, run_within, tail};
 use crate::{demo, fuzz, sim, unit};
 
 /// Steps with real clients that run at the same time: they mostly wait.
-const CLIENTS_AT_ONCE: usize = 4;
+const CLIENTS_AT_ONCE: usize = 5;
 const CLIENTS_LIMIT: Duration = Duration::from_secs(1800);
 /// A long one, of emulated guests.
 const LONG_LIMIT: Duration = Duration::from_secs(7200);
@@ -107,13 +107,24 @@ fn cargo_steps<'a>(seed: Option<u64>) -> Vec<Step<'a>> {
             Box::new(fuzz::run_step),
         ),
         // Made by now, for the steps with real clients.
-        step("unit", "cargo test of every crate", Box::new(unit::run)),
+        step(
+            "unit",
+            "cargo test of every crate but the simulations",
+            Box::new(|| packages().and_then(|_| unit::run())),
+        ),
         step(
             "demo",
             "the release build, and ringfence demo with it",
             Box::new(demo::run),
         ),
     ]
+}
+
+/// Installs what is missing, or waits until another step has.
+fn packages() -> Result<String> {
+    static APT: Mutex<()> = Mutex::new(());
+    let _alone = APT.lock().unwrap_or_else(PoisonError::into_inner);
+    ensure_installed(PACKAGES)
 }
 
 /// Runs a command of cargo that must succeed.
@@ -260,7 +271,6 @@ fn client_steps<'a>(
 ) -> Vec<Step<'a>> {
     let programs = Mutex::new(PathBuf::new());
     let able = std::thread::scope(|scope| {
-        let packages = || ensure_installed(PACKAGES);
         let packages = scope.spawn(move || run_step(results, "packages", &packages));
         let built = run_step(results, "build", &|| {
             let folder = build_linted()?;

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use tools::checkout::{CARGO_LIMIT, cargo, linting};
+use tools::checkout::{CARGO_LIMIT, TESTED, cargo, linting};
 use tools::process::{finish, tail};
 
 /// Tests at once: many wait for a daemon.
@@ -15,9 +15,9 @@ const SHOWN_LINES: usize = 120;
 /// # Errors
 /// When one fails; the message has what the failed ones printed.
 pub fn run() -> Result<String> {
-    let arguments = ["test", "-q", "--workspace", "--locked", "--no-fail-fast"];
+    let arguments = ["test", "-q", "--locked", "--no-fail-fast"];
     let mut tests = cargo(&arguments);
-    tests.env("RUST_TEST_THREADS", THREADS);
+    tests.args(TESTED).env("RUST_TEST_THREADS", THREADS);
     // As the programs for the real clients are built: nothing is built twice.
     let finished = finish(linting(&mut tests), CARGO_LIMIT)?;
     let failures = failures(&finished.stdout);

@@ -33,6 +33,8 @@ impl Ceph {
     /// # Errors
     /// Something does not start.
     pub fn start(folder: &Path, namespace: &str, address: Ipv4Addr) -> Result<Self> {
+        // Large, and for long runs only.
+        tools::packages::ensure_installed("ceph-common ceph-mon ceph-osd")?;
         std::fs::create_dir_all(folder)?;
         let mut ceph = Ceph {
             folder: folder.to_owned(),

@@ -24,8 +24,13 @@ pub fn cargo(args: &[&str]) -> Command {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     let mut cargo = command(&cargo, args);
     cargo.current_dir(root());
-    // Of `cargo xtask`; build scripts that look at it would run again after every build by hand.
-    cargo.env_remove("CARGO_MANIFEST_DIR");
+    // Of `cargo xtask`; build scripts that look at these would run again after every build by hand.
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_MANIFEST_") || text.starts_with("CARGO_PKG_") {
+            cargo.env_remove(name);
+        }
+    }
     cargo
 }
 
@@ -48,12 +53,12 @@ pub fn target_folder() -> Result<PathBuf> {
     Ok(folder.context("cargo's target folder")?.into())
 }
 
-/// Builds the whole workspace with its tests; gives the folder of the programs.
+/// Builds what is [`TESTED`]; gives the folder of the programs.
 ///
 /// # Errors
 /// When something does not compile.
 pub fn build_tested() -> Result<PathBuf> {
-    build_all(&mut cargo(BUILD_ALL))
+    build_all(&mut cargo(BUILD))
 }
 
 /// The same with [`linting`].
@@ -61,14 +66,17 @@ pub fn build_tested() -> Result<PathBuf> {
 /// # Errors
 /// When something does not compile, or a lint warns.
 pub fn build_linted() -> Result<PathBuf> {
-    build_all(linting(&mut cargo(BUILD_ALL)))
+    build_all(linting(&mut cargo(BUILD)))
 }
 
-/// With the tests, so that `cargo test` finds everything made: alone the programs would be built of other parts.
-const BUILD_ALL: &[&str] = &["build", "-q", "--locked", "--workspace", "--all-targets"];
+/// The tests of the workspace, and with them the programs that are shipped. The simulations are built once, optimized.
+pub const TESTED: &[&str] = &["--workspace", "--exclude=simulation", "--tests"];
+
+const BUILD: &[&str] = &["build", "-q", "--locked", "--bin=e2e"];
 
 fn build_all(build: &mut Command) -> Result<PathBuf> {
-    run_within(build, CARGO_LIMIT)?;
+    // With the tests, so that `cargo test` finds everything made: alone the programs would be built of other parts.
+    run_within(build.args(TESTED), CARGO_LIMIT)?;
     Ok(target_folder()?.join("debug"))
 }
 
@@ -86,14 +94,22 @@ pub fn linting(cargo: &mut Command) -> &mut Command {
 /// # Errors
 /// When it does not compile.
 pub fn build_simulation() -> Result<PathBuf> {
-    let build = [
-        "build",
-        "-q",
-        "--locked",
-        "--profile=simulation",
-        "-p=simulation",
-    ];
-    run_within(&mut cargo(&build), CARGO_LIMIT)?;
+    simulation(&mut cargo(&["build"]))
+}
+
+/// The same with [`linting`], and runs their own tests.
+///
+/// # Errors
+/// When it does not compile, a lint warns, or a test fails.
+pub fn test_simulation() -> Result<PathBuf> {
+    // What they use has been looked at, and is built as by rustc. The word between the two is how clippy separates arguments.
+    let arguments = "-Dwarnings__CLIPPY_HACKERY__--no-deps";
+    simulation(linting(&mut cargo(&["test", "--tests"])).env("CLIPPY_ARGS", arguments))
+}
+
+fn simulation(cargo: &mut Command) -> Result<PathBuf> {
+    cargo.args(["-q", "--locked", "--profile=simulation", "-p=simulation"]);
+    run_within(cargo, CARGO_LIMIT)?;
     Ok(target_folder()?.join("simulation/simulation"))
 }
 

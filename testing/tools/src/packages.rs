@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::process::{command, finish, run_within, succeeds};
 
-const APT_LIMIT: Duration = Duration::from_secs(600);
+const APT_LIMIT: Duration = Duration::from_secs(1500);
 
 /// Packages that must be there, all with the same version when there are several.
 type Group<'a> = Vec<&'a str>;
