@@ -1,4 +1,7 @@
-//! One connection, from accept to close.
+//! One connection, from accept to close: it receives, sends, and watches the clock.
+
+mod commands;
+mod session;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashSet, VecDeque};
@@ -15,17 +18,15 @@ use bytes::{Bytes, BytesMut};
 use event_listener::EventListener;
 use futures_lite::future;
 use iscsi::target::{
-    AsyncEvent, ByTag, CloseReason, Command, Connection as Machine, Event, Fatal, Reception,
-    ScsiResponse, TaskManagement,
+    AsyncEvent, ByTag, CloseReason, Connection as Machine, Event, Fatal, Reception,
 };
-use logical_unit::{Ask, DetachReason, NexusSession, Outcome, Request, Task};
-use reactor::{Accepted, JoinHandle, TcpStream, begin_detached, spawn_detached, spawn_local};
-use scsi::sam::TaskManagementResponse;
+use logical_unit::{Ask, DetachReason, NexusSession, Task};
+use reactor::{Accepted, JoinHandle, TcpStream, spawn_local};
 
 use super::registry::Entry;
 use super::signal::Signal;
-use super::withheld::{self, Withheld};
-use super::{Place, PortalInfo, RefusedLogin, Service, convert, heads, login};
+use super::withheld::Withheld;
+use super::{Place, PortalInfo, Service, heads, login};
 
 /// Room for one reception, in bytes.
 const RECEIVE_BYTES: usize = 64 * 1024;
@@ -394,233 +395,6 @@ impl<D: BlockDevice> Connection<D> {
         self.reading_bytes.get() + self.machine.borrow().transmit_pending_bytes()
     }
 
-    /// Records a login that the protocol machine refused by itself; [`login`](Self::login) records the others.
-    fn login_refused(&self, reason: &CloseReason) {
-        let machine = self.machine.borrow();
-        match reason {
-            CloseReason::LoginRefused(status) if !self.turned_away.get() => {
-                let refused = machine.refused();
-                let reason = match refused {
-                    Some(refused) => format!("{}: {status}", refused.cause),
-                    None => status.to_string(),
-                };
-                self.service.observer.login_refused(&RefusedLogin {
-                    initiator: refused.and_then(|refused| refused.initiator_name.as_deref()),
-                    target: refused.and_then(|refused| refused.target_name.as_deref()),
-                    peer: self.stream.peer_addr(),
-                    portal: self.portal.address,
-                    reason: &reason,
-                });
-            }
-            _ => {}
-        }
-    }
-
-    async fn login(&self, request: &iscsi::target::LoginRequest) {
-        let peer = self.stream.peer_addr();
-        match login::admit(&self.service, request, self.portal, peer).await {
-            Ok(admitted) => {
-                self.session.replace(Some(Rc::new(Session {
-                    nexus: admitted.nexus,
-                    entry: admitted.entry,
-                    established: Cell::new(false),
-                })));
-                self.place.take();
-                self.machine.borrow_mut().accept_login(admitted.tsih);
-                self.watched.call();
-            }
-            Err(refused) => self.turn_away(request, refused),
-        }
-    }
-
-    fn made_room(&self) {
-        self.service.observer.login_refused(&RefusedLogin {
-            initiator: None,
-            target: None,
-            peer: self.stream.peer_addr(),
-            portal: self.portal.address,
-            reason: &End::MadeRoom.to_string(),
-        });
-    }
-
-    fn turn_away(&self, request: &iscsi::target::LoginRequest, refused: login::Refused) {
-        self.turned_away.set(true);
-        self.service.observer.login_refused(&RefusedLogin {
-            initiator: Some(&request.initiator_name),
-            target: request.target_name.as_deref(),
-            peer: self.stream.peer_addr(),
-            portal: self.portal.address,
-            reason: &refused.reason,
-        });
-        self.machine.borrow_mut().reject_login(refused.status);
-    }
-
-    fn established(&self) {
-        if let Some(session) = self.session.borrow().as_ref() {
-            session.established.set(true);
-            self.service.observer.session_started(&session.entry.info);
-        }
-        self.watched.call();
-    }
-
-    /// Starts a command, or asks for its data.
-    fn command(self: &Rc<Self>, command: Command) {
-        let nexus = self.session.borrow().as_ref().and_then(|s| s.nexus.clone());
-        let itt = command.itt;
-        let (Some(nexus), Some(attribute)) = (nexus, command.attribute) else {
-            // A discovery session has no commands (the machine rejects them), and attributes 5 to 7 mean nothing.
-            let sense =
-                scsi::Sense::illegal_request(scsi::sense::AdditionalSense::INVALID_MESSAGE_ERROR);
-            let sense = sense.encode(scsi::sense::SenseFormat::Fixed);
-            self.respond(itt, ScsiResponse::check_condition(Bytes::from(sense)));
-            return;
-        };
-        let expected = u64::from(command.expected_data_length_bytes);
-        let submitted = nexus.submit(Request {
-            tag: itt,
-            lun: command.lun,
-            cdb: &command.cdb,
-            attribute,
-            data_out_bytes: if command.write { expected } else { 0 },
-            data_in_bytes: if command.read { expected } else { 0 },
-        });
-        match submitted {
-            Err(response) => {
-                self.look_for_withheld(&command, &response);
-                self.respond(itt, convert::response(response));
-            }
-            Ok(task) if task.data_out_bytes() == 0 => {
-                let reading = if command.read { expected } else { 0 };
-                self.run(itt, task, BytesMut::new(), reading);
-            }
-            Ok(task) => {
-                let wanted = task.data_out_bytes();
-                self.waiting.borrow_mut().insert(itt, task);
-                let accepted = self.machine.borrow_mut().accept_write(itt, wanted);
-                if accepted.is_err() {
-                    let task = self.waiting.borrow_mut().remove(&itt);
-                    drop(task);
-                }
-            }
-        }
-    }
-
-    /// Tells the event log what the answer withholds, which says no more than that there is nothing.
-    fn look_for_withheld(&self, command: &Command, response: &logical_unit::Response) {
-        const KEPT_MAX: usize = 100;
-        let Some(found) = withheld::withheld(&self.service.target, command, response) else {
-            return;
-        };
-        let mut told = self.withheld.borrow_mut();
-        if told.len() < KEPT_MAX
-            && told.insert(found.clone())
-            && let Some(session) = self.session.borrow().as_ref()
-        {
-            let observer = &self.service.observer;
-            observer.not_granted(&session.entry.info, &found);
-        }
-    }
-
-    /// Runs a command: to its end at once where nothing has to be waited for, else as a task of the reactor, which
-    /// goes on whatever becomes of the connection.
-    fn run(self: &Rc<Self>, itt: u32, task: Task<D>, data: BytesMut, reading_bytes: u64) {
-        let received = self.received.get();
-        if let Some(outcome) = task.execute_now(&data, received) {
-            drop(task);
-            self.finish(itt, outcome);
-            return;
-        }
-        let reading = usize::try_from(reading_bytes).unwrap_or(usize::MAX);
-        let serial = self.next_serial.get();
-        self.next_serial.set(serial + 1);
-        self.running.borrow_mut().insert(itt, serial);
-        self.reading_bytes
-            .set(self.reading_bytes.get().saturating_add(reading));
-        let this = self.clone();
-        self.starting.set(true);
-        begin_detached(async move {
-            let outcome = task.execute(data, received).await;
-            this.reading_bytes
-                .set(this.reading_bytes.get().saturating_sub(reading));
-            let current = {
-                let mut running = this.running.borrow_mut();
-                let current = running.get(&itt) == Some(&serial);
-                if current {
-                    running.remove(&itt);
-                }
-                current
-            };
-            if current {
-                this.finish(itt, outcome);
-            }
-            if !this.starting.get() {
-                this.output.call();
-                this.room.call();
-            }
-        });
-        self.starting.set(false);
-    }
-
-    fn finish(&self, itt: u32, outcome: Outcome) {
-        match outcome {
-            Outcome::Response(response) => self.respond(itt, convert::response(response)),
-            Outcome::Aborted => {
-                self.machine.borrow_mut().abort_task(itt);
-            }
-        }
-    }
-
-    fn respond(&self, itt: u32, response: ScsiResponse) {
-        // A task that is gone was ended by the machine itself, which has answered it.
-        let _ = self.machine.borrow_mut().respond(itt, response);
-    }
-
-    /// Ends the commands that were aborted from outside while they waited for their data.
-    fn end_aborted(self: &Rc<Self>) {
-        let aborted: Vec<(u32, Task<D>)> = {
-            let mut waiting = self.waiting.borrow_mut();
-            let itts: Vec<u32> = waiting
-                .iter()
-                .filter(|(_, task)| task.is_aborted())
-                .map(|(&itt, _)| itt)
-                .collect();
-            itts.into_iter()
-                .filter_map(|itt| waiting.remove(&itt).map(|task| (itt, task)))
-                .collect()
-        };
-        for (itt, task) in aborted {
-            let this = self.clone();
-            spawn_detached(async move {
-                let outcome = task.execute(BytesMut::new(), Instant::now()).await;
-                this.finish(itt, outcome);
-                this.output.call();
-            });
-        }
-    }
-
-    fn task_management(self: &Rc<Self>, request: TaskManagement) {
-        let nexus = self.session.borrow().as_ref().and_then(|s| s.nexus.clone());
-        let Some(nexus) = nexus else {
-            let _ = self
-                .machine
-                .borrow_mut()
-                .respond_task_management(request.itt, TaskManagementResponse::FunctionNotSupported);
-            return;
-        };
-        let this = self.clone();
-        spawn_detached(async move {
-            let response = nexus
-                .task_management(request.function, request.lun, request.referenced_itt)
-                .await;
-            // The connection may be over by now; then nobody waits for the answer.
-            let _ = this
-                .machine
-                .borrow_mut()
-                .respond_task_management(request.itt, response);
-            this.output.call();
-        });
-    }
-
     /// Sends what is queued. Returns at once when somebody else is sending: that one takes it along.
     async fn flush(&self) -> io::Result<()> {
         if self.sending.replace(true) {
@@ -644,29 +418,6 @@ impl<D: BlockDevice> Connection<D> {
             chunks = VecDeque::from(emptied);
             self.room.call();
         }
-    }
-
-    /// Detaches the nexus when the I/O of its commands has ended, and forgets the session.
-    async fn end_session(self: &Rc<Self>, reason: DetachReason, why: &str) {
-        let waiting = self.waiting.take();
-        drop(waiting);
-        self.running.take();
-        let Some(session) = self.session.take() else {
-            return;
-        };
-        let service = self.service.clone();
-        let why = why.to_owned();
-        // A task of its own: it must come to its end even when this connection's task does not wait for it.
-        let ended = spawn_local(async move {
-            if let Some(nexus) = &session.nexus {
-                nexus.detach(reason).await;
-            }
-            service.registry.leave(session.entry.info.id);
-            if session.established.get() {
-                service.observer.session_ended(&session.entry.info, &why);
-            }
-        });
-        let _ = ended.await;
     }
 
     async fn close(self: Rc<Self>, end: End) {
