@@ -49,11 +49,11 @@ fn intent(recipe: &[u8]) {
         offset_bytes: 4096,
         data: vec![0x5a; 512].into(),
     };
-    let mut lane = whole.encode(volume).to_vec();
-    damage(&mut lane[..512], recipe);
-    let crc = crc32c::crc32c(&lane[..508]);
-    lane[508..512].copy_from_slice(&crc.to_le_bytes());
-    if let Some(intent) = Intent::decode(&lane, volume) {
+    let mut slot = whole.encode(volume).to_vec();
+    damage(&mut slot[..512], recipe);
+    let crc = crc32c::crc32c(&slot[..508]);
+    slot[508..512].copy_from_slice(&crc.to_le_bytes());
+    if let Some(intent) = Intent::decode(&slot, volume) {
         assert!(intent.data.len() as u64 <= MAX_ATOMIC_BYTES);
     }
 }

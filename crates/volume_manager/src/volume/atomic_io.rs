@@ -112,20 +112,20 @@ impl<D: BlockDevice> Volume<D> {
         slot_offset: u64,
         bytes: Bytes,
     ) -> Result<(), VolumeError> {
-        let mut together = self.together(layout, tracker, OperationKind::Intent, 0..0);
+        let mut fan_out = self.fan_out(layout, tracker, OperationKind::Intent, 0..0);
         for (index, plex) in layout.plexes.iter().enumerate() {
             let area = Area::Log {
                 plex: plex.position,
             };
-            together.valid |= 1 << index;
+            fan_out.valid |= 1 << index;
             let device = layout.log_device(plex.position);
             let bytes = bytes.clone();
-            together.push(index, device, async move {
+            fan_out.push(index, device, async move {
                 layout.write(area, slot_offset, bytes).await?;
                 layout.flush_log(plex.position).await
             });
         }
-        together.for_client().await
+        fan_out.for_client().await
     }
 
     /// Writes in place again what a crash left in the intent areas. Called before the volume is served; a plex that fails
@@ -210,15 +210,15 @@ impl<D: BlockDevice> Volume<D> {
             layout.plexes.iter().enumerate().map(logged).sum::<u8>()
         };
         // On all at once: what hangs on a place that two plexes share takes both out.
-        let mut together = self.together(layout, tracker, OperationKind::Write, regions);
+        let mut fan_out = self.fan_out(layout, tracker, OperationKind::Write, regions);
         // Into stale regions too: what is there is not believed.
-        push_writes(&mut together, layout, logged(), &range, &change)?;
+        push_writes(&mut fan_out, layout, logged(), &range, &change)?;
         let fail = |failed: Vec<Failure>| {
             for (plex, why) in failed {
                 tracker.fail_at_open(plex, why);
             }
         };
-        together.for_keeper().await.unwrap_or_else(fail);
+        fan_out.for_keeper().await.unwrap_or_else(fail);
         let flushes = self.flushes(layout, tracker, logged(), 0..0);
         flushes.for_keeper().await.unwrap_or_else(fail);
         Ok(())

@@ -280,7 +280,7 @@ impl<D: BlockDevice> Volume<D> {
         let sequence = tracker.touch_all();
         let logs = self.logs(layout, tracker, 0..0, sequence).for_keeper();
         let mut silent = logs.await.err().unwrap_or_default();
-        let mut asking = self.together(layout, tracker, OperationKind::Flush, 0..0);
+        let mut asking = self.fan_out(layout, tracker, OperationKind::Flush, 0..0);
         for (index, plex) in layout.plexes.iter().enumerate() {
             for device in layout.map.plex_devices(plex.position) {
                 let uuid = layout.map.devices()[*device];

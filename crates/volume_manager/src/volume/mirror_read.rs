@@ -313,12 +313,11 @@ impl<D: BlockDevice> Volume<D> {
             let Some((Ok(()), buf)) = self.ask_plex(layout, other.position, read).await else {
                 continue;
             };
-            let mut together =
-                self.together(layout, tracker, OperationKind::Write, regions.clone());
+            let mut fan_out = self.fan_out(layout, tracker, OperationKind::Write, regions.clone());
             let change = Change::Data(buf.freeze());
-            together.valid = 1 << bad | 1 << index;
-            if push_copies(&mut together, layout, 1 << index, 1 << bad, &range, &change).is_ok() {
-                let written = together.for_client().await;
+            fan_out.valid = 1 << bad | 1 << index;
+            if push_copies(&mut fan_out, layout, 1 << index, 1 << bad, &range, &change).is_ok() {
+                let written = fan_out.for_client().await;
                 tracing::warn!(
                     volume = %self.uuid, %plex, detail, offset_bytes = range.start,
                     length_bytes = range.end - range.start, repaired = written.is_ok(),

@@ -296,19 +296,19 @@ impl<D: BlockDevice> Volume<D> {
         regions: Range<u32>,
         sequence: u64,
     ) -> PlexFanOut<'a, D> {
-        let mut together = self.together(layout, tracker, OperationKind::Log, regions);
+        let mut fan_out = self.fan_out(layout, tracker, OperationKind::Log, regions);
         // Not those of the layout: one that is about to be attached must have it before this layout is replaced.
-        together.names = tracker.logged();
-        for index in 0..together.names.len() {
-            let uuid = together.names[index];
+        fan_out.names = tracker.logged();
+        for index in 0..fan_out.names.len() {
+            let uuid = fan_out.names[index];
             let device = tracker.log_device(uuid).unwrap_or_default();
-            together.push(index, device, tracker.persist(uuid, sequence));
-            together.valid |= 1 << index;
+            fan_out.push(index, device, tracker.persist(uuid, sequence));
+            fan_out.valid |= 1 << index;
         }
-        together
+        fan_out
     }
 
-    pub(super) fn together<'a>(
+    pub(super) fn fan_out<'a>(
         &'a self,
         layout: &'a Layout<D>,
         tracker: &'a RegionTracker<D>,
@@ -340,9 +340,9 @@ impl<D: BlockDevice> Volume<D> {
             return Err(self.no_copy_of(&run.range));
         }
         let regions = tracker.regions_of(&run.range);
-        let together = || PlexFanOut {
+        let fan_out = || PlexFanOut {
             valid: run.valid,
-            ..self.together(layout, tracker, OperationKind::Write, regions.clone())
+            ..self.fan_out(layout, tracker, OperationKind::Write, regions.clone())
         };
         let result = match (layout.two_places(&run), &change) {
             (Some([one, other]), Change::Data(data)) => {
@@ -352,16 +352,16 @@ impl<D: BlockDevice> Volume<D> {
                 // The common case of what takes time, without allocating.
                 let first = pin!(one.write(layout, data));
                 let second = pin!(other.write(layout, data));
-                let mut together = together();
-                together.lend(one.plex, one.range.device, first);
-                together.lend(other.plex, other.range.device, second);
-                together.is_quiet = true;
-                together.for_client().await
+                let mut fan_out = fan_out();
+                fan_out.lend(one.plex, one.range.device, first);
+                fan_out.lend(other.plex, other.range.device, second);
+                fan_out.is_quiet = true;
+                fan_out.for_client().await
             }
             _ => {
-                let mut together = together();
-                push_writes(&mut together, layout, run.plexes, &run.range, &change)?;
-                together.for_client().await
+                let mut fan_out = fan_out();
+                push_writes(&mut fan_out, layout, run.plexes, &run.range, &change)?;
+                fan_out.for_client().await
             }
         };
         if result.is_err() {
@@ -401,25 +401,25 @@ impl<D: BlockDevice> Volume<D> {
         plexes: u8,
         regions: Range<u32>,
     ) -> PlexFanOut<'a, D> {
-        let mut together = self.together(layout, tracker, OperationKind::Flush, regions);
+        let mut fan_out = self.fan_out(layout, tracker, OperationKind::Flush, regions);
         let mut devices = SmallVec::<[usize; 4]>::new();
         for (index, plex) in layout.plexes.iter().enumerate() {
             if plexes >> index & 1 == 0 {
                 continue;
             }
-            together.valid |= 1 << index;
+            fan_out.valid |= 1 << index;
             for device in layout.map.plex_devices(plex.position) {
                 match devices.iter().position(|seen| seen == device) {
-                    Some(part) => together.share(part, index),
+                    Some(part) => fan_out.share(part, index),
                     None => {
                         devices.push(*device);
                         let uuid = layout.map.devices()[*device];
-                        together.push(index, uuid, layout.flush_device(*device));
+                        fan_out.push(index, uuid, layout.flush_device(*device));
                     }
                 }
             }
         }
-        together
+        fan_out
     }
 
     /// Whether the plex is in the present layout. A volume that is closed has none.
@@ -450,18 +450,18 @@ impl<D: BlockDevice> Volume<D> {
 /// Adds the device operations of a change on some plexes. A place that two plexes share is written once, for both, also when
 /// the other one is not among them: once the one is given up, the operation could land after a later write to the other one.
 pub(super) fn push_writes<'a, D: BlockDevice>(
-    together: &mut PlexFanOut<'a, D>,
+    fan_out: &mut PlexFanOut<'a, D>,
     layout: &'a Layout<D>,
     plexes: u8,
     range: &Range<u64>,
     change: &Change,
 ) -> Result<(), VolumeError> {
-    push_copies(together, layout, 0, plexes, range, change)
+    push_copies(fan_out, layout, 0, plexes, range, change)
 }
 
 /// As [`push_writes`], of data that some plexes, by bit, have already: no place of theirs is written.
 pub(super) fn push_copies<'a, D: BlockDevice>(
-    together: &mut PlexFanOut<'a, D>,
+    fan_out: &mut PlexFanOut<'a, D>,
     layout: &'a Layout<D>,
     having: u8,
     plexes: u8,
@@ -470,7 +470,7 @@ pub(super) fn push_copies<'a, D: BlockDevice>(
 ) -> Result<(), VolumeError> {
     let length_bytes = range.end - range.start;
     let mut places = SmallVec::<[DeviceRange; 4]>::new();
-    let first = together.parts.len();
+    let first = fan_out.parts.len();
     let of = |mask: u8| (0..layout.plexes.len()).filter(move |index| mask >> index & 1 == 1);
     let written = plexes & !having;
     let others = if layout.shares { !plexes & !having } else { 0 };
@@ -485,7 +485,7 @@ pub(super) fn push_copies<'a, D: BlockDevice>(
                 .then(|| places.iter().position(|other| *other == place))
                 .flatten();
             if let Some(part) = shared {
-                together.share(first + part, index);
+                fan_out.share(first + part, index);
                 continue;
             }
             if others >> index & 1 == 1 {
@@ -493,11 +493,11 @@ pub(super) fn push_copies<'a, D: BlockDevice>(
             }
             places.push(place);
             if having >> index & 1 == 1 {
-                together.push(index, place.device, async { Ok(()) });
+                fan_out.push(index, place.device, async { Ok(()) });
                 continue;
             }
             let part = change.part(place.area_offset_bytes - range.start, place.length_bytes);
-            together.push(index, place.device, async move {
+            fan_out.push(index, place.device, async move {
                 let device = layout.device(&place)?;
                 match part {
                     Change::Data(data) => {

@@ -38,7 +38,7 @@ pub const KEPT: &[Kept] = &[
     },
     Kept {
         seed: 900_000_190,
-        reason: "the campaign itself took candidates for replicas of the keys for replicas that count",
+        reason: "the simulation itself took candidates for replicas of the keys for replicas that count",
     },
     Kept {
         seed: 900_000_528,
@@ -46,11 +46,11 @@ pub const KEPT: &[Kept] = &[
     },
     Kept {
         seed: 1_100_000_454,
-        reason: "the campaign itself removed the last device of the pool",
+        reason: "the simulation itself removed the last device of the pool",
     },
     Kept {
         seed: 1_200_000_129,
-        reason: "the campaign itself waited for keys on a device that a job empties",
+        reason: "the simulation itself waited for keys on a device that a job empties",
     },
     Kept {
         seed: 1_300_000_255,
@@ -70,7 +70,7 @@ pub const KEPT: &[Kept] = &[
     },
     Kept {
         seed: 3_000_000_177,
-        reason: "the campaign itself took sectors that a block written in part keeps for sectors written anew",
+        reason: "the simulation itself took sectors that a block written in part keeps for sectors written anew",
     },
     Kept {
         seed: 6_000_000_455,

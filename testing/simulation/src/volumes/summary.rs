@@ -1,4 +1,4 @@
-//! What a campaign did.
+//! What a simulation did.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -104,7 +104,7 @@ fn before_or_after_and_never_what_others_left() {
     let (mut points, mut adopted) = (0, 0);
     world.crashes(0, 7, |crash| {
         points += 1;
-        // Bytes are compared at one moment in seven; the campaigns of `cargo xtask sim` look at more.
+        // Bytes are compared at one moment in seven; the simulations of `cargo xtask sim` look at more.
         if points % 7 != 0 {
             return;
         }

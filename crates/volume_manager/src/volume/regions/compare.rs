@@ -138,12 +138,12 @@ impl<D: BlockDevice> Volume<D> {
                     (range.start - chunk.start) as usize..(range.end - chunk.start) as usize,
                 );
                 let regions = region..region + 1;
-                let mut together = self.together(layout, tracker, OperationKind::Write, regions);
+                let mut fan_out = self.fan_out(layout, tracker, OperationKind::Write, regions);
                 let change = Change::Data(data);
                 let having = 1 << source;
-                push_copies(&mut together, layout, having, differ | bad, &range, &change)?;
-                together.valid = differ | bad | 1 << source;
-                together.for_client().await?;
+                push_copies(&mut fan_out, layout, having, differ | bad, &range, &change)?;
+                fan_out.valid = differ | bad | 1 << source;
+                fan_out.for_client().await?;
                 written |= differ | bad | 1 << source;
                 repaired = true;
             }

@@ -375,16 +375,16 @@ impl<D: BlockDevice> Volume<D> {
         let regions = region..region + 1;
         // A plex that is replaced shares places with the one that is filled: clients write there, whichever was read from.
         let having = layout.valid(region) & !targets;
-        let mut together = self.together(layout, tracker, OperationKind::Write, regions);
+        let mut fan_out = self.fan_out(layout, tracker, OperationKind::Write, regions);
         for (part, change) in found.changes() {
             let length_bytes = part.end - part.start;
             match change {
                 Change::Data(_) => synced.copied_bytes += length_bytes,
                 Change::Zeroes { .. } => synced.zero_bytes += length_bytes,
             }
-            push_copies(&mut together, layout, having, targets, &part, &change)?;
+            push_copies(&mut fan_out, layout, having, targets, &part, &change)?;
         }
-        together.for_keeper().await.map_err(SyncError::Failed)
+        fan_out.for_keeper().await.map_err(SyncError::Failed)
     }
 
     /// A range that the first source has no storage for: zeroes that need not be read.

@@ -119,15 +119,14 @@ impl<D: BlockDevice> Volume<D> {
                 return Ok(());
             };
             let regions = region..region + 1;
-            let mut together =
-                self.together(layout, tracker, OperationKind::Write, regions.clone());
-            together.valid = readable;
+            let mut fan_out = self.fan_out(layout, tracker, OperationKind::Write, regions.clone());
+            fan_out.valid = readable;
             for (part, change) in found.changes() {
                 // What the first plex could not read is written to it again.
                 let having = u8::from(found.bad.is_empty()) << source;
-                push_copies(&mut together, layout, having, readable, &part, &change)?;
+                push_copies(&mut fan_out, layout, having, readable, &part, &change)?;
             }
-            together.for_client().await?;
+            fan_out.for_client().await?;
             self.flushes(layout, tracker, readable, regions)
                 .for_client()
                 .await?;
