@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use tools::checkout::{CARGO_LIMIT, build_linted, cargo};
+use tools::guest_image::Image;
 use tools::packages::ensure_installed;
 use tools::process::{command, finish, run_within, tail};
 
@@ -271,7 +272,15 @@ fn client_steps<'a>(
 ) -> Vec<Step<'a>> {
     let programs = Mutex::new(PathBuf::new());
     let able = std::thread::scope(|scope| {
-        let packages = scope.spawn(move || run_step(results, "packages", &packages));
+        let has_guests = clients.iter().any(|client| client.name == "guests");
+        let packages = scope.spawn(move || {
+            let installed = run_step(results, "packages", &packages);
+            if installed && has_guests {
+                // Now, or the longest step would begin with it.
+                run_step(results, "image", &|| Image::obtain().map(|_| String::new()));
+            }
+            installed
+        });
         let built = run_step(results, "build", &|| {
             let folder = build_linted()?;
             *programs.lock().unwrap_or_else(PoisonError::into_inner) = folder;

@@ -15,6 +15,8 @@ use crate::targets::{Target, TargetKind, loopback_portals};
 
 /// The suite looks at a SANITIZE while it goes on; on its 128 MiB volume this makes one last seven seconds.
 const SANITIZE_RATE: &str = "18M";
+const MEMORY: &str = "/dev/shm";
+const MEMORY_NEEDED_BYTES: u64 = 2 << 30;
 
 /// One run of a task.
 #[derive(Debug)]
@@ -43,6 +45,22 @@ impl Context {
             scratch: tempfile::Builder::new().prefix("ringfence-").tempdir()?,
             binary: OnceLock::new(),
         })
+    }
+
+    /// From now on its files lie in memory, if that has room for them: containers have little.
+    ///
+    /// # Errors
+    /// When no folder can be made there.
+    pub fn prefer_memory(&mut self) -> Result<()> {
+        let free_bytes = rustix::fs::statvfs(MEMORY).map_or(0, |fs| fs.f_bavail * fs.f_frsize);
+        if free_bytes < MEMORY_NEEDED_BYTES {
+            println!("no room in {MEMORY}: on a disk this takes longer");
+            return Ok(());
+        }
+        self.scratch = tempfile::Builder::new()
+            .prefix("ringfence-")
+            .tempdir_in(MEMORY)?;
+        Ok(())
     }
 
     /// A fresh, empty folder for one part of the run. Its path is short, so that sockets fit in it.

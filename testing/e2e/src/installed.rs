@@ -9,9 +9,9 @@ use anyhow::{Context as _, Result, ensure};
 use crate::context::Context;
 use crate::vm::accelerator;
 use crate::vm::guest::{Guest, GuestDisk};
-use crate::vm::image::Image;
 use crate::vm::network::Network;
 use tools::checkout::{CARGO_LIMIT, cargo};
+use tools::guest_image::Image;
 use tools::process::{command, run as run_command, run_within};
 
 /// The name of the scenario.

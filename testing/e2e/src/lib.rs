@@ -23,4 +23,4 @@ mod vm;
 pub mod vm_command;
 pub mod wire;
 
-pub use steps::{STEPS, Step};
+pub use steps::{IN_MEMORY, STEPS, Step};

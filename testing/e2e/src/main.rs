@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use clap::{Parser, Subcommand};
 use e2e::context::Context;
 use e2e::targets::TargetKind;
-use e2e::{STEPS, vm_command};
+use e2e::{IN_MEMORY, STEPS, vm_command};
 
 #[derive(Parser)]
 #[command(name = "e2e", about = "End-to-end tests of ringfence")]
@@ -52,6 +52,9 @@ fn run(command: &Command) -> Result<()> {
             let (_, step) = step.with_context(|| format!("no step is called {name}"))?;
             let mut context = Context::new(*seed, *target)?;
             context.rounds = *rounds;
+            if IN_MEMORY.contains(&name.as_str()) {
+                context.prefer_memory()?;
+            }
             if let Some(binary) = binary {
                 context.use_binary(binary)?;
             }

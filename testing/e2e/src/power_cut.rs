@@ -15,8 +15,8 @@ use crate::context::Context;
 use crate::vm::accelerator::{self, Accelerator};
 use crate::vm::disk_log::{self, Replayed};
 use crate::vm::guest::{Guest, GuestDisk};
-use crate::vm::image::Image;
 use crate::vm::network::{Network, Seat};
+use tools::guest_image::Image;
 
 /// Name, options of `volume create`, and whether its writes are answered when they are on the medium. The device of the cached
 /// one is its own: a flush of another volume on it would help it.

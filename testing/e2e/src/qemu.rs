@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 
 use crate::context::Context;
 use crate::targets::layout::Layout;
+use random::Random;
 use tools::process::{command, finish, run};
 
 const SIZE_MIB: u32 = 64;
@@ -125,12 +126,12 @@ fn copies(folder: &Path, first: &str, second: &str) -> Result<()> {
     let source = folder.join("source.img");
     let back = folder.join("back.img");
     let mut bytes = vec![0_u8; (SIZE_MIB as usize) << 20];
-    let mut state = 0x9e37_79b9_u32;
-    for chunk in bytes.chunks_mut(4096).step_by(3) {
-        for byte in chunk {
-            state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-            *byte = state.to_be_bytes()[0];
-        }
+    let mut random = Random::new(1);
+    // Data between holes, short and long: QEMU asks for each of them.
+    let (fine, coarse) = bytes.split_at_mut(4 << 20);
+    let chunks = fine.chunks_mut(4096).chain(coarse.chunks_mut(260 << 10));
+    for chunk in chunks.step_by(3) {
+        chunk.copy_from_slice(&random.bytes(chunk.len()));
     }
     std::fs::write(&source, bytes)?;
     let (source, back) = (source.to_string_lossy(), back.to_string_lossy());

@@ -11,9 +11,9 @@ use crate::steps::Step;
 use crate::targets::TargetKind;
 use crate::vm::accelerator;
 use crate::vm::guest::Guest;
-use crate::vm::image::Image;
 use crate::vm::network::Network;
 use crate::{cluster, guests, heads, installed};
+use tools::guest_image::Image;
 
 /// Scenarios with machines of their own, which go alone.
 const ALONE: [(&str, Step); 3] = [

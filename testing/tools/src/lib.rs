@@ -2,5 +2,6 @@
 #![forbid(unsafe_code)]
 
 pub mod checkout;
+pub mod guest_image;
 pub mod packages;
 pub mod process;

@@ -8,7 +8,9 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
 /// Starts a command line from a program and its arguments.
 pub fn command<S: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item = S>) -> Command {
@@ -240,7 +242,13 @@ fn wait(child: &mut Child, limit: Duration) -> Result<Option<std::process::ExitS
         if start.elapsed() > limit {
             return Ok(None);
         }
-        std::thread::sleep(Duration::from_millis(5));
+        // Not reaped yet, so that the id is still the child's.
+        let end = pidfd_open(Pid::from_child(child), PidfdFlags::empty())?;
+        let left = Timespec::try_from(limit.saturating_sub(start.elapsed()))?;
+        match poll(&mut [PollFd::new(&end, PollFlags::IN)], Some(&left)) {
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
+        }
     }
 }
 
@@ -269,4 +277,20 @@ fn show(command: &Command) -> String {
         text.push_str(&arg.to_string_lossy());
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_is_waited_for_until_its_end_or_the_limit() {
+        let mut ends = command("sh", ["-c", "sleep 0.1; exit 3"]);
+        assert_eq!(finish(&mut ends, Duration::from_secs(600)).unwrap().code, 3);
+        let late = finish(&mut command("sleep", ["600"]), Duration::from_millis(50));
+        assert_eq!(
+            late.unwrap_err().to_string(),
+            "sleep 600 did not finish within 0 s"
+        );
+    }
 }

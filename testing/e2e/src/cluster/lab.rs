@@ -15,8 +15,8 @@ use crate::targets::Target;
 use crate::targets::ringfence::Ringfence;
 use crate::vm::accelerator::{self, Accelerator};
 use crate::vm::guest::{Guest, GuestDisk};
-use crate::vm::image::Image;
 use crate::vm::network::Seat;
+use tools::guest_image::Image;
 use tools::process::{command, run};
 
 /// How many guests.

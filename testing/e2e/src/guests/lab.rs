@@ -11,8 +11,8 @@ use crate::targets::tgt::Tgt;
 use crate::targets::{Target, TargetKind};
 use crate::vm::accelerator::{self, Accelerator};
 use crate::vm::guest::Guest;
-use crate::vm::image::Image;
 use crate::vm::network::Network;
+use tools::guest_image::Image;
 
 /// The guests, the target and what lies between. The fields are dropped in this order: processes before the network.
 pub struct Lab {

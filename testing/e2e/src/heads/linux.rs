@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::targets::Target;
 use crate::vm::accelerator;
 use crate::vm::guest::Guest;
-use crate::vm::image::Image;
+use tools::guest_image::Image;
 
 /// The name of the scenario.
 pub const NAME: &str = "takeover";

@@ -14,8 +14,8 @@ use crate::targets::Target;
 use crate::targets::ringfence::Ringfence;
 use crate::vm::accelerator::{self, Accelerator};
 use crate::vm::guest::{Guest, GuestDisk};
-use crate::vm::image::Image;
 use crate::vm::network::{Network, Seat};
+use tools::guest_image::Image;
 
 /// The name of the scenario.
 pub const NAME: &str = "heads";

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use crate::vm::image::Image;
+use tools::guest_image::Image;
 use tools::process::{Background, command, wait_for};
 
 const PROBE_LIMIT: Duration = Duration::from_secs(10);

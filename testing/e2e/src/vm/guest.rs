@@ -9,9 +9,9 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
 
 use crate::vm::accelerator::Accelerator;
-use crate::vm::image::Image;
 use crate::vm::network::{Network, Seat};
 use crate::vm::qmp;
+use tools::guest_image::Image;
 use tools::process::{Background, command, run, tail, wait_for};
 
 /// Parameters of the kernel that spare an emulator work. Above all `norandmaps`: what it has translated is of use to the next process

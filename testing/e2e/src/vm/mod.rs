@@ -4,6 +4,5 @@
 pub mod accelerator;
 pub mod disk_log;
 pub mod guest;
-pub mod image;
 pub mod network;
 pub mod qmp;

@@ -8,13 +8,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use sha2::{Digest, Sha256};
 
-use tools::checkout;
-use tools::process::{command, run, run_within};
+use crate::checkout;
+use crate::process::{command, run, run_within};
 
-const PACKAGES: &str = include_str!("../../vm/packages.txt");
-const INIT: &str = include_str!("../../vm/init");
-const SERVICE: &str = include_str!("../../vm/rf.service");
-const MULTIPATH: &str = include_str!("../../vm/multipath.conf");
+const PACKAGES: &str = include_str!("../../e2e/vm/packages.txt");
+const INIT: &str = include_str!("../../e2e/vm/init");
+const SERVICE: &str = include_str!("../../e2e/vm/rf.service");
+const MULTIPATH: &str = include_str!("../../e2e/vm/multipath.conf");
 /// Counted up when this file changes what it builds.
 const RECIPE_VERSION: u32 = 4;
 const SIZE_MIB: u32 = 1400;
