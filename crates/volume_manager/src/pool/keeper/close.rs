@@ -34,6 +34,8 @@ impl<D: BlockDevice> Pool<D> {
                 }
             }
         }
+        // A commit that is under way comes to its end first.
+        drop(self.inner.lock().await);
         for batch in self.volumes().chunks(TOGETHER) {
             join_all(batch.iter().filter(|v| v.fault().is_none()).map(|volume| {
                 boxed(async {

@@ -256,7 +256,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Commits that plexes are detached, as often as it takes: writes are refused meanwhile when it fails.
-    async fn commit_detach(
+    pub(super) async fn commit_detach(
         &self,
         volume: &PlexesChange<'_, D>,
         going: &[Uuid],
@@ -285,8 +285,12 @@ impl<D: BlockDevice> Pool<D> {
                 .await;
             let error = match changed {
                 Ok(()) => break,
-                // Deleted meanwhile, or opened anew.
-                Err(PoolError::NoSuchVolume { .. } | PoolError::Job(JobError::Changed { .. })) => {
+                // Exported or deleted meanwhile, or opened anew.
+                Err(
+                    PoolError::NoDevice
+                    | PoolError::NoSuchVolume { .. }
+                    | PoolError::Job(JobError::Changed { .. }),
+                ) => {
                     return;
                 }
                 Err(error) => error,

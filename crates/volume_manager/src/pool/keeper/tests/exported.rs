@@ -69,3 +69,23 @@ fn nobody_writes_to_devices_of_an_exported_pool() {
         assert!(volume.write(0, vec![1; 4096].into()).await.is_err());
     });
 }
+
+#[test]
+fn a_stop_waits_for_a_commit_and_an_export_ends_a_detach() {
+    let world = SimWorld::seeded(262);
+    let (clock, limit) = (world.clock(), Duration::from_secs(60));
+    world.run(async {
+        let (pool, _events) = pool(&world, &[64, 64, 64]).await;
+        let volume = pool.volume_create(request("v", 4, 2, &[])).await.unwrap();
+        let committing = pool.inner.lock().await;
+        assert!(clock.at_most(limit, pool.close()).await.is_none());
+        drop(committing);
+        pool.close().await.unwrap();
+
+        let (plexes, snapshot) = (pool.change_plexes(&volume).await, pool.snapshot().await);
+        let (going, trouble) = ([volume.record().plexes[1].uuid], BTreeMap::new());
+        pool.export().await.unwrap();
+        let detach = pool.commit_detach(&plexes, &going, &trouble, &snapshot);
+        assert!(clock.at_most(limit, detach).await.is_some());
+    });
+}
