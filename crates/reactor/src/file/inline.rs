@@ -70,12 +70,13 @@ mod tests {
 
     #[test]
     fn only_small_writes_of_whole_pages() {
-        let inline = InlineWrites::default();
-        assert_eq!(inline.run(8192, 4096, || 1), Some(1));
-        assert_eq!(inline.run(0, MAX_INLINE_BYTES, || 2), Some(2));
-        assert_eq!(inline.run(0, MAX_INLINE_BYTES + 4096, || 3), None);
-        assert_eq!(inline.run(512, 4096, || 4), None);
-        assert_eq!(inline.run(4096, 512, || 5), None);
+        // A new one each time: after a write in which this thread was preempted there would be a pause.
+        let inline = InlineWrites::default;
+        assert_eq!(inline().run(8192, 4096, || 1), Some(1));
+        assert_eq!(inline().run(0, MAX_INLINE_BYTES, || 2), Some(2));
+        assert_eq!(inline().run(0, MAX_INLINE_BYTES + 4096, || 3), None);
+        assert_eq!(inline().run(512, 4096, || 4), None);
+        assert_eq!(inline().run(4096, 512, || 5), None);
     }
 
     #[test]
