@@ -40,3 +40,9 @@ fn a_seed_gives_the_same_history_again() {
     let twice = [1, 2].map(|_| format!("{:?}", run(5, false, None, false).unwrap()));
     assert_eq!(twice[0], twice[1]);
 }
+
+#[test]
+fn a_fence_that_a_member_never_saw_is_no_defect() {
+    let failure = run(1_956_971_620, false, None, false).err();
+    assert_eq!(failure.map(|failure| failure.problem), None);
+}

@@ -90,6 +90,10 @@ impl World {
                 } else {
                     self.claim(at, to, others);
                 }
+                if registered & bit == 0 {
+                    // It was fenced and let in again between two looks.
+                    self.lose(at, to);
+                }
             }
             Standing::Claiming => {
                 match told {
