@@ -252,8 +252,11 @@ fn connections_without_a_login_keep_nobody_out() {
         .collect();
     connect(&daemon, "iqn.x:a").unwrap();
     let refused = await_events(&daemon, "login-refused", 1);
-    let oldest = idle[0].local_addr().unwrap().to_string();
-    assert_eq!(refused[0]["address"], oldest);
+    // 256 of the 401 have a place. The older ones go, and each tells of it when its task has its turn.
+    let told = &refused[0]["address"];
+    let is_told = |stream: &TcpStream| *told == stream.local_addr().unwrap().to_string();
+    assert!(idle[..145].iter().any(is_told), "{told}");
+    assert_eq!(idle[0].peek(&mut [0]).unwrap(), 0, "the oldest is closed");
     assert_eq!(
         refused[0]["reason"],
         "it had not logged in, and newer connections needed its place"
