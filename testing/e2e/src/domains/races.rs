@@ -1,5 +1,7 @@
 //! Races of all outcomes, while every member writes records with sequence numbers.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
 use scsi::Lun;
 use serde_json::{Value, json};
@@ -95,6 +97,8 @@ fn majority_beats_minority(lab: &Lab, nodes: Vec<Node>, luns: &[Lun]) -> Result<
         "{code}: {verdict}"
     );
     writers[2].wait_until_refused()?;
+    // A while in which nothing more may land.
+    std::thread::sleep(Duration::from_millis(300));
     let mut ended = Vec::new();
     for writer in writers {
         ended.push(writer.end()?);

@@ -52,6 +52,8 @@ pub(super) fn run(lab: &mut Lab, seed: u64) -> Result<String> {
     // From here on not one byte of b lands.
     let then = observer.area(AREA)?;
     writer.wait_until_refused()?;
+    // A while in which nothing more may land.
+    std::thread::sleep(Duration::from_millis(200));
     let (b, error) = writer.end()?;
     ensure!(
         matches!(error, Some(initiator::Error::Command(_))),
