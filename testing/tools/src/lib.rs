@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod checkout;
+pub mod daemon;
 pub mod guest_image;
 pub mod packages;
 pub mod process;

@@ -19,6 +19,19 @@ pub fn command<S: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item = S>
     command
 }
 
+/// `inner` with its environment, started by a program that takes a command after its own `args`.
+pub fn through(program: &str, args: &[&str], inner: &Command) -> Command {
+    let mut outer = command(program, args);
+    outer.arg(inner.get_program()).args(inner.get_args());
+    for (key, value) in inner.get_envs() {
+        match value {
+            Some(value) => outer.env(key, value),
+            None => outer.env_remove(key),
+        };
+    }
+    outer
+}
+
 /// What a finished command left behind.
 #[derive(Debug)]
 pub struct Finished {
@@ -115,18 +128,7 @@ impl Background {
         let shown = show(command);
         let file = File::options().create(true).append(true).open(log)?;
         // setpriv asks the kernel to end the process with its parent, which takes unsafe code to do from here.
-        let mut wrapped = Command::new("setpriv");
-        wrapped
-            .args(["--pdeathsig", "KILL", "--"])
-            .arg(command.get_program())
-            .args(command.get_args());
-        for (key, value) in command.get_envs() {
-            match value {
-                Some(value) => wrapped.env(key, value),
-                None => wrapped.env_remove(key),
-            };
-        }
-        let child = wrapped
+        let child = through("setpriv", &["--pdeathsig", "KILL", "--"], command)
             .stdin(Stdio::null())
             .stdout(file.try_clone()?)
             .stderr(file)

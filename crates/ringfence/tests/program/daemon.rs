@@ -197,7 +197,7 @@ fn everything_is_there_again_after_kill_and_after_term() {
     for how in ["kill", "term"] {
         match how {
             "kill" => daemon.kill(),
-            _ => assert_eq!(daemon.terminate(), Some(0)),
+            _ => assert_eq!(daemon.terminate(), 0),
         }
         daemon.restart(&["--portal", "127.0.0.1:0"]);
         assert_eq!(daemon.json(&["volume", "show", "v1"]), volume, "{how}");
@@ -207,7 +207,7 @@ fn everything_is_there_again_after_kill_and_after_term() {
         );
         assert_eq!(after, before, "{how}");
     }
-    assert_eq!(daemon.terminate(), Some(0));
+    assert_eq!(daemon.terminate(), 0);
     assert!(!daemon.state().join("control.sock").exists());
     let device = daemon.path("d1.img");
     std::fs::rename(&device, daemon.path("away.img")).unwrap();
@@ -236,7 +236,7 @@ fn a_second_daemon_is_refused_on_the_same_state_device_or_portal() {
     other.restart(&free);
     let path = daemon.path("d1.img");
     other.fails(7, &["device", "add", "d1", text(&path)]);
-    assert_eq!(other.terminate(), Some(0));
+    assert_eq!(other.terminate(), 0);
     let list = json!({"version": 1, "devices": [{"path": path}]});
     std::fs::write(other.state().join("devices.json"), list.to_string()).unwrap();
     refused(other.serve(&free).output().unwrap(), "in use");
@@ -295,7 +295,7 @@ fn events_tell_who_did_what_also_when_the_daemon_is_gone() {
     follower.wait().unwrap();
 
     daemon.json(&["volume", "delete", "v1"]);
-    assert_eq!(daemon.terminate(), Some(0));
+    assert_eq!(daemon.terminate(), 0);
     let output = daemon.run(&["events", "--json"]);
     assert_eq!(output.status.code(), Some(0));
     let events: Vec<Value> = String::from_utf8(output.stdout)

@@ -93,7 +93,7 @@ fn the_data_of_a_deleted_file_is_saved_by_the_advice() {
         let mut devices = devices.as_array().unwrap().iter();
         devices.all(|device| device["name"] != "d1").then_some(())
     });
-    assert_eq!(daemon.terminate(), Some(0));
+    assert_eq!(daemon.terminate(), 0);
     daemon.restart(&PORTAL);
     check(&daemon);
 }
@@ -119,7 +119,7 @@ fn a_file_that_was_moved_is_found_and_can_be_put_back() {
 #[test]
 fn a_device_that_comes_late_is_taken_back_by_itself() {
     let mut daemon = with_data(&["d1", "d2", "d3"]);
-    assert_eq!(daemon.terminate(), Some(0));
+    assert_eq!(daemon.terminate(), 0);
     let (path, away) = (daemon.path("d3.img"), daemon.path("away.img"));
     fs::rename(&path, &away).unwrap();
     daemon.restart(&PORTAL);
@@ -137,7 +137,7 @@ fn a_device_that_comes_late_is_taken_back_by_itself() {
 #[test]
 fn a_start_without_disks_can_be_tried_for_weeks() {
     let mut daemon = with_data(&["d1"]);
-    assert_eq!(daemon.terminate(), Some(0));
+    assert_eq!(daemon.terminate(), 0);
     let (path, away) = (daemon.path("d1.img"), daemon.path("away.img"));
     fs::rename(&path, &away).unwrap();
     let log = daemon.state().join("events.jsonl");
@@ -183,7 +183,7 @@ fn what_a_fence_writes_to_has_its_space() {
     assert!(made < 16 * MIB, "the rest is sparse: {made}");
 
     // A pool whose places were never written to, as earlier versions left them.
-    assert_eq!(daemon.terminate(), Some(0));
+    assert_eq!(daemon.terminate(), 0);
     let sparse = daemon.path("sparse.img");
     let mut copy = Command::new("cp");
     copy.args(["--sparse=always", text(&path), text(&sparse)]);

@@ -183,7 +183,7 @@ fn keys(head: &Head) -> [Value; 3] {
 }
 
 fn signal(head: &Head, signal: Signal) {
-    rustix::process::kill_process(head.daemon.pid(), signal).unwrap();
+    tools::process::signal(head.daemon.pid(), signal).unwrap();
 }
 
 #[test]

@@ -93,7 +93,7 @@ fn clients_that_misbehave_cost_nobody_anything() {
     }
     assert_eq!(get(&daemon, "/health", &[]).0, 200);
     drop(silent);
-    assert_eq!(daemon.terminate(), Some(0));
+    assert_eq!(daemon.terminate(), 0);
 }
 
 /// What the document promises, what the command line prints and what comes are one and the same.

@@ -217,7 +217,7 @@ fn term_ends_sessions_and_exits_with_zero() {
     let mut daemon = daemon();
     let mut vm1 = log_in(&daemon, "vm1");
     write(&mut vm1, 1).unwrap();
-    assert_eq!(daemon.terminate(), Some(0));
+    assert_eq!(daemon.terminate(), 0);
     assert!(vm1.test_unit_ready(lun()).is_err());
     let number = |event: &str| last(&daemon, event)["sequence"].as_u64().unwrap();
     assert!(number("session-ended") < number("daemon-stopped"));

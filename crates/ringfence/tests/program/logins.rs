@@ -215,7 +215,7 @@ fn the_start_after_a_crash_says_so() {
     await_events(&daemon, "daemon-started", 1);
     daemon.kill();
     daemon.restart(&["--portal", "127.0.0.1:0"]);
-    assert_eq!(daemon.terminate(), Some(0));
+    assert_eq!(daemon.terminate(), 0);
     daemon.restart(&["--portal", "127.0.0.1:0"]);
     let started = await_events(&daemon, "daemon-started", 3);
     let crashes: Vec<_> = started.iter().map(|event| &event["after_crash"]).collect();
@@ -227,18 +227,18 @@ fn the_pool_remembers_the_name_of_its_target() {
     let mut daemon = Daemon::start();
     daemon.add_device("d1", "64M");
     let status = |daemon: &Daemon| daemon.json(&["status"])["target_name"].clone();
-    assert_eq!(daemon.terminate(), Some(0));
+    assert_eq!(daemon.terminate(), 0);
     daemon.restart_unnamed();
     assert_eq!(status(&daemon), TARGET);
     assert!(events(&daemon, "target-renamed").is_empty());
-    assert_eq!(daemon.terminate(), Some(0));
+    assert_eq!(daemon.terminate(), 0);
     daemon.restart(&["--portal", "127.0.0.1:0", "--target-name", "iqn.x:Other"]);
     let renamed = await_events(&daemon, "target-renamed", 1);
     assert_eq!(
         (&renamed[0]["from"], &renamed[0]["to"]),
         (&json!(TARGET), &json!("iqn.x:other"))
     );
-    assert_eq!(daemon.terminate(), Some(0));
+    assert_eq!(daemon.terminate(), 0);
     daemon.restart_unnamed();
     assert_eq!(status(&daemon), "iqn.x:other");
     assert_eq!(events(&daemon, "target-renamed").len(), 1);

@@ -125,7 +125,7 @@ fn storage_that_is_away_is_seen_and_taken_back() {
         !events(&daemon, "device-path-back").is_empty()
     });
 
-    assert_eq!(daemon.terminate(), Some(0));
+    assert_eq!(daemon.terminate(), 0);
     storage.kill();
     daemon.restart(&PORTAL);
     assert_eq!(device(&daemon, "san")["state"], "missing");
@@ -168,7 +168,7 @@ fn a_name_and_a_secret_open_the_disk() {
         text(&secret),
     ]);
     // It is remembered.
-    assert_eq!(daemon.terminate(), Some(0));
+    assert_eq!(daemon.terminate(), 0);
     daemon.restart(&PORTAL);
     assert_eq!(device(&daemon, "san")["state"], "online");
 }

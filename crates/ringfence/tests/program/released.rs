@@ -147,6 +147,6 @@ fn pools_of_released_versions_open_whole() {
         let moved = daemon.json(&["volume", "show", "moving"]);
         assert_eq!(moved["devices"], json!(["d3"]));
         check_records(&mut vm1, &moved);
-        assert_eq!(daemon.terminate(), Some(0));
+        assert_eq!(daemon.terminate(), 0);
     }
 }

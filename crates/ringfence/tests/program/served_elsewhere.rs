@@ -67,7 +67,7 @@ fn a_pool_that_another_machine_serves_is_refused_by_its_name() {
     daemon.add_device("d1", "64M");
     let path = daemon.path("d1.img");
     daemon.json(&["volume", "create", "v", "--size", "4M"]);
-    assert_eq!(daemon.terminate(), Some(0));
+    assert_eq!(daemon.terminate(), 0);
     let left = mark(&path);
     assert!(!left.serving, "a clean stop sets it free");
     assert_eq!(

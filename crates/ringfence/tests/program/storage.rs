@@ -458,7 +458,7 @@ fn either_of_two_disks_may_be_lost() {
     fill(&mut vm, 10);
     let keys = daemon.json(&["keys", "v"]);
     for lost in ["d1.img", "d2.img"] {
-        assert_eq!(daemon.terminate(), Some(0));
+        assert_eq!(daemon.terminate(), 0);
         std::fs::rename(daemon.path(lost), daemon.path("away")).unwrap();
         daemon.restart(&PORTAL);
         let shown = daemon.json(&["volume", "show", "v"]);

@@ -12,7 +12,6 @@ use super::tools::Tools;
 use super::watch::Watch;
 use crate::context::Context;
 use crate::targets::Target;
-use crate::targets::ringfence::Ringfence;
 use crate::vm::accelerator::{self, Accelerator};
 use crate::vm::guest::{Guest, GuestDisk};
 use crate::vm::network::Seat;
@@ -74,7 +73,7 @@ impl Cluster {
         let accelerator = accelerator::choose(&image, &folder);
         let storage = Storage::start(context, &folder, with_heads, &arguments)?;
         storage.network().add_cluster()?;
-        let watch = Watch::start(storage.daemons().iter().map(Ringfence::state));
+        let watch = Watch::start(storage.daemons().iter().map(|daemon| daemon.state()));
         let mut cluster = Self {
             guests: Vec::new(),
             portal,

@@ -57,9 +57,11 @@ impl Lab {
     /// # Errors
     /// When the daemon refuses.
     pub fn add_files(&self, names: &[&str], size_mib: u64) -> Result<()> {
-        names
-            .iter()
-            .try_for_each(|name| self.daemon.add_device(name, &format!("{size_mib}M")))
+        names.iter().try_for_each(|name| {
+            self.daemon
+                .add_device(name, &format!("{size_mib}M"))
+                .map(drop)
+        })
     }
 
     /// The file of a device that [`Lab::add_files`] made.

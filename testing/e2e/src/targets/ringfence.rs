@@ -1,35 +1,29 @@
-//! ringfence itself: the daemon, and the command line that steers it.
+//! ringfence itself as a [`Target`]: a daemon that is started with the same options each time.
 
 use std::net::SocketAddr;
+use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
-use serde_json::Value;
+use anyhow::{Result, anyhow};
 
 use crate::targets::Target;
 use crate::targets::layout::Layout;
-use tools::process::{Background, Finished, command, finish, succeeds, wait_for};
-
-const START_LIMIT: Duration = Duration::from_secs(20);
-const CLI_LIMIT: Duration = Duration::from_secs(60);
+use tools::daemon::{Daemon, TARGET_NAME};
+use tools::process::through;
 
 /// A daemon with its own state folder.
 #[derive(Debug)]
 pub struct Ringfence {
-    binary: PathBuf,
-    folder: PathBuf,
+    daemon: Daemon,
     namespace: Option<String>,
     portals: Vec<SocketAddr>,
-    name: String,
     chap_file: Option<PathBuf>,
     sanitize_rate: Option<&'static str>,
     io: Option<&'static str>,
     more: Vec<String>,
     environment: Option<(&'static str, PathBuf)>,
     layout: Layout,
-    process: Option<Background>,
 }
 
 impl Ringfence {
@@ -40,18 +34,15 @@ impl Ringfence {
     pub fn new(binary: &Path, folder: &Path, portals: Vec<SocketAddr>) -> Result<Self> {
         std::fs::create_dir_all(folder.join("state"))?;
         Ok(Self {
-            binary: binary.into(),
-            folder: folder.into(),
+            daemon: Daemon::new(binary, folder),
             namespace: None,
             portals,
-            name: "iqn.2026-11.dev.ringfence:test".into(),
             chap_file: None,
             sanitize_rate: None,
             io: None,
             more: Vec::new(),
             environment: None,
             layout: Layout::Linear,
-            process: None,
         })
     }
 
@@ -67,47 +58,6 @@ impl Ringfence {
     pub fn with_chap_file(mut self, file: &Path) -> Self {
         self.chap_file = Some(file.into());
         self
-    }
-
-    /// A command of the CLI against this daemon.
-    pub fn cli(&self, args: &[&str]) -> Command {
-        let mut cli = command(&self.state_binary(), args);
-        cli.env("RINGFENCE_STATE", self.state());
-        cli
-    }
-
-    /// Runs a command of the CLI, whatever its exit code.
-    ///
-    /// # Errors
-    /// When it does not end within a minute.
-    pub fn cli_finish(&self, args: &[&str]) -> Result<Finished> {
-        finish(&mut self.cli(args), CLI_LIMIT)
-    }
-
-    /// Runs a command of the CLI that must succeed; returns its output.
-    ///
-    /// # Errors
-    /// When it fails.
-    pub fn cli_ok(&self, args: &[&str]) -> Result<String> {
-        let finished = self.cli_finish(args)?;
-        ensure!(
-            finished.code == 0,
-            "ringfence {} exited with {}:\n{}",
-            args.join(" "),
-            finished.code,
-            finished.text()
-        );
-        Ok(finished.stdout)
-    }
-
-    /// Runs a command of the CLI with `--json`; returns what it printed.
-    ///
-    /// # Errors
-    /// When it fails or prints something else than one JSON value.
-    pub fn cli_json(&self, args: &[&str]) -> Result<Value> {
-        let text = self.cli_ok(&[args, &["--json"]].concat())?;
-        serde_json::from_str(&text)
-            .with_context(|| format!("ringfence {} --json printed\n{text}", args.join(" ")))
     }
 
     /// Paces SANITIZE: so many bytes a second, with a unit.
@@ -146,43 +96,9 @@ impl Ringfence {
         self
     }
 
-    /// Adds a device backed by a sparse file.
-    ///
-    /// # Errors
-    /// When the daemon refuses.
-    pub fn add_device(&self, name: &str, size: &str) -> Result<()> {
-        let path = self.folder.join(format!("{name}.img"));
-        let path = path.to_str().context("a path in UTF-8")?;
-        self.cli_ok(&["device", "add", name, path, "--size", size])
-            .map(drop)
-    }
-
-    /// Where the daemon keeps socket, event log and configuration.
-    pub fn state(&self) -> PathBuf {
-        self.folder.join("state")
-    }
-
-    /// Ends the daemon with SIGTERM; returns its exit code.
-    ///
-    /// # Errors
-    /// When it is not running or does not end.
-    pub fn terminate(&mut self) -> Result<i32> {
-        let mut process = self.process.take().context("the daemon is not running")?;
-        process.terminate(Duration::from_secs(20))
-    }
-
-    fn state_binary(&self) -> String {
-        self.binary.to_string_lossy().into_owned()
-    }
-
     fn serve(&self) -> Command {
-        let mut serve = match &self.namespace {
-            Some(namespace) => command("ip", ["netns", "exec", namespace, &self.state_binary()]),
-            None => Command::new(&self.binary),
-        };
-        serve.args(["serve", "--target-name", &self.name]);
+        let mut serve = self.cli(&["serve", "--json", "--target-name", TARGET_NAME]);
         serve.envs(self.environment.clone());
-        serve.arg("--state").arg(self.state());
         for portal in &self.portals {
             serve.arg("--portal").arg(portal.to_string());
         }
@@ -197,50 +113,50 @@ impl Ringfence {
             // libiscsi's test of it sleeps for a minute and answers no ping meanwhile.
             serve.args(["--sanitize-rate", rate, "--nop-interval", "0"]);
         }
-        serve
+        match &self.namespace {
+            Some(namespace) => through("ip", &["netns", "exec", namespace], &serve),
+            None => serve,
+        }
+    }
+}
+
+impl Deref for Ringfence {
+    type Target = Daemon;
+
+    fn deref(&self) -> &Daemon {
+        &self.daemon
+    }
+}
+
+impl DerefMut for Ringfence {
+    fn deref_mut(&mut self) -> &mut Daemon {
+        &mut self.daemon
     }
 }
 
 impl Target for Ringfence {
     fn start(&mut self) -> Result<()> {
-        ensure!(self.process.is_none(), "the daemon runs already");
-        let mut process = Background::start(&self.serve(), &self.folder.join("daemon.log"))?;
-        let up = wait_for("the daemon", START_LIMIT, || {
-            if let Err(error) = process.check_running() {
-                return Some(Err(error));
-            }
-            succeeds(&mut self.cli(&["status"])).then_some(Ok(()))
-        });
-        up.with_context(|| process.log_tail())??;
-        self.process = Some(process);
-        Ok(())
+        self.daemon.start(&self.serve()).map(drop)
     }
 
     fn kill(&mut self) -> Result<()> {
-        self.process
-            .take()
-            .context("the daemon is not running")?
-            .kill()
+        self.daemon.kill()
     }
 
     fn check_running(&mut self) -> Result<()> {
-        self.process
-            .as_mut()
-            .context("the daemon was not started")?
-            .check_running()
+        self.daemon.check_running()
     }
 
     fn log_tail(&self) -> String {
-        let text = std::fs::read_to_string(self.folder.join("daemon.log")).unwrap_or_default();
-        tools::process::tail(&text, 40)
+        self.daemon.log_tail()
     }
 
     fn pid(&self) -> Option<u32> {
-        self.process.as_ref().map(Background::pid)
+        self.daemon.pid()
     }
 
     fn name(&self) -> &str {
-        &self.name
+        TARGET_NAME
     }
 
     fn portals(&self) -> &[SocketAddr] {

@@ -1,19 +1,19 @@
-//! A real daemon on a temporary state, for tests.
+//! [`tools::daemon`] on a temporary state, for tests: what goes wrong is a panic.
 
-use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::time::Duration;
 
 use serde_json::Value;
+use tools::daemon::TARGET_NAME;
 
 /// The binary under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_ringfence");
 
 /// A daemon and its files; both go when it is dropped.
 pub struct Daemon {
-    directory: tempfile::TempDir,
-    child: Option<Child>,
+    daemon: tools::daemon::Daemon,
+    _directory: tempfile::TempDir,
     /// Where it listens, by position.
     pub portals: Vec<String>,
     /// Where its API listens, with `--api`.
@@ -32,9 +32,10 @@ impl Daemon {
 
     /// Only the files.
     pub fn without_process() -> Self {
+        let directory = tempfile::tempdir().unwrap();
         Self {
-            directory: tempfile::tempdir().unwrap(),
-            child: None,
+            daemon: tools::daemon::Daemon::new(Path::new(BINARY), directory.path()),
+            _directory: directory,
             portals: Vec::new(),
             api: String::new(),
             http: String::new(),
@@ -53,51 +54,30 @@ impl Daemon {
         self.start_with(command);
     }
 
-    fn start_with(&mut self, mut command: Command) {
-        assert!(self.child.is_none(), "it runs");
-        let mut child = command
-            .stdout(Stdio::piped())
-            .stderr(Stdio::inherit())
-            .spawn()
-            .unwrap();
-        let stdout = child.stdout.take().unwrap();
-        self.child = Some(child);
-        self.portals.clear();
-        for line in BufReader::new(stdout).lines() {
-            let line: Value = serde_json::from_str(&line.unwrap()).unwrap();
-            if line["ready"] == true {
-                return;
-            }
-            if line["standby"].is_string() {
-                continue;
-            }
-            let text = |name: &str| line[name].as_str().map(str::to_owned);
-            match (text("api"), text("http")) {
-                (Some(api), _) => self.api = api,
-                (_, Some(http)) => self.http = http,
-                _ => self.portals.push(text("portal").unwrap()),
-            }
-        }
-        panic!("the daemon ended before it was ready");
+    fn start_with(&mut self, command: Command) {
+        let announced = self.daemon.start(&command).unwrap();
+        let all = |name| {
+            announced
+                .iter()
+                .filter_map(move |line| line.get::<&str>(name)?.as_str())
+        };
+        self.portals = all("portal").map(str::to_owned).collect();
+        self.api = all("api").next_back().unwrap_or_default().to_owned();
+        self.http = all("http").next_back().unwrap_or_default().to_owned();
     }
 
     /// `ringfence serve` on this state; the target has a name that tests know, unless the options give another.
     pub fn serve(&self, options: &[&str]) -> Command {
         let mut command = self.command(options);
         if !options.contains(&"--target-name") {
-            command.args(["--target-name", "iqn.2026-11.dev.ringfence:test"]);
+            command.args(["--target-name", TARGET_NAME]);
         }
         command
     }
 
     fn command(&self, options: &[&str]) -> Command {
-        let mut command = Command::new(BINARY);
-        command
-            .args(["serve", "--json", "--exit-with-parent"])
-            .args(options)
-            .env("RINGFENCE_STATE", self.state())
-            .env("RUST_LOG", "warn")
-            .env_remove("NOTIFY_SOCKET");
+        let mut command = self.daemon.cli(&["serve", "--json", "--exit-with-parent"]);
+        command.args(options).env("RUST_LOG", "warn");
         if !options.contains(&"--reactors") {
             command.args(["--reactors", "1"]);
         }
@@ -106,29 +86,22 @@ impl Daemon {
 
     /// The state directory.
     pub fn state(&self) -> PathBuf {
-        self.directory.path().join("state")
+        self.daemon.state()
     }
 
     /// A file beside it.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.directory.path().join(name)
+        self.daemon.path(name)
     }
 
     /// Runs a command.
     pub fn run(&self, arguments: &[&str]) -> Output {
-        Command::new(BINARY)
-            .args(arguments)
-            .env("RINGFENCE_STATE", self.state())
-            .output()
-            .unwrap()
+        self.daemon.cli(arguments).output().unwrap()
     }
 
     /// Runs a command that must succeed with `--json`.
     pub fn json(&self, arguments: &[&str]) -> Value {
-        let output = self.run(&[arguments, &["--json"]].concat());
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(0), "{arguments:?}: {stderr}");
-        serde_json::from_slice(&output.stdout).unwrap()
+        self.daemon.cli_json(arguments).unwrap()
     }
 
     /// Runs a command that must fail with `code`, and gives the message of its failure.
@@ -159,36 +132,29 @@ impl Daemon {
 
     /// Adds a device that is a new sparse file.
     pub fn add_device(&self, name: &str, size: &str) -> Value {
-        let path = self.path(&format!("{name}.img"));
-        self.json(&["device", "add", name, text(&path), "--size", size])
+        self.daemon.add_device(name, size).unwrap()
     }
 
     /// Its process.
-    pub fn pid(&self) -> rustix::process::Pid {
-        rustix::process::Pid::from_child(self.child.as_ref().unwrap())
+    pub fn pid(&self) -> u32 {
+        self.daemon.pid().unwrap()
     }
 
     /// SIGKILL.
     pub fn kill(&mut self) {
-        let mut child = self.child.take().unwrap();
-        child.kill().unwrap();
-        child.wait().unwrap();
+        self.daemon.kill().unwrap();
     }
 
     /// SIGTERM; gives the exit code.
-    pub fn terminate(&mut self) -> Option<i32> {
-        let mut child = self.child.take().unwrap();
-        let pid = rustix::process::Pid::from_child(&child);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-        child.wait().unwrap().code()
+    pub fn terminate(&mut self) -> i32 {
+        self.daemon.terminate().unwrap()
     }
 }
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
+        if std::thread::panicking() {
+            eprintln!("the daemon said:\n{}", self.daemon.log_tail());
         }
     }
 }
