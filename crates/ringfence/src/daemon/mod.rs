@@ -74,7 +74,7 @@ use endings::Endings;
 use front::Front;
 use listen::Listening;
 use opener::Opener;
-use operations::{Heads, Operations};
+use operations::{Heads, Operations, Watch};
 use serving::Serving;
 use signals::Order;
 use standby::{Standby, Turn};
@@ -252,13 +252,13 @@ fn serve(
         audit: Arc::clone(&audit),
         endings: Arc::clone(&endings),
     });
-    let domains = Domains::new(domains::Parts {
-        control: control_handle.clone(),
-        pool: Arc::clone(&pool),
-        target: Arc::clone(&target),
-        audit: Arc::clone(&audit),
-        remote: remote.clone(),
-    });
+    let domains = Domains::new(
+        control_handle.clone(),
+        Arc::clone(&pool),
+        Arc::clone(&target),
+        Arc::clone(&audit),
+        remote.clone(),
+    );
     let loading = Arc::clone(&domains);
     on_reactor(&control_handle, move || async move { loading.load().await })??;
     let serving = Serving::new(
@@ -294,7 +294,7 @@ fn serve(
     if let Some(identity) = &identity {
         certificates.use_own(identity)?;
     }
-    let operations = Arc::new(Operations::new(operations::Parts {
+    let operations = Arc::new(Operations {
         state: state.to_owned(),
         target_name: target_name.clone(),
         is_named: args.target_name.is_some(),
@@ -304,7 +304,7 @@ fn serve(
         },
         reactors: data.handles().len(),
         control: control_handle.clone(),
-        devices,
+        devices: devices.into(),
         opener,
         alerts,
         tokens: Arc::clone(&tokens),
@@ -324,7 +324,11 @@ fn serve(
             options,
             (record, addresses, Arc::clone(&listening)),
         )?,
-    }));
+        watch: Watch::new(state),
+        chores: Default::default(),
+        turns: Default::default(),
+        noted: Default::default(),
+    });
     service.answer_heads(Arc::clone(&operations) as Arc<_>);
     operations.begin_with_heads()?;
     // Who is refused is known before anybody may ask.

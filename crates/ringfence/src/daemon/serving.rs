@@ -338,13 +338,13 @@ mod tests {
             sanitize_bytes_per_second: None,
         };
         let target = Target::new(config, Arc::new(runtime::Reactors), Arc::clone(&audit) as _);
-        let domains = Domains::new(domains::Parts {
-            control: control.clone(),
-            pool: Arc::clone(&pool),
-            target: Arc::clone(&target),
-            audit: Arc::clone(&audit),
-            remote: None,
-        });
+        let domains = Domains::new(
+            control.clone(),
+            Arc::clone(&pool),
+            Arc::clone(&target),
+            Arc::clone(&audit),
+            None,
+        );
         Serving::new(control.clone(), pool, target, domains, audit)
     }
 

@@ -49,22 +49,13 @@ const STOP_PATIENCE: Duration = Duration::from_secs(5);
 /// Between two looks at a configuration that has no quorum.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
-/// What the domains work with.
-pub(super) struct Parts {
-    pub(super) control: Handle,
-    pub(super) pool: Arc<Pool<Disk>>,
-    pub(super) target: Arc<Target<Disk>>,
-    pub(super) audit: Arc<Audit>,
-    /// What asks quorum servers, where the daemon has a certificate.
-    pub(super) remote: Option<RemoteClient>,
-}
-
 /// All domains of the daemon.
 pub(super) struct Domains {
     control: Handle,
     pool: Arc<Pool<Disk>>,
     target: Arc<Target<Disk>>,
     audit: Arc<Audit>,
+    /// What asks quorum servers, where the daemon has a certificate.
     remote: Option<RemoteClient>,
     /// There from [`Domains::start`] on.
     service: OnceLock<Arc<Service<Disk>>>,
@@ -75,13 +66,19 @@ pub(super) struct Domains {
 
 impl Domains {
     /// No domains yet.
-    pub(super) fn new(parts: Parts) -> Arc<Self> {
+    pub(super) fn new(
+        control: Handle,
+        pool: Arc<Pool<Disk>>,
+        target: Arc<Target<Disk>>,
+        audit: Arc<Audit>,
+        remote: Option<RemoteClient>,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            control: parts.control,
-            pool: parts.pool,
-            target: parts.target,
-            audit: parts.audit,
-            remote: parts.remote,
+            control,
+            pool,
+            target,
+            audit,
+            remote,
             service: OnceLock::new(),
             table: RwLock::default(),
             are_known: AtomicBool::new(false),

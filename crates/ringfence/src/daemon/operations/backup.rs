@@ -18,7 +18,7 @@ impl Operations {
     pub(super) fn pool_backup(&self, secrets: bool) -> Result<Backup, Failure> {
         // Neither the pool nor its domains come or go meanwhile.
         let _shared = self.shared()?;
-        let _domains = lock(&self.changing_domains);
+        let _domains = lock(&self.turns.domains);
         let mut infos = self.device_infos()?;
         infos.sort_by(|a, b| a.name.cmp(&b.name));
         let names = infos.iter().map(|info| (info.uuid, info.name.clone()));

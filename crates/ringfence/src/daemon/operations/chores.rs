@@ -108,10 +108,10 @@ impl Operations {
     /// Has every logical unit be what the pool says. What somebody is changing now is left to him, and looked at the next time.
     fn follow_the_pool(&self) {
         // Whoever brings a pool or lets it go serves it, or does not; the mailbox of a new domain is not served at once.
-        let (shared, domains) = (self.shared(), self.changing_domains.try_lock());
+        let (shared, domains) = (self.shared(), self.turns.domains.try_lock());
         if shared.is_ok() && !matches!(domains, Err(TryLockError::WouldBlock)) {
             self.serving
-                .look_after_all(|name| self.volumes.is_idle(name));
+                .look_after_all(|name| self.turns.volumes.is_idle(name));
         }
     }
 
@@ -119,7 +119,7 @@ impl Operations {
     fn measure(&self, now: Duration) {
         // The control reactor is gone only at the end of the daemon.
         let jobs = self.job_infos().unwrap_or_default();
-        let mut rates = lock(&self.rates);
+        let mut rates = lock(&self.noted.rates);
         rates.retain(|id| jobs.iter().any(|job| job.id == id));
         for job in &jobs {
             rates.note(job.id, now, job.done_bytes);

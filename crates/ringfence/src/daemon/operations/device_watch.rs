@@ -103,7 +103,7 @@ impl Operations {
         let mut back = Vec::new();
         let mut grown = Vec::new();
         {
-            let mut told = lock(&self.told);
+            let mut told = lock(&self.noted.told);
             told.devices
                 .retain(|uuid, _| infos.iter().any(|info| info.uuid == *uuid));
             for info in &infos {
@@ -141,7 +141,7 @@ impl Operations {
         for info in back {
             if let Err(failure) = self.bring_online(&info.name, None, None) {
                 tracing::warn!(device = info.name, %failure, "it is there again and cannot be used");
-                let mut told = lock(&self.told);
+                let mut told = lock(&self.noted.told);
                 told.devices.entry(info.uuid).or_default().refused = Some(Instant::now());
             }
         }

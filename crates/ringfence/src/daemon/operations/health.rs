@@ -15,7 +15,7 @@ use crate::health::{Clock, Facts, Health, Memory, judge};
 
 /// What is known of earlier looks, and of the start.
 #[derive(Debug)]
-pub(super) struct Watch {
+pub(in crate::daemon) struct Watch {
     memory: Mutex<Memory>,
     crash: OnceLock<(Timestamp, Crash)>,
     /// Why nothing is served over HTTP.
@@ -26,7 +26,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    pub(super) fn new(state: &Path) -> Self {
+    pub(in crate::daemon) fn new(state: &Path) -> Self {
         Self {
             memory: Mutex::new(Memory::load(state)),
             crash: OnceLock::new(),

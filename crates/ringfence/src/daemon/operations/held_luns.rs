@@ -40,7 +40,7 @@ impl Operations {
     /// LUNs that a new volume is not to have.
     pub(super) fn luns_held(&self) -> BTreeSet<u16> {
         let sessions = self.service.sessions().into_iter();
-        self.held_luns.held(&sessions.map(|s| s.id).collect())
+        self.noted.held_luns.held(&sessions.map(|s| s.id).collect())
     }
 }
 

@@ -30,7 +30,7 @@ impl Operations {
 
     /// Jobs as they are shown, with their speed.
     pub(super) fn describe_jobs(&self, infos: Vec<JobInfo>) -> Vec<Job> {
-        let rates = lock(&self.rates);
+        let rates = lock(&self.noted.rates);
         let jobs = infos.into_iter().map(|info| {
             let rate = rates.bytes_per_second(info.id);
             describe(info, rate)

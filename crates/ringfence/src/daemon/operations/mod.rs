@@ -68,93 +68,84 @@ use chores::Bell;
 
 pub(in crate::daemon) use device::unwritten;
 pub(in crate::daemon) use heads::Heads;
+pub(in crate::daemon) use health::Watch;
 pub(in crate::daemon) use stream::stream_events;
 
 /// How long a change of the pool as a whole waits for others to end.
 const ALONE_PATIENCE: Duration = Duration::from_secs(3);
 
-/// What the operations work on.
-pub struct Parts {
-    /// The state directory.
-    pub state: PathBuf,
-    /// iSCSI name of the target.
-    pub target_name: String,
-    /// The operator has given that name.
-    pub is_named: bool,
-    /// The I/O engine, for people.
-    pub io: String,
-    /// How many reactors serve data.
-    pub reactors: usize,
-    /// Where the operations run.
-    pub control: Handle,
-    /// Which devices to open at start.
-    pub devices: DeviceList,
-    /// Opens them.
-    pub opener: Arc<Opener>,
-    /// Who is told of problems.
-    pub alerts: Arc<Alerts>,
-    /// Who may use the API over HTTP.
-    pub tokens: Arc<Tokens>,
-    /// The pool.
-    pub pool: Arc<Pool<Disk>>,
-    /// What serves its volumes.
-    pub target: Arc<Target<Disk>>,
-    /// What brings that in line with the pool.
-    pub serving: Arc<Serving>,
-    /// The sessions.
-    pub service: Arc<Service<Disk>>,
-    /// The audit trail.
-    pub audit: Arc<Audit>,
-    /// How jobs ended.
-    pub endings: Arc<Endings>,
-    /// The fence domains.
-    pub domains: Arc<Domains>,
-    /// What is known of certificates.
-    pub certificates: Arc<Certificates>,
-    /// The machines that share the pool.
-    pub heads: Heads,
-}
-
 /// Carries requests out. Work on one volume is serialized, and work on the device list; work on different volumes
 /// is not, so that a volume whose device hangs does not keep others from being fenced.
 pub struct Operations {
-    state: PathBuf,
-    target_name: String,
-    is_named: bool,
-    /// The name that a pool had that came later, once it has been told.
-    renamed_from: Mutex<Option<String>>,
-    io: String,
-    reactors: usize,
-    control: Handle,
-    devices: Mutex<DeviceList>,
-    opener: Arc<Opener>,
-    alerts: Arc<Alerts>,
-    tokens: Arc<Tokens>,
-    /// By name: see [`Operations::change_volumes`].
-    volumes: Locks<String>,
-    /// LUNs that a new volume is not to have.
-    held_luns: held_luns::HeldLuns,
+    /// The state directory.
+    pub(super) state: PathBuf,
+    /// iSCSI name of the target.
+    pub(super) target_name: String,
+    /// The operator has given that name.
+    pub(super) is_named: bool,
+    /// The I/O engine, for people.
+    pub(super) io: String,
+    /// How many reactors serve data.
+    pub(super) reactors: usize,
+    /// Where the operations run.
+    pub(super) control: Handle,
+    /// Which devices to open at start.
+    pub(super) devices: Mutex<DeviceList>,
+    /// Opens them.
+    pub(super) opener: Arc<Opener>,
+    /// Who is told of problems.
+    pub(super) alerts: Arc<Alerts>,
+    /// Who may use the API over HTTP.
+    pub(super) tokens: Arc<Tokens>,
+    /// The pool.
+    pub(super) pool: Arc<Pool<Disk>>,
+    /// What serves its volumes.
+    pub(super) target: Arc<Target<Disk>>,
+    /// What brings that in line with the pool.
+    pub(super) serving: Arc<Serving>,
+    /// The sessions.
+    pub(super) service: Arc<Service<Disk>>,
+    /// The audit trail.
+    pub(super) audit: Arc<Audit>,
+    /// How jobs ended.
+    pub(super) endings: Arc<Endings>,
+    /// The fence domains.
+    pub(super) domains: Arc<Domains>,
+    /// What is known of certificates.
+    pub(super) certificates: Arc<Certificates>,
+    /// The machines that share the pool.
+    pub(super) heads: Heads,
+    /// What health is judged by, beside the pool.
+    pub(super) watch: Watch,
+    /// Wakes the thread of the chores.
+    pub(super) chores: Bell,
+    pub(super) turns: Turns,
+    pub(super) noted: Noted,
+}
+
+/// The locks that guard no data, only the order of work.
+#[derive(Default)]
+pub(super) struct Turns {
     /// Held for writing by what changes the pool as a whole, by all other changes for reading.
     whole: RwLock<()>,
+    /// By name: see [`Operations::change_volumes`].
+    volumes: Locks<String>,
+    /// Changes of what domains there are and what belongs to them come one after the other.
+    domains: Mutex<()>,
+    /// One request at a time to this daemon as a quorum server.
+    quorum: Mutex<()>,
+}
+
+/// What is kept in mind between operations; a start begins without it.
+#[derive(Default)]
+pub(super) struct Noted {
+    /// The name that a pool had that came later, once it has been told.
+    renamed_from: Mutex<Option<String>>,
+    /// LUNs that a new volume is not to have.
+    held_luns: held_luns::HeldLuns,
     rates: Mutex<Rates>,
     /// What the event log knows of the devices.
     told: Mutex<device_watch::Told>,
-    /// One request at a time to this daemon as a quorum server.
-    quorum: Mutex<()>,
-    /// Wakes the thread of the chores.
-    pub(super) chores: Bell,
-    pool: Arc<Pool<Disk>>,
-    target: Arc<Target<Disk>>,
-    serving: Arc<Serving>,
-    service: Arc<Service<Disk>>,
-    audit: Arc<Audit>,
-    endings: Arc<Endings>,
-    domains: Arc<Domains>,
-    certificates: Arc<Certificates>,
-    heads: Heads,
-    watch: health::Watch,
-    /// Changes of what domains there are and what belongs to them come one after the other.
-    changing_domains: Mutex<()>,
 }
 
 /// The right to change volumes; the pool neither comes nor goes meanwhile.
@@ -170,41 +161,6 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Operations {
-    /// Operations on `parts`.
-    pub fn new(parts: Parts) -> Self {
-        Self {
-            watch: health::Watch::new(&parts.state),
-            state: parts.state,
-            target_name: parts.target_name,
-            is_named: parts.is_named,
-            renamed_from: Mutex::default(),
-            io: parts.io,
-            reactors: parts.reactors,
-            control: parts.control,
-            devices: Mutex::new(parts.devices),
-            opener: parts.opener,
-            alerts: parts.alerts,
-            tokens: parts.tokens,
-            volumes: Locks::default(),
-            held_luns: held_luns::HeldLuns::default(),
-            whole: RwLock::default(),
-            rates: Mutex::default(),
-            told: Mutex::default(),
-            quorum: Mutex::default(),
-            chores: Bell::default(),
-            pool: parts.pool,
-            target: parts.target,
-            serving: parts.serving,
-            service: parts.service,
-            audit: parts.audit,
-            endings: parts.endings,
-            domains: parts.domains,
-            certificates: parts.certificates,
-            heads: parts.heads,
-            changing_domains: Mutex::default(),
-        }
-    }
-
     /// Runs a future on the control reactor.
     fn run<M, F>(&self, make: M) -> Result<F::Output, Failure>
     where
@@ -223,7 +179,7 @@ impl Operations {
         Ok(Changing {
             _pool: pool,
             _volumes: names
-                .map(|name| self.volumes.take(name.to_owned()))
+                .map(|name| self.turns.volumes.take(name.to_owned()))
                 .collect(),
         })
     }
@@ -242,7 +198,7 @@ impl Operations {
 
     /// For a change of a volume or device: not while the pool comes or goes.
     fn shared(&self) -> Result<RwLockReadGuard<'_, ()>, Failure> {
-        match self.whole.try_read() {
+        match self.turns.whole.try_read() {
             Ok(guard) => Ok(guard),
             Err(TryLockError::Poisoned(poisoned)) => Ok(poisoned.into_inner()),
             Err(TryLockError::WouldBlock) => {
@@ -257,7 +213,7 @@ impl Operations {
     fn alone(&self) -> Result<RwLockWriteGuard<'_, ()>, Failure> {
         let deadline = Instant::now() + ALONE_PATIENCE;
         loop {
-            match self.whole.try_write() {
+            match self.turns.whole.try_write() {
                 Ok(guard) => return Ok(guard),
                 Err(TryLockError::Poisoned(poisoned)) => return Ok(poisoned.into_inner()),
                 Err(TryLockError::WouldBlock) if Instant::now() < deadline => {

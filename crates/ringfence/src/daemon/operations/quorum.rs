@@ -20,7 +20,7 @@ impl Operations {
         request: &QuorumRequest,
     ) -> Result<QuorumReply, Failure> {
         let _shared = self.shared()?;
-        let _one = lock(&self.quorum);
+        let _one = lock(&self.turns.quorum);
         let pool = Arc::clone(&self.pool);
         let documents = self.run(move || async move { pool.documents(KIND).await })?;
         let kept = documents.into_iter().find(|document| document.name == name);

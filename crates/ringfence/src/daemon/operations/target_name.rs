@@ -18,7 +18,7 @@ impl Operations {
             return Ok(());
         }
         if let Some(kept) = kept {
-            let mut told = lock(&self.renamed_from);
+            let mut told = lock(&self.noted.renamed_from);
             if told.as_ref() != Some(&kept) {
                 self.audit
                     .log()

@@ -133,7 +133,7 @@ impl Operations {
         let users = self.sessions_of(volume);
         held.withdraw()?;
         // Before it can be free.
-        self.held_luns.hold(volume.lun(), users);
+        self.noted.held_luns.hold(volume.lun(), users);
         let pool = Arc::clone(&self.pool);
         let owned = name.to_owned();
         let deleted = self.run(move || async move { pool.volume_delete(&owned).await })?;

@@ -38,7 +38,7 @@ impl Operations {
     ) -> Result<model::Domain, Failure> {
         object_name(&wanted.name).map_err(Failure::usage)?;
         let _shared = self.shared()?;
-        let _changing = lock(&self.changing_domains);
+        let _changing = lock(&self.turns.domains);
         let volumes: Vec<_> = wanted
             .volumes
             .iter()
@@ -343,7 +343,7 @@ impl Operations {
         operator: &Operator,
     ) -> Result<(), Failure> {
         let _shared = self.shared()?;
-        let _changing = lock(&self.changing_domains);
+        let _changing = lock(&self.turns.domains);
         let running = self.domain(name)?;
         let fenced =
             |domain: &Domain| -> BTreeSet<String> { domain.state.fenced.keys().cloned().collect() };

@@ -32,7 +32,7 @@ impl Operations {
         };
         check_methods(&methods)?;
         let _shared = self.shared()?;
-        let _changing = lock(&self.changing_domains);
+        let _changing = lock(&self.turns.domains);
         let running = self.domain(domain)?;
         let mut planned = running.domain().as_ref().clone();
         planned
@@ -67,7 +67,7 @@ impl Operations {
         operator: &Operator,
     ) -> Result<Domain, Failure> {
         let _shared = self.shared()?;
-        let _changing = lock(&self.changing_domains);
+        let _changing = lock(&self.turns.domains);
         let running = self.domain(domain)?;
         let volumes = self.volumes_of(&running.domain());
         let change = Change::RemoveMember {

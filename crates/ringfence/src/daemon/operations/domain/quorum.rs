@@ -36,7 +36,7 @@ impl Operations {
         operator: &Operator,
     ) -> Result<model::Domain, Failure> {
         let _shared = self.shared()?;
-        let _changing = lock(&self.changing_domains);
+        let _changing = lock(&self.turns.domains);
         let running = self.domain(name)?;
         let planned = |before: &Domain| {
             nobody_is_fenced(before)?;

@@ -20,7 +20,7 @@ impl Operations {
         operator: &Operator,
     ) -> Result<Domain, Failure> {
         let _shared = self.shared()?;
-        let _changing = lock(&self.changing_domains);
+        let _changing = lock(&self.turns.domains);
         let running = self.domain(domain)?;
         let uuid = self.volume(volume)?.uuid();
         let mut planned = running.domain().as_ref().clone();
@@ -48,7 +48,7 @@ impl Operations {
         operator: &Operator,
     ) -> Result<Domain, Failure> {
         let _shared = self.shared()?;
-        let _changing = lock(&self.changing_domains);
+        let _changing = lock(&self.turns.domains);
         let running = self.domain(domain)?;
         let before = running.domain();
         let leaving = self.volume(volume)?;
