@@ -4,7 +4,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_lite::future::or;
 use uuid::Uuid;
 
 use crate::config::{Change, Plex, VolumeRecord};
@@ -241,11 +240,7 @@ impl<D: BlockDevice> Pool<D> {
             losses.extend(self.keys_lost(&volume, &record, device).await);
         }
         // A commit that waits for this very device has the lock; then nothing is known, and it must be failed.
-        let late = async {
-            self.clock.sleep(COMMIT_PATIENCE).await;
-            None
-        };
-        if let Some(inner) = or(async { Some(self.inner.lock().await) }, late).await {
+        if let Some(inner) = self.clock.at_most(COMMIT_PATIENCE, self.inner.lock()).await {
             losses.extend(configuration_lost(&inner, device));
             let of = inner.documents_on(device).into_iter();
             losses.extend(of.map(|of| Loss::QuorumDevice { of }));
