@@ -350,7 +350,9 @@ impl Ring {
         if !self.backlog.is_empty() {
             self.flush_backlog();
         }
-        let nothing_done = !received && self.uring.completion().is_empty();
+        // Making room in the submission queue takes completions, too, and the kernel does not tell of those again.
+        let taken = self.wake_seen || !self.woken.is_empty() || !self.released.is_empty();
+        let nothing_done = !received && !taken && self.uring.completion().is_empty();
         let result = match timeout {
             None if nothing_done && self.backlog.is_empty() => self.uring.submit_and_wait(1),
             Some(time) if nothing_done && self.backlog.is_empty() && !time.is_zero() => {
@@ -450,7 +452,7 @@ impl Ring {
             if left.is_zero() || self.enter(Some(left)).is_err() {
                 break;
             }
-            self.released.clear();
+            self.take_woken(&mut Vec::new(), &mut Vec::new());
         }
     }
 }
@@ -550,3 +552,6 @@ fn entry_for(request: &mut Request) -> squeue::Entry {
             .build(),
     }
 }
+
+#[cfg(test)]
+mod tests;
