@@ -41,7 +41,8 @@ pub struct Config {
     /// Submission entries of each io_uring; rounded up to a power of two by the kernel.
     pub ring_entries: u32,
     /// How long a reactor that runs out of work looks for more before it sleeps; zero: it sleeps at once. It only
-    /// looks while its waits are about this short, so that an idle reactor always sleeps.
+    /// looks while its waits are about this short, so that an idle reactor always sleeps. For a single operation at a
+    /// device it looks three times as long.
     pub spin: Duration,
     /// Most threads of the pool for blocking work (shared by the reactors; started when needed), at least 1.
     pub blocking_threads: usize,

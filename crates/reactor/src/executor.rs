@@ -19,10 +19,15 @@ use crate::config::Backend;
 use crate::driver::{Driver, WakeFd};
 use crate::join::{self, JoinError, JoinHandle};
 use crate::pool::{self, Pool};
+use crate::spin::Spin;
 use crate::time::Timers;
 
 /// Tasks polled between two looks at the kernel.
 const POLLS_PER_TURN: usize = 128;
+
+/// The only operation at a device is looked for so many times as long as other work: flash takes longer than a client, and nothing
+/// goes on until it has answered. With more of them the devices have work while the reactor wakes up.
+const DEVICE_SPIN_TIMES: u32 = 3;
 
 type LocalFuture = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -154,9 +159,9 @@ pub(crate) struct Core {
     driver: Driver,
     pool: Pool,
     closing: Cell<bool>,
-    spin: Duration,
-    /// How long the reactor last waited for work.
-    last_wait: Cell<Duration>,
+    spin: Spin,
+    /// Apart, since such waits take turns with those for the client, and neither tells how long the other takes.
+    device_spin: Spin,
 }
 
 /// Takes the thread out of reactor mode, also on unwinding.
@@ -191,8 +196,8 @@ impl Core {
             driver,
             pool,
             closing: Cell::new(false),
-            spin,
-            last_wait: Cell::new(Duration::MAX),
+            spin: Spin::new(spin),
+            device_spin: Spin::new(spin * DEVICE_SPIN_TIMES),
         })
     }
 
@@ -274,8 +279,6 @@ impl Core {
     fn sleep_unless(&self, done: &mut impl FnMut() -> bool) {
         let parked = if done() || self.has_work() {
             self.driver.park(Some(Duration::ZERO))
-        } else if self.spin.is_zero() {
-            self.sleep()
         } else {
             self.look_then_sleep()
         };
@@ -286,14 +289,17 @@ impl Core {
         }
     }
 
-    /// Looks for work for a moment before it sleeps, when the last wait was about as short as that moment. (About:
-    /// a wait that ended a sleep includes the time that waking up takes.) Other threads need not rouse it meanwhile.
+    /// Looks for work for a moment before it sleeps. Other threads need not rouse it meanwhile.
     fn look_then_sleep(&self) -> io::Result<()> {
         let start = Instant::now();
         let mut parked;
-        if self.last_wait.get() < 2 * self.spin {
+        let spin = match self.driver.ring() {
+            Some(ring) if ring.at_devices() == 1 => &self.device_spin,
+            _ => &self.spin,
+        };
+        if let Some(moment) = spin.moment() {
             let wait = self.timers.until_next();
-            let limit = wait.map_or(self.spin, |wait| wait.min(self.spin));
+            let limit = wait.map_or(moment, |wait| wait.min(moment));
             parked = self.driver.park(Some(Duration::ZERO));
             while parked.is_ok() && !self.has_work() {
                 if start.elapsed() >= limit {
@@ -310,7 +316,7 @@ impl Core {
         } else {
             parked = self.sleep();
         }
-        self.last_wait.set(start.elapsed());
+        spin.waited(start.elapsed());
         parked
     }
 

@@ -22,6 +22,7 @@ mod join;
 mod net;
 mod pool;
 mod runtime;
+mod spin;
 #[allow(unsafe_code)]
 mod sys;
 mod time;

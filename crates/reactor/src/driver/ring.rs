@@ -68,6 +68,10 @@ impl RingDriver {
         self.ring.borrow_mut().has_events()
     }
 
+    pub(crate) fn at_devices(&self) -> usize {
+        self.ring.borrow().at_devices()
+    }
+
     pub(super) fn drain(&self) {
         self.ring.borrow_mut().drain();
     }

@@ -108,6 +108,8 @@ pub(crate) struct Ring {
     ops: ManuallyDrop<Slab<Op>>,
     /// Operations in flight: entries of `ops` that the kernel may still touch.
     in_flight: usize,
+    /// Those of them that a device has.
+    at_devices: usize,
     next_generation: u32,
     /// Entries that did not fit into the submission queue.
     backlog: VecDeque<squeue::Entry>,
@@ -161,6 +163,7 @@ impl Ring {
             uring: ManuallyDrop::new(uring),
             ops: ManuallyDrop::new(Slab::new()),
             in_flight: 0,
+            at_devices: 0,
             next_generation: 0,
             backlog: VecDeque::new(),
             woken: Vec::new(),
@@ -202,7 +205,10 @@ impl Ring {
     /// Queues an operation for the kernel.
     fn give(&mut self, id: OpId) {
         let request = &mut self.ops[id.key as usize].request;
-        self.device_waits |= !request.is_cancellable();
+        if !request.is_cancellable() {
+            self.device_waits = true;
+            self.at_devices += 1;
+        }
         let entry = entry_for(request).user_data(id.user_data());
         self.in_flight += 1;
         self.push(entry);
@@ -380,6 +386,11 @@ impl Ring {
         !self.uring.completion().is_empty() || self.uring.submission().taskrun() || self.look()
     }
 
+    /// How many operations of devices have not ended.
+    pub(crate) fn at_devices(&self) -> usize {
+        self.at_devices
+    }
+
     fn reap(&mut self) {
         let mut queue = self.uring.completion();
         for completion in &mut queue {
@@ -398,6 +409,7 @@ impl Ring {
                 continue;
             };
             self.in_flight -= 1;
+            self.at_devices -= usize::from(!op.request.is_cancellable());
             let result = match usize::try_from(completion.result()) {
                 Ok(count) => Ok(count),
                 Err(_) => Err(Errno::from_raw_os_error(completion.result().wrapping_neg())),
