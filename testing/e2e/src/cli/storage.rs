@@ -1,7 +1,10 @@
 //! Layouts, jobs, devices that come and go, and the pool as a whole.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
+use tools::process::wait_for;
 
 use super::{NOT_FOUND, REFUSED, USAGE, expect_exit, expect_fields};
 use crate::targets::ringfence::Ringfence;
@@ -190,9 +193,22 @@ fn devices(daemon: &Ringfence) -> Result<()> {
     )?;
     ensure!(device["state"] == "failed", "{device}");
     ensure!(daemon.cli_json(&["pool", "show"])?["state"] == "degraded");
+    // Since the evacuation two devices are left for keys.
+    await_witness(daemon, true)?;
     daemon.cli_ok(&["device", "online", from])?;
+    await_witness(daemon, false)?;
     expect_exit(daemon, NOT_FOUND, &["device", "online", "nosuch"])?;
     daemon.cli_ok(&["volume", "delete", "v"]).map(drop)
+}
+
+/// Waits until the daemon has made a witness, or has taken it away.
+fn await_witness(daemon: &Ringfence, there: bool) -> Result<()> {
+    let what = if there { "a witness" } else { "no witness" };
+    wait_for(what, Duration::from_secs(120), || {
+        let devices = daemon.cli_json(&["device", "list"]).ok()?;
+        let mut devices = devices.as_array()?.iter();
+        (devices.any(|device| device["role"] == "witness") == there).then_some(())
+    })
 }
 
 fn export_and_import(daemon: &Ringfence) -> Result<()> {
