@@ -110,6 +110,18 @@ pub fn succeeds(command: &mut Command) -> bool {
     output.is_ok_and(|output| output.status.success())
 }
 
+/// Makes a program of `script` that can be run at once.
+///
+/// Another process writes it. A file that this one has open for writing stays open in what other threads start meanwhile, and the
+/// kernel does not run it for so long ("Text file busy").
+///
+/// # Errors
+/// When it cannot be written.
+pub fn write_program(path: &Path, script: &str) -> Result<()> {
+    let write = r#"printf %s "$1" > "$2" && chmod 755 "$2""#;
+    run(command("sh", ["-c", write, "sh", script]).arg(path)).map(drop)
+}
+
 /// A process in the background with its output in a log file. It is killed when this value is dropped, and by the
 /// kernel when xtask itself is killed.
 #[derive(Debug)]
@@ -125,13 +137,18 @@ impl Background {
     /// # Errors
     /// When the log cannot be opened or the program not be started.
     pub fn start(command: &Command, log: &Path) -> Result<Self> {
+        Self::start_apart(command, log, log)
+    }
+
+    /// [`start`](Self::start) with a file of its own for standard output.
+    pub(crate) fn start_apart(command: &Command, stdout: &Path, log: &Path) -> Result<Self> {
         let shown = show(command);
-        let file = File::options().create(true).append(true).open(log)?;
+        let open = |path| File::options().create(true).append(true).open(path);
         // setpriv asks the kernel to end the process with its parent, which takes unsafe code to do from here.
         let child = through("setpriv", &["--pdeathsig", "KILL", "--"], command)
             .stdin(Stdio::null())
-            .stdout(file.try_clone()?)
-            .stderr(file)
+            .stdout(open(stdout)?)
+            .stderr(open(log)?)
             .spawn()
             .with_context(|| format!("cannot run {shown}"))?;
         Ok(Self {
@@ -284,6 +301,23 @@ fn show(command: &Command) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_program_runs_while_other_threads_start_theirs() {
+        let write_and_run = || {
+            let folder = tempfile::tempdir().unwrap();
+            for round in 0..25 {
+                let path = folder.path().join(format!("program {round}"));
+                write_program(&path, "#!/bin/sh\nprintf '%s\\n' \"$1\"\n").unwrap();
+                assert_eq!(run(Command::new(path).arg("a b")).unwrap(), "a b\n");
+            }
+        };
+        std::thread::scope(|scope| {
+            for _ in 0..8 {
+                scope.spawn(write_and_run);
+            }
+        });
+    }
 
     #[test]
     fn a_program_is_waited_for_until_its_end_or_the_limit() {

@@ -228,14 +228,11 @@ fn a_daemon_that_does_not_look_any_more_is_blind() {
 fn programs_get_it_on_their_standard_input_and_a_heartbeat_comes_again_and_again() {
     let dir = tempfile::tempdir().unwrap();
     let (program, log) = (dir.path().join("tell"), dir.path().join("log"));
-    let fresh = dir.path().join("fresh");
     let script = format!(
         "#!/bin/sh\necho \"$RINGFENCE_ALERT $RINGFENCE_LEVEL $(wc -c)\" >>{}\n",
         log.display()
     );
-    std::fs::write(&fresh, script).unwrap();
-    std::fs::set_permissions(&fresh, std::fs::Permissions::from_mode(0o755)).unwrap();
-    std::fs::rename(&fresh, &program).unwrap();
+    tools::process::write_program(&program, &script).unwrap();
     let alerts = Alerts::start(dir.path()).unwrap();
     let alert = Alert::new(
         "run".into(),

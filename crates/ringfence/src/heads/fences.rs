@@ -205,7 +205,6 @@ fn switch_off(head: &str, agents: &[Method]) -> Result<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
     use std::path::Path;
 
     use super::*;
@@ -226,10 +225,8 @@ mod tests {
              case $o_action in off) test -e works && rm -f $o_plug;; status) test -e $o_plug || exit 2;; esac\n",
             folder.display()
         );
-        let (fresh, path) = (folder.join("fresh"), folder.join("fence_test"));
-        std::fs::write(&fresh, script).unwrap();
-        std::fs::set_permissions(&fresh, std::fs::Permissions::from_mode(0o755)).unwrap();
-        std::fs::rename(&fresh, &path).unwrap();
+        let path = folder.join("fence_test");
+        tools::process::write_program(&path, &script).unwrap();
         format!("stonith:{}", path.display())
     }
 

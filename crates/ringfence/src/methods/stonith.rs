@@ -149,7 +149,6 @@ fn run(
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
 
     use super::*;
 
@@ -164,11 +163,7 @@ mod tests {
             dir = directory.display(),
             on = state.display(),
         );
-        // Written elsewhere and moved: a descriptor that is still open for writing somewhere would make it busy.
-        let fresh = directory.join("fresh");
-        std::fs::write(&fresh, script).unwrap();
-        std::fs::set_permissions(&fresh, std::fs::Permissions::from_mode(0o755)).unwrap();
-        std::fs::rename(&fresh, &path).unwrap();
+        tools::process::write_program(&path, &script).unwrap();
         path.display().to_string()
     }
 

@@ -1,6 +1,5 @@
 //! The configuration of a pool as a file, and a pool that is made of it: initiators find the disks that they know.
 
-use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use crate::common::{BINARY, Daemon, text};
@@ -66,8 +65,7 @@ fn furnished(daemon: &Daemon) -> String {
     daemon.json(&["grant", "log", "*", "ro"]);
     daemon.json(&["volume", "set", "data", "--registrants", "initiator"]);
     let agent = daemon.path("fence_test");
-    std::fs::write(&agent, "#!/bin/sh\nexit 0\n").unwrap();
-    std::fs::set_permissions(&agent, PermissionsExt::from_mode(0o755)).unwrap();
+    tools::process::write_program(&agent, "#!/bin/sh\nexit 0\n").unwrap();
     let method = format!("stonith:{}?password=secret", text(&agent));
     daemon.json(&[
         "domain",

@@ -104,19 +104,12 @@ fn a_program_is_told_when_a_device_fails_and_when_it_is_back() {
     for name in ["d1", "d2", "d3"] {
         daemon.add_device(name, "128M");
     }
-    let (program, fresh, log) = (
-        daemon.path("tell"),
-        daemon.path("fresh"),
-        daemon.path("log"),
-    );
+    let (program, log) = (daemon.path("tell"), daemon.path("log"));
     let script = format!(
         "#!/bin/sh\necho \"$RINGFENCE_ALERT $RINGFENCE_TEXT\" >>{}\n",
         text(&log)
     );
-    std::fs::write(&fresh, script).unwrap();
-    std::fs::set_permissions(&fresh, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-    // Moved: a descriptor that is still open for writing somewhere would make it busy.
-    std::fs::rename(&fresh, &program).unwrap();
+    tools::process::write_program(&program, &script).unwrap();
     daemon.json(&["alert", "add", "tell", "--command", text(&program)]);
     let told = |wanted: usize| {
         wait_for("the program is told", || {

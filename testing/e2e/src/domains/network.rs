@@ -1,7 +1,6 @@
 //! The daemon over the network: the fence agent, a quorum server, and STONITH by an agent.
 
 use std::net::{SocketAddr, TcpListener};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -239,7 +238,5 @@ fn write_agent(program: &Path, power: &Path) -> Result<()> {
          case $action in metadata) echo '<resource-agent/>';; off) rm -f {power};; status) test -e {power} || exit 2;; *) exit 1;; esac\n",
         power = power.display()
     );
-    std::fs::write(program, script)?;
-    std::fs::set_permissions(program, std::fs::Permissions::from_mode(0o755))?;
-    Ok(())
+    tools::process::write_program(program, &script)
 }

@@ -1,7 +1,6 @@
 //! Heads on disks that know no reservations: whoever takes over switches the other one off first. A machine is a network of its own, and
 //! its switch a fence agent that kills everything there.
 
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
@@ -45,8 +44,7 @@ impl Switches {
             folder.display()
         );
         let agent = folder.join("fence_test");
-        std::fs::write(&agent, script)?;
-        std::fs::set_permissions(&agent, std::fs::Permissions::from_mode(0o755))?;
+        tools::process::write_program(&agent, &script)?;
         Ok(Self { folder })
     }
 

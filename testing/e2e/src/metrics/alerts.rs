@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
@@ -91,8 +90,7 @@ pub(super) fn run(daemon: &Ringfence, folder: &Path) -> Result<()> {
 fn mailer(folder: &Path, address: SocketAddr) -> Result<String> {
     let program = |name: &str, text: String| {
         let path = folder.join(name);
-        fs::write(&path, format!("#!/bin/sh\n{text}\n"))?;
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
+        tools::process::write_program(&path, &format!("#!/bin/sh\n{text}\n"))?;
         anyhow::Ok(path.to_string_lossy().into_owned())
     };
     let (host, port) = (address.ip(), address.port());
