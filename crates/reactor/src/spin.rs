@@ -1,4 +1,4 @@
-//! How long a reactor without work looks for more before it sleeps.
+//! How long a thread without work looks for more before it sleeps.
 
 use std::cell::Cell;
 use std::time::Duration;

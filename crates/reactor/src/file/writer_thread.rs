@@ -15,8 +15,9 @@ use std::time::{Duration, Instant};
 
 use crate::join::JoinError;
 use crate::pool::panicked;
+use crate::spin::Spin;
 
-/// How long the thread looks for more before it sleeps, when it did not wait for much longer the last time.
+/// How long the thread looks for more before it sleeps.
 const SPIN: Duration = Duration::from_micros(50);
 /// The thread ends when there was nothing to do for this long.
 const IDLE: Duration = Duration::from_secs(10);
@@ -132,7 +133,7 @@ impl WriterThread {
         if !state.running {
             let shared = self.0.clone();
             std::thread::Builder::new()
-                .name("device-writer_thread".into())
+                .name("device-writer".into())
                 .spawn(move || shared.run())?;
             state.running = true;
         }
@@ -162,7 +163,7 @@ impl Shared {
 
     fn run(&self) {
         let mut jobs = Vec::new();
-        let mut last_wait = Duration::MAX;
+        let spin = Spin::new(SPIN);
         loop {
             {
                 let mut state = self.lock();
@@ -173,20 +174,17 @@ impl Shared {
                 job.run();
             }
             let start = Instant::now();
-            if !(self.look(start, last_wait) || self.sleep()) {
+            if !(self.look(start, spin.moment().unwrap_or_default()) || self.sleep()) {
                 return;
             }
-            last_wait = start.elapsed();
+            spin.waited(start.elapsed());
         }
     }
 
     /// Looks for work for a moment; whether there is any.
-    fn look(&self, start: Instant, last_wait: Duration) -> bool {
-        if last_wait >= 2 * SPIN {
-            return self.has_jobs.load(Ordering::Acquire);
-        }
+    fn look(&self, start: Instant, moment: Duration) -> bool {
         while !self.has_jobs.load(Ordering::Acquire) {
-            if start.elapsed() >= SPIN {
+            if start.elapsed() >= moment {
                 return false;
             }
             // Often the reactor that the next job comes from.
