@@ -11,8 +11,11 @@ use crate::process::{Background, Finished, finish, run_within, tail, wait_for};
 
 /// The name that tests give the target.
 pub const TARGET_NAME: &str = "iqn.2026-11.dev.ringfence:test";
-/// Of a start, a command and a stop: only a hang reaches it.
-const LIMIT: Duration = Duration::from_secs(120);
+/// How long a start or a stop may take, and a command.
+const START_AND_STOP: Duration = Duration::from_secs(20);
+const COMMAND: Duration = Duration::from_secs(60);
+/// For what a daemon does in the background: only a hang reaches it.
+const PATIENCE: Duration = Duration::from_secs(600);
 
 /// A daemon that may run; it is killed when this is dropped.
 #[derive(Debug)]
@@ -20,6 +23,8 @@ pub struct Daemon {
     binary: PathBuf,
     folder: PathBuf,
     process: Option<Background>,
+    start_and_stop: Duration,
+    command: Duration,
 }
 
 impl Daemon {
@@ -29,7 +34,17 @@ impl Daemon {
             binary: binary.into(),
             folder: folder.into(),
             process: None,
+            start_and_stop: START_AND_STOP,
+            command: COMMAND,
         }
+    }
+
+    /// For one of many that share the processors: a start, a command and a stop may take two minutes each.
+    #[must_use]
+    pub fn among_many(mut self) -> Self {
+        self.command = Duration::from_secs(120);
+        self.start_and_stop = self.command;
+        self
     }
 
     /// Where it keeps socket, event log and configuration.
@@ -55,7 +70,7 @@ impl Daemon {
     /// # Errors
     /// When it hangs.
     pub fn cli_finish(&self, args: &[&str]) -> Result<Finished> {
-        finish(&mut self.cli(args), LIMIT)
+        finish(&mut self.cli(args), self.command)
     }
 
     /// Runs a command of the CLI that must succeed; returns its output.
@@ -63,7 +78,7 @@ impl Daemon {
     /// # Errors
     /// When it fails.
     pub fn cli_ok(&self, args: &[&str]) -> Result<String> {
-        run_within(&mut self.cli(args), LIMIT)
+        run_within(&mut self.cli(args), self.command)
     }
 
     /// Runs a command of the CLI with `--json`; returns what it printed.
@@ -74,6 +89,14 @@ impl Daemon {
         let text = self.cli_ok(&[args, &["--json"]].concat())?;
         serde_json::from_str(&text)
             .with_context(|| format!("ringfence {} --json printed\n{text}", args.join(" ")))
+    }
+
+    /// Waits until what a command prints with `--json` is so.
+    ///
+    /// # Errors
+    /// When that does not come.
+    pub fn becomes(&self, what: &str, args: &[&str], is_so: impl Fn(&Value) -> bool) -> Result<()> {
+        wait_for(what, PATIENCE, || self.cli_json(args).ok().filter(&is_so)).map(drop)
     }
 
     /// Adds a device that is a new sparse file.
@@ -89,19 +112,17 @@ impl Daemon {
     /// Starts `serve`, a [`cli`](Self::cli) of `serve --json`, and waits until it is ready; gives what it has announced.
     ///
     /// # Errors
-    /// When it runs already, or does not get ready; the message has the end of its log.
+    /// When it runs already, does not get ready, or prints something else than JSON.
     pub fn start(&mut self, serve: &Command) -> Result<Vec<Value>> {
         ensure!(self.process.is_none(), "the daemon runs already");
-        let before = self.said().len();
-        let mut process = Background::start(serve, &self.log())?;
-        let ready = wait_for("the daemon", LIMIT, || {
+        let stdout = self.path("daemon.out");
+        std::fs::write(&stdout, "")?;
+        let mut process = Background::start_apart(serve, &stdout, &self.log())?;
+        let ready = wait_for("the daemon", self.start_and_stop, || {
             if let Err(error) = process.check_running() {
                 return Some(Err(error));
             }
-            let said = self.said();
-            let lines = said.get(before..)?.split(|byte| *byte == b'\n');
-            let announced: Vec<Value> = lines.flat_map(serde_json::from_slice).collect();
-            (announced.last()?["ready"] == true).then_some(Ok(announced))
+            announced(&std::fs::read(&stdout).ok()?).transpose()
         });
         let announced = ready.with_context(|| self.log_tail())??;
         self.process = Some(process);
@@ -137,12 +158,13 @@ impl Daemon {
     /// # Errors
     /// When it is not running or does not end.
     pub fn terminate(&mut self) -> Result<i32> {
-        self.take()?.terminate(LIMIT)
+        self.take()?.terminate(self.start_and_stop)
     }
 
-    /// The last lines of its output, also of earlier starts.
+    /// The last lines of its log, also of earlier starts.
     pub fn log_tail(&self) -> String {
-        tail(&String::from_utf8_lossy(&self.said()), 40)
+        let log = std::fs::read(self.log()).unwrap_or_default();
+        tail(&String::from_utf8_lossy(&log), 40)
     }
 
     fn take(&mut self) -> Result<Background> {
@@ -152,8 +174,31 @@ impl Daemon {
     fn log(&self) -> PathBuf {
         self.path("daemon.log")
     }
+}
 
-    fn said(&self) -> Vec<u8> {
-        std::fs::read(self.log()).unwrap_or_default()
+/// The lines of `serve --json`, once the last one says that it is ready.
+fn announced(stdout: &[u8]) -> Result<Option<Vec<Value>>> {
+    let text = String::from_utf8_lossy(stdout);
+    let whole = text
+        .split_inclusive('\n')
+        .filter(|line| line.ends_with('\n'));
+    let lines: Vec<Value> = whole
+        .map(serde_json::from_str)
+        .collect::<Result<_, _>>()
+        .with_context(|| format!("ringfence serve --json printed\n{text}"))?;
+    let ready = lines.last().is_some_and(|line| line["ready"] == true);
+    Ok(ready.then_some(lines))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_whole_line_of_a_start_is_json() {
+        assert_eq!(announced(b"{}\n{\"rea").unwrap(), None);
+        let lines = announced(b"{}\n{\"ready\":true}\n").unwrap();
+        assert_eq!(lines.unwrap().len(), 2);
+        assert!(announced(b"listening\n{\"ready\":true}\n").is_err());
     }
 }

@@ -6,15 +6,15 @@ use crate::common::{BINARY, Daemon, text};
 use initiator::{Config, Session};
 use scsi::Lun;
 use serde_json::{Value, json};
+use tools::daemon::TARGET_NAME;
 
 const VM: &str = "iqn.2026-11.com.example:vm1";
-const TARGET: &str = "iqn.2026-11.dev.ringfence:test";
 /// Supported pages, serial number and identifiers.
 const PAGES: [u8; 3] = [0x00, 0x80, 0x83];
 
 fn log_in(daemon: &Daemon) -> Session {
     let kind = iscsi::initiator::Session::Normal {
-        target_name: TARGET.to_owned(),
+        target_name: TARGET_NAME.to_owned(),
     };
     let config = Config::new(VM.to_owned(), [0x80, 0, 0, 0, 0, 1], kind);
     Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap()
@@ -213,10 +213,10 @@ fn the_next_start_takes_up_the_name_that_initiators_know() {
     let restored = new.json(&["pool", "restore", text(&file), "--yes"]);
     let warning = restored["warnings"][0].as_str().unwrap();
     assert!(
-        warning.contains(TARGET) && warning.contains("restart"),
+        warning.contains(TARGET_NAME) && warning.contains("restart"),
         "{warning}"
     );
     new.terminate();
     new.restart_unnamed();
-    assert_eq!(new.json(&["status"])["target_name"], TARGET);
+    assert_eq!(new.json(&["status"])["target_name"], TARGET_NAME);
 }

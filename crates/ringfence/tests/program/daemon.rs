@@ -6,6 +6,7 @@ use std::process::Stdio;
 
 use crate::common::{Daemon, text};
 use serde_json::{Value, json};
+use tools::daemon::TARGET_NAME;
 
 const VM1: &str = "iqn.2026-11.com.example:vm1";
 
@@ -254,7 +255,7 @@ fn portals_status_and_files() {
         "epoll",
     ]);
     let status = daemon.json(&["status"]);
-    assert_eq!(status["target_name"], "iqn.2026-11.dev.ringfence:test");
+    assert_eq!(status["target_name"], TARGET_NAME);
     assert_eq!(status["io"], "epoll");
     for (index, portal) in daemon.portals.iter().enumerate() {
         assert_eq!(status["portals"][index]["address"], *portal);

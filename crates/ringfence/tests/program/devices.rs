@@ -11,6 +11,7 @@ use bytes::Bytes;
 use initiator::{Config, Session};
 use scsi::Lun;
 use serde_json::Value;
+use tools::daemon::TARGET_NAME;
 
 const VM: &str = "iqn.2026-11.com.example:vm1";
 const PORTAL: [&str; 2] = ["--portal", "127.0.0.1:0"];
@@ -23,7 +24,7 @@ fn pattern() -> Bytes {
 
 fn log_in(daemon: &Daemon) -> Session {
     let kind = iscsi::initiator::Session::Normal {
-        target_name: "iqn.2026-11.dev.ringfence:test".to_owned(),
+        target_name: TARGET_NAME.to_owned(),
     };
     let config = Config::new(VM.to_owned(), [0x80, 0, 0, 0, 0, 1], kind);
     let mut session = Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap();

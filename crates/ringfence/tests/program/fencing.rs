@@ -13,6 +13,7 @@ use initiator::{Config, Error, ReservationType, Session};
 use iscsi::initiator::Command;
 use scsi::Lun;
 use scsi::cdb::{Cdb, Transfer, TransferSize};
+use tools::daemon::TARGET_NAME;
 
 const TYPE: ReservationType = ReservationType::WriteExclusiveRegistrantsOnly;
 const VICTIMS: usize = 4;
@@ -48,7 +49,7 @@ fn name(index: usize) -> String {
 
 fn log_in(daemon: &Daemon, name: String) -> Session {
     let kind = iscsi::initiator::Session::Normal {
-        target_name: "iqn.2026-11.dev.ringfence:test".to_owned(),
+        target_name: TARGET_NAME.to_owned(),
     };
     let config = Config::new(name, [0x80, 0, 0, 0, 0, 1], kind);
     let mut session = Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap();

@@ -7,13 +7,14 @@ use bytes::Bytes;
 use initiator::{Config, Session};
 use scsi::Lun;
 use serde_json::Value;
+use tools::daemon::TARGET_NAME;
 
 const BUSY: &str = "iqn.2026-11.com.example:busy";
 const IDLE: &str = "iqn.2026-11.com.example:idle";
 
 fn log_in(daemon: &Daemon, name: &str) -> Session {
     let kind = iscsi::initiator::Session::Normal {
-        target_name: "iqn.2026-11.dev.ringfence:test".to_owned(),
+        target_name: TARGET_NAME.to_owned(),
     };
     let config = Config::new(name.to_owned(), [0x80, 0, 0, 0, 0, 1], kind);
     let mut session = Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap();

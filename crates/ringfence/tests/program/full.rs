@@ -9,6 +9,7 @@ use crate::common::{Daemon, text};
 use bytes::Bytes;
 use initiator::{Config, ReservationType, Session};
 use scsi::Lun;
+use tools::daemon::TARGET_NAME;
 
 const TYPE: ReservationType = ReservationType::WriteExclusiveRegistrantsOnly;
 const PORTAL: [&str; 2] = ["--portal", "127.0.0.1:0"];
@@ -62,7 +63,7 @@ fn run(program: &str, arguments: &[&str]) {
 
 fn log_in(daemon: &Daemon, name: &str, lun: Lun) -> Session {
     let kind = iscsi::initiator::Session::Normal {
-        target_name: "iqn.2026-11.dev.ringfence:test".to_owned(),
+        target_name: TARGET_NAME.to_owned(),
     };
     let config = Config::new(format!("iqn.x:{name}"), [0x80, 0, 0, 0, 0, 1], kind);
     let mut session = Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap();

@@ -10,8 +10,8 @@ use reservation::ReservationType;
 use rustix::process::Signal;
 use scsi::Lun;
 use serde_json::{Value, json};
+use tools::daemon::TARGET_NAME;
 
-const TARGET: &str = "iqn.2026-11.dev.ringfence:test";
 const VM: &str = "iqn.2026-11.com.example:vm1";
 const KEY: u64 = 0x1234;
 const BLOCK: u32 = 512;
@@ -91,7 +91,7 @@ fn storage() -> (Daemon, Vec<String>) {
         let name = format!("disk{number}");
         daemon.json(&["volume", "create", &name, "--size", "256M"]);
         daemon.json(&["grant", &name, "*", "rw"]);
-        format!("iscsi://{}/{TARGET}/{number}", daemon.portals[0])
+        format!("iscsi://{}/{TARGET_NAME}/{number}", daemon.portals[0])
     });
     let disks = disks.collect();
     (daemon, disks)
@@ -122,7 +122,7 @@ impl Guest {
     fn new(heads: [&Head; 2]) -> Self {
         let portals = heads.map(|head| head.portal.parse().unwrap());
         let target = iscsi::initiator::Session::Normal {
-            target_name: TARGET.to_owned(),
+            target_name: TARGET_NAME.to_owned(),
         };
         let config = Config::new(VM, [0x80, 0, 0, 0, 0, 1], target);
         let patience = Duration::from_secs(60);

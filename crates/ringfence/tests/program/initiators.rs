@@ -7,6 +7,7 @@ use bytes::Bytes;
 use initiator::{Chap, Config, Error, ReservationType, Session};
 use scsi::Lun;
 use serde_json::{Value, json};
+use tools::daemon::TARGET_NAME;
 
 const TYPE: ReservationType = ReservationType::WriteExclusiveRegistrantsOnly;
 
@@ -16,7 +17,7 @@ fn name(vm: &str) -> String {
 
 fn config(vm: &str) -> Config {
     let kind = iscsi::initiator::Session::Normal {
-        target_name: "iqn.2026-11.dev.ringfence:test".to_owned(),
+        target_name: TARGET_NAME.to_owned(),
     };
     Config::new(name(vm), [0x80, 0, 0, 0, 0, 1], kind)
 }
@@ -273,7 +274,7 @@ fn chap_lets_in_who_knows_the_secret() {
     ];
     for (event, why) in refused.iter().zip(why) {
         assert_eq!(event["initiator"], name("vm1"));
-        assert_eq!(event["target"], "iqn.2026-11.dev.ringfence:test");
+        assert_eq!(event["target"], TARGET_NAME);
         assert_eq!(
             event["reason"],
             format!("{why}: authentication failure (0201h)")

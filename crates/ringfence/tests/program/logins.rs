@@ -8,8 +8,7 @@ use initiator::{Chap, Config, Error, Session};
 use rustix::process::{Pid, Signal, kill_process};
 use scsi::Lun;
 use serde_json::{Value, json};
-
-const TARGET: &str = "iqn.2026-11.dev.ringfence:test";
+use tools::daemon::TARGET_NAME;
 
 fn config(initiator: &str, target: &str) -> Config {
     let kind = iscsi::initiator::Session::Normal {
@@ -21,7 +20,7 @@ fn config(initiator: &str, target: &str) -> Config {
 fn connect(daemon: &Daemon, initiator: &str) -> Result<Session, Error> {
     Session::connect(
         daemon.portals[0].parse().unwrap(),
-        config(initiator, TARGET),
+        config(initiator, TARGET_NAME),
     )
 }
 
@@ -151,7 +150,7 @@ fn hup_reads_the_chap_file_again_and_ends_nothing() {
     daemon.restart(&["--portal", "127.0.0.1:0", "--chap-file", text(&file)]);
     let portal = daemon.portals[0].parse().unwrap();
     let attempt = |secret: &str| {
-        let mut config = config("iqn.x:a", TARGET);
+        let mut config = config("iqn.x:a", TARGET_NAME);
         config.chap = Some(Chap::new("vm1", secret));
         Session::connect(portal, config)
     };
@@ -229,14 +228,14 @@ fn the_pool_remembers_the_name_of_its_target() {
     let status = |daemon: &Daemon| daemon.json(&["status"])["target_name"].clone();
     assert_eq!(daemon.terminate(), 0);
     daemon.restart_unnamed();
-    assert_eq!(status(&daemon), TARGET);
+    assert_eq!(status(&daemon), TARGET_NAME);
     assert!(events(&daemon, "target-renamed").is_empty());
     assert_eq!(daemon.terminate(), 0);
     daemon.restart(&["--portal", "127.0.0.1:0", "--target-name", "iqn.x:Other"]);
     let renamed = await_events(&daemon, "target-renamed", 1);
     assert_eq!(
         (&renamed[0]["from"], &renamed[0]["to"]),
-        (&json!(TARGET), &json!("iqn.x:other"))
+        (&json!(TARGET_NAME), &json!("iqn.x:other"))
     );
     assert_eq!(daemon.terminate(), 0);
     daemon.restart_unnamed();

@@ -8,6 +8,7 @@ use fencing::SlotSet;
 use fencing::mailbox::{AnswerVerdict, CopyWrite, HEAD, HeadArea, MemberSlot, SlotClaim, Status};
 use initiator::{Config, Session};
 use scsi::Lun;
+use tools::daemon::TARGET_NAME;
 use uuid::Uuid;
 
 const BLOCK_BYTES: u32 = 512;
@@ -24,7 +25,7 @@ struct Member {
 impl Member {
     fn join(daemon: &Daemon, name: &str, volume: Lun, mailbox: Lun, domain: Uuid) -> Self {
         let kind = iscsi::initiator::Session::Normal {
-            target_name: "iqn.2026-11.dev.ringfence:test".to_owned(),
+            target_name: TARGET_NAME.to_owned(),
         };
         let config = Config::new(format!("iqn.x:{name}"), [0x80, 0, 0, 0, 0, 1], kind);
         let mut session = Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap();

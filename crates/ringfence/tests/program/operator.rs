@@ -7,6 +7,7 @@ use crate::common::Daemon;
 use initiator::{Config, ReservationType, Session};
 use scsi::Lun;
 use serde_json::{Value, json};
+use tools::daemon::TARGET_NAME;
 
 const TYPE: ReservationType = ReservationType::ExclusiveAccess;
 
@@ -20,7 +21,7 @@ fn lun() -> Lun {
 
 fn log_in(daemon: &Daemon, vm: &str) -> Session {
     let kind = iscsi::initiator::Session::Normal {
-        target_name: "iqn.2026-11.dev.ringfence:test".to_owned(),
+        target_name: TARGET_NAME.to_owned(),
     };
     let config = Config::new(name(vm), [0x80, 0, 0, 0, 0, 1], kind);
     Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap()

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use initiator::{Config, ReservationType, Session};
 use scsi::Lun;
 use serde_json::json;
+use tools::daemon::TARGET_NAME;
 
 const TYPE: ReservationType = ReservationType::ExclusiveAccess;
 
@@ -17,7 +18,7 @@ fn lun() -> Lun {
 
 fn log_in(daemon: &Daemon, vm: &str, isid: u8, portal: usize) -> Session {
     let kind = iscsi::initiator::Session::Normal {
-        target_name: "iqn.2026-11.dev.ringfence:test".to_owned(),
+        target_name: TARGET_NAME.to_owned(),
     };
     let name = format!("iqn.2026-11.com.example:{vm}");
     let config = Config::new(name, [0x80, 0, 0, 0, 0, isid], kind);

@@ -8,6 +8,7 @@ use crate::common::{Daemon, text};
 use initiator::{Config, Session};
 use scsi::Lun;
 use serde_json::{Value, json};
+use tools::daemon::TARGET_NAME;
 
 /// What the pools are used by, as `testing/released/README.md` says.
 const INITIATORS: &str = "iqn.2026-11.dev.ringfence.bar";
@@ -94,7 +95,7 @@ fn check_records(session: &mut Session, volume: &Value) {
 
 fn log_in(daemon: &Daemon, initiator: &str, isid: u8) -> Session {
     let kind = iscsi::initiator::Session::Normal {
-        target_name: "iqn.2026-11.dev.ringfence:test".to_owned(),
+        target_name: TARGET_NAME.to_owned(),
     };
     let name = format!("{INITIATORS}:{initiator}");
     let config = Config::new(name, [0x80, 0x12, 0x34, 0x56, 0, isid], kind);

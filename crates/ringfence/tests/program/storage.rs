@@ -6,6 +6,7 @@ use bytes::Bytes;
 use initiator::{Config, ReservationType, Session};
 use scsi::Lun;
 use serde_json::{Value, json};
+use tools::daemon::TARGET_NAME;
 
 const TYPE: ReservationType = ReservationType::WriteExclusiveRegistrantsOnly;
 const VM: &str = "iqn.2026-11.com.example:vm1";
@@ -37,7 +38,7 @@ fn volume(daemon: &Daemon, options: &[&str]) -> Value {
 
 fn connect(daemon: &Daemon) -> Session {
     let kind = iscsi::initiator::Session::Normal {
-        target_name: "iqn.2026-11.dev.ringfence:test".to_owned(),
+        target_name: TARGET_NAME.to_owned(),
     };
     let config = Config::new(VM.to_owned(), [0x80, 0, 0, 0, 0, 1], kind);
     Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap()

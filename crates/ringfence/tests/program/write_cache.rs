@@ -6,12 +6,13 @@ use bytes::Bytes;
 use initiator::{Config, Session};
 use scsi::cdb::{ModeSelect, ModeSense, ModeSize, PageControl};
 use scsi::{Cdb, Lun};
+use tools::daemon::TARGET_NAME;
 
 const PORTAL: [&str; 2] = ["--portal", "127.0.0.1:0"];
 
 fn log_in(daemon: &Daemon) -> Session {
     let kind = iscsi::initiator::Session::Normal {
-        target_name: "iqn.2026-11.dev.ringfence:test".to_owned(),
+        target_name: TARGET_NAME.to_owned(),
     };
     let name = "iqn.2026-11.com.example:guest".to_owned();
     let config = Config::new(name, [0x80, 0, 0, 0, 0, 1], kind);

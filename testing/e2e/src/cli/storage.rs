@@ -1,10 +1,7 @@
 //! Layouts, jobs, devices that come and go, and the pool as a whole.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use tools::process::wait_for;
 
 use super::{NOT_FOUND, REFUSED, USAGE, expect_exit, expect_fields};
 use crate::targets::ringfence::Ringfence;
@@ -204,10 +201,10 @@ fn devices(daemon: &Ringfence) -> Result<()> {
 /// Waits until the daemon has made a witness, or has taken it away.
 fn await_witness(daemon: &Ringfence, there: bool) -> Result<()> {
     let what = if there { "a witness" } else { "no witness" };
-    wait_for(what, Duration::from_secs(120), || {
-        let devices = daemon.cli_json(&["device", "list"]).ok()?;
-        let mut devices = devices.as_array()?.iter();
-        (devices.any(|device| device["role"] == "witness") == there).then_some(())
+    daemon.becomes(what, &["device", "list"], |devices| {
+        devices
+            .as_array()
+            .is_some_and(|all| all.iter().any(|device| device["role"] == "witness") == there)
     })
 }
 

@@ -9,7 +9,6 @@ use anyhow::{Context as _, Result, ensure};
 use initiator::{Config, ReservationType, Session};
 use scsi::Lun;
 use serde_json::Value;
-use tools::process::wait_for;
 
 use crate::context::Context;
 use crate::targets::ringfence::Ringfence;
@@ -19,8 +18,6 @@ use browser::{Browser, DIALOG};
 /// A folder for pictures of the page; the one in the README is `page.png`.
 const PICTURES: &str = "RINGFENCE_PICTURES";
 const KEY: u64 = 0xace0;
-/// What a copy may take on a machine that has much else to do.
-const PATIENCE: Duration = Duration::from_secs(600);
 /// A name that would be a script, if it ever became markup.
 const HOSTILE: &str = "iqn.2026-11.com.example:<img src=x onerror=document.title='bitten'>";
 
@@ -127,19 +124,6 @@ fn names_are_text(daemon: &Ringfence, browser: &Browser) -> Result<()> {
     browser.click("//*[@id='volumes']", "web")
 }
 
-/// Waits until the command line says what the page has done.
-fn becomes(
-    daemon: &Ringfence,
-    what: &str,
-    command: &[&str],
-    is_so: impl Fn(&Value) -> bool,
-) -> Result<()> {
-    wait_for(what, PATIENCE, || {
-        daemon.cli_json(command).ok().filter(|shown| is_so(shown))
-    })
-    .map(drop)
-}
-
 fn fence_and_back(daemon: &Ringfence, browser: &Browser) -> Result<()> {
     let member = "//li[contains(@class, 'member')][.//strong='vm3']";
     let state = |wanted: &'static str| {
@@ -154,10 +138,10 @@ fn fence_and_back(daemon: &Ringfence, browser: &Browser) -> Result<()> {
     browser.click(DIALOG, "Fence vm3")?;
     browser.shows("vm3 is fenced")?;
     browser.click(DIALOG, "Close")?;
-    becomes(daemon, "vm3 to be fenced", &list, state("fenced"))?;
+    daemon.becomes("vm3 to be fenced", &list, state("fenced"))?;
     browser.opens(member, "Unfence")?;
     browser.click(DIALOG, "Unfence vm3")?;
-    becomes(daemon, "vm3 to be back", &list, state("member"))?;
+    daemon.becomes("vm3 to be back", &list, state("member"))?;
     // For the picture, somebody is fenced.
     daemon.cli_ok(&["fence", "sql", "vm3"])?;
     browser.shows("proven by")
@@ -171,17 +155,12 @@ fn grant(daemon: &Ringfence, browser: &Browser) -> Result<()> {
     )?;
     browser.fill("initiator", "iqn.2026-11.com.example:vm9")?;
     browser.click(DIALOG, "Set")?;
-    becomes(
-        daemon,
-        "vm9 to be granted",
-        &["grants", "backup"],
-        |shown| {
-            let mut grants = shown["grants"].as_array().into_iter().flatten();
-            grants.any(|grant| {
-                grant["initiator"] == "iqn.2026-11.com.example:vm9" && grant["access"] == "rw"
-            })
-        },
-    )?;
+    daemon.becomes("vm9 to be granted", &["grants", "backup"], |shown| {
+        let mut grants = shown["grants"].as_array().into_iter().flatten();
+        grants.any(|grant| {
+            grant["initiator"] == "iqn.2026-11.com.example:vm9" && grant["access"] == "rw"
+        })
+    })?;
     browser.shows("vm9")?;
     browser.click("//*[@id='volumes']", "backup")
 }
@@ -202,23 +181,17 @@ fn steer_a_job(daemon: &Ringfence, browser: &Browser) -> Result<()> {
     let state = |wanted: &'static str| move |job: &Value| job["state"] == wanted;
     browser.opens(jobs, "Pause")?;
     browser.click(DIALOG, "Pause")?;
-    becomes(
-        daemon,
-        "the job to pause",
-        &["job", "show", "web"],
-        state("paused"),
-    )?;
+    daemon.becomes("the job to pause", &["job", "show", "web"], state("paused"))?;
     browser.opens(jobs, "Resume")?;
     browser.click(DIALOG, "Resume")?;
-    becomes(
-        daemon,
+    daemon.becomes(
         "the job to go on",
         &["job", "show", "web"],
         state("running"),
     )?;
     browser.opens(jobs, "Cancel")?;
     browser.click(DIALOG, "Cancel the job")?;
-    becomes(daemon, "the job to end", &["job", "list"], |jobs| {
+    daemon.becomes("the job to end", &["job", "list"], |jobs| {
         jobs.as_array().is_some_and(Vec::is_empty)
     })
 }
@@ -232,7 +205,7 @@ fn replace_a_disk(daemon: &Ringfence, browser: &Browser) -> Result<()> {
     browser.click(DIALOG, "Replace")?;
     browser.shows("being copied")?;
     browser.click(DIALOG, "Close")?;
-    becomes(daemon, "disk3 to leave", &["device", "list"], |devices| {
+    daemon.becomes("disk3 to leave", &["device", "list"], |devices| {
         let mut devices = devices.as_array().into_iter().flatten();
         devices.all(|device| device["name"] != "disk3")
     })

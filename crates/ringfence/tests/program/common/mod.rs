@@ -34,7 +34,7 @@ impl Daemon {
     pub fn without_process() -> Self {
         let directory = tempfile::tempdir().unwrap();
         Self {
-            daemon: tools::daemon::Daemon::new(Path::new(BINARY), directory.path()),
+            daemon: tools::daemon::Daemon::new(Path::new(BINARY), directory.path()).among_many(),
             _directory: directory,
             portals: Vec::new(),
             api: String::new(),
