@@ -9,7 +9,8 @@ use super::load::{self, Sample, Subject};
 use super::session::Pattern;
 use super::subjects::Subjects;
 use super::table::{Bar, Row};
-use super::{KIB_4, VOLUME_MIB, fill};
+use super::targets::fill;
+use super::{KIB_4, VOLUME_MIB};
 use tools::checkout;
 
 /// Two percent are less than the machine changes within seconds: runs are so many times as short, and twice as many more.
