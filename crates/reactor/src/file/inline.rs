@@ -5,23 +5,40 @@
 //! that must be read first (excluded: whole pages only), and the kernel slowing down writers when too much is dirty.
 //! The latter is noticed, and then writes go elsewhere for a while.
 
+use std::cell::Cell;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+use crate::sys;
 
 /// The longest write that is done inline, in bytes: some 50 microseconds of copying.
 const MAX_INLINE_BYTES: usize = 256 * 1024;
 /// What need not be read before it is written: a page. (Where pages are larger, a write that had to wait for a read
 /// is noticed like any other.)
 const PAGE_BYTES: u64 = 4096;
-/// A write that takes longer has waited, or the thread was preempted meanwhile, which cannot be told apart cheaply.
+/// A write that takes longer has waited, if the thread has slept. Else somebody took the processor away (another thread,
+/// the host of a virtual machine), and would take it from any other writer as well.
 const SLOW: Duration = Duration::from_millis(2);
 /// How long no write is done inline after a slow one, in times of what that took: waiting takes at most a ninth of the
-/// reactor's time, and on a busy machine a preemption does not drive the writes away for long.
+/// reactor's time.
 const PAUSE_TIMES: u32 = 8;
 
 /// The beginning of the clock below.
 static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+thread_local! {
+    /// The millisecond in which this thread last asked for [`sys::sleeps`], and the answer.
+    static SLEEPS: Cell<Option<(u64, Option<libc::c_long>)>> = const { Cell::new(None) };
+}
+
+/// [`sys::sleeps`] as it was earlier in this millisecond: a system call for each write would show.
+fn recent_sleeps(now_ms: u64) -> Option<libc::c_long> {
+    let known = SLEEPS.get().filter(|(at_ms, _)| *at_ms == now_ms);
+    let recent = known.unwrap_or_else(|| (now_ms, sys::sleeps()));
+    SLEEPS.set(Some(recent));
+    recent.1
+}
 
 /// Whether inline writes are a good idea on a device now.
 #[derive(Default)]
@@ -47,13 +64,16 @@ impl InlineWrites {
         if now_ms < self.not_before_ms.load(Ordering::Relaxed) {
             return None;
         }
+        let before = recent_sleeps(now_ms);
         let outcome = write();
-        self.note(now_ms, start.elapsed());
+        self.note(now_ms, start.elapsed(), || {
+            before.is_none() || sys::sleeps() != before
+        });
         Some(outcome)
     }
 
-    fn note(&self, now_ms: u64, taken: Duration) {
-        if taken > SLOW {
+    fn note(&self, now_ms: u64, taken: Duration, has_slept: impl FnOnce() -> bool) {
+        if taken > SLOW && has_slept() {
             let until = now_ms + milliseconds(taken.saturating_mul(1 + PAUSE_TIMES));
             self.not_before_ms.store(until, Ordering::Relaxed);
         }
@@ -70,7 +90,7 @@ mod tests {
 
     #[test]
     fn only_small_writes_of_whole_pages() {
-        // A new one each time: after a write in which this thread was preempted there would be a pause.
+        // A new one each time: on a busy machine any write may be followed by a pause.
         let inline = InlineWrites::default;
         assert_eq!(inline().run(8192, 4096, || 1), Some(1));
         assert_eq!(inline().run(0, MAX_INLINE_BYTES, || 2), Some(2));
@@ -80,19 +100,37 @@ mod tests {
     }
 
     #[test]
+    fn a_write_that_sleeps_is_told_from_one_that_has_no_processor() {
+        let pauses = |write: fn()| {
+            let inline = InlineWrites::default();
+            inline.run(0, 4096, write).unwrap();
+            inline.not_before_ms.load(Ordering::Relaxed) > 0
+        };
+        let runnable = || {
+            let start = Instant::now();
+            while start.elapsed() < 2 * SLOW {
+                std::thread::yield_now();
+            }
+        };
+        // A page fault may sleep, and a short sleep may be over before it has begun: not each time.
+        assert!((0..100).any(|_| !pauses(runnable)));
+        assert!((0..100).any(|_| pauses(|| std::thread::sleep(2 * SLOW))));
+    }
+
+    #[test]
     fn the_pause_is_in_proportion_to_the_wait() {
         let inline = InlineWrites::default();
-        inline.note(1000, Duration::from_millis(4));
+        inline.note(1000, Duration::from_millis(4), || true);
         assert_eq!(inline.not_before_ms.load(Ordering::Relaxed), 1036);
     }
 
     #[test]
     fn a_write_that_waited_stops_them_for_a_while() {
         let inline = InlineWrites::default();
-        inline.note(0, SLOW);
+        inline.note(0, SLOW, || true);
         assert!(inline.run(0, 4096, || ()).is_some());
         let now_ms = milliseconds(EPOCH.elapsed());
-        inline.note(now_ms, Duration::from_secs(3600));
+        inline.note(now_ms, Duration::from_secs(3600), || true);
         assert!(inline.run(0, 4096, || ()).is_none());
     }
 }

@@ -8,6 +8,7 @@ mod link;
 mod refusal;
 mod ring;
 mod sg;
+mod sleeps;
 mod write_back;
 
 pub(crate) use buffer::recv_now;
@@ -17,4 +18,5 @@ pub use link::broadcast_arp;
 pub(crate) use refusal::refuse_io_uring;
 pub(crate) use ring::{Completion, OpId, Request, Ring};
 pub use sg::{ScsiAnswer, scsi_command};
+pub(crate) use sleeps::sleeps;
 pub(crate) use write_back::sync_file_range;
