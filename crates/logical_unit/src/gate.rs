@@ -14,8 +14,9 @@
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 
-use event_listener::{Event, listener};
 use reservation::access::Column;
+
+use crate::ends::Ends;
 
 /// What an initiator may do with a logical unit, whatever is reserved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -121,7 +122,7 @@ pub struct Gate {
     word: AtomicU32,
     epoch: AtomicU32,
     in_flight: [AtomicU64; 2],
-    drained: Event,
+    drained: Ends,
     /// Held by the drain that flips the epoch.
     draining: async_lock::Mutex<()>,
 }
@@ -133,7 +134,7 @@ impl Gate {
             word: AtomicU32::new(word.0),
             epoch: AtomicU32::new(0),
             in_flight: [AtomicU64::new(0), AtomicU64::new(0)],
-            drained: Event::new(),
+            drained: Ends::default(),
             draining: async_lock::Mutex::new(()),
         }
     }
@@ -149,7 +150,7 @@ impl Gate {
     /// Leaves the gate that was entered in `epoch`.
     pub fn leave(&self, epoch: u8) {
         if self.in_flight[usize::from(epoch & 1)].fetch_sub(1, SeqCst) == 1 {
-            self.drained.notify(usize::MAX);
+            self.drained.notify();
         }
     }
 
@@ -196,16 +197,8 @@ impl Gate {
     }
 
     async fn idle(&self, epoch: usize) {
-        loop {
-            if self.in_flight[epoch].load(SeqCst) == 0 {
-                return;
-            }
-            listener!(self.drained => drained);
-            if self.in_flight[epoch].load(SeqCst) == 0 {
-                return;
-            }
-            drained.await;
-        }
+        let in_flight = &self.in_flight[epoch];
+        self.drained.until(|| in_flight.load(SeqCst) == 0).await;
     }
 }
 

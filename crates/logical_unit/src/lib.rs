@@ -21,6 +21,7 @@
 mod access;
 mod attention;
 mod commands;
+mod ends;
 mod fencing;
 mod gate;
 mod policy;

@@ -6,8 +6,10 @@
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 
-use event_listener::{Event, listener};
+use event_listener::Event;
 use scsi::sam::TaskAttribute;
+
+use crate::ends::Ends;
 
 /// Most tasks that one session may have at once; the next one gets TASK SET FULL.
 pub const TASKS_MAX: usize = 256;
@@ -40,8 +42,8 @@ pub struct TaskSet {
     next_sequence: AtomicU64,
     /// ORDERED and HEAD OF QUEUE tasks present, for the fast path.
     barriers: AtomicU32,
-    /// Notified when a task ends.
-    ended: Event,
+    /// Notified when a task ends or is aborted.
+    ended: Ends,
     /// Notified when a task was aborted from outside.
     aborted: Event,
 }
@@ -64,7 +66,7 @@ impl Default for TaskSet {
                 .collect(),
             next_sequence: AtomicU64::new(1),
             barriers: AtomicU32::new(0),
-            ended: Event::new(),
+            ended: Ends::default(),
             aborted: Event::new(),
         }
     }
@@ -114,7 +116,7 @@ impl TaskSet {
             self.barriers.fetch_sub(1, SeqCst);
         }
         self.free[index / 64].fetch_or(1 << (index % 64), SeqCst);
-        self.ended.notify(usize::MAX);
+        self.ended.notify();
     }
 
     /// Was the task aborted, and by whom?
@@ -152,6 +154,7 @@ impl TaskSet {
             }
         }
         if count > 0 {
+            self.ended.notify();
             self.aborted.notify(usize::MAX);
         }
         count
@@ -179,15 +182,16 @@ impl TaskSet {
     /// Waits until no task that `which` (lun, tag) selects, and that was present at the call, is left.
     pub async fn gone(&self, which: impl Fn(u16, u32) -> bool) {
         let limit = self.next_sequence.load(SeqCst);
-        self.until(|| {
-            !self.slots.iter().any(|slot| {
-                let word = slot.word.load(SeqCst);
-                word & IN_USE != 0
-                    && slot.sequence.load(SeqCst) < limit
-                    && which((word >> LUN_SHIFT) as u16, word as u32)
+        self.ended
+            .until(|| {
+                !self.slots.iter().any(|slot| {
+                    let word = slot.word.load(SeqCst);
+                    word & IN_USE != 0
+                        && slot.sequence.load(SeqCst) < limit
+                        && which((word >> LUN_SHIFT) as u16, word as u32)
+                })
             })
-        })
-        .await;
+            .await;
     }
 
     /// True when no task has to wait for another one's end.
@@ -212,36 +216,23 @@ impl TaskSet {
         } else {
             ORDERED | HEAD_OF_QUEUE
         };
-        self.until(|| {
-            self.aborted(task).is_some()
-                || !self.slots.iter().any(|slot| {
-                    let other = slot.word.load(SeqCst);
-                    other & IN_USE != 0
-                        && other & blockers != 0
-                        && (other >> LUN_SHIFT) as u16 == lun
-                        && slot.sequence.load(SeqCst) < before
-                })
-        })
-        .await;
-    }
-
-    async fn until(&self, done: impl Fn() -> bool) {
-        loop {
-            if done() {
-                return;
-            }
-            listener!(self.ended => ended);
-            listener!(self.aborted => aborted);
-            if done() {
-                return;
-            }
-            futures_lite::future::or(ended, aborted).await;
-        }
+        self.ended
+            .until(|| {
+                self.aborted(task).is_some()
+                    || !self.slots.iter().any(|slot| {
+                        let other = slot.word.load(SeqCst);
+                        other & IN_USE != 0
+                            && other & blockers != 0
+                            && (other >> LUN_SHIFT) as u16 == lun
+                            && slot.sequence.load(SeqCst) < before
+                    })
+            })
+            .await;
     }
 
     /// Waits until the task is aborted.
     pub async fn until_aborted(&self, task: &TaskSlot) {
-        self.until(|| self.aborted(task).is_some()).await;
+        self.ended.until(|| self.aborted(task).is_some()).await;
     }
 
     /// Notified whenever tasks of this session were aborted.
