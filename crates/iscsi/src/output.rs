@@ -29,20 +29,15 @@ pub(crate) struct Output {
 
 impl Output {
     /// Queues a PDU. Its DataSegmentLength and TotalAHSLength are filled in here. `additional` is a multiple of four
-    /// bytes long, at most 1,020; `data` is at most 2^24-1 bytes.
-    pub fn push(
-        &mut self,
-        mut header: [u8; BHS_BYTES],
-        additional: &[u8],
-        data: impl Iterator<Item = Bytes> + Clone,
-    ) {
-        let length: usize = data.clone().map(|part| part.len()).sum();
+    /// bytes long, at most 1,020; `data` is at most 2^24-1 bytes, and is taken.
+    pub fn push(&mut self, mut header: [u8; BHS_BYTES], additional: &[u8], data: &mut [Bytes]) {
+        let length: usize = data.iter().map(Bytes::len).sum();
         self.push_header(&mut header, additional, length);
         if length == 0 {
             return;
         }
         let mut crc = Digest::default();
-        for part in data {
+        for part in data.iter_mut().map(std::mem::take) {
             if self.data_digest {
                 crc.update(&part);
             }

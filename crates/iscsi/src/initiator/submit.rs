@@ -73,7 +73,7 @@ impl Connection {
             .0;
         self.stamp(&mut header);
         let data = command.data_out.slice(..immediate as usize);
-        self.out.push(header, &additional, std::iter::once(data));
+        self.out.push(header, &additional, &mut [data]);
         self.tasks.insert(
             itt,
             Task {
@@ -112,7 +112,7 @@ impl Connection {
                 .0;
             header[24..28].fill(0);
             let part = data.slice(offset as usize..end as usize);
-            self.out.push(header, &[], std::iter::once(part));
+            self.out.push(header, &[], &mut [part]);
             offset = end;
             data_sn += 1;
         }

@@ -124,8 +124,8 @@ impl Connection {
             if status.is_none() {
                 header[24..28].fill(0); // StatSN is reserved without S
             }
-            let slices = parts.take(segment as usize);
-            self.out.push(header, &[], slices.into_iter());
+            self.out
+                .push(header, &[], &mut parts.take(segment as usize));
             offset += segment;
             data_sn += 1;
         }

@@ -357,19 +357,15 @@ fn extended_cdbs() {
     let mut raw = Raw::logged_in(target_config(), "");
     let mut additional = Vec::new();
     pdu::AdditionalHeaders::append(&mut additional, pdu::EXTENDED_CDB, &[0, 0xaa, 0xbb, 0xcc]);
-    raw.output.push(
-        no_data(1, 1).set_cdb([0x7f; 16]).0,
-        &additional,
-        std::iter::empty(),
-    );
+    raw.output
+        .push(no_data(1, 1).set_cdb([0x7f; 16]).0, &additional, &mut []);
     let bytes = raw.taken();
     raw.target.receive(&bytes, raw.now).unwrap();
     let cdb = raw.command().cdb;
     assert_eq!(cdb[..16], [0x7f; 16]);
     assert_eq!(cdb[16..], [0xaa, 0xbb, 0xcc]);
     additional[1] = 100; // runs past the end
-    raw.output
-        .push(no_data(2, 2).0, &additional, std::iter::empty());
+    raw.output.push(no_data(2, 2).0, &additional, &mut []);
     let bytes = raw.taken();
     raw.target.receive(&bytes, raw.now).unwrap();
     assert_eq!(rejected(&raw.one()), RejectReason::InvalidPduField as u8);
