@@ -1,5 +1,7 @@
 //! CRC32C digests (RFC 7143 13.1, 11.2.3).
 
+use crc_fast::CrcAlgorithm::Crc32Iscsi;
+
 use crate::pdu::padding_bytes;
 
 /// Length of a digest in bytes.
@@ -12,7 +14,12 @@ pub struct Digest(u32);
 impl Digest {
     /// Adds bytes.
     pub fn update(&mut self, bytes: &[u8]) {
-        self.0 = crc32c::crc32c_append(self.0, bytes);
+        if bytes.is_empty() {
+            return;
+        }
+        let mut crc = crc_fast::Digest::new_with_init_state(Crc32Iscsi, u64::from(!self.0));
+        crc.update(bytes);
+        self.0 = crc.finalize() as u32; // it has 32 bits
     }
 
     /// Adds the zeroes that pad a segment of `length_bytes`.
@@ -51,6 +58,18 @@ mod tests {
         assert_eq!(of(&up), [0x4e, 0x79, 0xdd, 0x46]);
         let down: Vec<u8> = (0..32).rev().collect();
         assert_eq!(of(&down), [0x5c, 0xdb, 0x3f, 0x11]);
+    }
+
+    #[test]
+    fn any_cut_gives_what_another_implementation_does() {
+        let bytes: Vec<u8> = (0..70_000_u32).map(|n| (n * 31 + n / 251) as u8).collect();
+        for length in (0..600).chain([4095, 4096, 4097, 65_536, 70_000]) {
+            let whole = &bytes[bytes.len() - length..];
+            for cut in [0, length / 3, length.saturating_sub(1)] {
+                let (first, rest) = whole.split_at(cut);
+                assert_eq!(of_header(first, rest), crc32c::crc32c(whole).to_le_bytes());
+            }
+        }
     }
 
     #[test]
