@@ -29,6 +29,7 @@ pub fn measure(
     folder: &Path,
     binary: &Path,
     volumes: u32,
+    only: &str,
     rounds: u32,
     run: Duration,
 ) -> Result<Vec<Row>> {
@@ -39,6 +40,7 @@ pub fn measure(
             &folder.join(name),
             binary,
             Place::Memory,
+            1,
             device_mib,
             volume_mib,
         )
@@ -68,29 +70,21 @@ pub fn measure(
         anyhow::Ok(load::run(subject, pattern, sessions, run)?.per_second)
     };
     let mut rows = Vec::new();
-    let mut beside =
-        |measure, bar, with: &dyn Fn() -> Result<f64>, without: &dyn Fn() -> Result<f64>| {
-            eprintln!("{measure}");
-            let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-            for round in 0..rounds {
-                // Who comes first has another neighbour: they take turns.
-                if round % 2 == 0 {
-                    ours.push(with()?);
-                }
-                theirs.push(without()?);
-                if round % 2 == 1 {
-                    ours.push(with()?);
-                }
-            }
-            rows.push(Row {
+    let mut beside = |measure: String,
+                      bar,
+                      with: &dyn Fn() -> Result<f64>,
+                      without: &dyn Fn() -> Result<f64>| {
+        if measure.contains(only) {
+            rows.push(Row::in_turn(
                 measure,
-                ours,
-                theirs,
-                limit: Vec::new(),
-                bar: Bar::RatioAtLeast(bar),
-            });
-            anyhow::Ok(())
-        };
+                Bar::RatioAtLeast(bar),
+                rounds,
+                with,
+                without,
+            )?);
+        }
+        anyhow::Ok(())
+    };
     for write in [false, true] {
         let what = if write { "writes" } else { "reads" };
         let deep = Pattern { write, ..deep };

@@ -2,8 +2,10 @@
 //! alternating runs. It prints figures with the project's bars beside them and judges nothing: the machine is shared.
 //! With `--write` the figures go into `docs/benchmarks.md` as well, without the bars.
 
+mod cache;
 mod canned;
 mod conditions;
+mod cores;
 mod document;
 mod durable;
 mod fence;
@@ -84,9 +86,12 @@ enum Part {
     Targets,
     /// The target on one processor beside SPDK, with --spdk, or beside another build, with --baseline
     Spdk,
-    /// The target with digests, many sessions, many volumes and a long volume, beside itself without; only when it is asked
-    /// for, and on two processors
+    /// The target with digests, many sessions, many volumes and a long volume, beside itself without. Takes two processors
     Conditions,
+    /// Cached files on a disk: filled in large pieces beside page by page, and reads after writes beside before
+    Cache,
+    /// The target on two processors beside itself on one
+    Cores,
     /// Writes that are on the disk when they are answered, beside tgt with the same promise and plain ones
     Durable,
     /// The daemon beside one that counts nothing for figures; only when it is asked for
@@ -180,8 +185,8 @@ fn measure(arguments: &Arguments, place: &Path, binary: &Path) -> Result<Vec<Mea
     let whole = arguments.only.is_none() && !arguments.alone && arguments.baseline.is_none();
     let wanted = |part| {
         if arguments.part.is_empty() {
-            // Those compare ringfence with itself.
-            whole && !matches!(part, Part::Figures | Part::Conditions) || part == Part::Targets
+            // That one takes a second build.
+            whole && part != Part::Figures || part == Part::Targets
         } else {
             arguments.part.contains(&part)
         }
@@ -239,12 +244,20 @@ fn measure(arguments: &Arguments, place: &Path, binary: &Path) -> Result<Vec<Mea
     if wanted(Part::Conditions) {
         let volumes = if arguments.quick { 1000 } else { 10_000 };
         let folder = memory.path().join("conditions");
-        let rows = conditions::measure(&folder, binary, volumes, rounds, run)?;
+        let rows = conditions::measure(&folder, binary, volumes, only, rounds, run)?;
         done(
             "under other conditions, beside the same without",
             "without",
             rows,
         );
+    }
+    if wanted(Part::Cache) {
+        let rows = cache::measure(&place.join("cache"), binary, rounds, run)?;
+        done("cached files on a disk", "beside", rows);
+    }
+    if wanted(Part::Cores) {
+        let rows = cores::measure(&memory.path().join("cores"), binary, rounds, run)?;
+        done("on two processors, beside one", "on one", rows);
     }
     if wanted(Part::Durable) {
         let rows = durable::measure(&place.join("durable"), binary, only, rounds, run)?;

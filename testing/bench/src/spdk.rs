@@ -21,8 +21,8 @@ use e2e::targets::{Target, loopback_portals};
 use tools::packages::ensure_installed;
 use tools::process::{Background, command, run as run_command, signal, wait_for};
 
-const VOLUME_MIB: u64 = 256;
-const SPAN_BYTES: u64 = VOLUME_MIB << 20;
+pub const VOLUME_MIB: u64 = 256;
+pub const SPAN_BYTES: u64 = VOLUME_MIB << 20;
 const NAME: &str = "iqn.2016-06.io.spdk:disk1";
 /// The processors of the targets, and of the client.
 const TARGETS: usize = 0;
@@ -34,12 +34,14 @@ const START_LIMIT: Duration = Duration::from_secs(60);
 pub enum Place {
     /// On tmpfs, where ringfence uses the page cache.
     Memory,
+    /// On a disk, through it.
+    CachedDisk,
     /// On a disk, past it.
     Disk,
 }
 
 /// Name, pattern, sessions, and the bar for the rate.
-const WORKLOADS: [(&str, Pattern, u32, f64); 7] = [
+pub const WORKLOADS: [(&str, Pattern, u32, f64); 7] = [
     ("random 4 KiB reads, depth 1", KIB_4, 1, 1.1),
     ("random 4 KiB writes, depth 1", writes(KIB_4, 1), 1, 1.1),
     (
@@ -232,7 +234,7 @@ enum Limit {
 impl Limit {
     fn new(folder: &Path, place: Place) -> Result<Self> {
         Ok(match place {
-            Place::Memory => Self::Canned(canned::start(Some(TARGETS))?),
+            Place::Memory | Place::CachedDisk => Self::Canned(canned::start(Some(TARGETS))?),
             Place::Disk => {
                 ensure_installed("fio")?;
                 Self::Fio(folder.join("limit.img"))
@@ -267,7 +269,7 @@ fn fio(file: &Path, pattern: Pattern, sessions: u32, run: Duration) -> Result<f6
 }
 
 fn start_ringfence(folder: &Path, binary: &Path, place: Place) -> Result<Running> {
-    let (target, subject) = ringfence(folder, binary, place, VOLUME_MIB + 64, VOLUME_MIB)?;
+    let (target, subject) = ringfence(folder, binary, place, 1, VOLUME_MIB + 64, VOLUME_MIB)?;
     Ok(Running {
         pid: target.pid().context("the target runs")?,
         subject,
@@ -275,7 +277,7 @@ fn start_ringfence(folder: &Path, binary: &Path, place: Place) -> Result<Running
     })
 }
 
-/// ringfence on the targets' processor, with one volume on one device.
+/// ringfence on so many processors from the targets' on, with one volume on one device.
 ///
 /// # Errors
 /// When it does not start.
@@ -283,23 +285,24 @@ pub fn ringfence(
     folder: &Path,
     binary: &Path,
     place: Place,
+    processors: usize,
     device_mib: u64,
     volume_mib: u64,
 ) -> Result<(Ringfence, Subject)> {
     let target = Ringfence::new(binary, folder, loopback_portals(1)?)?;
-    let mut target = target.with_arguments(&["--reactors", "1"]);
+    let mut target = target.with_arguments(&["--reactors", &processors.to_string()]);
     target.start()?;
     let pid = target.pid().context("the target runs")?;
-    let processor = TARGETS.to_string();
+    let list = format!("{TARGETS}-{}", TARGETS + processors - 1);
     run_command(&mut command(
         "taskset",
-        ["-a", "-p", "-c", &processor, &pid.to_string()],
+        ["-a", "-p", "-c", &list, &pid.to_string()],
     ))?;
     let file = folder.join("disk.img").display().to_string();
     let size = format!("{device_mib}M");
     let add = ["device", "add", "disk", &file, "--size", &size];
     let direct: &[&str] = match place {
-        Place::Memory => &[],
+        Place::Memory | Place::CachedDisk => &[],
         Place::Disk => &["--direct"],
     };
     target.cli_ok(&[&add, direct].concat())?;

@@ -32,6 +32,40 @@ pub struct Row {
 }
 
 impl Row {
+    /// Measures both sides `rounds` times.
+    ///
+    /// # Errors
+    /// The first one of either.
+    pub fn in_turn(
+        measure: String,
+        bar: Bar,
+        rounds: u32,
+        ours: impl Fn() -> anyhow::Result<f64>,
+        theirs: impl Fn() -> anyhow::Result<f64>,
+    ) -> anyhow::Result<Self> {
+        eprintln!("{measure}");
+        let mut row = Self {
+            measure,
+            ours: Vec::new(),
+            theirs: Vec::new(),
+            limit: Vec::new(),
+            bar,
+        };
+        for round in 0..rounds {
+            // Who comes first has another neighbour: they take turns.
+            if round % 2 == 0 {
+                row.ours.push(ours()?);
+            }
+            row.theirs.push(theirs()?);
+            if round % 2 == 1 {
+                row.ours.push(ours()?);
+            }
+        }
+        Ok(row)
+    }
+}
+
+impl Row {
     /// The median of the ratios of runs made one after the other.
     fn ratio(&self) -> Option<f64> {
         median(&self.ratios())
