@@ -54,7 +54,7 @@ pub(super) fn wait_until_closed(file: FileIdentity, patience: Duration) {
 
 impl DeviceFd {
     /// With `slow_to_close`, a reactor never closes it itself.
-    pub(super) fn new(fd: OwnedFd, slow_to_close: Option<FileIdentity>) -> Self {
+    pub(crate) fn new(fd: OwnedFd, slow_to_close: Option<FileIdentity>) -> Self {
         Self {
             fd: Some(fd),
             slow_to_close,

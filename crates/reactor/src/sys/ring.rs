@@ -30,6 +30,8 @@ const UNOWNED: u64 = u64::MAX;
 const WAKE: u64 = u64::MAX - 1;
 /// Most bytes of one read, write or reception.
 const MAX_TRANSFER_BYTES: usize = 1 << 30;
+/// Fewer operations for devices than this are not worth a system call of their own while there is other work.
+const EARLY_BATCH: usize = 4;
 /// How long a ring that stops waits for the kernel to finish what is in flight: longer than a disk that works takes. What
 /// hangs may do so for ever.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(5);
@@ -120,8 +122,8 @@ pub(crate) struct Ring {
     wake_armed: bool,
     wake_seen: bool,
     drained: bool,
-    /// Something for a device is queued.
-    device_waits: bool,
+    /// Those of `at_devices` that were queued since the last [`Ring::submit`].
+    for_devices: usize,
     /// The newest reception. While this thread does not sleep it looks for the bytes itself: the next request of who was
     /// answered last often comes at once, and the kernel's way to tell takes longer than that.
     looked_for: Option<OpId>,
@@ -172,7 +174,7 @@ impl Ring {
             wake_armed: false,
             wake_seen: false,
             drained: false,
-            device_waits: false,
+            for_devices: 0,
             looked_for: None,
         })
     }
@@ -199,6 +201,10 @@ impl Ring {
             }
             _ => self.give(id),
         }
+        // Devices that have less than is queued for them would stand still while the rest of a burst is prepared.
+        if self.for_devices >= EARLY_BATCH && 2 * self.for_devices >= self.at_devices {
+            self.submit();
+        }
         id
     }
 
@@ -206,7 +212,7 @@ impl Ring {
     fn give(&mut self, id: OpId) {
         let request = &mut self.ops[id.key as usize].request;
         if !request.is_cancellable() {
-            self.device_waits = true;
+            self.for_devices += 1;
             self.at_devices += 1;
         }
         let entry = entry_for(request).user_data(id.user_data());
@@ -330,7 +336,7 @@ impl Ring {
     /// Gives the kernel what is queued if there is something for a device in it. What it cannot take now goes with the next
     /// [`Ring::enter`], which reports errors.
     pub(crate) fn submit(&mut self) {
-        if std::mem::take(&mut self.device_waits) {
+        if std::mem::take(&mut self.for_devices) > 0 {
             let _ = self.uring.submit();
         }
     }

@@ -36,3 +36,22 @@ fn a_task_whose_operation_ended_while_room_was_made_is_woken() {
     });
     assert_eq!(told.recv_timeout(Duration::from_secs(60)), Ok(1));
 }
+
+#[test]
+fn a_burst_reaches_idle_devices_in_growing_batches() {
+    let mut ring = Ring::new(64, counter(0)).unwrap();
+    let fd = Arc::new(DeviceFd::new(tempfile::tempfile().unwrap().into(), None));
+    let mut submitted_at = Vec::new();
+    for count in 1..=40 {
+        ring.start(Request::Read {
+            fd: fd.clone(),
+            offset_bytes: 0,
+            buf: BytesMut::zeroed(512),
+            filled_bytes: 0,
+        });
+        if ring.uring.submission().is_empty() {
+            submitted_at.push(count);
+        }
+    }
+    assert_eq!(submitted_at, [4, 8, 16, 32]);
+}
