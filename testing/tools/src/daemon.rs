@@ -14,8 +14,6 @@ pub const TARGET_NAME: &str = "iqn.2026-11.dev.ringfence:test";
 /// How long a start or a stop may take, and a command.
 const START_AND_STOP: Duration = Duration::from_secs(20);
 const COMMAND: Duration = Duration::from_secs(60);
-/// For what a daemon does in the background: only a hang reaches it.
-const PATIENCE: Duration = Duration::from_secs(600);
 
 /// A daemon that may run; it is killed when this is dropped.
 #[derive(Debug)]
@@ -94,9 +92,15 @@ impl Daemon {
     /// Waits until what a command prints with `--json` is so.
     ///
     /// # Errors
-    /// When that does not come.
-    pub fn becomes(&self, what: &str, args: &[&str], is_so: impl Fn(&Value) -> bool) -> Result<()> {
-        wait_for(what, PATIENCE, || self.cli_json(args).ok().filter(&is_so)).map(drop)
+    /// When that does not come within `limit`.
+    pub fn becomes(
+        &self,
+        what: &str,
+        limit: Duration,
+        args: &[&str],
+        is_so: impl Fn(&Value) -> bool,
+    ) -> Result<()> {
+        wait_for(what, limit, || self.cli_json(args).ok().filter(&is_so)).map(drop)
     }
 
     /// Adds a device that is a new sparse file.

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use sha2::{Digest, Sha256};
 
 use crate::checkout;
-use crate::process::{command, run, run_within};
+use crate::process::{command, run, run_within, write_program};
 
 const PACKAGES: &str = include_str!("../../e2e/vm/packages.txt");
 const INIT: &str = include_str!("../../e2e/vm/init");
@@ -218,7 +218,7 @@ fn prepare_apt(root: &Path, sources: &[Source]) -> Result<()> {
     fs::write(root.join("etc/apt/apt.conf.d/90host"), kept)?;
     fs::copy("/etc/resolv.conf", root.join("etc/resolv.conf"))?;
     // No service starts in the chroot, and what no test reads is not unpacked.
-    write_executable(&root.join("usr/sbin/policy-rc.d"), "#!/bin/sh\nexit 101\n")?;
+    write_program(&root.join("usr/sbin/policy-rc.d"), "#!/bin/sh\nexit 101\n")?;
     let texts = ["doc", "man", "locale"].map(|folder| format!("/usr/share/{folder}"));
     let drivers = UNUSED_DRIVERS
         .iter()
@@ -257,16 +257,9 @@ fn install_packages(root: &Path) -> Result<()> {
 }
 
 fn install_init(root: &Path) -> Result<()> {
-    write_executable(&root.join("sbin/rf-init"), INIT)?;
+    write_program(&root.join("sbin/rf-init"), INIT)?;
     fs::write(root.join("etc/systemd/system/rf.service"), SERVICE)?;
     fs::write(root.join("etc/multipath.conf"), MULTIPATH)?;
-    Ok(())
-}
-
-fn write_executable(path: &Path, text: &str) -> Result<()> {
-    use std::os::unix::fs::PermissionsExt;
-    fs::write(path, text)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755))?;
     Ok(())
 }
 

@@ -1,10 +1,14 @@
 //! Layouts, jobs, devices that come and go, and the pool as a whole.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::{NOT_FOUND, REFUSED, USAGE, expect_exit, expect_fields};
 use crate::targets::ringfence::Ringfence;
+
+const WITNESS_LIMIT: Duration = Duration::from_secs(120);
 
 /// The last line of a command that waits for jobs, and that every job was done.
 fn jobs_done(daemon: &Ringfence, args: &[&str]) -> Result<Value> {
@@ -201,7 +205,7 @@ fn devices(daemon: &Ringfence) -> Result<()> {
 /// Waits until the daemon has made a witness, or has taken it away.
 fn await_witness(daemon: &Ringfence, there: bool) -> Result<()> {
     let what = if there { "a witness" } else { "no witness" };
-    daemon.becomes(what, &["device", "list"], |devices| {
+    daemon.becomes(what, WITNESS_LIMIT, &["device", "list"], |devices| {
         devices
             .as_array()
             .is_some_and(|all| all.iter().any(|device| device["role"] == "witness") == there)

@@ -17,6 +17,8 @@ use browser::{Browser, DIALOG};
 
 /// A folder for pictures of the page; the one in the README is `page.png`.
 const PICTURES: &str = "RINGFENCE_PICTURES";
+/// For what a daemon does in the background: only a hang reaches it.
+const PATIENCE: Duration = Duration::from_secs(600);
 const KEY: u64 = 0xace0;
 /// A name that would be a script, if it ever became markup.
 const HOSTILE: &str = "iqn.2026-11.com.example:<img src=x onerror=document.title='bitten'>";
@@ -138,10 +140,10 @@ fn fence_and_back(daemon: &Ringfence, browser: &Browser) -> Result<()> {
     browser.click(DIALOG, "Fence vm3")?;
     browser.shows("vm3 is fenced")?;
     browser.click(DIALOG, "Close")?;
-    daemon.becomes("vm3 to be fenced", &list, state("fenced"))?;
+    daemon.becomes("vm3 to be fenced", PATIENCE, &list, state("fenced"))?;
     browser.opens(member, "Unfence")?;
     browser.click(DIALOG, "Unfence vm3")?;
-    daemon.becomes("vm3 to be back", &list, state("member"))?;
+    daemon.becomes("vm3 to be back", PATIENCE, &list, state("member"))?;
     // For the picture, somebody is fenced.
     daemon.cli_ok(&["fence", "sql", "vm3"])?;
     browser.shows("proven by")
@@ -155,12 +157,17 @@ fn grant(daemon: &Ringfence, browser: &Browser) -> Result<()> {
     )?;
     browser.fill("initiator", "iqn.2026-11.com.example:vm9")?;
     browser.click(DIALOG, "Set")?;
-    daemon.becomes("vm9 to be granted", &["grants", "backup"], |shown| {
-        let mut grants = shown["grants"].as_array().into_iter().flatten();
-        grants.any(|grant| {
-            grant["initiator"] == "iqn.2026-11.com.example:vm9" && grant["access"] == "rw"
-        })
-    })?;
+    daemon.becomes(
+        "vm9 to be granted",
+        PATIENCE,
+        &["grants", "backup"],
+        |shown| {
+            let mut grants = shown["grants"].as_array().into_iter().flatten();
+            grants.any(|grant| {
+                grant["initiator"] == "iqn.2026-11.com.example:vm9" && grant["access"] == "rw"
+            })
+        },
+    )?;
     browser.shows("vm9")?;
     browser.click("//*[@id='volumes']", "backup")
 }
@@ -181,17 +188,23 @@ fn steer_a_job(daemon: &Ringfence, browser: &Browser) -> Result<()> {
     let state = |wanted: &'static str| move |job: &Value| job["state"] == wanted;
     browser.opens(jobs, "Pause")?;
     browser.click(DIALOG, "Pause")?;
-    daemon.becomes("the job to pause", &["job", "show", "web"], state("paused"))?;
+    daemon.becomes(
+        "the job to pause",
+        PATIENCE,
+        &["job", "show", "web"],
+        state("paused"),
+    )?;
     browser.opens(jobs, "Resume")?;
     browser.click(DIALOG, "Resume")?;
     daemon.becomes(
         "the job to go on",
+        PATIENCE,
         &["job", "show", "web"],
         state("running"),
     )?;
     browser.opens(jobs, "Cancel")?;
     browser.click(DIALOG, "Cancel the job")?;
-    daemon.becomes("the job to end", &["job", "list"], |jobs| {
+    daemon.becomes("the job to end", PATIENCE, &["job", "list"], |jobs| {
         jobs.as_array().is_some_and(Vec::is_empty)
     })
 }
@@ -205,7 +218,7 @@ fn replace_a_disk(daemon: &Ringfence, browser: &Browser) -> Result<()> {
     browser.click(DIALOG, "Replace")?;
     browser.shows("being copied")?;
     browser.click(DIALOG, "Close")?;
-    daemon.becomes("disk3 to leave", &["device", "list"], |devices| {
+    daemon.becomes("disk3 to leave", PATIENCE, &["device", "list"], |devices| {
         let mut devices = devices.as_array().into_iter().flatten();
         devices.all(|device| device["name"] != "disk3")
     })
