@@ -7,9 +7,9 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use anyhow::Result;
 
 use super::load::Subject;
+use super::pinned::stay_on;
 use super::process_cost::Source;
 use super::session::{HEADER_BYTES, put, word};
-use super::spdk::stay_on;
 use e2e::wire::{Pdu, opcode};
 
 const THREAD: &str = "canned";

@@ -5,17 +5,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
-use rustix::thread::{sched_getaffinity, sched_setaffinity};
 
 use super::load::{self, Subject};
+use super::pinned::{Client, Place, SPAN_MIB, ringfence};
 use super::session::{Pattern, identity};
-use super::spdk::{CLIENT, Place, ringfence, stay_on};
 use super::table::{Bar, Row};
 use super::volumes::many::make_volumes;
 use super::{KIB_4, KIB_256};
 use e2e::wire;
 
-const SPAN_MIB: u64 = 256;
 /// As far apart as it takes to reach the end of a volume of 10 TiB.
 const FAR: u64 = (10 << 20) / SPAN_MIB;
 const BUSY_SESSIONS: u32 = 10;
@@ -50,8 +48,7 @@ pub fn measure(
     let (crowded_daemon, crowded) = start("crowded", SPAN_MIB)?;
     make_volumes(&crowded_daemon, 0, volumes)?;
 
-    let all = sched_getaffinity(None)?;
-    stay_on(CLIENT)?;
+    let _client = Client::pin()?;
     let near = |pattern| Pattern {
         span_bytes: SPAN_MIB << 20,
         polls: true,
@@ -133,7 +130,6 @@ pub fn measure(
             &|| rate(&plain, deep, 1),
         )?;
     }
-    sched_setaffinity(None, &all)?;
     Ok(rows)
 }
 

@@ -1,16 +1,11 @@
-//! Writes that are on the disk when they are answered: volumes with `--writes durable`, tgt with the same promise, and plain
-//! writes to a file.
+//! Writes that are on the disk when they are answered: volumes with `--writes durable`, tgt with the same promise, and fio.
 
-use std::fs::{File, OpenOptions};
-use std::io::IoSlice;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use rustix::io::{ReadWriteFlags, pwritev2};
 
+use super::fio;
 use super::load::{self, Subject};
 use super::process_cost::Source;
 use super::session::Pattern;
@@ -18,7 +13,6 @@ use super::table::{Bar, Row};
 use e2e::targets::ringfence::Ringfence;
 use e2e::targets::tgt::Tgt;
 use e2e::targets::{Target, loopback_portals};
-use random::Random;
 
 const VOLUME_MIB: u32 = 256;
 const SPAN_BYTES: u64 = (VOLUME_MIB as u64) << 20;
@@ -80,7 +74,9 @@ pub fn measure(
     let [ours_subject, tgt_subject] = [&mut ours as &mut dyn Target, &mut tgt].map(subject);
     let (ours_subject, tgt_subject) = (ours_subject?, tgt_subject?);
     ours.cli_ok(&["volume", "set", "bench", "--writes", "durable"])?;
-    let plain = Plain::new(&folder.join("plain"))?;
+    let plain = folder.join("plain");
+    std::fs::write(&plain, vec![1; SPAN_BYTES as usize])?;
+    std::fs::File::open(&plain)?.sync_all()?;
     for subject in [&ours_subject, &tgt_subject] {
         load::fill(subject, 256 << 10, 8, SPAN_BYTES)?;
     }
@@ -98,8 +94,13 @@ pub fn measure(
             for (rates, subject) in [(&mut rates, &ours_subject), (&mut others, &tgt_subject)] {
                 rates.push(load::run(subject, pattern, workload.sessions, run)?.per_second);
             }
-            let writers = workload.sessions * workload.depth;
-            limits.push(plain.run(writers, workload.length_bytes, run)?);
+            limits.push(fio::rate(
+                &plain,
+                pattern,
+                workload.sessions,
+                run,
+                "--sync=dsync",
+            )?);
         }
         rows.push(Row {
             measure: format!("{}: per second", workload.name),
@@ -109,11 +110,11 @@ pub fn measure(
             bar: workload.bar,
         });
         rows.push(Row {
-            measure: "… beside as many threads that write with RWF_DSYNC".into(),
+            measure: "… beside fio with O_DSYNC".into(),
             ours: rates,
             theirs: limits,
             limit: Vec::new(),
-            bar: Bar::RatioAtLeast(0.77),
+            bar: Bar::RatioAtLeast(0.95),
         });
     }
     ours.kill()?;
@@ -130,56 +131,4 @@ fn subject(target: &mut dyn Target) -> Result<Subject> {
         lun,
         cost: Source::Process(target.pid().context("the target runs")?),
     })
-}
-
-/// A file that threads write to, past the page cache, each write durable by itself.
-struct Plain(File);
-
-impl Plain {
-    fn new(path: &Path) -> Result<Self> {
-        let file = File::create(path)?;
-        let zeroes = vec![1; 1 << 20];
-        for at in 0..u64::from(VOLUME_MIB) {
-            file.write_all_at(&zeroes, at << 20)?;
-        }
-        file.sync_all()?;
-        let direct = rustix::fs::OFlags::DIRECT.bits() as i32; // one bit
-        let opened = OpenOptions::new()
-            .write(true)
-            .custom_flags(direct)
-            .open(path);
-        Ok(Self(opened?))
-    }
-
-    /// Writes a second.
-    fn run(&self, writers: u32, length_bytes: u32, run: Duration) -> Result<f64> {
-        let (ended, writes) = (AtomicBool::new(false), AtomicU64::new(0));
-        let length = u64::from(length_bytes);
-        let write = |seed: u32| -> Result<()> {
-            let mut random = Random::new(seed.into());
-            let buffer = block::aligned_buffer(length_bytes as usize);
-            while !ended.load(Ordering::Relaxed) {
-                let offset = random.bits() % (SPAN_BYTES / length) * length;
-                pwritev2(
-                    &self.0,
-                    &[IoSlice::new(&buffer)],
-                    offset,
-                    ReadWriteFlags::DSYNC,
-                )?;
-                writes.fetch_add(1, Ordering::Relaxed);
-            }
-            Ok(())
-        };
-        let began = Instant::now();
-        std::thread::scope(|scope| {
-            let threads: Vec<_> = (0..writers)
-                .map(|n| scope.spawn(move || write(n)))
-                .collect();
-            std::thread::sleep(run);
-            ended.store(true, Ordering::Relaxed);
-            let mut ends = threads.into_iter().map(|thread| thread.join());
-            ends.try_for_each(|end| end.map_err(|_| anyhow::anyhow!("a writer panicked"))?)
-        })?;
-        Ok(writes.load(Ordering::Relaxed) as f64 / began.elapsed().as_secs_f64())
-    }
 }

@@ -10,9 +10,11 @@ mod document;
 mod durable;
 mod fence;
 mod figures;
+mod fio;
 mod load;
 mod memory;
 mod network;
+mod pinned;
 mod process_cost;
 mod reservations;
 mod session;
@@ -52,8 +54,7 @@ struct Arguments {
     /// Only these parts (repeat the option for several)
     #[arg(long, value_enum, value_name = "PART")]
     part: Vec<Part>,
-    /// Only the workloads whose name contains this: of the targets, without memory and reservations, and of the volume
-    /// layer
+    /// Only the workloads whose name contains this; without --part, those beside tgt
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
     /// Length of a run in seconds
@@ -92,7 +93,7 @@ enum Part {
     Cache,
     /// The target on two processors beside itself on one
     Cores,
-    /// Writes that are on the disk when they are answered, beside tgt with the same promise and plain ones
+    /// Writes that are on the disk when they are answered, beside tgt with the same promise, and fio
     Durable,
     /// The daemon beside one that counts nothing for figures; only when it is asked for
     Figures,
@@ -185,8 +186,14 @@ fn measure(arguments: &Arguments, place: &Path, binary: &Path) -> Result<Vec<Mea
     let whole = arguments.only.is_none() && !arguments.alone && arguments.baseline.is_none();
     let wanted = |part| {
         if arguments.part.is_empty() {
-            // That one takes a second build.
-            whole && part != Part::Figures || part == Part::Targets
+            match part {
+                Part::Targets => true,
+                // It takes a second build.
+                Part::Figures => false,
+                // They take two processors, and minutes.
+                Part::Conditions | Part::Cache | Part::Cores => arguments.write,
+                _ => whole,
+            }
         } else {
             arguments.part.contains(&part)
         }
@@ -225,12 +232,12 @@ fn measure(arguments: &Arguments, place: &Path, binary: &Path) -> Result<Vec<Mea
             (
                 "in memory, beside SPDK",
                 &*memory.path().join("spdk"),
-                spdk::Place::Memory,
+                pinned::Place::Memory,
             ),
             (
                 "direct I/O on a disk, beside SPDK",
                 &*place.join("spdk"),
-                spdk::Place::Disk,
+                pinned::Place::Disk,
             ),
         ] {
             let rows = spdk::measure(folder, place, binary, other, only, rounds, run)?;
@@ -252,20 +259,16 @@ fn measure(arguments: &Arguments, place: &Path, binary: &Path) -> Result<Vec<Mea
         );
     }
     if wanted(Part::Cache) {
-        let rows = cache::measure(&place.join("cache"), binary, rounds, run)?;
+        let rows = cache::measure(&place.join("cache"), binary, only, rounds, run)?;
         done("cached files on a disk", "beside", rows);
     }
     if wanted(Part::Cores) {
-        let rows = cores::measure(&memory.path().join("cores"), binary, rounds, run)?;
+        let rows = cores::measure(&memory.path().join("cores"), binary, only, rounds, run)?;
         done("on two processors, beside one", "on one", rows);
     }
     if wanted(Part::Durable) {
         let rows = durable::measure(&place.join("durable"), binary, only, rounds, run)?;
-        done(
-            "durable writes over iSCSI, beside tgt",
-            "tgt, or plain",
-            rows,
-        );
+        done("durable writes over iSCSI, beside tgt", "tgt, or fio", rows);
     }
     if wanted(Part::Figures) {
         let rows = figures::measure(&place.join("figures"), binary, only, rounds, run)?;

@@ -2,8 +2,10 @@
 //! little of the shared processors as a client can. One with a processor of its own never sleeps: how long that one takes to wake
 //! up would be measured, too, and is twice as long in one run as in the next.
 
+use std::collections::HashMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
@@ -33,7 +35,8 @@ pub struct Pattern {
     pub random: bool,
     /// Commands outstanding.
     pub depth: u32,
-    /// The part of the volume that is used, from its start, in bytes.
+    /// The part of the volume that is used: where it begins, and its length.
+    pub start_bytes: u64,
     pub span_bytes: u64,
     /// Never sleep while an answer is waited for.
     pub polls: bool,
@@ -51,6 +54,7 @@ impl Pattern {
             length_bytes: 4096,
             random: true,
             depth: 1,
+            start_bytes: 0,
             span_bytes,
             polls: false,
             digests: false,
@@ -86,6 +90,8 @@ pub struct Session {
     skip: usize,
     output: Vec<u8>,
     payload: Vec<u8>,
+    /// Of the parts of the payload that were sent: computed each time, they would measure the client.
+    payload_digests: HashMap<Range<usize>, u32>,
     completed: u64,
     /// Tags of those that no other one followed.
     ended: Vec<u32>,
@@ -123,6 +129,7 @@ impl Session {
             skip: 0,
             output: Vec::with_capacity(RECEIVE_BYTES),
             payload,
+            payload_digests: HashMap::new(),
             completed: 0,
             ended: Vec::with_capacity(pattern.depth as usize),
         };
@@ -372,7 +379,7 @@ impl Session {
         put(&mut header, 20, pattern.length_bytes);
         put(&mut header, 24, self.command_sn);
         put(&mut header, 28, self.expected_status_sn);
-        let block = offset * pattern.spread / BLOCK_BYTES;
+        let block = (pattern.start_bytes + offset * pattern.spread) / BLOCK_BYTES;
         let blocks = (length / BLOCK_BYTES) as u16;
         if let Ok(block) = u32::try_from(block) {
             header[32] = if pattern.write { 0x2a } else { 0x28 };
@@ -385,8 +392,17 @@ impl Session {
         }
         self.command_sn = self.command_sn.wrapping_add(1);
         put_part(&mut self.output, &header, pattern.digests);
-        let data = &self.payload[..immediate as usize];
-        put_part(&mut self.output, data, pattern.digests);
+        self.put_payload(0..immediate as usize);
+    }
+
+    fn put_payload(&mut self, range: Range<usize>) {
+        let data = &self.payload[range.clone()];
+        self.output.extend_from_slice(data);
+        if self.pattern.digests && !data.is_empty() {
+            let digest = self.payload_digests.entry(range);
+            let digest = digest.or_insert_with(|| crc32c::crc32c(data));
+            self.output.extend_from_slice(&digest.to_le_bytes());
+        }
     }
 
     fn answer_r2t(&mut self, r2t: &[u8; HEADER_BYTES]) {
@@ -405,9 +421,8 @@ impl Session {
             put(&mut header, 28, self.expected_status_sn);
             put(&mut header, 36, data_sn);
             put(&mut header, 40, (offset + sent) as u32);
-            let data = &self.payload[offset + sent..offset + sent + length];
             put_part(&mut self.output, &header, self.pattern.digests);
-            put_part(&mut self.output, data, self.pattern.digests);
+            self.put_payload(offset + sent..offset + sent + length);
             sent += length;
             data_sn += 1;
         }

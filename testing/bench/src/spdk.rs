@@ -7,38 +7,25 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use rustix::process::Signal;
-use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde_json::json;
 
-use super::canned;
 use super::load::{self, Sample, Subject};
+use super::pinned::{
+    Client, DEVICE_FILE, OVERHEAD_MIB, Place, SPAN_BYTES, SPAN_MIB, TARGETS, ringfence,
+};
 use super::process_cost::Source;
 use super::session::{Pattern, Session};
 use super::table::{self, Bar, Row};
 use super::{KIB_4, KIB_256};
-use e2e::targets::ringfence::Ringfence;
+use super::{canned, fio};
 use e2e::targets::{Target, loopback_portals};
-use tools::packages::ensure_installed;
-use tools::process::{Background, command, run as run_command, signal, wait_for};
+use tools::process::{Background, command, signal, wait_for};
 
-pub const VOLUME_MIB: u64 = 256;
-pub const SPAN_BYTES: u64 = VOLUME_MIB << 20;
+/// SPDK and fio use the file of ringfence's device, since two files of one disk can differ by a third. All leave out so much at the
+/// start: what follows is data of the volume, wherever in the file that begins.
+const START_MIB: u64 = OVERHEAD_MIB;
 const NAME: &str = "iqn.2016-06.io.spdk:disk1";
-/// The processors of the targets, and of the client.
-const TARGETS: usize = 0;
-pub const CLIENT: usize = 1;
 const START_LIMIT: Duration = Duration::from_secs(60);
-
-/// Where the files lie.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
-    /// On tmpfs, where ringfence uses the page cache.
-    Memory,
-    /// On a disk, through it.
-    CachedDisk,
-    /// On a disk, past it.
-    Disk,
-}
 
 /// Name, pattern, sessions, and the bar for the rate.
 pub const WORKLOADS: [(&str, Pattern, u32, f64); 7] = [
@@ -103,20 +90,26 @@ pub fn measure(
     rounds: u32,
     run: Duration,
 ) -> Result<Vec<Row>> {
+    let ours = folder.join("ringfence");
+    let file = ours.join(DEVICE_FILE);
+    let placed = |pattern| Pattern {
+        start_bytes: START_MIB << 20,
+        span_bytes: SPAN_BYTES,
+        ..pattern
+    };
     let targets = [
-        start_ringfence(&folder.join("ringfence"), binary, place)?,
+        start_ringfence(&ours, binary, place)?,
         match other {
-            Other::Spdk(program) => start_spdk(folder, program)?,
+            Other::Spdk(program) => start_spdk(folder, program, &file)?,
             Other::Baseline(binary) => start_ringfence(&folder.join("baseline"), binary, place)?,
         },
     ];
-    let all = sched_getaffinity(None)?;
-    stay_on(CLIENT)?;
+    let _client = Client::pin()?;
     // In large pieces, as a copy does; at the same time, so that neither has the better places.
     std::thread::scope(|scope| {
         let fills = targets.each_ref().map(|target| {
             let subject = &target.subject;
-            scope.spawn(move || load::fill(subject, 256 << 10, 8, SPAN_BYTES))
+            scope.spawn(move || load::fill_as(subject, placed(KIB_256)))
         });
         fills.into_iter().try_for_each(|fill| match fill.join() {
             Ok(filled) => filled,
@@ -126,7 +119,7 @@ pub fn measure(
     for target in &targets {
         signal(target.pid, Signal::STOP)?;
     }
-    let limit = Limit::new(folder, place)?;
+    let limit = Limit::new(file, place)?;
     let mut rows = Vec::new();
     for (name, pattern, sessions, bar) in WORKLOADS {
         if !name.contains(only) {
@@ -134,9 +127,8 @@ pub fn measure(
         }
         eprintln!("{name}");
         let pattern = Pattern {
-            span_bytes: SPAN_BYTES,
             polls: true,
-            ..pattern
+            ..placed(pattern)
         };
         let mut samples: [Vec<Sample>; 2] = Default::default();
         let mut limits = Vec::new();
@@ -190,7 +182,6 @@ pub fn measure(
             });
         }
     }
-    sched_setaffinity(None, &all)?;
     Ok(rows)
 }
 
@@ -213,16 +204,6 @@ fn in_turn<T>(
     Ok(())
 }
 
-/// Binds this thread to one processor.
-///
-/// # Errors
-/// When it may not run there.
-pub fn stay_on(processor: usize) -> rustix::io::Result<()> {
-    let mut own = CpuSet::new();
-    own.set(processor);
-    sched_setaffinity(None, &own)
-}
-
 /// What no target could beat on this processor.
 enum Limit {
     /// A responder that polls and touches no file.
@@ -232,13 +213,10 @@ enum Limit {
 }
 
 impl Limit {
-    fn new(folder: &Path, place: Place) -> Result<Self> {
+    fn new(file: PathBuf, place: Place) -> Result<Self> {
         Ok(match place {
             Place::Memory | Place::CachedDisk => Self::Canned(canned::start(Some(TARGETS))?),
-            Place::Disk => {
-                ensure_installed("fio")?;
-                Self::Fio(folder.join("limit.img"))
-            }
+            Place::Disk => Self::Fio(file),
         })
     }
 
@@ -246,30 +224,18 @@ impl Limit {
     fn run(&self, pattern: Pattern, sessions: u32, run: Duration) -> Result<f64> {
         match self {
             Self::Canned(subject) => Ok(load::run(subject, pattern, sessions, run)?.per_second),
-            Self::Fio(file) => fio(file, pattern, sessions, run),
+            Self::Fio(file) => {
+                let processor = format!("--cpus_allowed={TARGETS}");
+                fio::rate(file, pattern, sessions, run, &processor)
+            }
         }
     }
 }
 
-fn fio(file: &Path, pattern: Pattern, sessions: u32, run: Duration) -> Result<f64> {
-    let kind = if pattern.write { "write" } else { "read" };
-    let order = if pattern.random { "rand" } else { "" };
-    let mut fio = command("fio", ["--name=limit", "--direct=1", "--ioengine=io_uring"]);
-    fio.args(["--time_based", "--output-format=json"])
-        .arg(format!("--filename={}", file.display()))
-        .arg(format!("--size={}", pattern.span_bytes))
-        .arg(format!("--rw={order}{kind}"))
-        .arg(format!("--bs={}", pattern.length_bytes))
-        .arg(format!("--iodepth={}", pattern.depth * sessions))
-        .arg(format!("--runtime={}ms", run.as_millis()))
-        .arg(format!("--cpus_allowed={TARGETS}"));
-    let told: serde_json::Value = serde_json::from_str(&run_command(&mut fio)?)?;
-    let rate = told["jobs"][0][kind]["iops"].as_f64();
-    rate.context("fio tells no rate")
-}
-
 fn start_ringfence(folder: &Path, binary: &Path, place: Place) -> Result<Running> {
-    let (target, subject) = ringfence(folder, binary, place, 1, VOLUME_MIB + 64, VOLUME_MIB)?;
+    let volume_mib = START_MIB + SPAN_MIB;
+    let device_mib = volume_mib + OVERHEAD_MIB;
+    let (target, subject) = ringfence(folder, binary, place, 1, device_mib, volume_mib)?;
     Ok(Running {
         pid: target.pid().context("the target runs")?,
         subject,
@@ -277,53 +243,8 @@ fn start_ringfence(folder: &Path, binary: &Path, place: Place) -> Result<Running
     })
 }
 
-/// ringfence on so many processors from the targets' on, with one volume on one device.
-///
-/// # Errors
-/// When it does not start.
-pub fn ringfence(
-    folder: &Path,
-    binary: &Path,
-    place: Place,
-    processors: usize,
-    device_mib: u64,
-    volume_mib: u64,
-) -> Result<(Ringfence, Subject)> {
-    let target = Ringfence::new(binary, folder, loopback_portals(1)?)?;
-    let mut target = target.with_arguments(&["--reactors", &processors.to_string()]);
-    target.start()?;
-    let pid = target.pid().context("the target runs")?;
-    let list = format!("{TARGETS}-{}", TARGETS + processors - 1);
-    run_command(&mut command(
-        "taskset",
-        ["-a", "-p", "-c", &list, &pid.to_string()],
-    ))?;
-    let file = folder.join("disk.img").display().to_string();
-    let size = format!("{device_mib}M");
-    let add = ["device", "add", "disk", &file, "--size", &size];
-    let direct: &[&str] = match place {
-        Place::Memory | Place::CachedDisk => &[],
-        Place::Disk => &["--direct"],
-    };
-    target.cli_ok(&[&add, direct].concat())?;
-    let size = format!("{volume_mib}M");
-    // As SPDK answers: it flushes when it is asked to.
-    let create = ["volume", "create", "bench", "--size", &size, "--on", "disk"];
-    target.cli_ok(&[&create[..], &["--writes", "cached"]].concat())?;
-    target.cli_ok(&["grant", "bench", "*", "rw"])?;
-    let subject = Subject {
-        portal: target.portals()[0],
-        name: target.name().into(),
-        lun: 0,
-        cost: Source::Process(pid),
-    };
-    Ok((target, subject))
-}
-
-/// SPDK's target with one disk, on a file beside ours.
-fn start_spdk(folder: &Path, program: &Path) -> Result<Running> {
-    let file = folder.join("spdk.img");
-    std::fs::File::create(&file)?.set_len(SPAN_BYTES)?;
+/// SPDK's target with one disk, on `file`.
+fn start_spdk(folder: &Path, program: &Path, file: &Path) -> Result<Running> {
     let portal = loopback_portals(1)?[0];
     let call = |method: &str, params| json!({"method": method, "params": params});
     let config = json!({"subsystems": [
