@@ -1,7 +1,7 @@
 //! `cargo xtask fuzz`: libFuzzer with the targets of `testing/fuzz`, built on the stable toolchain.
 //!
 //! `cargo fuzz` wants a nightly for its sanitizers; coverage alone needs only LLVM's pass, which stable rustc can be
-//! told to run. The code under test has no unsafe blocks, so what is looked for are panics (overflows included), hangs
+//! told to run. The parsers under test have no unsafe blocks, so what is looked for are panics (overflows included), hangs
 //! and unbounded memory, all of which libFuzzer sees without a sanitizer.
 
 use std::path::PathBuf;

@@ -12,7 +12,6 @@ mod clock;
 mod device;
 mod group_flush;
 pub mod join;
-mod reuse;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulation;
 mod taken;
@@ -24,5 +23,4 @@ pub use device::{
     aligned_buffer,
 };
 pub use group_flush::{GroupFlush, Turn};
-pub use reuse::{buffer_to_fill, give_back, lend};
 pub use taken::Taken;

@@ -14,7 +14,7 @@
 
 #![forbid(unsafe_code)]
 
-pub mod buffer;
+mod buffer;
 pub mod chap;
 pub mod digest;
 mod frame;

@@ -7,7 +7,6 @@ use bytes::BytesMut;
 use super::connection::{Connection, Phase};
 use super::event::Fatal;
 use super::response::LoginStatus;
-use crate::buffer::aligned_buffer;
 use crate::frame::{FrameError, Step};
 use crate::pdu::{self, BHS_BYTES, RejectReason, opcode};
 use crate::sequence::{before, in_window};
@@ -181,7 +180,7 @@ impl Connection {
         } else {
             length
         };
-        Incoming::Gather(aligned_buffer(capacity))
+        Incoming::Gather(buffers::with_capacity(capacity))
     }
 
     fn take_data(&mut self, part: &[u8]) {

@@ -7,7 +7,6 @@ use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::buffer::DATA_ALIGNMENT_BYTES;
 use crate::{initiator, target};
 
 pub const TARGET: &str = "iqn.2026-11.dev.ringfence:test";
@@ -203,7 +202,7 @@ impl Pair {
                 },
                 target::Event::Command(command) => self.command(command),
                 target::Event::CommandData { itt, data } => {
-                    let misaligned = data.as_ptr().align_offset(DATA_ALIGNMENT_BYTES) != 0;
+                    let misaligned = data.as_ptr().align_offset(buffers::ALIGNMENT_BYTES) != 0;
                     assert!(data.is_empty() || !misaligned);
                     let owed = self.owed.iter_mut().find_map(|owed| match owed {
                         Owed::Write { itt: i, data, .. } if *i == itt => Some(data),

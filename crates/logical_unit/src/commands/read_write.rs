@@ -1,6 +1,6 @@
 //! READ and WRITE.
 
-use block::{BlockDevice, buffer_to_fill, give_back, lend};
+use block::BlockDevice;
 use bytes::{Bytes, BytesMut};
 use scsi::cdb::Transfer;
 
@@ -38,7 +38,7 @@ impl Asked {
         data.truncate(self.sent_bytes as usize);
         Reply {
             transfer_length_bytes: Some(self.bytes),
-            ..Reply::data(lend(data))
+            ..Reply::data(data.freeze())
         }
     }
 }
@@ -51,7 +51,7 @@ pub(crate) async fn read<D: BlockDevice>(
     let admitted = task.admit()?;
     let asked = Asked::new(task, transfer);
     let _range = admitted.share(transfer.lba, asked.blocks).await;
-    let buffer = buffer_to_fill((asked.blocks << admitted.unit().block_shift) as usize);
+    let buffer = buffers::to_fill((asked.blocks << admitted.unit().block_shift) as usize);
     Ok(asked.reply(read_into(&admitted, transfer.lba, buffer).await?))
 }
 
@@ -67,12 +67,11 @@ pub(crate) fn read_now<D: BlockDevice>(
     if unit.ranges.is_on() || length_bytes > CHUNK_BYTES {
         return Ok(None);
     }
-    let mut buffer = buffer_to_fill(length_bytes);
+    let mut buffer = buffers::to_fill(length_bytes);
     if !unit
         .volume
         .read_now(transfer.lba << unit.block_shift, &mut buffer)
     {
-        give_back(buffer);
         return Ok(None);
     }
     Ok(Some(asked.reply(buffer)))

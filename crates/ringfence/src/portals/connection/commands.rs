@@ -84,7 +84,6 @@ impl<D: BlockDevice> Connection<D> {
         let received = self.received.get();
         if let Some(outcome) = task.execute_now(&data, received) {
             drop(task);
-            iscsi::buffer::give_back(data);
             self.finish(itt, outcome);
             return;
         }
