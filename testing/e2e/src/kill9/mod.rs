@@ -4,6 +4,7 @@
 pub mod model;
 pub mod nexuses;
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -17,7 +18,9 @@ use crate::targets::loopback_portals;
 use crate::targets::ringfence::Ringfence;
 use random::Random;
 
-/// The kill comes at a random moment of this time after the first command.
+/// Commands that are answered before the kill can come, by round: however slow the machine is, the state goes on.
+const ANSWERED_FIRST: [u32; 4] = [3, 2, 1, 0];
+/// The kill comes at a random moment of this time after them, or of the time that they took if that is longer.
 const KILL_WITHIN: Duration = Duration::from_millis(40);
 
 /// So many rounds on one volume of this layout, whose state goes on from round to round.
@@ -33,8 +36,8 @@ pub fn run(context: &Context, layout: Layout, rounds: u32) -> Result<String> {
     let lun = target.create_volume("keys", 16, 512)?;
     let mut acknowledged = Model::default();
     let (mut commands, mut in_flight_won) = (0, 0);
-    for round in 0..rounds {
-        let killed = kill_during_traffic(&mut target, lun, &mut acknowledged, &mut random)
+    for (round, first) in (0..rounds).zip(ANSWERED_FIRST.into_iter().cycle()) {
+        let killed = kill_during_traffic(&mut target, lun, first, &mut acknowledged, &mut random)
             .with_context(|| format!("round {round} of seed {}", context.seed))?;
         commands += killed.acknowledged;
         target.start()?;
@@ -62,6 +65,7 @@ pub fn run(context: &Context, layout: Layout, rounds: u32) -> Result<String> {
 fn kill_during_traffic(
     target: &mut Ringfence,
     lun: u16,
+    answered_first: u32,
     model: &mut Model,
     random: &mut Random,
 ) -> Result<Killed> {
@@ -72,7 +76,16 @@ fn kill_during_traffic(
         reserve: true,
     };
     let mut sessions = nexuses::log_in(&field)?;
-    let micros = random.below(u64::try_from(KILL_WITHIN.as_micros())?);
+    let (begun, sent) = (Instant::now(), Cell::new(0));
+    let enough = || sent.replace(sent.get() + 1) == answered_first;
+    let first = nexuses::traffic(&mut sessions, &field, model, random, &enough)?;
+    ensure!(
+        first.in_flight.is_none(),
+        "a session ended before the kill: {}",
+        first.error
+    );
+    let within = KILL_WITHIN.max(begun.elapsed());
+    let micros = random.below(u64::try_from(within.as_micros())?);
     let pid = target.pid().context("a running daemon")?;
     let kill_at = Instant::now() + Duration::from_micros(micros);
     let killer = std::thread::spawn(move || {
@@ -83,5 +96,7 @@ fn kill_during_traffic(
     killer.join().ok().context("the killing thread")??;
     // Reaps the process.
     target.kill()?;
-    killed
+    let mut killed = killed?;
+    killed.acknowledged += first.acknowledged;
+    Ok(killed)
 }

@@ -18,6 +18,8 @@ use crate::targets::Target;
 use random::Random;
 
 const ROUNDS: u32 = 24;
+/// Where so many have shown too little, more follow.
+const ROUNDS_MAX: u32 = 4 * ROUNDS;
 const SIZE_MIB: u64 = 32;
 const DEVICE_MIB: u64 = 256;
 const FILES: [&str; 3] = ["f1", "f2", "f3"];
@@ -41,7 +43,8 @@ pub fn run(context: &Context) -> Result<String> {
     let mut client = Some(lab.client(lun, SIZE_MIB, context.seed)?);
     let mut model = Model::default();
     let mut count = Count::default();
-    for round in 0..ROUNDS {
+    let mut round = 0;
+    while round < ROUNDS || (round < ROUNDS_MAX && count.check().is_err()) {
         let ended = one_round(
             &mut lab,
             &loops,
@@ -59,6 +62,7 @@ pub fn run(context: &Context) -> Result<String> {
                 lab.daemon.log_tail()
             )
         })?;
+        round += 1;
     }
     finish_job(&lab, &mut client)?;
     let mut client = client.context("a client")?;
@@ -68,7 +72,7 @@ pub fn run(context: &Context) -> Result<String> {
     drop(loops);
     count.check()?;
     Ok(format!(
-        "{ROUNDS} rounds ({}), {} commands of the client, {} of PERSISTENT RESERVE OUT, longest wait {:.1} s",
+        "{round} rounds ({}), {} commands of the client, {} of PERSISTENT RESERVE OUT, longest wait {:.1} s",
         count.moves.join(" "),
         client.work().commands,
         count.reservations,
