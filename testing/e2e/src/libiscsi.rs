@@ -14,7 +14,8 @@ use tools::process::{command, finish, tail};
 
 const SKIPS: &str = include_str!("../libiscsi-skips.txt");
 const FAULTS: &str = include_str!("../libiscsi-faults.txt");
-const LIMIT: Duration = Duration::from_secs(1200);
+/// For a suite that hangs: beside the other steps, one that works can take a quarter of an hour. Below the limit of the step.
+const LIMIT: Duration = Duration::from_secs(1700);
 const SIZE_MIB: u32 = 128;
 /// With fewer tests than this the suite has not run: libiscsi 1.19 has 230.
 const TESTS_AT_LEAST: usize = 200;
