@@ -78,8 +78,11 @@ impl Daemon {
     fn command(&self, options: &[&str]) -> Command {
         let mut command = self.daemon.cli(&["serve", "--json", "--exit-with-parent"]);
         command.args(options).env("RUST_LOG", "warn");
-        if !options.contains(&"--reactors") {
-            command.args(["--reactors", "1"]);
+        // A blocking initiator answers no ping while its test does something else, however long that takes.
+        for (option, value) in [("--reactors", "1"), ("--nop-interval", "0")] {
+            if !options.contains(&option) {
+                command.args([option, value]);
+            }
         }
         command
     }
