@@ -13,6 +13,7 @@ use super::table::{Bar, Row};
 use e2e::targets::ringfence::Ringfence;
 use e2e::targets::tgt::Tgt;
 use e2e::targets::{Target, loopback_portals};
+use tools::packages::ensure_installed;
 
 const VOLUME_MIB: u32 = 256;
 const SPAN_BYTES: u64 = (VOLUME_MIB as u64) << 20;
@@ -74,6 +75,7 @@ pub fn measure(
     let [ours_subject, tgt_subject] = [&mut ours as &mut dyn Target, &mut tgt].map(subject);
     let (ours_subject, tgt_subject) = (ours_subject?, tgt_subject?);
     ours.cli_ok(&["volume", "set", "bench", "--writes", "durable"])?;
+    ensure_installed("fio")?;
     let plain = folder.join("plain");
     std::fs::write(&plain, vec![1; SPAN_BYTES as usize])?;
     std::fs::File::open(&plain)?.sync_all()?;

@@ -6,13 +6,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 
 use super::session::Pattern;
-use tools::packages::ensure_installed;
 use tools::process::{command, run};
 
 /// Commands a second, with as many outstanding as all `sessions` have, and one more `option` of fio's.
 ///
 /// # Errors
-/// When fio cannot be installed, or fails.
+/// When fio is not installed, or fails.
 pub fn rate(
     file: &Path,
     pattern: Pattern,
@@ -20,7 +19,6 @@ pub fn rate(
     duration: Duration,
     option: &str,
 ) -> Result<f64> {
-    ensure_installed("fio")?;
     let kind = if pattern.write { "write" } else { "read" };
     let order = if pattern.random { "rand" } else { "" };
     let mut fio = command("fio", ["--name=limit", "--direct=1", "--ioengine=io_uring"]);

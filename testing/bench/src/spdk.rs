@@ -19,6 +19,7 @@ use super::table::{self, Bar, Row};
 use super::{KIB_4, KIB_256};
 use super::{canned, fio};
 use e2e::targets::{Target, loopback_portals};
+use tools::packages::ensure_installed;
 use tools::process::{Background, command, signal, wait_for};
 
 /// SPDK and fio use the file of ringfence's device, since two files of one disk can differ by a third. All leave out so much at the
@@ -216,7 +217,10 @@ impl Limit {
     fn new(file: PathBuf, place: Place) -> Result<Self> {
         Ok(match place {
             Place::Memory | Place::CachedDisk => Self::Canned(canned::start(Some(TARGETS))?),
-            Place::Disk => Self::Fio(file),
+            Place::Disk => {
+                ensure_installed("fio")?;
+                Self::Fio(file)
+            }
         })
     }
 
