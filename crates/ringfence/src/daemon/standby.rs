@@ -24,7 +24,8 @@ use volume_manager::label::LabelError;
 use volume_manager::standby::{self, PROMPT, STILL, Watch};
 use volume_manager::{Pool, Server};
 
-use super::device_list::{DeviceList, Entry};
+use super::device_list::Entry;
+use super::machine::{Machine, PoolFiles};
 use super::on_reactor;
 use super::opener::Opener;
 use super::signals::{Inbox, Order};
@@ -38,7 +39,7 @@ use crate::heads::fences::Fences;
 use crate::heads::notice::KnownHead;
 use crate::heads::talk::{self, Ask, Reply, Request, Sender};
 use crate::heads::trials::Trials;
-use crate::heads::{Membership, Notice, Options};
+use crate::heads::{Notice, Options};
 
 pub use view::View;
 
@@ -124,39 +125,31 @@ pub struct Standby {
 }
 
 impl Standby {
-    /// For the pool `pool`, which lives on the devices of `list`.
-    pub fn new(
-        (name, options): (String, Options),
-        (membership, pool): (&Membership, Uuid),
-        list: &DeviceList,
-        server: Server,
-        control: Handle,
-        opener: Arc<Opener>,
-        (alerts, log): (Arc<Alerts>, EventLog),
-    ) -> Self {
+    /// For the pool `pool`, which lives on the devices of `files`.
+    pub fn new(machine: &Machine, files: &PoolFiles, pool: Uuid) -> Self {
         // What is wrong with the pool is told by the head that serves it from now on.
-        alerts.forget();
+        machine.alerts.forget();
         let away = |entry: &Entry| (entry.path.clone(), Away::new(entry.clone()));
         Self {
             view: Arc::new(Mutex::new(View {
-                name: name.clone(),
+                name: machine.name.clone(),
                 since: Timestamp::now(),
                 ..View::default()
             })),
-            name,
-            options,
-            key: membership.key,
+            name: machine.name.clone(),
+            options: machine.options.clone(),
+            key: files.membership.key,
             pool,
-            watch: Watch::new(server.clone(), membership.key),
-            server,
-            control,
-            opener,
-            alerts,
+            watch: Watch::new(machine.server.clone(), files.membership.key),
+            server: machine.server.clone(),
+            control: machine.control().clone(),
+            opener: Arc::clone(&machine.opener),
+            alerts: Arc::clone(&machine.alerts),
             // Soon after its start a head has not looked at everything yet.
             told: Instant::now(),
             addresses: addresses::of_this_machine(&[]),
             members: Vec::new(),
-            away: list.entries().iter().map(away).collect(),
+            away: files.devices.entries().iter().map(away).collect(),
             notice: None,
             notice_of: (0, 0),
             spoke: None,
@@ -165,7 +158,7 @@ impl Standby {
             fences: Fences::default(),
             turn_since: None,
             trials: Trials::default(),
-            log,
+            log: machine.log.clone(),
             failed: None,
             unheard: None,
         }
