@@ -1,5 +1,6 @@
 //! Requests and what comes back for them.
 
+mod arguments;
 mod backup;
 mod request;
 #[cfg(test)]
@@ -20,14 +21,15 @@ use crate::failure::Failure;
 use crate::heads::addresses::PoolAddress;
 use crate::health::Health;
 
+pub use arguments::{
+    DomainCreate, DomainRace, Growth, JobAction, JobName, LayoutName, MemberAdd, QuorumWish, Shape,
+    VolumeCreate, WhichKeys,
+};
 pub use backup::{
     BACKUP_FORMAT, BACKUP_VERSION, Backup, BackupDevice, NewMember, OPTIONS_LEFT_OUT,
     VolumeIdentity,
 };
-pub use request::{
-    DomainCreate, DomainRace, Growth, JobAction, JobName, LayoutName, MemberAdd, QuorumWish,
-    Request, Shape, VolumeCreate, WhichKeys,
-};
+pub use request::Request;
 
 /// The version of this protocol. It changes when a client of the one before would misunderstand an answer.
 pub const PROTOCOL_VERSION: u32 = 1;
