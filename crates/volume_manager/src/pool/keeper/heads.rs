@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use async_lock::MutexGuard;
 use uuid::Uuid;
 
 use super::life::{Life, mark_of, served};
@@ -27,11 +28,12 @@ use crate::device::Device;
 use crate::lease::{LEASE_IS_OVER, Lease};
 use crate::mark::{Mark, Server};
 use crate::notice::MAX_TEXT_BYTES;
-use crate::pool::{Pool, PoolError};
+use crate::pool::{Inner, Pool, PoolError, devices};
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Taken};
 
-/// How long a device may take to be taken. What takes longer is missing.
+/// How long a device may take where guests wait, as in a takeover. What takes longer is missing. An operator waits for
+/// [`devices::PATIENCE`]: to be taken, a busy disk has to answer some commands in a row and make two of them durable.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// A machine that shares the devices of a pool with others.
@@ -192,7 +194,7 @@ impl Life {
         key: u64,
         is_alive: impl Fn(&Mark) -> bool,
     ) -> Result<Option<bool>, PoolError> {
-        match take(device, key, &self.unreserved).await {
+        match take(device, key, &self.unreserved, PATIENCE).await {
             Ok(()) => {}
             Err(error) if Taken::is_cause_of(&error) => {
                 return Err(not_taken(device, "another head takes it at the same time"));
@@ -221,18 +223,13 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError::NotTaken`] by the first device that does not answer well; all are as before then.
     pub async fn share(&self, key: u64) -> Result<(), PoolError> {
-        let inner = self.settled().await?;
-        let devices = || inner.devices.values().filter(|device| device.is_online());
+        let _alone = self.life.sharing.lock().await;
         let unreserved = &self.life.unreserved;
         // Nobody has shared it yet.
         unreserved.alone.store(true, Ordering::SeqCst);
-        let taking = devices().map(|device| boxed(take_one(device, key, unreserved)));
-        let taken: Result<Vec<()>, PoolError> = join_all(taking).await.into_iter().collect();
-        if let Err(error) = taken {
+        let inner = self.take_all(key).await.inspect_err(|_| {
             unreserved.alone.store(false, Ordering::SeqCst);
-            let_go(devices(), key).await;
-            return Err(error);
-        }
+        })?;
         let config = inner.config.as_ref().map(ConfigStore::config);
         if let Some(config) = config {
             let devices = config.devices.keys().copied();
@@ -241,6 +238,39 @@ impl<D: BlockDevice> Pool<D> {
         self.life.key.store(key, Ordering::SeqCst);
         self.life.lease.limit(true);
         Ok(())
+    }
+
+    /// Takes all devices that are online, or none; they stay the same while the result is held. The pool is not locked while a
+    /// device is waited for, so that fences go on.
+    async fn take_all(&self, key: u64) -> Result<MutexGuard<'_, Inner<D>>, PoolError> {
+        let mut asked: Vec<(Arc<Device<D>>, Arc<D>)> = Vec::new();
+        let error = loop {
+            let inner = match self.settled().await {
+                Ok(inner) => inner,
+                Err(error) => break error,
+            };
+            // A device that was opened anew meanwhile counts as another one.
+            let online = inner.devices.values();
+            let new: Vec<_> = online
+                .filter_map(|device| Some((device.clone(), device.bare()?)))
+                .filter(|(_, disk)| !asked.iter().any(|(_, old)| Arc::ptr_eq(disk, old)))
+                .collect();
+            if new.is_empty() {
+                return Ok(inner);
+            }
+            drop(inner);
+            let unreserved = &self.life.unreserved;
+            let taking = new
+                .iter()
+                .map(|(device, _)| boxed(take_one(device, key, unreserved)));
+            let failed = join_all(taking).await.into_iter().find_map(Result::err);
+            asked.extend(new);
+            if let Some(error) = failed {
+                break error;
+            }
+        };
+        let_go(asked.iter().map(|(device, _)| device), key).await;
+        Err(error)
     }
 
     /// Is the only machine again that may serve the pool. Devices that do not answer stay taken.
@@ -342,11 +372,12 @@ async fn take<D: BlockDevice>(
     device: &Device<D>,
     key: u64,
     unreserved: &Unreserved,
+    patience: Duration,
 ) -> io::Result<()> {
     let Some(disk) = device.bare() else {
         return Err(io::Error::other("the device has failed"));
     };
-    match device.clock().at_most(PATIENCE, disk.take(key)).await {
+    match device.clock().at_most(patience, disk.take(key)).await {
         Some(Err(error))
             if error.kind() == io::ErrorKind::Unsupported && unreserved.admits(device.uuid()) =>
         {
@@ -366,7 +397,7 @@ async fn take_one<D: BlockDevice>(
     key: u64,
     unreserved: &Unreserved,
 ) -> Result<(), PoolError> {
-    let taken = take(device, key, unreserved).await;
+    let taken = take(device, key, unreserved, devices::PATIENCE).await;
     taken.map_err(|error| not_taken(device, &error.to_string()))
 }
 

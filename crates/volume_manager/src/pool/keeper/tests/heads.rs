@@ -6,7 +6,7 @@ use super::*;
 use crate::lease::Lease;
 use crate::mark::Server;
 use crate::standby::{self, PROMPT, Takeover, Watch};
-use block::simulation::Task;
+use block::simulation::{Effect, Fault, Operations, Task};
 
 pub(super) const DISKS: usize = 3;
 
@@ -466,5 +466,50 @@ fn a_pool_is_shared_and_no_more() {
                 .await
                 .is_ok()
         );
+    });
+}
+
+/// A pool that is not shared yet, and whose second disk takes so long for the next thing that it is asked.
+async fn with_slow_disk(world: &SimWorld, time: Option<Duration>) -> TestPool {
+    prepare(world).await;
+    let pool = Pool::open_as(sources(world), machine(1), world.clock()).await;
+    let slow = Fault::new(Effect::Hang(time)).on(Operations::READS);
+    world.inject(1, slow.once());
+    Arc::new(pool.unwrap())
+}
+
+#[test]
+fn a_busy_disk_is_waited_for_when_a_pool_is_shared_and_the_pool_goes_on_meanwhile() {
+    let world = SimWorld::seeded(4);
+    world.run(async {
+        let pool = with_slow_disk(&world, Some(Duration::from_secs(20))).await;
+        let shared = pool.clone();
+        let sharing = spawn(async move { shared.share(1).await });
+        world.clock().sleep(Duration::from_secs(1)).await;
+        pool.volume_rename("v", "w").await.unwrap();
+        world.add(64 * MIB, 512);
+        add(&pool, &world, DISKS).await;
+        assert!(!sharing.is_done());
+        sharing.await.unwrap();
+        for disk in 0..=DISKS {
+            assert!(world.device(disk).is_taken_with(1).await.unwrap(), "{disk}");
+        }
+    });
+}
+
+#[test]
+fn a_pool_with_a_disk_that_never_answers_stays_as_it_was() {
+    let world = SimWorld::seeded(5);
+    world.run(async {
+        let pool = with_slow_disk(&world, None).await;
+        let refused = pool.share(1).await.unwrap_err().to_string();
+        assert!(refused.contains("does not answer"), "{refused}");
+        assert!(!pool.life.is_head());
+        for disk in 0..DISKS {
+            assert!(
+                !world.device(disk).is_taken_with(1).await.unwrap(),
+                "{disk}"
+            );
+        }
     });
 }
