@@ -23,7 +23,7 @@ use bytes::{Bytes, BytesMut};
 pub const SECTOR_BYTES: usize = 512;
 
 /// The alignment of buffers, offsets and lengths that every device accepts, in bytes (direct I/O included).
-pub const IO_ALIGNMENT_BYTES: usize = 4096;
+pub const IO_ALIGNMENT_BYTES: usize = buffers::ALIGNMENT_BYTES;
 
 /// A storage device: a file or block device in production, a simulated disk in tests.
 pub trait BlockDevice: Send + Sync + 'static {
@@ -269,13 +269,4 @@ pub struct Allocation {
     pub allocated: bool,
     /// Length of the run in bytes.
     pub length_bytes: u64,
-}
-
-/// A zeroed buffer of `length_bytes` whose address is a multiple of [`IO_ALIGNMENT_BYTES`].
-pub fn aligned_buffer(length_bytes: usize) -> BytesMut {
-    let mut buf = BytesMut::zeroed(length_bytes + IO_ALIGNMENT_BYTES);
-    let skip = buf.as_ptr().align_offset(IO_ALIGNMENT_BYTES);
-    let mut aligned = buf.split_off(skip);
-    aligned.truncate(length_bytes);
-    aligned
 }

@@ -16,11 +16,11 @@ pub mod join;
 pub mod simulation;
 mod taken;
 
+pub use buffers::zeroed as aligned_buffer;
 pub use bytes::{first_difference, is_zero};
 pub use clock::{Clock, TimeSource, Wait};
 pub use device::{
     Allocation, Below, BlockDevice, Condition, IO_ALIGNMENT_BYTES, Place, Room, SECTOR_BYTES,
-    aligned_buffer,
 };
 pub use group_flush::{GroupFlush, Turn};
 pub use taken::Taken;

@@ -4,7 +4,7 @@
 //! thread. So nothing is allocated or cleared for a command, and its data is one piece of physical memory: in small pages, 256 KiB
 //! are 64 segments for a disk, and take as many places in the queue of a virtual one.
 //!
-//! A buffer holds up its whole page: what is kept for longer than a command belongs elsewhere.
+//! A buffer holds up its whole page: what is kept for longer than a command is made by [`zeroed`].
 
 #[allow(unsafe_code)]
 mod page;
@@ -63,15 +63,22 @@ impl Pages {
     }
 }
 
-fn allocate(capacity_bytes: usize) -> BytesMut {
-    let mut memory = BytesMut::with_capacity(capacity_bytes + ALIGNMENT_BYTES);
+/// The part of an allocation from its first aligned address on.
+fn aligned(mut memory: BytesMut) -> BytesMut {
     memory.split_off(memory.as_ptr().align_offset(ALIGNMENT_BYTES))
+}
+
+/// An aligned buffer of so many zeroes. It comes from the allocator, and may be kept.
+pub fn zeroed(length_bytes: usize) -> BytesMut {
+    let mut buffer = aligned(BytesMut::zeroed(length_bytes + ALIGNMENT_BYTES));
+    buffer.truncate(length_bytes);
+    buffer
 }
 
 /// With any length and contents.
 fn take(capacity_bytes: usize) -> BytesMut {
     let cut = PAGES.with_borrow_mut(|pages| pages.cut(capacity_bytes));
-    cut.unwrap_or_else(|| allocate(capacity_bytes))
+    cut.unwrap_or_else(|| aligned(BytesMut::with_capacity(capacity_bytes + ALIGNMENT_BYTES)))
 }
 
 /// An empty buffer with room for `capacity_bytes`, and at most [`ALIGNMENT_BYTES`] more. It is aligned until it grows beyond that.
