@@ -3,7 +3,7 @@
 use std::net::TcpStream;
 use std::process::Stdio;
 
-use crate::common::{Daemon, await_events, events, text};
+use crate::common::{Daemon, await_events, events, text, wait_until};
 use initiator::{Chap, Config, Error, Session};
 use rustix::process::{Pid, Signal, kill_process};
 use scsi::Lun;
@@ -260,4 +260,29 @@ fn connections_without_a_login_keep_nobody_out() {
         refused[0]["reason"],
         "it had not logged in, and newer connections needed its place"
     );
+}
+
+#[test]
+fn a_session_that_answers_no_ping_ends_and_its_key_stays() {
+    let mut daemon = Daemon::start();
+    daemon.add_device("d1", "64M");
+    daemon.json(&["volume", "create", "v1", "--size", "4M"]);
+    daemon.json(&["grant", "v1", "iqn.x:a", "rw"]);
+    let lun = Lun::default();
+    let mut session = connect(&daemon, "iqn.x:a").unwrap();
+    session.clear_unit_attentions(lun).unwrap();
+    session.register_and_ignore(lun, 7, false).unwrap();
+    daemon.kill();
+
+    // After its login it is asked for nothing, so that no command of the test has to be quicker than the ping.
+    let pings = ["--nop-interval", "1", "--nop-timeout", "1"];
+    daemon.restart(&[&["--portal", "127.0.0.1:0"], &pings[..]].concat());
+    let mut session = connect(&daemon, "iqn.x:a").unwrap();
+    let is_silent = |event: &Value| event["reason"] == "the initiator does not answer any more";
+    wait_until("the end of the session", || {
+        events(&daemon, "session-ended").iter().any(is_silent)
+    });
+    session.clear_unit_attentions(lun).unwrap_err();
+    let keys = daemon.json(&["keys", "v1"]);
+    assert_eq!(keys["registrations"].as_array().unwrap().len(), 1, "{keys}");
 }

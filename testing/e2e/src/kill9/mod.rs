@@ -7,7 +7,7 @@ pub mod nexuses;
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 
 use self::model::Model;
 use self::nexuses::{Field, Killed};
@@ -22,8 +22,11 @@ use random::Random;
 const ANSWERED_FIRST: [u32; 4] = [3, 2, 1, 0];
 /// The kill comes at a random moment of this time after them, or of the time that they took if that is longer.
 const KILL_WITHIN: Duration = Duration::from_millis(40);
+/// So many times the rounds that were asked for have to show a kill between a commit and its answer.
+const MOST_ROUNDS_TIMES: u32 = 5;
 
-/// So many rounds on one volume of this layout, whose state goes on from round to round.
+/// So many rounds on one volume of this layout, whose state goes on from round to round; more until a kill has come between a
+/// commit and its answer.
 ///
 /// # Errors
 /// When a restart finds another state, or a command is answered otherwise than SPC-4 says.
@@ -36,7 +39,12 @@ pub fn run(context: &Context, layout: Layout, rounds: u32) -> Result<String> {
     let lun = target.create_volume("keys", 16, 512)?;
     let mut acknowledged = Model::default();
     let (mut commands, mut in_flight_won) = (0, 0);
-    for (round, first) in (0..rounds).zip(ANSWERED_FIRST.into_iter().cycle()) {
+    for (round, first) in (0..MOST_ROUNDS_TIMES * rounds).zip(ANSWERED_FIRST.into_iter().cycle()) {
+        if round >= rounds && in_flight_won > 0 {
+            return Ok(format!(
+                "{round} rounds, {commands} commands acknowledged, {in_flight_won} times the one in flight had been done"
+            ));
+        }
         let killed = kill_during_traffic(&mut target, lun, first, &mut acknowledged, &mut random)
             .with_context(|| format!("round {round} of seed {}", context.seed))?;
         commands += killed.acknowledged;
@@ -52,13 +60,7 @@ pub fn run(context: &Context, layout: Layout, rounds: u32) -> Result<String> {
         })?;
         in_flight_won += u32::from(done);
     }
-    ensure!(
-        commands > u64::from(rounds),
-        "only {commands} commands in {rounds} rounds show nothing"
-    );
-    Ok(format!(
-        "{rounds} rounds, {commands} commands acknowledged, {in_flight_won} times the one in flight had been done"
-    ))
+    bail!("no kill came between a commit and its answer, in {commands} commands")
 }
 
 /// The nexuses at work until the daemon is killed under them.
