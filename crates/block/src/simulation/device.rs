@@ -29,6 +29,7 @@ pub struct SimDevice {
     key: AtomicU64,
     /// The machine that has this handle is off.
     is_off: AtomicBool,
+    is_closed: AtomicBool,
 }
 
 impl SimDevice {
@@ -42,6 +43,7 @@ impl SimDevice {
             flushed: AtomicBool::new(false),
             key: AtomicU64::new(0),
             is_off: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
         }
     }
 
@@ -50,6 +52,11 @@ impl SimDevice {
         let mut inner = self.world.inner.lock();
         self.is_off.store(true, Ordering::SeqCst);
         inner.cut_off_owner(self.disk, &self.counts);
+    }
+
+    /// Whether it was told to give up its hold on the disk: a real one keeps others from opening it until then.
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::SeqCst)
     }
 
     fn door(&self) -> Door {
@@ -255,6 +262,10 @@ impl BlockDevice for SimDevice {
 
     fn abandoned(&self) -> u64 {
         self.counts.abandoned.load(Ordering::SeqCst)
+    }
+
+    fn close(&self) {
+        self.is_closed.store(true, Ordering::SeqCst);
     }
 
     async fn take(&self, key: u64) -> io::Result<()> {

@@ -237,6 +237,12 @@ fn a_device_is_evacuated_and_replaced_under_load() {
         let disk = world.disks();
         world.add(64 * MIB, 4096);
         add(&pool, &world, disk).await;
+        let devices = pool.snapshot().await.devices;
+        let replaced = devices
+            .values()
+            .find(|device| device.name() == "d1")
+            .unwrap();
+        let below = replaced.bare().unwrap();
         pool.device_replace("d1", &format!("d{disk}"), None)
             .await
             .unwrap();
@@ -248,6 +254,8 @@ fn a_device_is_evacuated_and_replaced_under_load() {
         )
         .await;
         assert!(pool.device("d1").await.is_err());
+        // Although somebody still has it, as keys do that were opened between their move and the end of its job.
+        assert!(!replaced.is_online() && below.is_closed());
         for client in &clients {
             client.stop();
         }
