@@ -4,7 +4,7 @@ use super::*;
 
 /// Not a test of time: what is counted is what must not grow with the number of volumes.
 #[test]
-#[ignore = "a measurement: cargo test --release -p volume -- --ignored ten_thousand --nocapture"]
+#[ignore = "a measurement: cargo test --release -p volume_manager -- --ignored ten_thousand --nocapture"]
 fn ten_thousand_volumes() {
     let world = world(&[80 * 1024, 80 * 1024, 80 * 1024]);
     block_on(async {
