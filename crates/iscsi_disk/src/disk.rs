@@ -18,10 +18,10 @@ use scsi_client::Ask;
 use sha2::{Digest, Sha256};
 
 use crate::address::Address;
-use crate::driver::{Driver, Shared};
 use crate::examine::{Facts, capacity, size_bytes};
 use crate::request::Outcome;
 use crate::session::End;
+use crate::task::{Shared, Task};
 
 /// A login that takes longer has failed.
 const LOGIN_LIMIT: Duration = Duration::from_secs(5);
@@ -88,7 +88,7 @@ impl IscsiDisk {
         let config = config(&address, options);
         let task = {
             let (address, shared) = (address.clone(), shared.clone());
-            home.spawn(move || Driver::new(address, config, shared).start())
+            home.spawn(move || Task::new(address, config, shared).start())
         };
         match task.await {
             Ok(opened) => opened?,

@@ -23,10 +23,10 @@
 
 mod address;
 mod disk;
-mod driver;
 mod examine;
 mod request;
 mod session;
+mod task;
 
 pub use address::{Address, AddressError, DEFAULT_PORT};
 pub use disk::{IscsiDisk, OpenError, Options};

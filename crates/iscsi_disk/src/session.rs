@@ -19,9 +19,9 @@ use scsi::Cdb;
 use scsi::sam::TaskManagementFunction;
 use scsi_client::{Ask, Verdict, is_taken_with, judge};
 
-use crate::driver::Driver;
 use crate::examine::{Facts, examine};
 use crate::request::{Outcome, Request};
+use crate::task::Task;
 
 /// Room for one reception, in bytes.
 const RECEIVE_BYTES: usize = 256 * 1024;
@@ -68,7 +68,7 @@ fn closed(reason: &CloseReason) -> String {
 /// What the parts of a session, which are one task, have in common. Each part is polled after those that give it work, so that
 /// flags are enough between them.
 pub(crate) struct Session<'a> {
-    driver: &'a Driver,
+    task: &'a Task,
     stream: TcpStream,
     machine: RefCell<Machine>,
     /// Commands without an answer, by tag.
@@ -89,13 +89,13 @@ pub(crate) struct Session<'a> {
 
 impl<'a> Session<'a> {
     pub(crate) fn new(
-        driver: &'a Driver,
+        task: &'a Task,
         stream: TcpStream,
         config: Arc<Config>,
         seed: [u8; 32],
     ) -> Self {
         Session {
-            driver,
+            task,
             stream,
             machine: RefCell::new(Machine::new(config, seed, Instant::now())),
             sent: RefCell::default(),
@@ -161,7 +161,7 @@ impl<'a> Session<'a> {
             match event {
                 Event::Completed(completion) => self.completed(completion),
                 Event::TaskManagement { response, .. } => self.management.set(Some(response)),
-                Event::Targets(targets) => self.driver.learn(&targets),
+                Event::Targets(targets) => self.task.learn(&targets),
                 Event::Rejected { reason, .. } => return Some(End::Rejected(reason)),
                 // 1: log out; 2 and 3: the connection or the session is dropped; 4: negotiate anew.
                 Event::Async(message) if message.event > 0 => return Some(End::Asked),
@@ -197,12 +197,12 @@ impl<'a> Session<'a> {
     }
 
     fn send(&self, mut request: Request) {
-        if self.driver.taking.forbids(&request) {
+        if self.task.taking.forbids(&request) {
             return request.finish(Err(Taken.into()));
         }
         request.sent = true;
         let itt = self.machine.borrow_mut().submit(Command {
-            lun: self.driver.address.lun.encode(),
+            lun: self.task.address.lun.encode(),
             cdb: request.cdb.clone(),
             data_out: request.data_out.clone(),
             data_in_length_bytes: request.data_in_bytes,
@@ -222,7 +222,7 @@ impl<'a> Session<'a> {
         .await;
         match self.examined(unanswered).await {
             Ok(facts) => {
-                if let Err(why) = self.driver.ready(facts, self.stream.peer_addr()) {
+                if let Err(why) = self.task.ready(facts, self.stream.peer_addr()) {
                     for request in unanswered.drain(..) {
                         request.finish(Err(io::Error::other(why.clone())));
                     }
@@ -232,10 +232,10 @@ impl<'a> Session<'a> {
             Err(error) => return End::Unusable(error),
         }
         // Before anything is written: what waits here may be old.
-        if let Some(key) = self.driver.taking.key() {
+        if let Some(key) = self.task.taking.key() {
             match is_taken_with(std::slice::from_ref(self), key).await {
                 Ok(true) => {}
-                Ok(false) => self.driver.taking.lose(),
+                Ok(false) => self.task.taking.lose(),
                 Err(error) => return End::Unusable(error),
             }
         }
@@ -250,7 +250,7 @@ impl<'a> Session<'a> {
 
     async fn examined(&self, unanswered: &[Request]) -> io::Result<Facts> {
         let changes = unanswered.iter().any(|request| request.changes);
-        if changes && self.driver.is_elsewhere(self.stream.peer_addr()) {
+        if changes && self.task.is_elsewhere(self.stream.peer_addr()) {
             self.reset_unit().await?;
         }
         examine(self).await
@@ -258,7 +258,7 @@ impl<'a> Session<'a> {
 
     /// Ends what an earlier session has begun through another port of the target.
     async fn reset_unit(&self) -> io::Result<()> {
-        let lun = self.driver.address.lun.encode();
+        let lun = self.task.address.lun.encode();
         self.machine.borrow_mut().task_management(
             TaskManagementFunction::LogicalUnitReset,
             lun,
@@ -317,10 +317,10 @@ impl<'a> Session<'a> {
         let mut chunks = VecDeque::new();
         loop {
             if self.open.get() {
-                while let Some(request) = self.driver.queue.take() {
+                while let Some(request) = self.task.queue.take() {
                     self.send(request);
                 }
-                if self.driver.queue.is_over() {
+                if self.task.queue.is_over() {
                     self.machine.borrow_mut().logout();
                 }
             }
@@ -347,8 +347,8 @@ impl<'a> Session<'a> {
         if !self.open.get() || self.closing.get() {
             return Poll::Pending;
         }
-        let work = self.driver.queue.poll_work(context);
-        self.closing.set(self.driver.queue.is_closed());
+        let work = self.task.queue.poll_work(context);
+        self.closing.set(self.task.queue.is_closed());
         work
     }
 }

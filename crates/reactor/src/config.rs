@@ -8,14 +8,14 @@ pub const BACKEND_ENV: &str = "RINGFENCE_REACTOR";
 
 /// The kernel interface that a reactor runs on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Backend {
+pub enum BackendKind {
     /// One io_uring a reactor for sockets and files.
     IoUring,
     /// One epoll instance a reactor for sockets, a pool of threads for files.
     Epoll,
 }
 
-/// Which [`Backend`] to start.
+/// Which [`BackendKind`] to start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BackendChoice {
     /// io_uring where the kernel allows it, else epoll; [`BACKEND_ENV`] overrides.

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 use futures_lite::FutureExt;
 use slab::Slab;
 
-use crate::config::Backend;
-use crate::driver::{Driver, WakeFd};
+use crate::backend::{Backend, WakeFd};
+use crate::config::BackendKind;
 use crate::join::{self, JoinError, JoinHandle};
 use crate::pool::{self, Pool};
 use crate::spin::Spin;
@@ -43,7 +43,7 @@ enum Message {
 /// The part of a reactor that other threads see.
 pub(crate) struct Shared {
     pub(crate) id: usize,
-    pub(crate) backend: Backend,
+    pub(crate) backend: BackendKind,
     inbox: Mutex<Vec<Message>>,
     /// Set while the inbox has something, so that looking is one load.
     has_mail: AtomicBool,
@@ -156,7 +156,7 @@ pub(crate) struct Core {
     /// Empty: room for what is taken out of the inbox.
     mail: RefCell<Vec<Message>>,
     timers: Timers,
-    driver: Driver,
+    backend: Backend,
     pool: Pool,
     closing: Cell<bool>,
     spin: Spin,
@@ -175,17 +175,17 @@ impl Drop for Entered {
 }
 
 impl Core {
-    pub(crate) fn new(id: usize, driver: Driver, pool: Pool, spin: Duration) -> Rc<Self> {
+    pub(crate) fn new(id: usize, backend: Backend, pool: Pool, spin: Duration) -> Rc<Self> {
         let shared = Arc::new(Shared {
             id,
-            backend: driver.backend(),
+            backend: backend.kind(),
             inbox: Mutex::new(Vec::new()),
             has_mail: AtomicBool::new(false),
             sleeping: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             closed: AtomicBool::new(false),
             streams: AtomicUsize::new(0),
-            wake_fd: driver.wake_fd(),
+            wake_fd: backend.wake_fd(),
         });
         Rc::new(Self {
             shared,
@@ -193,7 +193,7 @@ impl Core {
             ready: RefCell::new(VecDeque::new()),
             mail: RefCell::default(),
             timers: Timers::default(),
-            driver,
+            backend,
             pool,
             closing: Cell::new(false),
             spin: Spin::new(spin),
@@ -217,8 +217,8 @@ impl Core {
         &self.timers
     }
 
-    pub(crate) fn driver(&self) -> &Driver {
-        &self.driver
+    pub(crate) fn backend(&self) -> &Backend {
+        &self.backend
     }
 
     pub(crate) fn pool(&self) -> &Pool {
@@ -278,12 +278,12 @@ impl Core {
     /// Gives the kernel its work, and waits for it to have some for us.
     fn sleep_unless(&self, done: &mut impl FnMut() -> bool) {
         let parked = if done() || self.has_work() {
-            self.driver.park(Some(Duration::ZERO))
+            self.backend.park(Some(Duration::ZERO))
         } else {
             self.look_then_sleep()
         };
         if let Err(error) = parked {
-            // Every error that has a remedy is handled in the driver.
+            // Every error that has a remedy is handled in the backend.
             tracing::error!(%error, reactor = self.shared.id, "the kernel refuses to wait");
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -293,21 +293,21 @@ impl Core {
     fn look_then_sleep(&self) -> io::Result<()> {
         let start = Instant::now();
         let mut parked;
-        let spin = match self.driver.ring() {
+        let spin = match self.backend.ring() {
             Some(ring) if ring.at_devices() == 1 => &self.device_spin,
             _ => &self.spin,
         };
         if let Some(moment) = spin.moment() {
             let wait = self.timers.until_next();
             let limit = wait.map_or(moment, |wait| wait.min(moment));
-            parked = self.driver.park(Some(Duration::ZERO));
+            parked = self.backend.park(Some(Duration::ZERO));
             while parked.is_ok() && !self.has_work() {
                 if start.elapsed() >= limit {
                     parked = self.sleep();
                     break;
                 }
-                if self.driver.has_events() {
-                    parked = self.driver.park(Some(Duration::ZERO));
+                if self.backend.has_events() {
+                    parked = self.backend.park(Some(Duration::ZERO));
                 } else {
                     // Who wants this CPU may have it: often the client, whose next request is what is waited for.
                     std::thread::yield_now();
@@ -330,7 +330,7 @@ impl Core {
         } else {
             self.timers.until_next()
         };
-        let parked = self.driver.park(wait);
+        let parked = self.backend.park(wait);
         self.shared.sleeping.store(false, Ordering::SeqCst);
         parked
     }
@@ -436,7 +436,7 @@ impl Core {
             drop(entry);
         }
         self.ready.borrow_mut().clear();
-        self.driver.drain();
+        self.backend.drain();
     }
 }
 

@@ -14,8 +14,8 @@
 //!
 //! **Unsafe code** is only in the module `sys`, which owns every operation that the kernel can still write to.
 
+mod backend;
 mod config;
-mod driver;
 mod executor;
 mod file;
 mod join;
@@ -27,7 +27,7 @@ mod spin;
 mod sys;
 mod time;
 
-pub use config::{BACKEND_ENV, Backend, BackendChoice, Config};
+pub use config::{BACKEND_ENV, BackendChoice, BackendKind, Config};
 pub use executor::{begin_detached, spawn_detached, spawn_local, yield_now};
 pub use file::{Caching, FileDevice, OpenError, OpenOptions};
 pub use join::{JoinError, JoinHandle};

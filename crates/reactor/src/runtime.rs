@@ -11,8 +11,8 @@ use std::thread;
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-use crate::config::{Backend, Config};
-use crate::driver::Driver;
+use crate::backend::Backend;
+use crate::config::{BackendKind, Config};
 use crate::executor::{self, Core, Shared};
 use crate::join::JoinHandle;
 use crate::pool::Pool;
@@ -54,7 +54,7 @@ impl Handle {
     }
 
     /// The kernel interface it runs on.
-    pub fn backend(&self) -> Backend {
+    pub fn backend(&self) -> BackendKind {
         self.shared.backend
     }
 
@@ -143,7 +143,7 @@ impl Runtime {
     /// # Errors
     /// [`StartError`]; reactors that were started already are stopped again.
     pub fn start(config: &Config) -> Result<Self, StartError> {
-        let backend = Driver::choose(config)?;
+        let kind = Backend::choose(config)?;
         let pool = Pool::new(&config.name, config.blocking_threads);
         let cpus = allowed_cpus();
         let mut threads = Threads(Vec::new());
@@ -163,9 +163,9 @@ impl Runtime {
                         pin_to(cpu);
                     }
                     // The ring belongs to the thread that makes it.
-                    match Driver::new(backend, ring_entries) {
-                        Ok(driver) => {
-                            let core = Core::new(id, driver, pool, spin);
+                    match Backend::new(kind, ring_entries) {
+                        Ok(backend) => {
+                            let core = Core::new(id, backend, pool, spin);
                             let sent = ready.send(Ok(core.shared.clone()));
                             if sent.is_ok() {
                                 core.run(|| false);
@@ -226,11 +226,11 @@ pub fn block_on<F>(config: &Config, future: F) -> Result<F::Output, StartError>
 where
     F: Future + 'static,
 {
-    let backend = Driver::choose(config)?;
-    let driver = Driver::new(backend, config.ring_entries).map_err(StartError::Backend)?;
+    let kind = Backend::choose(config)?;
+    let backend = Backend::new(kind, config.ring_entries).map_err(StartError::Backend)?;
     let core = Core::new(
         0,
-        driver,
+        backend,
         Pool::new(&config.name, config.blocking_threads),
         config.spin,
     );
@@ -305,7 +305,7 @@ mod tests {
                     ..config
                 };
                 let runtime = Runtime::start(&config).unwrap();
-                assert_eq!(runtime.handles()[0].backend(), Backend::Epoll);
+                assert_eq!(runtime.handles()[0].backend(), BackendKind::Epoll);
                 let file = tempfile::NamedTempFile::new().unwrap();
                 file.as_file().set_len(8192).unwrap();
                 let device = FileDevice::open(file.path(), OpenOptions::default()).unwrap();

@@ -179,7 +179,7 @@ pub enum Event {
         /// Names of the initiators.
         initiators: BTreeSet<Arc<str>>,
     },
-    /// The driver gives the SCSI-2 reservation to a nexus, as if it had sent RESERVE. Nothing happens where RESERVE would
+    /// The target gives the SCSI-2 reservation to a nexus, as if it had sent RESERVE. Nothing happens where RESERVE would
     /// conflict or be ignored: somebody is registered, another nexus has reserved, the nexus is fenced; nor while information
     /// is lost.
     Own(Nexus),

@@ -15,7 +15,7 @@
 //! add some.
 //!
 //! **What is believed.** The head area and the directory: only the head can write them. A slot: its member wrote it (the
-//! driver lets no other nexus), so it speaks for that member and for nobody else. All bounds are checked here
+//! daemon lets no other nexus), so it speaks for that member and for nobody else. All bounds are checked here
 //! ([`ReadError::Impossible`]).
 
 pub mod directory;

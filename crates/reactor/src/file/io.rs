@@ -14,7 +14,7 @@ use rustix::io::{Errno, ReadWriteFlags, pread, preadv2, pwrite, pwritev2};
 
 use super::descriptor::DeviceFd;
 use super::{Caching, FileDevice, Work};
-use crate::driver::{Operation, Request};
+use crate::backend::{Operation, Request};
 use crate::executor::Core;
 use crate::join::JoinError;
 use crate::sys::sync_file_range;
@@ -226,8 +226,8 @@ pub(super) async fn write(
         bounce.copy_from_slice(&data);
         data = bounce.freeze();
     }
-    if device.takes_lane()
-        && let Some(result) = write_in_lane(device, offset_bytes, data.clone()).await
+    if device.takes_writer_thread()
+        && let Some(result) = write_in_writer_thread(device, offset_bytes, data.clone()).await
     {
         return result;
     }
@@ -317,7 +317,7 @@ async fn write_in_thread(device: &FileDevice, offset_bytes: u64, data: Bytes) ->
 }
 
 /// `None` when the writer thread has no thread and none can be started: nothing is written.
-async fn write_in_lane(
+async fn write_in_writer_thread(
     device: &FileDevice,
     offset_bytes: u64,
     data: Bytes,

@@ -169,7 +169,7 @@ impl FileDevice {
     /// Whether an operation is done by a thread of the device. A ring has few threads, which all files share: what may
     /// hang in one of them is kept out of it.
     fn takes_thread(&self, core: &Core, work: Work) -> bool {
-        core.driver().ring().is_none()
+        core.backend().ring().is_none()
             || self.blocks
             || self.is_locked()
             || (work == Work::Waiting && self.never_block.load(Ordering::Relaxed))
@@ -193,7 +193,7 @@ impl FileDevice {
 
     /// Whether a write into the page cache goes to the device's own thread for them: no reactor may wait for it, and the
     /// file system cannot say in advance whether it would.
-    fn takes_lane(&self) -> bool {
+    fn takes_writer_thread(&self) -> bool {
         self.caching == Caching::PageCache
             && self.never_block.load(Ordering::Relaxed)
             && !self.blocks

@@ -18,7 +18,7 @@ use rustix::io::{Errno, pwrite};
 use super::descriptor::DeviceFd;
 use super::open::direct_alignment;
 use super::{FileDevice, Kind, Work, io as cached};
-use crate::driver::{Operation, Request};
+use crate::backend::{Operation, Request};
 
 /// What is asked of a write past the cache.
 pub(super) struct Through {

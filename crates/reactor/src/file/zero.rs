@@ -12,7 +12,7 @@ use rustix::io::Errno;
 
 use super::io::{check_range, core, interrupted, write};
 use super::{FileDevice, Kind, Work};
-use crate::driver::{Operation, Request};
+use crate::backend::{Operation, Request};
 
 /// Size of the buffer when zeroes have to be written.
 const ZERO_CHUNK_BYTES: usize = 256 * 1024;

@@ -8,7 +8,7 @@ use rustix::io::{Errno, ioctl_fionbio};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, sockopt};
 
 use super::TcpStream;
-use crate::driver::{Interest, Source};
+use crate::backend::{Interest, Source};
 use crate::executor::Core;
 
 /// Connections that may wait to be accepted.

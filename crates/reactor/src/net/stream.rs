@@ -12,7 +12,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendFlags, sockopt};
 
-use crate::driver::{Interest, Operation, Request, Source};
+use crate::backend::{Interest, Operation, Request, Source};
 use crate::executor::Core;
 use crate::sys;
 
@@ -136,7 +136,7 @@ impl TcpStream {
         let Some(_only) = Only::enter(&self.receiving) else {
             return (Err(io::ErrorKind::ResourceBusy.into()), buf);
         };
-        if self.source.core().driver().ring().is_some() {
+        if self.source.core().backend().ring().is_some() {
             self.recv_in_ring(buf, limit_bytes).await
         } else {
             self.recv_when_ready(buf, limit_bytes).await
@@ -224,7 +224,7 @@ impl TcpStream {
         let Some(_only) = Only::enter(&self.sending) else {
             return (Err(io::ErrorKind::ResourceBusy.into()), bufs);
         };
-        self.source.core().driver().submit();
+        self.source.core().backend().submit();
         let result = self.send_all(&mut bufs).await;
         bufs.clear();
         (result, bufs)

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use reactor::{Backend, BackendChoice, Config, Runtime, TcpStream};
+use reactor::{BackendChoice, BackendKind, Config, Runtime, TcpStream};
 
 /// The configurations that every test runs with: both backends, with and without a look around before sleep.
 pub fn configs(reactors: usize) -> Vec<Config> {
@@ -38,8 +38,8 @@ pub fn with_both(reactors: usize, test: impl Fn(&Runtime)) {
         eprintln!("on {:?}", config.backend);
         let runtime = Runtime::start(&config).unwrap();
         let expected = match config.backend {
-            BackendChoice::Epoll => Backend::Epoll,
-            _ => Backend::IoUring,
+            BackendChoice::Epoll => BackendKind::Epoll,
+            _ => BackendKind::IoUring,
         };
         assert_eq!(runtime.handles()[0].backend(), expected);
         test(&runtime);

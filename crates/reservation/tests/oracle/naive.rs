@@ -781,7 +781,7 @@ impl Naive {
         self.fenced.retain(|fenced| !hosts.contains(fenced));
     }
 
-    /// The driver reserves for `who`.
+    /// The target reserves for `who`.
     pub fn own(&mut self, who: Nx) {
         let fenced = self.fenced.contains(&host(who.0));
         if self.lost == Loss::No && self.regs.is_empty() && self.spc2.is_none() && !fenced {

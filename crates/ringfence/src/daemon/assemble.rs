@@ -89,8 +89,8 @@ pub fn all(
         target_name,
         is_named: args.target_name.is_some(),
         io: match control.backend() {
-            reactor::Backend::IoUring => "io_uring".to_owned(),
-            reactor::Backend::Epoll => "epoll".to_owned(),
+            reactor::BackendKind::IoUring => "io_uring".to_owned(),
+            reactor::BackendKind::Epoll => "epoll".to_owned(),
         },
         reactors: machine.data.handles().len(),
         control: control.clone(),

@@ -5,10 +5,10 @@ use futures_lite::future::block_on;
 use super::*;
 use block::simulation::{SimDevice, SimWorld};
 
-mod campaign;
 mod hangs;
 mod recover;
 mod reopening;
+mod simulation;
 mod sizes;
 
 const IDENTITY: Identity = Identity {

@@ -73,7 +73,7 @@ pub(super) async fn action(
             ticket,
             result: restore(domains, running, &member).await,
         },
-        // The driver has seen to these.
+        // The task has seen to these.
         Action::Reply { .. } | Action::Event(_) => return None,
     })
 }

@@ -18,9 +18,9 @@ use block::BlockDevice;
 impl<D: BlockDevice> PlexesChange<'_, D> {
     /// The attached plexes of a volume that give trouble or do not answer now. The region log knows only of those that
     /// somebody has used: the device of an idle volume dies unnoticed.
-    pub(super) async fn silent(&self) -> BTreeSet<Uuid> {
+    pub(super) async fn plexes_in_trouble(&self) -> BTreeSet<Uuid> {
         let (pool, volume) = (self.pool, &self.volume);
-        let mut silent: BTreeSet<Uuid> = volume
+        let mut in_trouble: BTreeSet<Uuid> = volume
             .unresponsive_plexes()
             .await
             .into_iter()
@@ -29,11 +29,11 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
         let snapshot = pool.snapshot().await;
         pool.note_reports(pool.clock.now());
         let record = volume.record();
-        silent.extend(pool.keeper.troubled_plexes(record.uuid));
+        in_trouble.extend(pool.keeper.troubled_plexes(record.uuid));
         let unusable = |plex: &&Plex| snapshot.plex_unusable(plex).is_some();
-        silent.extend(record.plexes.iter().filter(unusable).map(|plex| plex.uuid));
+        in_trouble.extend(record.plexes.iter().filter(unusable).map(|plex| plex.uuid));
         pool.keeper.wake();
-        silent
+        in_trouble
     }
 
     /// Refuses when plexes hold the only valid copy of something, or the only one that answers.
@@ -50,7 +50,7 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
         }
         self.pool
             .check_dispensable(volume, &volume.record(), going, what)?;
-        let silent = self.silent().await;
+        let in_trouble = self.plexes_in_trouble().await;
         let record = volume.record();
         let (mut held, mut elsewhere) = (
             Regions::new(region_count(&record), false),
@@ -61,7 +61,7 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
             valid.subtract(&stale_in(volume, &record, plex.uuid));
             if going.contains(&plex.uuid) {
                 held.union(&valid);
-            } else if !silent.contains(&plex.uuid) {
+            } else if !in_trouble.contains(&plex.uuid) {
                 elsewhere.union(&valid);
             }
         }

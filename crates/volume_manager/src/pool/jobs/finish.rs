@@ -54,8 +54,8 @@ impl<D: BlockDevice> Pool<D> {
             return Ok(false);
         };
         // What goes may be what answers: the fresh ones have been idle since they were filled, perhaps.
-        let silent = plexes.silent().await;
-        let in_trouble = job.fresh.iter().any(|plex| silent.contains(plex));
+        let in_trouble = plexes.plexes_in_trouble().await;
+        let in_trouble = job.fresh.iter().any(|plex| in_trouble.contains(plex));
         let stuck = volume.has_stuck_intents();
         if job.paused || in_trouble || stuck || !self.is_filled(volume, &now, &job) {
             return Ok(false);

@@ -200,7 +200,7 @@ async fn mend(lab: &Lab, volume: &Volume<SimDevice>, devices: &Devices) {
     }
 }
 
-fn campaign(seed: u64, rounds: u32) -> (u32, u32) {
+fn history(seed: u64, rounds: u32) -> (u32, u32) {
     let mut random = Random::new(seed);
     let alignment = [512, 4096][random.within(0..2) as usize];
     let mut lab = Lab::new(seed, &[alignment, 512], &[&[0], &[1]], VOLUME_BYTES);
@@ -304,7 +304,7 @@ fn nothing_acknowledged_is_lost_and_reads_are_stable() {
     let (mut done, mut errors) = (0, 0);
     let seeds = random::seeds(0..400, 12);
     for seed in seeds.clone().chain([1266]) {
-        let result = std::panic::catch_unwind(|| campaign(seed, 4));
+        let result = std::panic::catch_unwind(|| history(seed, 4));
         let (d, e) = result.unwrap_or_else(|_| panic!("seed {seed}"));
         done += d;
         errors += e;

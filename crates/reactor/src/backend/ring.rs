@@ -9,13 +9,13 @@ use super::WakeFd;
 use crate::sys::{Completion, OpId, Request, Ring};
 
 /// A ring, borrowed for moments only: wakers run and buffers are dropped outside of the borrow.
-pub(crate) struct RingDriver {
+pub(crate) struct RingBackend {
     ring: RefCell<Ring>,
     wake_fd: WakeFd,
     scratch: RefCell<(Vec<Waker>, Vec<Request>)>,
 }
 
-impl RingDriver {
+impl RingBackend {
     pub(super) fn new(entries: u32, wake_fd: WakeFd) -> io::Result<Self> {
         Ok(Self {
             ring: RefCell::new(Ring::new(entries, wake_fd.0.clone())?),

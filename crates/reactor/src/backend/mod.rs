@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use rustix::event::{EventfdFlags, eventfd};
 
-use crate::config::{BACKEND_ENV, Backend, BackendChoice, Config};
+use crate::config::{BACKEND_ENV, BackendChoice, BackendKind, Config};
 use crate::executor::Core;
 use crate::runtime::StartError;
 pub(crate) use crate::sys::{Completion, OpId, Request};
 use epoll::Epoll;
-use ring::RingDriver;
+use ring::RingBackend;
 
 /// Which side of a socket is waited for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,50 +55,50 @@ impl WakeFd {
     clippy::large_enum_variant,
     reason = "there is one a reactor, and it does not move"
 )]
-pub(crate) enum Driver {
-    Ring(RingDriver),
+pub(crate) enum Backend {
+    Ring(RingBackend),
     Epoll(Epoll),
 }
 
-impl Driver {
+impl Backend {
     /// The backend that `config` and the environment ask for and the kernel allows.
-    pub(crate) fn choose(config: &Config) -> Result<Backend, StartError> {
+    pub(crate) fn choose(config: &Config) -> Result<BackendKind, StartError> {
         match config.backend {
-            BackendChoice::IoUring => return Ok(Backend::IoUring),
-            BackendChoice::Epoll => return Ok(Backend::Epoll),
+            BackendChoice::IoUring => return Ok(BackendKind::IoUring),
+            BackendChoice::Epoll => return Ok(BackendKind::Epoll),
             BackendChoice::Auto => {}
         }
         match std::env::var_os(BACKEND_ENV) {
-            Some(value) if value == "io_uring" => return Ok(Backend::IoUring),
-            Some(value) if value == "epoll" => return Ok(Backend::Epoll),
+            Some(value) if value == "io_uring" => return Ok(BackendKind::IoUring),
+            Some(value) if value == "epoll" => return Ok(BackendKind::Epoll),
             Some(value) if !value.is_empty() => {
                 let value = value.to_string_lossy().into_owned();
                 return Err(StartError::UnknownBackend { value });
             }
             _ => {}
         }
-        match Self::new(Backend::IoUring, 8) {
-            Ok(_) => Ok(Backend::IoUring),
+        match Self::new(BackendKind::IoUring, 8) {
+            Ok(_) => Ok(BackendKind::IoUring),
             Err(error) => {
                 tracing::info!(%error, "no io_uring here; using epoll and threads");
-                Ok(Backend::Epoll)
+                Ok(BackendKind::Epoll)
             }
         }
     }
 
     /// Sets it up for the calling thread.
-    pub(crate) fn new(backend: Backend, ring_entries: u32) -> io::Result<Self> {
+    pub(crate) fn new(kind: BackendKind, ring_entries: u32) -> io::Result<Self> {
         let wake_fd = WakeFd::new()?;
-        Ok(match backend {
-            Backend::IoUring => Self::Ring(RingDriver::new(ring_entries, wake_fd)?),
-            Backend::Epoll => Self::Epoll(Epoll::new(wake_fd)?),
+        Ok(match kind {
+            BackendKind::IoUring => Self::Ring(RingBackend::new(ring_entries, wake_fd)?),
+            BackendKind::Epoll => Self::Epoll(Epoll::new(wake_fd)?),
         })
     }
 
-    pub(crate) fn backend(&self) -> Backend {
+    pub(crate) fn kind(&self) -> BackendKind {
         match self {
-            Self::Ring(_) => Backend::IoUring,
-            Self::Epoll(_) => Backend::Epoll,
+            Self::Ring(_) => BackendKind::IoUring,
+            Self::Epoll(_) => BackendKind::Epoll,
         }
     }
 
@@ -124,7 +124,7 @@ impl Driver {
         }
     }
 
-    /// True when [`Driver::park`] with no time would find something, as far as can be told cheaply.
+    /// True when [`Backend::park`] with no time would find something, as far as can be told cheaply.
     pub(crate) fn has_events(&self) -> bool {
         match self {
             Self::Ring(ring) => ring.has_events(),
@@ -140,7 +140,7 @@ impl Driver {
     }
 
     /// The ring, when there is one.
-    pub(crate) fn ring(&self) -> Option<&RingDriver> {
+    pub(crate) fn ring(&self) -> Option<&RingBackend> {
         match self {
             Self::Ring(ring) => Some(ring),
             Self::Epoll(_) => None,
@@ -161,7 +161,7 @@ impl Operation {
     /// # Panics
     /// When `core` has no ring: the caller has looked.
     pub(crate) fn start(core: &Rc<Core>, request: Request) -> Self {
-        let Some(ring) = core.driver().ring() else {
+        let Some(ring) = core.backend().ring() else {
             panic!("an operation for a ring was started without one");
         };
         let id = ring.start(request);
@@ -176,7 +176,7 @@ impl Future for Operation {
     type Output = Completion;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Completion> {
-        let (Some(ring), Some(id)) = (self.core.driver().ring(), self.id) else {
+        let (Some(ring), Some(id)) = (self.core.backend().ring(), self.id) else {
             panic!("an operation is polled after its completion");
         };
         let polled = ring.poll(id, context);
@@ -189,7 +189,7 @@ impl Future for Operation {
 
 impl Drop for Operation {
     fn drop(&mut self) {
-        if let (Some(ring), Some(id)) = (self.core.driver().ring(), self.id.take()) {
+        if let (Some(ring), Some(id)) = (self.core.backend().ring(), self.id.take()) {
             ring.abandon(id);
         }
     }
@@ -205,9 +205,9 @@ pub(crate) struct Source {
 
 impl Source {
     pub(crate) fn new(core: Rc<Core>, fd: OwnedFd) -> io::Result<Self> {
-        let slot = match core.driver() {
-            Driver::Ring(_) => None,
-            Driver::Epoll(epoll) => Some(epoll.register(&fd)?),
+        let slot = match core.backend() {
+            Backend::Ring(_) => None,
+            Backend::Epoll(epoll) => Some(epoll.register(&fd)?),
         };
         Ok(Self {
             core,
@@ -226,8 +226,8 @@ impl Source {
 
     /// Waits until the socket may be ready. One waiter a side.
     pub(crate) async fn ready(&self, interest: Interest) -> io::Result<()> {
-        match (self.core.driver(), self.slot) {
-            (Driver::Epoll(epoll), Some(slot)) => {
+        match (self.core.backend(), self.slot) {
+            (Backend::Epoll(epoll), Some(slot)) => {
                 std::future::poll_fn(|context| epoll.poll_ready(slot, interest, context)).await;
                 Ok(())
             }
@@ -249,7 +249,7 @@ impl Source {
 
     /// Notes that the kernel had nothing (`EAGAIN`).
     pub(crate) fn not_ready(&self, interest: Interest) {
-        if let (Driver::Epoll(epoll), Some(slot)) = (self.core.driver(), self.slot) {
+        if let (Backend::Epoll(epoll), Some(slot)) = (self.core.backend(), self.slot) {
             epoll.clear_ready(slot, interest);
         }
     }
@@ -257,7 +257,7 @@ impl Source {
 
 impl Drop for Source {
     fn drop(&mut self) {
-        if let (Driver::Epoll(epoll), Some(slot)) = (self.core.driver(), self.slot) {
+        if let (Backend::Epoll(epoll), Some(slot)) = (self.core.backend(), self.slot) {
             epoll.deregister(slot, &self.fd);
         }
     }

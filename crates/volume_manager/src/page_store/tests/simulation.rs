@@ -259,7 +259,7 @@ async fn open_after(
     store
 }
 
-fn campaign(seed: u64, seen: &mut Seen) {
+fn history(seed: u64, seen: &mut Seen) {
     let mut random = Random::new(seed);
     let mut world = SimWorld::seeded(seed);
     for _ in 0..DISKS {
@@ -308,7 +308,7 @@ fn lives_of_a_store() {
     let mut seen = Seen::default();
     for seed in first..first + count {
         let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            campaign(seed, &mut seen);
+            history(seed, &mut seen);
         }));
         if let Err(panic) = ended {
             eprintln!("RINGFENCE_SEED={seed} RINGFENCE_SEEDS=1 repeats this");

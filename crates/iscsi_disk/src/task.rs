@@ -75,7 +75,7 @@ impl Taking {
 }
 
 /// The state of the task, which never leaves its reactor.
-pub(crate) struct Driver {
+pub(crate) struct Task {
     pub(crate) address: Address,
     pub(crate) shared: Arc<Shared>,
     config: Arc<Config>,
@@ -93,7 +93,7 @@ struct Opening {
     waiter: Option<Waker>,
 }
 
-impl std::ops::Deref for Driver {
+impl std::ops::Deref for Task {
     type Target = Shared;
 
     fn deref(&self) -> &Shared {
@@ -101,9 +101,9 @@ impl std::ops::Deref for Driver {
     }
 }
 
-impl Driver {
+impl Task {
     pub(crate) fn new(address: Address, config: Config, shared: Arc<Shared>) -> Rc<Self> {
-        Rc::new(Driver {
+        Rc::new(Task {
             address,
             shared,
             config: Arc::new(config),
@@ -115,8 +115,8 @@ impl Driver {
 
     /// Starts the task, and waits until it has examined the disk once, or cannot.
     pub(crate) async fn start(self: Rc<Self>) -> Result<(), End> {
-        let driver = self.clone();
-        reactor::spawn_detached(async move { driver.run().await });
+        let task = self.clone();
+        reactor::spawn_detached(async move { task.run().await });
         poll_fn(|context| {
             let mut opening = self.opening.borrow_mut();
             if let Some(end) = opening.failed.take() {
