@@ -80,4 +80,8 @@ pub const KEPT: &[Kept] = &[
         seed: 7_712_664,
         reason: "the copier of a volume that was being deleted copied a hole, and the model took these zeroes for space given back",
     },
+    Kept {
+        seed: 1_345_301_520,
+        reason: "one of two disks had lost its power, and the simulation's operator did not insist when told that the configuration needs it",
+    },
 ];

@@ -297,7 +297,8 @@ async fn notice(life: &Life, disk: usize) {
     let devices = life.pool.devices().await;
     match devices.iter().find(|info| on_it(info.uuid)) {
         Some(info) if info.online && info.failed.is_none() => {
-            let failed = life.pool.device_fail(&info.name).await;
+            // Whatever else needs it: nothing comes through this opening any more, and only a failed one is opened anew.
+            let failed = life.pool.device_fail_forced(&info.name).await;
             trace!("  device fail of {}: {failed:?}", info.name);
         }
         Some(_) => {}
