@@ -84,4 +84,8 @@ pub const KEPT: &[Kept] = &[
         seed: 1_345_301_520,
         reason: "one of two disks had lost its power, and the simulation's operator did not insist when told that the configuration needs it",
     },
+    Kept {
+        seed: 1_345_301_803,
+        reason: "the simulation's clients never changed the keys of a volume, and it expected a dead replica to be noticed",
+    },
 ];
