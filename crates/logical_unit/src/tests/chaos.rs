@@ -2,7 +2,7 @@
 //! change, a logical unit that is taken away and given back. Nothing may hang, and at the end what is in force is what
 //! is durable and nothing is in flight. `RINGFENCE_SEED` gives another course of things.
 
-use std::sync::mpsc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 
 use futures_lite::future::zip;
@@ -17,6 +17,8 @@ use super::*;
 
 const THREADS: u64 = 3;
 const STEPS: usize = 8_000;
+/// When no thread has made a step for so long, somebody waits for ever.
+const STANDSTILL: Duration = Duration::from_secs(120);
 const NAMES: [&str; 3] = ["one", "two", "three"];
 
 /// xorshift64.
@@ -147,12 +149,13 @@ fn step(world: &World, by: &mut Initiator, copy_list: &[u8], dice: &mut Dice, op
     }
 }
 
-fn play(world: &World, copy_list: &[u8], thread: u64, seed: u64) {
+fn play(world: &World, copy_list: &[u8], thread: u64, seed: u64, stepped: &mpsc::Sender<()>) {
     // Never zero, where it would stay.
     let mut dice = Dice((seed * THREADS + thread + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
     let mut by = attach(world, NAMES[thread as usize]);
     for _ in 0..STEPS {
         step(world, &mut by, copy_list, &mut dice, thread == 0);
+        stepped.send(()).unwrap();
     }
     run(by.session.detach(DetachReason::Logout));
     // What was spawned here, SANITIZE above all, can only end here.
@@ -175,18 +178,17 @@ fn nothing_hangs_and_what_is_in_force_is_durable() {
     let segments = [(0, 0, 0, 64, 16), (0, 8, 1, 0, 16), (1, 8, 0, 8, 8)];
     let copy_list = list(&world, &[0, source], &segments);
     let seed = std::env::var("RINGFENCE_SEED").map_or(0, |seed| seed.parse().unwrap());
-    let (ended, ends) = mpsc::channel();
-    for number in 0..THREADS {
-        let (world, ended, copy_list) = (world.clone(), ended.clone(), copy_list.clone());
-        thread::spawn(move || {
-            play(&world, &copy_list, number, seed);
-            ended.send(()).unwrap();
-        });
-    }
-    drop(ended);
-    for _ in 0..THREADS {
-        // Far longer than it takes: somebody waits for ever, or has panicked.
-        ends.recv_timeout(Duration::from_secs(120)).unwrap();
+    let (stepped, steps) = mpsc::channel();
+    let start = |number| {
+        let (world, stepped, copy_list) = (world.clone(), stepped.clone(), copy_list.clone());
+        thread::spawn(move || play(&world, &copy_list, number, seed, &stepped))
+    };
+    let threads: Vec<_> = (0..THREADS).map(start).collect();
+    drop(stepped);
+    let end = std::iter::repeat_with(|| steps.recv_timeout(STANDSTILL)).find_map(Result::err);
+    assert_eq!(end, Some(RecvTimeoutError::Disconnected), "it hangs");
+    for thread in threads {
+        thread.join().unwrap();
     }
     assert!(world.target.sessions().is_empty());
     let unit = world.target.logical_unit(0).unwrap();
