@@ -47,12 +47,16 @@ fn name(index: usize) -> String {
     format!("iqn.2026-11.com.example:vm{index}")
 }
 
-fn log_in(daemon: &Daemon, name: String) -> Session {
+fn connect(daemon: &Daemon, name: String) -> Session {
     let kind = iscsi::initiator::Session::Normal {
         target_name: TARGET_NAME.to_owned(),
     };
     let config = Config::new(name, [0x80, 0, 0, 0, 0, 1], kind);
-    let mut session = Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap();
+    Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap()
+}
+
+fn log_in(daemon: &Daemon, name: String) -> Session {
+    let mut session = connect(daemon, name);
     session.clear_unit_attentions(lun()).unwrap();
     session
 }
@@ -105,7 +109,8 @@ fn writer(
         };
         if comes_and_goes && count.load(SeqCst).is_multiple_of(16) {
             drop(session);
-            session = log_in(daemon, name(victim));
+            // A fence may abort any command. So its writes, which may fail, are what clears the unit attentions.
+            session = connect(daemon, name(victim));
         }
     }
 }
