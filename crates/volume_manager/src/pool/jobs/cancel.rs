@@ -1,6 +1,6 @@
 //! Pausing, resuming, cancelling, and changing the rate.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -147,14 +147,6 @@ impl<D: BlockDevice> Pool<D> {
         // The members as they were: nothing of the job is believed any more when it is gone from the record.
         keys.move_members(&record, &job.keys_retire, &job.keys_fresh)
             .await?;
-        if let Ok(region) = volume.private_region() {
-            let health = region.health_now().await?;
-            let members: BTreeSet<Uuid> = health.iter().map(|info| info.uuid).collect();
-            for uuid in job.keys_fresh.iter().filter(|uuid| !members.contains(uuid)) {
-                // One that was half added is outvoted from here on.
-                region.remove_replica(*uuid).await?;
-            }
-        }
         let changed = plexes
             .commit(|record| {
                 if record.job.as_ref().is_none_or(|job| job.uuid != id) {

@@ -54,8 +54,8 @@ impl<D: BlockDevice> Pool<D> {
             return Ok(false);
         };
         // What goes may be what answers: the fresh ones have been idle since they were filled, perhaps.
-        let in_trouble = plexes.plexes_in_trouble().await;
-        let in_trouble = job.fresh.iter().any(|plex| in_trouble.contains(plex));
+        let troubled = plexes.plexes_in_trouble().await;
+        let in_trouble = job.fresh.iter().any(|plex| troubled.contains(plex));
         let stuck = volume.has_stuck_intents();
         if job.paused || in_trouble || stuck || !self.is_filled(volume, &now, &job) {
             return Ok(false);
@@ -108,9 +108,9 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         let members: BTreeSet<Uuid> = health.iter().map(|info| info.uuid).collect();
         let mut going = go.iter().filter(|uuid| members.contains(*uuid));
         let given_up = |uuid: &&Uuid| record.keys.iter().all(|keys| keys.uuid != **uuid);
-        let coming = |uuid: &&Uuid| !given_up(uuid) && !members.contains(*uuid);
+        let is_candidate = |uuid: &&Uuid| !given_up(uuid) && !members.contains(*uuid);
         let staying = members.iter().filter(|uuid| !go.contains(uuid)).count();
-        let planned = staying + come.iter().filter(coming).count();
+        let planned = staying + come.iter().filter(is_candidate).count();
         let mut missing = 0;
         for uuid in come.iter().filter(|uuid| !given_up(uuid)) {
             if !members.contains(uuid)
@@ -127,7 +127,8 @@ impl<D: BlockDevice> KeysChange<'_, D> {
                 region.remove_replica(*uuid).await?;
             }
         }
-        for uuid in going {
+        // What does not count may have been half added, or half removed before a crash: it is outvoted and forgotten as well.
+        for uuid in going.chain(go.iter().filter(is_candidate)) {
             region.remove_replica(*uuid).await?;
         }
         Ok(())

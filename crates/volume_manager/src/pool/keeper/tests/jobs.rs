@@ -254,7 +254,7 @@ fn a_device_is_evacuated_and_replaced_under_load() {
         )
         .await;
         assert!(pool.device("d1").await.is_err());
-        // Although somebody still has it, as keys do that were opened between their move and the end of its job.
+        // Although somebody still has it.
         assert!(!replaced.is_online() && below.is_closed());
         for client in &clients {
             client.stop();
@@ -510,6 +510,57 @@ fn a_job_that_is_cancelled_while_its_end_waits_leaves_no_keys_that_the_record_do
         let (again, _) = open(&world, &[0, 1, 2, 3]).await;
         let volume = again.volume("v").unwrap();
         assert_eq!(volume.fault(), None);
+        let found = volume.private_region().unwrap().load().await.unwrap();
+        assert_eq!(found, keys(1));
+    });
+}
+
+#[test]
+fn keys_that_moved_before_a_crash_let_go_of_their_old_device_when_the_job_ends() {
+    let world = SimWorld::seeded(185);
+    world.run(async {
+        for _ in 0..2 {
+            world.add(64 * MIB, 512);
+        }
+        // Without a keeper: the job comes as far as it is taken here.
+        let (pool, _) = open(&world, &[]).await;
+        for disk in 0..2 {
+            add(&pool, &world, disk).await;
+        }
+        let create = CreateVolume {
+            keys_on: names(&["d0"]),
+            ..request("v", 8, 1, &["d0"])
+        };
+        let volume = pool.volume_create(create).await.unwrap();
+        let region = volume.private_region().unwrap();
+        region.commit(&keys(1)).await.unwrap();
+        let request = Migrate {
+            to: names(&["d1"]),
+            keys_to: names(&["d1"]),
+            ..Migrate::default()
+        };
+        pool.volume_migrate("v", request).await.unwrap();
+        let record = volume.record();
+        let job = record.job.as_ref().unwrap();
+        let change = pool.change_keys(&volume).await;
+        change.add_member(&record, job.keys_fresh[0]).await.unwrap();
+        region.remove_replica(job.keys_retire[0]).await.unwrap();
+
+        let (again, events) = open(&world, &[0, 1]).await;
+        keep(&again);
+        event(&world, &events, "done", is_done).await;
+        let mut devices = again
+            .snapshot()
+            .await
+            .devices
+            .values()
+            .cloned()
+            .collect::<Vec<_>>();
+        devices.retain(|device| device.name() == "d0");
+        let old = Arc::downgrade(&devices.remove(0));
+        again.device_remove("d0").await.unwrap();
+        until(&world, 30, "let go", || old.strong_count() == 0).await;
+        let volume = again.volume("v").unwrap();
         let found = volume.private_region().unwrap().load().await.unwrap();
         assert_eq!(found, keys(1));
     });
