@@ -28,8 +28,6 @@ use crate::volumes::violation::{trace, violation};
 const ROUNDS: usize = 300;
 /// Rounds between two changes by clients: nobody can know that a replica is lost before it is written.
 const STIR_EVERY: usize = 20;
-/// From this round on there is one in each: most of them leave the keys as they are, and now and then all do.
-const STIR_ALWAYS_FROM: usize = 100;
 /// A disk with so much room takes a replica, wherever what is free lies.
 const ROOM_BYTES: u64 = 8 << 20;
 /// Size of a disk in the place of another.
@@ -246,7 +244,7 @@ async fn go_on(
 async fn keys_come(branch: &mut Branch<'_>, opened: &Opened, lost: &BTreeSet<usize>) {
     let mut problem = None;
     for round in 0..ROUNDS {
-        if round % STIR_EVERY == 0 || round >= STIR_ALWAYS_FROM {
+        if round % STIR_EVERY == 0 {
             branch.stir(opened).await;
         }
         problem = weak_keys(branch, opened, lost).await;

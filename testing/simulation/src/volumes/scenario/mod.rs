@@ -186,18 +186,24 @@ impl Branch<'_> {
             if !served || volume.fault().is_some() {
                 continue;
             }
-            if let Some((kind, after)) = next_state(self.random, &expected.keys.acknowledged) {
-                expected.keys.in_flight = Some(after.clone());
-                let committed = match volume.private_region() {
-                    Ok(region) => region.commit(&after).await.map_err(|e| e.to_string()),
-                    Err(error) => Err(error.to_string()),
-                };
-                if let Err(error) = committed {
-                    violation(&format!("{kind} of volume {number} failed: {error}"));
+            // Most commands change nothing, and then nothing is written.
+            let (kind, after) = loop {
+                let before = &expected.keys.acknowledged;
+                match next_state(self.random, before) {
+                    Some((kind, after)) if after != *before => break (kind, after),
+                    _ => {}
                 }
-                expected.keys.acknowledged = after;
-                expected.keys.in_flight = None;
+            };
+            expected.keys.in_flight = Some(after.clone());
+            let committed = match volume.private_region() {
+                Ok(region) => region.commit(&after).await.map_err(|e| e.to_string()),
+                Err(error) => Err(error.to_string()),
+            };
+            if let Err(error) = committed {
+                violation(&format!("{kind} of volume {number} failed: {error}"));
             }
+            expected.keys.acknowledged = after;
+            expected.keys.in_flight = None;
             self.write(&volume, number).await;
         }
     }
