@@ -141,6 +141,7 @@ impl<D: BlockDevice> Pool<D> {
         let found = look(&joining.device).await?;
         let pool = self.uuid().await;
         self.life.check(pool, &joining.device).await?;
+        let _sharing = self.life.sharing.read().await;
         let mut inner = self.settled().await?;
         let config = inner.config.as_ref().map(ConfigStore::config);
         let taken = config.is_some_and(|config| config.devices.values().any(|d| d.name == name));

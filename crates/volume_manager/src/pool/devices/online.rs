@@ -142,6 +142,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         let offered = Arc::new(offered);
         self.life.check(pool, &offered).await?;
+        let _sharing = self.life.sharing.read().await;
         self.life.own(&offered).await?;
         let attached = self.attached_for_good(uuid, name).await?;
         let closed = self.close_to_reopen(attached.only, uuid, name).await?;

@@ -223,7 +223,7 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError::NotTaken`] by the first device that does not answer well; all are as before then.
     pub async fn share(&self, key: u64) -> Result<(), PoolError> {
-        let _alone = self.life.sharing.lock().await;
+        let _alone = self.life.sharing.write().await;
         let unreserved = &self.life.unreserved;
         // Nobody has shared it yet.
         unreserved.alone.store(true, Ordering::SeqCst);
@@ -240,41 +240,24 @@ impl<D: BlockDevice> Pool<D> {
         Ok(())
     }
 
-    /// Takes all devices that are online, or none; they stay the same while the result is held. The pool is not locked while a
-    /// device is waited for, so that fences go on.
+    /// Takes all devices that are online, or none, and then locks the pool: not while a device is waited for, so that fences go on.
     async fn take_all(&self, key: u64) -> Result<MutexGuard<'_, Inner<D>>, PoolError> {
-        let mut asked: Vec<(Arc<Device<D>>, Arc<D>)> = Vec::new();
-        let error = loop {
-            let inner = match self.settled().await {
-                Ok(inner) => inner,
-                Err(error) => break error,
-            };
-            // A device that was opened anew meanwhile counts as another one.
-            let online = inner.devices.values();
-            let new: Vec<_> = online
-                .filter_map(|device| Some((device.clone(), device.bare()?)))
-                .filter(|(_, disk)| !asked.iter().any(|(_, old)| Arc::ptr_eq(disk, old)))
-                .collect();
-            if new.is_empty() {
-                return Ok(inner);
-            }
-            drop(inner);
-            let unreserved = &self.life.unreserved;
-            let taking = new
-                .iter()
-                .map(|(device, _)| boxed(take_one(device, key, unreserved)));
-            let failed = join_all(taking).await.into_iter().find_map(Result::err);
-            asked.extend(new);
-            if let Some(error) = failed {
-                break error;
-            }
+        let devices = self.settled().await?.devices.clone();
+        let online = devices.values().filter(|device| device.bare().is_some());
+        let taking = online.map(|device| boxed(take_one(device, key, &self.life.unreserved)));
+        let taken = match join_all(taking).await.into_iter().find_map(Result::err) {
+            Some(error) => Err(error),
+            None => self.settled().await,
         };
-        let_go(asked.iter().map(|(device, _)| device), key).await;
-        Err(error)
+        if taken.is_err() {
+            let_go(devices.values(), key).await;
+        }
+        taken
     }
 
     /// Is the only machine again that may serve the pool. Devices that do not answer stay taken.
     pub async fn share_no_more(&self) {
+        let _alone = self.life.sharing.write().await;
         let inner = self.inner.lock().await;
         let key = self.life.key.swap(0, Ordering::SeqCst);
         self.life.lease.limit(false);

@@ -62,8 +62,9 @@ pub(in crate::pool) struct Life {
     /// Marks of others that stood still when it was decided to take over from them.
     pub(super) still: Vec<Mark>,
     pub(super) unreserved: Unreserved,
-    /// Held by [`Pool::share`]: one that fails lets go of what another would count on.
-    pub(super) sharing: async_lock::Mutex<()>,
+    /// Written by who begins or ends to share the pool, read by who brings a device into it: so none is missed. It comes before all
+    /// other locks.
+    pub(in crate::pool) sharing: async_lock::RwLock<()>,
     /// A device that shows the mark of a later opening, by whomever: this one is over.
     pub(super) overtaken: parking_lot::Mutex<Option<String>>,
     pub(super) lease: Arc<Lease>,
@@ -89,7 +90,7 @@ impl Life {
             heir: AtomicU64::new(0),
             still,
             unreserved: Unreserved::new(alone),
-            sharing: async_lock::Mutex::default(),
+            sharing: async_lock::RwLock::default(),
             overtaken: parking_lot::Mutex::default(),
             lease,
             notice: parking_lot::Mutex::default(),

@@ -487,12 +487,37 @@ fn a_busy_disk_is_waited_for_when_a_pool_is_shared_and_the_pool_goes_on_meanwhil
         let sharing = spawn(async move { shared.share(1).await });
         world.clock().sleep(Duration::from_secs(1)).await;
         pool.volume_rename("v", "w").await.unwrap();
+        assert!(!sharing.is_done());
         world.add(64 * MIB, 512);
         add(&pool, &world, DISKS).await;
-        assert!(!sharing.is_done());
         sharing.await.unwrap();
         for disk in 0..=DISKS {
             assert!(world.device(disk).is_taken_with(1).await.unwrap(), "{disk}");
+        }
+    });
+}
+
+#[test]
+fn a_disk_that_is_being_added_is_taken_and_let_go_with_the_others() {
+    let world = SimWorld::seeded(6);
+    world.run(async {
+        prepare(&world).await;
+        let pool = Pool::open_as(sources(&world), machine(1), world.clock()).await;
+        let pool = Arc::new(pool.unwrap());
+        for (disk, shares) in [(DISKS, true), (DISKS + 1, false)] {
+            world.add(64 * MIB, 512);
+            let slow = Fault::new(Effect::Hang(Some(Duration::from_secs(5))));
+            world.inject(disk, slow.on(Operations::CHANGES).once());
+            let adding = add(&pool, &world, disk);
+            let changing = async {
+                world.clock().sleep(Duration::from_secs(1)).await;
+                match shares {
+                    true => pool.share(1).await.unwrap(),
+                    false => pool.share_no_more().await,
+                }
+            };
+            futures_lite::future::zip(adding, changing).await;
+            assert_eq!(world.device(disk).is_taken_with(1).await.unwrap(), shares);
         }
     });
 }
