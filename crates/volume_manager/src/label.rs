@@ -7,7 +7,7 @@ use thiserror::Error;
 use uuid::Uuid;
 
 use crate::error::VolumeError;
-use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
+use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer, is_zero};
 
 use crate::device::Device;
 
@@ -278,7 +278,7 @@ fn worse(first: LabelError, second: LabelError, area: &[u8]) -> LabelError {
         second
     };
     match worst {
-        LabelError::Empty if area.iter().any(|byte| *byte != 0) => LabelError::Foreign,
+        LabelError::Empty if !is_zero(area) => LabelError::Foreign,
         worst => worst,
     }
 }

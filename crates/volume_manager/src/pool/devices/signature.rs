@@ -265,9 +265,9 @@ fn partitions(ends: Ends<'_>) -> Option<&'static str> {
 fn unknown(ends: Ends<'_>) -> Option<String> {
     let head = &ends.head[..ends.head.len().min(BLANK_BYTES)];
     let tail = &ends.tail[ends.tail.len() - ends.tail.len().min(BLANK_BYTES)..];
-    let place = if head.iter().any(|byte| *byte != 0) {
+    let place = if !block::is_zero(head) {
         "first"
-    } else if tail.iter().any(|byte| *byte != 0) {
+    } else if !block::is_zero(tail) {
         "last"
     } else {
         return None;
