@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use tools::checkout::{CARGO_LIMIT, cargo, metadata, root};
-use tools::process::{self, command, finish, succeeds, tail};
+use tools::checkout::{CARGO_LIMIT, linted_artifacts, metadata, root};
+use tools::process::{self, command, finish, succeeds};
 
 use crate::test::run_cargo;
-use crate::unit::failures;
+use crate::unit::{THREADS, verdict};
 
 /// Files at the root that every package is built with.
 const SHARED: &[&str] = &[
@@ -22,16 +23,17 @@ const SHARED: &[&str] = &[
     ".cargo/config.toml",
 ];
 
-/// No lint may warn, in tests neither.
-const CLIPPY: &[&str] = &[
+const FORMAT: &[&str] = &["fmt", "--all", "--check"];
+/// It is no part of the build that has the lints of all others, and its tests take long.
+const SIMULATION: &str = "simulation";
+const LINT_SIMULATION: &[&str] = &[
     "clippy",
     "-q",
-    "--workspace",
+    "-p=simulation",
     "--all-targets",
     "--locked",
     "--",
-    "-D",
-    "warnings",
+    "-Dwarnings",
 ];
 
 /// Arguments of `cargo xtask check`.
@@ -53,6 +55,49 @@ struct Package {
     uses: BTreeSet<String>,
 }
 
+/// A program with tests.
+struct Tests {
+    package: String,
+    /// The name of its target.
+    name: String,
+    program: PathBuf,
+    /// From the folder `tests`: these start daemons and use real disks and sockets.
+    is_integration: bool,
+}
+
+impl Tests {
+    /// Runs them in `folder`; `None` when there is not the time.
+    fn run(&self, folder: &Path, deadline: Instant) -> Option<Result<()>> {
+        let left = deadline.checked_duration_since(Instant::now())?;
+        let mut program = Command::new(&self.program);
+        program.args(["-q", "--test-threads", THREADS]);
+        match finish(program.current_dir(folder), left) {
+            Ok(finished) => Some(verdict(&finished)),
+            Err(_) if Instant::now() >= deadline => None,
+            Err(error) => Some(Err(error)),
+        }
+    }
+}
+
+/// The names of what has failed.
+#[derive(Default)]
+struct Failed(Mutex<Vec<String>>);
+
+impl Failed {
+    /// Says at once what came of something.
+    fn note<T>(&self, what: &str, begun: Instant, result: Result<T>) -> Option<T> {
+        match &result {
+            Ok(_) => println!("ok     {what:<30} {:>5.1} s", begun.elapsed().as_secs_f32()),
+            Err(error) => {
+                println!("FAILED {what}\n{error:#}");
+                let mut failed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+                failed.push(what.to_owned());
+            }
+        }
+        result.ok()
+    }
+}
+
 /// Checks format, lints, and the tests of what changed and of what depends on it; says what it left out.
 ///
 /// # Errors
@@ -62,44 +107,39 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let packages = packages(&metadata()?);
     let changed = changed_files(&arguments.since)?;
     let order = concerned(&packages, &changed)?;
-    let told = |what: &str, begun: Instant| {
-        println!("ok     {what:<20} {:>5.1} s", begun.elapsed().as_secs_f32());
-    };
     println!(
         "{} files changed; tests of: {}",
         changed.len(),
         words(&order)
     );
-    let begun = Instant::now();
-    run_cargo(&["fmt", "--all", "--check"])?;
-    told("fmt", begun);
-    let begun = Instant::now();
-    run_cargo(CLIPPY)?;
-    told("clippy", begun);
-    let begun = Instant::now();
-    let tests = build_tests(&packages, &order)?;
-    told("build", begun);
-
-    let limit = Duration::from_secs(arguments.seconds);
-    let (mut failed, mut left_out) = (Vec::new(), Vec::new());
-    for package in &order {
-        for (name, program) in tests.get(package).into_iter().flatten() {
-            let shown = format!("{package} {name}");
-            let left = limit.saturating_sub(start.elapsed());
-            let begun = Instant::now();
-            let mut test = Command::new(program);
-            test.arg("-q").current_dir(&packages[package].folder);
-            // An error is that it took longer than there was time.
-            match (!left.is_zero()).then(|| finish(&mut test, left)) {
-                Some(Ok(finished)) if finished.code == 0 => told(&shown, begun),
-                Some(Ok(finished)) => {
-                    println!("FAILED {shown}\n{}", tail(&failures(&finished.stdout), 120));
-                    failed.push(shown);
-                }
-                Some(Err(_)) | None => left_out.push(shown),
+    let deadline = start + Duration::from_secs(arguments.seconds);
+    let failed = Failed::default();
+    let mut left_out = Vec::new();
+    std::thread::scope(|scope| {
+        // Beside the rest, since each is work for one processor.
+        scope.spawn(|| {
+            failed.note("fmt", Instant::now(), run_cargo(FORMAT));
+            if order.iter().any(|package| package == SIMULATION) {
+                failed.note(
+                    "simulation lints",
+                    Instant::now(),
+                    run_cargo(LINT_SIMULATION),
+                );
+            }
+        });
+        let built = failed.note("lints and build", Instant::now(), linted_artifacts());
+        for tests in tests_in_order(&built.unwrap_or_default(), &packages, &order) {
+            let (shown, begun) = (format!("{} {}", tests.package, tests.name), Instant::now());
+            match tests.run(&packages[&tests.package].folder, deadline) {
+                Some(result) => drop(failed.note(&shown, begun, result)),
+                None => left_out.push(shown),
             }
         }
-    }
+    });
+    let failed = failed
+        .0
+        .into_inner()
+        .unwrap_or_else(PoisonError::into_inner);
     if !left_out.is_empty() {
         println!("left out for want of time: {}", left_out.join(", "));
     }
@@ -233,46 +273,29 @@ fn add_dependents(packages: &BTreeMap<String, Package>, order: &mut Vec<String>)
     }
 }
 
-/// Builds the tests of the whole workspace, of which only those that the change concerns are not there yet; gives the
-/// programs of these packages, each with the name of its target.
-fn build_tests(
+/// Of what cargo has `built`, the tests of the packages in `order`: all unit tests before any other, so that they are not what time
+/// runs out for.
+fn tests_in_order(
+    built: &[Value],
     packages: &BTreeMap<String, Package>,
     order: &[String],
-) -> Result<BTreeMap<String, Vec<(String, PathBuf)>>> {
-    let mut tests: BTreeMap<String, Vec<(String, PathBuf)>> = BTreeMap::new();
-    if order.is_empty() {
-        return Ok(tests);
-    }
-    let build = [
-        "test",
-        "-q",
-        "--workspace",
-        "--locked",
-        "--no-run",
-        "--message-format=json-render-diagnostics",
-    ];
-    let finished = finish(&mut cargo(&build), CARGO_LIMIT)?;
-    ensure!(finished.code == 0, "{}", tail(&finished.stderr, 120));
-    for line in finished.stdout.lines() {
-        let message: Value = serde_json::from_str(line)?;
-        let (Some(program), Some(manifest)) = (
-            message["executable"].as_str(),
-            message["manifest_path"].as_str(),
-        ) else {
-            continue;
+) -> Vec<Tests> {
+    let mut tests = Vec::new();
+    for package in order {
+        let of_package = |message: &Value| {
+            let manifest = Path::new(message["manifest_path"].as_str()?);
+            let is_own = manifest.parent() == Some(&packages[package].folder);
+            (is_own && message["profile"]["test"] == true).then_some(Tests {
+                package: package.clone(),
+                name: message["target"]["name"].as_str()?.into(),
+                program: message["executable"].as_str()?.into(),
+                is_integration: message["target"]["kind"][0] == "test",
+            })
         };
-        let owner = packages
-            .iter()
-            .find(|(_, package)| Path::new(manifest).starts_with(&package.folder));
-        if let (Some((owner, _)), true) = (owner, message["profile"]["test"] == true) {
-            let name = message["target"]["name"].as_str().unwrap_or_default();
-            tests
-                .entry(owner.clone())
-                .or_default()
-                .push((name.into(), program.into()));
-        }
+        tests.extend(built.iter().filter_map(of_package));
     }
-    Ok(tests)
+    tests.sort_by_key(|tests| tests.is_integration);
+    tests
 }
 
 #[cfg(test)]
@@ -307,6 +330,29 @@ mod tests {
         assert_eq!(of(&["crates/top/src/lib.rs"]), ["top"]);
         assert_eq!(of(&["Cargo.lock"]), ["low", "middle", "other", "top"]);
         assert!(of(&[]).is_empty());
+    }
+
+    #[test]
+    fn unit_tests_come_before_all_others() {
+        let built = |package: &str, kind: &str, is_test: bool| {
+            serde_json::json!({
+                "manifest_path": root().join("crates").join(package).join("Cargo.toml"),
+                "target": {"name": format!("{package} {kind}"), "kind": [kind]},
+                "profile": {"test": is_test},
+                "executable": "program",
+            })
+        };
+        let built = [
+            built("top", "test", true),
+            built("top", "bin", false),
+            built("top", "lib", true),
+            built("other", "lib", true),
+            built("low", "test", true),
+            built("low", "lib", true),
+        ];
+        let tests = tests_in_order(&built, &workspace(), &of(&["crates/low/src/lib.rs"]));
+        let names: Vec<_> = tests.iter().map(|tests| &tests.name).collect();
+        assert_eq!(names, ["low lib", "top lib", "low test", "top test"]);
     }
 
     #[test]

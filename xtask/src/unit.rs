@@ -3,23 +3,31 @@
 use anyhow::{Result, ensure};
 
 use tools::checkout::{CARGO_LIMIT, TESTED, cargo, linting};
-use tools::process::{finish, tail};
+use tools::process::{Finished, finish, tail};
 
 /// Tests at once: many wait for a daemon.
-const THREADS: &str = "6";
+pub const THREADS: &str = "6";
 /// Lines that are shown of what failed.
 const SHOWN_LINES: usize = 120;
 
 /// Runs all tests, also after a failure.
 ///
 /// # Errors
-/// When one fails; the message has what the failed ones printed.
+/// As for [`verdict`].
 pub fn run() -> Result<String> {
     let arguments = ["test", "-q", "--locked", "--no-fail-fast"];
     let mut tests = cargo(&arguments);
     tests.args(TESTED).env("RUST_TEST_THREADS", THREADS);
     // As the programs for the real clients are built: nothing is built twice.
-    let finished = finish(linting(&mut tests), CARGO_LIMIT)?;
+    verdict(&finish(linting(&mut tests), CARGO_LIMIT)?)?;
+    Ok(String::new())
+}
+
+/// What came of tests that ran to their end.
+///
+/// # Errors
+/// When one failed; the message has what the failed ones printed.
+pub fn verdict(finished: &Finished) -> Result<()> {
     let failures = failures(&finished.stdout);
     let shown = if failures.is_empty() {
         finished.text()
@@ -27,11 +35,11 @@ pub fn run() -> Result<String> {
         failures
     };
     ensure!(finished.code == 0, "{}", tail(&shown, SHOWN_LINES));
-    Ok(String::new())
+    Ok(())
 }
 
 /// What libtest says of the tests that failed: their output, then their names.
-pub fn failures(stdout: &str) -> String {
+fn failures(stdout: &str) -> String {
     let mut failed = String::new();
     let mut inside = false;
     for line in stdout.lines() {

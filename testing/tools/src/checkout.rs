@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use crate::process::{command, run, run_within};
+use crate::process::{command, finish, run, run_within, tail};
 
 /// How long a command of cargo may take.
 pub const CARGO_LIMIT: Duration = Duration::from_secs(1800);
@@ -67,6 +67,21 @@ pub fn build_tested() -> Result<PathBuf> {
 /// When something does not compile, or a lint warns.
 pub fn build_linted() -> Result<PathBuf> {
     build_all(linting(&mut cargo(BUILD)))
+}
+
+/// As [`build_linted`], but gives cargo's messages, one for each thing that is built.
+///
+/// # Errors
+/// As for [`build_linted`].
+pub fn linted_artifacts() -> Result<Vec<Value>> {
+    let mut build = cargo(BUILD);
+    build
+        .args(TESTED)
+        .arg("--message-format=json-render-diagnostics");
+    let finished = finish(linting(&mut build), CARGO_LIMIT)?;
+    ensure!(finished.code == 0, "{}", tail(&finished.stderr, 120));
+    let messages = finished.stdout.lines().map(serde_json::from_str);
+    Ok(messages.collect::<Result<_, _>>()?)
 }
 
 /// The tests of the workspace, and with them the programs that are shipped. The simulations are built once, optimized.
