@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -23,6 +22,8 @@ const SHARED: &[&str] = &[
     ".cargo/config.toml",
 ];
 
+/// The exit code of timeout(1).
+const TIME_IS_UP: i32 = 124;
 const FORMAT: &[&str] = &["fmt", "--all", "--check"];
 /// It is no part of the build that has the lints of all others, and its tests take long.
 const SIMULATION: &str = "simulation";
@@ -66,17 +67,36 @@ struct Tests {
 }
 
 impl Tests {
-    /// Runs them in `folder`; `None` when there is not the time.
-    fn run(&self, folder: &Path, deadline: Instant) -> Option<Result<()>> {
-        let left = deadline.checked_duration_since(Instant::now())?;
-        let mut program = Command::new(&self.program);
-        program.args(["-q", "--test-threads", THREADS]);
-        match finish(program.current_dir(folder), left) {
-            Ok(finished) => Some(verdict(&finished)),
-            Err(_) if Instant::now() >= deadline => None,
-            Err(error) => Some(Err(error)),
+    /// Runs them in `folder`, as many as there is time for.
+    fn run(&self, folder: &Path, deadline: Instant) -> Result<Ran> {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.as_secs() == 0 {
+            return Ok(Ran::Part { passed: 0 });
+        }
+        let mut program = command("timeout", ["--foreground", &left.as_secs().to_string()]);
+        program.arg(&self.program).args(["--test-threads", THREADS]);
+        let finished = finish(program.current_dir(folder), left + CARGO_LIMIT)?;
+        match finished.code {
+            TIME_IS_UP => cut_short(&finished.stdout),
+            _ => verdict(&finished).map(|()| Ran::All),
         }
     }
+}
+
+/// How far tests came, of which none failed.
+#[derive(Debug, PartialEq, Eq)]
+enum Ran {
+    All,
+    Part { passed: usize },
+}
+
+/// What came of tests that were ended before libtest summed them up.
+fn cut_short(stdout: &str) -> Result<Ran> {
+    let with = |end| stdout.lines().filter(move |line| line.ends_with(end));
+    let failed: Vec<&str> = with(" ... FAILED").collect();
+    ensure!(failed.is_empty(), "{}", failed.join("\n"));
+    let passed = with(" ... ok").count();
+    Ok(Ran::Part { passed })
 }
 
 /// The names of what has failed.
@@ -131,8 +151,11 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         for tests in tests_in_order(&built.unwrap_or_default(), &packages, &order) {
             let (shown, begun) = (format!("{} {}", tests.package, tests.name), Instant::now());
             match tests.run(&packages[&tests.package].folder, deadline) {
-                Some(result) => drop(failed.note(&shown, begun, result)),
-                None => left_out.push(shown),
+                Ok(Ran::Part { passed: 0 }) => left_out.push(shown),
+                Ok(Ran::Part { passed }) => {
+                    left_out.push(format!("{shown} but for {passed} tests"))
+                }
+                result => drop(failed.note(&shown, begun, result)),
             }
         }
     });
@@ -353,6 +376,14 @@ mod tests {
         let tests = tests_in_order(&built, &workspace(), &of(&["crates/low/src/lib.rs"]));
         let names: Vec<_> = tests.iter().map(|tests| &tests.name).collect();
         assert_eq!(names, ["low lib", "top lib", "low test", "top test"]);
+    }
+
+    #[test]
+    fn a_failure_counts_also_when_the_time_is_up() {
+        let so_far = "\nrunning 4 tests\ntest a ... ok\ntest b ... ok\n";
+        assert_eq!(cut_short(so_far).unwrap(), Ran::Part { passed: 2 });
+        let error = cut_short(&format!("{so_far}test c ... FAILED\n")).unwrap_err();
+        assert_eq!(error.to_string(), "test c ... FAILED");
     }
 
     #[test]
