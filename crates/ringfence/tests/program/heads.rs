@@ -1,7 +1,7 @@
 //! Heads that share the disks of a third daemon: they are killed, frozen and told to switch while a guest writes. What was answered is
 //! there, and keys and reservation are as before.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::common::{Daemon, events, wait_until};
 use bytes::Bytes;
@@ -15,6 +15,8 @@ use tools::daemon::TARGET_NAME;
 const VM: &str = "iqn.2026-11.com.example:vm1";
 const KEY: u64 = 0x1234;
 const BLOCK: u32 = 512;
+/// What a guest works towards and has not come after so long never comes.
+const NEVER: Duration = Duration::from_secs(300);
 
 /// An address that no other test has: a head is there again when it starts anew.
 fn address(number: u8, first_port: u16) -> String {
@@ -149,7 +151,9 @@ impl Guest {
     fn work(&mut self, from: u64, until: impl Fn() -> bool) -> u64 {
         let mut value = from;
         let mut more = 50;
+        let begun = Instant::now();
         while more > 0 {
+            assert!(begun.elapsed() < NEVER, "the guest works in vain");
             value += 1;
             self.write(value % 100, value);
             assert_eq!(self.read(value % 100), value);
