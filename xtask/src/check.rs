@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use tools::checkout::{CARGO_LIMIT, linted_artifacts, metadata, root};
-use tools::process::{self, command, finish, succeeds};
+use tools::process::{self, Late, command, finish, succeeds};
 
-use crate::test::run_cargo;
+use crate::results::{Results, failed};
+use crate::test::{formatted, run_cargo};
 use crate::unit::{THREADS, verdict};
 
 /// Files at the root that every package is built with.
@@ -22,9 +22,6 @@ const SHARED: &[&str] = &[
     ".cargo/config.toml",
 ];
 
-/// The exit code of timeout(1).
-const TIME_IS_UP: i32 = 124;
-const FORMAT: &[&str] = &["fmt", "--all", "--check"];
 /// It is no part of the build that has the lints of all others, and its tests take long.
 const SIMULATION: &str = "simulation";
 const LINT_SIMULATION: &[&str] = &[
@@ -59,26 +56,33 @@ struct Package {
 /// A program with tests.
 struct Tests {
     package: String,
-    /// The name of its target.
+    /// The name of its target, and its kind: `lib`, `bin` or `test`.
     name: String,
+    kind: String,
     program: PathBuf,
-    /// From the folder `tests`: these start daemons and use real disks and sockets.
-    is_integration: bool,
 }
 
 impl Tests {
     /// Runs them in `folder`, as many as there is time for.
     fn run(&self, folder: &Path, deadline: Instant) -> Result<Ran> {
         let left = deadline.saturating_duration_since(Instant::now());
-        if left.as_secs() == 0 {
-            return Ok(Ran::Part { passed: 0 });
+        let mut program = command(&self.program.to_string_lossy(), ["--test-threads", THREADS]);
+        match finish(program.current_dir(folder), left) {
+            Ok(finished) => verdict(&finished).map(|()| Ran::All),
+            Err(error) => cut_short(&error.downcast::<Late>()?.so_far.stdout),
         }
-        let mut program = command("timeout", ["--foreground", &left.as_secs().to_string()]);
-        program.arg(&self.program).args(["--test-threads", THREADS]);
-        let finished = finish(program.current_dir(folder), left + CARGO_LIMIT)?;
-        match finished.code {
-            TIME_IS_UP => cut_short(&finished.stdout),
-            _ => verdict(&finished).map(|()| Ran::All),
+    }
+
+    /// From the folder `tests`: these start daemons and use real disks and sockets.
+    fn is_integration(&self) -> bool {
+        self.kind == "test"
+    }
+
+    /// As a developer knows them.
+    fn shown(&self) -> String {
+        match &*self.kind {
+            "lib" => self.package.clone(),
+            _ => format!("{} {}", self.package, self.name),
         }
     }
 }
@@ -99,25 +103,6 @@ fn cut_short(stdout: &str) -> Result<Ran> {
     Ok(Ran::Part { passed })
 }
 
-/// The names of what has failed.
-#[derive(Default)]
-struct Failed(Mutex<Vec<String>>);
-
-impl Failed {
-    /// Says at once what came of something.
-    fn note<T>(&self, what: &str, begun: Instant, result: Result<T>) -> Option<T> {
-        match &result {
-            Ok(_) => println!("ok     {what:<30} {:>5.1} s", begun.elapsed().as_secs_f32()),
-            Err(error) => {
-                println!("FAILED {what}\n{error:#}");
-                let mut failed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-                failed.push(what.to_owned());
-            }
-        }
-        result.ok()
-    }
-}
-
 /// Checks format, lints, and the tests of what changed and of what depends on it; says what it left out.
 ///
 /// # Errors
@@ -133,48 +118,68 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         words(&order)
     );
     let deadline = start + Duration::from_secs(arguments.seconds);
-    let failed = Failed::default();
-    let mut left_out = Vec::new();
-    std::thread::scope(|scope| {
+    let results = Results::default();
+    let left_out = std::thread::scope(|scope| {
         // Beside the rest, since each is work for one processor.
         scope.spawn(|| {
-            failed.note("fmt", Instant::now(), run_cargo(FORMAT));
+            results.run("fmt", formatted);
             if order.iter().any(|package| package == SIMULATION) {
-                failed.note(
-                    "simulation lints",
-                    Instant::now(),
-                    run_cargo(LINT_SIMULATION),
-                );
+                results.run("lints of sim", || run_cargo(LINT_SIMULATION));
             }
         });
-        let built = failed.note("lints and build", Instant::now(), linted_artifacts());
-        for tests in tests_in_order(&built.unwrap_or_default(), &packages, &order) {
-            let (shown, begun) = (format!("{} {}", tests.package, tests.name), Instant::now());
-            match tests.run(&packages[&tests.package].folder, deadline) {
-                Ok(Ran::Part { passed: 0 }) => left_out.push(shown),
-                Ok(Ran::Part { passed }) => {
-                    left_out.push(format!("{shown} but for {passed} tests"))
-                }
-                result => drop(failed.note(&shown, begun, result)),
-            }
+        let mut built = Vec::new();
+        if !order.is_empty() {
+            results.run("lints, build", || {
+                built = linted_artifacts()?;
+                Ok(String::new())
+            });
         }
+        let mut tests = tests_in_order(&built, &packages, &order);
+        tests.retain(|tests| {
+            let folder = &packages[&tests.package].folder;
+            is_left_out(&results, tests, folder, deadline)
+        });
+        tests
     });
-    let failed = failed
-        .0
-        .into_inner()
-        .unwrap_or_else(PoisonError::into_inner);
     if !left_out.is_empty() {
-        println!("left out for want of time: {}", left_out.join(", "));
+        let names: Vec<String> = left_out.iter().map(Tests::shown).collect();
+        println!("left out for want of time: {}", names.join(", "));
     }
     println!(
         "left out always: simulations, fuzzing, real clients and guests; cargo xtask test has them"
     );
+    let outcomes = results.outcomes();
+    let failed = failed(&outcomes);
     ensure!(failed.is_empty(), "failed: {}", failed.join(", "));
-    println!(
-        "sound as far as this tells, {:.0} s",
-        start.elapsed().as_secs_f32()
-    );
+    let seconds = start.elapsed().as_secs_f32();
+    println!("{}, {seconds:.0} s", conclusion(&left_out));
     Ok(())
+}
+
+/// Runs them if there is time; gives whether that was too short for some.
+fn is_left_out(results: &Results, tests: &Tests, folder: &Path, deadline: Instant) -> bool {
+    if Instant::now() >= deadline {
+        return true;
+    }
+    let mut is_cut = false;
+    results.run(&tests.shown(), || match tests.run(folder, deadline)? {
+        Ran::All => Ok(String::new()),
+        Ran::Part { passed } => {
+            is_cut = true;
+            Ok(format!("the time was up after {passed} tests"))
+        }
+    });
+    is_cut
+}
+
+/// What can be said of a change when nothing failed.
+fn conclusion(left_out: &[Tests]) -> &'static str {
+    match left_out.iter().all(Tests::is_integration) {
+        true => "sound: format, lints and the unit tests that it can break",
+        false => {
+            "nothing failed, but unit tests were left out; run it again, or with more --seconds"
+        }
+    }
 }
 
 fn words(packages: &[String]) -> String {
@@ -312,12 +317,12 @@ fn tests_in_order(
                 package: package.clone(),
                 name: message["target"]["name"].as_str()?.into(),
                 program: message["executable"].as_str()?.into(),
-                is_integration: message["target"]["kind"][0] == "test",
+                kind: message["target"]["kind"][0].as_str()?.into(),
             })
         };
         tests.extend(built.iter().filter_map(of_package));
     }
-    tests.sort_by_key(|tests| tests.is_integration);
+    tests.sort_by_key(Tests::is_integration);
     tests
 }
 
@@ -376,6 +381,8 @@ mod tests {
         let tests = tests_in_order(&built, &workspace(), &of(&["crates/low/src/lib.rs"]));
         let names: Vec<_> = tests.iter().map(|tests| &tests.name).collect();
         assert_eq!(names, ["low lib", "top lib", "low test", "top test"]);
+        assert!(conclusion(&tests[2..]).starts_with("sound"));
+        assert!(conclusion(&tests[1..]).contains("unit tests were left out"));
     }
 
     #[test]

@@ -4,6 +4,7 @@ mod check;
 mod demo;
 mod fuzz;
 mod package;
+mod results;
 mod sim;
 mod test;
 mod unit;

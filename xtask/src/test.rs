@@ -11,6 +11,7 @@ use tools::guest_image::Image;
 use tools::packages::ensure_installed;
 use tools::process::{command, finish, run_within, tail};
 
+use crate::results::{Results, failed};
 use crate::{demo, fuzz, sim, unit};
 
 /// Steps with real clients that run at the same time: they mostly wait.
@@ -87,11 +88,7 @@ fn cargo_steps<'a>(seed: Option<u64>) -> Vec<Step<'a>> {
         is_long: matches!(name, "fuzz" | "demo"),
     };
     vec![
-        step(
-            "fmt",
-            "the code is formatted",
-            Box::new(|| run_cargo(&["fmt", "--all", "--check"])),
-        ),
+        step("fmt", "the code is formatted", Box::new(formatted)),
         step(
             "sim",
             "the volume manager on simulated disks: histories that once broke something, and some more",
@@ -128,41 +125,20 @@ fn packages() -> Result<String> {
     ensure_installed(PACKAGES)
 }
 
+/// Whether all code is formatted.
+///
+/// # Errors
+/// When it is not; the message has the differences.
+pub fn formatted() -> Result<String> {
+    run_cargo(&["fmt", "--all", "--check"])
+}
+
 /// Runs a command of cargo that must succeed.
 ///
 /// # Errors
 /// When it does not; the message has what it said.
 pub fn run_cargo(args: &[&str]) -> Result<String> {
     run_within(&mut cargo(args), CARGO_LIMIT).map(|_| String::new())
-}
-
-/// Results as they come.
-#[derive(Default)]
-struct Results {
-    passed: u32,
-    failed: Vec<String>,
-    times: Vec<(String, Duration)>,
-}
-
-/// Runs one step and notes what came of it.
-fn run_step(results: &Mutex<Results>, name: &str, work: &dyn Fn() -> Result<String>) -> bool {
-    let start = Instant::now();
-    let result = work();
-    let time = start.elapsed();
-    let mut results = results.lock().unwrap_or_else(PoisonError::into_inner);
-    results.times.push((name.to_owned(), time));
-    let seconds = time.as_secs_f32();
-    match &result {
-        Ok(words) => {
-            results.passed += 1;
-            println!("ok     {name:<14} {seconds:>6.1} s  {words}");
-        }
-        Err(error) => {
-            results.failed.push(name.to_owned());
-            println!("FAILED {name:<14} {seconds:>6.1} s\n{error:#}\n");
-        }
-    }
-    result.is_ok()
 }
 
 /// Runs the steps and prints `N passed, N failed` as the last line.
@@ -208,7 +184,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         .unwrap_or_else(|| clock.as_secs() ^ u64::from(clock.subsec_nanos()));
     println!("seed {seed}");
     let start = Instant::now();
-    let results = Mutex::new(Results::default());
+    let results = Results::default();
     let (long_steps, cargo_steps) = cargo_steps.into_iter().partition(|step| step.is_long);
     let (cargo_steps, long_steps) = (queue(cargo_steps), queue(long_steps));
     let work = |queue: &Mutex<VecDeque<Step>>| {
@@ -219,7 +195,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
                 .pop_front();
             let Some(step) = step else { break };
             println!("...... {:<14} {}", step.name, step.about);
-            run_step(&results, step.name, &step.work);
+            results.run(step.name, &step.work);
         }
     };
     // The programs for the steps with real clients are built beside the others: much of that is one compiler at work. What both need
@@ -244,20 +220,20 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     });
     // Emulated guests need all processors.
     work(&long_steps);
-    let mut results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
-    results
-        .times
-        .sort_by_key(|(_, time)| std::cmp::Reverse(*time));
+    let mut outcomes = results.outcomes();
+    outcomes.sort_by_key(|outcome| std::cmp::Reverse(outcome.time));
     println!("\nThe time of each step, of which some ran beside others:");
-    for (name, time) in &results.times {
-        println!("{name:<14} {:>6.0} s", time.as_secs_f32());
+    for outcome in &outcomes {
+        println!("{:<14} {:>6.0} s", outcome.name, outcome.time.as_secs_f32());
     }
     println!("{:<14} {:>6.0} s", "all", start.elapsed().as_secs_f32());
-    if !results.failed.is_empty() {
-        println!("failed: {}", results.failed.join(", "));
+    let failed = failed(&outcomes);
+    if !failed.is_empty() {
+        println!("failed: {}", failed.join(", "));
     }
-    println!("{} passed, {} failed", results.passed, results.failed.len());
-    if !results.failed.is_empty() {
+    let passed = outcomes.len() - failed.len();
+    println!("{passed} passed, {} failed", failed.len());
+    if !failed.is_empty() {
         std::process::exit(1);
     }
     Ok(())
@@ -265,32 +241,28 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
 /// Builds what the steps with real clients need, with all tests and lints, and gives these.
 fn client_steps<'a>(
-    results: &Mutex<Results>,
+    results: &Results,
     clients: Vec<Client>,
     seed: u64,
     arguments: &'a Arguments,
 ) -> Vec<Step<'a>> {
-    let programs = Mutex::new(PathBuf::new());
+    let mut programs = PathBuf::new();
     let able = std::thread::scope(|scope| {
         let has_guests = clients.iter().any(|client| client.name == "guests");
         let packages = scope.spawn(move || {
-            let installed = run_step(results, "packages", &packages);
+            let installed = results.run("packages", packages);
             if installed && has_guests {
                 // Now, or the longest step would begin with it.
-                run_step(results, "image", &|| Image::obtain().map(|_| String::new()));
+                results.run("image", || Image::obtain().map(|_| String::new()));
             }
             installed
         });
-        let built = run_step(results, "build", &|| {
-            let folder = build_linted()?;
-            *programs.lock().unwrap_or_else(PoisonError::into_inner) = folder;
+        let built = results.run("build", || {
+            programs = build_linted()?;
             Ok(String::new())
         });
         matches!(packages.join(), Ok(true)) && built
     });
-    let programs = programs
-        .into_inner()
-        .unwrap_or_else(PoisonError::into_inner);
     let step = |known: Client| {
         let programs = programs.clone();
         let work: Work = Box::new(move || {

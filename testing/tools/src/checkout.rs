@@ -58,7 +58,8 @@ pub fn target_folder() -> Result<PathBuf> {
 /// # Errors
 /// When something does not compile.
 pub fn build_tested() -> Result<PathBuf> {
-    build_all(&mut cargo(BUILD))
+    build_all(&mut cargo(BUILD))?;
+    programs()
 }
 
 /// The same with [`linting`].
@@ -66,7 +67,8 @@ pub fn build_tested() -> Result<PathBuf> {
 /// # Errors
 /// When something does not compile, or a lint warns.
 pub fn build_linted() -> Result<PathBuf> {
-    build_all(linting(&mut cargo(BUILD)))
+    linted_artifacts()?;
+    programs()
 }
 
 /// As [`build_linted`], but gives cargo's messages, one for each thing that is built.
@@ -74,14 +76,7 @@ pub fn build_linted() -> Result<PathBuf> {
 /// # Errors
 /// As for [`build_linted`].
 pub fn linted_artifacts() -> Result<Vec<Value>> {
-    let mut build = cargo(BUILD);
-    build
-        .args(TESTED)
-        .arg("--message-format=json-render-diagnostics");
-    let finished = finish(linting(&mut build), CARGO_LIMIT)?;
-    ensure!(finished.code == 0, "{}", tail(&finished.stderr, 120));
-    let messages = finished.stdout.lines().map(serde_json::from_str);
-    Ok(messages.collect::<Result<_, _>>()?)
+    build_all(linting(&mut cargo(BUILD)))
 }
 
 /// The tests of the workspace, and with them the programs that are shipped. The simulations are built once, optimized.
@@ -89,9 +84,18 @@ pub const TESTED: &[&str] = &["--workspace", "--exclude=simulation", "--tests"];
 
 const BUILD: &[&str] = &["build", "-q", "--locked", "--bin=e2e"];
 
-fn build_all(build: &mut Command) -> Result<PathBuf> {
+fn build_all(build: &mut Command) -> Result<Vec<Value>> {
     // With the tests, so that `cargo test` finds everything made: alone the programs would be built of other parts.
-    run_within(build.args(TESTED), CARGO_LIMIT)?;
+    build.args(TESTED);
+    build.arg("--message-format=json-render-diagnostics");
+    let finished = finish(build, CARGO_LIMIT)?;
+    // Not with its standard output, which is for programs.
+    ensure!(finished.code == 0, "{}", tail(&finished.stderr, 120));
+    let messages = finished.stdout.lines().map(serde_json::from_str);
+    Ok(messages.collect::<Result<_, _>>()?)
+}
+
+fn programs() -> Result<PathBuf> {
     Ok(target_folder()?.join("debug"))
 }
 

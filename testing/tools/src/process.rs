@@ -2,9 +2,10 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::Read;
+use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -50,10 +51,29 @@ impl Finished {
     }
 }
 
+/// The error of a command that was killed at its limit, with what it had printed by then.
+#[derive(Debug)]
+pub struct Late {
+    shown: String,
+    limit: Duration,
+    /// Its output so far.
+    pub so_far: Finished,
+}
+
+impl std::fmt::Display for Late {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (shown, seconds) = (&self.shown, self.limit.as_secs());
+        let said = tail(&self.so_far.text(), 60);
+        write!(f, "{shown} did not finish within {seconds} s:\n{said}")
+    }
+}
+
+impl std::error::Error for Late {}
+
 /// Runs a command to its end, whatever its exit code.
 ///
 /// # Errors
-/// When the program cannot be started or runs longer than `limit`.
+/// When the program cannot be started; [`Late`] when it runs longer than `limit`.
 pub fn finish(command: &mut Command, limit: Duration) -> Result<Finished> {
     let shown = show(command);
     let mut child = command
@@ -62,21 +82,23 @@ pub fn finish(command: &mut Command, limit: Duration) -> Result<Finished> {
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("cannot run {shown}"))?;
-    let stdout = drain(child.stdout.take());
-    let stderr = drain(child.stderr.take());
-    let ended = wait(&mut child, limit)?;
-    let Some(status) = ended else {
-        child.kill()?;
-        child.wait()?;
-        bail!("{shown} did not finish within {} s", limit.as_secs());
-    };
-    let join = |thread: std::thread::JoinHandle<Vec<u8>>| {
-        String::from_utf8_lossy(&thread.join().unwrap_or_default()).into_owned()
-    };
-    Ok(Finished {
+    let stdout = Drain::of(child.stdout.take());
+    let stderr = Drain::of(child.stderr.take());
+    let finished = |status, patience| Finished {
         code: exit_code(status),
-        stdout: join(stdout),
-        stderr: join(stderr),
+        stdout: stdout.text(patience),
+        stderr: stderr.text(patience),
+    };
+    if let Some(status) = wait(&mut child, limit)? {
+        return Ok(finished(status, Duration::MAX));
+    }
+    child.kill()?;
+    // What it has started may keep the pipes open for ever.
+    let so_far = finished(child.wait()?, Duration::from_secs(1));
+    bail!(Late {
+        shown,
+        limit,
+        so_far
     })
 }
 
@@ -271,15 +293,37 @@ fn wait(child: &mut Child, limit: Duration) -> Result<Option<std::process::ExitS
     }
 }
 
-fn drain(stream: Option<impl Read + Send + 'static>) -> std::thread::JoinHandle<Vec<u8>> {
-    std::thread::spawn(move || {
-        let mut bytes = Vec::new();
-        if let Some(mut stream) = stream {
-            // What was read before an error is still worth showing.
-            let _ = stream.read_to_end(&mut bytes);
-        }
-        bytes
-    })
+/// What comes out of a pipe, read by a thread of its own.
+struct Drain(mpsc::Receiver<Vec<u8>>);
+
+impl Drain {
+    fn of(stream: Option<impl Read + Send + 'static>) -> Self {
+        let (sender, pieces) = mpsc::channel();
+        std::thread::spawn(move || {
+            let Some(mut stream) = stream else { return };
+            let mut piece = vec![0; 1 << 16];
+            loop {
+                match stream.read(&mut piece) {
+                    Ok(length @ 1..) if sender.send(piece[..length].to_vec()).is_ok() => {}
+                    Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                    // What was read before an error is still worth showing.
+                    _ => return,
+                }
+            }
+        });
+        Self(pieces)
+    }
+
+    /// All until the pipe is closed, or as much as has come after `patience`.
+    fn text(&self, patience: Duration) -> String {
+        let start = Instant::now();
+        let next = || {
+            let left = patience.checked_sub(start.elapsed())?;
+            self.0.recv_timeout(left).ok()
+        };
+        let pieces: Vec<_> = std::iter::from_fn(next).collect();
+        String::from_utf8_lossy(&pieces.concat()).into_owned()
+    }
 }
 
 fn exit_code(status: std::process::ExitStatus) -> i32 {
@@ -326,7 +370,23 @@ mod tests {
         let late = finish(&mut command("sleep", ["600"]), Duration::from_millis(50));
         assert_eq!(
             late.unwrap_err().to_string(),
-            "sleep 600 did not finish within 0 s"
+            "sleep 600 did not finish within 0 s:\n"
         );
+    }
+
+    #[test]
+    fn what_a_program_said_before_its_limit_is_kept() {
+        // Its child keeps the pipes open until the folder is gone.
+        let folder = tempfile::tempdir().unwrap();
+        let script = r#"echo said; (while [ -d "$0" ]; do sleep 0.1; done) & : > "$0/begun"; wait"#;
+        let mut hangs = command("sh", ["-c", script]);
+        hangs.arg(folder.path());
+        // On a busy machine it may be killed before it has begun.
+        let late = wait_for("a program that begins", Duration::from_secs(600), || {
+            let late = finish(&mut hangs, Duration::from_millis(300)).unwrap_err();
+            folder.path().join("begun").exists().then_some(late)
+        });
+        let late: Late = late.unwrap().downcast().unwrap();
+        assert_eq!(late.so_far.stdout, "said\n");
     }
 }
