@@ -17,6 +17,12 @@ pub fn seeds(all: Range<u64>, few: u64) -> Range<u64> {
     all
 }
 
+/// How many random tries a test makes where it has no seeds to count: `few`, and `all` in the long runs, as for [`seeds`].
+pub fn tries(all: u32, few: u32) -> u32 {
+    let tries = seeds(0..all.into(), few.into());
+    u32::try_from(tries.end).unwrap_or(all)
+}
+
 /// SplitMix64 (Steele, Lea and Flood, 2014): its whole state is one number, the same everywhere.
 #[derive(Clone, Debug)]
 pub struct Random(u64);

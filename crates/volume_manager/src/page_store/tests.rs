@@ -117,7 +117,7 @@ fn a_crash_at_any_point_leaves_the_last_or_the_next_commit() {
             }
         });
         let mut points = 0;
-        world.crashes(6, 1, |crash| {
+        world.crashes(::random::tries(6, 2), 1, |crash| {
             points += 1;
             let acknowledged = crash.mark.unwrap_or(0) as usize;
             let world = world.with_images(crash.images);

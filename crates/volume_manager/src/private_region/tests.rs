@@ -157,7 +157,7 @@ fn a_crash_in_any_command_leaves_the_last_acknowledged_state_or_the_one_in_fligh
         let has_names =
             |state: &&State| state.identity == Identity::Initiator && !state.registrants.is_empty();
         by_name += states.iter().filter(has_names).count();
-        world.crashes(3, seed, |crash| {
+        world.crashes(::random::tries(3, 1), seed, |crash| {
             points += 1;
             let acknowledged = crash.mark.unwrap_or(0) as usize;
             let world = world.with_images(crash.images);

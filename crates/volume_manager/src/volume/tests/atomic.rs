@@ -27,7 +27,7 @@ fn after_a_power_cut_an_atomic_write_is_there_whole_or_not_at_all() {
         });
         drop(pool);
         let mut in_flight = 0;
-        world.crashes(6, 5, |crash| {
+        world.crashes(random::tries(6, 2), 5, |crash| {
             let acknowledged = crash.mark.unwrap_or(1) as u8;
             let world = world.with_images(crash.images);
             block_on(async {
@@ -140,7 +140,7 @@ fn an_intent_that_stays_comes_to_its_end_without_a_restart() {
         });
         drop(pool);
         let mut points = [0; 4];
-        world.crashes(7, 3, |crash| {
+        world.crashes(random::tries(7, 1), 3, |crash| {
             let mark = crash.mark.unwrap_or(0) as usize;
             points[mark] += 1;
             let world = world.with_images(crash.images);

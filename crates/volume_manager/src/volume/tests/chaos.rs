@@ -302,7 +302,7 @@ fn history(seed: u64, rounds: u32) -> (u32, u32) {
 #[test]
 fn nothing_acknowledged_is_lost_and_reads_are_stable() {
     let (mut done, mut errors) = (0, 0);
-    let seeds = random::seeds(0..400, 12);
+    let seeds = random::seeds(0..400, 4);
     for seed in seeds.clone().chain([1266]) {
         let result = std::panic::catch_unwind(|| history(seed, 4));
         let (d, e) = result.unwrap_or_else(|_| panic!("seed {seed}"));
