@@ -44,6 +44,7 @@ pub struct Volumes {
 impl Simulation for Volumes {
     type Summary = Summary;
 
+    #[inline] // or the build of the unit tests has to optimize all that this calls
     fn run(&self, seed: u64) -> Result<Summary, Failure> {
         run(seed, self.plant)
     }
