@@ -34,6 +34,9 @@ pub struct Arguments {
     /// Run those that take long, too: the release build, and everything with emulated guests. Two hours and more
     #[arg(long, conflicts_with = "only")]
     long: bool,
+    /// Run this long step too, beside the others (repeat the option for several)
+    #[arg(long, value_name = "STEP", conflicts_with_all = ["only", "long"])]
+    with: Vec<String>,
     /// Show the steps and end
     #[arg(long)]
     list: bool,
@@ -46,6 +49,18 @@ pub struct Arguments {
     /// Another target in the place of ringfence, for the steps that can do with it: libiscsi, qemu, guests
     #[arg(long, value_parser = ["ringfence", "tgt"], default_value = "ringfence")]
     target: String,
+}
+
+impl Arguments {
+    /// Whether the step is to be run; one that `--with` names counts as short then.
+    fn choose(&self, name: &str, is_long: &mut bool) -> bool {
+        let is_in = |names: &[String]| names.iter().any(|asked| asked == name);
+        *is_long &= !is_in(&self.with);
+        match self.only.is_empty() {
+            true => !*is_long || self.long,
+            false => is_in(&self.only),
+        }
+    }
 }
 
 /// What a step does; the words that it returns are shown beside its result.
@@ -165,18 +180,15 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if let Some(unknown) = arguments
         .only
         .iter()
-        .find(|only| known.iter().all(|(name, ..)| name != only))
+        .chain(&arguments.with)
+        .find(|asked| known.iter().all(|(name, ..)| name != asked))
     {
         bail!("no step is called {unknown}; see --list");
     }
-    let chosen = |name: &str, is_long: bool| match arguments.only.is_empty() {
-        true => !is_long || arguments.long,
-        false => arguments.only.iter().any(|only| only == name),
-    };
     let mut cargo_steps = cargo_steps;
-    cargo_steps.retain(|step| chosen(step.name, step.is_long));
+    cargo_steps.retain_mut(|step| arguments.choose(step.name, &mut step.is_long));
     let mut clients = clients;
-    clients.retain(|client| chosen(client.name, client.is_long));
+    clients.retain_mut(|client| arguments.choose(client.name, &mut client.is_long));
 
     let clock = SystemTime::now().duration_since(UNIX_EPOCH)?;
     let seed = arguments
@@ -304,4 +316,33 @@ fn client(programs: &Path, known: Client, seed: u64, arguments: &Arguments) -> R
     );
     let words = finished.stdout.lines().next_back();
     Ok(words.unwrap_or_default().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        arguments: Arguments,
+    }
+
+    /// Of the long step `guests`: whether it is run, and whether alone.
+    fn guests(options: &[&str]) -> (bool, bool) {
+        let line = Line::parse_from(["test"].iter().chain(options));
+        let mut is_long = true;
+        (line.arguments.choose("guests", &mut is_long), is_long)
+    }
+
+    #[test]
+    fn a_long_step_is_run_when_it_is_asked_for() {
+        assert_eq!(guests(&[]), (false, true));
+        assert_eq!(guests(&["--with", "fuzz"]), (false, true));
+        assert_eq!(guests(&["--with", "guests"]), (true, false));
+        assert_eq!(guests(&["--only", "guests"]), (true, true));
+        assert_eq!(guests(&["--long"]), (true, true));
+    }
 }
