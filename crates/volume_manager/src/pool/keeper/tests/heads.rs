@@ -523,6 +523,26 @@ fn a_disk_that_is_being_added_is_taken_and_let_go_with_the_others() {
 }
 
 #[test]
+fn a_disk_that_comes_back_during_a_join_is_taken_with_the_others() {
+    let world = SimWorld::seeded(7);
+    world.run(async {
+        prepare(&world).await;
+        let pool = Pool::open_as(sources(&world), machine(1), world.clock()).await;
+        let pool = Arc::new(pool.unwrap());
+        pool.device_fail("d2").await.unwrap();
+        let slow = Fault::new(Effect::Hang(Some(Duration::from_secs(5))));
+        world.inject(0, slow.once());
+        let coming = async {
+            world.clock().sleep(Duration::from_secs(1)).await;
+            pool.device_online("d2", source(&world, 2)).await.unwrap();
+        };
+        let (shared, ()) = futures_lite::future::zip(pool.share(1), coming).await;
+        shared.unwrap();
+        assert!(world.device(2).is_taken_with(1).await.unwrap());
+    });
+}
+
+#[test]
 fn a_pool_with_a_disk_that_never_answers_stays_as_it_was() {
     let world = SimWorld::seeded(5);
     world.run(async {
