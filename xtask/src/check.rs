@@ -32,6 +32,7 @@ const LINT_SIMULATION: &[&str] = &[
     "--locked",
     "--",
     "-Dwarnings",
+    "--no-deps",
 ];
 
 /// Arguments of `cargo xtask check`.
