@@ -237,8 +237,12 @@ pub(super) struct Client {
 
 fn filled(number: u64) -> bytes::Bytes {
     let mut data = aligned_buffer(BLOCK as usize);
-    data.copy_from_slice(&number.to_le_bytes().repeat(BLOCK as usize / 8));
+    fill(&mut data, number);
     data.freeze()
+}
+
+fn fill(block: &mut [u8], number: u64) {
+    block.copy_from_slice(&number.to_le_bytes().repeat(BLOCK as usize / 8));
 }
 
 fn number_of(data: &[u8]) -> u64 {
@@ -363,7 +367,7 @@ impl Client {
                 .chunks_exact_mut(BLOCK as usize)
                 .map(|block| {
                     let number = self.model.borrow_mut().order();
-                    block.copy_from_slice(&filled(number));
+                    fill(block, number);
                     number
                 })
                 .collect();

@@ -29,6 +29,20 @@ async fn view(pool: &Pool<SimDevice>) -> View {
     (devices, volumes)
 }
 
+/// In pieces that stay in the processor's cache.
+async fn is_blank(volume: &Volume<SimDevice>) -> bool {
+    let mut buf = aligned_buffer(256 << 10);
+    for at in (0..volume.size_bytes()).step_by(buf.len()) {
+        let result;
+        (result, buf) = volume.read(at, buf).await;
+        result.unwrap();
+        if !is_all(&buf, 0) {
+            return false;
+        }
+    }
+    true
+}
+
 #[test]
 fn a_crash_in_any_operation_leaves_the_pool_before_or_after_it() {
     let world = world(&[32, 32, 32]);
@@ -84,14 +98,13 @@ fn a_crash_in_any_operation_leaves_the_pool_before_or_after_it() {
             for volume in pool.volumes() {
                 assert_eq!(volume.fault(), None);
                 if volume.record().name != "old" {
-                    let content = read(&volume, 0, volume.size_bytes() as usize).await;
-                    assert!(is_all(&content, 0), "old data shines through");
+                    assert!(is_blank(&volume).await, "old data shines through");
                 }
             }
             // Where a deletion was cut off before it gave the space back, the next volume still reads zeroes.
             if acknowledged == 0 && found != views[0] {
                 let probe = pool.volume_create(request("probe", 20)).await.unwrap();
-                assert!(read(&probe, 0, 20 << 20).await == vec![0; 20 << 20]);
+                assert!(is_blank(&probe).await);
                 probes += 1;
             }
             // And it works on.

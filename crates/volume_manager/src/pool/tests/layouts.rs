@@ -215,7 +215,7 @@ fn copies_grow_where_the_others_leave_them_room() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(16))]
+    #![proptest_config(ProptestConfig::with_cases(random::tries(16, 8)))]
     #[test]
     fn layouts_keep_their_rules(ops in prop::collection::vec(op(), 1..24)) {
         let world = world(&[40, 32, 48, 32, 24]);

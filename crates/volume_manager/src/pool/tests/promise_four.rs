@@ -56,7 +56,7 @@ fn names(choice: u8) -> Vec<String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(ProptestConfig::with_cases(random::tries(24, 10)))]
     #[test]
     fn every_byte_of_every_disk_has_at_most_one_owner(ops in prop::collection::vec(op(), 1..14), probe: u64) {
         let world = world(&[32, 48]);

@@ -443,7 +443,7 @@ fn of_two_witnesses_one_stays() {
 
 #[test]
 fn one_device_after_the_other_fails_and_comes_back() {
-    for seed in 30..33 {
+    for seed in random::seeds(30..33, 1) {
         let world = SimWorld::seeded(seed);
         world.run(async {
             let (pool, events) = pool(&world, &[64; 4]).await;

@@ -15,7 +15,7 @@ fn a_volume_takes_writes_again_after_an_atomic_write_that_failed() {
                 let on = &["d0", "d1"][..mirrors];
                 let request = CreateVolume {
                     keys_on: names(&["d3"]),
-                    ..request("v", 8, mirrors, on)
+                    ..request("v", 2, mirrors, on)
                 };
                 let volume = pool.volume_create(request).await.unwrap();
                 let client = Client::new(&volume);

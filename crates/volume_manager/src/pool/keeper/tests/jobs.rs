@@ -64,7 +64,7 @@ fn mirrors_are_added_and_removed_under_load() {
 
 #[test]
 fn a_volume_migrates_with_its_keys_to_another_layout_under_load() {
-    for seed in 110..114 {
+    for seed in random::seeds(110..114, 2) {
         let world = SimWorld::seeded(seed);
         world.run(async {
             let (pool, events) = pool(&world, &[64; 7]).await;

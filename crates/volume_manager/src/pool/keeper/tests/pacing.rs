@@ -7,6 +7,15 @@ fn is_done(event: &PoolEvent) -> bool {
     matches!(event, PoolEvent::JobDone { .. })
 }
 
+/// Gives a job something to copy.
+async fn without_holes(volume: &Volume<SimDevice>) {
+    let data = bytes::Bytes::from(vec![1; MIB as usize]);
+    for at in (0..volume.size_bytes()).step_by(data.len()) {
+        volume.write(at, data.clone()).await.unwrap();
+    }
+    volume.flush().await.unwrap();
+}
+
 /// Clients of another volume on the same disk feel a copy as much as those of the volume itself.
 #[test]
 fn a_copy_gives_way_to_clients_of_other_volumes_on_its_disks() {
@@ -19,7 +28,7 @@ fn a_copy_gives_way_to_clients_of_other_volumes_on_its_disks() {
                 .volume_create(request("v", 64, 1, &["d0"]))
                 .await
                 .unwrap();
-            Client::new(&volume).fill().await;
+            without_holes(&volume).await;
             let on = &["d0", "d2"][..mirrors.max(1)];
             let other = pool
                 .volume_create(request("w", 4, on.len(), on))
@@ -52,7 +61,7 @@ fn volumes_that_leave_a_device_share_the_rate() {
                 .volume_create(request(name, 16, 1, &["d0"]))
                 .await
                 .unwrap();
-            Client::new(&volume).fill().await;
+            without_holes(&volume).await;
         }
         let done = async || -> u64 { pool.jobs().await.iter().map(|job| job.done_bytes).sum() };
         let rate = Some(2 * MIB);
