@@ -304,7 +304,7 @@ fn history(seed: u64, seen: &mut Seen) {
 fn lives_of_a_store() {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let first: u64 = number("RINGFENCE_SEED").unwrap_or(1);
-    let count: u64 = number("RINGFENCE_SEEDS").unwrap_or_else(|| ::random::tries(400, 80).into());
+    let count: u64 = number("RINGFENCE_SEEDS").unwrap_or(400);
     let mut seen = Seen::default();
     for seed in first..first + count {
         let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
