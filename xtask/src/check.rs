@@ -146,9 +146,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         let names: Vec<String> = left_out.iter().map(Tests::shown).collect();
         println!("left out for want of time: {}", names.join(", "));
     }
-    println!(
-        "left out always: simulations, fuzzing, real clients and guests; cargo xtask test has them"
-    );
+    println!("left out always: simulations and real clients; cargo xtask test has them");
     let outcomes = results.outcomes();
     let failed = failed(&outcomes);
     ensure!(failed.is_empty(), "failed: {}", failed.join(", "));
