@@ -65,6 +65,11 @@ impl<D: BlockDevice> Pool<D> {
     /// [`PoolError`]; there is no such volume then.
     pub async fn volume_create(&self, request: CreateVolume) -> Result<Arc<Volume<D>>, PoolError> {
         check_request(&request)?;
+        self.with_room(async || self.create(request.clone()).await)
+            .await
+    }
+
+    async fn create(&self, request: CreateVolume) -> Result<Arc<Volume<D>>, PoolError> {
         let name = request.name.clone();
         let mut inner = self.settled().await?;
         let (wanted, given) = (request.lun, request.identity.clone());

@@ -64,7 +64,8 @@ impl<D: BlockDevice> Pool<D> {
         let uuid = self.volume(name)?.uuid();
         let _alone = Alone::of(&self.growing, uuid)
             .ok_or_else(|| PoolError::Growing { name: name.into() })?;
-        self.grow_alone(name, size_bytes).await
+        self.with_room(async || self.grow_alone(name, size_bytes).await)
+            .await
     }
 
     async fn grow_alone(&self, name: &str, size_bytes: u64) -> Result<(), PoolError> {

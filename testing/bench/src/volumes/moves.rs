@@ -201,11 +201,9 @@ impl World {
         if show["job"].is_null() {
             eprintln!("the migration was over before the load: the figure is too good");
         }
-        // The next one needs the room, which comes back a moment after the job has gone.
-        let left = ["device", "show", DEVICES[self.on]];
-        wait_for("the room that the migration leaves", LIMIT, || {
-            let free_bytes = self.daemon.cli_json(&left).ok()?["free_bytes"].as_u64()?;
-            (free_bytes > SIZE_MIB << 20).then_some(())
+        wait_for("the end of the migration", LIMIT, || {
+            let volume = self.daemon.cli_json(&["volume", "show", "moves"]).ok()?;
+            volume["job"].is_null().then_some(())
         })?;
         self.on = 1 - self.on;
         Ok((during, without))

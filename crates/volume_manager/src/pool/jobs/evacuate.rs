@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::moved::moved_ranges;
 use super::plexes::{devices_of, new_job};
 use super::progress::text_of;
-use super::start::{Draft, begin_anew_when_changed};
+use super::start::Draft;
 use super::{JobError, JobInfo};
 use crate::config::{Change, DeviceRole, JobKind, Plex, VolumeRecord};
 use crate::pool::keeper::stale_in;
@@ -81,7 +81,8 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     async fn move_away(&self, way: Move, rate: Option<u64>) -> Result<Vec<JobInfo>, PoolError> {
-        begin_anew_when_changed(async || self.begin_moves(way, rate).await).await
+        self.begin_anew_when_changed(async || self.begin_moves(way, rate).await)
+            .await
     }
 
     async fn begin_moves(&self, way: Move, rate: Option<u64>) -> Result<Vec<JobInfo>, PoolError> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use uuid::Uuid;
 
-use super::start::{Draft, begin_anew_when_changed};
+use super::start::Draft;
 use super::{JobError, JobInfo, Migrate, WhichPlex};
 use crate::config::{
     Config, DeviceRole, Job, JobKind, KeysReplica, Plex, PlexLayout, VolumeRecord,
@@ -63,7 +63,8 @@ impl<D: BlockDevice> Pool<D> {
         on: &[String],
         rate: Option<u64>,
     ) -> Result<JobInfo, PoolError> {
-        begin_anew_when_changed(async || self.begin_mirror(volume, on, rate).await).await
+        self.begin_anew_when_changed(async || self.begin_mirror(volume, on, rate).await)
+            .await
     }
 
     async fn begin_mirror(
@@ -113,7 +114,8 @@ impl<D: BlockDevice> Pool<D> {
         volume: &str,
         request: Migrate,
     ) -> Result<JobInfo, PoolError> {
-        begin_anew_when_changed(async || self.begin_migration(volume, &request).await).await
+        self.begin_anew_when_changed(async || self.begin_migration(volume, &request).await)
+            .await
     }
 
     async fn begin_migration(&self, volume: &str, request: &Migrate) -> Result<JobInfo, PoolError> {

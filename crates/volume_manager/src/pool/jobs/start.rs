@@ -45,25 +45,6 @@ impl Draft {
 /// How often a job is drafted anew: what changes a volume beside it does so now and then, and never for long.
 const DRAFTS: usize = 10;
 
-/// Begins a job; anew from the volumes as they are then, when they have changed between the drafting and the commit. Copies of
-/// keys come and go by themselves, and after a failure of devices a volume is served through another object.
-///
-/// # Errors
-/// Those of `begin`.
-pub(super) async fn begin_anew_when_changed<T>(
-    begin: impl AsyncFn() -> Result<T, PoolError>,
-) -> Result<T, PoolError> {
-    for _ in 1..DRAFTS {
-        match begin().await {
-            Err(PoolError::Job(JobError::Changed { volume })) => {
-                tracing::debug!(volume, "it has changed since its job was drafted");
-            }
-            begun => return begun,
-        }
-    }
-    begin().await
-}
-
 /// What must not have changed between the drafting and the commit.
 fn same_shape(a: &VolumeRecord, b: &VolumeRecord) -> bool {
     a.size_bytes == b.size_bytes
@@ -81,6 +62,26 @@ struct Begun<'a, D> {
 }
 
 impl<D: BlockDevice> Pool<D> {
+    /// Begins a job; anew from the volumes as they are then, when they have changed between the drafting and the commit. Copies of
+    /// keys come and go by themselves, and after a failure of devices a volume is served through another object.
+    ///
+    /// # Errors
+    /// Those of `begin`.
+    pub(super) async fn begin_anew_when_changed<T>(
+        &self,
+        begin: impl AsyncFn() -> Result<T, PoolError>,
+    ) -> Result<T, PoolError> {
+        for _ in 1..DRAFTS {
+            match self.with_room(&begin).await {
+                Err(PoolError::Job(JobError::Changed { volume })) => {
+                    tracing::debug!(volume, "it has changed since its job was drafted");
+                }
+                begun => return begun,
+            }
+        }
+        self.with_room(&begin).await
+    }
+
     /// Starts a job in each of `volumes` with one commit, or in none. `draft` places what a volume's job needs. `emptied` is
     /// the device that they empty, of which no other volume has anything.
     ///

@@ -55,6 +55,7 @@ pub(super) use decide::{Decision, View, decide};
 pub use events::{EventList, PoolEvent, PoolEvents};
 pub use heads::{Head, TooLong};
 pub(super) use life::{Life, look_for_others};
+use pending_free::Returns;
 pub(super) use pending_free::{PendingFree, wait_until_quiet};
 use scan::Key;
 use state::State;
@@ -83,6 +84,7 @@ pub(super) struct Keeper<D> {
     handles: ArcSwap<BTreeMap<Uuid, Arc<Device<D>>>>,
     state: parking_lot::Mutex<State>,
     retired: parking_lot::Mutex<Vec<PendingFree<D>>>,
+    returns: Arc<Returns>,
 }
 
 impl<D> Default for Keeper<D> {
@@ -96,6 +98,7 @@ impl<D> Default for Keeper<D> {
             handles: ArcSwap::default(),
             state: parking_lot::Mutex::default(),
             retired: parking_lot::Mutex::default(),
+            returns: Arc::default(),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Extents that a commit took from a volume: given to others only when nothing can reach them any more.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use uuid::Uuid;
@@ -8,13 +9,40 @@ use uuid::Uuid;
 use crate::config::Extent;
 use crate::device::Device;
 use crate::fresh_uuid::fresh_uuid;
-use crate::pool::Pool;
 use crate::pool::space::Reserved;
+use crate::pool::{Pool, PoolError};
 use crate::volume::Volume;
 use block::BlockDevice;
 
 /// Between two looks at a device with operations that nobody waits for.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
+
+/// How long what does not fit waits for extents that are being given back, and between two looks at them.
+const ROOM_PATIENCE: Duration = Duration::from_secs(10);
+const ROOM_LOOK: Duration = Duration::from_millis(20);
+
+/// How often extents were left to the keeper, and how often it was done with them.
+#[derive(Default)]
+pub(super) struct Returns {
+    begun: AtomicU64,
+    ended: AtomicU64,
+}
+
+/// One of the [`Returns`]: it ends when this is dropped.
+struct Return(Arc<Returns>);
+
+impl Return {
+    fn begin(returns: &Arc<Returns>) -> Self {
+        returns.begun.fetch_add(1, SeqCst);
+        Self(returns.clone())
+    }
+}
+
+impl Drop for Return {
+    fn drop(&mut self) {
+        self.0.ended.fetch_add(1, SeqCst);
+    }
+}
 
 /// Extents that no record has any more, held until they are really free.
 pub(in crate::pool) struct PendingFree<D> {
@@ -25,6 +53,8 @@ pub(in crate::pool) struct PendingFree<D> {
     /// The outcome of the commit that takes them from the volume is not known: its record may have them still.
     is_uncertain: bool,
     reserved: Reserved,
+    /// From when the keeper has them.
+    counted: Option<Return>,
 }
 
 impl<D> PendingFree<D> {
@@ -35,6 +65,7 @@ impl<D> PendingFree<D> {
             volume: None,
             is_uncertain: false,
             reserved,
+            counted: None,
         }
     }
 
@@ -57,9 +88,35 @@ impl<D> PendingFree<D> {
 
 impl<D: BlockDevice> Pool<D> {
     /// To be given back by the keeper.
-    pub(in crate::pool) fn retire(&self, retired: PendingFree<D>) {
+    pub(in crate::pool) fn retire(&self, mut retired: PendingFree<D>) {
+        retired.counted = Some(Return::begin(&self.keeper.returns));
         self.keeper.retired.lock().push(retired);
         self.keeper.wake();
+    }
+
+    /// Does what takes space; once more when there was none, and extents were on their way back. Who has seen a job end counts
+    /// on the room that it leaves, which comes a moment later.
+    ///
+    /// # Errors
+    /// Those of `take`.
+    pub(in crate::pool) async fn with_room<T>(
+        &self,
+        take: impl AsyncFn() -> Result<T, PoolError>,
+    ) -> Result<T, PoolError> {
+        let Returns { begun, ended } = &*self.keeper.returns;
+        let ended_before = ended.load(SeqCst);
+        match take().await {
+            Err(PoolError::NoSpace { .. }) if begun.load(SeqCst) > ended_before => {}
+            taken => return taken,
+        }
+        let deadline = self.clock.now() + ROOM_PATIENCE;
+        while ended.load(SeqCst) < begun.load(SeqCst)
+            && self.keeper.running.load(SeqCst)
+            && self.clock.now() < deadline
+        {
+            self.clock.sleep(ROOM_LOOK).await;
+        }
+        take().await
     }
 
     /// Waits until no layout with the extents is in use and no operation is left on their devices, gives the space back to

@@ -40,3 +40,49 @@ fn a_job_ends_although_a_device_for_its_new_keys_has_died() {
         client.check_all().await;
     });
 }
+
+/// The device that the volume has left is slow to take its space back, or never does.
+#[test]
+fn what_needs_the_room_that_a_job_leaves_waits_for_it() {
+    use block::simulation::{Effect, Fault, Operations};
+
+    let to = |device| crate::pool::jobs::Migrate {
+        to: names(&[device]),
+        ..Default::default()
+    };
+    for (next, comes) in [
+        ("migrate", true),
+        ("create", true),
+        ("grow", true),
+        ("create", false),
+    ] {
+        let world = SimWorld::seeded(264);
+        world.run(async {
+            let (pool, _events) = pool(&world, &[32; 3]).await;
+            let volume = pool.volume_create(request("v", 16, 1, &["d0"])).await;
+            let volume = volume.unwrap();
+            let small = pool.volume_create(request("small", 1, 1, &["d0"])).await;
+            small.unwrap();
+            let zeroes = Operations {
+                writes: false,
+                ..Operations::CHANGES
+            };
+            let hang = Effect::Hang(comes.then_some(Duration::from_secs(3)));
+            world.inject(0, Fault::new(hang).on(zeroes).once());
+            pool.volume_migrate("v", to("d1")).await.unwrap();
+            until(&world, 60, "the end", || volume.record().job.is_none()).await;
+            let ended = world.time();
+            let done = match next {
+                "migrate" => pool.volume_migrate("v", to("d0")).await.map(drop),
+                "create" => (pool.volume_create(request("w", 16, 1, &["d0"])).await).map(drop),
+                _ => pool.volume_grow("small", 16 << 20).await,
+            };
+            match comes {
+                true => done.unwrap(),
+                false => assert!(matches!(done, Err(PoolError::NoSpace { .. }))),
+            }
+            let waited = (world.time() - ended).as_secs();
+            assert!((2..=11).contains(&waited), "{next}: {waited} s");
+        });
+    }
+}
