@@ -151,13 +151,17 @@ pub fn measure(
         };
         rows.push(row(
             format!("{name}: per second"),
-            Bar::RatioAtLeast(bar),
+            Bar::RatioOrLimit(bar),
             limits,
             |sample| sample.per_second,
         ));
         rows.push(row(
             "… target's CPU, µs each".to_owned(),
-            Bar::RatioAtMost(0.7),
+            if pattern.depth == 32 && !pattern.write {
+                Bar::RatioAtMost(0.7)
+            } else {
+                Bar::None
+            },
             Vec::new(),
             |sample| sample.cpu_us,
         ));

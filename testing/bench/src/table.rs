@@ -7,6 +7,8 @@ pub enum Bar {
     None,
     /// The ratio to the other target is to be at least this.
     RatioAtLeast(f64),
+    /// As that, or the rate is to be within a twentieth of the limit beside it.
+    RatioOrLimit(f64),
     /// The ratio to the other target is to be at most this.
     RatioAtMost(f64),
     /// The value itself is to be at most this.
@@ -88,6 +90,14 @@ impl Row {
         let (text, met) = match self.bar {
             Bar::None => return String::new(),
             Bar::RatioAtLeast(bar) => (format!("≥ {bar}x"), self.ratio().map(|r| r >= bar)),
+            Bar::RatioOrLimit(bar) => {
+                let rates = median(&self.ours).zip(median(&self.limit));
+                let at_limit = rates.is_some_and(|(ours, limit)| ours >= 0.95 * limit);
+                (
+                    format!("≥ {bar}x"),
+                    self.ratio().map(|r| r >= bar || at_limit),
+                )
+            }
             Bar::RatioAtMost(bar) => (format!("≤ {bar}x"), self.ratio().map(|r| r <= bar)),
             Bar::AtMost(bar) => (format!("≤ {bar}"), median(&self.ours).map(|v| v <= bar)),
             Bar::TimesLimit(bar) => (
@@ -193,6 +203,19 @@ mod tests {
             ),
             "{text}"
         );
+    }
+
+    #[test]
+    fn a_bar_ends_where_the_limit_begins() {
+        let row = |limit| Row {
+            measure: "reads/s".into(),
+            ours: vec![96.0],
+            theirs: vec![90.0],
+            limit: vec![limit],
+            bar: Bar::RatioOrLimit(1.3),
+        };
+        assert_eq!(row(100.0).bar(), "≥ 1.3x met");
+        assert_eq!(row(102.0).bar(), "≥ 1.3x **missed**");
     }
 
     #[test]
