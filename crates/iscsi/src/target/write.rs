@@ -72,10 +72,13 @@ impl Connection {
         } else if length > limit.saturating_sub(task.received) {
             task.fault.get_or_insert(DataFault::IncorrectAmountOfData);
         }
-        Incoming::DataOut {
-            itt,
-            store: task.fault.is_none(),
+        let store = task.fault.is_none();
+        if store && task.stage == Stage::Gathering {
+            // Not before: by now the buffer of the command before may be free again, and is in the processor's cache.
+            reserve_aligned(&mut task.buffer, task.goal as usize);
+            self.charge(itt);
         }
+        Incoming::DataOut { itt, store }
     }
 
     /// Appends data that [`begin_data_out`](Self::begin_data_out) has let through.
@@ -190,7 +193,6 @@ impl Connection {
             self.waiting.pop_front();
             if let Some(task) = self.tasks.get_mut(&itt) {
                 task.stage = Stage::Gathering;
-                reserve_aligned(&mut task.buffer, task.goal as usize);
             }
             self.charge(itt);
             self.send_r2ts(itt);
@@ -234,10 +236,15 @@ impl Connection {
         }
     }
 
-    /// Brings the budget up to date with the buffer of a task.
+    /// Brings the budget up to date with the buffer that a task has, or was granted.
     fn charge(&mut self, itt: u32) {
         if let Some(task) = self.tasks.get_mut(&itt) {
-            let capacity = task.buffer.capacity();
+            let granted = if task.stage == Stage::Gathering {
+                task.goal as usize
+            } else {
+                0
+            };
+            let capacity = task.buffer.capacity().max(granted);
             self.charged = self.charged - task.charged + capacity;
             task.charged = capacity;
         }
