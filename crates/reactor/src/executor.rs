@@ -29,6 +29,9 @@ const POLLS_PER_TURN: usize = 128;
 /// goes on until it has answered. With more of them the devices have work while the reactor wakes up.
 const DEVICE_SPIN_TIMES: u32 = 3;
 
+/// For so long at a time it is looked for without a system call, during which its answer would not be noticed.
+const DEVICE_WATCH: Duration = Duration::from_micros(8);
+
 type LocalFuture = Pin<Box<dyn Future<Output = ()>>>;
 
 /// Makes a task on the reactor that it is sent to.
@@ -306,7 +309,7 @@ impl Core {
                     parked = self.sleep();
                     break;
                 }
-                if self.backend.has_events() {
+                if self.device_answers_soon() || self.backend.has_events() {
                     parked = self.backend.park(Some(Duration::ZERO));
                 } else {
                     // Who wants this CPU may have it: often the client, whose next request is what is waited for.
@@ -318,6 +321,21 @@ impl Core {
         }
         spin.waited(start.elapsed());
         parked
+    }
+
+    /// Watches the ring for a short while, if one operation is at a device. True when there is something in it.
+    fn device_answers_soon(&self) -> bool {
+        let Some(ring) = self.backend.ring().filter(|ring| ring.at_devices() == 1) else {
+            return false;
+        };
+        let start = Instant::now();
+        while !ring.has_completions() {
+            if start.elapsed() >= DEVICE_WATCH {
+                return false;
+            }
+            std::hint::spin_loop();
+        }
+        true
     }
 
     /// Sleeps in the kernel, unless there is mail; announces it to other threads before it looks.

@@ -68,6 +68,10 @@ impl RingBackend {
         self.ring.borrow_mut().has_events()
     }
 
+    pub(crate) fn has_completions(&self) -> bool {
+        self.ring.borrow_mut().has_completions()
+    }
+
     pub(crate) fn at_devices(&self) -> usize {
         self.ring.borrow().at_devices()
     }

@@ -127,6 +127,8 @@ pub(crate) struct Ring {
     /// The newest reception. While this thread does not sleep it looks for the bytes itself: the next request of who was
     /// answered last often comes at once, and the kernel's way to tell takes longer than that.
     looked_for: Option<OpId>,
+    /// The last [`Ring::enter`] did not look.
+    skipped_look: bool,
 }
 
 impl Ring {
@@ -176,6 +178,7 @@ impl Ring {
             drained: false,
             for_devices: 0,
             looked_for: None,
+            skipped_look: false,
         })
     }
 
@@ -353,7 +356,10 @@ impl Ring {
         }
         // Devices first: they work while this thread looks.
         self.submit();
-        let received = self.look();
+        // A look is a system call: the answer of the only operation at a device does not wait for it. Never twice in a row,
+        // since a device may answer each at once.
+        self.skipped_look = !self.skipped_look && self.at_devices == 1 && self.has_completions();
+        let received = !self.skipped_look && self.look();
         if timeout.is_none_or(|time| !time.is_zero())
             && let Some(id) = self.looked_for.take()
         {
@@ -387,9 +393,14 @@ impl Ring {
         }
     }
 
-    /// Looks for completions, for work of the kernel's that waits for us to enter, and for the bytes of the newest reception.
+    /// Looks for completions, and for work of the kernel's that waits for us to enter. That takes no system call.
+    pub(crate) fn has_completions(&mut self) -> bool {
+        !self.uring.completion().is_empty() || self.uring.submission().taskrun()
+    }
+
+    /// Looks for the bytes of the newest reception, too.
     pub(crate) fn has_events(&mut self) -> bool {
-        !self.uring.completion().is_empty() || self.uring.submission().taskrun() || self.look()
+        self.has_completions() || self.look()
     }
 
     /// How many operations of devices have not ended.

@@ -55,3 +55,27 @@ fn a_burst_reaches_idle_devices_in_growing_batches() {
     }
     assert_eq!(submitted_at, [4, 8, 16, 32]);
 }
+
+#[test]
+fn a_reception_is_not_kept_waiting_by_a_device_that_answers_at_once() {
+    let mut ring = Ring::new(64, counter(0)).unwrap();
+    let (ours, mut theirs) = std::os::unix::net::UnixStream::pair().unwrap();
+    std::io::Write::write_all(&mut theirs, b"a command").unwrap();
+    let reception = ring.start(Request::Recv {
+        fd: Arc::new(ours.into()),
+        buf: BytesMut::with_capacity(64),
+        limit_bytes: 64,
+    });
+    let fd = Arc::new(DeviceFd::new(tempfile::tempfile().unwrap().into(), None));
+    for _ in 0..2 {
+        ring.start(Request::Read {
+            fd: fd.clone(),
+            offset_bytes: 0,
+            buf: BytesMut::zeroed(512),
+            filled_bytes: 0,
+        });
+        ring.enter(Some(Duration::ZERO)).unwrap();
+    }
+    let context = Context::from_waker(Waker::noop());
+    assert!(ring.poll(reception, &context).is_ready());
+}
