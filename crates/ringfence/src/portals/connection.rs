@@ -32,6 +32,9 @@ use super::{Place, PortalInfo, Service, heads, login};
 const RECEIVE_BYTES: usize = 64 * 1024;
 /// Data of a command from this length on is received where it belongs instead of being copied there, in bytes.
 const OWN_RECEPTION_BYTES: usize = 16 * 1024;
+/// After data of this length more of the kind is expected, and no more is received at once than a few headers, in bytes.
+const LONG_DATA_BYTES: usize = 48 * 1024;
+const HEADERS_BYTES: usize = 1024;
 /// The most that is given to the socket at once, in bytes.
 const SEND_BYTES: usize = 1024 * 1024;
 /// Data for the initiator that is being read or waits to be sent, in bytes, above which no further command of it is
@@ -193,16 +196,22 @@ impl<D: BlockDevice> Connection<D> {
     async fn read(self: &Rc<Self>) -> End {
         let mut buf = BytesMut::with_capacity(RECEIVE_BYTES);
         let mut begins = true;
+        let mut after_long_data = false;
         loop {
             buf.clear();
             let own = self.machine.borrow_mut().reception(OWN_RECEPTION_BYTES);
             if let Some(reception) = own {
+                after_long_data |= reception.limit_bytes >= LONG_DATA_BYTES;
                 if let Err(end) = self.receive_data(reception).await {
                     return end;
                 }
                 continue;
             }
-            let (received, returned) = self.stream.recv(buf).await;
+            let limit_bytes = match std::mem::take(&mut after_long_data) {
+                true => HEADERS_BYTES,
+                false => RECEIVE_BYTES,
+            };
+            let (received, returned) = self.stream.recv_at_most(buf, limit_bytes).await;
             buf = returned;
             match received {
                 Ok(0) => return End::PeerClosed,
