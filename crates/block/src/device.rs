@@ -19,6 +19,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
+use crate::Batched;
+
 /// The unit in which a device may tear a write, in bytes.
 pub const SECTOR_BYTES: usize = 512;
 
@@ -89,6 +91,12 @@ pub trait BlockDevice: Send + Sync + 'static {
     /// [`BlockDevice::write`] is to be asked.
     fn write_now(&self, _offset_bytes: u64, _data: &[u8]) -> bool {
         false
+    }
+
+    /// [`BlockDevice::read_now`] and [`BlockDevice::write_now`] of several, in any order, for a device that does them faster
+    /// together.
+    fn batch_now(&self, batch: &mut [Batched<'_>]) {
+        batch.iter_mut().for_each(|one| one.alone(self));
     }
 
     /// Makes every write that has completed durable (fdatasync). A lost write is told of once, so that a flush whose future

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 pub mod answer;
+mod batch;
 mod bytes;
 mod clock;
 mod device;
@@ -16,6 +17,7 @@ pub mod join;
 pub mod simulation;
 mod taken;
 
+pub use batch::{BATCH_MAX, Batched, Data};
 pub use buffers::zeroed as aligned_buffer;
 pub use bytes::{first_difference, is_zero};
 pub use clock::{Clock, TimeSource, Wait};

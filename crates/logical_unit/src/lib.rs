@@ -20,6 +20,7 @@
 
 mod access;
 mod attention;
+mod batch;
 mod commands;
 mod ends;
 mod fencing;
@@ -38,6 +39,7 @@ mod tests;
 mod unit;
 mod usage;
 
+pub use batch::{Batch, Tried};
 pub use fencing::{FenceDone, FenceError, FenceOrder, Ownership};
 pub use gate::Grant;
 pub use policy::UnitPolicy;

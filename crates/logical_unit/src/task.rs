@@ -5,7 +5,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use block::BlockDevice;
 use bytes::{Bytes, BytesMut};
@@ -18,7 +18,7 @@ use scsi::{Sense, Status};
 
 use crate::access::{self, Row};
 use crate::commands::plan::Plan;
-use crate::commands::{self, Reply, read_write, window};
+use crate::commands::{self, Reply, window};
 use crate::gate::{GateWord, Grant};
 use crate::range_lock::LockedBlocks;
 use crate::response::{Failure, Outcome, Response};
@@ -128,6 +128,11 @@ impl<D: BlockDevice> Task<D> {
         self.plan.data_out_bytes
     }
 
+    /// Bytes that the initiator expects to be sent.
+    pub fn data_in_bytes(&self) -> u64 {
+        self.data_in_bytes
+    }
+
     /// The tag it was given.
     pub fn tag(&self) -> u32 {
         self.tag
@@ -164,30 +169,25 @@ impl<D: BlockDevice> Task<D> {
         place.attached.nexus.tasks.until_aborted(&place.slot).await;
     }
 
-    /// Executes the command if nothing has to be waited for: reads and writes that a device answers at once. `None`: it is left
-    /// to [`Task::execute`].
-    pub fn execute_now(&self, data: &[u8], since: Instant) -> Option<Outcome> {
-        let attached = self.attached();
-        if !attached.nexus.tasks.is_free_of_barriers() || !attached.unit.volume.answers_now() {
-            return None;
-        }
-        let result = match &self.cdb {
-            Cdb::Read(transfer) => read_write::read_now(self, transfer),
-            Cdb::Write(transfer) => read_write::write_now(self, transfer, data),
-            _ => return None,
-        };
-        Some(self.conclude(result.transpose()?, since))
-    }
-
     /// Executes the command with its data, which was all here at the time `since`. Must be driven to its end, see the crate's
     /// contract.
     pub async fn execute(self, data: BytesMut, since: Instant) -> Outcome {
         let result = self.run(data).await;
-        self.conclude(result, since)
+        self.conclude(result, self.time_since(since))
     }
 
-    fn conclude(&self, result: Result<Reply, Failure>, since: Instant) -> Outcome {
-        self.count(&result, since);
+    /// The time that figures count for a command that ends now.
+    pub(crate) fn time_since(&self, since: Instant) -> Duration {
+        if !figures::COUNTED {
+            return Duration::ZERO;
+        }
+        let now = self.attached().unit.shared.runtime.now();
+        now.saturating_duration_since(since)
+    }
+
+    /// What the initiator is told of a command that has ended after so much time.
+    pub(crate) fn conclude(&self, result: Result<Reply, Failure>, time: Duration) -> Outcome {
+        self.count(&result, time);
         let wanted = self.plan.data_out_bytes;
         let by = match (&result, self.aborted_by()) {
             (_, Some(by)) => Some(by),
@@ -217,7 +217,7 @@ impl<D: BlockDevice> Task<D> {
         Outcome::Response(response)
     }
 
-    fn count(&self, result: &Result<Reply, Failure>, since: Instant) {
+    fn count(&self, result: &Result<Reply, Failure>, time: Duration) {
         if !figures::COUNTED {
             return;
         }
@@ -236,8 +236,7 @@ impl<D: BlockDevice> Task<D> {
                 0
             }
         };
-        let now = attached.unit.shared.runtime.now();
-        counters.done(kind, bytes, now.saturating_duration_since(since));
+        counters.done(kind, bytes, time);
     }
 
     async fn run(&self, data: BytesMut) -> Result<Reply, Failure> {

@@ -132,6 +132,10 @@ impl BlockDevice for Disk {
         each!(self, disk => disk.write_now(offset_bytes, data))
     }
 
+    fn batch_now(&self, batch: &mut [block::Batched<'_>]) {
+        each!(self, disk => disk.batch_now(batch));
+    }
+
     async fn flush(&self) -> io::Result<()> {
         each!(self, disk => disk.flush().await)
     }

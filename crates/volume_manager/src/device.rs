@@ -26,7 +26,7 @@ use pin_project_lite::pin_project;
 use uuid::Uuid;
 
 use crate::error::VolumeError;
-use block::{Allocation, BlockDevice, Clock, GroupFlush};
+use block::{Allocation, Batched, BlockDevice, Clock, GroupFlush};
 
 mod condition;
 mod health;
@@ -456,6 +456,24 @@ impl<D: BlockDevice> Device<D> {
             self.done.own().cached(Kind::Write, data.len() as u64);
         }
         done
+    }
+
+    /// See [`BlockDevice::batch_now`]: nothing is done when the device has failed.
+    pub(crate) fn batch_now(&self, batch: &mut [Batched<'_>]) {
+        let opened = self.opened.load();
+        if opened.failed.get().is_some() {
+            return;
+        }
+        opened.inner.batch_now(batch);
+        let counters = self.done.own();
+        for one in batch.iter().filter(|one| *one.is_done) {
+            let kind = if one.writes() {
+                Kind::Write
+            } else {
+                Kind::Read
+            };
+            counters.cached(kind, one.length_bytes() as u64);
+        }
     }
 
     /// Makes every write that completed before this call, in this incarnation, durable. Concurrent callers share one

@@ -13,7 +13,7 @@ use crate::task::{Admitted, Task};
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 
 /// What a READ asks for.
-struct Asked {
+pub(crate) struct Asked {
     bytes: u64,
     /// What the initiator takes of it.
     sent_bytes: u64,
@@ -22,7 +22,7 @@ struct Asked {
 }
 
 impl Asked {
-    fn new<D: BlockDevice>(task: &Task<D>, transfer: &Transfer) -> Self {
+    pub(crate) fn new<D: BlockDevice>(task: &Task<D>, transfer: &Transfer) -> Self {
         let unit = &task.attached().unit;
         let bytes = u64::from(transfer.length_blocks) << unit.block_shift;
         let sent_bytes = bytes.min(task.data_in_bytes);
@@ -34,7 +34,7 @@ impl Asked {
     }
 
     /// Sends what was read: whole blocks, at most MAXIMUM TRANSFER LENGTH.
-    fn reply(&self, mut data: BytesMut) -> Reply {
+    pub(crate) fn reply(&self, mut data: BytesMut) -> Reply {
         data.truncate(self.sent_bytes as usize);
         Reply {
             transfer_length_bytes: Some(self.bytes),
@@ -55,26 +55,11 @@ pub(crate) async fn read<D: BlockDevice>(
     Ok(asked.reply(read_into(&admitted, transfer.lba, buffer).await?))
 }
 
-/// [`read`] of what is at hand; `None` when something has to be waited for.
-pub(crate) fn read_now<D: BlockDevice>(
-    task: &Task<D>,
-    transfer: &Transfer,
-) -> Result<Option<Reply>, Failure> {
-    let admitted = task.admit()?;
-    let unit = admitted.unit();
-    let asked = Asked::new(task, transfer);
-    let length_bytes = (asked.blocks << unit.block_shift) as usize;
-    if unit.ranges.is_on() || length_bytes > CHUNK_BYTES {
-        return Ok(None);
-    }
-    let mut buffer = buffers::to_fill(length_bytes);
-    if !unit
-        .volume
-        .read_now(transfer.lba << unit.block_shift, &mut buffer)
-    {
-        return Ok(None);
-    }
-    Ok(Some(asked.reply(buffer)))
+/// The buffer for a READ that can be one operation of the volume.
+pub(crate) fn to_read_now<D: BlockDevice>(task: &Task<D>, transfer: &Transfer) -> Option<BytesMut> {
+    let blocks = Asked::new(task, transfer).blocks;
+    let length_bytes = (blocks << task.attached().unit.block_shift) as usize;
+    (length_bytes <= CHUNK_BYTES).then(|| buffers::to_fill(length_bytes))
 }
 
 /// Fills `buffer`, whole blocks, from `lba`.
@@ -132,26 +117,15 @@ pub(crate) async fn write<D: BlockDevice>(
     Ok(Reply::good())
 }
 
-/// [`write`] of what is taken at once; `None` when something has to be waited for, though the data may be written.
-pub(crate) fn write_now<D: BlockDevice>(
+/// What is written of `data` by a WRITE that can be one operation of the volume.
+pub(crate) fn to_write_now<'a, D: BlockDevice>(
     task: &Task<D>,
     transfer: &Transfer,
-    data: &[u8],
-) -> Result<Option<Reply>, Failure> {
-    let admitted = task.admit()?;
-    let unit = admitted.unit();
-    let Some(data) = data.get(..task.plan.data_out_available_bytes as usize) else {
-        return Ok(None);
-    };
-    let whole_blocks = (data.len() as u64).is_multiple_of(unit.block_bytes());
-    if transfer.fua || !whole_blocks || data.len() > CHUNK_BYTES || unit.ranges.is_on() {
-        return Ok(None);
-    }
-    let written = unit
-        .volume
-        .write_now(transfer.lba << unit.block_shift, data);
-    // Looked at last, as in `write_from`.
-    Ok((written && !unit.volume.is_durable()).then(Reply::good))
+    data: &'a [u8],
+) -> Option<&'a [u8]> {
+    let data = data.get(..task.plan.data_out_available_bytes as usize)?;
+    let whole_blocks = (data.len() as u64).is_multiple_of(task.attached().unit.block_bytes());
+    (!transfer.fua && whole_blocks && data.len() <= CHUNK_BYTES).then_some(data)
 }
 
 /// Writes `data`, whole blocks, at `lba`; durable when this returns with `fua`, and where all writes are.

@@ -105,6 +105,8 @@ pub struct TestDevice {
     pub lie_about_writes: AtomicBool,
     /// Only the next write fails.
     pub fail_one_write: AtomicBool,
+    /// Reads and writes are done at once when that is asked: the thread waits at the valve.
+    pub at_once: AtomicBool,
     flush_count: AtomicU64,
 }
 
@@ -121,6 +123,7 @@ impl TestDevice {
             spare_small_writes: AtomicBool::new(false),
             lie_about_writes: AtomicBool::new(false),
             fail_one_write: AtomicBool::new(false),
+            at_once: AtomicBool::new(false),
             flush_count: AtomicU64::new(0),
         }
     }
@@ -253,6 +256,24 @@ impl BlockDevice for TestDevice {
             true => Err(io::Error::other("landed, and failed all the same")),
             false => Ok(()),
         }
+    }
+
+    fn answers_now(&self) -> bool {
+        true
+    }
+
+    fn read_now(&self, offset: u64, buf: &mut [u8]) -> bool {
+        let checked = self.check(offset, buf.len() as u64, &self.fail_reads);
+        let reads = self.at_once.load(SeqCst) && checked.is_ok();
+        if reads {
+            self.content.lock().read(offset, buf);
+        }
+        reads
+    }
+
+    fn write_now(&self, offset: u64, data: &[u8]) -> bool {
+        let writing = || self.write(offset, Bytes::copy_from_slice(data));
+        self.at_once.load(SeqCst) && futures_lite::future::block_on(writing()).is_ok()
     }
 
     async fn flush(&self) -> io::Result<()> {

@@ -2,6 +2,7 @@
 
 mod admission;
 mod attentions;
+mod batches;
 mod blocks;
 mod chaos;
 mod copying;
@@ -232,6 +233,26 @@ pub fn nexus(name: &str) -> Nexus {
     }
 }
 
+/// What becomes of tasks that arrive together.
+pub fn batch(
+    tasks: impl IntoIterator<Item = (Task<TestDevice>, BytesMut)>,
+) -> Vec<crate::Tried<TestDevice>> {
+    let (mut batch, mut all) = (crate::Batch::default(), Vec::new());
+    for (task, data) in tasks {
+        batch.add(task, data, NOW.get(), |tried| all.push(tried));
+    }
+    batch.execute(NOW.get(), |tried| all.push(tried));
+    all
+}
+
+/// Brings a task to its end.
+pub async fn outcome(tried: crate::Tried<TestDevice>) -> Outcome {
+    match tried {
+        crate::Tried::Ended(_, outcome) => outcome,
+        crate::Tried::Waits(task, data) => task.execute(data, NOW.get()).await,
+    }
+}
+
 /// An initiator with one session.
 pub struct Initiator {
     pub session: Arc<NexusSession<TestDevice>>,
@@ -254,11 +275,8 @@ impl Initiator {
         match self.submit(lun, cdb, data.len() as u64, attribute) {
             Ok(task) => {
                 let wanted = (task.data_out_bytes() as usize).min(data.len());
-                let data = &data[..wanted];
-                match task.execute_now(data, NOW.get()) {
-                    Some(outcome) => outcome,
-                    None => task.execute(BytesMut::from(data), NOW.get()).await,
-                }
+                let data = BytesMut::from(&data[..wanted]);
+                outcome(batch([(task, data)]).remove(0)).await
             }
             Err(response) => Outcome::Response(response),
         }

@@ -47,18 +47,15 @@ pub(super) struct InlineWrites {
     not_before_ms: AtomicU64,
 }
 
+/// Whether a write of this place and length may be done inline.
+pub(super) fn takes(offset_bytes: u64, length_bytes: usize) -> bool {
+    (offset_bytes | length_bytes as u64).is_multiple_of(PAGE_BYTES)
+        && length_bytes <= MAX_INLINE_BYTES
+}
+
 impl InlineWrites {
-    /// Runs `write` when a write of this place and length may be done inline and none has waited lately.
-    pub(super) fn run<T>(
-        &self,
-        offset_bytes: u64,
-        length_bytes: usize,
-        write: impl FnOnce() -> T,
-    ) -> Option<T> {
-        let whole_pages = (offset_bytes | length_bytes as u64).is_multiple_of(PAGE_BYTES);
-        if !whole_pages || length_bytes > MAX_INLINE_BYTES {
-            return None;
-        }
+    /// Runs `write`, one or several writes that it [`takes`], when none has waited lately.
+    pub(super) fn run<T>(&self, write: impl FnOnce() -> T) -> Option<T> {
         let start = Instant::now();
         let now_ms = milliseconds(start.saturating_duration_since(*EPOCH));
         if now_ms < self.not_before_ms.load(Ordering::Relaxed) {
@@ -72,7 +69,7 @@ impl InlineWrites {
         Some(outcome)
     }
 
-    fn note(&self, now_ms: u64, taken: Duration, has_slept: impl FnOnce() -> bool) {
+    pub(super) fn note(&self, now_ms: u64, taken: Duration, has_slept: impl FnOnce() -> bool) {
         if taken > SLOW && has_slept() {
             let until = now_ms + milliseconds(taken.saturating_mul(1 + PAUSE_TIMES));
             self.not_before_ms.store(until, Ordering::Relaxed);
@@ -90,20 +87,16 @@ mod tests {
 
     #[test]
     fn only_small_writes_of_whole_pages() {
-        // A new one each time: on a busy machine any write may be followed by a pause.
-        let inline = InlineWrites::default;
-        assert_eq!(inline().run(8192, 4096, || 1), Some(1));
-        assert_eq!(inline().run(0, MAX_INLINE_BYTES, || 2), Some(2));
-        assert_eq!(inline().run(0, MAX_INLINE_BYTES + 4096, || 3), None);
-        assert_eq!(inline().run(512, 4096, || 4), None);
-        assert_eq!(inline().run(4096, 512, || 5), None);
+        assert!(takes(8192, 4096) && takes(0, MAX_INLINE_BYTES));
+        assert!(!takes(0, MAX_INLINE_BYTES + 4096));
+        assert!(!takes(512, 4096) && !takes(4096, 512));
     }
 
     #[test]
     fn a_write_that_sleeps_is_told_from_one_that_has_no_processor() {
         let pauses = |write: fn()| {
             let inline = InlineWrites::default();
-            inline.run(0, 4096, write).unwrap();
+            inline.run(write).unwrap();
             inline.not_before_ms.load(Ordering::Relaxed) > 0
         };
         let runnable = || {
@@ -128,9 +121,9 @@ mod tests {
     fn a_write_that_waited_stops_them_for_a_while() {
         let inline = InlineWrites::default();
         inline.note(0, SLOW, || true);
-        assert!(inline.run(0, 4096, || ()).is_some());
+        assert!(inline.run(|| ()).is_some());
         let now_ms = milliseconds(EPOCH.elapsed());
         inline.note(now_ms, Duration::from_secs(3600), || true);
-        assert!(inline.run(0, 4096, || ()).is_none());
+        assert!(inline.run(|| ()).is_none());
     }
 }

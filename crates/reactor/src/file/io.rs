@@ -13,7 +13,7 @@ use rustix::fs::{Advice, fadvise, fdatasync};
 use rustix::io::{Errno, ReadWriteFlags, pread, preadv2, pwrite, pwritev2};
 
 use super::descriptor::DeviceFd;
-use super::{Caching, FileDevice, Work};
+use super::{Caching, FileDevice, Pieces, Work, inline};
 use crate::backend::{Operation, Request};
 use crate::executor::Core;
 use crate::join::JoinError;
@@ -107,16 +107,48 @@ pub(super) fn write_now(device: &FileDevice, offset_bytes: u64, data: &[u8]) -> 
         && write_cached(device, offset_bytes, data) == data.len()
 }
 
+/// How a reactor itself reads or writes the page cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Way {
+    /// It asks the kernel not to wait.
+    Nowait,
+    /// The file system cannot be asked, and seldom waits.
+    Plain,
+}
+
+/// `None` where a read might have to wait.
+pub(super) fn way_to_read(device: &FileDevice) -> Option<Way> {
+    if device.is_locked() {
+        None
+    } else if device.in_memory && !device.never_block.load(Ordering::Relaxed) {
+        Some(Way::Plain)
+    } else {
+        let nowait = device.nowait_read.load(Ordering::Relaxed);
+        nowait.then_some(Way::Nowait)
+    }
+}
+
+/// `None` where a write might have to wait.
+pub(super) fn way_to_write(device: &FileDevice) -> Option<Way> {
+    if device.blocks || device.is_locked() {
+        None
+    } else if device.nowait_write.load(Ordering::Relaxed) {
+        Some(Way::Nowait)
+    } else {
+        let never_block = device.never_block.load(Ordering::Relaxed);
+        (!never_block).then_some(Way::Plain)
+    }
+}
+
 /// Takes what the page cache has, without waiting; the number of bytes.
 fn read_cached(device: &FileDevice, offset_bytes: u64, buf: &mut [u8]) -> usize {
-    let in_memory = device.in_memory && !device.never_block.load(Ordering::Relaxed);
-    if !in_memory && !device.nowait_read.load(Ordering::Relaxed) || device.is_locked() {
+    let Some(way) = way_to_read(device) else {
         return 0;
-    }
+    };
     let Ok(file) = device.file.borrow() else {
         return 0; // the other way says so
     };
-    if in_memory {
+    if way == Way::Plain {
         // What failed is tried again by the other way, which reports the error.
         return pread(&*file, buf, offset_bytes).unwrap_or(0);
     }
@@ -232,7 +264,7 @@ pub(super) async fn write(
         return result;
     }
     // A ring would take a thread for it, too, and write everything at once.
-    let in_pieces = device.piece_bytes() < data.len();
+    let in_pieces = device.pieces().may_cut(data.len());
     if in_pieces || device.takes_thread(&core, Work::Transfer) {
         return write_in_thread(device, offset_bytes, data).await;
     }
@@ -259,16 +291,14 @@ pub(super) async fn write(
 
 /// Puts what it can into the page cache, without waiting if that can be had; the number of bytes.
 fn write_cached(device: &FileDevice, offset_bytes: u64, data: &[u8]) -> usize {
-    let nowait = device.nowait_write.load(Ordering::Relaxed);
-    let waits = device.blocks || device.is_locked();
-    if waits || !nowait && device.never_block.load(Ordering::Relaxed) {
+    let Some(way) = way_to_write(device) else {
         return 0;
-    }
+    };
     let Ok(file) = device.file.borrow() else {
         return 0; // the other way says so
     };
     // What fails is tried again by the other way, which reports the error.
-    if nowait {
+    if way == Way::Nowait {
         let slices = &[IoSlice::new(data)];
         let written = pwritev2(&*file, slices, offset_bytes, ReadWriteFlags::NOWAIT);
         return written.unwrap_or_else(|error| {
@@ -276,20 +306,24 @@ fn write_cached(device: &FileDevice, offset_bytes: u64, data: &[u8]) -> usize {
             0
         });
     }
-    let write = || write_all(&file, device.piece_bytes(), offset_bytes, data);
-    match device.inline_writes.run(offset_bytes, data.len(), write) {
+    if !inline::takes(offset_bytes, data.len()) {
+        return 0;
+    }
+    let write = || write_all(&file, device.pieces(), offset_bytes, data);
+    match device.inline_writes.run(write) {
         Some(Ok(())) => data.len(),
         _ => 0,
     }
 }
 
-/// Writes all of `data`, at most `piece_bytes` at a time, waiting as long as it takes.
+/// Writes all of `data`, waiting as long as it takes.
 pub(super) fn write_all(
     fd: &DeviceFd,
-    piece_bytes: usize,
+    pieces: Pieces,
     mut offset_bytes: u64,
     mut data: &[u8],
 ) -> io::Result<()> {
+    let piece_bytes = pieces.bytes(fd.as_fd(), offset_bytes, data.len());
     while !data.is_empty() {
         let piece = &data[..data.len().min(piece_bytes)];
         match pwrite(fd, piece, offset_bytes) {
@@ -307,8 +341,8 @@ pub(super) fn write_all(
 
 async fn write_in_thread(device: &FileDevice, offset_bytes: u64, data: Bytes) -> io::Result<()> {
     let fd = device.file.hold()?;
-    let piece_bytes = device.piece_bytes();
-    let work = move || write_all(&fd, piece_bytes, offset_bytes, &data);
+    let pieces = device.pieces();
+    let work = move || write_all(&fd, pieces, offset_bytes, &data);
     device
         .threads
         .run_if_wanted(work)
@@ -326,8 +360,8 @@ async fn write_in_writer_thread(
         Ok(fd) => fd,
         Err(error) => return Some(Err(error)),
     };
-    let piece_bytes = device.piece_bytes();
-    let work = move || write_all(&fd, piece_bytes, offset_bytes, &data);
+    let pieces = device.pieces();
+    let work = move || write_all(&fd, pieces, offset_bytes, &data);
     match device.writer_thread.run(work) {
         Ok(waiting) => Some(waiting.await.map_err(interrupted).flatten()),
         Err(error) => {

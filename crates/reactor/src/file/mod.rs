@@ -1,11 +1,13 @@
 //! Regular files and block devices as [`BlockDevice`]s.
 
+mod batch;
 mod condition;
 mod descriptor;
 mod held;
 mod inline;
 mod io;
 mod open;
+mod pieces;
 mod shared;
 mod submission;
 mod through;
@@ -17,12 +19,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use block::{Allocation, BlockDevice, Condition, GroupFlush};
+use block::{Allocation, Batched, BlockDevice, Condition, GroupFlush};
 use bytes::{Bytes, BytesMut};
 
 pub(crate) use descriptor::DeviceFd;
 use held::HeldFile;
 use inline::InlineWrites;
+use pieces::Pieces;
 use through::Through;
 use writer_thread::WriterThread;
 
@@ -32,11 +35,6 @@ use crate::pool::Pool;
 /// Most threads of a device, for operations that cannot be left to a ring. When all of them hang, later operations wait
 /// in memory, and end without having begun when nobody waits for them any more.
 const DEVICE_THREADS: usize = 16;
-
-/// What is written into the page cache of a disk at a time, where the file system cannot say whether a write would wait.
-/// The cache keeps together what was first written together, and ext4 looks at each block of that for every later write
-/// into it: after writes of 1 MiB, random ones of 4 KiB took half as long again.
-const PIECE_BYTES: usize = 64 << 10;
 
 /// How a device's data travels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -175,14 +173,18 @@ impl FileDevice {
             || (work == Work::Waiting && self.never_block.load(Ordering::Relaxed))
     }
 
-    /// The longest write that the file is given at a time.
-    fn piece_bytes(&self) -> usize {
+    /// How the file is given a long write.
+    fn pieces(&self) -> Pieces {
         // A file system that may wait for long has its own idea of a good length.
         let whole = self.caching == Caching::Direct
             || self.in_memory
             || self.blocks
             || self.nowait_write.load(Ordering::Relaxed);
-        if whole { usize::MAX } else { PIECE_BYTES }
+        if whole {
+            Pieces::Whole
+        } else {
+            Pieces::ForTheCache
+        }
     }
 
     /// Whether the pages of a block device may be locked, because the kernel zeroes a part of it. Then even who asks not to
@@ -283,6 +285,10 @@ impl BlockDevice for FileDevice {
 
     fn write_now(&self, offset_bytes: u64, data: &[u8]) -> bool {
         io::write_now(self, offset_bytes, data)
+    }
+
+    fn batch_now(&self, batch: &mut [Batched<'_>]) {
+        batch::batch_now(self, batch);
     }
 
     async fn flush(&self) -> std::io::Result<()> {

@@ -46,9 +46,9 @@ pub(super) async fn write_through(
     }
     check_range(device, offset_bytes, data.len() as u64)?;
     let fd = device.file.hold()?;
-    let piece_bytes = device.piece_bytes();
+    let pieces = device.pieces();
     let work = move || {
-        write_all(&fd, piece_bytes, offset_bytes, &data)?;
+        write_all(&fd, pieces, offset_bytes, &data)?;
         match sync_file_range(fd.as_fd(), offset_bytes, data.len() as u64) {
             // Some file systems write back by themselves, or have no other machines.
             Ok(()) | Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP | Errno::SPIPE) => Ok(()),

@@ -1,7 +1,9 @@
 //! The only module with `unsafe` code: operations whose buffers the kernel holds, reception into memory that was never
 //! initialised, and calls that no crate wraps.
 
+mod aio;
 mod buffer;
+mod cache;
 mod hang_up;
 mod link;
 #[cfg(test)]
@@ -11,7 +13,9 @@ mod sg;
 mod sleeps;
 mod write_back;
 
+pub(crate) use aio::Aio;
 pub(crate) use buffer::recv_now;
+pub(crate) use cache::is_cached;
 pub use hang_up::hang_up;
 pub use link::broadcast_arp;
 #[cfg(test)]

@@ -34,20 +34,8 @@ mod tests {
 
     /// Pages of a file that are dirty or on their way; `None` where the kernel cannot tell (before Linux 6.5).
     fn unwritten_pages(file: &std::fs::File) -> Option<u64> {
-        const SYS_CACHESTAT: libc::c_long = 451;
-        let range = [0_u64, 0]; // all of it
-        let mut counts = [0_u64; 5]; // cached, dirty, under writeback, evicted, recently evicted
-        // SAFETY: both structures are as large as the kernel takes them for, and live until the call ends.
-        let result = unsafe {
-            libc::syscall(
-                SYS_CACHESTAT,
-                file.as_raw_fd(),
-                range.as_ptr(),
-                counts.as_mut_ptr(),
-                0,
-            )
-        };
-        (result == 0).then_some(counts[1] + counts[2])
+        let pages = crate::sys::cache::pages(file.as_fd(), 0, 0)?;
+        Some(pages.dirty + pages.under_writeback)
     }
 
     #[test]

@@ -20,7 +20,7 @@ use futures_lite::future;
 use iscsi::target::{
     AsyncEvent, ByTag, CloseReason, Connection as Machine, Event, Fatal, Reception,
 };
-use logical_unit::{Ask, DetachReason, NexusSession, Task};
+use logical_unit::{Ask, Batch, DetachReason, NexusSession, Task};
 use reactor::{Accepted, JoinHandle, TcpStream, spawn_local};
 
 use super::registry::Entry;
@@ -110,6 +110,8 @@ struct Connection<D: BlockDevice> {
     of_head: Cell<bool>,
     /// Commands whose data has not come yet, by ITT.
     waiting: RefCell<ByTag<Task<D>>>,
+    /// Commands that are about to run. Empty whenever anything is waited for.
+    batch: RefCell<Batch<D>>,
     /// Commands that run and have not ended at once, by ITT. The number tells two users of one ITT apart.
     running: RefCell<ByTag<u64>>,
     next_serial: Cell<u64>,
@@ -166,6 +168,7 @@ pub(super) async fn serve<D: BlockDevice>(
         turned_away: Cell::new(false),
         of_head: Cell::new(false),
         waiting: RefCell::default(),
+        batch: RefCell::default(),
         running: RefCell::default(),
         next_serial: Cell::new(0),
         starting: Cell::new(false),
@@ -350,16 +353,25 @@ impl<D: BlockDevice> Connection<D> {
     async fn dispatch(self: &Rc<Self>) -> Option<End> {
         loop {
             let event = self.machine.borrow_mut().poll_event();
+            let joins = matches!(event, Some(Event::Command(_) | Event::CommandData { .. }));
+            if !joins && !self.batch.borrow().is_empty() {
+                self.run_batch();
+                if event.is_none() {
+                    continue;
+                }
+            }
             match event {
                 None => return None,
                 Some(Event::Command(command)) => {
                     while self.outgoing_bytes() > OUTGOING_LIMIT_BYTES {
+                        self.run_batch();
                         self.output.call();
                         self.room.wait().await;
                         self.received.set(Instant::now());
                     }
                     self.command(command);
                     if self.machine.borrow().transmit_pending_bytes() > SEND_EARLY_BYTES {
+                        self.run_batch();
                         if let Err(error) = self.flush().await {
                             return Some(End::Socket(error));
                         }
@@ -369,7 +381,7 @@ impl<D: BlockDevice> Connection<D> {
                 Some(Event::CommandData { itt, data }) => {
                     let task = self.waiting.borrow_mut().remove(&itt);
                     if let Some(task) = task {
-                        self.run(itt, task, data, 0);
+                        self.run(task, data);
                     }
                 }
                 Some(Event::TaskFailed { itt }) => {

@@ -4,6 +4,7 @@
 
 mod backup;
 mod boots;
+mod bursts;
 mod certificates;
 mod common;
 mod daemon;

@@ -10,7 +10,7 @@ use tools::daemon::TARGET_NAME;
 
 const PORTAL: [&str; 2] = ["--portal", "127.0.0.1:0"];
 
-fn log_in(daemon: &Daemon) -> Session {
+pub fn log_in(daemon: &Daemon) -> Session {
     let kind = iscsi::initiator::Session::Normal {
         target_name: TARGET_NAME.to_owned(),
     };

@@ -1,6 +1,7 @@
 //! Reads and writes of the device ranges of one area: translation, splitting, and what direct I/O asks for.
 
 use bytes::{Bytes, BytesMut};
+use smallvec::SmallVec;
 
 use super::Layout;
 use super::write_table::{Use, WriteTable};
@@ -8,7 +9,7 @@ use crate::device::Device;
 use crate::error::VolumeError;
 use crate::translate::{Area, DeviceRange};
 use block::join::{boxed, join_all};
-use block::{Allocation, BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
+use block::{Allocation, BATCH_MAX, Batched, BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
 
 impl<D: BlockDevice> Layout<D> {
     /// The device of a range, for an operation of a volume without a tracker: those are all of clients.
@@ -34,6 +35,27 @@ impl<D: BlockDevice> Layout<D> {
             && self
                 .at_one_place(self.only(), offset_bytes, data.len() as u64)
                 .is_some_and(|(device, place)| device.write_now(place, data))
+    }
+
+    /// [`Layout::read_now`] and [`Layout::write_now`] of several, on the only plex: each device gets its own together.
+    pub(super) fn batch_now(&self, batch: &mut [Batched<'_>], may_write: bool) {
+        let may_write = may_write && !self.read_modify_write;
+        let place = |one: &Batched<'_>| {
+            let length_bytes = one.length_bytes() as u64;
+            let place = self.at_one_place(self.only(), one.offset_bytes, length_bytes);
+            place.filter(|_| may_write || !one.writes())
+        };
+        let mut places: SmallVec<[_; BATCH_MAX]> = SmallVec::new();
+        places.extend(batch.iter().map(place));
+        while let Some(&(device, _)) = places.iter().flatten().next() {
+            let mut own: SmallVec<[_; BATCH_MAX]> = SmallVec::new();
+            for (one, place) in batch.iter_mut().zip(&mut places) {
+                if let Some((_, at)) = place.take_if(|(other, _)| std::ptr::eq(*other, device)) {
+                    own.push(one.at(at));
+                }
+            }
+            device.batch_now(&mut own);
+        }
     }
 
     /// Where a run of an area is, if that is one place.

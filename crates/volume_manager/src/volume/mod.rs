@@ -37,7 +37,7 @@ use crate::translate::Map;
 use atomic_write::IntentSlots;
 use awaited::AllAwaited;
 use block::join::boxed;
-use block::{Allocation, BlockDevice, Clock};
+use block::{Allocation, Batched, BlockDevice, Clock, Data};
 use durability::Durability;
 use layout::Generations;
 use mirror_write::Change;
@@ -364,6 +364,24 @@ impl<D: BlockDevice> Volume<D> {
             && self.writable().is_ok_and(|layout| {
                 layout.tracker.is_none() && layout.write_now(offset_bytes, data)
             })
+    }
+
+    /// [`Volume::read_now`] and [`Volume::write_now`] of several, in any order.
+    pub fn batch_now(&self, batch: &mut [Batched<'_>]) {
+        let may_write = !self.is_durable() && self.writes_refused().is_none();
+        if batch.len() > 1
+            && !self.is_undecided.load(Ordering::Acquire)
+            && let Ok(layout) = self.layout()
+            && layout.tracker.is_none()
+        {
+            return layout.batch_now(batch, may_write);
+        }
+        for one in batch {
+            *one.is_done = match &mut one.data {
+                Data::Read(buf) => self.read_now(one.offset_bytes, buf),
+                Data::Write(data) => self.write_now(one.offset_bytes, data),
+            };
+        }
     }
 
     /// As [`Volume::write_part`], after [`Volume::write_now`] has failed.

@@ -10,6 +10,7 @@ use crate::translate::Area;
 use block::simulation::{SimDevice, SimWorld};
 
 mod atomic;
+mod batches;
 mod chaos;
 mod crashes;
 mod durable;

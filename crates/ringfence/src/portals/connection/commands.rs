@@ -6,7 +6,7 @@ use std::time::Instant;
 use block::BlockDevice;
 use bytes::{Bytes, BytesMut};
 use iscsi::target::{Command, ScsiResponse, TaskManagement};
-use logical_unit::{Outcome, Request, Task};
+use logical_unit::{Outcome, Request, Task, Tried};
 use reactor::{begin_detached, spawn_detached};
 use scsi::sam::TaskManagementResponse;
 
@@ -16,7 +16,8 @@ use crate::portals::{convert, withheld};
 impl<D: BlockDevice> Connection<D> {
     /// Starts a command, or asks for its data.
     pub(super) fn command(self: &Rc<Self>, command: Command) {
-        let nexus = self.session.borrow().as_ref().and_then(|s| s.nexus.clone());
+        let session = self.session.borrow().clone();
+        let nexus = session.as_ref().and_then(|session| session.nexus.as_ref());
         let itt = command.itt;
         let (Some(nexus), Some(attribute)) = (nexus, command.attribute) else {
             // A discovery session has no commands (the machine rejects them), and attributes 5 to 7 mean nothing.
@@ -40,10 +41,7 @@ impl<D: BlockDevice> Connection<D> {
                 self.look_for_withheld(&command, &response);
                 self.respond(itt, convert::response(response));
             }
-            Ok(task) if task.data_out_bytes() == 0 => {
-                let reading = if command.read { expected } else { 0 };
-                self.run(itt, task, BytesMut::new(), reading);
-            }
+            Ok(task) if task.data_out_bytes() == 0 => self.run(task, BytesMut::new()),
             Ok(task) => {
                 let wanted = task.data_out_bytes();
                 self.waiting.borrow_mut().insert(itt, task);
@@ -72,22 +70,29 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Runs a command: to its end at once where nothing has to be waited for, else as a task of the reactor, which
-    /// goes on whatever becomes of the connection.
-    pub(super) fn run(
-        self: &Rc<Self>,
-        itt: u32,
-        task: Task<D>,
-        data: BytesMut,
-        reading_bytes: u64,
-    ) {
-        let received = self.received.get();
-        if let Some(outcome) = task.execute_now(&data, received) {
-            drop(task);
-            self.finish(itt, outcome);
-            return;
+    /// Runs a command, with [`Connection::run_batch`] at the latest.
+    pub(super) fn run(self: &Rc<Self>, task: Task<D>, data: BytesMut) {
+        let mut batch = self.batch.borrow_mut();
+        batch.add(task, data, self.received.get(), |tried| self.tried(tried));
+    }
+
+    /// Runs the commands that have come together.
+    pub(super) fn run_batch(self: &Rc<Self>) {
+        let mut batch = self.batch.borrow_mut();
+        batch.execute(self.received.get(), |tried| self.tried(tried));
+    }
+
+    fn tried(self: &Rc<Self>, tried: Tried<D>) {
+        match tried {
+            Tried::Ended(itt, outcome) => self.finish(itt, outcome),
+            Tried::Waits(task, data) => self.start(task, data),
         }
-        let reading = usize::try_from(reading_bytes).unwrap_or(usize::MAX);
+    }
+
+    /// Makes a task of the reactor of a command that has to wait. It goes on whatever becomes of the connection.
+    fn start(self: &Rc<Self>, task: Task<D>, data: BytesMut) {
+        let (itt, received) = (task.tag(), self.received.get());
+        let reading = usize::try_from(task.data_in_bytes()).unwrap_or(usize::MAX);
         let serial = self.next_serial.get();
         self.next_serial.set(serial + 1);
         self.running.borrow_mut().insert(itt, serial);
