@@ -4,7 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
+use rustix::process::Signal;
 
 use super::load::{self, Subject};
 use super::pinned::{Client, Place, SPAN_MIB, ringfence};
@@ -12,7 +13,9 @@ use super::session::{Pattern, identity};
 use super::table::{Bar, Row};
 use super::volumes::many::make_volumes;
 use super::{KIB_4, KIB_256};
+use e2e::targets::Target as _;
 use e2e::wire;
+use tools::process::signal;
 
 /// As far apart as it takes to reach the end of a volume of 10 TiB.
 const FAR: u64 = (10 << 20) / SPAN_MIB;
@@ -62,6 +65,10 @@ pub fn measure(
     load::fill_as(&plain, deep)?;
     load::fill_as(&crowded, deep)?;
     load::fill_as(&long, far(deep))?;
+
+    // What it does when it is idle would count against the others.
+    let crowded_pid = crowded_daemon.pid().context("the target runs")?;
+    signal(crowded_pid, Signal::STOP)?;
 
     let rate = |subject: &Subject, pattern, sessions| {
         anyhow::Ok(load::run(subject, pattern, sessions, run)?.per_second)
@@ -120,7 +127,11 @@ pub fn measure(
         beside(
             format!("{volumes} other volumes, random 4 KiB {what}, depth 32: per second"),
             0.95,
-            &|| rate(&crowded, deep, 1),
+            &|| {
+                signal(crowded_pid, Signal::CONT)?;
+                let measured = rate(&crowded, deep, 1);
+                signal(crowded_pid, Signal::STOP).and(measured)
+            },
             &|| rate(&plain, deep, 1),
         )?;
         beside(

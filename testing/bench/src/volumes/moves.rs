@@ -160,8 +160,10 @@ impl World {
         let migrate = ["volume", "migrate", "moves", "--to", to];
         let begun = Instant::now();
         run_within(&mut self.daemon.cli(&[&migrate, options].concat()), LIMIT)?;
+        let taken = begun.elapsed();
         self.on = 1 - self.on;
-        Ok(begun.elapsed())
+        self.wait_for_room()?;
+        Ok(taken)
     }
 
     /// The times of a new mirror, and of its resynchronization after everything was written without it.
@@ -182,6 +184,7 @@ impl World {
         let resynchronized = begun.elapsed();
         let remove = ["volume", "remove-mirror", "moves", "--on", on];
         self.daemon.cli_ok(&remove)?;
+        self.wait_for_room()?;
         Ok((added, resynchronized))
     }
 
@@ -201,11 +204,17 @@ impl World {
         if show["job"].is_null() {
             eprintln!("the migration was over before the load: the figure is too good");
         }
-        wait_for("the end of the migration", LIMIT, || {
-            let volume = self.daemon.cli_json(&["volume", "show", "moves"]).ok()?;
-            volume["job"].is_null().then_some(())
-        })?;
         self.on = 1 - self.on;
+        self.wait_for_room()?;
         Ok((during, without))
+    }
+
+    /// Until the volume has left the other device, and its space is given back: the disk is busy with that.
+    fn wait_for_room(&self) -> Result<()> {
+        let left = ["device", "show", DEVICES[1 - self.on]];
+        wait_for("the room that the volume leaves", LIMIT, || {
+            let free_bytes = self.daemon.cli_json(&left).ok()?["free_bytes"].as_u64()?;
+            (free_bytes > SIZE_MIB << 20).then_some(())
+        })
     }
 }
