@@ -67,6 +67,8 @@ pub(super) use verbs::CopyStatus;
 const TICK: Duration = Duration::from_millis(500);
 /// Between two looks at least.
 const BREATH: Duration = Duration::from_millis(2);
+/// To look at so many volumes at that pace takes a hundredth of a processor.
+const VOLUMES_AT_PACE: usize = 1000;
 /// Events kept for a sink that comes later.
 const EARLY: usize = 1000;
 
@@ -139,6 +141,21 @@ impl<D: BlockDevice> Snapshot<D> {
             .map_or_else(|| device.to_string(), |record| record.name.clone())
     }
 
+    /// How many times as long it is between two looks that nothing has called for: more than once only in a pool of very many
+    /// volumes whose devices all work, where the looks would take their time from clients.
+    fn leisure(&self, volumes: usize) -> u32 {
+        let is_well = self
+            .records
+            .keys()
+            .all(|uuid| self.unusable(*uuid).is_none());
+        let times = if is_well {
+            volumes / VOLUMES_AT_PACE
+        } else {
+            1
+        };
+        times.max(1) as u32 // there are 16,384 volumes at most
+    }
+
     /// Names of the devices of a plex, each once, in order of their appearance.
     pub(super) fn names(&self, plex: &Plex) -> Vec<String> {
         let mut uuids: Vec<Uuid> = Vec::new();
@@ -200,10 +217,11 @@ impl<D: BlockDevice> Pool<D> {
             self.keeper
                 .handles
                 .store(Arc::new(snapshot.devices.clone()));
-            self.scan(&snapshot, &mut tasks);
+            let leisure = snapshot.leisure(self.volumes.load().values().count());
+            self.scan(&snapshot, &mut tasks, leisure);
             let tick = async {
                 match snapshot.has_pool() {
-                    true => self.clock.sleep(TICK).await,
+                    true => self.clock.sleep(TICK * leisure).await,
                     false => std::future::pending().await,
                 }
             };

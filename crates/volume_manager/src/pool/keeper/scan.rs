@@ -54,7 +54,12 @@ pub(super) enum Key {
 }
 
 impl<D: BlockDevice> Pool<D> {
-    pub(super) fn scan<'a>(&'a self, snapshot: &Snapshot<D>, tasks: &mut Tasks<'a, Key>) {
+    pub(super) fn scan<'a>(
+        &'a self,
+        snapshot: &Snapshot<D>,
+        tasks: &mut Tasks<'a, Key>,
+        leisure: u32,
+    ) {
         if !snapshot.has_pool() {
             return;
         }
@@ -92,7 +97,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         for volume in self.volumes() {
             if volume.fault().is_none() {
-                self.scan_volume(snapshot, tasks, volume, now);
+                self.scan_volume(snapshot, tasks, volume, now, leisure);
             }
         }
     }
@@ -137,12 +142,16 @@ impl<D: BlockDevice> Pool<D> {
         tasks: &mut Tasks<'a, Key>,
         volume: Arc<Volume<D>>,
         now: Duration,
+        leisure: u32,
     ) {
         let uuid = volume.uuid();
         let record = volume.record();
         let keys_due = {
             let mut known = self.keeper.volume(uuid);
-            let due = now >= known.keys_at && known.keys.is_over(now);
+            // Zero: never looked at.
+            let is_time =
+                known.keys_at.is_zero() || now >= known.keys_at + REPLICAS_EVERY * (leisure - 1);
+            let due = is_time && known.keys.is_over(now);
             if due {
                 known.keys_at = now.saturating_add(REPLICAS_EVERY);
             }
