@@ -13,6 +13,8 @@ use libc::{c_long, c_void};
 use rustix::io::{Errno, ReadWriteFlags};
 use smallvec::SmallVec;
 
+use super::checked;
+
 const READ: u16 = 0;
 const WRITE: u16 = 1;
 const RING_MAGIC: u32 = 0xa10a_10a1;
@@ -61,11 +63,6 @@ struct Ring {
 
 /// A context of the kernel's, used by one thread.
 pub(crate) struct Aio(*mut c_void);
-
-fn checked(result: c_long) -> Result<usize, Errno> {
-    usize::try_from(result)
-        .map_err(|_| Errno::from_io_error(&std::io::Error::last_os_error()).unwrap_or(Errno::IO))
-}
 
 impl Aio {
     pub(crate) fn new() -> Result<Self, Errno> {

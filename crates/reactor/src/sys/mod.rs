@@ -13,6 +13,8 @@ mod sg;
 mod sleeps;
 mod write_back;
 
+use rustix::io::Errno;
+
 pub(crate) use aio::Aio;
 pub(crate) use buffer::recv_now;
 pub(crate) use cache::is_cached;
@@ -24,3 +26,9 @@ pub(crate) use ring::{Completion, OpId, Request, Ring};
 pub use sg::{ScsiAnswer, scsi_command};
 pub(crate) use sleeps::sleeps;
 pub(crate) use write_back::sync_file_range;
+
+/// What a call of the C library has returned, or the error that it has left.
+fn checked(result: libc::c_long) -> Result<usize, Errno> {
+    usize::try_from(result)
+        .map_err(|_| Errno::from_io_error(&std::io::Error::last_os_error()).unwrap_or(Errno::IO))
+}

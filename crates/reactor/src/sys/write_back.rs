@@ -18,11 +18,7 @@ pub(crate) fn sync_file_range(
     };
     // SAFETY: only numbers are handed over, and the descriptor is open as long as it is borrowed.
     let result = unsafe { libc::sync_file_range(fd.as_raw_fd(), offset, length, flags) };
-    if result == 0 {
-        return Ok(());
-    }
-    let error = std::io::Error::last_os_error();
-    Err(Errno::from_io_error(&error).unwrap_or(Errno::IO))
+    super::checked(result.into()).map(drop)
 }
 
 #[cfg(test)]

@@ -368,13 +368,13 @@ impl<D: BlockDevice> Volume<D> {
 
     /// [`Volume::read_now`] and [`Volume::write_now`] of several, in any order.
     pub fn batch_now(&self, batch: &mut [Batched<'_>]) {
-        let may_write = !self.is_durable() && self.writes_refused().is_none();
-        if batch.len() > 1
-            && !self.is_undecided.load(Ordering::Acquire)
-            && let Ok(layout) = self.layout()
-            && layout.tracker.is_none()
-        {
-            return layout.batch_now(batch, may_write);
+        if batch.len() > 1 && !self.is_undecided.load(Ordering::Acquire) {
+            let may_write = !self.is_durable() && self.writes_refused().is_none();
+            if let Ok(layout) = self.layout()
+                && layout.tracker.is_none()
+            {
+                return layout.batch_now(batch, may_write);
+            }
         }
         for one in batch {
             *one.is_done = match &mut one.data {
