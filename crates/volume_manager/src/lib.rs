@@ -28,6 +28,7 @@ pub mod page_store;
 pub mod pool;
 pub mod private_region;
 pub mod standby;
+mod stirs;
 pub mod translate;
 pub mod volume;
 

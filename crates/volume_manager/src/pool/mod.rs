@@ -281,9 +281,12 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Changes the list of volumes; the caller holds the lock of `inner`.
     fn update_volumes(&self, change: impl FnOnce(&mut LunTable<Volume<D>>)) {
-        let mut volumes = LunTable::clone(&self.volumes.load());
+        let before = self.volumes.load_full();
+        let mut volumes = LunTable::clone(&before);
         change(&mut volumes);
-        self.volumes.store(Arc::new(volumes));
+        let volumes = Arc::new(volumes);
+        self.volumes.store(volumes.clone());
+        self.keeper.reports.stirs.add(volumes.new_since(&before));
     }
 }
 

@@ -55,6 +55,21 @@ impl<T> LunTable<T> {
         self.chunks[at] = Some(Arc::new(chunk));
     }
 
+    /// The LUNs that have a value which `earlier` has not.
+    pub(crate) fn new_since<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = u16> + 'a {
+        fn differ<T>(now: Option<&Arc<T>>, before: Option<&Arc<T>>) -> bool {
+            now.is_some_and(|now| !before.is_some_and(|before| Arc::ptr_eq(now, before)))
+        }
+        let chunks = self.chunks.iter().enumerate().filter(|(at, chunk)| {
+            let before = earlier.chunks.get(*at).and_then(Option::as_ref);
+            differ(chunk.as_ref(), before)
+        });
+        chunks
+            .flat_map(|(at, _)| at * CHUNK..(at + 1) * CHUNK)
+            .map(|lun| lun as u16) // it was one when its chunk was made
+            .filter(|lun| differ(self.get(*lun), earlier.get(*lun)))
+    }
+
     /// Takes the value of a LUN away, if there is one.
     pub fn remove(&mut self, lun: u16) {
         let (at, within) = (usize::from(lun) / CHUNK, usize::from(lun) % CHUNK);
@@ -85,7 +100,8 @@ mod tests {
             let mut snapshot = None;
             for (number, (lun, value)) in ops.into_iter().enumerate() {
                 // Few LUNs, so that they meet again, and far apart.
-                let lun = lun % 7 * 2000;
+                let lun = lun % 7 * 2000 + lun % 2;
+                let before = table.clone();
                 match value {
                     Some(value) => {
                         table.insert(lun, Arc::new(value));
@@ -96,6 +112,8 @@ mod tests {
                         oracle.remove(&lun);
                     }
                 }
+                let new: Vec<u16> = table.new_since(&before).collect();
+                prop_assert_eq!(new, Vec::from_iter(value.map(|_| lun)));
                 prop_assert_eq!(table.get(lun).map(|value| **value), oracle.get(&lun).copied());
                 let all: Vec<u8> = table.values().map(|value| **value).collect();
                 prop_assert_eq!(all, oracle.values().copied().collect::<Vec<_>>());

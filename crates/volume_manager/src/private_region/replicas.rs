@@ -24,7 +24,7 @@ impl<D: BlockDevice> PrivateRegion<D> {
     /// # Errors
     /// The region is closed.
     pub async fn health_now(&self) -> Result<Vec<ReplicaInfo>, PrivateRegionError> {
-        let inner = self.lock().await?;
+        let inner = self.lock_to_look().await?;
         let health = inner.store.health();
         self.health.store(Arc::new(health.clone()));
         Ok(health)

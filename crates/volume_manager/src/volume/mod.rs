@@ -33,6 +33,7 @@ use uuid::Uuid;
 use crate::config::{Access, BlockSize, VolumeRecord};
 use crate::error::VolumeError;
 use crate::private_region::PrivateRegion;
+use crate::stirs::Stir;
 use crate::translate::Map;
 use atomic_write::IntentSlots;
 use awaited::AllAwaited;
@@ -124,6 +125,7 @@ pub struct Volume<D> {
     tracker: ArcSwapOption<RegionTracker<D>>,
     /// Where plexes that fail are reported.
     reports: Arc<Reports>,
+    stir: Stir,
     awaited: AllAwaited,
 }
 
@@ -151,9 +153,15 @@ impl<D: BlockDevice> Volume<D> {
         self
     }
 
-    /// Where its failing plexes are reported; one for all volumes of a pool.
+    /// Where its failing plexes and its changes are reported; one for all volumes of a pool.
     pub(crate) fn with_reports(self, reports: Arc<Reports>) -> Volume<D> {
-        Volume { reports, ..self }
+        let stir = Stir::of(self.lun, &reports.stirs);
+        Volume {
+            private_region: self.private_region.map(|keys| keys.with_stir(stir.clone())),
+            reports,
+            stir,
+            ..self
+        }
     }
 
     /// A volume that is not served, and why.
@@ -183,6 +191,7 @@ impl<D: BlockDevice> Volume<D> {
             changing: async_lock::Mutex::new(()),
             tracker: ArcSwapOption::empty(),
             reports: Arc::default(),
+            stir: Stir::default(),
             awaited: AllAwaited::default(),
         }
     }

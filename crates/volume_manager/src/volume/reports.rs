@@ -2,10 +2,13 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 
 use event_listener::{Event, EventListener};
 use parking_lot::Mutex;
 use uuid::Uuid;
+
+use crate::stirs::Stirs;
 
 /// What went wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,6 +54,8 @@ pub struct Report {
 pub struct Reports {
     queue: Mutex<VecDeque<Report>>,
     pushed: Event,
+    /// What has changed without being in trouble.
+    pub(crate) stirs: Arc<Stirs>,
 }
 
 impl Reports {

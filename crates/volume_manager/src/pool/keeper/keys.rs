@@ -71,15 +71,16 @@ fn away_from_home<D: BlockDevice>(snapshot: &Snapshot<D>, record: &VolumeRecord)
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// Looks at the replicas of one volume's keys and does what can be done now.
-    pub(super) async fn look_after_keys(&self, volume: Arc<Volume<D>>) {
+    /// Looks at the replicas of one volume's keys and does what can be done now. True when nothing is to be done, until the volume
+    /// or a device changes.
+    pub(super) async fn look_after_keys(&self, volume: Arc<Volume<D>>) -> bool {
         let Ok(region) = volume.private_region() else {
-            return;
+            return true;
         };
         let keys = self.change_keys(&volume).await;
         let snapshot = self.snapshot().await;
         if !snapshot.has_pool() {
-            return;
+            return false;
         }
         // A change of the replicas that was cut off, or a commit whose user does not come again: nothing can be changed there
         // until it is read again, and nobody else may do so for a long time.
@@ -95,7 +96,7 @@ impl<D: BlockDevice> Pool<D> {
                 let name = &volume.record().name;
                 tracing::debug!(volume = name, %error, "the keys cannot be read again yet");
                 known.keys.failed(self.clock.now());
-                return;
+                return false;
             }
             known.finish.worked();
         }
@@ -104,7 +105,7 @@ impl<D: BlockDevice> Pool<D> {
             None
         };
         let Some(Ok(mut health)) = or(async { Some(region.health_now().await) }, busy).await else {
-            return;
+            return false;
         };
         // The next commit would find out; it may be long in coming, and the next loss before it.
         for info in &mut health {
@@ -127,25 +128,27 @@ impl<D: BlockDevice> Pool<D> {
             .iter()
             .any(|keys| !members.contains(&keys.uuid) && !in_job(&keys.uuid));
         let lost = self.note_lost_keys(&record, &health, self.clock.now());
-        let unneeded = unneeded(&snapshot, &record);
-        if well == health.len()
+        // A commit that was under way a moment ago may have failed.
+        let is_settled = region.is_unsettled() == Some(false);
+        let are_in_place = well == health.len()
             && !leftover
-            && unneeded.is_empty()
-            && away_from_home(&snapshot, &record).is_empty()
-            && members.len() >= usize::from(record.keys_wanted)
-        {
-            return;
+            && unneeded(&snapshot, &record).is_empty()
+            && away_from_home(&snapshot, &record).is_empty();
+        if are_in_place && members.len() >= usize::from(record.keys_wanted) {
+            return is_settled;
         }
         let done = keys.mend(region, &record, &health, &lost).await;
         let mut known = self.keeper.volume(record.uuid);
         match done {
             Ok(true) => known.keys.worked(),
-            Ok(false) => {}
+            // There is no device for more of them.
+            Ok(false) => return are_in_place && is_settled,
             Err(error) => {
                 tracing::debug!(volume = record.name, %error, "the keys could not be mended yet");
                 known.keys.failed(self.clock.now());
             }
         }
+        false
     }
 
     /// Remembers since when replicas are not current and tells of new ones. Returns how long each has been so.

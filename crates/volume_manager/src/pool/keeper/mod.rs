@@ -1,7 +1,8 @@
 //! The keeper: what a pool does by itself. It takes plexes in trouble out of their volumes and back in, copies what they
 //! missed, carries jobs on and repairs replicas.
 //!
-//! One future, [`Pool::keep`], looks around again and again ([`scan`]) and runs a task for everything that is to be done.
+//! One future, [`Pool::keep`], looks again and again ([`scan`]) at the devices and at the volumes that are [`awake`], and runs a
+//! task for everything that is to be done.
 //! Tasks of different volumes run beside one another; what hangs holds up nothing but itself. No task holds the pool's
 //! lock over anything longer than a commit.
 //!
@@ -13,6 +14,7 @@
 //! - Extents are given back only when no layout that has them is in use and no operation is left on their device.
 
 mod attach;
+mod awake;
 mod close;
 mod config_repair;
 mod config_spread;
@@ -67,8 +69,6 @@ pub(super) use verbs::CopyStatus;
 const TICK: Duration = Duration::from_millis(500);
 /// Between two looks at least.
 const BREATH: Duration = Duration::from_millis(2);
-/// To look at so many volumes at that pace takes a hundredth of a processor.
-const VOLUMES_AT_PACE: usize = 1000;
 /// Events kept for a sink that comes later.
 const EARLY: usize = 1000;
 
@@ -141,21 +141,6 @@ impl<D: BlockDevice> Snapshot<D> {
             .map_or_else(|| device.to_string(), |record| record.name.clone())
     }
 
-    /// How many times as long it is between two looks that nothing has called for: more than once only in a pool of very many
-    /// volumes whose devices all work, where the looks would take their time from clients.
-    fn leisure(&self, volumes: usize) -> u32 {
-        let is_well = self
-            .records
-            .keys()
-            .all(|uuid| self.unusable(*uuid).is_none());
-        let times = if is_well {
-            volumes / VOLUMES_AT_PACE
-        } else {
-            1
-        };
-        times.max(1) as u32 // there are 16,384 volumes at most
-    }
-
     /// Names of the devices of a plex, each once, in order of their appearance.
     pub(super) fn names(&self, plex: &Plex) -> Vec<String> {
         let mut uuids: Vec<Uuid> = Vec::new();
@@ -217,11 +202,10 @@ impl<D: BlockDevice> Pool<D> {
             self.keeper
                 .handles
                 .store(Arc::new(snapshot.devices.clone()));
-            let leisure = snapshot.leisure(self.volumes.load().values().count());
-            self.scan(&snapshot, &mut tasks, leisure);
+            self.scan(&snapshot, &mut tasks);
             let tick = async {
                 match snapshot.has_pool() {
-                    true => self.clock.sleep(TICK * leisure).await,
+                    true => self.clock.sleep(TICK).await,
                     false => std::future::pending().await,
                 }
             };

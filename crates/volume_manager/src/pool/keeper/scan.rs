@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::copy::Work;
 use super::tasks::Tasks;
 use super::{PendingFree, PoolEvent, Snapshot};
-use crate::config::VolumeRecord;
+use crate::config::{Plex, VolumeRecord};
 use crate::pool::Pool;
 use crate::pool::jobs::{JobState, text_of};
 use crate::volume::Volume;
@@ -54,12 +54,7 @@ pub(super) enum Key {
 }
 
 impl<D: BlockDevice> Pool<D> {
-    pub(super) fn scan<'a>(
-        &'a self,
-        snapshot: &Snapshot<D>,
-        tasks: &mut Tasks<'a, Key>,
-        leisure: u32,
-    ) {
+    pub(super) fn scan<'a>(&'a self, snapshot: &Snapshot<D>, tasks: &mut Tasks<'a, Key>) {
         if !snapshot.has_pool() {
             return;
         }
@@ -95,9 +90,9 @@ impl<D: BlockDevice> Pool<D> {
                 );
             }
         }
-        for volume in self.volumes() {
-            if volume.fault().is_none() {
-                self.scan_volume(snapshot, tasks, volume, now, leisure);
+        for volume in self.awake(snapshot, now) {
+            if volume.fault().is_some() || self.scan_volume(snapshot, tasks, &volume, now) {
+                self.let_rest(volume.lun());
             }
         }
     }
@@ -136,47 +131,70 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
+    /// True when nothing is to be done in it, neither now nor after some time.
     fn scan_volume<'a>(
         &'a self,
         snapshot: &Snapshot<D>,
         tasks: &mut Tasks<'a, Key>,
-        volume: Arc<Volume<D>>,
+        volume: &Arc<Volume<D>>,
         now: Duration,
-        leisure: u32,
-    ) {
+    ) -> bool {
         let uuid = volume.uuid();
         let record = volume.record();
-        let keys_due = {
-            let mut known = self.keeper.volume(uuid);
-            // Zero: never looked at.
-            let is_time =
-                known.keys_at.is_zero() || now >= known.keys_at + REPLICAS_EVERY * (leisure - 1);
-            let due = is_time && known.keys.is_over(now);
-            if due {
-                known.keys_at = now.saturating_add(REPLICAS_EVERY);
-            }
-            due
-        };
-        if keys_due {
-            tasks.start(Key::Keys(uuid), self.look_after_keys(volume.clone()));
-        }
-        let troubled = self.troubled(snapshot, &volume, &record, now, false);
+        let keys_rest = self.scan_keys(tasks, volume, now);
+        let troubled = self.troubled(snapshot, volume, &record, now, false);
         if !troubled.is_empty() {
             let volume = volume.clone();
             tasks.start(Key::Detach(uuid), async move {
                 self.detach_troubled(&volume).await;
             });
         }
-        if volume.has_stuck_intents() {
-            self.scan_intents(tasks, &volume, now);
+        let is_stuck = volume.has_stuck_intents();
+        if is_stuck {
+            self.scan_intents(tasks, volume, now);
         }
-        if record.plexes.len() == 1 && record.job.is_none() {
+        let takes_part = |plex: &Plex| {
+            plex.is_attached()
+                && snapshot.plex_unusable(plex).is_none()
+                && !volume.is_leaving(plex.uuid)
+        };
+        let plexes_rest = if record.plexes.len() == 1 && record.job.is_none() {
             if volume.needs_no_log() && snapshot.plex_unusable(&record.plexes[0]).is_none() {
-                tasks.start(Key::Drain(uuid), self.drop_region_log(volume));
+                tasks.start(Key::Drain(uuid), self.drop_region_log(volume.clone()));
             }
-            return;
+            volume.regions() == 0
+        } else {
+            self.scan_mirror(snapshot, tasks, volume.clone(), &record, now)
+        };
+        keys_rest
+            && plexes_rest
+            && troubled.is_empty()
+            && !is_stuck
+            && record.plexes.iter().all(takes_part)
+    }
+
+    /// True when they were found well, and the volume was not stirred since.
+    fn scan_keys<'a>(
+        &'a self,
+        tasks: &mut Tasks<'a, Key>,
+        volume: &Arc<Volume<D>>,
+        now: Duration,
+    ) -> bool {
+        let uuid = volume.uuid();
+        let mut known = self.keeper.volume(uuid);
+        let stirs = known.stirs;
+        if known.keys_well_at == Some(stirs) {
+            return true;
         }
-        self.scan_mirror(snapshot, tasks, volume, &record, now);
+        if now >= known.keys_at && known.keys.is_over(now) {
+            known.keys_at = now.saturating_add(REPLICAS_EVERY);
+            let volume = volume.clone();
+            tasks.start(Key::Keys(uuid), async move {
+                let are_well = self.look_after_keys(volume).await;
+                self.keeper.volume(uuid).keys_well_at = are_well.then_some(stirs);
+            });
+        }
+        false
     }
 
     fn scan_intents<'a>(
@@ -209,6 +227,7 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
+    /// True when its plexes are the same, and its log says so.
     fn scan_mirror<'a>(
         &'a self,
         snapshot: &Snapshot<D>,
@@ -216,7 +235,7 @@ impl<D: BlockDevice> Pool<D> {
         volume: Arc<Volume<D>>,
         record: &VolumeRecord,
         now: Duration,
-    ) {
+    ) -> bool {
         let uuid = volume.uuid();
         let (attach_due, sweep_due, copy_due, finish_due, is_drained) = {
             let mut known = self.keeper.volume(uuid);
@@ -281,6 +300,10 @@ impl<D: BlockDevice> Pool<D> {
             });
         }
         self.tell_stall(snapshot, &volume, record);
+        is_drained
+            && record.job.is_none()
+            && !work.is_open(false, false)
+            && volume.dirty().is_empty()
     }
 
     /// Tells of a job that cannot go on by itself, once, and of one that can again.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use async_lock::Mutex;
 use uuid::Uuid;
 
+use super::awake::Awake;
 use super::pace::{Limit, Pacer};
 use crate::config::{JobKind, VolumeRecord};
 use crate::pool::jobs::ByteRange;
@@ -111,6 +112,9 @@ pub(super) struct VolumeKeeper {
     pub(super) intents_at: Duration,
     pub(super) keys: Backoff,
     pub(super) keys_at: Duration,
+    /// How often it was stirred, and how often that was when a look began that found nothing to do for its keys.
+    pub(super) stirs: u64,
+    pub(super) keys_well_at: Option<u64>,
     /// Replicas of the keys that were told of as lost, and since when.
     pub(super) keys_lost: BTreeMap<Uuid, Duration>,
 }
@@ -148,6 +152,7 @@ pub(super) struct DeviceKeeper {
 #[derive(Default)]
 pub(super) struct State {
     pub(super) volumes: BTreeMap<Uuid, VolumeKeeper>,
+    pub(super) awake: Awake,
     pub(super) devices: BTreeMap<Uuid, DeviceKeeper>,
     /// Rates that the jobs which empty a device keep to together, by device and rate.
     limits: BTreeMap<(Uuid, u64), Weak<Limit>>,

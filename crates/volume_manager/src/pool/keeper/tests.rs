@@ -31,6 +31,7 @@ mod life;
 mod pacing;
 mod recovery;
 mod reopening;
+mod resting;
 mod returning;
 mod source;
 mod starting;

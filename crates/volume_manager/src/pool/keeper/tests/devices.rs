@@ -732,16 +732,3 @@ fn a_detach_that_cannot_be_recorded_is_told_and_finished_later() {
         client.check_all().await;
     });
 }
-
-#[test]
-fn the_keeper_of_very_many_volumes_takes_its_time_until_a_device_fails() {
-    let world = SimWorld::seeded(265);
-    world.run(async {
-        let (pool, _events) = pool(&world, &[16; 3]).await;
-        let snapshot = pool.snapshot().await;
-        let leisure = || [0, 1999, 10_000].map(|volumes| snapshot.leisure(volumes));
-        assert_eq!(leisure(), [1, 1, 10]);
-        snapshot.devices.values().next().unwrap().fail("on purpose");
-        assert_eq!(leisure(), [1, 1, 1]);
-    });
-}

@@ -1,0 +1,132 @@
+//! Which volumes the keeper looks at. One in which nothing is to be done rests, and costs nothing, until it is
+//! [stirred](crate::stirs) or something becomes different about a device. So that no forgotten stir can leave a volume alone for ever,
+//! each is also stirred by the clock, a few at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::Snapshot;
+use crate::config::DeviceRecord;
+use crate::pool::Pool;
+use crate::pool::volumes::LUNS;
+use crate::volume::Volume;
+use block::BlockDevice;
+
+/// The clock stirs all LUNs once in this time.
+pub(super) const ROUND: Duration = Duration::from_secs(300);
+
+/// The volumes that do not rest.
+#[derive(Default)]
+pub(super) struct Awake {
+    luns: BTreeSet<u16>,
+    /// As they were at the last look.
+    devices: Option<DevicesSeen>,
+    /// When that was.
+    looked_at: Duration,
+}
+
+impl Awake {
+    /// The next look is at all volumes.
+    pub(super) fn stir_all(&mut self) {
+        self.devices = None;
+    }
+
+    #[cfg(test)]
+    pub(super) fn luns(&self) -> Vec<u16> {
+        self.luns.iter().copied().collect()
+    }
+}
+
+/// What of the devices bears on volumes.
+#[derive(PartialEq, Eq)]
+struct DevicesSeen {
+    records: BTreeMap<Uuid, DeviceRecord>,
+    witness: Option<Uuid>,
+    opened: Vec<OpenedSeen>,
+}
+
+#[derive(PartialEq, Eq)]
+struct OpenedSeen {
+    uuid: Uuid,
+    incarnation: u64,
+    is_online: bool,
+    is_quiet: bool,
+}
+
+impl DevicesSeen {
+    fn of<D: BlockDevice>(snapshot: &Snapshot<D>) -> Self {
+        let opened = snapshot.devices.values().map(|device| OpenedSeen {
+            uuid: device.uuid(),
+            incarnation: device.incarnation(),
+            is_online: device.is_online(),
+            is_quiet: device.abandoned() == 0,
+        });
+        DevicesSeen {
+            records: snapshot.records.clone(),
+            witness: snapshot.witness,
+            opened: opened.collect(),
+        }
+    }
+}
+
+/// The LUNs whose turn has come in this time, each once.
+fn by_the_clock(time: Range<Duration>) -> impl Iterator<Item = u16> {
+    let luns = u128::from(LUNS);
+    let [from, to] = [time.start, time.end].map(|at| at.as_millis() * luns / ROUND.as_millis());
+    // They begin with the last: most pools have only the first.
+    (from..to.min(from + luns)).map(move |turn| (luns - 1 - turn % luns) as u16) // below LUNS
+}
+
+impl<D: BlockDevice> Pool<D> {
+    /// The volumes that are to be looked at now.
+    pub(super) fn awake(&self, snapshot: &Snapshot<D>, now: Duration) -> Vec<Arc<Volume<D>>> {
+        let mut stirred = self.keeper.reports.stirs.take();
+        let devices = DevicesSeen::of(snapshot);
+        let volumes = self.volumes.load();
+        let mut state = self.keeper.state.lock();
+        let state = &mut *state;
+        let awake = &mut state.awake;
+        let since = std::mem::replace(&mut awake.looked_at, now);
+        if awake.devices.as_ref() == Some(&devices) {
+            stirred.extend(by_the_clock(since..now));
+        } else {
+            stirred.extend(volumes.values().map(|volume| volume.lun()));
+            awake.devices = Some(devices);
+        }
+        for volume in stirred.into_iter().filter_map(|lun| volumes.get(lun)) {
+            state.volumes.entry(volume.uuid()).or_default().stirs += 1;
+            awake.luns.insert(volume.lun());
+        }
+        awake.luns.retain(|lun| volumes.get(*lun).is_some());
+        let awake = awake.luns.iter().filter_map(|lun| volumes.get(*lun));
+        awake.cloned().collect()
+    }
+
+    /// Nothing is to be done in this volume as it is.
+    pub(super) fn let_rest(&self, lun: u16) {
+        self.keeper.state.lock().awake.luns.remove(&lun);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_lun_has_one_turn_in_a_round_however_the_time_is_cut() {
+        let start = Duration::from_millis(123_456_789);
+        for step in [Duration::from_millis(2), Duration::from_millis(500), ROUND] {
+            let steps = (ROUND.as_millis() / step.as_millis()) as u32;
+            let times = (0..steps).map(|i| start + step * i..start + step * (i + 1));
+            let mut luns: Vec<u16> = times.flat_map(by_the_clock).collect();
+            luns.sort_unstable();
+            assert!(luns.into_iter().eq(0..LUNS), "steps of {step:?}");
+        }
+        let after_a_long_time = by_the_clock(start..start + ROUND * 1000);
+        assert_eq!(after_a_long_time.count(), usize::from(LUNS));
+    }
+}

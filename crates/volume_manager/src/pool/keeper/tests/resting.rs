@@ -1,0 +1,113 @@
+//! Volumes in which nothing is to be done are not looked at, and what gives the keeper work wakes them.
+
+use super::*;
+use crate::pool::jobs::Migrate;
+use crate::pool::keeper::awake::ROUND;
+use block::simulation::{Effect, Fault, Operations};
+
+fn awake(pool: &TestPool) -> Vec<u16> {
+    pool.keeper.state.lock().awake.luns()
+}
+
+async fn all_rest(world: &SimWorld, pool: &TestPool) {
+    world.clock().sleep(2 * TICK).await;
+    until(world, 20, "rest", || awake(pool).is_empty()).await;
+}
+
+/// A plain volume on d0 and a mirrored one on d1 and d2, at rest. What follows has to happen long before the clock stirs them.
+async fn resting(world: &SimWorld) -> (TestPool, Arc<EventList>, [Arc<Volume<SimDevice>>; 2]) {
+    let (pool, events) = pool(world, &[64; 4]).await;
+    let plain = pool.volume_create(request("plain", 2, 1, &["d0"])).await;
+    let mirrored = request("mirrored", 2, 2, &["d1", "d2"]);
+    let mirrored = pool.volume_create(mirrored).await;
+    all_rest(world, &pool).await;
+    (pool, events, [plain.unwrap(), mirrored.unwrap()])
+}
+
+#[test]
+fn keys_that_cannot_have_more_copies_are_no_work_until_a_device_comes() {
+    let world = SimWorld::seeded(290);
+    world.run(async {
+        let (pool, _) = pool(&world, &[64]).await;
+        let volume = pool.volume_create(request("v", 2, 1, &[])).await.unwrap();
+        all_rest(&world, &pool).await;
+        for disk in 1..3 {
+            world.add(64 * MIB, 512);
+            add(&pool, &world, disk).await;
+        }
+        until(&world, 20, "copies", || volume.record().keys.len() == 3).await;
+        all_rest(&world, &pool).await;
+    });
+}
+
+#[test]
+fn a_write_wakes_a_mirror_until_its_log_is_clean_and_no_other_volume() {
+    let world = SimWorld::seeded(291);
+    world.run(async {
+        let (pool, _, [plain, mirrored]) = resting(&world).await;
+        assert!(Client::new(&plain).write(0).await);
+        assert!(Client::new(&mirrored).write(0).await);
+        world.clock().sleep(2 * TICK).await;
+        assert_eq!(awake(&pool), [mirrored.lun()]);
+        assert!(!mirrored.dirty().is_empty());
+        all_rest(&world, &pool).await;
+        assert!(mirrored.dirty().is_empty());
+    });
+}
+
+#[test]
+fn a_copy_of_the_keys_that_misses_a_commit_is_repaired() {
+    let world = SimWorld::seeded(292);
+    world.run(async {
+        let (pool, events, [plain, _]) = resting(&world).await;
+        world.inject(0, Fault::new(Effect::Error).on(Operations::CHANGES).once());
+        let region = plain.private_region().unwrap();
+        region.commit(&keys(1)).await.unwrap();
+        let repaired = |event: &PoolEvent| matches!(event, PoolEvent::KeysReplicaRepaired { .. });
+        until(&world, 10, "repair", || events.any(repaired)).await;
+        all_rest(&world, &pool).await;
+    });
+}
+
+#[test]
+fn a_device_that_fails_without_a_word_to_the_keeper_costs_a_mirror_its_plex() {
+    let world = SimWorld::seeded(293);
+    world.run(async {
+        let (pool, _, [_, mirrored]) = resting(&world).await;
+        let device = mirrored.record().plexes[0].extents().next().unwrap().device;
+        pool.handle_of(device).unwrap().fail("on purpose");
+        let is_out = || !mirrored.record().plexes[0].is_attached();
+        until(&world, 10, "detach", is_out).await;
+    });
+}
+
+#[test]
+fn a_job_is_carried_to_its_end() {
+    let world = SimWorld::seeded(294);
+    world.run(async {
+        let (pool, _, [plain, _]) = resting(&world).await;
+        let to = Migrate {
+            to: names(&["d3"]),
+            ..Migrate::default()
+        };
+        pool.volume_migrate("plain", to).await.unwrap();
+        until(&world, 20, "the end", || plain.record().job.is_none()).await;
+        all_rest(&world, &pool).await;
+        assert_eq!(plain.regions(), 0, "its region log is gone");
+    });
+}
+
+#[test]
+fn the_clock_stirs_each_once_in_a_round() {
+    let world = SimWorld::seeded(295);
+    world.run(async {
+        let (pool, _, volumes) = resting(&world).await;
+        let stirs = || {
+            let each = volumes.each_ref();
+            each.map(|volume| pool.keeper.volume(volume.uuid()).stirs)
+        };
+        let before = stirs();
+        world.clock().sleep(ROUND).await;
+        assert_eq!(stirs(), before.map(|stirs| stirs + 1));
+    });
+}

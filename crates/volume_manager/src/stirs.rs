@@ -1,0 +1,39 @@
+//! Which volumes have changed since the keeper last asked: it leaves the others alone.
+//!
+//! Whoever changes something that the keeper decides by stirs the volume *afterwards*, or while he holds a lock that the keeper
+//! needs for its look. The keeper takes the stirs *before* it looks. So it either sees a change, or is stirred once more.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+/// The LUNs of a pool that were stirred.
+#[derive(Default)]
+pub(crate) struct Stirs(Mutex<BTreeSet<u16>>);
+
+impl Stirs {
+    pub(crate) fn add(&self, luns: impl IntoIterator<Item = u16>) {
+        self.0.lock().extend(luns);
+    }
+
+    pub(crate) fn take(&self) -> BTreeSet<u16> {
+        std::mem::take(&mut *self.0.lock())
+    }
+}
+
+/// How one volume is stirred. The default is that of a volume that no keeper looks after.
+#[derive(Clone, Default)]
+pub(crate) struct Stir(Option<(Arc<Stirs>, u16)>);
+
+impl Stir {
+    pub(crate) fn of(lun: u16, all: &Arc<Stirs>) -> Self {
+        Stir(Some((all.clone(), lun)))
+    }
+
+    pub(crate) fn note(&self) {
+        if let Some((all, lun)) = &self.0 {
+            all.add([*lun]);
+        }
+    }
+}
