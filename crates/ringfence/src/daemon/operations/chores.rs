@@ -143,7 +143,7 @@ impl Operations {
         let (needed, done_with, devices) = self.run(move || async move {
             let needed = pool.witness_needed().await;
             let done_with = pool.witnesses_to_remove().await;
-            (needed, done_with, pool.devices().await)
+            (needed, done_with, pool.device_states().await)
         })?;
         // One that only this machine reaches is of no use to another head.
         if needed && !self.heads.are_there() {
@@ -160,7 +160,7 @@ impl Operations {
             !entry.unsettled
                 && devices
                     .iter()
-                    .all(|info| entry.path != Path::new(&info.path))
+                    .all(|state| entry.path != Path::new(&state.path))
         };
         if !devices.is_empty() && lock(&self.devices).entries().iter().any(gone) {
             self.forget_gone()?;

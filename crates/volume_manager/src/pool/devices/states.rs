@@ -14,6 +14,8 @@ pub struct DeviceState {
     pub uuid: Uuid,
     /// Its name.
     pub name: String,
+    /// Where it was last opened.
+    pub path: String,
     /// Why operations on it are not tried, in words; `None` when they are.
     pub unusable: Option<String>,
 }
@@ -41,6 +43,7 @@ impl<D: BlockDevice> Pool<D> {
                 DeviceState {
                     uuid: record.uuid,
                     name: name.clone(),
+                    path: record.path.clone(),
                     unusable,
                 }
             })

@@ -176,7 +176,8 @@ impl Operations {
 
     /// Writes for the others what they have to know; with the chores too, since devices come and go.
     pub(super) fn tell_heads(&self) -> Result<(), Failure> {
-        let devices = self.device_infos()?;
+        let pool = Arc::clone(&self.pool);
+        let devices = self.run(move || async move { pool.device_states().await })?;
         let unreserved = self.pool.unreserved();
         let notice = Notice {
             head: self.heads.name.clone(),
@@ -190,11 +191,11 @@ impl Operations {
             secret: self.heads.secret.clone(),
             devices: devices
                 .into_iter()
-                .map(|info| NoticeDevice {
-                    uuid: info.uuid,
-                    name: info.name,
-                    path: info.path.into(),
-                    unreserved: unreserved.contains(&info.uuid),
+                .map(|device| NoticeDevice {
+                    uuid: device.uuid,
+                    name: device.name,
+                    path: device.path.into(),
+                    unreserved: unreserved.contains(&device.uuid),
                 })
                 .collect(),
             heads: self.known_heads(),
