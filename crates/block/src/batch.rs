@@ -21,7 +21,7 @@ pub struct Batched<'a> {
     pub offset_bytes: u64,
     /// What it moves.
     pub data: Data<'a>,
-    /// Set when all of it has been done, and left alone otherwise.
+    /// `false` when it is given; set when all of it has been done.
     pub is_done: &'a mut bool,
 }
 

@@ -9,17 +9,19 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::{Duration, Instant};
 
 use futures_lite::FutureExt;
+use futures_lite::future::CatchUnwind;
+use pin_project_lite::pin_project;
 use slab::Slab;
 
 use crate::backend::{Backend, WakeFd};
 use crate::config::BackendKind;
 use crate::join::{self, JoinError, JoinHandle};
 use crate::pool::{self, Pool};
-use crate::spin::Spin;
+use crate::spin::{Look, Spin};
 use crate::time::Timers;
 
 /// Tasks polled between two looks at the kernel.
@@ -116,19 +118,11 @@ impl Wake for Task {
         if self.queued.swap(true, Ordering::AcqRel) {
             return;
         }
-        let local = CURRENT.try_with(|current| {
-            let current = current.borrow();
-            match &*current {
-                Some(core) if Arc::ptr_eq(&core.shared, &self.reactor) => {
-                    core.ready.borrow_mut().push_back(self.clone());
-                    true
-                }
-                _ => false,
+        match Core::current() {
+            Some(core) if Arc::ptr_eq(&core.shared, &self.reactor) => {
+                core.ready.borrow_mut().push_back(self);
             }
-        });
-        if !local.unwrap_or(false) {
-            let reactor = self.reactor.clone();
-            reactor.send(Message::Wake(self));
+            _ => self.reactor.clone().send(Message::Wake(self)),
         }
     }
 
@@ -141,10 +135,8 @@ impl Wake for Task {
 
 struct Entry {
     task: Arc<Task>,
-    /// Made once, so that polling costs no reference count.
-    waker: Waker,
-    /// `None` while it is being polled.
-    future: Option<LocalFuture>,
+    /// `None` while it is being polled. The waker is made once, so that polling costs no reference count.
+    future: Option<(LocalFuture, Waker)>,
 }
 
 thread_local! {
@@ -242,8 +234,7 @@ impl Core {
         let waker = Waker::from(task.clone());
         let key = self.tasks.borrow_mut().insert(Entry {
             task: task.clone(),
-            waker,
-            future: Some(future),
+            future: Some((future, waker)),
         });
         task.key.store(key, Ordering::Relaxed);
         Some(task)
@@ -303,16 +294,21 @@ impl Core {
         if let Some(moment) = spin.moment() {
             let wait = self.timers.until_next();
             let limit = wait.map_or(moment, |wait| wait.min(moment));
+            let look = spin.begin_look();
             parked = self.backend.park(Some(Duration::ZERO));
             while parked.is_ok() && !self.has_work() {
-                if start.elapsed() >= limit {
+                let looked = start.elapsed();
+                if looked >= limit {
                     parked = self.sleep();
+                    // Else a timer has ended the look.
+                    if limit == moment {
+                        spin.slept_after_look(start.elapsed() - looked);
+                    }
                     break;
                 }
                 if self.device_answers_soon() || self.backend.has_events() {
                     parked = self.backend.park(Some(Duration::ZERO));
-                } else {
-                    // Who wants this CPU may have it: often the client, whose next request is what is waited for.
+                } else if look == Look::Yielding {
                     std::thread::yield_now();
                 }
             }
@@ -397,10 +393,10 @@ impl Core {
             else {
                 return; // finished before this wake came
             };
-            let Some(future) = entry.future.take() else {
+            let Some(taken) = entry.future.take() else {
                 return; // cannot be: a task does not poll itself
             };
-            (future, entry.waker.clone())
+            taken
         };
         let aborted = task.aborted.load(Ordering::Acquire);
         if !aborted
@@ -414,7 +410,7 @@ impl Core {
                 .get_mut(key)
                 .filter(|entry| Arc::ptr_eq(&entry.task, task))
             {
-                entry.future = Some(future);
+                entry.future = Some((future, waker));
             }
             return;
         }
@@ -473,14 +469,35 @@ fn report<F: Future + 'static>(
     future: F,
     end: impl FnOnce(Result<F::Output, JoinError>) + 'static,
 ) -> LocalFuture {
-    Box::pin(async move {
-        let result = AssertUnwindSafe(future).catch_unwind().await;
-        let result = result.map_err(|panic| pool::panicked(&*panic));
+    Box::pin(Reported {
+        future: AssertUnwindSafe(future).catch_unwind(),
+        end: Some(end),
+    })
+}
+
+pin_project! {
+    /// See [`report`]. (Not an async block, which would have room for the future twice.)
+    struct Reported<F, E> {
+        #[pin]
+        future: CatchUnwind<AssertUnwindSafe<F>>,
+        end: Option<E>,
+    }
+}
+
+impl<F: Future, E: FnOnce(Result<F::Output, JoinError>)> Future for Reported<F, E> {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let this = self.project();
+        let result = ready!(this.future.poll(context)).map_err(|panic| pool::panicked(&*panic));
         if let Err(error) = &result {
             tracing::error!(%error, "a task failed");
         }
-        end(result);
-    })
+        if let Some(end) = this.end.take() {
+            end(result);
+        }
+        Poll::Ready(())
+    }
 }
 
 fn aborter(task: &Arc<Task>) -> join::Abort {

@@ -3,10 +3,22 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+/// So many looks give way to other threads when one may have kept the processor from whom it waited for. The next one finds out
+/// whether that is still so, at the price of one moment.
+const YIELDING_LOOKS: u32 = 256;
+
 /// The moment for one kind of wait, and whether it was worth it lately.
 pub(crate) struct Spin {
     moment: Duration,
     last_wait: Cell<Duration>,
+    yielding_looks: Cell<u32>,
+}
+
+/// What a thread does with its processor while it looks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Look {
+    Keeping,
+    Yielding,
 }
 
 impl Spin {
@@ -14,6 +26,7 @@ impl Spin {
         Self {
             moment,
             last_wait: Cell::new(Duration::MAX),
+            yielding_looks: Cell::new(0),
         }
     }
 
@@ -25,6 +38,25 @@ impl Spin {
 
     pub(crate) fn waited(&self, time: Duration) {
         self.last_wait.set(time);
+    }
+
+    /// Whether the look that begins lets other threads have the processor. Not without a reason: one that takes it may keep it for
+    /// milliseconds.
+    pub(crate) fn begin_look(&self) -> Look {
+        match self.yielding_looks.get().checked_sub(1) {
+            Some(left) => {
+                self.yielding_looks.set(left);
+                Look::Yielding
+            }
+            None => Look::Keeping,
+        }
+    }
+
+    /// A look has found nothing, and the sleep after it took so long.
+    pub(crate) fn slept_after_look(&self, time: Duration) {
+        if time < 2 * self.moment {
+            self.yielding_looks.set(YIELDING_LOOKS);
+        }
     }
 }
 
@@ -41,6 +73,17 @@ mod tests {
         assert_eq!(spin.moment(), Some(moment));
         spin.waited(Duration::from_micros(100));
         assert_eq!(spin.moment(), None);
+    }
+
+    #[test]
+    fn it_yields_for_a_while_when_work_came_as_soon_as_it_slept() {
+        let spin = Spin::new(Duration::from_micros(50));
+        assert_eq!(spin.begin_look(), Look::Keeping);
+        spin.slept_after_look(Duration::from_micros(100));
+        assert_eq!(spin.begin_look(), Look::Keeping);
+        spin.slept_after_look(Duration::from_micros(99));
+        assert!((0..YIELDING_LOOKS).all(|_| spin.begin_look() == Look::Yielding));
+        assert_eq!(spin.begin_look(), Look::Keeping);
     }
 
     #[test]

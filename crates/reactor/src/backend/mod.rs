@@ -109,10 +109,10 @@ impl Backend {
         }
     }
 
-    /// Gives the kernel what is queued: devices work while this thread does something that takes long.
-    pub(crate) fn submit(&self) {
+    /// Sees to it that devices have work while this thread does something that takes long.
+    pub(crate) fn feed_devices(&self) {
         if let Self::Ring(ring) = self {
-            ring.submit();
+            ring.feed_devices();
         }
     }
 

@@ -41,8 +41,8 @@ impl RingBackend {
         drop(request);
     }
 
-    pub(super) fn submit(&self) {
-        self.ring.borrow_mut().submit();
+    pub(super) fn feed_devices(&self) {
+        self.ring.borrow_mut().feed_devices();
     }
 
     pub(super) fn park(&self, timeout: Option<Duration>) -> io::Result<()> {

@@ -224,7 +224,7 @@ impl TcpStream {
         let Some(_only) = Only::enter(&self.sending) else {
             return (Err(io::ErrorKind::ResourceBusy.into()), bufs);
         };
-        self.source.core().backend().submit();
+        self.source.core().backend().feed_devices();
         let result = self.send_all(&mut bufs).await;
         bufs.clear();
         (result, bufs)

@@ -204,9 +204,8 @@ impl Ring {
             }
             _ => self.give(id),
         }
-        // Devices that have less than is queued for them would stand still while the rest of a burst is prepared.
-        if self.for_devices >= EARLY_BATCH && 2 * self.for_devices >= self.at_devices {
-            self.submit();
+        if self.for_devices >= EARLY_BATCH {
+            self.feed_devices();
         }
         id
     }
@@ -336,9 +335,17 @@ impl Ring {
         }
     }
 
+    /// Submits if devices have less than is queued for them: they would stand still while this thread does something else. Otherwise
+    /// more can be gathered, since to tell a device of work costs as much as several operations.
+    pub(crate) fn feed_devices(&mut self) {
+        if 2 * self.for_devices >= self.at_devices {
+            self.submit();
+        }
+    }
+
     /// Gives the kernel what is queued if there is something for a device in it. What it cannot take now goes with the next
     /// [`Ring::enter`], which reports errors.
-    pub(crate) fn submit(&mut self) {
+    fn submit(&mut self) {
         if std::mem::take(&mut self.for_devices) > 0 {
             let _ = self.uring.submit();
         }

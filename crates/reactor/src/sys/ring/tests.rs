@@ -57,6 +57,26 @@ fn a_burst_reaches_idle_devices_in_growing_batches() {
 }
 
 #[test]
+fn devices_are_fed_when_they_have_no_more_than_is_queued() {
+    let mut ring = Ring::new(64, counter(0)).unwrap();
+    let fd = Arc::new(DeviceFd::new(tempfile::tempfile().unwrap().into(), None));
+    let mut fed_at = Vec::new();
+    for count in 1..=4 {
+        ring.start(Request::Read {
+            fd: fd.clone(),
+            offset_bytes: 0,
+            buf: BytesMut::zeroed(512),
+            filled_bytes: 0,
+        });
+        ring.feed_devices();
+        if ring.uring.submission().is_empty() {
+            fed_at.push(count);
+        }
+    }
+    assert_eq!(fed_at, [1, 2, 4]);
+}
+
+#[test]
 fn a_reception_is_not_kept_waiting_by_a_device_that_answers_at_once() {
     let mut ring = Ring::new(64, counter(0)).unwrap();
     let (ours, mut theirs) = std::os::unix::net::UnixStream::pair().unwrap();
