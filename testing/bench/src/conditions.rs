@@ -19,6 +19,11 @@ use tools::process::signal;
 
 /// As far apart as it takes to reach the end of a volume of 10 TiB.
 const FAR: u64 = (10 << 20) / SPAN_MIB;
+/// What is used of it lies in runs of these lengths. For single pages the kernel's index of the cache has a path each.
+const RUNS: [(&str, u64); 2] = [("runs of 1 MiB", 1 << 20), ("single pages", 4096)];
+/// What a daemon does for its volumes it does every five seconds: a shorter run has it or not.
+const CROWDED_RUN: Duration = Duration::from_secs(16);
+const CROWDED_ROUNDS: u32 = 3;
 const BUSY_SESSIONS: u32 = 10;
 const IDLE_SESSIONS: u32 = 990;
 
@@ -47,7 +52,8 @@ pub fn measure(
         )
     };
     let (_plain, plain) = start("plain", SPAN_MIB)?;
-    let (_long, long) = start("long", SPAN_MIB * FAR)?;
+    let [in_runs, in_pages] = ["runs", "pages"].map(|name| start(name, SPAN_MIB * FAR));
+    let long = [in_runs?, in_pages?];
     let (crowded_daemon, crowded) = start("crowded", SPAN_MIB)?;
     make_volumes(&crowded_daemon, 0, volumes)?;
 
@@ -57,25 +63,30 @@ pub fn measure(
         polls: true,
         ..pattern
     };
-    let far = |pattern| Pattern {
+    let far = |pattern, run_bytes| Pattern {
         spread: FAR,
+        run_bytes,
         ..pattern
     };
     let deep = near(Pattern { depth: 32, ..KIB_4 });
     load::fill_as(&plain, deep)?;
     load::fill_as(&crowded, deep)?;
-    load::fill_as(&long, far(deep))?;
+    for ((_, subject), (_, run_bytes)) in long.iter().zip(RUNS) {
+        load::fill_as(subject, far(deep, run_bytes))?;
+    }
 
     // What it does when it is idle would count against the others.
     let crowded_pid = crowded_daemon.pid().context("the target runs")?;
     signal(crowded_pid, Signal::STOP)?;
 
-    let rate = |subject: &Subject, pattern, sessions| {
+    let rate_in = |run, subject: &Subject, pattern, sessions| {
         anyhow::Ok(load::run(subject, pattern, sessions, run)?.per_second)
     };
+    let rate = |subject: &Subject, pattern, sessions| rate_in(run, subject, pattern, sessions);
     let mut rows = Vec::new();
     let mut beside = |measure: String,
                       bar,
+                      rounds,
                       with: &dyn Fn() -> Result<f64>,
                       without: &dyn Fn() -> Result<f64>| {
         if measure.contains(only) {
@@ -108,6 +119,7 @@ pub fn measure(
             beside(
                 format!("with digests, {name}: per second"),
                 bar,
+                rounds,
                 &|| rate(&plain, digests, 1),
                 &|| rate(&plain, pattern, 1),
             )?;
@@ -118,6 +130,7 @@ pub fn measure(
                 "{IDLE_SESSIONS} idle sessions, random 4 KiB {what}, {BUSY_SESSIONS} of depth 4: per second"
             ),
             0.95,
+            rounds,
             &|| {
                 let _idle = idle_sessions(&plain)?;
                 rate(&plain, few, BUSY_SESSIONS)
@@ -127,19 +140,23 @@ pub fn measure(
         beside(
             format!("{volumes} other volumes, random 4 KiB {what}, depth 32: per second"),
             0.95,
+            rounds.min(CROWDED_ROUNDS),
             &|| {
                 signal(crowded_pid, Signal::CONT)?;
-                let measured = rate(&crowded, deep, 1);
+                let measured = rate_in(run.max(CROWDED_RUN), &crowded, deep, 1);
                 signal(crowded_pid, Signal::STOP).and(measured)
             },
-            &|| rate(&plain, deep, 1),
+            &|| rate_in(run.max(CROWDED_RUN), &plain, deep, 1),
         )?;
-        beside(
-            format!("a volume of 10 TiB, random 4 KiB {what}, depth 32: per second"),
-            0.95,
-            &|| rate(&long, far(deep), 1),
-            &|| rate(&plain, deep, 1),
-        )?;
+        for ((_, subject), (runs, run_bytes)) in long.iter().zip(RUNS) {
+            beside(
+                format!("10 TiB used in {runs}, random 4 KiB {what}, depth 32: per second"),
+                0.95,
+                rounds,
+                &|| rate(subject, far(deep, run_bytes), 1),
+                &|| rate(&plain, deep, 1),
+            )?;
+        }
     }
     Ok(rows)
 }

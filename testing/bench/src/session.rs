@@ -42,8 +42,9 @@ pub struct Pattern {
     pub polls: bool,
     /// CRC32C of headers and data.
     pub digests: bool,
-    /// What is used lies so many times as far apart.
+    /// What is used lies so many times as far apart, in runs of so many bytes.
     pub spread: u64,
+    pub run_bytes: u64,
 }
 
 impl Pattern {
@@ -59,6 +60,7 @@ impl Pattern {
             polls: false,
             digests: false,
             spread: 1,
+            run_bytes: 4096,
         }
     }
 }
@@ -379,7 +381,9 @@ impl Session {
         put(&mut header, 20, pattern.length_bytes);
         put(&mut header, 24, self.command_sn);
         put(&mut header, 28, self.expected_status_sn);
-        let block = (pattern.start_bytes + offset * pattern.spread) / BLOCK_BYTES;
+        let within = offset % pattern.run_bytes;
+        let offset = (offset - within) * pattern.spread + within;
+        let block = (pattern.start_bytes + offset) / BLOCK_BYTES;
         let blocks = (length / BLOCK_BYTES) as u16;
         if let Ok(block) = u32::try_from(block) {
             header[32] = if pattern.write { 0x2a } else { 0x28 };
