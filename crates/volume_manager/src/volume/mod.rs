@@ -369,16 +369,20 @@ impl<D: BlockDevice> Volume<D> {
 
     /// Writes a part of something larger, when a device takes all of it without waiting. `false`: nothing is known of the range.
     pub fn write_now(&self, offset_bytes: u64, data: &[u8]) -> bool {
-        !self.is_durable()
-            && self.writable().is_ok_and(|layout| {
+        self.may_write_now()
+            && self.layout().is_ok_and(|layout| {
                 layout.tracker.is_none() && layout.write_now(offset_bytes, data)
             })
+    }
+
+    fn may_write_now(&self) -> bool {
+        !self.is_durable() && self.writes_refused().is_none()
     }
 
     /// [`Volume::read_now`] and [`Volume::write_now`] of several, in any order.
     pub fn batch_now(&self, batch: &mut [Batched<'_>]) {
         if batch.len() > 1 && !self.is_undecided.load(Ordering::Acquire) {
-            let may_write = !self.is_durable() && self.writes_refused().is_none();
+            let may_write = self.may_write_now();
             if let Ok(layout) = self.layout()
                 && layout.tracker.is_none()
             {
