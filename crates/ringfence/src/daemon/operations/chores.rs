@@ -117,8 +117,10 @@ impl Operations {
 
     /// Notes how far the jobs are.
     fn measure(&self, now: Duration) {
+        let pool = Arc::clone(&self.pool);
+        let jobs = self.run(move || async move { pool.jobs_of(&pool.awake_volumes()).await });
         // The control reactor is gone only at the end of the daemon.
-        let jobs = self.job_infos().unwrap_or_default();
+        let jobs = jobs.unwrap_or_default();
         let mut rates = lock(&self.noted.rates);
         rates.retain(|id| jobs.iter().any(|job| job.id == id));
         for job in &jobs {

@@ -34,11 +34,6 @@ impl Awake {
     pub(super) fn stir_all(&mut self) {
         self.devices = None;
     }
-
-    #[cfg(test)]
-    pub(super) fn luns(&self) -> Vec<u16> {
-        self.luns.iter().copied().collect()
-    }
 }
 
 /// What of the devices bears on volumes.
@@ -82,8 +77,8 @@ fn by_the_clock(time: Range<Duration>) -> impl Iterator<Item = u16> {
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// The volumes that are to be looked at now.
-    pub(super) fn awake(&self, snapshot: &Snapshot<D>, now: Duration) -> Vec<Arc<Volume<D>>> {
+    /// Wakes the volumes that are to be looked at now.
+    pub(super) fn wake_stirred(&self, snapshot: &Snapshot<D>, now: Duration) {
         let mut stirred = self.keeper.reports.stirs.take();
         let devices = DevicesSeen::of(snapshot);
         let volumes = self.volumes.load();
@@ -102,8 +97,13 @@ impl<D: BlockDevice> Pool<D> {
             awake.luns.insert(volume.lun());
         }
         awake.luns.retain(|lun| volumes.get(*lun).is_some());
-        let awake = awake.luns.iter().filter_map(|lun| volumes.get(*lun));
-        awake.cloned().collect()
+    }
+
+    /// The volumes that did not rest at the keeper's last look: all that had a job then, or copies that differed, are among them.
+    pub fn awake_volumes(&self) -> Vec<Arc<Volume<D>>> {
+        let state = self.keeper.state.lock();
+        let luns = state.awake.luns.iter();
+        luns.filter_map(|lun| self.volume_at(*lun)).collect()
     }
 
     /// Nothing is to be done in this volume as it is.

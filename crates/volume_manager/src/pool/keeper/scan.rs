@@ -90,7 +90,8 @@ impl<D: BlockDevice> Pool<D> {
                 );
             }
         }
-        for volume in self.awake(snapshot, now) {
+        self.wake_stirred(snapshot, now);
+        for volume in self.awake_volumes() {
             if volume.fault().is_some() || self.scan_volume(snapshot, tasks, &volume, now) {
                 self.let_rest(volume.lun());
             }

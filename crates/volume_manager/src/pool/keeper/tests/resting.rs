@@ -1,12 +1,13 @@
 //! Volumes in which nothing is to be done are not looked at, and what gives the keeper work wakes them.
 
 use super::*;
-use crate::pool::jobs::Migrate;
+use crate::pool::jobs::{JobControl, Migrate};
 use crate::pool::keeper::awake::ROUND;
 use block::simulation::{Effect, Fault, Operations};
 
 fn awake(pool: &TestPool) -> Vec<u16> {
-    pool.keeper.state.lock().awake.luns()
+    let volumes = pool.awake_volumes();
+    volumes.iter().map(|volume| volume.lun()).collect()
 }
 
 async fn all_rest(world: &SimWorld, pool: &TestPool) {
@@ -70,6 +71,25 @@ fn a_copy_of_the_keys_that_misses_a_commit_is_repaired() {
 }
 
 #[test]
+fn an_atomic_write_that_is_stuck_gets_its_end() {
+    let stuck = (0..4).filter(|skip| {
+        let world = SimWorld::seeded(296);
+        world.run(async {
+            let (pool, _, [plain, _]) = resting(&world).await;
+            let fault = Fault::new(Effect::Error).on(Operations::CHANGES);
+            world.inject(0, fault.after(*skip));
+            let _ = plain.write_atomic(0, filled(1)).await;
+            let was_stuck = plain.has_stuck_intents();
+            world.clear_faults(0);
+            until(&world, 10, "its end", || !plain.has_stuck_intents()).await;
+            all_rest(&world, &pool).await;
+            was_stuck
+        })
+    });
+    assert!(stuck.count() > 0);
+}
+
+#[test]
 fn a_device_that_fails_without_a_word_to_the_keeper_costs_a_mirror_its_plex() {
     let world = SimWorld::seeded(293);
     world.run(async {
@@ -91,6 +111,10 @@ fn a_job_is_carried_to_its_end() {
             ..Migrate::default()
         };
         pool.volume_migrate("plain", to).await.unwrap();
+        pool.job_control("plain", JobControl::Pause).await.unwrap();
+        world.clock().sleep(Duration::from_secs(20)).await;
+        assert_eq!(awake(&pool), [plain.lun()], "also when it is paused");
+        pool.job_control("plain", JobControl::Resume).await.unwrap();
         until(&world, 20, "the end", || plain.record().job.is_none()).await;
         all_rest(&world, &pool).await;
         assert_eq!(plain.regions(), 0, "its region log is gone");
