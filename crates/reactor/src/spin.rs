@@ -30,10 +30,14 @@ impl Spin {
         }
     }
 
-    /// How long to look: only when the last wait was about as short. (About: a wait that ended a sleep includes the time that
-    /// waking up takes.)
+    /// About as short as the moment. (About: a wait that ended a sleep includes the time that waking up takes.)
+    fn is_short(&self, wait: Duration) -> bool {
+        wait < 2 * self.moment
+    }
+
+    /// How long to look: only when the last wait was short.
     pub(crate) fn moment(&self) -> Option<Duration> {
-        (self.last_wait.get() < 2 * self.moment).then_some(self.moment)
+        self.is_short(self.last_wait.get()).then_some(self.moment)
     }
 
     pub(crate) fn waited(&self, time: Duration) {
@@ -54,7 +58,7 @@ impl Spin {
 
     /// A look has found nothing, and the sleep after it took so long.
     pub(crate) fn slept_after_look(&self, time: Duration) {
-        if time < 2 * self.moment {
+        if self.is_short(time) {
             self.yielding_looks.set(YIELDING_LOOKS);
         }
     }

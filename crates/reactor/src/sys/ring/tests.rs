@@ -17,6 +17,19 @@ fn readable(fd: Arc<OwnedFd>) -> Request {
     Request::Poll { fd, events }
 }
 
+fn device() -> Arc<DeviceFd> {
+    Arc::new(DeviceFd::new(tempfile::tempfile().unwrap().into(), None))
+}
+
+fn read(fd: &Arc<DeviceFd>) -> Request {
+    Request::Read {
+        fd: fd.clone(),
+        offset_bytes: 0,
+        buf: BytesMut::zeroed(512),
+        filled_bytes: 0,
+    }
+}
+
 #[test]
 fn a_task_whose_operation_ended_while_room_was_made_is_woken() {
     let (tell, told) = mpsc::channel();
@@ -40,15 +53,10 @@ fn a_task_whose_operation_ended_while_room_was_made_is_woken() {
 #[test]
 fn a_burst_reaches_idle_devices_in_growing_batches() {
     let mut ring = Ring::new(64, counter(0)).unwrap();
-    let fd = Arc::new(DeviceFd::new(tempfile::tempfile().unwrap().into(), None));
+    let fd = device();
     let mut submitted_at = Vec::new();
     for count in 1..=40 {
-        ring.start(Request::Read {
-            fd: fd.clone(),
-            offset_bytes: 0,
-            buf: BytesMut::zeroed(512),
-            filled_bytes: 0,
-        });
+        ring.start(read(&fd));
         if ring.uring.submission().is_empty() {
             submitted_at.push(count);
         }
@@ -59,15 +67,10 @@ fn a_burst_reaches_idle_devices_in_growing_batches() {
 #[test]
 fn devices_are_fed_when_they_have_no_more_than_is_queued() {
     let mut ring = Ring::new(64, counter(0)).unwrap();
-    let fd = Arc::new(DeviceFd::new(tempfile::tempfile().unwrap().into(), None));
+    let fd = device();
     let mut fed_at = Vec::new();
     for count in 1..=4 {
-        ring.start(Request::Read {
-            fd: fd.clone(),
-            offset_bytes: 0,
-            buf: BytesMut::zeroed(512),
-            filled_bytes: 0,
-        });
+        ring.start(read(&fd));
         ring.feed_devices();
         if ring.uring.submission().is_empty() {
             fed_at.push(count);
@@ -86,14 +89,9 @@ fn a_reception_is_not_kept_waiting_by_a_device_that_answers_at_once() {
         buf: BytesMut::with_capacity(64),
         limit_bytes: 64,
     });
-    let fd = Arc::new(DeviceFd::new(tempfile::tempfile().unwrap().into(), None));
+    let fd = device();
     for _ in 0..2 {
-        ring.start(Request::Read {
-            fd: fd.clone(),
-            offset_bytes: 0,
-            buf: BytesMut::zeroed(512),
-            filled_bytes: 0,
-        });
+        ring.start(read(&fd));
         ring.enter(Some(Duration::ZERO)).unwrap();
     }
     let context = Context::from_waker(Waker::noop());
