@@ -1,9 +1,9 @@
-//! What is shipped: the release build, and the first thing that a newcomer runs with it.
+//! The README's first command: the demo in a release build.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use tools::checkout::{CARGO_LIMIT, build_shipped, cargo};
+use tools::checkout::{CARGO_LIMIT, cargo, target_folder};
 use tools::process::{command, finish, run_within};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -14,13 +14,13 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// # Errors
 /// When it does not.
 pub fn run() -> Result<String> {
-    let binary = build_shipped()?;
     let version = ["run", "-q", "--release", "--locked", "--", "--version"];
     let version = run_within(&mut cargo(&version), CARGO_LIMIT)?;
     ensure!(
         version.starts_with("ringfence "),
         "cargo run is not ringfence but {version}"
     );
+    let binary = target_folder()?.join("release/ringfence");
     let start = Instant::now();
     let finished = finish(&mut command(&binary.to_string_lossy(), ["demo"]), LIMIT)?;
     ensure!(

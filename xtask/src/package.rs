@@ -19,7 +19,7 @@ pub struct Arguments {
     #[arg(long, value_name = "VERSION")]
     version: Option<String>,
     /// The profile of cargo; `dev` is for trying the packages, not for use
-    #[arg(long, value_name = "NAME", default_value = "release")]
+    #[arg(long, value_name = "NAME", default_value = "dist")]
     profile: String,
 }
 
@@ -56,7 +56,7 @@ pub fn run_task(arguments: &Arguments) -> Result<()> {
     let pages = work.path().join("pages");
     let ringfence = linked.join("ringfence");
     let [for_deb, for_rpm] = match &*arguments.profile {
-        "release" => COMPRESSED,
+        "dist" => COMPRESSED,
         _ => PLAIN,
     };
     run(command(&ringfence.to_string_lossy(), ["manual"]).arg(&pages))?;

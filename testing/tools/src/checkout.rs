@@ -143,9 +143,9 @@ fn simulation(cargo: &mut Command) -> Result<PathBuf> {
 /// # Errors
 /// When it does not compile.
 pub fn build_shipped() -> Result<PathBuf> {
-    let build = ["build", "-q", "--locked", "--release"];
+    let build = ["build", "-q", "--locked", "--profile=dist", "--bin=ringfence"];
     run_within(&mut cargo(&build), CARGO_LIMIT)?;
-    let path = target_folder()?.join("release/ringfence");
+    let path = target_folder()?.join("dist/ringfence");
     ensure!(path.exists(), "{} was not built", path.display());
     Ok(path)
 }
@@ -155,7 +155,7 @@ pub fn build_shipped() -> Result<PathBuf> {
 /// # Errors
 /// When it does not compile.
 pub fn build_uncounted(folder: &Path) -> Result<PathBuf> {
-    let mut build = cargo(&["build", "-q", "--locked", "--release", "-p=ringfence"]);
+    let mut build = cargo(&["build", "-q", "--locked", "--profile=dist", "-p=ringfence"]);
     build.args([
         "-p=figures",
         "--bin=ringfence",
@@ -163,7 +163,7 @@ pub fn build_uncounted(folder: &Path) -> Result<PathBuf> {
     ]);
     run_within(&mut build, CARGO_LIMIT)?;
     let path = folder.join("ringfence-uncounted");
-    std::fs::copy(target_folder()?.join("release/ringfence"), &path)?;
+    std::fs::copy(target_folder()?.join("dist/ringfence"), &path)?;
     // Its place is that of what is shipped.
     build_shipped()?;
     Ok(path)
