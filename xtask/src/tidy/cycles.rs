@@ -5,30 +5,6 @@ use std::collections::BTreeSet;
 use super::source::Source;
 use super::{Graph, assert_none, folder_with, products, reachable, shown};
 
-/// A cycle that cannot be broken by moving code. The test fails when it gains or loses a module.
-struct Exception {
-    in_crate: &'static str,
-    /// In alphabetical order.
-    modules: &'static [&'static str],
-    reason: &'static str,
-}
-
-const EXCEPTIONS: &[Exception] = &[
-    Exception {
-        in_crate: "reactor",
-        modules: &["backend", "descriptor", "executor", "sys"],
-        reason: "The executor owns the ring, and the ring keeps descriptors open. A descriptor that is dropped asks the \
-                 executor whether this thread is a reactor, because a reactor must not wait for close(2).",
-    },
-    Exception {
-        in_crate: "logical_unit",
-        modules: &["commands", "session", "target", "task", "unit"],
-        reason: "A target has sessions, a session has tasks, and a task runs a command. REPORT LUNS, EXTENDED COPY and \
-                 resets act on the whole target. `unit` is in the cycle only because `unit/reserve.rs` admits a task: \
-                 that code stays there so that the steps of a reservation change remain private to `unit`.",
-    },
-];
-
 /// The groups of modules in which each uses all the others, directly or indirectly.
 fn cycles(source: &Source) -> BTreeSet<Vec<String>> {
     let mut graph = Graph::new();
@@ -44,21 +20,9 @@ fn cycles(source: &Source) -> BTreeSet<Vec<String>> {
     all.filter(|cycle| !cycle.is_empty()).collect()
 }
 
-fn faults(name: &str, source: &Source, exceptions: &[Exception]) -> Vec<String> {
-    let mut cycles = cycles(source);
+fn faults(name: &str, source: &Source) -> Vec<String> {
     let mut faults = Vec::new();
-    for exception in exceptions.iter().filter(|it| it.in_crate == name) {
-        let modules: Vec<String> = exception.modules.iter().map(|&it| it.into()).collect();
-        if !cycles.remove(&modules) {
-            faults.push(format!(
-                "{name}: the known cycle of {modules:?} has changed. If it has shrunk or is gone, update EXCEPTIONS in {}. \
-                 The reason for it was: {}",
-                file!(),
-                exception.reason
-            ));
-        }
-    }
-    for cycle in cycles {
+    for cycle in cycles(source) {
         let mut fault = format!(
             "{name}: the modules {cycle:?} form a cycle. Move what they share into a module below them, or move the code \
              that reaches upward into the upper module."
@@ -79,13 +43,9 @@ fn faults(name: &str, source: &Source, exceptions: &[Exception]) -> Vec<String> 
 #[test]
 fn modules_form_no_cycles() {
     let products = products();
-    for Exception { in_crate, .. } in EXCEPTIONS {
-        let exists = products.iter().any(|product| product.name == *in_crate);
-        assert!(exists, "EXCEPTIONS names {in_crate}, which does not exist");
-    }
     let each = products.iter().flat_map(|product| {
         let source = Source::read(&product.folder.join("src"));
-        faults(&product.name, &source, EXCEPTIONS)
+        faults(&product.name, &source)
     });
     assert_none(&each.collect::<Vec<_>>());
 }
@@ -133,20 +93,14 @@ fn a_tree_passes() {
         "#[cfg(test)] mod tests { use crate::A; }",
         "impl C { #[cfg(test)] fn f(a: crate::A) {} }",
     ] {
-        assert_none(&faults("example", &example(code), &[]));
+        assert_none(&faults("example", &example(code)));
     }
 }
 
 #[test]
-fn an_exception_covers_exactly_its_cycle() {
-    let exceptions = [Exception {
-        in_crate: "example",
-        modules: &["b", "c"],
-        reason: "",
-    }];
-    let passes = |name, code| faults(name, &example(code), &exceptions).is_empty();
-    assert!(passes("example", "use crate::b::B;"));
-    assert!(!passes("another", "use crate::b::B;"));
-    assert!(!passes("example", "use crate::A;"), "it has grown");
-    assert!(!passes("example", ""), "it is gone");
+fn a_fault_names_the_paths_of_the_cycle() {
+    let faults = faults("example", &example("use crate::b::B;"));
+    assert_eq!(faults.len(), 1, "{faults:?}");
+    assert!(faults[0].contains("c -> b: b::B in "), "{faults:?}");
+    assert!(!faults[0].contains("a -> b"), "{faults:?}");
 }

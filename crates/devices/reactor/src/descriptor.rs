@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
-use crate::executor::Core;
+use crate::this_thread;
 
 /// What names a file or block device in this kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,7 +122,7 @@ impl Drop for DeviceFd {
         let lock = std::mem::take(&mut self.lock);
         let past_cache = self.past_cache.take();
         let file = match self.slow_to_close {
-            Some(file) if Core::current().is_some() => file,
+            Some(file) if this_thread::is_reactor() => file,
             _ => return close(fd, lock, past_cache), // it does not wait, or may
         };
         closing().push(file);

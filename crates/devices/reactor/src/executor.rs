@@ -22,6 +22,7 @@ use crate::config::BackendKind;
 use crate::join::{self, JoinError, JoinHandle};
 use crate::pool::{self, Pool};
 use crate::spin::{Look, Spin};
+use crate::this_thread;
 use crate::timers::Timers;
 
 /// Tasks polled between two looks at the kernel.
@@ -165,6 +166,7 @@ struct Entered;
 impl Drop for Entered {
     fn drop(&mut self) {
         let core = CURRENT.with(|current| current.borrow_mut().take());
+        this_thread::set_reactor(false);
         drop(core);
     }
 }
@@ -248,6 +250,7 @@ impl Core {
             assert!(current.is_none(), "a reactor already runs on this thread");
             *current = Some(self.clone());
         });
+        this_thread::set_reactor(true);
         let _entered = Entered;
         while !done() && !self.shared.stopping.load(Ordering::SeqCst) {
             self.run_ready();

@@ -28,6 +28,7 @@ mod runtime;
 mod spin;
 #[allow(unsafe_code)]
 mod sys;
+mod this_thread;
 mod time;
 mod timers;
 

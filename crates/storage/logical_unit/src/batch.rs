@@ -11,9 +11,9 @@ use bytes::BytesMut;
 use scsi::cdb::Cdb;
 use smallvec::SmallVec;
 
-use crate::commands::{Reply, read_write};
 use crate::response::{Failure, Outcome};
-use crate::task::Task;
+use crate::scsi_target::commands::{Reply, read_write};
+use crate::scsi_target::task::Task;
 
 /// A batch with so much data takes no more: what was read should still be in the processor's cache when it is sent.
 const FULL_BYTES: u64 = 128 << 10;

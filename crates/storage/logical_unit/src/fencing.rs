@@ -12,7 +12,7 @@ use uuid::Uuid;
 use crate::fence_result::{FenceDone, FenceError};
 use crate::gate::Grant;
 use crate::policy::UnitPolicy;
-use crate::target::Target;
+use crate::scsi_target::Target;
 use crate::unit::LogicalUnit;
 
 /// Whom to fence.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use block::BlockDevice;
 
-use crate::target::Target;
+use crate::scsi_target::Target;
 
 /// The commands of one logical unit that have not ended for a long time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

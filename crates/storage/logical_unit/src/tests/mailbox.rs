@@ -132,7 +132,7 @@ fn no_command_gets_past_the_window() {
         let writing = COMMANDS.iter().filter(|command| {
             let row = crate::access::row(command.id, &[]);
             row.writes_medium()
-                || crate::commands::needs_write_grant(command.id)
+                || crate::scsi_target::commands::needs_write_grant(command.id)
                 || row.manages_reservations() && command.operation_code != 0x5e
                 || command.id == CommandId::ExtendedCopyLid1
         });

@@ -18,20 +18,27 @@ use super::nexus_unit::NexusUnit;
 use super::snapshot::Snapshot;
 use crate::response::Failure;
 use crate::runtime::EventKind;
-use crate::task::Task;
+
+/// A command that has entered the gate of its nexus. It counts as in flight until this is dropped.
+pub(crate) trait InFlight {
+    /// Runs one device operation. The gate is not left while the operation may still be running.
+    fn io<F: Future>(&self, operation: F) -> impl Future<Output = F::Output>;
+}
 
 impl<D: BlockDevice> LogicalUnit<D> {
-    /// Carries out a command that changes reservations.
-    pub(crate) async fn reserve(
+    /// Carries out a command that changes reservations, for the task `tag` of `sender`. `admit` judges that task and enters the
+    /// gate. It is called once no other change can run.
+    pub(crate) async fn reserve<A: InFlight>(
         self: &Arc<Self>,
-        task: &Task<D>,
+        sender: &Arc<NexusUnit>,
+        tag: u32,
         command: &Command,
+        admit: impl FnOnce() -> Result<A, Failure>,
     ) -> Result<(), Failure> {
-        let sender: &Arc<NexusUnit> = &task.attached().nexus;
         let change = self.changing().await;
         // In flight until what it changes is published: who takes the nexus down waits for that, but not for the drain, which
         // others may keep waiting.
-        let admitted = task.admit()?;
+        let admitted = admit()?;
         let current = self.access.lock().current.clone();
         if current.unreadable {
             return Err(self.not_known());
@@ -73,7 +80,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
             reservations: step.state,
             ..(*current).clone()
         };
-        let own = Some((&sender.nexus, task.tag));
+        let own = Some((&sender.nexus, tag));
         let draining = change.begin(next, &consequences, own);
         drop(admitted);
         draining.drained().await;

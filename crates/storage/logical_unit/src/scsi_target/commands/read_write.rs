@@ -8,7 +8,7 @@ use super::exclusive::write_partial;
 use super::{Reply, medium_failure};
 use crate::chunk::CHUNK_BYTES;
 use crate::response::Failure;
-use crate::task::{Admitted, Task};
+use crate::scsi_target::task::{Admitted, Task};
 
 /// What a READ asks for.
 pub(crate) struct Asked {

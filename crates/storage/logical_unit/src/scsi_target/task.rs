@@ -17,14 +17,15 @@ use scsi::sense::AdditionalSense;
 use scsi::{Sense, Status};
 
 use crate::access::{self, Row};
-use crate::commands::plan::Plan;
-use crate::commands::{self, Reply, window};
 use crate::gate::{GateWord, Grant};
 use crate::range_lock::LockedBlocks;
 use crate::response::{Failure, Outcome, Response};
-use crate::session::Attached;
+use crate::scsi_target::commands::plan::Plan;
+use crate::scsi_target::commands::{self, Reply, window};
+use crate::scsi_target::session::Attached;
 use crate::task_set::{AbortedBy, TaskSlot};
 use crate::unit::LogicalUnit;
+use crate::unit::reserve::InFlight;
 use crate::usage;
 
 /// A command as it arrives at a session.
@@ -407,6 +408,12 @@ impl<'a, D: BlockDevice> Admitted<'a, D> {
             operation,
             busy: &self.busy,
         }
+    }
+}
+
+impl<D: BlockDevice> InFlight for Admitted<'_, D> {
+    fn io<F: Future>(&self, operation: F) -> impl Future<Output = F::Output> {
+        Admitted::io(self, operation)
     }
 }
 

@@ -22,8 +22,8 @@ use super::Reply;
 use super::table::{supported, timeout_seconds};
 use crate::gate::Grant;
 use crate::response::Failure;
-use crate::target::Target;
-use crate::task::Task;
+use crate::scsi_target::Target;
+use crate::scsi_target::task::Task;
 
 /// REPORT LUNS. It clears REPORTED LUNS DATA HAS CHANGED on every logical unit of the nexus (SAM-5 5.14.1).
 pub(crate) fn report_luns<D: BlockDevice>(

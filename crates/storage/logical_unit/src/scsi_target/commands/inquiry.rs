@@ -20,9 +20,9 @@ use super::plan::{
     WRITE_SAME_MAX_BYTES,
 };
 use crate::response::Failure;
-use crate::session::Attached;
+use crate::scsi_target::session::Attached;
+use crate::scsi_target::task::Task;
 use crate::shared::Shared;
-use crate::task::Task;
 
 pub(crate) const VENDOR: &str = "RINGFNCE";
 const PRODUCT: &str = "Shared volume";

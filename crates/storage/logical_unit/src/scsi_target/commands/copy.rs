@@ -22,8 +22,8 @@ use super::inquiry::VENDOR;
 use super::read_write::{read_into, write_from};
 use crate::chunk::CHUNK_BYTES;
 use crate::response::Failure;
-use crate::session::Attached;
-use crate::task::{Admitted, Task};
+use crate::scsi_target::session::Attached;
+use crate::scsi_target::task::{Admitted, Task};
 use crate::unit::LogicalUnit;
 use crate::unit::nexus_unit::CopyResult;
 

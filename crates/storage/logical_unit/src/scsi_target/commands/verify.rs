@@ -9,7 +9,7 @@ use super::Reply;
 use super::read_write::{read_into, write_from};
 use crate::chunk::CHUNK_BYTES;
 use crate::response::Failure;
-use crate::task::{Admitted, Task};
+use crate::scsi_target::task::{Admitted, Task};
 
 /// VERIFY(10), (12), (16).
 pub(crate) async fn verify<D: BlockDevice>(

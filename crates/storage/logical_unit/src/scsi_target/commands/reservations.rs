@@ -10,7 +10,8 @@ use scsi::truncated;
 use super::Reply;
 use crate::reservations::{command, parameter_data};
 use crate::response::Failure;
-use crate::task::Task;
+use crate::scsi_target::session::Attached;
+use crate::scsi_target::task::Task;
 
 /// PERSISTENT RESERVE OUT.
 pub(crate) async fn reserve_out<D: BlockDevice>(
@@ -31,7 +32,9 @@ pub(crate) async fn change<D: BlockDevice>(
     command: &Command,
 ) -> Result<Reply, Failure> {
     task.allowed()?;
-    task.attached().unit.reserve(task, command).await?;
+    let Attached { unit, nexus, .. } = &**task.attached();
+    let admit = || task.admit();
+    unit.reserve(nexus, task.tag, command, admit).await?;
     Ok(Reply::good())
 }
 

@@ -1,4 +1,12 @@
 //! The target: logical units by number, sessions by nexus.
+//!
+//! A target owns its [sessions](session), a session owns its [tasks](task), and a task runs one of the [commands]. They are one
+//! module because they also refer back to their owner: REPORT LUNS, EXTENDED COPY and resets act on the whole target. The logical
+//! units ([`crate::unit`]) are below this module and use nothing of it.
+
+pub(crate) mod commands;
+pub(crate) mod session;
+pub(crate) mod task;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -17,7 +25,7 @@ use volume_manager::{Volume, VolumeError};
 use crate::gate::Grant;
 use crate::policy::Policies;
 use crate::runtime::{Event, EventKind, EventSink, Runtime};
-use crate::session::NexusSession;
+use crate::scsi_target::session::NexusSession;
 use crate::shared::{Shared, TargetConfig};
 use crate::unit::identity::IdentifyError;
 use crate::unit::{EndLostError, LogicalUnit, Removal, RemovalError, RemoveError};

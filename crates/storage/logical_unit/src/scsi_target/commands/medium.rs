@@ -12,7 +12,7 @@ use scsi::{Sense, defects, truncated};
 use super::Reply;
 use super::read_write::flush;
 use crate::response::Failure;
-use crate::task::Task;
+use crate::scsi_target::task::Task;
 
 /// READ CAPACITY(10).
 pub(crate) fn read_capacity_10<D: BlockDevice>(task: &Task<D>) -> Result<Reply, Failure> {

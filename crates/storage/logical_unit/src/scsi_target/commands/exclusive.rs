@@ -9,7 +9,7 @@ use super::read_write::{read_into, write_from};
 use super::{Reply, medium_failure};
 use crate::range_lock::LockedBlocks;
 use crate::response::Failure;
-use crate::task::{Admitted, Task};
+use crate::scsi_target::task::{Admitted, Task};
 
 /// Enters the gate and gets the blocks for itself.
 async fn exclude<D: BlockDevice>(

@@ -10,7 +10,7 @@ use super::needs_write_grant;
 use crate::access::Row;
 use crate::gate::GateWord;
 use crate::response::Failure;
-use crate::session::Attached;
+use crate::scsi_target::session::Attached;
 
 /// May a nexus send this command to a mailbox, wherever it would write?
 pub(crate) fn permits(id: CommandId, row: &Row) -> Result<(), Failure> {

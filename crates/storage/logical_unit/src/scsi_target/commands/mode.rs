@@ -13,7 +13,7 @@ use scsi::unit_attention::UnitAttention;
 use super::{Reply, medium_failure};
 use crate::gate::{GateWord, Grant};
 use crate::response::Failure;
-use crate::task::Task;
+use crate::scsi_target::task::Task;
 use crate::unit::LogicalUnit;
 use crate::unit::mode::ModeParameters;
 

@@ -11,7 +11,7 @@ use super::read_write::write_from;
 use super::{Reply, medium_failure};
 use crate::chunk::{CHUNK_BYTES, repeated};
 use crate::response::Failure;
-use crate::task::{Admitted, Task};
+use crate::scsi_target::task::{Admitted, Task};
 
 /// Ranges are zeroed in parts of this many bytes, with a look at the gate between them.
 const ZERO_CHUNK_BYTES: u64 = 1 << 30;

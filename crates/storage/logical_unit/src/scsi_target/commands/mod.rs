@@ -26,7 +26,7 @@ use scsi::cdb::{Cdb, CommandId};
 use volume_manager::VolumeError;
 
 use crate::response::{Failure, Response};
-use crate::task::Task;
+use crate::scsi_target::task::Task;
 pub(crate) use table::{ignores_unit_attention, needs_write_grant, runs_while};
 
 /// How a command ends well.

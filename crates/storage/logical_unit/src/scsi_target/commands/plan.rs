@@ -5,7 +5,7 @@ use scsi::Sense;
 use scsi::cdb::{ByteCheck, Cdb, SanitizeAction, TransferSize};
 use scsi::sense::AdditionalSense;
 
-use crate::task::{Refused, Request};
+use crate::scsi_target::task::{Refused, Request};
 use crate::unit::LogicalUnit;
 
 /// MAXIMUM TRANSFER LENGTH in bytes.

@@ -10,8 +10,8 @@ use scsi::{Sense, truncated};
 use super::inquiry::standard;
 use super::report::luns_for;
 use crate::response::{Failure, Response};
-use crate::target::Target;
-use crate::task::Request;
+use crate::scsi_target::Target;
+use crate::scsi_target::task::Request;
 
 /// INQUIRY, REPORT LUNS and REQUEST SENSE are answered, everything else is refused.
 pub(crate) fn respond<D: BlockDevice>(

@@ -24,7 +24,7 @@ use super::Reply;
 use crate::gate::GateWord;
 use crate::response::Failure;
 use crate::runtime::EventKind;
-use crate::task::Task;
+use crate::scsi_target::task::Task;
 use crate::unit::LogicalUnit;
 use crate::unit::sanitizing::spawn;
 

@@ -16,12 +16,12 @@ use scsi::sam::{TaskManagementFunction, TaskManagementResponse};
 use scsi::sense::SenseFormat;
 use scsi::unit_attention::UnitAttention;
 
-use crate::commands;
 use crate::gate::Grant;
 use crate::response::Response;
 use crate::runtime::EventKind;
-use crate::target::Target;
-use crate::task::{Request, Task};
+use crate::scsi_target::Target;
+use crate::scsi_target::commands;
+use crate::scsi_target::task::{Request, Task};
 use crate::task_set::{AbortedBy, TaskSet};
 use crate::unit::LogicalUnit;
 use crate::unit::nexus_unit::NexusUnit;
