@@ -45,6 +45,10 @@ pub const KEPT: &[Kept] = &[
         reason: "a deletion discarded space on a device where a write had been given up during that deletion",
     },
     Kept {
+        seed: 33_000_099,
+        reason: "an unmap that was given up landed after its volume was deleted, and the simulation took it for space given back",
+    },
+    Kept {
         seed: 900_000_190,
         reason: "the simulation itself took candidates for replicas of the keys for replicas that count",
     },

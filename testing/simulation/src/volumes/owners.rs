@@ -1,7 +1,7 @@
 //! Promise 4 at the disks: what a client wrote lands where its volume says, and nowhere else.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use block::simulation::{Landing, SimDevice, SimWorld};
 use parking_lot::Mutex;
@@ -26,6 +26,8 @@ pub struct Owners {
     given_back: Vec<Extent>,
     /// How many may write zeroes to what a volume had a moment ago, by volume: see [`Owners::zeroes`].
     zeroing: BTreeMap<u32, usize>,
+    /// The operations that write a volume's own zeroes and have not landed yet: see [`Owners::submitted`].
+    own_zeroes: BTreeSet<u64>,
     /// What was found wrong.
     pub violation: Option<String>,
 }
@@ -137,25 +139,49 @@ impl Owners {
         known.find(|(_, d)| **d == disk).map(|(uuid, _)| *uuid)
     }
 
-    /// Zeroes landed: where no record has the place, whoever had it was done with it.
-    fn zeroed(&mut self, pool: &Pool<SimDevice>, landing: Landing<'_>) {
-        let Some(device) = self.device_of(landing.disk) else {
+    /// Where a write or zeroing goes; `None` on a device that was added a moment ago.
+    fn run_of(&self, landing: Landing<'_>) -> Option<Extent> {
+        Some(Extent {
+            device: self.device_of(landing.disk)?,
+            offset_bytes: landing.offset_bytes,
+            length_bytes: landing.length_bytes,
+        })
+    }
+
+    /// Whether a record has any part of `run`.
+    fn is_owned(&self, run: &Extent) -> bool {
+        let mut owned = self.seen.values().flat_map(|record| record.extents());
+        owned.any(|extent| overlap(extent, run))
+    }
+
+    /// Decides whether zeroes are a volume's own (an unmap, or a hole that is copied) when they are submitted. When they land,
+    /// it is too late to tell: on a disk that hangs, they can outlast both their caller and the volume. A discard is always the
+    /// pool's.
+    fn submitted(&mut self, pool: &Pool<SimDevice>, zeroes: Landing<'_>) {
+        if zeroes.data.is_some() || zeroes.is_discard {
+            return;
+        }
+        let Some(run) = self.run_of(zeroes) else {
             return;
         };
         self.refresh(pool);
-        let run = Extent {
-            device,
-            offset_bytes: landing.offset_bytes,
-            length_bytes: landing.length_bytes,
+        let was_owned_just_now = self.past.iter().any(|(number, past)| {
+            self.zeroing.get(number).is_some_and(|count| *count > 0)
+                && past.iter().any(|extent| overlap(extent, &run))
+        });
+        if was_owned_just_now || self.is_owned(&run) {
+            self.own_zeroes.insert(zeroes.operation);
+        }
+    }
+
+    /// Zeroes landed. If they are the pool's and no record has the place, whoever had it was done with it.
+    fn zeroed(&mut self, pool: &Pool<SimDevice>, landing: Landing<'_>) {
+        let is_its_own = self.own_zeroes.remove(&landing.operation);
+        let Some(run) = self.run_of(landing) else {
+            return;
         };
-        let overlaps = |extent: &Extent| overlap(extent, &run);
-        let mut owned = self.seen.values().flat_map(|record| record.extents());
-        let is_its_own = !landing.is_discard
-            && self.past.iter().any(|(number, past)| {
-                self.zeroing.get(number).is_some_and(|count| *count > 0)
-                    && past.iter().any(overlaps)
-            });
-        if !owned.any(overlaps) && !is_its_own && !self.given_back.contains(&run) {
+        self.refresh(pool);
+        if !is_its_own && !self.is_owned(&run) && !self.given_back.contains(&run) {
             self.given_back.push(run);
         }
     }
@@ -254,10 +280,13 @@ impl Owners {
 
 /// Watches everything that lands on the disks of `world` while `pool` lives.
 pub fn watch(world: &SimWorld, pool: &Arc<Pool<SimDevice>>, owners: &Arc<Mutex<Owners>>) {
-    let (pool, owners): (Weak<Pool<SimDevice>>, _) = (Arc::downgrade(pool), owners.clone());
-    world.observe(move |landing| {
-        if let Some(pool) = pool.upgrade() {
-            owners.lock().landing(&pool, landing);
+    let observer = |look: fn(&mut Owners, &Pool<SimDevice>, Landing<'_>)| {
+        let (pool, owners) = (Arc::downgrade(pool), owners.clone());
+        move |landing: Landing<'_>| {
+            if let Some(pool) = pool.upgrade() {
+                look(&mut owners.lock(), &pool, landing);
+            }
         }
-    });
+    };
+    world.observe_with_submissions(observer(Owners::submitted), observer(Owners::landing));
 }

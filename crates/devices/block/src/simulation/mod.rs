@@ -61,6 +61,8 @@ pub enum Stop {
 pub struct Landing<'a> {
     /// Number of the disk.
     pub disk: usize,
+    /// Number of the operation in its world.
+    pub operation: u64,
     /// First byte.
     pub offset_bytes: u64,
     /// How many bytes.
@@ -91,6 +93,7 @@ struct Inner {
     watchers: Vec<(u64, Waker)>,
     next_number: u64,
     observer: Option<Observer>,
+    submission_observer: Option<Observer>,
     log: Vec<Event>,
     recording: bool,
     initial: Vec<Disk>,
@@ -134,6 +137,7 @@ impl SimWorld {
                 watchers: Vec::new(),
                 next_number: 0,
                 observer: None,
+                submission_observer: None,
                 log: Vec::new(),
                 recording: false,
                 initial: Vec::new(),
@@ -356,9 +360,23 @@ impl SimWorld {
     }
 
     /// Calls `observer` with every write and zeroing that reaches a disk, where it really lands. It must not call the
-    /// world.
+    /// world. It replaces all earlier observers.
     pub fn observe(&self, observer: impl FnMut(Landing<'_>) + Send + 'static) {
-        self.inner.lock().observer = Some(Box::new(observer));
+        let mut inner = self.inner.lock();
+        inner.observer = Some(Box::new(observer));
+        inner.submission_observer = None;
+    }
+
+    /// Like [`SimWorld::observe`] with `landed`. Also calls `submitted` when a write or zeroing is given to its disk, which
+    /// can be long before it lands.
+    pub fn observe_with_submissions(
+        &self,
+        submitted: impl FnMut(Landing<'_>) + Send + 'static,
+        landed: impl FnMut(Landing<'_>) + Send + 'static,
+    ) {
+        let mut inner = self.inner.lock();
+        inner.observer = Some(Box::new(landed));
+        inner.submission_observer = Some(Box::new(submitted));
     }
 
     /// Waits until `more` writes or zeroings have landed on the disks from now on: a moment at which something has just

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use super::disk::{Door, Fate, Task, failure};
 use super::fault::Effect;
 use super::history::Event;
-use super::image::Change;
+use super::image::{Change, Image};
 use super::{Inner, Landing};
 
 /// Something that happens at a moment.
@@ -85,6 +85,24 @@ const USUAL_MICROSECONDS: u64 = 200;
 /// How many times longer than others a straggler takes: a tenth of a second, when much else has happened meanwhile.
 const STRAGGLER_TIMES: u64 = 200;
 
+/// A change as observers see it.
+fn landing<'a>(disk: usize, operation: u64, change: &'a Change, before: &'a Image) -> Landing<'a> {
+    let range = change.range();
+    let (data, is_discard) = match change {
+        Change::Write { data, .. } => (Some(&data[..]), false),
+        Change::Zero { is_discard, .. } => (None, *is_discard),
+    };
+    Landing {
+        disk,
+        operation,
+        offset_bytes: range.start,
+        length_bytes: range.end - range.start,
+        data,
+        is_discard,
+        before,
+    }
+}
+
 impl Inner {
     fn number(&mut self) -> u64 {
         self.next_number += 1;
@@ -131,6 +149,9 @@ impl Inner {
         if let Task::Change(change) = &task
             && !fate.does_nothing()
         {
+            if let Some(observer) = &mut self.submission_observer {
+                observer(landing(disk, number, change, &self.disks[disk].image));
+            }
             let change = change.clone();
             self.log(Event::Begin {
                 disk,
@@ -248,24 +269,7 @@ impl Inner {
                     return;
                 }
                 if let Some(observer) = &mut self.observer {
-                    let range = change.range();
-                    observer(Landing {
-                        disk,
-                        offset_bytes: range.start,
-                        length_bytes: range.end - range.start,
-                        data: match change {
-                            Change::Write { data, .. } => Some(data),
-                            Change::Zero { .. } => None,
-                        },
-                        is_discard: matches!(
-                            change,
-                            Change::Zero {
-                                is_discard: true,
-                                ..
-                            }
-                        ),
-                        before: &self.disks[disk].image,
-                    });
+                    observer(landing(disk, number, change, &self.disks[disk].image));
                 }
                 self.disks[disk].land(number, change.clone());
                 self.landed += 1;
