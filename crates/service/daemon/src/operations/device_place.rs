@@ -9,9 +9,9 @@ use disks::device_list::{DeviceList, Entry};
 use disks::find_disk;
 use disks::opener::Opener;
 use volume_manager::DeviceInfo;
+use disks::device_list::unwritten;
 
 use super::{Operations, lock};
-use crate::explain::unwritten;
 
 impl Operations {
     /// Records the identities of the pool and its devices, by which the next start finds its disks.
@@ -27,7 +27,8 @@ impl Operations {
         for state in states {
             let path = PathBuf::from(state.path);
             let before = list.known().and_then(|known| known.get(state.uuid));
-            let (before, listed) = (
+            let was_left_out = before.is_none_or(|it| it.is_left_out);
+ let (before, listed) = (
                 before.map(|it| it.direct),
                 list.get(&path).map(|it| it.direct),
             );
@@ -43,7 +44,8 @@ impl Operations {
                 direct: direct.unwrap_or_default(),
                 ..Entry::default()
             };
-            known.devices.push(KnownDevice::at(state.uuid, &entry));
+            let is_left_out = was_left_out && !is_in_use && listed.is_none() && !self.heads.are_there();
+            known.devices.push(KnownDevice { is_left_out, ..KnownDevice::at(state.uuid, &entry) });
             // Its entry has gone with that of a missing disk whose name it has.
             if is_in_use && listed.is_none() && before.is_some() && entry.path.is_absolute() {
                 list.put(entry).map_err(|error| unwritten(&error))?;
@@ -61,21 +63,26 @@ impl Operations {
 
     /// Whether it may be worth opening a missing device.
     pub(super) fn is_back(&self, info: &DeviceInfo) -> bool {
-        match self.locate(info, true) {
+        if !self.is_named(info) { return false; }
+ match self.locate(info, true) {
             Some(Ok(_)) => true,
             Some(Err(failure)) => {
                 self.opener.note(Path::new(&info.path), Some(&failure));
                 false
             }
-            None => self.is_named(info) && Opener::is_there(Path::new(&info.path)),
+            None => Opener::is_there(Path::new(&info.path)),
         }
     }
 
-    /// Whether an operator or another head gave this daemon the device's path. A path that only the pool has recorded may lead
-    /// elsewhere: after the import of a copy of the pool, it leads to the original.
+    /// Whether an operator or another head named the device to this daemon. After the import of a copy of the pool, the path
+    /// and the label of any other device lead to the original.
     fn is_named(&self, info: &DeviceInfo) -> bool {
         let path = Path::new(&info.path);
-        let is_named = self.heads.are_there() || lock(&self.devices).get(path).is_some();
+        let list = lock(&self.devices);
+        // A disk loses its entry when another one gets its name, and is still known by its label.
+        let known = list.known().and_then(|known| known.get(info.uuid));
+        let is_known = known.is_some_and(|known| !known.is_left_out);
+        let is_named = self.heads.are_there() || is_known || list.get(path).is_some();
         if !is_named {
             let failure = Failure::refused(format!(
                 "it was not named in 'pool import', so it is used only after 'ringfence device online {} PATH'",

@@ -33,6 +33,9 @@ pub struct KnownDevice {
     pub path: PathBuf,
     /// It is opened with O_DIRECT.
     pub direct: bool,
+    /// An import did not name it. After the import of a copy of the pool, a disk with its label belongs to the original.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_left_out: bool,
 }
 
 impl KnownDevice {
@@ -41,7 +44,7 @@ impl KnownDevice {
         Self {
             uuid,
             path: entry.path.clone(),
-            direct: entry.direct,
+            direct: entry.direct, is_left_out: false,
         }
     }
 }

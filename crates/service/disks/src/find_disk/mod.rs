@@ -266,7 +266,7 @@ impl<'a> Disks<'a> {
         for device in known
             .devices
             .iter()
-            .filter(|it| is_disk(&self.machine, &it.path))
+            .filter(|it| !it.is_left_out && is_disk(&self.machine, &it.path))
         {
             let wanted = Identity {
                 pool: known.pool,
