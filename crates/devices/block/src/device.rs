@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
+use crate::machine::Machine;
 use crate::{Batched, ContentCheck};
 
 /// The unit in which a device may tear a write, in bytes.
@@ -38,6 +39,11 @@ pub trait BlockDevice: Send + Sync + 'static {
     /// used; the logical block size of the device under direct I/O). Always a power of two of at most
     /// [`IO_ALIGNMENT_BYTES`].
     fn alignment_bytes(&self) -> usize;
+
+    /// The machine that the disk is in, if the pool is made of the local disks of several machines. It does not change.
+    fn machine(&self) -> Option<&Machine> {
+        None
+    }
 
     /// Fills `buf` (its whole length) from `offset_bytes`. A read past the end is an error, never short.
     fn read(

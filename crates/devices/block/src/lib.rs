@@ -14,6 +14,7 @@ mod device;
 mod group_flush;
 mod identity;
 pub mod join;
+mod machine;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulation;
 mod taken;
@@ -27,4 +28,5 @@ pub use device::{
 };
 pub use group_flush::{GroupFlush, Turn};
 pub use identity::{Changed, ContentCheck};
+pub use machine::{Disconnected, Machine};
 pub use taken::Taken;

@@ -12,6 +12,7 @@
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
@@ -26,6 +27,7 @@ use pin_project_lite::pin_project;
 use uuid::Uuid;
 
 use crate::error::VolumeError;
+use crate::lease::Lease;
 use block::{Allocation, Batched, BlockDevice, Clock, GroupFlush};
 
 mod condition;
@@ -35,6 +37,7 @@ mod health;
 mod identity;
 mod in_use;
 mod labels;
+mod machine;
 
 use counting::Activity;
 use health::ErrorCounters;
@@ -61,6 +64,7 @@ pub struct Device<D> {
     done: PerThread,
     /// What it must contain, once it is in a pool.
     expected: OnceLock<Arc<Expected>>,
+    lease: OnceLock<Arc<Lease>>,
 }
 
 /// One incarnation.
@@ -71,6 +75,7 @@ struct Opened<D> {
     /// up on it, which would hold up repairs.
     flushes: GroupFlush,
     failed: OnceLock<String>,
+    is_disconnected: AtomicBool,
     activity: Activity,
 }
 
@@ -81,6 +86,7 @@ impl<D> Opened<D> {
             inner,
             flushes: GroupFlush::default(),
             failed: OnceLock::new(),
+            is_disconnected: AtomicBool::new(false),
             activity: Activity::default(),
         }
     }
@@ -138,6 +144,7 @@ impl<D: BlockDevice> Device<D> {
             in_use: InUse::default(),
             done: PerThread::default(),
             expected: OnceLock::new(),
+            lease: OnceLock::new(),
         }
     }
 

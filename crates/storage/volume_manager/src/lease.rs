@@ -31,9 +31,11 @@ pub struct Lease {
 struct Signs {
     /// There is a lease at all.
     limited: bool,
-    /// How many devices the pool has, the missing ones included.
-    devices: usize,
-    /// When the last sign that each of them has was begun.
+    /// It is never in force again.
+    has_ended: bool,
+    /// The devices that count, the missing ones included.
+    voters: BTreeSet<Uuid>,
+    /// When the last heartbeat that reached each device was begun.
     begun: BTreeMap<Uuid, Duration>,
 }
 
@@ -81,13 +83,27 @@ impl Lease {
         self.renew(&signs);
     }
 
-    /// These are the devices of the pool, the missing ones included.
+    /// These are the devices that count, the missing ones included.
     pub(crate) fn devices(&self, devices: impl Iterator<Item = Uuid>) {
-        let devices: BTreeSet<Uuid> = devices.collect();
         let mut signs = self.signs.lock();
-        signs.devices = devices.len();
-        signs.begun.retain(|device, _| devices.contains(device));
+        signs.voters = devices.collect();
         self.renew(&signs);
+    }
+
+    /// The machine of a device no longer answers. If the other devices are no majority at `now`, the lease ends for good: commits
+    /// fail from now on, and no initiator may see those errors.
+    pub(crate) fn disconnected(&self, device: Uuid, now: Duration) {
+        let mut signs = self.signs.lock();
+        signs.begun.remove(&device);
+        if signs.voters.contains(&device) && signs.until() <= nanoseconds(now) {
+            signs.has_ended = true;
+        }
+        self.renew(&signs);
+    }
+
+    /// Whether it has ended for good. The pool must be opened again.
+    pub fn has_ended(&self) -> bool {
+        self.signs.lock().has_ended
     }
 
     /// A sign of life is on a device; its writing began at `begun`.
@@ -98,23 +114,31 @@ impl Lease {
         self.renew(&signs);
     }
 
-    /// It lasts from the latest moment since which a majority of the devices has a sign.
     fn renew(&self, signs: &Signs) {
-        let until = match signs.limited {
-            false => FOR_EVER,
-            true => {
-                let mut begun: Vec<Duration> = signs.begun.values().copied().collect();
-                begun.sort_unstable_by(|a, b| b.cmp(a));
-                let since = begun.get(signs.devices / 2);
-                let since = since.filter(|_| signs.devices > 0);
-                since.map_or(0, |since| {
-                    u64::try_from((*since + LEASE).as_nanos()).unwrap_or(FOR_EVER - 1)
-                })
-            }
-        };
-        self.until.store(until, Ordering::Release);
+        self.until.store(signs.until(), Ordering::Release);
         self.renewed.notify(usize::MAX);
     }
+}
+
+impl Signs {
+    /// A lease lasts from the latest moment since which a majority of the voters has a heartbeat.
+    fn until(&self) -> u64 {
+        if self.has_ended {
+            return 0;
+        }
+        if !self.limited {
+            return FOR_EVER;
+        }
+        let begun = self.voters.iter().filter_map(|voter| self.begun.get(voter));
+        let mut begun: Vec<Duration> = begun.copied().collect();
+        begun.sort_unstable_by(|a, b| b.cmp(a));
+        let since = begun.get(self.voters.len() / 2);
+        since.map_or(0, |since| nanoseconds(*since + LEASE))
+    }
+}
+
+fn nanoseconds(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(FOR_EVER - 1)
 }
 
 #[cfg(test)]
@@ -123,6 +147,26 @@ mod tests {
 
     fn at(millis: u64) -> Duration {
         Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn only_voters_count_and_losing_their_majority_ends_it_for_good() {
+        let [a, b, witness, other] = [1, 2, 3, 4].map(Uuid::from_u128);
+        let lease = Lease::default();
+        lease.limit(true);
+        lease.devices([a, b, witness].into_iter());
+        lease.signed(a, at(0));
+        lease.signed(other, at(0));
+        assert!(!lease.is_in_force(at(100)));
+        lease.disconnected(other, at(100));
+        lease.signed(b, at(0));
+        lease.signed(witness, at(0));
+        lease.disconnected(b, at(100));
+        assert!(lease.is_in_force(at(100)) && !lease.has_ended());
+        lease.disconnected(witness, at(100));
+        assert!(!lease.is_in_force(at(100)) && lease.has_ended());
+        lease.signed(b, at(200));
+        assert!(!lease.is_in_force(at(200)));
     }
 
     #[test]

@@ -15,17 +15,22 @@
 //! answered promptly begins the waiting anew.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use block::{BlockDevice, Clock, IO_ALIGNMENT_BYTES, aligned_buffer};
 use uuid::Uuid;
 
+use crate::config::ConfigStore;
 use crate::device::Device;
 use crate::label::{Label, LabelError};
 use crate::lease::{LEASE, LEASE_IS_OVER};
 use crate::mark::{MARK_OFFSET_BYTES, Mark, Server};
 use crate::notice::{NOTICE_BYTES, NOTICE_OFFSET_BYTES, Notice};
+use crate::page_store::Replica;
+use crate::page_store::verdict::majority;
 
 /// How long the mark of a head that serves has to stand still: longer than its lease, by any clock.
 pub const STILL: Duration = LEASE.saturating_add(Duration::from_secs(1));
@@ -63,6 +68,8 @@ pub struct Watch {
     key: u64,
     /// How many devices the pool has, those that cannot be seen included.
     devices: usize,
+    /// In a pool of machines: the devices that count.
+    voters: Option<BTreeSet<Uuid>>,
     seen: BTreeMap<Uuid, Seen>,
     /// What each device showed when it answered first.
     first: BTreeMap<Uuid, Option<Mark>>,
@@ -81,6 +88,7 @@ impl Watch {
             me,
             key,
             devices: 0,
+            voters: None,
             seen: BTreeMap::new(),
             first: BTreeMap::new(),
             delay: Duration::ZERO,
@@ -97,6 +105,16 @@ impl Watch {
     /// The pool has so many devices, as far as anybody knows.
     pub fn has_devices(&mut self, devices: usize) {
         self.devices = devices;
+    }
+
+    /// The pool is made of machines, and only these devices count. See [`voters`].
+    pub fn has_voters(&mut self, voters: BTreeSet<Uuid>) {
+        self.voters = Some(voters);
+    }
+
+    /// Whether any device looks as if no head served it.
+    pub fn is_any_free(&self, now: Duration) -> bool {
+        self.seen.values().any(|seen| self.is_free(seen, now))
     }
 
     /// A takeover has failed at `now`; nothing is tried for `pause`, and this head waits so much longer than others then.
@@ -141,8 +159,20 @@ impl Watch {
         if now < self.not_before {
             return None;
         }
-        let free = self.seen.values().filter(|seen| self.is_free(seen, now));
-        let needed = self.devices.max(self.seen.len()) / 2 + 1;
+        let counts = |device| {
+            self.voters
+                .as_ref()
+                .is_none_or(|voters| voters.contains(device))
+        };
+        let free = self
+            .seen
+            .iter()
+            .filter(|(device, seen)| counts(*device) && self.is_free(seen, now));
+        let needed = majority(
+            self.voters
+                .as_ref()
+                .map_or(self.devices.max(self.seen.len()), BTreeSet::len),
+        );
         if free.count() < needed {
             return None;
         }
@@ -204,10 +234,38 @@ impl Watch {
 /// [`LabelError`].
 pub async fn identify<D: BlockDevice>(
     path: String,
-    disk: std::sync::Arc<D>,
+    disk: Arc<D>,
     clock: Clock,
 ) -> Result<Label, LabelError> {
     crate::device::read_label(&Device::new(Uuid::nil(), path.clone(), path, disk, clock)).await
+}
+
+/// The devices that vote in the newest configuration on `disks`; none if they have no configuration. Nothing is written.
+pub async fn voters<D: BlockDevice>(
+    pool: Uuid,
+    disks: Vec<(Label, Arc<D>)>,
+    clock: Clock,
+) -> BTreeSet<Uuid> {
+    let replicas = disks.into_iter().map(|(label, disk)| Replica {
+        uuid: label.device,
+        offset_bytes: label.areas.config_offset_bytes,
+        length_bytes: label.areas.config_length_bytes,
+        device: Arc::new(Device::new(
+            label.device,
+            label.name,
+            String::new(),
+            disk,
+            clock.clone(),
+        )),
+    });
+    let copies = ConfigStore::inspect(pool, &replicas.collect::<Vec<_>>()).await;
+    let newest = copies
+        .ok()
+        .and_then(|copies| copies.versions.into_iter().next());
+    newest
+        .into_iter()
+        .flat_map(|version| version.members)
+        .collect()
 }
 
 /// The mark on a device; `None` when there is none.

@@ -21,8 +21,16 @@ const ROLLED_BACK: &str = "rolled-back";
 /// The pool has CHAP accounts. A reader that ignored them would let everybody log in.
 const POOL_CREDENTIALS: &str = "pool-credentials";
 
+/// The devices are the local disks of several machines. A reader that ignored this would put two copies on one machine.
+const MACHINES: &str = "machines";
 /// All names that are known.
-const KNOWN: [&str; 4] = [DURABLE_WRITES, PREFIX_GRANTS, ROLLED_BACK, POOL_CREDENTIALS];
+const KNOWN: [&str; 5] = [
+    DURABLE_WRITES,
+    PREFIX_GRANTS,
+    ROLLED_BACK,
+    POOL_CREDENTIALS,
+    MACHINES,
+];
 
 /// The kind of a document without a body that stands for one need of the pool as a whole. Its name is the need.
 pub(crate) const NEED_KIND: &str = "needs";

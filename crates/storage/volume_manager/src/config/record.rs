@@ -152,6 +152,9 @@ pub struct DeviceRecord {
     /// The device that takes its place: when nothing is left on it, it leaves the pool. Only while it is `closed`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced_by: Option<Uuid>,
+    /// The machine that it is in, if the pool is made of the local disks of several machines.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<String>,
 }
 
 impl DeviceRecord {
@@ -487,6 +490,7 @@ mod tests {
             failed: None,
             closed: false,
             replaced_by: None,
+            machine: None,
         };
         assert_eq!(record.config_length_bytes(), areas.config_length_bytes);
         record.size_bytes = 1 << 40;

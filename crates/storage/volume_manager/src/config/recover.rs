@@ -18,6 +18,8 @@ pub struct ConfigVersion {
     pub epoch: u64,
     /// Identities of the devices that have it.
     pub devices: Vec<Uuid>,
+    /// Identities of the devices whose copies count in it.
+    pub members: Vec<Uuid>,
 }
 
 /// What the copies of a configuration say.
@@ -52,6 +54,7 @@ impl<D: BlockDevice> ConfigStore<D> {
                         sequence: content.sequence,
                         epoch: content.epoch,
                         devices: vec![header.replica],
+                        members: content.members.clone(),
                     },
                 )),
             }

@@ -197,6 +197,11 @@ impl<D: BlockDevice> ConfigStore<D> {
             .collect()
     }
 
+    /// The devices whose copies count, those that are missing included.
+    pub fn members(&self) -> &[Uuid] {
+        self.store.members()
+    }
+
     /// Every copy that counts (its identity is its device's), those on devices that are not there too.
     pub fn health(&self) -> Vec<ReplicaInfo> {
         self.store.health()

@@ -69,7 +69,7 @@ impl<D: BlockDevice> Device<D> {
             let result = self.timed(Kind::Flush, 0, opened.inner.flush()).await;
             match &result {
                 Ok(()) => opened.activity.note_flush(begun),
-                Err(error) => self.fail_if_changed(opened, error),
+                Err(error) => self.fail_if_gone(opened, error),
             }
             let noted = |error: &io::Error| io::Error::new(error.kind(), error.to_string());
             turn.note(result.as_ref().copied().map_err(noted));

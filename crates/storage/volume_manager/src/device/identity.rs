@@ -17,6 +17,7 @@ use crate::counter::{
 };
 use crate::error::VolumeError;
 use crate::label::{self, LABEL_AREA_BYTES, LabelError};
+use block::Disconnected;
 use block::{BlockDevice, Changed, ContentCheck, IO_ALIGNMENT_BYTES, aligned_buffer};
 
 /// What a device must contain.
@@ -176,19 +177,21 @@ impl<D: BlockDevice> Device<D> {
         read.map_err(|source| self.failure(&opened, "read", source))
     }
 
-    /// The error of an operation of `opened`. If the disk has changed, the device fails for that reason.
+    /// The error of an operation of `opened`. If the disk has changed or is disconnected, the device fails for that reason.
     pub(super) fn failure(
         &self,
         opened: &Opened<D>,
         operation: &'static str,
         source: io::Error,
     ) -> VolumeError {
-        self.fail_if_changed(opened, &source);
+        self.fail_if_gone(opened, &source);
         self.error(operation, source)
     }
 
-    pub(super) fn fail_if_changed(&self, opened: &Opened<D>, error: &io::Error) {
-        if Changed::is_cause_of(error) {
+    pub(super) fn fail_if_gone(&self, opened: &Opened<D>, error: &io::Error) {
+        if Disconnected::is_cause_of(error) {
+            self.disconnect(opened, error.to_string());
+        } else if Changed::is_cause_of(error) {
             opened.fail(error.to_string());
             self.failing.notify(usize::MAX);
         }

@@ -260,6 +260,7 @@ fn draft<D: BlockDevice>(
 ) -> Result<Draft, PoolError> {
     check_identity(inner, request.identity.as_ref())?;
     let placement = inner.named(&request.on, Some(DeviceRole::Data))?;
+    inner.machines().check_named_keys(&request.keys_on)?;
     let keys_placement = inner.named(&request.keys_on, None)?;
     if keys_placement.len() < request.keys_on.len() {
         return Err(PoolError::KeysTwice {
@@ -332,6 +333,7 @@ fn place<D: BlockDevice>(
     let keys_on = inner.keys_devices_and(keys_placement, &first, &named)?;
     let keys_wanted = keys_wanted(keys_placement.len())?;
     let keys = placing.all_keys(&[], keys_placement, &keys_on, keys_wanted)?;
+    placing.machines.check_keys(plexes.len(), keys.len())?;
     Ok(Placed {
         plexes,
         keys,
@@ -375,6 +377,9 @@ pub(super) fn place_plexes(
             placing.together(|placing| place_all(placing, size_bytes, layout, mirrors, on));
         match placed {
             Err(PoolError::NoSpace { .. }) if most > 2 => most -= 1,
+            Err(PoolError::TooFewDevices { .. }) if most > 2 && placing.machines.exist() => {
+                most -= 1
+            }
             placed => return placed,
         }
     }
@@ -400,7 +405,8 @@ fn place_all(
     };
     let needed = each.saturating_mul(mirrors);
     let candidates = placing.candidates(on, &BTreeSet::new());
-    if mirrors > 1 && candidates.len() < needed {
+    let is_apart = placing.machines.separates_copies();
+    if mirrors > 1 && !is_apart && candidates.len() < needed {
         return Err(PoolError::TooFewDevices {
             what: match each {
                 1 => format!("{mirrors} copies, each on devices of its own,"),
@@ -427,7 +433,8 @@ fn place_all(
     });
     // There are enough devices: for want of space a copy took more than its share, or the wrong ones.
     match one_after_the_other {
-        Err(PoolError::NoSpace { .. } | PoolError::TooFewDevices { .. }) if mirrors > 1 => {}
+        Err(PoolError::NoSpace { .. } | PoolError::TooFewDevices { .. })
+            if mirrors > 1 && !is_apart => {}
         placed => return placed,
     }
     let rooms = placing.rooms(&candidates)?;

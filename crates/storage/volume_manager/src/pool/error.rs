@@ -305,6 +305,12 @@ pub enum PoolError {
         /// How many there are.
         available: usize,
     },
+    /// What was asked for would not survive the loss of a machine.
+    #[error("{problem}")]
+    Machines {
+        /// Why.
+        problem: String,
+    },
     /// A device that nothing new can be put on.
     #[error("device {name} cannot be used now: {problem}")]
     DeviceUnusable {
@@ -475,6 +481,7 @@ impl PoolError {
             | PoolError::DeviceMissing { .. }
             | PoolError::DeviceUnusable { .. }
             | PoolError::TooFewDevices { .. }
+            | PoolError::Machines { .. }
             | PoolError::Foreign { .. }
             | PoolError::NotEmpty { .. }
             | PoolError::KeysHaveQuorum { .. }

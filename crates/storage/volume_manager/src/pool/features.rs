@@ -21,15 +21,18 @@ pub enum Feature {
     AutomaticRepair,
     /// Tokens, webhooks and CHAP accounts that are stored in the pool.
     PoolCredentials,
+    /// Devices that are the local disks of several machines.
+    Machines,
 }
 
 impl Feature {
     /// All that this version understands.
-    pub const ALL: [Feature; 4] = [
+    pub const ALL: [Feature; 5] = [
         Feature::DeviceCounters,
         Feature::PrefixGrants,
         Feature::AutomaticRepair,
         Feature::PoolCredentials,
+        Feature::Machines,
     ];
 
     /// The name under which heads report it to each other.
@@ -39,6 +42,7 @@ impl Feature {
             Feature::PrefixGrants => "prefix-grants",
             Feature::AutomaticRepair => "automatic-repair",
             Feature::PoolCredentials => "pool-credentials",
+            Feature::Machines => "machines",
         }
     }
 

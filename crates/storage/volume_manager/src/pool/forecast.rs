@@ -22,7 +22,7 @@ use crate::volume::Volume;
 use crate::volume::regions::Regions;
 
 /// For how many different sets of devices the results are kept.
-const KEPT: usize = 8;
+const KEPT: usize = 16;
 /// How many volumes a forecast names.
 const NAMED: usize = 3;
 
@@ -133,7 +133,8 @@ impl<D: BlockDevice> Pool<D> {
                     .is_none_or(|device| device.is_online())
         };
         let used: BTreeSet<Uuid> = reached.iter().filter(is_used).copied().collect();
-        let opens = used.len() >= majority(records.len()) && has_majority(&store.health(), &used);
+        let has_enough = inner.has_machines() || used.len() >= majority(records.len());
+        let opens = has_enough && has_majority(&store.health(), &used);
         opens.then(|| (used, store.sequence()))
     }
 }

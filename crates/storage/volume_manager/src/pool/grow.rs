@@ -269,6 +269,13 @@ fn grow_plexes<D: BlockDevice>(
         let twin = before.plexes.iter().position(|other| {
             other.replaces == Some(plex.uuid) || plex.replaces == Some(other.uuid)
         });
+        if twin.is_some_and(|twin| {
+            placing.machines.of_plex(&before.plexes[twin]) != placing.machines.of_plex(plex)
+        }) {
+            let problem =
+                "a copy is moving to another server; grow the volume when that job is done".into();
+            return Err(PoolError::Machines { problem });
+        }
         if let Some(twin) = twin.filter(|twin| *twin < index) {
             let added = added(&before.plexes[twin], &record.plexes[twin]);
             for (column, added) in record.plexes[index].columns.iter_mut().zip(added) {
@@ -278,6 +285,7 @@ fn grow_plexes<D: BlockDevice>(
         }
         // With what the plexes before it have just grown onto.
         let mut avoid = avoided(&record, index);
+        avoid.extend(placing.machines.outside(plex));
         avoid.extend(off.get(index).into_iter().flatten());
         let order = order(inner, before, index, twin)?;
         if !plex.is_attached() {

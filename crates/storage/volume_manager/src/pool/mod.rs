@@ -6,6 +6,7 @@
 
 mod change;
 mod changed_volumes;
+mod consistency;
 mod create;
 mod delete;
 mod devices;
@@ -20,6 +21,7 @@ mod identity;
 mod import;
 pub mod jobs;
 pub mod keeper;
+mod machines;
 mod model;
 mod names;
 mod open;
@@ -57,6 +59,7 @@ pub use features::Feature;
 pub use forecast::{Forecast, Lack};
 pub use grants::prefix_of;
 pub use identity::VolumeIdentity;
+pub use machines::MachineState;
 pub use model::{
     CreateVolume, DEFAULT_KEYS_REPLICAS, DEFAULT_STRIPE_UNIT_BYTES, DeviceInfo, DeviceSource,
     LayoutRequest, MAX_COLUMNS, PoolInfo,

@@ -36,9 +36,9 @@ pub struct DeviceInfo {
     pub free_bytes: u64,
     /// Names of the volumes that have an extent on it.
     pub volumes: Vec<String>,
-    /// False when the device is in the configuration but was not given at open.
+    /// False if the device was not given when the pool was opened, or its machine no longer answers.
     pub present: bool,
-    /// Its copy of the configuration is current.
+    /// Its copy of the configuration is current, or it needs none.
     pub config_current: bool,
     /// Why it is not used, when it broke or an operator said so.
     pub failed: Option<String>,

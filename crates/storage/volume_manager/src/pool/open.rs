@@ -8,8 +8,10 @@ use async_lock::Mutex;
 use uuid::Uuid;
 
 use super::change::extents_of;
+use super::consistency::check;
 use super::devices::{PATIENCE, not_served};
 use super::keeper::{Head, Life, PendingFree};
+use super::machines::relocations;
 use super::recover_pool::doubtful;
 use super::table::LunTable;
 use super::verdict::{LabelReport, OfferedDevice, Standing, pool_of, standings, unusable};
@@ -186,24 +188,24 @@ impl<D: BlockDevice> Pool<D> {
         check(config.config())?;
         let standings = standings(config.config(), offers, &config.current_on())?;
         let mut handles = BTreeMap::new();
-        let mut moved = Vec::new();
+
         for Labelled { label, device } in labelled {
             let Some(record) = config.config().devices.get(&label.device) else {
                 tracing::warn!(path = device.path(), "not in the configuration; left out");
                 continue;
             };
-            if record.path != device.path() {
-                let mut record = record.clone();
-                record.path = device.path();
-                moved.push(Change::Device(record));
-            }
+
             if let Some(reason) = &record.failed {
                 device.fail(reason.clone());
             }
             handles.insert(label.device, device);
         }
         for (device, standing) in standings {
-            if standing != Standing::Current {
+            let has_no_vote = handles
+                .get(&device)
+                .is_some_and(|it| it.machine().is_some())
+                && !config.members().contains(&device);
+            if standing != Standing::Current && !has_no_vote {
                 let name = config
                     .config()
                     .devices
@@ -214,6 +216,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         self.distrust_at_open(&mut config, &handles, &counters)
             .await?;
+        let moved = relocations(config.config(), &handles);
         if !moved.is_empty()
             && let Err(error) = config.commit(moved).await
         {
@@ -249,6 +252,7 @@ impl<D: BlockDevice> Pool<D> {
         inner.config = Some(config);
         inner.space.forget();
         inner.names = None;
+        self.count_voters(inner);
         self.update_volumes(|table| {
             for volume in volumes {
                 table.insert(volume.lun(), volume);
@@ -421,47 +425,6 @@ pub(super) fn config_replica<D>(labelled: &Labelled<D>) -> Replica<D> {
         offset_bytes: labelled.label.areas.config_offset_bytes,
         length_bytes: labelled.label.areas.config_length_bytes,
     }
-}
-
-/// What must hold between the records: promise 4 rests on it.
-pub(super) fn check(config: &Config) -> Result<(), PoolError> {
-    let problem = |problem: String| PoolError::Inconsistent { problem };
-    let mut luns = BTreeMap::new();
-    let mut names = BTreeMap::new();
-    for record in config.volumes.values() {
-        if let Some(other) = luns.insert(record.lun, &record.name) {
-            return Err(problem(format!(
-                "volumes {other} and {} have the same LUN {}",
-                record.name, record.lun
-            )));
-        }
-        if names.insert(&record.name, ()).is_some() {
-            return Err(problem(format!("two volumes are named {}", record.name)));
-        }
-        Map::new(record).map_err(|error| problem(format!("volume {}: {error}", record.name)))?;
-        if let Some(extent) = record
-            .extents()
-            .find(|extent| !config.devices.contains_key(&extent.device))
-        {
-            return Err(problem(format!(
-                "volume {} is on device {}, which is not there",
-                record.name, extent.device
-            )));
-        }
-    }
-    let mut documents = BTreeSet::new();
-    for record in config.documents.values() {
-        let what = format!("{} {}", record.kind, record.name);
-        if !documents.insert((&record.kind, &record.name)) {
-            return Err(problem(format!("there are two of {what}")));
-        }
-        let mut extents = record.extents.iter();
-        if extents.any(|extent| !config.devices.contains_key(&extent.device)) {
-            return Err(problem(format!("{what} is on a device that is not there")));
-        }
-    }
-    super::space::free_maps(config)?;
-    Ok(())
 }
 
 /// The volume, not served.

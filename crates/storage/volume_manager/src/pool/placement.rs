@@ -2,7 +2,7 @@
 //!
 //! Rules: plexes of a volume never share a device (the caller names those of the others in `avoid`); columns of a stripe
 //! are on different devices; nothing goes to a device that is missing, failed or has operations that were given up; a
-//! witness gets replicas of private regions only.
+//! witness gets replicas of private regions only. [`Machines`] has more rules.
 
 mod arrange;
 mod keys;
@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 
 use uuid::Uuid;
 
+use super::machines::Machines;
 use super::space::{Reserved, Taking, places};
 use super::{DEFAULT_STRIPE_UNIT_BYTES, Inner, LayoutRequest, MAX_COLUMNS, PoolError};
 use crate::allocator::DATA_UNIT_BYTES;
@@ -83,6 +84,7 @@ pub(super) struct Placing<'a> {
     config: &'a Config,
     /// Devices that can be used, for data or not.
     usable: BTreeSet<Uuid>,
+    pub(super) machines: Machines,
     taking: Taking,
     space: &'a super::space::Space,
 }
@@ -108,6 +110,7 @@ impl<D: BlockDevice> Inner<D> {
                 .copied()
                 .filter(|uuid| self.is_usable(*uuid))
                 .collect(),
+            machines: self.machines(),
             taking: self.space.take(),
             space: &self.space,
         })
@@ -265,7 +268,36 @@ impl Placing<'_> {
     /// [`PoolError::NoSpace`], [`PoolError::TooFewDevices`].
     pub(super) fn plex(&mut self, request: &PlexRequest<'_>) -> Result<Plex, PoolError> {
         check_layout(request.layout)?;
-        let candidates = self.candidates(request.on, request.avoid);
+        let mut candidates = self.candidates(request.on, request.avoid);
+        candidates.retain(|device| self.machines.allows_copy(*device, request.avoid));
+        if candidates.is_empty() && self.machines.separates_copies() && !request.avoid.is_empty() {
+            let problem = "each copy of a volume requires a server of its own, and no other server has a usable device".into();
+            return Err(PoolError::Machines { problem });
+        }
+        self.in_one_machine(&candidates, |this, devices| this.plex_on(request, devices))
+    }
+
+    /// The first success of `place` with the `devices` of one machine, or else its last error.
+    fn in_one_machine<T>(
+        &mut self,
+        devices: &[Uuid],
+        place: impl Fn(&mut Self, Vec<Uuid>) -> Result<T, PoolError>,
+    ) -> Result<T, PoolError> {
+        let mut groups = self.machines.groups(devices);
+        let last = groups.pop().unwrap_or_default();
+        for group in groups {
+            if let Ok(placed) = self.together(|this| place(this, group)) {
+                return Ok(placed);
+            }
+        }
+        place(self, last)
+    }
+
+    fn plex_on(
+        &mut self,
+        request: &PlexRequest<'_>,
+        candidates: Vec<Uuid>,
+    ) -> Result<Plex, PoolError> {
         let (layout, placed) = match request.layout {
             LayoutRequest::Linear if candidates.is_empty() => {
                 return Err(PoolError::TooFewDevices {
@@ -392,6 +424,34 @@ impl Placing<'_> {
     /// # Errors
     /// [`PoolError::NoSpace`].
     pub(super) fn replacement(
+        &mut self,
+        old: &Plex,
+        from: &[Uuid],
+        to: &[Uuid],
+        avoid: &BTreeSet<Uuid>,
+    ) -> Result<Plex, PoolError> {
+        let allowed = to
+            .iter()
+            .copied()
+            .filter(|device| self.machines.allows_move(old, from, *device, avoid));
+        let mut allowed: Vec<Uuid> = allowed.collect();
+        if allowed.is_empty()
+            && to
+                .iter()
+                .any(|device| !avoid.contains(device) && !from.contains(device))
+        {
+            let problem =
+                "a copy must stay on its server, or move as a whole to a server that has no copy"
+                    .into();
+            return Err(PoolError::Machines { problem });
+        }
+        allowed.sort_by_key(|device| self.machines.of(*device) != self.machines.of_plex(old));
+        self.in_one_machine(&allowed, |this, to| {
+            this.replacement_on(old, from, &to, avoid)
+        })
+    }
+
+    fn replacement_on(
         &mut self,
         old: &Plex,
         from: &[Uuid],

@@ -19,9 +19,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::consistency::check;
 use super::history::check_one_history;
 use super::keeper::look_for_others;
-use super::open::{Labelled, check, config_replica, map_of, read_label};
+use super::open::{Labelled, config_replica, map_of, read_label};
 use super::verdict::{OfferedDevice, pool_of, unusable};
 use super::{DeviceSource, Pool, PoolError};
 use crate::config::{

@@ -415,6 +415,7 @@ mod tests {
             failed: None,
             closed: false,
             replaced_by: None,
+            machine: None,
         };
         let config = Config {
             pool: PoolRecord {

@@ -38,6 +38,8 @@ pub(crate) struct Layout<D> {
     /// Which regions are where, once a volume has had more than one plex. Without it the volume has one plex, and
     /// operations go straight to it.
     pub(super) tracker: Option<Arc<RegionTracker<D>>>,
+    /// The plexes that are in another machine, by bit.
+    pub(super) remote: u8,
     /// Some plex shares extents with another one.
     pub(super) shares: bool,
     /// The volume's: what is written is flushed right after. Given when it is published.
@@ -129,6 +131,17 @@ impl<D: BlockDevice> Layout<D> {
         if plexes.is_empty() {
             return Err("no plex is attached".into());
         }
+        let is_remote = |plex: &PlexView| {
+            let device = devices.get(&record.plexes[plex.position].log.device);
+            device
+                .and_then(|it| it.machine())
+                .is_some_and(|it| !it.is_local)
+        };
+        let remote = plexes
+            .iter()
+            .enumerate()
+            .map(|(index, plex)| u8::from(is_remote(plex)) << index)
+            .sum();
         let block_bytes = record.block_size.bytes() as usize;
         Ok(Layout {
             read_modify_write: members
@@ -140,6 +153,7 @@ impl<D: BlockDevice> Layout<D> {
                 .flatten()
                 .any(|member| member.device.answers_now()),
             shares: record.plexes.iter().any(|plex| plex.replaces.is_some()),
+            remote,
             map: Arc::new(map),
             devices: members,
             plexes,

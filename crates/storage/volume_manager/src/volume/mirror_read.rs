@@ -1,6 +1,7 @@
 //! Reads of a volume with a region log.
 //!
-//! A read shares its range with other reads and waits for writes that overlap it. It goes to one plex that has valid data:
+//! A read shares its range with other reads and waits for writes that overlap it. It goes to one plex that has valid data,
+//! in this machine if there is one:
 //! the one that was read up to here last, so that sequential runs stay on one device, unless that one is busier than
 //! others; else the one with the fewest reads in flight. What one plex cannot read, or does not within the limit, another
 //! one gives; what failed is then written again where it failed (a disk gives such a sector a new place).
@@ -47,6 +48,8 @@ impl Drop for Reading<'_> {
 impl<D: BlockDevice> Layout<D> {
     /// The plex to read `range` from, out of some by bit; `None` when there is none.
     fn choose(&self, plexes: u8, range: &Range<u64>) -> Option<usize> {
+        let local = plexes & !self.remote;
+        let plexes = if local == 0 { plexes } else { local };
         let candidates = || {
             self.plexes
                 .iter()

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
+use crate::config::ConfigError;
 use crate::config::{Change, Config, ConfigStore, DeviceRecord, DeviceRole, PoolRecord};
 use crate::config::{RepairAfter, RepairRecord};
 use crate::device::{Device, DeviceHealth};
@@ -125,6 +126,7 @@ impl<D: BlockDevice> Pool<D> {
             path: path.clone(),
             size_bytes,
         })?;
+        let machine = device.machine().map(|machine| machine.name);
         let joining = Joining {
             device,
             record: DeviceRecord {
@@ -138,6 +140,7 @@ impl<D: BlockDevice> Pool<D> {
                 failed: None,
                 closed: false,
                 replaced_by: None,
+                machine,
             },
             areas,
         };
@@ -177,7 +180,11 @@ impl<D: BlockDevice> Pool<D> {
         let added = match inner.config.as_mut() {
             Some(config) if config.config().pool.uuid == pool => {
                 let change = Change::Device(joining.record.clone());
-                let added = config.add_replica(joining.replica(), vec![change]).await;
+                // In a pool of machines the keeper decides whether it votes.
+                let added = match joining.record.machine {
+                    Some(_) => config.commit(vec![change]).await,
+                    None => config.add_replica(joining.replica(), vec![change]).await,
+                };
                 added.map_err(|error| (error.into(), config.is_unsettled()))
             }
             // It was exported, or its last device removed.
@@ -235,6 +242,10 @@ impl<D: BlockDevice> Pool<D> {
         joining.device.expect_history(&self.recorded);
         inner.devices.insert(joining.record.uuid, joining.device);
         inner.space.forget();
+        self.count_voters(inner);
+        if inner.has_machines() {
+            self.keeper.voters_may_change();
+        }
         info(inner, joining.record.uuid).ok_or(PoolError::NoSuchDevice { name })
     }
 
@@ -247,6 +258,7 @@ impl<D: BlockDevice> Pool<D> {
         self.wait_until_free(name).await;
         let mut guard = self.settled().await?;
         let inner = &mut *guard;
+        self.count_voters(inner);
         let no_such = || PoolError::NoSuchDevice { name: name.into() };
         let store = inner.config.as_mut().ok_or_else(no_such)?;
         let config = store.config();
@@ -285,9 +297,14 @@ impl<D: BlockDevice> Pool<D> {
             });
         }
         let erased: Vec<Uuid> = if rest.clone().any(|other| other.role == DeviceRole::Data) {
-            store
-                .remove_replica(uuid, vec![Change::Remove(uuid)])
-                .await?;
+            match store.members().contains(&uuid) {
+                true => {
+                    store
+                        .remove_replica(uuid, vec![Change::Remove(uuid)])
+                        .await?
+                }
+                false => store.commit(vec![Change::Remove(uuid)]).await?,
+            }
             vec![uuid]
         } else {
             // The pool ends; a witness alone is none.
@@ -295,6 +312,7 @@ impl<D: BlockDevice> Pool<D> {
             inner.config = None;
             all
         };
+        self.count_voters(inner);
         inner.space.forget();
         let erased: Vec<Arc<Device<D>>> = erased
             .iter()
@@ -425,6 +443,16 @@ async fn prepare<D: BlockDevice>(
     if claim == Claim::Erase {
         erase(&joining.device).await?;
     }
+    if joining.record.machine.is_some() {
+        // It gets no copy of the configuration yet, and an old one must not be read.
+        let replica = joining.replica();
+        let erased = joining
+            .device
+            .in_time(PATIENCE, "write", replica.erase_headers())
+            .await?;
+        erased.map_err(ConfigError::from)?;
+        in_time(&joining.device, "flush", joining.device.flush()).await?;
+    }
     if let Some(pool) = pool {
         let label = joining.label(pool);
         let writing = crate::device::write_label(&joining.device, &label);
@@ -476,7 +504,11 @@ fn info_without_volumes<D: BlockDevice>(inner: &Inner<D>, uuid: Uuid) -> Option<
     let config = store.config();
     let record = config.devices.get(&uuid)?;
     let free = inner.space.free_bytes(config).unwrap_or_default();
-    let device = inner.devices.get(&uuid);
+    let device = inner
+        .devices
+        .get(&uuid)
+        .filter(|device| !device.is_disconnected());
+    let needs_config = record.machine.is_none() || inner.votes(uuid);
     Some(DeviceInfo {
         uuid,
         name: record.name.clone(),
@@ -487,7 +519,7 @@ fn info_without_volumes<D: BlockDevice>(inner: &Inner<D>, uuid: Uuid) -> Option<
         free_bytes: free.get(&uuid).map_or(0, |free| free.all),
         volumes: Vec::new(),
         present: device.is_some(),
-        config_current: store.current_on().contains(&uuid),
+        config_current: !needs_config || store.current_on().contains(&uuid),
         failed: match device.map(|device| device.health()) {
             Some(DeviceHealth::Failed { reason }) => Some(reason),
             _ => record.failed.clone(),

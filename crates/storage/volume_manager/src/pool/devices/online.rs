@@ -145,6 +145,12 @@ impl<D: BlockDevice> Pool<D> {
         if !same_areas(&record, label.areas) {
             return Err(wrong("its areas are not those of the configuration".into()).into());
         }
+        if record.machine.is_some()
+            && offered.machine().map(|machine| machine.name) != record.machine
+        {
+            return Err(wrong("it is in another machine than before".into()).into());
+        }
+        offered.report_to(&self.lease());
         let offered = Arc::new(offered);
         self.life.check(pool, &offered).await?;
         let _sharing = self.life.sharing.read().await;
@@ -315,7 +321,8 @@ impl<D: BlockDevice> Pool<D> {
             Some(device) => device.bring_online(source.device, source.path.clone()),
             None => inner.take_in(offered).await,
         }
-        if let Some(config) = &mut inner.config
+        if inner.votes(uuid)
+            && let Some(config) = &mut inner.config
             && let Err(error) = config.repair(uuid).await
         {
             // The keeper tries again; if the commit below needs this copy for its quorum, it says so.
@@ -381,7 +388,8 @@ impl<D: BlockDevice> Inner<D> {
     /// Takes a device in that was not there, and its copy of the configuration, which may be what that lacks for a majority.
     async fn take_in(&mut self, copy: Replica<D>) {
         self.devices.insert(copy.uuid, copy.device.clone());
-        if let Some(config) = &mut self.config
+        if (self.votes(copy.uuid) || !self.has_machines())
+            && let Some(config) = &mut self.config
             && let Err(error) = config.rejoin(copy).await
         {
             tracing::debug!(%error, "its copy of the configuration is not current yet");

@@ -31,6 +31,7 @@ impl<D: BlockDevice> Pool<D> {
         let mut states: Vec<DeviceState> = records
             .map(|record| {
                 let (name, device) = (&record.name, inner.devices.get(&record.uuid));
+                let device = device.filter(|device| !device.is_disconnected());
                 let failed = match device.map(|device| device.health()) {
                     Some(DeviceHealth::Failed { reason }) => Some(reason),
                     _ => record.failed.clone(),

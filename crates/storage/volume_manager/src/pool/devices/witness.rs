@@ -4,7 +4,8 @@
 //! state directory when [`Pool::witness_needed`] says so, and removes it when [`Pool::witnesses_to_remove`] names it and
 //! nothing is on it any more. A witness whose file was lost is replaced: the new one is added first.
 //!
-//! A pool that heads share has no witness: only one of the machines would reach it.
+//! A pool on shared disks has no witness, because only one head would reach it. In a pool of [machines](crate::pool::machines)
+//! the witness is a file in a machine of its own.
 
 use uuid::Uuid;
 
@@ -107,9 +108,20 @@ impl<D: BlockDevice> Pool<D> {
     pub async fn witnesses_to_remove(&self) -> Vec<DeviceInfo> {
         let inner = self.inner.lock().await;
         let kept = inner.witness_to_keep().filter(|_| !self.life.is_head());
-        let surplus = inner.of_role(DeviceRole::Witness);
-        let mut surplus: Vec<&DeviceRecord> =
-            surplus.filter(|record| Some(record.uuid) != kept).collect();
+        let is_surplus = |witness: &&DeviceRecord| match &witness.machine {
+            None => Some(witness.uuid) != kept,
+            // A server's own witness file is of no use once its vote is gone.
+            machine => {
+                !inner.votes(witness.uuid)
+                    && inner
+                        .of_role(DeviceRole::Data)
+                        .any(|disk| disk.machine == *machine)
+            }
+        };
+        let mut surplus: Vec<&DeviceRecord> = inner
+            .of_role(DeviceRole::Witness)
+            .filter(is_surplus)
+            .collect();
         surplus.sort_by(|a, b| a.name.cmp(&b.name));
         surplus
             .into_iter()

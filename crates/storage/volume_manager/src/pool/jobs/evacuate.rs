@@ -270,7 +270,10 @@ impl<D: BlockDevice> Pool<D> {
         for replica in record.keys.iter().filter(|k| k.extent.device == from) {
             let mut targets: Vec<Uuid> = to.into_iter().collect();
             targets.extend(inner.keys_devices(&job.keys_placement, &[])?);
-            targets.retain(|device| *device != from && !taken.contains(device));
+            let staying = taken.iter().copied().filter(|device| *device != from);
+            targets.retain(|device| {
+                *device != from && placing.machines.allows_keys(*device, staying.clone())
+            });
             if !targets.is_empty() {
                 let new = placing.keys(&targets, &BTreeSet::new())?;
                 taken.insert(new.extent.device);

@@ -139,6 +139,7 @@ impl<D: BlockDevice> Pool<D> {
                 let plexes = place_plexes(placing, record.size_bytes, layout, mirrors, &to)?;
                 let stale = || Regions::new(region_count(record), true);
                 let fresh = plexes.into_iter().map(|plex| (plex, stale())).collect();
+                placing.machines.check_named_keys(&request.keys_to)?;
                 job.keys_placement = inner.named(&request.keys_to, None)?;
                 if job.keys_placement.len() < request.keys_to.len() {
                     let name = twice(&request.keys_to);
@@ -147,6 +148,8 @@ impl<D: BlockDevice> Pool<D> {
                 keys_wanted(job.keys_placement.len())?;
                 let others = keys_beside(inner, record, &to)?;
                 let keys = move_keys(placing, record, &others, &mut job)?;
+                let after = record.keys.len() + keys.len() - job.keys_retire.len();
+                placing.machines.check_keys(mirrors, after)?;
                 Ok(Draft { fresh, keys, job })
             })
             .await?;

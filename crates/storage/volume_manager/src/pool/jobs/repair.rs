@@ -14,24 +14,31 @@ use super::plexes::{devices_of, new_job};
 use super::start::Draft;
 use crate::config::{Job, JobKind, Plex, RepairRecord, VolumeRecord};
 use crate::pool::keeper::PoolEvent;
+use crate::pool::machines::Machines;
 use crate::pool::placement::Placing;
 use crate::pool::{Feature, Inner, Pool, PoolError};
 use crate::volume::Volume;
 use block::BlockDevice;
 
 /// Those of `usable` that the replacement of `plex` may go to, in their order: devices that the volume keeps to, that no other
-/// copy is on, and that no other column of a stripe is on.
+/// copy is on, and that no other column of a stripe is on. `from` are the devices that it leaves.
 pub(in crate::pool) fn repair_targets(
     record: &VolumeRecord,
     plex: &Plex,
+    from: &[Uuid],
     usable: &[Uuid],
+    machines: &Machines,
 ) -> Vec<Uuid> {
     let is_striped = plex.columns.len() > 1;
     let plexes = record.plexes.iter();
     let taken = devices_of(plexes.filter(|other| is_striped || other.uuid != plex.uuid));
     let is_allowed =
         |device: &Uuid| record.placement.is_empty() || record.placement.contains(device);
-    let usable = usable.iter().copied();
+    let others = devices_of(record.plexes.iter().filter(|other| other.uuid != plex.uuid));
+    let usable = usable
+        .iter()
+        .copied()
+        .filter(|device| machines.allows_move(plex, from, *device, &others));
     usable
         .filter(|device| is_allowed(device) && !taken.contains(device))
         .collect()
@@ -86,7 +93,7 @@ impl<D: BlockDevice> Pool<D> {
             let device = *from.first().ok_or_else(changed)?;
             let mut usable = inner.data_devices(&[])?;
             usable.retain(works);
-            let mut to = repair_targets(record, old, &usable);
+            let mut to = repair_targets(record, old, &from, &usable, &placing.machines);
             let first = attempt.checked_rem(to.len()).unwrap_or(0);
             to.rotate_left(first);
             let new = placing.replacement(old, &from, &to, &BTreeSet::new())?;

@@ -8,6 +8,9 @@ use block::BlockDevice;
 impl<D: BlockDevice> Pool<D> {
     /// Gives a copy to every device that has none and can have one now.
     pub(super) async fn spread_config(&self) {
+        if self.inner.lock().await.has_machines() {
+            return self.adjust_voters().await;
+        }
         loop {
             let found = {
                 let inner = self.inner.lock().await;

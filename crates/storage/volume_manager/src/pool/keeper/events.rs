@@ -227,6 +227,12 @@ pub enum PoolEvent {
         /// The device it is on.
         device: String,
     },
+    /// Other devices vote now, in a pool of machines.
+    #[display("the voting devices are now {}", devices.join(", "))]
+    VotersChanged {
+        /// The devices that vote.
+        devices: Vec<String>,
+    },
     /// The configuration cannot be changed: too few of its copies can be written. Volumes that need a change refuse
     /// writes until it can.
     #[display("{} LOST: {reason}", quorum("QUORUM", volume))]

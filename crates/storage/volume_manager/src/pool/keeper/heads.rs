@@ -23,7 +23,6 @@ use async_lock::MutexGuard;
 use uuid::Uuid;
 
 use super::life::{Life, mark_of, served};
-use crate::config::ConfigStore;
 use crate::device::Device;
 use crate::lease::{LEASE_IS_OVER, Lease};
 use crate::mark::{Mark, Server};
@@ -231,11 +230,7 @@ impl<D: BlockDevice> Pool<D> {
         let inner = self.take_all(key).await.inspect_err(|_| {
             unreserved.alone.store(false, Ordering::SeqCst);
         })?;
-        let config = inner.config.as_ref().map(ConfigStore::config);
-        if let Some(config) = config {
-            let devices = config.devices.keys().copied();
-            self.life.lease.devices(devices);
-        }
+        self.count_voters(&inner);
         self.life.key.store(key, Ordering::SeqCst);
         self.life.lease.limit(true);
         Ok(())

@@ -29,8 +29,27 @@ fn witness_is_needed(devices: &BTreeMap<Uuid, DeviceRecord>) -> bool {
     disks.filter(|disk| !disk.closed).count() == 2
 }
 
-/// Replicas on a witness that has no use, or is to go, unless an operator wants them there.
+/// Replicas on a witness that has no use, or is to go, unless an operator wants them there. In a pool of machines: those that
+/// belong elsewhere.
 fn unneeded<D: BlockDevice>(snapshot: &Snapshot<D>, record: &VolumeRecord) -> Vec<Uuid> {
+    if snapshot.machines.exist() {
+        let is_open = |device| {
+            snapshot
+                .records
+                .get(&device)
+                .is_some_and(|it| !it.closed && it.role == DeviceRole::Data)
+        };
+        let works = |device| is_open(device) && snapshot.unusable(device).is_none();
+        // A job that moves keys has two replicas in one machine for a while.
+        return match record
+            .job
+            .as_ref()
+            .is_some_and(|job| !job.keys_fresh.is_empty() || !job.keys_retire.is_empty())
+        {
+            true => Vec::new(),
+            false => snapshot.machines.misplaced_keys(record, works),
+        };
+    }
     let is_needed = witness_is_needed(&snapshot.records) && !snapshot.is_shared;
     // One that does not work may come back, as long as there is no other.
     let is_surplus = |device: Uuid| {
@@ -59,7 +78,10 @@ fn away_from_home<D: BlockDevice>(snapshot: &Snapshot<D>, record: &VolumeRecord)
             && known.is_some_and(|known| !known.closed)
             && snapshot.unusable(*device).is_none()
     };
-    if record.job.is_some() || !record.keys_placement.iter().any(is_free) {
+    if record.job.is_some()
+        || snapshot.machines.exist()
+        || !record.keys_placement.iter().any(is_free)
+    {
         return Vec::new();
     }
     record
@@ -134,13 +156,19 @@ impl<D: BlockDevice> Pool<D> {
             && !leftover
             && unneeded(&snapshot, &record).is_empty()
             && away_from_home(&snapshot, &record).is_empty();
-        if are_in_place && members.len() >= usize::from(record.keys_wanted) {
+        if are_in_place && members.len() >= snapshot.machines.keys_wanted(record.keys_wanted) {
             return is_settled;
         }
         let done = keys.mend(region, &record, &health, &lost).await;
         let mut known = self.keeper.volume(record.uuid);
         match done {
-            Ok(true) => known.keys.worked(),
+            Ok(true) => {
+                known.keys.worked();
+                if snapshot.machines.exist() {
+                    // Between two steps the keys may depend on two machines.
+                    known.keys_at = Duration::ZERO;
+                }
+            }
             // There is no device for more of them.
             Ok(false) => return are_in_place && is_settled,
             Err(error) => {
@@ -271,10 +299,24 @@ impl<D: BlockDevice> KeysChange<'_, D> {
             // larger majority.
             if let Some(gone) = dead.first()
                 && record.job.is_none()
-                && good >= usize::from(record.keys_wanted).max(1)
+                && good >= snapshot.machines.keys_wanted(record.keys_wanted).max(1)
             {
                 self.remove(&[*gone]).await?;
                 return Ok(true);
+            }
+            if snapshot.machines.exist() {
+                // The keys follow the votes back to one machine. Any other replica waits for its machine to return.
+                let has_no_vote = |gone: &&Uuid| {
+                    device_of(**gone).is_some_and(|it| !snapshot.machines.allows_keys(it, []))
+                };
+                let gone = dead
+                    .iter()
+                    .find(has_no_vote)
+                    .filter(|_| good > 0 && record.job.is_none());
+                if let Some(gone) = gone {
+                    self.remove(&[*gone]).await?;
+                }
+                return Ok(gone.is_some());
             }
             // Of two, a dead one, or one on a witness beside the only disk, would be needed and not help.
             let unneeded = unneeded(&snapshot, record);
@@ -332,7 +374,14 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         let candidates = inner.keys_devices(&record.keys_placement, &data)?;
         let taken: BTreeSet<Uuid> = record.keys.iter().map(|keys| keys.extent.device).collect();
         let devices = &inner.config()?.devices;
-        let witness_is_needed = witness_is_needed(devices) && !self.pool.life.is_head();
+        let machines = inner.machines();
+        let witness_is_needed =
+            machines.exist() || witness_is_needed(devices) && !self.pool.life.is_head();
+        let staying = record
+            .keys
+            .iter()
+            .filter(|keys| !dead.contains(&keys.uuid))
+            .map(|keys| keys.extent.device);
         let is_data = |device: &Uuid| {
             let known = devices.get(device);
             known.is_some_and(|known| known.role == DeviceRole::Data)
@@ -342,10 +391,12 @@ impl<D: BlockDevice> KeysChange<'_, D> {
             .filter(|device| {
                 let named = record.keys_placement.contains(device);
                 !taken.contains(device)
+                    && machines.allows_keys(*device, staying.clone())
                     && (named || !home && (witness_is_needed || is_data(device)))
             })
             .collect();
-        let goal = keys_goal(usize::from(record.keys_wanted), good + free.len());
+        let places = machines.keys_places(free.iter().copied());
+        let goal = keys_goal(machines.keys_wanted(record.keys_wanted), good + places);
         // A dead one is worth replacing by itself; without one, an even number is no better than the odd one below.
         if free.is_empty() || (good >= goal || dead.is_empty() && good + 1 > goal) {
             return Ok(None);

@@ -420,7 +420,7 @@ impl<D: BlockDevice> Pool<D> {
                 let devices: Vec<_> = inner.devices.values().cloned().collect();
                 let config = inner.config.as_ref().map(ConfigStore::config);
                 if let Some(config) = config {
-                    self.life.lease.devices(config.devices.keys().copied());
+                    self.count_voters(&inner);
                     self.recorded
                         .retain(|device| config.devices.contains_key(device));
                 }

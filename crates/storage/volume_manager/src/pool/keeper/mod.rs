@@ -37,6 +37,7 @@ mod state;
 mod tasks;
 mod troubled_devices;
 mod verbs;
+mod voters;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,6 +50,7 @@ use futures_lite::future::or;
 use uuid::Uuid;
 
 use super::Pool;
+use super::machines::Machines;
 use crate::config::{DeviceRecord, Plex, VolumeRecord};
 use crate::device::Device;
 use crate::volume::Volume;
@@ -136,6 +138,7 @@ pub(super) struct Snapshot<D> {
     pub(super) witness: Option<Uuid>,
     /// Heads share the pool.
     pub(super) is_shared: bool,
+    pub(super) machines: Machines,
 }
 
 impl<D: BlockDevice> Snapshot<D> {
@@ -244,6 +247,7 @@ impl<D: BlockDevice> Pool<D> {
                 .witness_to_keep()
                 .filter(|witness| inner.is_usable(*witness) && !self.life.is_head()),
             is_shared: self.life.is_head(),
+            machines: inner.machines(),
         }
     }
 }

@@ -10,6 +10,7 @@ use uuid::Uuid;
 use super::Snapshot;
 use crate::allocator::{DATA_UNIT_BYTES, PRIVATE_UNIT_BYTES};
 use crate::config::{Access, DeviceRecord, VolumeRecord};
+use crate::pool::machines::Machines;
 use crate::pool::placement::keys_goal;
 use crate::pool::{Inner, Pool, PoolError};
 use crate::private_region::MIN_REGION_BYTES;
@@ -64,10 +65,16 @@ fn size_for(device: &DeviceRecord, copies: usize) -> u64 {
 }
 
 /// Whether a volume should have more copies of its keys, given the devices that are open for them.
-fn lacks_keys(record: &VolumeRecord, open: &[Uuid]) -> bool {
+fn lacks_keys(record: &VolumeRecord, open: &[Uuid], machines: &Machines) -> bool {
     let has = record.keys.len();
-    let wanted = usize::from(record.keys_wanted);
-    has < wanted && has < keys_goal(wanted, has + without_keys(record, open).count())
+    let wanted = machines.keys_wanted(record.keys_wanted);
+    let used = record.keys.iter().map(|keys| keys.extent.device);
+    has < wanted
+        && has
+            < keys_goal(
+                wanted,
+                machines.keys_places(used.chain(open.iter().copied())),
+            )
 }
 
 fn without_keys<'a>(record: &'a VolumeRecord, open: &'a [Uuid]) -> impl Iterator<Item = Uuid> + 'a {
@@ -100,7 +107,7 @@ impl<D: BlockDevice> Pool<D> {
             mark(
                 &mut notices.few_keys,
                 record.lun,
-                lacks_keys(&record, &open),
+                lacks_keys(&record, &open, &snapshot.machines),
             );
         }
     }
@@ -143,8 +150,9 @@ impl<D: BlockDevice> Pool<D> {
     async fn keys_shortage_with(&self, one: Option<&Arc<Volume<D>>>) -> Option<KeysShortage> {
         let inner = self.inner.lock().await;
         let open = inner.keys_devices(&[], &[]).ok()?;
+        let machines = inner.machines();
         if let Some(volume) = one {
-            if !lacks_keys(&volume.record(), &open) {
+            if !lacks_keys(&volume.record(), &open, &machines) {
                 return None;
             }
             let mut state = self.keeper.state.lock();
@@ -153,7 +161,9 @@ impl<D: BlockDevice> Pool<D> {
         let volumes = self.noticed(|notices| &mut notices.few_keys);
         let served = volumes.iter().filter(|volume| volume.fault().is_none());
         let records = served.map(|volume| volume.record());
-        let records: Vec<_> = records.filter(|record| lacks_keys(record, &open)).collect();
+        let records: Vec<_> = records
+            .filter(|record| lacks_keys(record, &open, &machines))
+            .collect();
         if records.is_empty() {
             return None;
         }

@@ -22,6 +22,12 @@ impl<D: BlockDevice> Pool<D> {
             let check_end = std::mem::take(&mut known.check_end);
             (suspect, known.hung_since, known.told, check_end)
         };
+        if device.is_disconnected() {
+            // It is missing, not broken: nothing is recorded, and it is taken back when its machine answers.
+            let mut known = self.keeper.device(uuid);
+            (known.told, known.hung_since) = (true, None);
+            return;
+        }
         if check_end && suspect.is_none() {
             suspect = self.without_end(&device).await;
         }

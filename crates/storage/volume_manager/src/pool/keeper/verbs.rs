@@ -197,7 +197,21 @@ impl<D: BlockDevice> Keeper<D> {
             known.copy.worked();
             known.finish.worked();
             known.keys.worked();
+            known.keys_at = Duration::ZERO;
         }
+    }
+
+    /// The voters, and the places of keys with them, are looked at again soon.
+    pub(in crate::pool) fn voters_may_change(&self) {
+        let mut state = self.state.lock();
+        state.config_at = Duration::ZERO;
+        state.awake.mark_all_changed();
+        for known in state.volumes.values_mut() {
+            known.keys_at = Duration::ZERO;
+            known.keys.worked();
+        }
+        drop(state);
+        self.wake();
     }
 
     /// A device that was replaced cannot leave the pool yet.

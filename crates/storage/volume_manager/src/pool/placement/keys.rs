@@ -159,7 +159,7 @@ impl Placing<'_> {
         others: &[Uuid],
         wanted: u8,
     ) -> Result<Vec<KeysReplica>, PoolError> {
-        let wanted = usize::from(wanted).max(1);
+        let wanted = self.machines.keys_wanted(wanted).max(1);
         let mut keys: Vec<KeysReplica> = Vec::with_capacity(wanted);
         let mut before_last = self.taking.mark();
         for (position, device) in named.iter().chain(others).enumerate() {
@@ -167,7 +167,10 @@ impl Placing<'_> {
             if keys.len() == wanted {
                 break;
             }
-            if keys.iter().any(|replica| is_on(&replica)) {
+            if !self
+                .machines
+                .allows_keys(*device, keys.iter().map(|it| it.extent.device))
+            {
                 continue;
             }
             let mark = self.taking.mark();

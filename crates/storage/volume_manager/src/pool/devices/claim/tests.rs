@@ -26,6 +26,7 @@ fn config() -> Config {
         failed: None,
         closed: false,
         replaced_by: None,
+        machine: None,
     };
     Config {
         pool: PoolRecord {

@@ -70,7 +70,8 @@ impl<D: BlockDevice> Survey<D> {
         });
         let moved: Vec<u64> = moved.filter(|bytes| *bytes > 0).collect();
         let needed_bytes = moved.iter().sum();
-        let targets = repair_targets(record, plex, &self.usable);
+        let from: Vec<Uuid> = self.down.keys().copied().collect();
+        let targets = repair_targets(record, plex, &from, &self.usable, &self.snapshot.machines);
         let room: u64 = targets
             .iter()
             .filter_map(|device| self.room.get(device))

@@ -1,0 +1,48 @@
+//! What must hold between the records of a configuration.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::PoolError;
+use crate::config::Config;
+use crate::translate::Map;
+
+/// Refuses records that contradict each other. The isolation of volumes depends on it.
+pub(super) fn check(config: &Config) -> Result<(), PoolError> {
+    let problem = |problem: String| PoolError::Inconsistent { problem };
+    let mut luns = BTreeMap::new();
+    let mut names = BTreeMap::new();
+    for record in config.volumes.values() {
+        if let Some(other) = luns.insert(record.lun, &record.name) {
+            return Err(problem(format!(
+                "volumes {other} and {} have the same LUN {}",
+                record.name, record.lun
+            )));
+        }
+        if names.insert(&record.name, ()).is_some() {
+            return Err(problem(format!("two volumes are named {}", record.name)));
+        }
+        Map::new(record).map_err(|error| problem(format!("volume {}: {error}", record.name)))?;
+        if let Some(extent) = record
+            .extents()
+            .find(|extent| !config.devices.contains_key(&extent.device))
+        {
+            return Err(problem(format!(
+                "volume {} is on device {}, which is not there",
+                record.name, extent.device
+            )));
+        }
+    }
+    let mut documents = BTreeSet::new();
+    for record in config.documents.values() {
+        let what = format!("{} {}", record.kind, record.name);
+        if !documents.insert((&record.kind, &record.name)) {
+            return Err(problem(format!("there are two of {what}")));
+        }
+        let mut extents = record.extents.iter();
+        if extents.any(|extent| !config.devices.contains_key(&extent.device)) {
+            return Err(problem(format!("{what} is on a device that is not there")));
+        }
+    }
+    super::space::free_maps(config)?;
+    Ok(())
+}

@@ -1,0 +1,291 @@
+//! Pools that are made of the local disks of several machines. Copies and keys count machines there, not devices.
+//!
+//! - A plex lies within one machine, and the plexes of a volume are on different machines.
+//! - While fewer than three machines vote, all keys are on the one that has the votes. From then on each replica of a volume's
+//!   keys is on another voting machine.
+//!
+//! [`votes`] decides which devices vote. In other pools every device is independent of all others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use block::BlockDevice;
+use uuid::Uuid;
+
+use super::{DEFAULT_KEYS_REPLICAS, Inner, Pool, PoolError};
+use crate::config::{Change, Config, DeviceRole, Plex, VolumeRecord};
+use crate::device::Device;
+
+mod report;
+pub(super) mod votes;
+
+pub use report::MachineState;
+
+/// Which machine each device is in, and which machines vote.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Machines {
+    /// Empty in a pool that is not made of machines.
+    of: BTreeMap<Uuid, String>,
+    /// How many machines have a device that new data may go to.
+    servers: usize,
+    /// The machines that keys belong on: one, or at least three.
+    voting: BTreeSet<String>,
+}
+
+/// What may hold only one replica of a volume's keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Holder<'a> {
+    Device(Uuid),
+    Machine(&'a str),
+}
+
+impl Machines {
+    /// `members` are the devices whose copies of the configuration count.
+    pub(super) fn new(config: &Config, members: &[Uuid]) -> Self {
+        let devices = config.devices.values();
+        let of: BTreeMap<Uuid, String> = devices
+            .clone()
+            .filter_map(|device| Some((device.uuid, device.machine.clone()?)))
+            .collect();
+        let open = devices.filter(|device| device.role == DeviceRole::Data && !device.closed);
+        let servers: BTreeSet<_> = open.filter_map(|device| device.machine.as_ref()).collect();
+        let mut votes: BTreeMap<&String, usize> = BTreeMap::new();
+        for machine in members.iter().filter_map(|member| of.get(member)) {
+            *votes.entry(machine).or_default() += 1;
+        }
+        if votes.len() < votes::SPREAD {
+            // There are two only between two steps of a change.
+            let home = votes
+                .iter()
+                .max_by_key(|(name, count)| (servers.contains(*name), **count));
+            votes = home
+                .map(|(name, count)| (*name, *count))
+                .into_iter()
+                .collect();
+        }
+        Self {
+            servers: servers.len(),
+            voting: votes.into_keys().cloned().collect(),
+            of,
+        }
+    }
+
+    /// Whether the pool is made of machines.
+    pub(super) fn exist(&self) -> bool {
+        !self.of.is_empty()
+    }
+
+    /// Whether at least three machines vote.
+    pub(super) fn is_spread(&self) -> bool {
+        self.voting.len() >= votes::SPREAD
+    }
+
+    /// Whether the copies of a volume must be on different machines.
+    pub(super) fn separates_copies(&self) -> bool {
+        self.servers > 1
+    }
+
+    pub(super) fn of(&self, device: Uuid) -> Option<&str> {
+        self.of.get(&device).map(String::as_str)
+    }
+
+    pub(super) fn of_plex(&self, plex: &Plex) -> Option<&str> {
+        self.of(plex.log.device)
+    }
+
+    /// The devices that a plex cannot extend to, because they are in other machines.
+    pub(super) fn outside(&self, plex: &Plex) -> impl Iterator<Item = Uuid> {
+        let own = self.of_plex(plex);
+        let others = self
+            .of
+            .iter()
+            .filter(move |(_, machine)| Some(machine.as_str()) != own);
+        others.map(|(device, _)| *device)
+    }
+
+    /// Whether a new plex may use `device`, if the volume's other plexes are on `others`.
+    pub(super) fn allows_copy(&self, device: Uuid, others: &BTreeSet<Uuid>) -> bool {
+        !self.separates_copies()
+            || others
+                .iter()
+                .all(|other| self.of(*other) != self.of(device))
+    }
+
+    /// Whether the parts of `old` that are on `from` may move to `device`. Only a whole plex moves to another machine.
+    pub(super) fn allows_move(
+        &self,
+        old: &Plex,
+        from: &[Uuid],
+        device: Uuid,
+        others: &BTreeSet<Uuid>,
+    ) -> bool {
+        let is_whole = old.extents().all(|extent| from.contains(&extent.device));
+        self.of(device) == self.of_plex(old) || is_whole && self.allows_copy(device, others)
+    }
+
+    /// `devices` by machine, in their order. Without machines they are one group.
+    pub(super) fn groups(&self, devices: &[Uuid]) -> Vec<Vec<Uuid>> {
+        let mut groups: Vec<Vec<Uuid>> = Vec::new();
+        for device in devices {
+            match groups
+                .iter_mut()
+                .find(|group| self.of(group[0]) == self.of(*device))
+            {
+                Some(group) => group.push(*device),
+                None => groups.push(vec![*device]),
+            }
+        }
+        groups
+    }
+
+    /// `None` if no keys belong on the device.
+    fn holder(&self, device: Uuid) -> Option<Holder<'_>> {
+        match self.of(device) {
+            Some(machine) if !self.voting.contains(machine) => None,
+            Some(machine) if self.is_spread() => Some(Holder::Machine(machine)),
+            _ => Some(Holder::Device(device)),
+        }
+    }
+
+    /// Whether one more replica of keys belongs on `device`, if there are replicas on `others`.
+    pub(super) fn allows_keys(&self, device: Uuid, others: impl IntoIterator<Item = Uuid>) -> bool {
+        let holder = self.holder(device);
+        holder.is_some() && others.into_iter().all(|other| self.holder(other) != holder)
+    }
+
+    /// How many independent replicas of keys `devices` can hold.
+    pub(super) fn keys_places(&self, devices: impl IntoIterator<Item = Uuid>) -> usize {
+        let holders = devices.into_iter().filter_map(|device| self.holder(device));
+        holders.collect::<BTreeSet<_>>().len()
+    }
+
+    /// How many replicas of its keys a volume should have that asks for `wanted`.
+    pub(super) fn keys_wanted(&self, wanted: u8) -> usize {
+        match self.is_spread() {
+            true => DEFAULT_KEYS_REPLICAS,
+            false => usize::from(wanted),
+        }
+    }
+
+    /// The replicas of a volume's keys that belong elsewhere. Of two in one machine, one that `works` stays.
+    pub(super) fn misplaced_keys(
+        &self,
+        record: &VolumeRecord,
+        works: impl Fn(Uuid) -> bool,
+    ) -> Vec<Uuid> {
+        let mut keys: Vec<_> = record.keys.iter().collect();
+        keys.sort_by_key(|keys| !works(keys.extent.device));
+        let (mut staying, mut misplaced) = (Vec::new(), Vec::new());
+        for keys in keys {
+            match self.allows_keys(keys.extent.device, staying.iter().copied()) {
+                true => staying.push(keys.extent.device),
+                false => misplaced.push(keys.uuid),
+            }
+        }
+        misplaced
+    }
+
+    /// Refuses devices that an operator names for keys.
+    pub(super) fn check_named_keys(&self, named: &[String]) -> Result<(), PoolError> {
+        if self.exist() && !named.is_empty() {
+            let problem =
+                "the keys go to the machines that vote, so no devices can be named for them".into();
+            return Err(PoolError::Machines { problem });
+        }
+        Ok(())
+    }
+
+    /// Refuses a mirror whose keys would not survive the loss of a machine.
+    pub(super) fn check_keys(&self, plexes: usize, keys: usize) -> Result<(), PoolError> {
+        if self.is_spread() && plexes > 1 && keys < DEFAULT_KEYS_REPLICAS {
+            let problem =
+                "the keys require three machines, and one of them is unreachable or has no room"
+                    .into();
+            return Err(PoolError::Machines { problem });
+        }
+        Ok(())
+    }
+}
+
+impl<D: BlockDevice> Inner<D> {
+    pub(super) fn machines(&self) -> Machines {
+        let store = self.config.as_ref();
+        store.map_or_else(Machines::default, |store| {
+            Machines::new(store.config(), store.members())
+        })
+    }
+
+    /// As [`Machines::exist`], without collecting anything.
+    pub(super) fn has_machines(&self) -> bool {
+        let config = self.config.as_ref().map(|store| store.config());
+        config.is_some_and(|config| config.devices.values().any(|it| it.machine.is_some()))
+    }
+
+    /// Whether the copy of the configuration on a device counts.
+    pub(super) fn votes(&self, device: Uuid) -> bool {
+        let store = self.config.as_ref();
+        store.is_some_and(|store| store.members().contains(&device))
+    }
+}
+
+impl<D: BlockDevice> Pool<D> {
+    /// Makes the lease count the devices that vote now. It must follow each change of the voters before the next one begins:
+    /// majorities of two lists overlap only if the lists differ by one device.
+    pub(super) fn count_voters(&self, inner: &Inner<D>) {
+        let (Some(store), lease) = (&inner.config, self.lease()) else {
+            return;
+        };
+        match inner.has_machines() {
+            true => lease.devices(store.members().iter().copied()),
+            false => lease.devices(store.config().devices.keys().copied()),
+        }
+        inner
+            .devices
+            .values()
+            .for_each(|device| device.report_to(&lease));
+    }
+
+    /// How many copies a new volume gets unless the operator chooses: two if the devices `on` are in two machines. If none is
+    /// named, all devices count.
+    pub async fn default_mirrors(&self, on: &[String]) -> usize {
+        let inner = self.inner.lock().await;
+        let devices = inner
+            .config()
+            .into_iter()
+            .flat_map(|it| it.devices.values());
+        let named: BTreeSet<_> = devices
+            .filter(|it| on.contains(&it.name))
+            .map(|it| &it.machine)
+            .collect();
+        1 + usize::from(inner.machines().separates_copies() && named.len() != 1)
+    }
+}
+
+/// The changes that record where `opened` are now: their paths and their machines.
+pub(super) fn relocations<D: BlockDevice>(
+    config: &Config,
+    opened: &BTreeMap<Uuid, Arc<Device<D>>>,
+) -> Vec<Change> {
+    let has_machines = opened.values().any(|device| device.machine().is_some());
+    let home = opened
+        .values()
+        .filter_map(|device| device.machine())
+        .find(|it| it.is_local);
+    let moved = config.devices.values().filter_map(|before| {
+        let mut record = before.clone();
+        match opened.get(&record.uuid) {
+            Some(device) => {
+                record.path = device.path();
+                record.machine = device.machine().map(|machine| machine.name);
+            }
+            // It was missing when the second machine joined.
+            None if has_machines && record.machine.is_none() => {
+                record.machine = home.clone().map(|it| it.name)
+            }
+            None if has_machines => {}
+            None => record.machine = None,
+        }
+        (record != *before).then_some(Change::Device(record))
+    });
+    moved.collect()
+}
