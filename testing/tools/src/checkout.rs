@@ -143,7 +143,13 @@ fn simulation(cargo: &mut Command) -> Result<PathBuf> {
 /// # Errors
 /// When it does not compile.
 pub fn build_shipped() -> Result<PathBuf> {
-    let build = ["build", "-q", "--locked", "--profile=dist", "--bin=ringfence"];
+    let build = [
+        "build",
+        "-q",
+        "--locked",
+        "--profile=dist",
+        "--bin=ringfence",
+    ];
     run_within(&mut cargo(&build), CARGO_LIMIT)?;
     let path = target_folder()?.join("dist/ringfence");
     ensure!(path.exists(), "{} was not built", path.display());

@@ -44,11 +44,14 @@ const ALLOWED: &[(&str, &str)] = &[
     // service
     ("credentials", "api heads host iscsi monitoring"),
     ("daemon", "api block client credentials daemon_process disks event_log fencing heads host iscsi iscsi_name \
-        iscsi_portal logical_unit monitoring reactor reservation server stonith tls volume_manager"),
+        iscsi_portal links logical_unit machines monitoring reactor reservation server standby stonith tls volume_manager"),
     ("daemon_process", "api reactor"),
-    ("disks", "api block daemon_process host iscsi_disk iscsi_name rbd_disk reactor scsi scsi_client volume_manager"),
-    ("heads", "api disks fencing host iscsi_name reactor stonith volume_manager"),
+    ("disks", "api block daemon_process host iscsi_disk iscsi_name links rbd_disk reactor scsi scsi_client volume_manager"),
+    ("heads", "api disks fencing host iscsi_name links reactor stonith volume_manager"),
     ("iscsi_portal", "api block host iscsi iscsi_name logical_unit reactor reservation scsi volume_manager"),
+    ("links", "api block host reactor"),
+    ("machines", "api daemon_process disks event_log heads host links volume_manager"),
+    ("standby", "api block credentials daemon_process disks event_log heads host links monitoring reactor volume_manager"),
     ("stonith", "host"),
     // programs
     ("cli", "api client event_log fencing host node tls volume_manager"),

@@ -14,3 +14,6 @@ pub const DEFAULT_API_PORT: u16 = 3262;
 
 /// The port where none is named.
 pub const DEFAULT_HTTP_PORT: u16 = 3263;
+
+/// The port of the links between machines, where none is named.
+pub const DEFAULT_LINK_PORT: u16 = 3264;

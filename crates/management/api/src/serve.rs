@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 
 use crate::advertised::Advertised;
-use crate::defaults::{DEFAULT_API_PORT, DEFAULT_HTTP_PORT, DEFAULT_PORT};
+use crate::defaults::{DEFAULT_API_PORT, DEFAULT_HTTP_PORT, DEFAULT_LINK_PORT, DEFAULT_PORT};
 use crate::names::{iscsi_name, object_name};
 use crate::size::parse_rate;
 use crate::web_address::WebAddress;
@@ -47,6 +47,10 @@ pub struct ServeArgs {
     /// Name of this machine among the heads that share its pool [default: its host name]
     #[arg(long, value_name = "NAME", value_parser = object_name)]
     pub head: Option<String>,
+    /// Address at which the other servers and the witness reach this machine: ADDR or ADDR:PORT. Repeat it for a second link,
+    /// which is used when the first fails [default: port 3264 of all addresses, once a machine is invited]
+    #[arg(long = "link", value_name = "ADDR:PORT", value_parser = link)]
+    pub links: Vec<SocketAddr>,
     /// Require CHAP, with the secrets in this file
     #[arg(long, value_name = "FILE")]
     pub chap_file: Option<PathBuf>,
@@ -119,6 +123,15 @@ fn portal(text: &str) -> Result<SocketAddr, String> {
     listen_address(text, DEFAULT_PORT).ok_or_else(|| {
         "a portal is an IP address of this machine with an optional port: 10.0.0.5, 10.0.0.5:3260, [::1]:3260"
             .to_owned()
+    })
+}
+
+/// Parses the address of a link.
+fn link(text: &str) -> Result<SocketAddr, String> {
+    // The others must find it again after a restart, so the port cannot be left to chance.
+    let address = listen_address(text, DEFAULT_LINK_PORT).filter(|address| address.port() != 0);
+    address.ok_or_else(|| {
+        "a link is an IP address of this machine with an optional port: 10.0.0.5, 10.0.0.5:3264, [fd00::5]:3264".to_owned()
     })
 }
 

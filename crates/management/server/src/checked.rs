@@ -49,7 +49,15 @@ fn only_unused_disks(
     if paths.is_empty() {
         return Ok(());
     }
-    let answer = handler.handle(DeviceAvailable {}.into(), &caller.operator, &mut NoFrames)?;
+    let head = match request {
+        Request::DeviceAdd(add) => add.head.clone(),
+        _ => None,
+    };
+    let answer = handler.handle(
+        DeviceAvailable { head }.into(),
+        &caller.operator,
+        &mut NoFrames,
+    )?;
     let unused = Vec::<AvailableDisk>::from_answer(answer)?;
     match paths.iter().find(|path| !unused.iter().any(|disk| disk.path == **path)) {
         None => Ok(()),

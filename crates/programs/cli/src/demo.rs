@@ -16,9 +16,12 @@ pub struct DemoArgs {
     /// Do not pause between the steps
     #[arg(long)]
     pub fast: bool,
+    /// Show two servers and a witness instead: the serving one is killed, and the other continues with all data and keys
+    #[arg(long)]
+    pub failover: bool,
 }
 
 /// Carries `demo` out.
 pub fn run(context: &Context, args: &DemoArgs) -> Result<(), Failure> {
-    context.program.demo(context.output, !args.fast)
+    context.program.demo(context.output, args)
 }

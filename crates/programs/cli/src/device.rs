@@ -25,8 +25,8 @@ pub enum DeviceCommand {
     Add(AddArgs),
     /// List the devices of the pool
     List,
-    /// List this machine's unused disks, which could be added to the pool
-    Available,
+    /// List a machine's unused disks, which could be added to the pool
+    Available(AvailableArgs),
     /// Show a device and the volumes that use it
     Show(NameArgs),
     /// Remove an unused device from the pool
@@ -77,6 +77,17 @@ pub struct AddArgs {
     /// File with the secret (one line) for USER in an iscsi://USER@... address
     #[arg(long, value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
+    /// The server that PATH is on, in a pool of several [default: this one]
+    #[arg(long, value_name = "NAME", value_parser = object_name)]
+    pub head: Option<String>,
+}
+
+/// `device available`.
+#[derive(Debug, Args)]
+pub struct AvailableArgs {
+    /// The server, in a pool of several [default: this one]
+    #[arg(long, value_name = "NAME", value_parser = object_name)]
+    pub head: Option<String>,
 }
 
 /// `device evacuate`.
@@ -170,7 +181,11 @@ pub struct NameArgs {
 pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
     match command {
         DeviceCommand::Add(args) => {
+            if args.head.is_some() && args.path.is_relative() {
+                return Err(Failure::usage("with --head, the path must be absolute"));
+            }
             let request = commands::DeviceAdd {
+                head: args.head,
                 name: args.name,
                 path: context.absolute(&args.path)?,
                 size_bytes: args.size.or(args.capacity),
@@ -198,8 +213,8 @@ pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
             let devices = context.ask(commands::DeviceList {})?;
             context.output.show(&devices, |devices| list(devices))
         }
-        DeviceCommand::Available => {
-            let disks = context.ask(commands::DeviceAvailable {})?;
+        DeviceCommand::Available(AvailableArgs { head }) => {
+            let disks = context.ask(commands::DeviceAvailable { head })?;
             context.output.show(&disks, |disks| available(disks))
         }
         DeviceCommand::Show(NameArgs { name }) => {
@@ -344,7 +359,7 @@ fn list(devices: &[Device]) -> String {
             HumanSize(device.free_bytes).to_string(),
             device.errors.total().to_string(),
             device.volumes.len().to_string(),
-            device.path.display().to_string(),
+            place(device),
         ]
     });
     table(
@@ -356,6 +371,12 @@ fn list(devices: &[Device]) -> String {
     )
 }
 
+/// The path, with the machine that it is on.
+fn place(device: &Device) -> String {
+    let head = device.head.as_ref().map(|head| format!("{head}:"));
+    format!("{}{}", head.unwrap_or_default(), device.path.display())
+}
+
 fn describe(device: &Device) -> String {
     let cache = if device.direct {
         "none (O_DIRECT)"
@@ -365,7 +386,7 @@ fn describe(device: &Device) -> String {
     let errors = &device.errors;
     let mut rows = vec![
         ("Name", device.name.clone()),
-        ("Path", device.path.display().to_string()),
+        ("Path", place(device)),
         ("UUID", device.uuid.clone()),
         ("State", device.state.to_string()),
     ];

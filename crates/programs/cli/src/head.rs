@@ -20,12 +20,41 @@ pub enum HeadCommand {
     Show(NameArgs),
     /// Switch the pool to another head, once that head has proven that it can serve. Guests see a short pause and no error
     Switch(NameArgs),
-    /// Remove a head that is permanently gone
+    /// Invite another server, or a witness, to a pool of local disks. Prints one line to run on that machine
+    Invite(InviteArgs),
+    /// Remove a head that is permanently gone, or a server or witness of a pool of local disks
     Remove(RemoveArgs),
     /// Choose how a head is fenced from the devices before another head takes over
     FenceBy(FenceByArgs),
     /// Make this head take over the pool when no method can prove that the other heads are off
     TakeOver(TakeOverArgs),
+}
+
+/// `head invite`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  ringfence head invite               a second server, with its own disks
+  ringfence head invite --witness     a small third machine that only votes
+
+The invitation works once. Keep it secret: a server that joins has full control of the pool and of the disks of the other \
+servers. The machines reach each other at TCP port 3264, or at the addresses of 'serve --link'.
+
+When the first machine joins, all volumes get durable writes, and this daemon restarts. Guests see a short pause. See \
+docs/operators/servers.md.")]
+pub struct InviteArgs {
+    /// The machine only votes: it holds the configuration and keys, no data, and never serves
+    #[arg(long)]
+    pub witness: bool,
+    /// How long the invitation is valid, at most 1d
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = seconds)]
+    pub valid: u64,
+    /// Do not encrypt the data between the machines. Only for the first invitation, and only on a network that you trust
+    #[arg(long)]
+    pub no_encryption: bool,
+}
+
+fn seconds(text: &str) -> Result<u64, String> {
+    api::time::parse_seconds(text).ok_or_else(|| "write a time such as 10m, 1h or 1d".to_owned())
 }
 
 /// `head remove`.
@@ -35,7 +64,10 @@ pub enum HeadCommand {
   ringfence head remove storage2 --dead     it cannot be fenced, and you checked that it is off
 
 Run this on the serving head. The head to be removed is fenced first, by its methods ('ringfence head fence-by'). Its key \
-and the secret that it knew are revoked. To remove a head that is still running, run 'ringfence pool leave' on it instead.")]
+and the secret that it knew are revoked. To remove a head that is still running, run 'ringfence pool leave' on it instead.
+
+In a pool of local disks, the machine may be running or gone, and needs no fence. Its copies, its devices and its vote are \
+removed. The command is refused if a volume has no complete copy elsewhere.")]
 pub struct RemoveArgs {
     /// The head's name
     pub name: String,
@@ -80,7 +112,7 @@ pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
             let heads = context.ask(commands::HeadList {})?;
             context.output.show(&heads, |heads| match heads.is_empty() {
                 true => {
-                    "no other machine shares the pool; to add one, run 'ringfence pool join' on it"
+                    "no other machine shares the pool; to add one, run 'ringfence head invite' here, or on shared disks 'ringfence pool join' there"
                         .to_owned()
                 }
                 false => list(heads),
@@ -102,13 +134,41 @@ pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
                 format!("{name} will serve the pool in a moment; check with 'ringfence head list' on that head")
             })
         }
+        HeadCommand::Invite(InviteArgs {
+            witness,
+            valid,
+            no_encryption,
+        }) => {
+            let request = commands::HeadInvite {
+                witness,
+                valid_seconds: valid,
+                unencrypted: no_encryption,
+            };
+            let invitation = context.ask(request)?;
+            if !context.output.json {
+                let valid = api::time::seconds_text(valid);
+                eprintln!(
+                    "Run this line on the new {} within {valid}. It works once; keep it secret.",
+                    invitation.role
+                );
+            }
+            context.output.show(&invitation, |it| {
+                format!("ringfence pool join --invitation {}", it.invitation)
+            })
+        }
         HeadCommand::Remove(RemoveArgs { name, dead }) => {
             let head = name.clone();
             let heads = context.ask(commands::HeadRemove { head, dead })?;
-            context.output.show(&heads, |_| {
-                format!(
+            let has_machines = heads
+                .iter()
+                .any(|head| head.methods.iter().any(|method| method == "machines"));
+            context.output.show(&heads, |_| match has_machines {
+                true => format!(
+                    "{name} was removed; if it still runs, run 'ringfence pool leave' there"
+                ),
+                false => format!(
                     "{name} was removed; also revoke its access to the disks on the storage system"
-                )
+                ),
             })
         }
         HeadCommand::FenceBy(FenceByArgs { name, methods }) => {

@@ -14,6 +14,7 @@ pub mod head;
 pub mod health;
 pub mod job;
 pub mod keys;
+pub mod machine;
 pub mod manual;
 pub mod node;
 pub mod output;
@@ -159,6 +160,9 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
     /// Manage heads, the machines that share the pool: one serves it, and another takes over if it fails
     #[command(subcommand)]
     Head(head::HeadCommand),
+    /// Show the servers and the witness of a pool that is made of local disks
+    #[command(subcommand)]
+    Machine(machine::MachineCommand),
     /// Manage the devices that store volumes
     #[command(subcommand)]
     Device(device::DeviceCommand),
@@ -370,6 +374,7 @@ fn carry_out(context: &Context, command: Command) -> Result<(), Failure> {
         Command::Alert(command) => alert::run(context, command),
         Command::Pool(command) => pool::run(context, command),
         Command::Head(command) => head::run(context, command),
+        Command::Machine(command) => machine::run(context, &command),
         Command::Device(command) => device::run(context, command),
         Command::Volume(command) => volume::run(context, command),
         Command::Job(command) => job::run(context, command),

@@ -6,16 +6,21 @@ mod recover;
 mod repair;
 
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use api::commands;
 use api::failure::Failure;
-use api::model::Pool;
+use api::model::{Pool, Status};
 use api::size::HumanSize;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::Context;
+use super::job::{self, StartArgs};
 use super::output::{fields, names};
+
+/// How long the restarts after a join may take.
+const JOIN_PATIENCE: Duration = Duration::from_secs(60);
 
 /// The commands on the pool.
 #[derive(Debug, Subcommand)]
@@ -31,8 +36,10 @@ pub enum PoolCommand {
     Import(ImportArgs),
     /// Stop serving the pool and release its devices, so that another machine can import it
     Export(ExportArgs),
-    /// Become a standby for a pool that another machine serves, and take over if that machine fails
+    /// Join the pool of another machine: with an invitation, or as a standby for a pool on shared disks
     Join(JoinArgs),
+    /// Give every volume that is on one server a copy on another server, while guests use it
+    Protect(StartArgs),
     /// Stop sharing the pool with other machines
     Leave,
     /// Manage the pool's IP addresses, which move to the head that serves it
@@ -68,17 +75,23 @@ pub struct ImportArgs {
 /// `pool join`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
+  ringfence pool join --invitation rf1-...      the line that 'ringfence head invite' printed
   ringfence pool join iscsi://san/iqn.2026-11.com.example:disks/0 \\
       iscsi://san/iqn.2026-11.com.example:disks/1
 
-This is the only command that the second machine needs. The devices must be disks that both machines can reach. The \
+With an invitation, the machine becomes a server or a witness of a pool of local disks. See docs/operators/servers.md.
+
+On shared disks, this is the only command that the second machine needs. Both machines must reach the devices. The \
 machine becomes a standby now and after every restart. See 'ringfence head list' and docs/operators/heads.md.
 
 On a standby, the command adds the path or the secret of a device that was added to the pool later.")]
 pub struct JoinArgs {
-    /// The devices of the pool
-    #[arg(required = true)]
+    /// The devices of a pool on shared disks
+    #[arg(required_unless_present = "invitation")]
     pub paths: Vec<PathBuf>,
+    /// The invitation from 'ringfence head invite'
+    #[arg(long, value_name = "TEXT", conflicts_with_all = ["paths", "secret_file"])]
+    pub invitation: Option<String>,
     /// File with the secret (one line) for USER in an iscsi://USER@... address
     #[arg(long, value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
@@ -105,6 +118,28 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
         }
         PoolCommand::Set(args) => repair::set(context, args),
         PoolCommand::Repair(command) => repair::run(context, &command),
+        PoolCommand::Protect(start) => {
+            let jobs = context.ask(commands::PoolProtect {
+                rate_bytes_per_second: start.rate,
+            })?;
+            job::started_or(
+                context,
+                &jobs,
+                start.detach,
+                "every volume has copies on two servers already",
+            )
+        }
+        PoolCommand::Join(JoinArgs {
+            invitation: Some(invitation),
+            ..
+        }) => {
+            let machines = context.ask(commands::PoolAccept { invitation })?;
+            wait_until_joined(context)?;
+            context.output.show(&machines, |machines| {
+                let all: Vec<String> = machines.iter().map(|it| format!("{} ({})", it.name, it.role)).collect();
+                format!("this machine has joined the pool, which has {}; 'ringfence machine list' on a server shows its state", names(&all))
+            })
+        }
         PoolCommand::Join(args) => {
             let paths = args
                 .paths
@@ -170,6 +205,33 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
                     uuid(pool)
                 )
             })
+        }
+    }
+}
+
+/// After a join this daemon restarts, and at the first join the serving head does too. The next command needs both.
+fn wait_until_joined(context: &Context) -> Result<(), Failure> {
+    let deadline = Instant::now() + JOIN_PATIENCE;
+    loop {
+        // A standby lists the machines once the serving head answers. A witness is healthy then.
+        let is_ready = |status: &Status| {
+            status.reactors == 0
+                && (!status.machines.is_empty()
+                    || status.heads.is_empty()
+                        && status
+                            .health
+                            .as_ref()
+                            .is_some_and(|it| it.problems.is_empty()))
+        };
+        match context.ask(commands::Status {}) {
+            Ok(status) if is_ready(&status) => return Ok(()),
+            _ if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(100)),
+            _ => {
+                return Err(Failure::failed(
+                    "this machine has joined the pool, but does not reach the serving head",
+                )
+                .advise("check 'ringfence health' on both machines; do not join again"));
+            }
         }
     }
 }

@@ -7,13 +7,15 @@ use api::model::PoolRecovery;
 use api::serve::ServeArgs;
 use host::output::Output;
 
+use crate::demo::DemoArgs;
+
 /// The work that a command does in its own process, instead of asking a daemon.
 pub trait Program {
     /// Runs the daemon until it is stopped.
     fn serve(&self, state: &Path, options: ServeArgs, output: Output) -> Result<(), Failure>;
 
-    /// Runs the demo, with pauses between its steps if `paced`.
-    fn demo(&self, output: Output, paced: bool) -> Result<(), Failure>;
+    /// Runs the demo.
+    fn demo(&self, output: Output, options: &DemoArgs) -> Result<(), Failure>;
 
     /// Opens the devices of a pool that has lost its majority. `from` is one of `paths`.
     fn open_for_recovery(

@@ -41,16 +41,19 @@ fn describe(status: &Status) -> String {
         let others = others.map(|problem| format!("{}: {problem}\n", problem.level));
         head = format!("{line}\n{}\n", others.collect::<String>());
     }
-    if status.portals.is_empty() && !status.heads.is_empty() {
-        // It stands by.
+    let mut tables = String::new();
+    if !status.heads.is_empty() {
+        tables += &format!("\n\n{}", super::head::list(&status.heads));
+    }
+    if !status.machines.is_empty() {
+        tables += &format!("\n\n{}", super::machine::list(&status.machines));
+    }
+    if status.reactors == 0 {
+        // It stands by, or is a witness.
         let daemon = format!("{} (pid {})", status.version, status.pid);
         let state = status.state.display().to_string();
         let rows = [("Daemon", daemon), ("State", state)];
-        return format!(
-            "{head}{}\n\n{}",
-            fields(&rows),
-            super::head::list(&status.heads)
-        );
+        return format!("{head}{}{tables}", fields(&rows));
     }
     head += &fields(&[
         ("Daemon", format!("{} (pid {})", status.version, status.pid)),
@@ -70,10 +73,7 @@ fn describe(status: &Status) -> String {
         "{head}\n\n{}",
         table(&["TARGET PORT", "PORTAL"], &[0], portals)
     );
-    if !status.heads.is_empty() {
-        text.push_str("\n\n");
-        text.push_str(&super::head::list(&status.heads));
-    }
+    text.push_str(&tables);
     if !status.domains.is_empty() {
         let domains = status.domains.iter().map(|domain| {
             vec![

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use api::failure::Failure;
 use api::model::PoolRecovery;
 use api::serve::ServeArgs;
+use cli::demo::DemoArgs;
 use cli::{Program, Recovery};
 use daemon::recovery::Offline;
 use host::output::Output;
@@ -17,8 +18,8 @@ impl Program for Ringfence {
         daemon::run(state, options, output)
     }
 
-    fn demo(&self, output: Output, paced: bool) -> Result<(), Failure> {
-        crate::demo::run(output, paced)
+    fn demo(&self, output: Output, options: &DemoArgs) -> Result<(), Failure> {
+        crate::demo::run(output, options)
     }
 
     fn open_for_recovery(

@@ -4,14 +4,12 @@
 //! only a machine that reads the devices knows. A replayed request changes nothing, because merging a document twice changes
 //! nothing.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use api::failure::Failure;
-use api::head_line::{LINE_MAX_BYTES, OPENING};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use heads::route::Route;
 use host::random_bytes::random_bytes;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use serde::de::DeserializeOwned;
@@ -22,7 +20,7 @@ use super::Document;
 
 /// The beginning of both lines. The other lines between heads begin with `{`.
 const PREFIX: &str = "credentials ";
-const CONNECT: Duration = Duration::from_secs(3);
+
 /// The answer waits for a commit of the pool.
 const ANSWER: Duration = Duration::from_secs(20);
 
@@ -78,33 +76,16 @@ pub fn respond(secret: &str, line: &[u8], answer: impl FnOnce(Offer) -> Reply) -
     seal(secret, &once, &answer(offer)).map(|(_, line)| line)
 }
 
-/// Sends `offer` to the first of `portals` that answers.
-pub fn ask(portals: &[SocketAddr], secret: &str, offer: &Offer) -> Reply {
-    let mut why = "it has no portal".to_owned();
-    for portal in portals {
-        match ask_at(portal, secret, offer) {
-            Ok(reply) => return reply,
-            Err(error) => why = format!("{portal}: {error}"),
-        }
-    }
-    Err(
-        Failure::refused(format!("the serving head does not answer ({why})"))
-            .advise("'ringfence head list' shows whether a head serves the pool"),
-    )
-}
-
-fn ask_at(portal: &SocketAddr, secret: &str, offer: &Offer) -> io::Result<Reply> {
-    let invalid = || io::Error::other("no valid answer");
-    let (once, line) = seal(secret, &[], offer).ok_or_else(invalid)?;
-    let mut stream = TcpStream::connect_timeout(portal, CONNECT)?;
-    stream.set_read_timeout(Some(ANSWER))?;
-    stream.set_write_timeout(Some(CONNECT))?;
-    stream.write_all(&[OPENING, &line].concat())?;
-    let mut answer = Vec::new();
-    BufReader::new(stream.take(LINE_MAX_BYTES)).read_until(b'\n', &mut answer)?;
-    open(secret, &once, &answer)
-        .map(|(_, reply)| reply)
-        .ok_or_else(invalid)
+/// Sends `offer` to the serving head.
+pub fn ask(route: &Route, secret: &str, offer: &Offer) -> Reply {
+    let (once, line) = seal(secret, &[], offer)
+        .ok_or_else(|| Failure::failed("the request cannot be encrypted"))?;
+    let answer = route.ask(&line, ANSWER, |answer| open(secret, &once, answer));
+    let (_, reply) = answer.map_err(|failure| {
+        Failure::refused(failure.message)
+            .advise("'ringfence head list' shows whether a head serves the pool")
+    })?;
+    reply
 }
 
 #[cfg(test)]

@@ -4,13 +4,13 @@
 //! exchanges documents. Until it knows every removal that the notice speaks of, it accepts no token.
 
 use std::collections::VecDeque;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::credentials::Digests;
 use api::failure::Failure;
 use heads::Notice;
+use heads::route::Route;
 use uuid::Uuid;
 
 use super::exchange::{self, Offer};
@@ -34,7 +34,7 @@ pub(super) struct Standby {
 
 #[derive(Clone)]
 struct Serving {
-    portals: Vec<SocketAddr>,
+    route: Route,
     secret: String,
     /// `None` if some head of the pool is of an older version.
     digests: Option<Digests>,
@@ -70,16 +70,16 @@ impl Credentials {
     }
 
     /// Takes the newest notice on the devices, and starts an exchange if one is needed. It does not wait for the network.
-    pub fn see(self: &Arc<Self>, notice: Option<&Notice>) {
+    pub fn see(self: &Arc<Self>, notice: &Notice, route: Route) {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        let (Some(standby), Some(notice)) = (&mut state.standby, notice) else {
+        let Some(standby) = &mut state.standby else {
             return;
         };
         let has_news =
             (standby.serving.as_ref()).is_none_or(|old| old.digests != notice.credentials);
         standby.serving = Some(Serving {
-            portals: notice.portals.clone(),
+            route,
             secret: notice.secret.clone(),
             digests: notice.credentials.clone(),
         });
@@ -123,7 +123,7 @@ impl Credentials {
             return Ok(Sharing::Withheld);
         }
         let document = self.publish();
-        let reply = exchange::ask(&serving.portals, &serving.secret, &Offer { key, document });
+        let reply = exchange::ask(&serving.route, &serving.secret, &Offer { key, document });
         self.note_sharing(reply.as_ref().err());
         let theirs = reply?;
         self.merge(&theirs);

@@ -177,10 +177,13 @@ fn a_standby_accepts_no_token_until_it_knows_every_removal() {
     // It has no portals: the serving head cannot be reached.
     let see = || {
         let credentials = Some(serving.credentials.digests());
-        standby.credentials.see(Some(&Notice {
-            credentials,
-            ..Notice::default()
-        }));
+        standby.credentials.see(
+            &Notice {
+                credentials,
+                ..Notice::default()
+            },
+            heads::route::Route::Portals(Vec::new()),
+        );
     };
     assert!(!standby.accepts(&kept), "before it has read the devices");
     serving.add_token("new");

@@ -10,6 +10,7 @@ use disks::disk::Disk;
 use disks::on_reactor::on_reactor;
 use heads::addresses::Addresses;
 use heads::notice::KnownHead;
+use heads::record::Record;
 use iscsi_portal::{PortalInfo, Service, ServiceConfig, open_files};
 use logical_unit::{Target, TargetConfig};
 use monitoring::job_endings::Endings;
@@ -18,7 +19,6 @@ use volume_manager::Pool;
 use super::audit::Audit;
 use super::certificates::Certificates;
 use super::domains::Domains;
-use super::heads_record::Record;
 use super::listen::{self, Listening};
 use super::machine::{Machine, PoolFiles};
 use super::operations::{Heads, Operations, Watch};
@@ -100,6 +100,8 @@ pub fn all(
         control: control.clone(),
         devices: files.devices.into(),
         opener: Arc::clone(&machine.opener),
+        links: Arc::clone(&machine.links),
+        probes: Arc::clone(&machine.probes),
         alerts: Arc::clone(&machine.alerts),
         credentials: Arc::clone(&machine.credentials),
         pool,
@@ -131,6 +133,7 @@ pub fn all(
         .credentials
         .observe_chap(move |chap| service.set_chap(chap));
     operations.read_credentials()?;
+    operations.begin_with_machines()?;
     operations.begin_with_heads()?;
     // Who is refused is known before anybody may ask.
     operations.follow_certificates()?;

@@ -22,13 +22,6 @@ pub(crate) fn explain(error: &PoolError) -> Failure {
     }
 }
 
-/// The list of devices could not be stored.
-pub(crate) fn unwritten(error: &std::io::Error) -> Failure {
-    Failure::failed(format!(
-        "the list of devices in the state directory cannot be written: {error}"
-    ))
-}
-
 /// What to do when a pool cannot be opened because its copies of the configuration have no majority or contradict one another.
 pub(super) fn way_out(error: &PoolError) -> Option<String> {
     let PoolError::NotOpened {

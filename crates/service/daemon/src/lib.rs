@@ -6,12 +6,12 @@
 mod assemble;
 mod audit;
 mod certificates;
-mod counters;
+
 mod credentials;
 mod domains;
 mod explain;
 mod fencers;
-mod heads_record;
+
 mod identity;
 mod keeper;
 mod listen;
@@ -25,11 +25,11 @@ mod reload;
 mod running;
 mod runtime;
 mod serving;
-mod standby;
 mod standby_handler;
 mod target_name;
 mod wait_for_pool;
 mod witness;
+mod witness_handler;
 
 use std::path::Path;
 use std::time::Duration;
@@ -123,6 +123,9 @@ fn serve(
             running.inspect_err(alert)?.until_ordered(signals)?
         }
     };
+    if ended.again.is_none() {
+        machine.links.say_goodbye();
+    }
     machine.stop();
     Ok(ended)
 }

@@ -2,19 +2,23 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::failure::Failure;
 use api::protocol::Handler;
 use api::serve::{IoEngine, ServeArgs};
 use client::agent_port::RemoteClient;
 use credentials::Credentials;
+use daemon_process::{patience, restart};
 use disks::device_list::DeviceList;
 use disks::opener::Opener;
 use event_log::writer::EventLog;
 use heads::Membership;
 use host::chap_file as chap;
 use host::output::Output;
+use links::Links;
+use machines::probe::Probes;
+use machines::service::Requests;
 use monitoring::alert;
 use monitoring::alert::Alerts;
 use reactor::{BackendChoice, Handle};
@@ -43,6 +47,12 @@ pub struct Machine<'a> {
     pub server: Server,
     /// Opens devices.
     pub opener: Arc<Opener>,
+    /// Its links to the other machines of a pool that is made of local disks.
+    pub links: Arc<Links>,
+    /// Answers those machines.
+    pub requests: Arc<Requests>,
+    /// Checks the links.
+    pub probes: Arc<Probes>,
     /// Its name among heads.
     pub name: String,
     /// The options that heads compare.
@@ -81,9 +91,23 @@ impl<'a> Machine<'a> {
         let identity = tls::Identity::of(args);
         let remote = identity.as_ref().map(RemoteClient::new).transpose()?;
         let (data, control) = start_reactors(args)?;
-        let devices = DeviceList::load(state)?;
+        let mut devices = DeviceList::load(state)?;
         let server = identity::server(state)?;
-        let membership = Membership::load(state)?;
+        let mut membership = Membership::load(state)?;
+        let links = Links::new(links::Setup {
+            state: state.to_owned(),
+            listen: args.links.clone(),
+            reactors: data.reactors(),
+            open_file: disks::opener::open_to_lend,
+            on_fenced: || restart::start_again("another head has fenced this machine"),
+        })?;
+        let requests = Requests::install(&links);
+        if links.is_in_pool() {
+            patience::until(Instant::now() + patience::PATIENCE, || links.start())?;
+            machines::member::start_as_head(&links, &mut devices, &mut membership)?;
+        }
+        // The addresses of its disks contain the name under which it joined.
+        let name = links.me().map(|me| me.name).or(args.head.clone());
         let machine = Self {
             state,
             args,
@@ -91,8 +115,11 @@ impl<'a> Machine<'a> {
             log,
             identity,
             remote,
-            opener: Arc::new(Opener::new(data.reactors(), &server)),
-            name: args.head.clone().unwrap_or_else(|| server.machine.clone()),
+            opener: Arc::new(Opener::new(data.reactors(), &server).with_links(Arc::clone(&links))),
+            probes: Probes::start(&links, log)?,
+            links,
+            requests,
+            name: name.unwrap_or_else(|| server.machine.clone()),
             server,
             options: heads::Options {
                 chap_file: args.chap_file.clone(),

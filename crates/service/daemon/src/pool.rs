@@ -48,7 +48,7 @@ pub fn open_pool(
     opener: &Opener,
 ) -> Result<Arc<Pool<Disk>>, Failure> {
     let mut opened = Vec::new();
-    let found = find_disk::at_start(list).map_err(|error| crate::explain::unwritten(&error))?;
+    let found = find_disk::at_start(list).map_err(|error| disks::device_list::unwritten(&error))?;
     let mut missing = Vec::new();
     for (path, failure) in found.missing {
         tracing::error!(path = %path.display(), %failure, "device not opened");
@@ -210,7 +210,7 @@ fn assemble(
         })
         .collect();
     let server = server.clone();
-    let counters = super::counters::load(list.state());
+    let counters = standby::counters::load(list.state());
     disks::on_reactor::on_reactor(control, move || async move {
         Pool::open_knowing(sources, server, None, counters, reactor::clock()).await
     })

@@ -73,6 +73,7 @@ impl<'a> Running<'a> {
             operations.started_after(crash);
         }
         listening.serve(operations.service.clone());
+        machine.requests.serve(Arc::clone(&operations) as Arc<_>);
         let portals = operations.service.portals();
         machine.log.record(Event::DaemonStarted {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -138,7 +139,11 @@ impl<'a> Running<'a> {
         };
         let (reason, again, heir) = loop {
             match signals.wait() {
-                Order::Stop(signal) => break (signal.to_owned(), false, self.operations.heir()),
+                Order::Stop(signal) => {
+                    let (name, list) = (&self.machine.name, || self.operations.machine_list());
+                    machines::shutdown::wait_for_resync(name, list, signals, self.machine.log);
+                    break (signal.to_owned(), false, self.operations.heir());
+                }
                 Order::StartAgain { reason, heir } => break (reason, true, heir),
                 Order::Reload => files.read_again(),
             }
@@ -172,6 +177,7 @@ impl<'a> Running<'a> {
         operations.stop_chores();
         // A thread of ours that panicked has said so itself.
         let _ = self.chores.join();
+        machine.links.hold_takes();
         close(machine.control(), Arc::clone(&operations.pool))?;
         operations.save_counters();
         machine.log.record(Event::DaemonStopped {

@@ -1,30 +1,31 @@
 //! What a head that stands by answers at the control socket.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
 
 use ::credentials::Credentials;
+use api::commands;
 use api::events::{Event, HeadEvent, Operator};
 use api::failure::{Code, Failure};
 use api::health::Health;
-use api::model::{Head, Status, StatusWrites};
-use api::protocol::{Answer, Call, Handler, MetricsFormat, Request, Sink};
+use api::model::{Head, Machine, Status};
+use api::protocol::{Answer, Call, Handler, MetricsFormat, Reply, Request, Sink};
 use daemon_process::signals::Order;
 use disks::device_list::DeviceList;
 use event_log::writer::EventLog;
 use heads::Membership;
 use heads::standby_view::View;
 use heads::talk::Ask;
+use links::Links;
+use machines::probe::Probes;
 use monitoring::health::{Facts, with_alerts};
-use monitoring::metrics::Metrics;
-use monitoring::usage::Sample;
 use parking_lot::Mutex;
+use server::checked::NoFrames;
+use standby::{Orders, PoolOpener};
 
 use super::credentials::{Commands, Role};
 use super::operations::stream_events;
-use super::standby::{Orders, PoolOpener};
+use super::witness_handler::{leave_machines, metrics_without_pool, status_without_pool};
 use crate::credentials::handles_credentials;
 
 /// Answers for a head that stands by.
@@ -41,6 +42,10 @@ pub struct StandbyHandler {
     pub log: EventLog,
     /// Its copy of the tokens, webhooks and CHAP accounts.
     pub credentials: Arc<Credentials>,
+    /// Its links to other machines.
+    pub links: Arc<Links>,
+    /// What the checks of the links have found.
+    pub probes: Arc<Probes>,
 }
 
 impl StandbyHandler {
@@ -58,7 +63,9 @@ impl StandbyHandler {
     }
 
     fn health(&self) -> Health {
-        with_alerts(self.view().health(), &self.credentials.facts())
+        let mut view = self.view();
+        view.is_removed |= self.probes.is_removed();
+        with_alerts(view.health(), &self.credentials.facts())
     }
 
     fn heads(&self) -> Vec<Head> {
@@ -67,48 +74,82 @@ impl StandbyHandler {
 
     fn status(&self) -> Status {
         Status {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            pid: std::process::id(),
-            state: self.state.clone(),
-            target_name: String::new(),
-            portals: Vec::new(),
-            io: String::new(),
-            reactors: 0,
-            domains: Vec::new(),
-            certificates: Vec::new(),
-            writes: StatusWrites::default(),
-            health: Some(self.health()),
             heads: self.heads(),
+            // Only the serving head knows them, and none may serve.
+            machines: self.machines().unwrap_or_default(),
+            ..status_without_pool(&self.state, self.health())
         }
     }
 
-    /// Of the pool there is nothing to tell: the head that serves it does.
     fn metrics(&self, format: MetricsFormat) -> Result<String, Failure> {
-        let metrics = Metrics {
-            sample: Sample {
-                at: Instant::now(),
-                volumes: BTreeMap::new(),
-                devices: Vec::new(),
-            },
-            facts: Facts {
-                alerts: self.credentials.facts(),
-                ..Facts::default()
-            },
-            health: self.health(),
-            fences: self.log.fences(),
-            sessions: 0,
+        let facts = Facts {
+            alerts: self.credentials.facts(),
+            ..Facts::default()
         };
-        metrics.text(format)
+        metrics_without_pool(facts, self.health(), &self.log, format)
+    }
+
+    /// The machines of the pool, as the serving head sees them.
+    pub fn machines(&self) -> Result<Vec<Machine>, Failure> {
+        let operator = Operator::Head {
+            head: self.view().name,
+        };
+        Reply::from_answer(self.pass_on(
+            commands::MachineList {}.into(),
+            &operator,
+            &mut NoFrames,
+        )?)
+    }
+
+    /// In a pool of machines, the serving head carries out what a standby cannot.
+    fn pass_on(
+        &self,
+        request: Request,
+        operator: &Operator,
+        sink: &mut dyn Sink,
+    ) -> Result<Answer, Failure> {
+        let serving = || {
+            let view = self.view.lock();
+            view.serving.clone().filter(|_| view.is_served)
+        };
+        let who = match self.view().serving {
+            Some(_)
+                if self.links.is_in_pool()
+                    && let Some(head) = serving() =>
+            {
+                let is_serving = || serving().as_ref() == Some(&head);
+                return machines::forward::send(
+                    &self.links,
+                    &head,
+                    request,
+                    operator,
+                    sink,
+                    is_serving,
+                );
+            }
+            Some(head) if !self.links.is_in_pool() => format!("head {head} serves the pool"),
+            _ => "no head serves the pool at this moment".to_owned(),
+        };
+        let failure = Failure::refused(format!("this head stands by, and {who}"));
+        Err(failure.with_code(Code::Standby).advise(
+            "run the command on the serving head; 'ringfence head list' shows the heads, and 'ringfence head switch NAME' \
+             switches to another one",
+        ))
     }
 
     fn leave(&self) -> Result<(), Failure> {
+        if self.links.is_in_pool() {
+            leave_machines(&self.state, &self.links, &self.probes)?;
+            self.order("it has left its pool");
+            return Ok(());
+        }
         let told = self.view().ask(Ask::Leave);
         if let Err(failure) = told {
             tracing::warn!(%failure, "the serving head could not be notified, and lists this head until it is");
         }
         DeviceList::load(&self.state)?
             .clear()
-            .map_err(|error| crate::explain::unwritten(&error))?;
+            .map_err(|error| disks::device_list::unwritten(&error))?;
         Membership::load(&self.state)?.set(None)?;
         self.order("it is no longer a standby");
         Ok(())
@@ -130,18 +171,10 @@ impl Handler for StandbyHandler {
         operator: &Operator,
         sink: &mut dyn Sink,
     ) -> Result<Answer, Failure> {
-        let answer = request.dispatch_on_standby(self, Call { operator, sink });
-        answer.unwrap_or_else(|| {
-            let who = match self.view().serving {
-                Some(head) => format!("head {head} serves the pool"),
-                None => "no head serves the pool at this moment".to_owned(),
-            };
-            let failure = Failure::refused(format!("this head stands by, and {who}"));
-            Err(failure.with_code(Code::Standby).advise(
-                "run the command on the serving head; 'ringfence head list' shows the heads, and 'ringfence head switch NAME' \
-                 switches to another one",
-            ))
-        })
+        let answer = request
+            .clone()
+            .dispatch_on_standby(self, Call { operator, sink });
+        answer.unwrap_or_else(|| self.pass_on(request, operator, sink))
     }
 }
 
@@ -163,6 +196,9 @@ api::handles! { StandbyHandler (self, operator, sink):
         Ok(self.heads())
     },
     PoolJoin { paths, secret_file } => {
+        if self.links.is_in_pool() {
+            return Err(Failure::refused("this head is a server of a pool that is made of local disks, and finds its devices automatically"));
+        }
         self.devices
             .list(&self.state, paths, secret_file.as_deref())?;
         self.order("its list of devices has changed");

@@ -6,14 +6,17 @@ use api::events::{Event, HeadEvent};
 use api::failure::Failure;
 use daemon_process::signals::{Inbox, Order};
 use daemon_process::{last_run, notify, restart};
+use disks::device_list::DeviceList;
 use disks::disk::Disk;
 use heads::notice::KnownHead;
+use jiff::Timestamp;
 use serde_json::json;
+use standby::{Standby, Turn};
 use volume_manager::Pool;
 
 use super::listeners::Listeners;
-use super::standby::{Standby, Turn};
 use super::standby_handler::StandbyHandler;
+use super::witness_handler::WitnessHandler;
 use super::{Ended, pool};
 use crate::machine::{Machine, PoolFiles};
 
@@ -39,6 +42,9 @@ impl Machine<'_> {
         files: &mut PoolFiles,
         signals: &mut Inbox,
     ) -> Result<Waited, Failure> {
+        if self.links.is_in_pool() && self.links.me().is_none_or(|me| me.is_witness) {
+            return self.be_witness(signals).map(Waited::Ended);
+        }
         let Some(shared) = files.membership.pool else {
             let pool = pool::open_pool(
                 &mut files.devices,
@@ -54,30 +60,91 @@ impl Machine<'_> {
             });
         };
         self.credentials.stand_by(shared, files.membership.key);
-        let standby = Standby::new(self, files, shared);
-        let listeners = self.open_listeners(Arc::new(StandbyHandler {
+        let standby = Standby::new(self.as_standby(files), files.devices.entries(), shared);
+        let handler = Arc::new(StandbyHandler {
+            links: Arc::clone(&self.links),
+            probes: Arc::clone(&self.probes),
             state: self.state.to_owned(),
             view: standby.view(),
             devices: standby.devices(),
             orders: parking_lot::Mutex::new(signals.sender()),
             log: self.log.clone(),
             credentials: Arc::clone(&self.credentials),
-        }))?;
+        });
+        let listeners = self.open_listeners(Arc::clone(&handler) as Arc<_>)?;
         self.say_that_it_stands_by()?;
         Ok(match standby.wait(signals)? {
-            Turn::Serves(pool, before) => Waited::Serves {
-                pool,
-                before,
-                listeners: Some(Box::new(listeners)),
-            },
-            Turn::Ends(order) => Waited::Ended(Ended {
-                server: listeners.close(),
-                again: match order {
-                    Order::StartAgain { reason, .. } => Some(reason),
-                    Order::Stop(_) | Order::Reload => None,
-                },
-            }),
+            Turn::Serves(pool, before) => {
+                // The standby has recorded the devices that were added meanwhile.
+                files.devices = DeviceList::load(self.state)?;
+                Waited::Serves {
+                    pool,
+                    before,
+                    listeners: Some(Box::new(listeners)),
+                }
+            }
+            Turn::Ends(order) => {
+                if matches!(order, Order::Stop(_)) {
+                    machines::shutdown::wait_for_resync(
+                        &self.name,
+                        || handler.machines(),
+                        signals,
+                        self.log,
+                    );
+                }
+                Waited::Ended(ended(listeners, order))
+            }
         })
+    }
+
+    fn as_standby(&self, files: &PoolFiles) -> standby::Daemon<'_> {
+        standby::Daemon {
+            state: self.state,
+            name: &self.name,
+            key: files.membership.key,
+            options: &self.options,
+            server: &self.server,
+            initiator: self.initiator(),
+            portals: self
+                .args
+                .portals
+                .iter()
+                .copied()
+                .chain(self.args.api)
+                .collect(),
+            opener: &self.opener,
+            links: &self.links,
+            control: self.control(),
+            credentials: &self.credentials,
+            log: self.log,
+        }
+    }
+
+    /// A witness only lends its file. A machine that was removed from its pool waits here too, until it is told to leave.
+    fn be_witness(&self, signals: &mut Inbox) -> Result<Ended, Failure> {
+        let listeners = self.open_listeners(Arc::new(WitnessHandler {
+            state: self.state.to_owned(),
+            links: Arc::clone(&self.links),
+            probes: Arc::clone(&self.probes),
+            orders: signals.sender(),
+            log: self.log.clone(),
+            since: Timestamp::now(),
+        }))?;
+        notify::notify("READY=1");
+        last_run::forget(self.state).map_err(|error| self.unmarked(&error))?;
+        if restart::why().is_none() {
+            let name = &self.name;
+            self.output.line(&json!({ "witness": name }), || {
+                format!("{name} is a witness")
+            })?;
+            self.say_ready()?;
+        }
+        loop {
+            match signals.wait() {
+                Order::Reload => {}
+                order => return Ok(ended(listeners, order)),
+            }
+        }
     }
 
     fn say_that_it_stands_by(&self) -> Result<(), Failure> {
@@ -95,5 +162,15 @@ impl Machine<'_> {
             reason,
         }));
         Ok(())
+    }
+}
+
+fn ended(listeners: Listeners, order: Order) -> Ended {
+    Ended {
+        server: listeners.close(),
+        again: match order {
+            Order::StartAgain { reason, .. } => Some(reason),
+            Order::Stop(_) | Order::Reload => None,
+        },
     }
 }

@@ -182,6 +182,13 @@ impl DeviceList {
     }
 }
 
+/// The list of devices could not be stored.
+pub fn unwritten(error: &io::Error) -> Failure {
+    Failure::failed(format!(
+        "the list of devices in the state directory cannot be written: {error}"
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,4 +1,5 @@
-//! What a device of the pool may be: a file or block device of this machine, a disk over the network, or an image of Ceph.
+//! What a device of the pool may be: a file or block device of this machine, a disk over the network, an image of Ceph, or
+//! a local disk of one of the pool's machines.
 
 mod kernel;
 mod protection;
@@ -10,14 +11,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use api::failure::Failure;
-use block::{Allocation, BlockDevice, Condition, ContentCheck, Taken};
+use block::{Allocation, BlockDevice, Condition, ContentCheck, Machine, Taken};
 use bytes::{Bytes, BytesMut};
 use iscsi_disk::IscsiDisk;
+use links::LentDisk;
 use rbd_disk::RbdDisk;
 use reactor::FileDevice;
 use rustix::io::Errno;
 
-pub use self::remote::{Address, address};
+pub use self::remote::{Address, address, lent};
 use crate::shared_pool::SharedPool;
 
 /// What the kernel says of a write that meets a reservation of somebody else (EBADE).
@@ -32,6 +34,8 @@ enum Medium {
     Iscsi(Box<IscsiDisk>),
     /// An image of a Ceph cluster.
     Rbd(Box<RbdDisk>),
+    /// A local disk of one of the pool's machines.
+    Lent(Box<LentDisk>),
 }
 
 /// A storage device.
@@ -49,6 +53,7 @@ macro_rules! each {
             Medium::File($inner) => $call,
             Medium::Iscsi($inner) => $call,
             Medium::Rbd($inner) => $call,
+            Medium::Lent($inner) => $call,
         }
     };
 }
@@ -78,6 +83,19 @@ impl Disk {
         }
     }
 
+    /// A local disk of one of the pool's machines.
+    pub fn lent(disk: LentDisk, shared_pool: Arc<SharedPool>) -> Self {
+        Self {
+            medium: Medium::Lent(Box::new(disk)),
+            shared_pool,
+        }
+    }
+
+    /// See [`LentDisk::is_reconnecting`].
+    pub fn is_reconnecting(&self) -> bool {
+        matches!(&self.medium, Medium::Lent(disk) if disk.is_reconnecting())
+    }
+
     /// What became of an operation. When another head has the device, nobody is told that it failed: this one falls silent.
     fn told(&self, result: io::Result<()>) -> io::Result<()> {
         if let Err(error) = &result
@@ -96,6 +114,10 @@ impl BlockDevice for Disk {
 
     fn alignment_bytes(&self) -> usize {
         each!(self, disk => disk.alignment_bytes())
+    }
+
+    fn machine(&self) -> Option<&Machine> {
+        each!(self, disk => disk.machine())
     }
 
     async fn read(&self, offset_bytes: u64, buf: BytesMut) -> (io::Result<()>, BytesMut) {
@@ -147,7 +169,12 @@ impl BlockDevice for Disk {
     }
 
     async fn flush(&self) -> io::Result<()> {
-        each!(self, disk => disk.flush().await)
+        let flushed = each!(self, disk => disk.flush().await);
+        match self.medium {
+            // After a reconnect, whatever was waiting learns that the machine was taken.
+            Medium::Lent(_) => self.told(flushed),
+            _ => flushed,
+        }
     }
 
     async fn write_back(&self, offset_bytes: u64) -> io::Result<u64> {
@@ -170,7 +197,7 @@ impl BlockDevice for Disk {
     }
 
     async fn allocate(&self, offset_bytes: u64, length_bytes: u64) -> io::Result<()> {
-        each!(self, disk => disk.allocate(offset_bytes, length_bytes).await)
+        self.told(each!(self, disk => disk.allocate(offset_bytes, length_bytes).await))
     }
 
     async fn condition(&self) -> io::Result<Condition> {
@@ -210,6 +237,8 @@ impl BlockDevice for Disk {
             Medium::File(file) => scsi_client::take(&kernel::paths_of(file).await?, key).await,
             Medium::Iscsi(disk) => disk.take(key).await,
             Medium::Rbd(disk) => disk.take(key).await,
+            // A machine refuses only a head that a newer one has replaced.
+            Medium::Lent(disk) => self.told(disk.take(key).await),
         }
     }
 
@@ -220,6 +249,7 @@ impl BlockDevice for Disk {
             }
             Medium::Iscsi(disk) => disk.is_taken_with(key).await,
             Medium::Rbd(disk) => disk.is_taken_with(key).await,
+            Medium::Lent(disk) => disk.is_taken_with(key).await,
         }
     }
 
@@ -228,6 +258,7 @@ impl BlockDevice for Disk {
             Medium::File(file) => scsi_client::let_go(&kernel::paths_of(file).await?, key).await,
             Medium::Iscsi(disk) => disk.let_go(key).await,
             Medium::Rbd(disk) => disk.let_go(key).await,
+            Medium::Lent(disk) => disk.let_go(key).await,
         }
     }
 }
@@ -239,6 +270,7 @@ impl std::fmt::Display for Disk {
             Medium::File(disk) => disk.path().display().fmt(f),
             Medium::Iscsi(disk) => disk.address().fmt(f),
             Medium::Rbd(disk) => disk.address().fmt(f),
+            Medium::Lent(disk) => disk.address().fmt(f),
         }
     }
 }

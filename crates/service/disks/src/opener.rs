@@ -8,6 +8,7 @@ use std::time::Duration;
 use api::failure::{Failure, FailureKind};
 use host::secret;
 use iscsi_disk::{IscsiDisk, OpenError as NetworkError, Options};
+use links::Links;
 use rbd_disk::RbdDisk;
 use reactor::{Caching, FileDevice, OpenError, OpenOptions, Reactors};
 use volume_manager::Server;
@@ -36,6 +37,8 @@ pub struct Opener {
     shared_pool: Arc<SharedPool>,
     /// Why paths could not be opened at their last attempt, the oldest first.
     failures: Mutex<VecDeque<(PathBuf, Failure)>>,
+    /// Only a daemon has them.
+    links: Option<Arc<Links>>,
 }
 
 impl Opener {
@@ -47,6 +50,15 @@ impl Opener {
             port: server.daemon.to_string(),
             shared_pool: Arc::default(),
             failures: Mutex::default(),
+            links: None,
+        }
+    }
+
+    /// Opens the disks of the pool's machines too.
+    pub fn with_links(self, links: Arc<Links>) -> Self {
+        Self {
+            links: Some(links),
+            ..self
         }
     }
 
@@ -93,6 +105,7 @@ impl Opener {
 
     fn open_any(&self, entry: &Entry) -> Result<Disk, Failure> {
         match address(&entry.path)? {
+            Some(Address::Lent(address)) => self.open_lent(&address),
             Some(_) if entry.direct => Err(Failure::usage(
                 "--direct is for files and block devices: a disk over the network has no page cache",
             )),
@@ -167,6 +180,17 @@ impl Opener {
             .map_err(|error| ceph_errors::explain(&address, &error))
     }
 
+    fn open_lent(&self, address: &links::Address) -> Result<Disk, Failure> {
+        let links = self.links.as_ref().ok_or_else(|| {
+            Failure::usage(format!("{address} can be opened only by a daemon"))
+                .advise("name the path of a disk in this machine")
+        })?;
+        Ok(Disk::lent(
+            links.open(address)?,
+            Arc::clone(&self.shared_pool),
+        ))
+    }
+
     fn open_file(&self, path: &Path, direct: bool) -> Result<Disk, Failure> {
         let caching = if direct {
             Caching::Direct
@@ -197,6 +221,20 @@ impl Opener {
                 .advise("check the LUN, and that this machine may write to it"),
         }
     }
+}
+
+/// Opens a disk of this machine for the heads of its pool. It bypasses the page cache, unless its file system cannot.
+pub fn open_to_lend(path: &Path) -> Result<FileDevice, Failure> {
+    place::check(path)?;
+    let open = |caching| FileDevice::open(path, OpenOptions { caching });
+    let opened = match open(Caching::Direct) {
+        Err(OpenError::NoDirectIo { .. }) => {
+            tracing::info!(path = %path.display(), "its file system has no direct I/O; the page cache is used");
+            open(Caching::PageCache)
+        }
+        opened => opened,
+    };
+    opened.map_err(|error| explain(path, &error))
 }
 
 /// The name that this machine has as an initiator already, so that what a target grants to it holds here too; else one made of

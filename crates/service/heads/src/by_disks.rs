@@ -20,6 +20,7 @@ impl ByDisks {
         }
         let by = |path: &str| match address(Path::new(path)) {
             Ok(Some(Address::Rbd(_))) => CEPH.to_owned(),
+            Ok(Some(Address::Lent(_))) => "machines".to_owned(),
             _ => Method::Reservation.to_string(),
         };
         let mut names: Vec<String> = paths.map(by).collect();

@@ -6,12 +6,15 @@
 
 pub mod addresses;
 pub mod by_disks;
+pub mod call;
 mod code;
 pub mod fences;
 pub mod membership;
 pub mod notice;
 pub mod options;
 pub mod proof;
+pub mod record;
+pub mod route;
 pub mod standby_view;
 pub mod talk;
 pub mod trials;

@@ -206,7 +206,7 @@ pub fn judge(
 }
 
 /// What would not be served, in words.
-fn loss(forecast: &Forecast) -> Option<String> {
+pub fn loss(forecast: &Forecast) -> Option<String> {
     if !forecast.opens {
         return Some("it lacks a majority of the devices, and could not open the pool".to_owned());
     }

@@ -10,8 +10,9 @@ use api::model::{Head, HeadState};
 use jiff::Timestamp;
 
 use crate::proof::own_features;
+use crate::route::Route;
 use crate::talk::{Ask, Reply, Request};
-use crate::{Notice, addresses, talk};
+use crate::{addresses, talk};
 
 /// A takeover needs less time. A pool that nobody has served for longer is CRITICAL.
 const TAKEOVER: Duration = Duration::from_secs(10);
@@ -27,8 +28,8 @@ pub struct View {
     pub heads: Option<(Vec<Head>, Instant)>,
     /// What keeps this one from taking over, or from knowing whether it can.
     pub problems: Vec<String>,
-    /// How to ask the head that serves.
-    pub talk: Option<(Notice, Request)>,
+    /// How to ask the head that serves: the way there, its secret, and the latest proof.
+    pub talk: Option<(Route, String, Request)>,
     /// Since when it stands by.
     pub since: Timestamp,
     /// Whoever serves has shown a sign of life a moment ago.
@@ -186,7 +187,7 @@ impl View {
 
     /// Asks the head that serves.
     pub fn ask(&self, ask: Ask) -> Reply {
-        let Some((notice, request)) = &self.talk else {
+        let Some((route, secret, request)) = &self.talk else {
             return Err(Failure::refused("no head serves the pool at this moment")
                 .advise("'ringfence head list' shows when one does"));
         };
@@ -194,7 +195,7 @@ impl View {
             ask,
             ..request.clone()
         };
-        talk::ask(&notice.portals, &notice.secret, &request)
+        talk::ask(route, secret, &request)
     }
 }
 

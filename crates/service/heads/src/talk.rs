@@ -4,22 +4,19 @@
 //! that only somebody can make who has read the [notice](super::notice) on the devices. A request names the last sign of life
 //! that its sender has seen there, so that an old one is worth nothing.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use api::failure::Failure;
-use api::head_line::{LINE_MAX_BYTES, OPENING, VALID};
+use api::head_line::VALID;
 use api::model::Head;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::proof::Sender;
+use crate::route::Route;
 
-/// How long a portal may take to accept.
-const CONNECT: Duration = Duration::from_secs(3);
 /// How long an answer may take: a join changes volumes.
 const ANSWER: Duration = Duration::from_secs(60);
 
@@ -126,38 +123,18 @@ pub fn respond(
     seal(secret, &code, &reply).map(|(_, line)| line)
 }
 
-/// Asks the head that serves, at whichever of its portals answers first.
-pub fn ask(portals: &[SocketAddr], secret: &str, request: &Request) -> Reply {
-    let mut last = None;
-    for portal in portals {
-        match ask_at(portal, secret, request) {
-            Ok(reply) => return reply,
-            Err(error) => last = Some((portal, error)),
-        }
-    }
-    Err(match last {
-        Some((portal, error)) => Failure::new(
-            api::failure::FailureKind::Unreachable,
-            format!("the serving head does not answer at {portal}: {error}"),
-        )
-        .advise("heads reach each other at the addresses of 'serve --portal': check that no firewall blocks them"),
-        None => Failure::failed("the serving head has not published its address"),
-    })
-}
-
-fn ask_at(portal: &SocketAddr, secret: &str, request: &Request) -> std::io::Result<Reply> {
-    let nonsense = || std::io::Error::other("the answer is not from a head of this pool");
-    let (code, line) = seal(secret, "", request).ok_or_else(nonsense)?;
-    let mut stream = TcpStream::connect_timeout(portal, CONNECT)?;
+/// Asks the head that serves.
+pub fn ask(route: &Route, secret: &str, request: &Request) -> Reply {
+    let (code, line) =
+        seal(secret, "", request).ok_or_else(|| Failure::failed("the request cannot be signed"))?;
     // A proof that waits for longer has expired, and holds up the next one.
-    let is_proof = request.ask == Ask::Here;
-    stream.set_read_timeout(Some(if is_proof { VALID } else { ANSWER }))?;
-    stream.set_write_timeout(Some(CONNECT))?;
-    stream.write_all(&[OPENING, &line].concat())?;
-    let mut answer = Vec::new();
-    BufReader::new(stream.take(LINE_MAX_BYTES)).read_until(b'\n', &mut answer)?;
-    let (_, reply) = open(secret, &code, &answer).ok_or_else(nonsense)?;
-    Ok(reply)
+    let patience = if request.ask == Ask::Here {
+        VALID
+    } else {
+        ANSWER
+    };
+    let (_, reply) = route.ask(&line, patience, |answer| open(secret, &code, answer))?;
+    reply
 }
 
 #[cfg(test)]

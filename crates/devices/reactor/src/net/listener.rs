@@ -113,6 +113,16 @@ impl TcpListener {
 }
 
 impl Accepted {
+    /// Takes over a connection that was made by other means. It must be in blocking mode.
+    ///
+    /// # Errors
+    /// Those of getpeername(2).
+    pub fn from_std(stream: std::net::TcpStream) -> io::Result<Self> {
+        let peer_addr = stream.peer_addr()?;
+        let fd = stream.into();
+        Ok(Self { fd, peer_addr })
+    }
+
     /// The address of the other end.
     pub fn peer_addr(&self) -> SocketAddr {
         self.peer_addr

@@ -98,6 +98,66 @@ pub enum HeadEvent {
         /// Who chose.
         by: Operator,
     },
+    /// An operator created an invitation for a machine.
+    #[display("an invitation for a {role} was created, by {by}")]
+    MachineInvited {
+        /// What the machine becomes: `server` or `witness`.
+        role: String,
+        /// Who created it.
+        by: Operator,
+    },
+    /// A machine has joined the pool with an invitation.
+    #[display("{machine} has joined the pool as a {role}")]
+    MachineJoined {
+        /// The machine.
+        machine: String,
+        /// What it is: `server` or `witness`.
+        role: String,
+    },
+    /// An operator removed a server or a witness.
+    #[display("machine {machine} was removed, by {by}")]
+    MachineRemoved {
+        /// The machine.
+        machine: String,
+        /// Who removed it.
+        by: Operator,
+    },
+    /// A machine of the pool does not answer on any link.
+    #[display("machine {machine} is UNREACHABLE: {reason}")]
+    MachineUnreachable {
+        /// The machine.
+        machine: String,
+        /// The reason.
+        reason: String,
+    },
+    /// A machine that was unreachable answers again.
+    #[display("machine {machine} answers again")]
+    MachineBack {
+        /// The machine.
+        machine: String,
+    },
+    /// A machine does not answer on one of its links, but does on another.
+    #[display("the link {address} to {machine} is DOWN")]
+    LinkDown {
+        /// The machine.
+        machine: String,
+        /// The link.
+        address: String,
+    },
+    /// A link that was down works again.
+    #[display("the link {address} to {machine} works again")]
+    LinkUp {
+        /// The machine.
+        machine: String,
+        /// The link.
+        address: String,
+    },
+    /// A shutdown waits, because another server is copying data that only this one has.
+    #[display("the shutdown of {machine} waits until the other copies are current")]
+    ShutdownWaits {
+        /// This machine.
+        machine: String,
+    },
     /// An operator requested a switch to another head.
     #[display("head {head} is to serve, by {by}")]
     HeadSwitched {

@@ -44,6 +44,9 @@ pub struct Device {
     pub name: String,
     /// The path at which it was opened.
     pub path: PathBuf,
+    /// The machine that it is in, if the pool is made of the local disks of several. `path` is a path of that machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub head: Option<String>,
     /// UUID in its label.
     pub uuid: String,
     /// The state of the device.

@@ -10,6 +10,7 @@ mod head;
 mod job;
 mod keys;
 mod load;
+mod machine;
 mod pool;
 mod registrants;
 mod repair;
@@ -36,6 +37,7 @@ pub use keys::{
     ReservationType, registration_key,
 };
 pub use load::{DeviceLoad, InitiatorLoad, Load, Rate, VolumeLoad, Work};
+pub use machine::{Invitation, Link, Machine, MachineRole, Reachability};
 pub use pool::{MissingDevice, Pool, PoolRecovery, PoolState, Restore};
 pub use registrants::Registrants;
 pub use repair::{Repair, RepairMode, VolumeRepair, VolumeRepairState, repair_after};
@@ -100,6 +102,9 @@ pub struct Status {
     /// The heads that share the pool, sorted by name. Empty if the pool is not shared.
     #[serde(default)]
     pub heads: Vec<Head>,
+    /// The machines, if the pool is made of the local disks of several.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub machines: Vec<Machine>,
 }
 
 /// A certificate that the daemon knows, or refuses.

@@ -10,8 +10,8 @@ use crate::failure::Failure;
 use crate::health::Health;
 use crate::model::{
     AvailableDisk, CertificateInfo, Device, Domain, DomainMember, Fence, Grant, GrantInForce,
-    Grants, Head, Job, JobEnd, Keys, KeysRecovery, Load, Pool, PoolAddress, RaceVerdict, Restore,
-    Session, Status, Token, Verified, VerifiedAll, Volume, VolumeMap,
+    Grants, Head, Invitation, Job, JobEnd, Keys, KeysRecovery, Load, Machine, Pool, PoolAddress,
+    RaceVerdict, Restore, Session, Status, Token, Verified, VerifiedAll, Volume, VolumeMap,
 };
 
 /// The result of a command, which travels as one kind of [`Answer`].
@@ -99,6 +99,10 @@ answers! {
     Addresses(Vec<PoolAddress>),
     /// The heads that share the pool, by name.
     Heads(Vec<Head>),
+    /// The machines of the pool, by name.
+    Machines(Vec<Machine>),
+    /// An invitation for a machine.
+    Invitation(Invitation),
     /// One job.
     Job(Job),
     /// Several jobs.

@@ -5,6 +5,7 @@ mod grants;
 pub mod guests;
 mod heads;
 mod keys_room;
+mod machines;
 mod repair;
 
 use std::time::Duration;
@@ -12,8 +13,8 @@ use std::time::Duration;
 use api::events::Crash;
 use api::health::Level;
 use api::model::{
-    CertificateInfo, Device, DeviceStatus, Domain, Head, MemberState, Pool, QuorumState, Volume,
-    VolumeHealth,
+    CertificateInfo, Device, DeviceStatus, Domain, Head, Machine, MemberState, Pool, QuorumState,
+    Volume, VolumeHealth,
 };
 pub use heads::Sharing;
 use jiff::{SignedDuration, Timestamp};
@@ -54,6 +55,8 @@ pub struct Facts {
     pub domains: Vec<Domain>,
     /// The machines that share the pool.
     pub heads: Vec<Head>,
+    /// The machines, if the pool is made of local disks.
+    pub machines: Vec<Machine>,
     /// How the pool is set up for failover.
     pub sharing: Sharing,
     /// Certificates that the daemon knows.
@@ -135,6 +138,7 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
     found.extend(facts.keys_shortage.iter().map(keys_shortage));
     found.extend(repair::repair(facts.pool.as_ref(), now));
     found.extend(facts.domains.iter().flat_map(domain));
+    found.extend(machines::machines(&facts.machines));
     found.extend(heads::heads(&facts.heads));
     found.extend(heads::sharing(&facts.sharing));
     found.extend(facts.certificates.iter().filter_map(certificate));

@@ -1,6 +1,7 @@
 //! What a monitoring system reads: figures, health, space, fences and jobs, as Prometheus takes them.
 
 mod families;
+mod machines;
 mod repair;
 
 use std::collections::BTreeMap;
@@ -64,6 +65,7 @@ impl Collector for Metrics {
         self.alerts(&mut families)?;
         self.pool(&mut families)?;
         self.repair(&mut families)?;
+        self.machines(&mut families)?;
         self.volumes(&mut families)?;
         self.initiators(&mut families)?;
         self.devices(&mut families)

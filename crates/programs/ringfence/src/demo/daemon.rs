@@ -17,6 +17,7 @@ pub const TARGET_NAME: &str = "iqn.2026-11.dev.ringfence:demo";
 /// A daemon on the stage.
 pub struct Daemon<'a> {
     stage: &'a Stage,
+    name: &'a str,
     binary: PathBuf,
     portal: SocketAddr,
 }
@@ -24,6 +25,16 @@ pub struct Daemon<'a> {
 impl<'a> Daemon<'a> {
     /// Starts a daemon that listens on `portal`, with port 0 on any free one, and waits until it is ready.
     pub fn start(stage: &'a Stage, portal: SocketAddr) -> Result<Self, Failure> {
+        Self::start_with(stage, "state", portal, &[])
+    }
+
+    /// The same, with more `options`. `name` is that of its state directory.
+    pub fn start_with(
+        stage: &'a Stage,
+        name: &'a str,
+        portal: SocketAddr,
+        options: &[&str],
+    ) -> Result<Self, Failure> {
         // While the binary is rebuilt the path may be gone, its content is not.
         let binary = std::env::current_exe()
             .ok()
@@ -42,7 +53,8 @@ impl<'a> Daemon<'a> {
             .args(["--target-name", TARGET_NAME])
             .args(["--portal", &portal.to_string()])
             .arg("--state")
-            .arg(stage.path("state"))
+            .arg(stage.path(name))
+            .args(options)
             .env_remove("NOTIFY_SOCKET")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -52,10 +64,11 @@ impl<'a> Daemon<'a> {
         let child = command
             .spawn()
             .map_err(|error| Failure::failed(format!("the daemon cannot be started: {error}")))?;
-        let stdout = stage.adopt(child);
-        let portal = ready(stdout, stage)?;
+        let stdout = stage.adopt(name, child);
+        let portal = ready(stdout, stage)?.unwrap_or(portal);
         Ok(Self {
             stage,
+            name,
             binary,
             portal,
         })
@@ -70,7 +83,7 @@ impl<'a> Daemon<'a> {
     pub fn command(&self, arguments: &[&str]) -> Result<String, Failure> {
         let output = Command::new(&self.binary)
             .args(arguments)
-            .env("RINGFENCE_STATE", self.stage.path("state"))
+            .env("RINGFENCE_STATE", self.stage.path(self.name))
             .stdin(Stdio::null())
             .output()
             .map_err(|error| Failure::failed(format!("the command cannot be run: {error}")))?;
@@ -94,17 +107,17 @@ impl<'a> Daemon<'a> {
 
     /// `kill -9`.
     pub fn kill(self) -> Result<(), Failure> {
-        self.stage.kill_daemon()
+        self.stage.kill_daemon(self.name)
     }
 
     /// SIGTERM; the daemon must end well.
     pub fn stop(self) -> Result<(), Failure> {
-        self.stage.stop_daemon()
+        self.stage.stop_daemon(self.name)
     }
 }
 
-/// Reads the lines of a starting daemon until it is ready; gives its portal.
-fn ready(stdout: Option<ChildStdout>, stage: &Stage) -> Result<SocketAddr, Failure> {
+/// Reads the lines of a starting daemon until it is ready; gives its portal, unless it stands by.
+fn ready(stdout: Option<ChildStdout>, stage: &Stage) -> Result<Option<SocketAddr>, Failure> {
     let died = || {
         Failure::failed(format!(
             "the daemon did not start:\n{}",
@@ -120,7 +133,7 @@ fn ready(stdout: Option<ChildStdout>, stage: &Stage) -> Result<SocketAddr, Failu
             portal = address.parse().ok();
         }
         if value["ready"] == true {
-            return portal.ok_or_else(died);
+            return Ok(portal);
         }
     }
     Err(died())

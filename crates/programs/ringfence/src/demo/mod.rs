@@ -5,6 +5,7 @@
 //! again. Nothing is faked: a step that does not come out as told fails the demo.
 
 mod daemon;
+mod failover;
 mod narrator;
 mod stage;
 mod story;
@@ -13,22 +14,26 @@ mod vm;
 use std::time::Instant;
 
 use api::failure::Failure;
+use cli::demo::DemoArgs;
 use host::output::Output;
 use narrator::Narrator;
 use stage::Stage;
 
-/// Runs the demo, pausing between its chapters when `paced`.
-pub fn run(output: Output, paced: bool) -> Result<(), Failure> {
+/// Runs the demo.
+pub fn run(output: Output, options: &DemoArgs) -> Result<(), Failure> {
     if output.json {
-        return Err(Failure::usage("the demo is told in words, it has no JSON"));
+        return Err(Failure::usage("the demo has no JSON output"));
     }
     let begun = Instant::now();
-    let narrator = Narrator::new(paced);
+    let narrator = Narrator::new(!options.fast);
     let stage = Stage::new()?;
-    story::tell(&narrator, &stage)?;
+    match options.failover {
+        true => failover::tell(&narrator, &stage)?,
+        false => story::tell(&narrator, &stage)?,
+    }
     drop(stage);
     narrator.say(&format!(
-        "\nDone in {:.1} s; the daemon has ended and its files are removed.\nYour turn: ringfence --help, and docs/operators/README.md.",
+        "\nDone in {:.1} s; nothing is running any more, and all files are removed.\nYour turn: ringfence --help, and docs/operators/README.md.",
         begun.elapsed().as_secs_f32()
     ));
     Ok(())

@@ -1,6 +1,7 @@
-//! What the demo must not leave behind: a temporary directory and a daemon. Both go when the demo ends, fails, or
+//! What the demo must not leave behind: a temporary directory and daemons. They go when the demo ends, fails, or
 //! is interrupted.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Child, ChildStdout};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,12 +14,13 @@ use tempfile::TempDir;
 
 struct Props {
     directory: Option<TempDir>,
-    daemon: Option<Child>,
+    /// By name.
+    daemons: BTreeMap<String, Child>,
 }
 
 impl Props {
     fn clear(&mut self) {
-        if let Some(mut daemon) = self.daemon.take() {
+        for mut daemon in std::mem::take(&mut self.daemons).into_values() {
             // It may have ended by itself.
             let _ = daemon.kill();
             let _ = daemon.wait();
@@ -56,7 +58,7 @@ impl Stage {
         let path = directory.path().to_owned();
         let props = Arc::new(Mutex::new(Props {
             directory: Some(directory),
-            daemon: None,
+            daemons: BTreeMap::new(),
         }));
         let watched = Arc::clone(&props);
         std::thread::Builder::new()
@@ -79,15 +81,15 @@ impl Stage {
     }
 
     /// Takes charge of a daemon that was just spawned; gives its output.
-    pub fn adopt(&self, mut daemon: Child) -> Option<ChildStdout> {
+    pub fn adopt(&self, name: &str, mut daemon: Child) -> Option<ChildStdout> {
         let stdout = daemon.stdout.take();
-        lock(&self.props).daemon = Some(daemon);
+        lock(&self.props).daemons.insert(name.to_owned(), daemon);
         stdout
     }
 
     /// `kill -9` for the daemon.
-    pub fn kill_daemon(&self) -> Result<(), Failure> {
-        let mut daemon = self.release()?;
+    pub fn kill_daemon(&self, name: &str) -> Result<(), Failure> {
+        let mut daemon = self.release(name)?;
         daemon
             .kill()
             .and_then(|()| daemon.wait())
@@ -96,8 +98,8 @@ impl Stage {
     }
 
     /// SIGTERM for the daemon, which must then exit with 0.
-    pub fn stop_daemon(&self) -> Result<(), Failure> {
-        let mut daemon = self.release()?;
+    pub fn stop_daemon(&self, name: &str) -> Result<(), Failure> {
+        let mut daemon = self.release(name)?;
         let failed = |why: String| Failure::failed(format!("the daemon did not stop well: {why}"));
         kill_process(Pid::from_child(&daemon), Signal::TERM)
             .map_err(|error| failed(error.to_string()))?;
@@ -110,10 +112,10 @@ impl Stage {
     }
 
     /// Gives the daemon up. Should a signal end the demo now, the kernel ends the daemon (`--exit-with-parent`).
-    fn release(&self) -> Result<Child, Failure> {
+    fn release(&self, name: &str) -> Result<Child, Failure> {
         lock(&self.props)
-            .daemon
-            .take()
+            .daemons
+            .remove(name)
             .ok_or_else(|| Failure::failed("there is no daemon"))
     }
 }

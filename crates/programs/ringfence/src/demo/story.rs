@@ -245,7 +245,7 @@ fn show_trail(narrator: &Narrator, daemon: &Daemon<'_>) -> Result<(), Failure> {
 }
 
 /// What a crash must not change. The sequence of the copies is not: a single one is written again when it is opened.
-fn kept(keys: &serde_json::Value) -> serde_json::Value {
+pub fn kept(keys: &serde_json::Value) -> serde_json::Value {
     ["generation", "reservation", "registrations"]
         .into_iter()
         .map(|name| (name.to_owned(), keys[name].clone()))
@@ -295,13 +295,15 @@ fn after(narrator: &Narrator, daemon: &Daemon<'_>, vms: Vec<Vm>, lun: u16) -> Re
     Ok(())
 }
 
-fn run(narrator: &Narrator, daemon: &Daemon<'_>, arguments: &[&str]) -> Result<(), Failure> {
+/// Runs a command, and shows it.
+pub fn run(narrator: &Narrator, daemon: &Daemon<'_>, arguments: &[&str]) -> Result<(), Failure> {
     let printed = daemon.command(arguments)?;
     narrator.command(arguments, &printed);
     Ok(())
 }
 
-fn expect(wanted: Outcome, came: Outcome) -> Result<(), Failure> {
+/// Fails the demo unless the outcome is the wanted one.
+pub fn expect(wanted: Outcome, came: Outcome) -> Result<(), Failure> {
     if wanted == came {
         Ok(())
     } else {

@@ -38,6 +38,24 @@ fn it_ends_well_and_leaves_nothing_behind() {
 }
 
 #[test]
+fn the_failover_ends_well_and_leaves_nothing_behind() {
+    let directory = tempfile::tempdir().unwrap();
+    let output = demo(&directory)
+        .args(["--fast", "--failover"])
+        .output()
+        .unwrap();
+    let told = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(
+        output.status.code(),
+        Some(0),
+        "{told}\n{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    assert!(told.contains("still fenced"), "{told}");
+    assert!(is_empty(&directory) && !daemon_of(&directory));
+}
+
+#[test]
 fn interrupted_it_cleans_up() {
     let directory = tempfile::tempdir().unwrap();
     let mut child = demo(&directory).stdout(Stdio::piped()).spawn().unwrap();

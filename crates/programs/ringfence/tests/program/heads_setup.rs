@@ -146,7 +146,11 @@ fn ask_as(storage: &Daemon, features: Vec<String>, ask: Ask) -> Reply {
         },
         ask,
     };
-    talk::ask(&notice.portals, &notice.secret, &request)
+    talk::ask(
+        &heads::route::Route::Portals(notice.portals),
+        &notice.secret,
+        &request,
+    )
 }
 
 #[test]

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use api::events::Event;
 use api::failure::Failure;
-use disks::device_list::{DeviceList, Entry};
+use disks::device_list::{DeviceList, Entry, unwritten};
+use disks::disk::lent;
 use disks::new_file;
 use disks::new_file::Space;
 use fencing::Domain;
@@ -17,7 +18,7 @@ use volume_manager::pool::{ChangedVolumes, WITNESS_BYTES};
 use volume_manager::{DeviceInfo, DeviceSource};
 
 use super::{Operations, lock};
-use crate::explain::{explain, unwritten};
+use crate::explain::explain;
 use crate::witness;
 
 /// How often the speed of jobs is measured.
@@ -51,6 +52,11 @@ impl Wakeup {
     pub(crate) fn stop(&self) {
         lock(&self.state).stop = true;
         self.rung.notify_all();
+    }
+
+    /// Whether the daemon is stopping.
+    pub(super) fn has_stopped(&self) -> bool {
+        lock(&self.state).stop
     }
 
     /// Waits for the wakeup for at most `patience`; `None` when it is over, else whether it rang.
@@ -267,6 +273,8 @@ impl Operations {
         self.run(move || async move { pool.device_remove(&owned).await })?
             .map_err(|error| explain(&error))?;
         list.remove(path).map_err(|error| unwritten(&error))?;
+        let own = lent(path).filter(|it| self.links.me().is_some_and(|me| me.name == it.machine));
+        let path = own.as_ref().map_or(path, |own| &own.path);
         // Nothing but a file that this daemon made is ever deleted.
         if super::pool::is_witness(&self.state, path)
             && let Err(error) = std::fs::remove_file(path)

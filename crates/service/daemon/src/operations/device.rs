@@ -7,22 +7,21 @@ use std::time::Instant;
 
 use api::events::{Event, Operator};
 use api::failure::{DeviceLoss, Failure, FailureKind};
-use api::model::{AvailableDisk, Device, Job};
+use api::model::{Device, Job};
 use api::names::object_name;
 use api::protocol::Sink;
 use daemon_process::patience;
-use disks::available::Machine;
-use disks::device_list::{DeviceList, Entry};
-use disks::disk::{address, kept_form};
+use disks::device_list::{DeviceList, Entry, unwritten};
+use disks::disk::{address, kept_form, lent};
 use disks::new_file::Space;
-use disks::{new_file, place};
+use disks::place;
 use volume_manager::pool::jobs::{JobError, Loss};
 use volume_manager::{DeviceInfo, DeviceSource, PoolError};
 
 use super::chores::forget_gone;
 use super::{Operations, lock};
 use crate::audit::Audit;
-use crate::explain::{explain, unwritten};
+use crate::explain::explain;
 use crate::target_name;
 
 /// How a device joins the pool.
@@ -63,17 +62,9 @@ impl NewFile {
     }
 }
 
-/// The disks of the machine that nobody uses.
-pub(super) fn device_available() -> Result<Vec<AvailableDisk>, Failure> {
-    Machine::default().available().map_err(|error| {
-        Failure::failed(format!(
-            "the kernel's list of disks cannot be read: {error}"
-        ))
-    })
-}
-
 api::handles! { Operations (self, operator, sink):
-    DeviceAdd { name, path, size_bytes, preallocate, direct, force, secret_file } => {
+    DeviceAdd { name, path, size_bytes, preallocate, direct, force, secret_file, head } => {
+        let path = self.place_on(head.as_deref(), kept_form(path)?)?;
         let how = Joining {
             direct,
             force,
@@ -82,7 +73,10 @@ api::handles! { Operations (self, operator, sink):
         let new = NewFile::of(size_bytes, preallocate)?;
         self.device_add(&name, path, new, how, operator, sink)
     },
-    DeviceAvailable {} => device_available(),
+    DeviceAvailable { head } => {
+        let head = head.filter(|head| self.links.is_in_pool() || head != self.heads.name());
+        machines::files::available(&self.links, head.as_deref())
+    },
     DeviceList {} => self.device_list(),
     DeviceShow { name } => self.device_show(&name),
     DeviceRemove { name } => self.device_remove(&name, operator),
@@ -103,8 +97,7 @@ impl Operations {
         sink: &mut dyn Sink,
     ) -> Result<Device, Failure> {
         object_name(name).map_err(Failure::usage)?;
-        let path = kept_form(path)?;
-        if new.is_some() && address(&path)?.is_some() {
+        if new.is_some() && address(&path)?.is_some() && lent(&path).is_none() {
             return Err(Failure::usage(
                 "--size creates a file; the size of a network disk is set by its target",
             ));
@@ -125,7 +118,7 @@ impl Operations {
         place::check(&path)?;
         self.check_shared_device(&path, how.force)?;
         if let Some(new) = new {
-            new_file::create(&path, new.size_bytes, new.space)?;
+            machines::files::create(&self.links, &path, new.size_bytes, new.space)?;
         }
         let added = self.join(name, &path, how, sink);
         match added {
@@ -140,7 +133,7 @@ impl Operations {
             }
             Err(failure) => {
                 if new.is_some()
-                    && let Err(error) = std::fs::remove_file(&path)
+                    && let Err(error) = machines::files::delete(&self.links, &path)
                 {
                     tracing::warn!(path = %path.display(), %error, "the new file was left behind");
                 }
@@ -342,6 +335,11 @@ impl Operations {
         let mut list = lock(&self.devices);
         let info = self.device_info(name)?;
         let before = PathBuf::from(&info.path);
+        // A new path is one of the machine that the device is in.
+        let path = match (path, lent(&before)) {
+            (Some(path), Some(old)) => Some(self.place_on(Some(&old.machine), path)?),
+            (path, _) => path,
+        };
         let path = self.place_of(&mut list, &info, path)?;
         place::check(&path)?;
         if path != before {

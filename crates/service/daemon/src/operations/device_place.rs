@@ -5,11 +5,10 @@ use std::sync::Arc;
 
 use api::failure::Failure;
 use disks::device_list::known::{Known, KnownDevice};
-use disks::device_list::{DeviceList, Entry};
+use disks::device_list::{DeviceList, Entry, unwritten};
 use disks::find_disk;
 use disks::opener::Opener;
 use volume_manager::DeviceInfo;
-use disks::device_list::unwritten;
 
 use super::{Operations, lock};
 
@@ -28,7 +27,7 @@ impl Operations {
             let path = PathBuf::from(state.path);
             let before = list.known().and_then(|known| known.get(state.uuid));
             let was_left_out = before.is_none_or(|it| it.is_left_out);
- let (before, listed) = (
+            let (before, listed) = (
                 before.map(|it| it.direct),
                 list.get(&path).map(|it| it.direct),
             );
@@ -44,8 +43,12 @@ impl Operations {
                 direct: direct.unwrap_or_default(),
                 ..Entry::default()
             };
-            let is_left_out = was_left_out && !is_in_use && listed.is_none() && !self.heads.are_there();
-            known.devices.push(KnownDevice { is_left_out, ..KnownDevice::at(state.uuid, &entry) });
+            let is_left_out =
+                was_left_out && !is_in_use && listed.is_none() && !self.heads.are_there();
+            known.devices.push(KnownDevice {
+                is_left_out,
+                ..KnownDevice::at(state.uuid, &entry)
+            });
             // Its entry has gone with that of a missing disk whose name it has.
             if is_in_use && listed.is_none() && before.is_some() && entry.path.is_absolute() {
                 list.put(entry).map_err(|error| unwritten(&error))?;
@@ -63,8 +66,10 @@ impl Operations {
 
     /// Whether it may be worth opening a missing device.
     pub(super) fn is_back(&self, info: &DeviceInfo) -> bool {
-        if !self.is_named(info) { return false; }
- match self.locate(info, true) {
+        if !self.is_named(info) {
+            return false;
+        }
+        match self.locate(info, true) {
             Some(Ok(_)) => true,
             Some(Err(failure)) => {
                 self.opener.note(Path::new(&info.path), Some(&failure));

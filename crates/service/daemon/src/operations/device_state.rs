@@ -6,6 +6,7 @@ use api::model::{Device, DeviceStatus};
 use api::size::HumanSize;
 use block::{Below, Condition, Place, Room};
 use disks::device_list::Entry;
+use disks::disk::lent;
 use volume_manager::config::DeviceRole;
 use volume_manager::{DeviceClosed, DeviceInfo};
 
@@ -97,6 +98,14 @@ fn state(info: &DeviceInfo, condition: Option<&Condition>) -> (DeviceStatus, Opt
     if let Some(reason) = &info.failed {
         return (DeviceStatus::Failed, Some(reason.clone()));
     }
+    if !info.present
+        && let Some(address) = lent(Path::new(&info.path))
+    {
+        return (
+            DeviceStatus::Missing,
+            Some(format!("there is no connection to {}", address.machine)),
+        );
+    }
     if !info.present {
         return (
             DeviceStatus::Missing,
@@ -174,7 +183,8 @@ impl Operations {
             .iter()
             .find(|entry| entry.path == Path::new(&info.path));
         Device {
-            direct: entry.is_some_and(|entry| entry.direct),
+            direct: entry.is_some_and(|entry| entry.direct)
+                || lent(Path::new(&info.path)).is_some(),
             keys_of,
             ..self.with_cause(describe_briefly(info, condition))
         }
@@ -183,7 +193,17 @@ impl Operations {
     /// Gives a missing device the reason why it could not be opened, where there is more to say than that it is not there.
     pub(super) fn with_cause(&self, mut device: Device) -> Device {
         if device.state == DeviceStatus::Missing {
-            device.reason = self.opener.why_not_opened(&device.path).or(device.reason);
+            device.reason = {
+                let place = match device.head.clone() {
+                    Some(machine) => links::Address {
+                        machine,
+                        path: device.path.clone(),
+                    }
+                    .into(),
+                    None => device.path.clone(),
+                };
+                self.opener.why_not_opened(&place).or(device.reason)
+            };
         }
         device
     }
@@ -193,14 +213,16 @@ impl Operations {
 pub(super) fn describe_briefly(info: DeviceInfo, condition: Option<&Condition>) -> Device {
     let (state, reason) = state(&info, condition);
     let warnings = condition.map_or_else(Vec::new, |condition| warnings(&info, condition));
+    let lent = lent(Path::new(&info.path));
     Device {
+        head: lent.as_ref().map(|it| it.machine.clone()),
         direct: false,
         reason,
         warnings,
         role: info.role.into(),
         errors: info.errors,
         name: info.name,
-        path: PathBuf::from(info.path),
+        path: lent.map_or_else(|| PathBuf::from(info.path), |it| it.path),
         uuid: info.uuid.to_string(),
         state,
         size_bytes: info.size_bytes,

@@ -127,7 +127,8 @@ impl Operations {
                     }
                 }
                 let rests = known.refused.is_some_and(|when| when.elapsed() < REST);
-                if !info.present && info.failed.is_none() && !rests {
+                // Those of other machines are looked for more often, by a thread of their own.
+                if !info.present && info.failed.is_none() && !rests && !self.links.is_in_pool() {
                     back.push(info.clone());
                 }
             }

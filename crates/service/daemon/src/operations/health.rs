@@ -192,6 +192,7 @@ impl Operations {
             devices,
             domains: self.domain_list()?,
             heads: self.head_list()?,
+            machines: self.machine_list()?,
             sharing: self.sharing()?,
             certificates: self.certificates.list(),
             alerts: self.credentials.facts(),

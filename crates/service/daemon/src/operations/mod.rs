@@ -61,7 +61,9 @@ use disks::opener::Opener;
 pub(crate) use heads::Heads;
 pub(crate) use health::Watch;
 use iscsi_portal::Service;
+use links::Links;
 use logical_unit::Target;
+use machines::probe::Probes;
 use monitoring::alert::Alerts;
 use monitoring::job_endings::Endings;
 use monitoring::job_rates::Rates;
@@ -98,6 +100,10 @@ pub struct Operations {
     pub(super) devices: Mutex<DeviceList>,
     /// Opens them.
     pub(super) opener: Arc<Opener>,
+    /// The links to the other machines of a pool that is made of local disks.
+    pub(super) links: Arc<Links>,
+    /// What the checks of the links have found.
+    pub(super) probes: Arc<Probes>,
     /// Who is told of problems.
     pub(super) alerts: Arc<Alerts>,
     /// Tokens, webhooks and CHAP accounts.
@@ -141,6 +147,8 @@ pub(super) struct Turns {
     quorum: Mutex<()>,
     /// One restore at a time: the pool holds the space of one plan.
     restore: Mutex<()>,
+    /// Machines are invited, admitted and removed one at a time.
+    machines: Mutex<()>,
 }
 
 /// What is kept in mind between operations; a start begins without it.
@@ -268,6 +276,7 @@ impl Operations {
             writes: self.status_writes(),
             health: Some(health),
             heads: self.head_list()?,
+            machines: self.machine_list()?,
         })
     }
 }

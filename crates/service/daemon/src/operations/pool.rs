@@ -177,7 +177,7 @@ impl Operations {
     ) -> Result<(), Failure> {
         for (entry, _) in opened.iter().chain(witnesses) {
             list.put(entry.clone())
-                .map_err(|error| crate::explain::unwritten(&error))?;
+                .map_err(|error| disks::device_list::unwritten(&error))?;
         }
         let mut result = self.open_pool(opened.iter().chain(witnesses));
         if result.is_err() && !witnesses.is_empty() {
@@ -198,7 +198,7 @@ impl Operations {
             } else {
                 list.remove(path)
             };
-            noted.map_err(|error| crate::explain::unwritten(&error))?;
+            noted.map_err(|error| disks::device_list::unwritten(&error))?;
         }
         result
     }
@@ -279,7 +279,7 @@ impl Operations {
         }
         let entries = list.entries().to_vec();
         list.clear()
-            .map_err(|error| crate::explain::unwritten(&error))?;
+            .map_err(|error| disks::device_list::unwritten(&error))?;
         self.audit.log().record(Event::PoolExported {
             pool: uuid,
             forced: !users.is_empty(),

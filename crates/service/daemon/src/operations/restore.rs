@@ -57,6 +57,10 @@ impl Operations {
         let _alone = lock(&self.turns.restore);
         let backup = &without_removed_devices(backup);
         let target_name = fields::check(backup)?;
+        if self.links.is_in_pool() {
+            return Err(Failure::refused("a backup cannot be restored onto several servers")
+                .advise("restore it on a single server, let the others join, and run 'ringfence pool protect'"));
+        }
         self.check_nothing_is_there()?;
         self.check_devices(backup)?;
         fields::check_options(backup)?;

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use api::events::Operator;
 use api::failure::Failure;
 use api::model::Volume;
+use standby::counters;
 use uuid::Uuid;
 use volume_manager::counter::{Counters, ROLLED_BACK};
 
 use super::{Operations, lock};
-use crate::counters;
 use crate::explain::explain;
 
 /// How long a device that could not be brought online is left alone.

@@ -94,7 +94,12 @@ impl Operations {
             .advise("log them out first ('ringfence session list'), or choose another LUN"));
         }
         let (name, registrants) = (wanted.name.clone(), wanted.registrants);
-        let request = new_volume(wanted, luns_held)?;
+        let is_default = wanted.shape.mirrors.is_none();
+        let mut request = new_volume(wanted, luns_held)?;
+        if is_default {
+            let (pool, on) = (Arc::clone(&self.pool), request.on.clone());
+            request.mirrors = self.run(move || async move { pool.default_mirrors(&on).await })?;
+        }
         let mut grants = request.grants.clone();
         grants.extend(request.prefix_grants.clone());
         let _changing = self.change_volumes([&name])?;

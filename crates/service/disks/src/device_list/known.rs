@@ -44,7 +44,8 @@ impl KnownDevice {
         Self {
             uuid,
             path: entry.path.clone(),
-            direct: entry.direct, is_left_out: false,
+            direct: entry.direct,
+            is_left_out: false,
         }
     }
 }

@@ -12,6 +12,8 @@ pub enum Address {
     Iscsi(iscsi_disk::Address),
     /// An image of a Ceph cluster.
     Rbd(rbd_disk::Address),
+    /// A local disk of one of the pool's machines.
+    Lent(links::Address),
 }
 
 impl Address {
@@ -26,6 +28,7 @@ impl fmt::Display for Address {
         match self {
             Address::Iscsi(address) => address.fmt(f),
             Address::Rbd(address) => address.fmt(f),
+            Address::Lent(address) => address.fmt(f),
         }
     }
 }
@@ -43,6 +46,10 @@ pub fn address(path: &Path) -> Result<Option<Address>, Failure> {
             .map_err(|error: iscsi_disk::AddressError| wrong(&error))?;
         return Ok(Some(Address::Iscsi(address)));
     }
+    if links::Address::is_meant(&text) {
+        let address = text.parse().map_err(|error: &str| wrong(&error))?;
+        return Ok(Some(Address::Lent(address)));
+    }
     if rbd_disk::Address::is_meant(&text) {
         let address = text
             .parse()
@@ -50,4 +57,9 @@ pub fn address(path: &Path) -> Result<Option<Address>, Failure> {
         return Ok(Some(Address::Rbd(address)));
     }
     Ok(None)
+}
+
+/// The machine and its own path, if `path` is the address of a local disk of one of the pool's machines.
+pub fn lent(path: &Path) -> Option<links::Address> {
+    path.to_str()?.parse().ok()
 }

@@ -115,10 +115,19 @@ fn a_disk_that_an_import_left_out_is_not_found_by_its_label() {
     lab.disk("sdb", (POOL, 1), &[]).disk("sdc", (POOL, 2), &[]);
     let entries = [lab.entry("sdb")];
     for (is_left_out, opened) in [(true, 1), (false, 2)] {
-        let other = KnownDevice { is_left_out, ..KnownDevice::at(Uuid::from_u128(2), &lab.entry("sdc")) };
+        let other = KnownDevice {
+            is_left_out,
+            ..KnownDevice::at(Uuid::from_u128(2), &lab.entry("sdc"))
+        };
         let devices = vec![KnownDevice::at(Uuid::from_u128(1), &entries[0]), other];
-        let known = Known { pool: Uuid::from_u128(POOL), devices };
-        assert_eq!(lab.disks().relocate(&entries, Some(known)).1.entries.len(), opened);
+        let known = Known {
+            pool: Uuid::from_u128(POOL),
+            devices,
+        };
+        assert_eq!(
+            lab.disks().relocate(&entries, Some(known)).1.entries.len(),
+            opened
+        );
     }
 }
 

@@ -27,6 +27,9 @@ commands! { $
         /// The absolute path, on the daemon's machine, of the file with the secret for a network disk.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         secret_file: Option<PathBuf>,
+        /// The server that the disk is in. The default is the one that receives the command.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        head: Option<String>,
     } -> model::Device,
     route: POST "/devices", role: Operate, runs_on: Serving, rules: {
         fn only_local(&self) -> Option<&'static str> {
@@ -44,8 +47,12 @@ commands! { $
         }
     };
 
-    /// Lists the unused disks of the machine.
-    DeviceAvailable {} -> Vec<model::AvailableDisk>,
+    /// Lists the unused disks of a machine.
+    DeviceAvailable {
+        /// The server. The default is the one that receives the command.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        head: Option<String>,
+    } -> Vec<model::AvailableDisk>,
     route: GET "/disks", role: Read, runs_on: Serving;
 
     /// Lists the devices.

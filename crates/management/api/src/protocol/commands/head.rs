@@ -19,6 +19,38 @@ commands! { $
     } -> Vec<model::Head>,
     role: Local("heads and addresses can be configured"), runs_on: AnyHead;
 
+    /// Creates an invitation with which one other machine can join the pool with its local disks.
+    HeadInvite {
+        /// The machine becomes a witness.
+        #[serde(default)]
+        witness: bool,
+        /// How long the invitation is valid, in seconds: at most one day.
+        valid_seconds: u64,
+        /// Do not encrypt the data between the machines. This can be chosen only for the first invitation.
+        #[serde(default)]
+        unencrypted: bool,
+    } -> model::Invitation,
+    role: Local("machines can be invited"), runs_on: Serving;
+
+    /// Joins the pool of the machine that created an invitation. The daemon must have no pool. The reply lists the machines.
+    PoolAccept {
+        /// The invitation.
+        invitation: String,
+    } -> Vec<model::Machine>,
+    role: Local("heads and addresses can be configured"), runs_on: Serving;
+
+    /// Lists the machines of a pool that is made of local disks, by name.
+    MachineList {} -> Vec<model::Machine>,
+    route: GET "/machines", role: Read, runs_on: Serving;
+
+    /// Gives each volume that is on one server a copy on another. The reply lists the jobs, which continue in the background.
+    PoolProtect {
+        /// The rate limit of each job in bytes per second.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        rate_bytes_per_second: Option<u64>,
+    } -> Vec<model::Job>,
+    route: POST "/pool/protect", role: Operate, runs_on: Serving;
+
     /// Stops sharing the pool.
     PoolLeave {} -> (),
     role: Local("heads and addresses can be configured"), runs_on: AnyHead;
@@ -71,7 +103,7 @@ commands! { $
     } -> Vec<model::Head>,
     route: POST "/heads/{head}/switch", role: Operate, runs_on: AnyHead;
 
-    /// Removes a head that is permanently gone.
+    /// Removes a head that is permanently gone, or a server or witness of a pool that is made of local disks.
     HeadRemove {
         /// Its name.
         head: String,

@@ -15,7 +15,7 @@ const FOLLOWING: Duration = Duration::from_secs(3);
 pub struct Sharing {
     /// How many heads it has; 0 if it is not shared.
     pub heads: usize,
-    /// How many devices.
+    /// How many devices that all heads reach directly; 0 if the pool is made of local disks.
     pub devices: usize,
     /// How many pool addresses.
     pub addresses: usize,

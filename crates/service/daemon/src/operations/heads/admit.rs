@@ -93,7 +93,7 @@ impl Operations {
         path: &Path,
         force: bool,
     ) -> Result<(), Failure> {
-        if force || !self.heads.are_there() || !is_local_file(path) {
+        if force || !self.heads.are_there() || self.links.is_in_pool() || !is_local_file(path) {
             return Ok(());
         }
         Err(Failure::refused(format!(

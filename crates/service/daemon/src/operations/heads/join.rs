@@ -9,16 +9,17 @@ use api::failure::Failure;
 use api::model::Head;
 use block::BlockDevice;
 use daemon_process::signals::Order;
-use disks::device_list::Entry;
+use disks::device_list::{Entry, unwritten};
 use disks::disk::{Address, Disk, address, kept_form};
 use heads::proof::{Sender, own_features};
+use heads::route::Route;
 use heads::talk::{Ask, Request};
 use heads::{Notice, addresses, talk};
 use uuid::Uuid;
 use volume_manager::{VolumeSettings, standby};
 
 use super::{Operations, lock};
-use crate::explain::{explain, unwritten};
+use crate::explain::explain;
 use crate::witness;
 
 /// Longer than a head that serves leaves its mark alone.
@@ -134,7 +135,7 @@ impl Operations {
             ))
             .advise("upgrade it first")),
             Some(notice) => talk::ask(
-                &notice.portals,
+                &Route::Portals(notice.portals.clone()),
                 &notice.secret,
                 &Request {
                     pool,
@@ -173,6 +174,9 @@ impl Operations {
     pub(in crate::operations) fn pool_leave(&self) -> Result<(), Failure> {
         if !self.heads.are_there() {
             return Err(Failure::refused("the pool is not shared with another head"));
+        }
+        if self.links.is_in_pool() {
+            return self.become_single();
         }
         let key = self.heads.key();
         let known = self.known_heads();
@@ -225,11 +229,17 @@ impl Operations {
         }
         self.opener.shared_pool().set(true);
         lock(&self.heads.membership).set(Some(uuid))?;
+        self.make_durable_for(&with.name)?;
+        self.bypass_the_cache()
+    }
+
+    /// Makes the writes of all volumes durable, because `head` joins.
+    pub(super) fn make_durable_for(&self, head: &str) -> Result<(), Failure> {
         let settings = VolumeSettings {
             writes: Some(volume_manager::Writes::Durable),
         };
         let operator = Operator::Head {
-            head: with.name.clone(),
+            head: head.to_owned(),
         };
         for volume in self.pool.volumes() {
             let record = volume.record();
@@ -237,7 +247,7 @@ impl Operations {
                 self.volume_set(&record.name, settings, None, &operator)?;
             }
         }
-        self.bypass_the_cache()
+        Ok(())
     }
 
     /// The page cache is lost with this machine, so the next start opens all disks without it. Returns true if a disk uses it

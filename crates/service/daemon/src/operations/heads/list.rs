@@ -87,7 +87,11 @@ impl Operations {
         }
         Ok(Sharing {
             heads: self.known_heads().len(),
-            devices: self.device_states()?.len(),
+            devices: if self.links.is_in_pool() {
+                0
+            } else {
+                self.device_states()?.len()
+            },
             addresses: self.address_list().len(),
             unreachable: Vec::new(),
         })

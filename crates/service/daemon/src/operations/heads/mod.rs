@@ -2,9 +2,12 @@
 
 mod admit;
 mod carrier;
+mod invite;
 mod join;
 mod list;
+mod machines;
 mod remove;
+mod remove_machine;
 mod requests;
 mod switch;
 
@@ -18,19 +21,18 @@ use api::events::{Event, HeadEvent};
 use api::failure::Failure;
 use api::model::Writes;
 use daemon_process::signals::Order;
-use disks::device_list::Entry;
+use disks::device_list::{Entry, unwritten};
 use fencing::Method;
 use heads::addresses::Addresses;
 use heads::notice::{KnownHead, NoticeDevice};
 use heads::options::Digests;
 use heads::proof::{Initiator, Sender, own_features};
+use heads::record::Record;
 use heads::{Membership, Notice, Options, addresses};
 use host::random_bytes::{hexadecimal, random_bytes};
 use volume_manager::pool::DeviceState;
 
 use super::{Operations, lock};
-use crate::explain::unwritten;
-use crate::heads_record::Record;
 use crate::listen::Listening;
 
 /// A head that has not been heard of for so long is silent; each reports every second.
@@ -106,6 +108,11 @@ impl Heads {
             detours: Mutex::default(),
             heard: Mutex::default(),
         })
+    }
+
+    /// The name of this head.
+    pub(super) fn name(&self) -> &str {
+        &self.name
     }
 
     /// Whether other heads may serve the pool.

@@ -31,6 +31,9 @@ impl Operations {
         operator: &Operator,
     ) -> Result<Vec<Head>, Failure> {
         self.still_serves()?;
+        if self.links.is_in_pool() {
+            return self.machine_remove(name, operator);
+        }
         let head = self
             .known_heads()
             .into_iter()
@@ -54,10 +57,21 @@ impl Operations {
                 ))
             })?;
         }
+        self.forget_head(head.key)?;
+        self.audit.log().record(Event::Head(HeadEvent::HeadRemoved {
+            head: head.name,
+            declared_dead: dead,
+            by: operator.clone(),
+        }));
+        self.head_list()
+    }
+
+    /// Removes a head from the record, and changes the secret that it knew.
+    pub(super) fn forget_head(&self, key: u64) -> Result<(), Failure> {
         let secret = fresh_secret()?;
         self.change_record(|record| {
-            record.heads.retain(|other| other.key != head.key);
-            record.removed.push(head.key);
+            record.heads.retain(|other| other.key != key);
+            record.removed.push(key);
             let surplus = record.removed.len().saturating_sub(REMEMBERED);
             record.removed.drain(..surplus);
         })?;
@@ -65,13 +79,7 @@ impl Operations {
         // The digests in the reports of the others were made with the old secret. They report again within a second.
         lock(&self.heads.heard).clear();
         *lock(&self.heads.since) = Instant::now();
-        self.tell_heads()?;
-        self.audit.log().record(Event::Head(HeadEvent::HeadRemoved {
-            head: head.name,
-            declared_dead: dead,
-            by: operator.clone(),
-        }));
-        self.head_list()
+        self.tell_heads()
     }
 
     /// Waits until a head reports again, or has been silent for as long as a proof is valid.

@@ -39,6 +39,10 @@ impl Operations {
             lock(&self.heads.heard).insert(from.name.clone(), heard);
         };
         match request.ask {
+            Ask::Join | Ask::Leave if self.links.is_in_pool() => {
+                return Err(Failure::refused("the pool is made of the local disks of its machines")
+                    .advise("a machine joins with 'ringfence head invite', and leaves with 'ringfence head remove'"));
+            }
             Ask::Join => {
                 let taken = |other: &KnownHead| other.name == head.name && other.key != head.key;
                 let is_mine = head.name == self.heads.name;

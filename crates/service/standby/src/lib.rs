@@ -4,45 +4,48 @@
 //! head that serves that it could take over. What follows from what it reads is decided by [`Watch`]. What takes long (a target
 //! that does not answer) is done by threads beside it.
 
-mod counters;
+pub mod counters;
 mod members;
+mod remembered;
 mod speak;
 mod take_over;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use api::failure::Failure;
 use api::head_line::VALID;
-use block::BlockDevice;
 use block::join::{boxed, join_all};
+use block::{BlockDevice, Disconnected};
 use daemon_process::signals::{Inbox, Order};
 use disks::device_list::Entry;
 use disks::disk::Disk;
 use disks::on_reactor::on_reactor;
+use disks::opener::Opener;
 use event_log::writer::EventLog;
 use heads::fences::Fences;
 use heads::notice::KnownHead;
 use heads::proof::Initiator;
+use heads::route::Route;
 use heads::standby_view::View;
 use heads::trials::Trials;
 use heads::{Notice, Options};
 use jiff::Timestamp;
+use links::Links;
 pub use members::PoolOpener;
 use members::{Away, Member, Reading};
 use monitoring::alert::Alerts;
 use parking_lot::Mutex;
+use reactor::Handle;
 use speak::Conversation;
 use uuid::Uuid;
 use volume_manager::lease::LEASE;
 use volume_manager::mark::Mark;
 use volume_manager::standby::{self, PROMPT, STILL, Watch};
 use volume_manager::{Pool, Server};
-
-use super::machine::{Machine, PoolFiles};
 
 /// Between two looks at the devices.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -57,8 +60,38 @@ pub enum Turn {
     Ends(Order),
 }
 
+/// The daemon that stands by.
+pub struct Daemon<'a> {
+    /// Its state directory.
+    pub state: &'a Path,
+    /// Its name among the heads.
+    pub name: &'a str,
+    /// What it takes devices with.
+    pub key: u64,
+    /// The options that heads compare.
+    pub options: &'a Options,
+    /// Who the marks on the devices say that it is.
+    pub server: &'a Server,
+    /// Who it is to iSCSI targets.
+    pub initiator: Initiator,
+    /// Where it would listen, beside the addresses of the pool.
+    pub portals: Vec<SocketAddr>,
+    /// Opens devices.
+    pub opener: &'a Arc<Opener>,
+    /// Its links to other machines.
+    pub links: &'a Arc<Links>,
+    /// The reactor that reads the devices.
+    pub control: &'a Handle,
+    /// Its tokens, webhooks and CHAP accounts.
+    pub credentials: &'a Arc<credentials::Credentials>,
+    /// Its event log.
+    pub log: &'a EventLog,
+}
+
 /// A head that stands by.
 pub struct Standby {
+    state: PathBuf,
+    links: Arc<Links>,
     name: String,
     options: Options,
     key: u64,
@@ -75,7 +108,7 @@ pub struct Standby {
     members: Vec<Member>,
     away: BTreeMap<PathBuf, Away>,
     watch: Watch,
-    remembered: counters::Remembered,
+    remembered: remembered::Remembered,
     notice: Option<Notice>,
     /// Of which opening and number the notice is.
     notice_of: (u64, u64),
@@ -95,44 +128,40 @@ pub struct Standby {
 }
 
 impl Standby {
-    /// For the pool `pool`, which lives on the devices of `files`.
-    pub fn new(machine: &Machine, files: &PoolFiles, pool: Uuid) -> Self {
+    /// For the pool `pool`, which lives on `devices`.
+    pub fn new(machine: Daemon<'_>, devices: &[Entry], pool: Uuid) -> Self {
         // What is wrong with the pool is told by the head that serves it from now on.
-        machine.alerts.forget();
+        machine.credentials.alerts.forget();
         let away = |entry: &Entry| (entry.path.clone(), Away::new(entry.clone()));
         Self {
             view: Arc::new(Mutex::new(View {
-                name: machine.name.clone(),
+                name: machine.name.to_owned(),
                 since: Timestamp::now(),
                 unserved_since: Some((Instant::now(), Timestamp::now())),
                 ..View::default()
             })),
-            name: machine.name.clone(),
+            name: machine.name.to_owned(),
+            state: machine.state.to_owned(),
+            links: Arc::clone(machine.links),
             options: machine.options.clone(),
-            key: files.membership.key,
-            watch: Watch::new(machine.server.clone(), files.membership.key),
-            remembered: counters::Remembered::new(machine.state),
+            key: machine.key,
+            watch: Watch::new(machine.server.clone(), machine.key),
+            remembered: remembered::Remembered::new(machine.state),
             server: machine.server.clone(),
-            initiator: machine.initiator(),
-            portals: machine
-                .args
-                .portals
-                .iter()
-                .copied()
-                .chain(machine.args.api)
-                .collect(),
+            initiator: machine.initiator,
+            portals: machine.portals,
             devices: PoolOpener {
-                opener: Arc::clone(&machine.opener),
-                control: machine.control().clone(),
+                opener: Arc::clone(machine.opener),
+                control: machine.control.clone(),
                 pool,
             },
-            alerts: Arc::clone(&machine.alerts),
-            credentials: Arc::clone(&machine.credentials),
+            alerts: Arc::clone(&machine.credentials.alerts),
+            credentials: Arc::clone(machine.credentials),
             // Soon after its start a head has not looked at everything yet.
             told: Instant::now(),
             started: Instant::now(),
             members: Vec::new(),
-            away: files.devices.entries().iter().map(away).collect(),
+            away: devices.iter().map(away).collect(),
             notice: None,
             notice_of: (0, 0),
             last_mark: None,
@@ -162,7 +191,10 @@ impl Standby {
             let began = Instant::now();
             self.open_devices();
             self.look()?;
-            self.credentials.see(self.notice.as_ref());
+            self.count_voters()?;
+            if let Some(notice) = &self.notice {
+                self.credentials.see(notice, Route::to(notice, &self.links));
+            }
             self.try_fences();
             self.speak()?;
             self.show();
@@ -212,6 +244,9 @@ impl Standby {
                             Reading::Failed("it belongs to another pool now".to_owned())
                         }
                         Ok(Ok(mark)) => Reading::Mark(mark),
+                        Ok(Err(error)) if Disconnected::is_cause_of(&error) => {
+                            Reading::Disconnected(error.to_string())
+                        }
                         Ok(Err(error)) => Reading::Failed(error.to_string()),
                         Err(_) => Reading::Late,
                     };
@@ -241,7 +276,9 @@ impl Standby {
             member.note(&reading);
             match reading {
                 Reading::Mark(mark) => self.watch.note(member.uuid, begun, ended, mark),
-                Reading::Failed(_) | Reading::Late => self.watch.silent(member.uuid),
+                Reading::Failed(_) | Reading::Disconnected(_) | Reading::Late => {
+                    self.watch.silent(member.uuid)
+                }
             }
         }
         if let Some(mark) = self.watch.last() {
@@ -274,10 +311,29 @@ impl Standby {
         Ok(())
     }
 
+    /// In a pool of machines only the voters count for a takeover. The configuration says which devices they are.
+    fn count_voters(&mut self) -> Result<(), Failure> {
+        if !self.links.is_in_pool() {
+            return Ok(());
+        }
+        let mut voters = BTreeSet::new();
+        if self.watch.is_any_free(reactor::now()) {
+            let answering = self.members.iter().filter(|member| member.is_answering);
+            let disks = answering.map(|member| (member.label.clone(), Arc::clone(&member.disk)));
+            let (pool, disks) = (self.devices.pool, disks.collect());
+            voters = on_reactor(&self.devices.control, move || {
+                standby::voters(pool, disks, reactor::clock())
+            })?;
+        }
+        self.watch.has_voters(voters);
+        Ok(())
+    }
+
     /// Whether an operator has removed this head from the pool.
     fn is_removed(&self) -> bool {
         let notice = self.notice.as_ref();
         notice.is_some_and(|notice| notice.removed.contains(&self.key))
+            || self.links.is_in_pool() && self.links.me().is_none()
     }
 
     /// Whether it has seen the mark of a serving head change lately.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use api::failure::Failure;
 use block::BlockDevice;
-use disks::device_list::{DeviceList, Entry};
+use disks::device_list::{DeviceList, Entry, unwritten};
 use disks::disk::{Address, Disk, address, kept_form};
 use disks::find_disk;
 use disks::on_reactor::on_reactor;
@@ -15,49 +15,55 @@ use disks::opener::Opener;
 use heads::{Notice, addresses};
 use reactor::Handle;
 use uuid::Uuid;
-use volume_manager::label::LabelError;
+use volume_manager::label::{Label, LabelError};
 use volume_manager::mark::Mark;
 use volume_manager::standby::{self, PROMPT, STILL};
 
-use super::Standby;
-use crate::explain::unwritten;
+use crate::Standby;
 
 /// Between two attempts to open a device.
 const OPEN_EVERY: Duration = Duration::from_secs(2);
+/// The same in a pool of machines, where a device returns as soon as its machine does.
+const OPEN_LENT_EVERY: Duration = Duration::from_millis(250);
 /// A device that has answered only with errors for this long is closed and opened again.
 const REOPEN_AFTER: Duration = Duration::from_secs(5);
 
 /// What a device answered when its mark was read.
-pub(super) enum Reading {
+pub(crate) enum Reading {
     /// The mark, if it has one.
     Mark(Option<Mark>),
     /// An error.
     Failed(String),
+    /// Its machine does not answer.
+    Disconnected(String),
     /// Nothing in time.
     Late,
 }
 
 /// A device that is open for reading.
-pub(super) struct Member {
-    pub(super) uuid: Uuid,
-    pub(super) entry: Entry,
-    pub(super) disk: Arc<Disk>,
+pub(crate) struct Member {
+    pub(crate) uuid: Uuid,
+    pub(crate) label: Label,
+    pub(crate) entry: Entry,
+    pub(crate) disk: Arc<Disk>,
     /// The latest reading succeeded.
-    pub(super) is_answering: bool,
+    pub(crate) is_answering: bool,
     /// Its target says that this machine may only read it.
-    pub(super) is_write_protected: bool,
+    pub(crate) is_write_protected: bool,
     /// Why this machine cannot take it with a reservation, if it cannot.
-    pub(super) without_reservations: Option<String>,
+    pub(crate) without_reservations: Option<String>,
     /// The latest mark that was read, and when.
     read: Option<(Option<Mark>, Instant)>,
     /// When the mark was last seen to change.
     moved: Option<Instant>,
     /// Since when it answers with errors, and the latest one.
     failing: Option<(Instant, String)>,
+    /// Its handle is of no more use.
+    is_disconnected: bool,
 }
 
 impl Member {
-    pub(super) fn note(&mut self, reading: &Reading) {
+    pub(crate) fn note(&mut self, reading: &Reading) {
         let now = Instant::now();
         self.is_answering = matches!(reading, Reading::Mark(_));
         match reading {
@@ -68,7 +74,8 @@ impl Member {
                 self.read = Some((mark.clone(), now));
                 self.failing = None;
             }
-            Reading::Failed(error) => {
+            Reading::Failed(error) | Reading::Disconnected(error) => {
+                self.is_disconnected = matches!(reading, Reading::Disconnected(_));
                 let since = self.failing.as_ref().map_or(now, |(since, _)| *since);
                 self.failing = Some((since, error.clone()));
             }
@@ -77,12 +84,12 @@ impl Member {
     }
 
     /// Whether its mark has changed lately.
-    pub(super) fn has_heartbeat(&self) -> bool {
+    pub(crate) fn has_heartbeat(&self) -> bool {
         self.moved.is_some_and(|moved| moved.elapsed() < STILL)
     }
 
     /// Why a takeover could not use it.
-    pub(super) fn problem(&self) -> Option<String> {
+    pub(crate) fn problem(&self) -> Option<String> {
         let has_answered = self
             .read
             .as_ref()
@@ -99,16 +106,16 @@ impl Member {
 type Opening = JoinHandle<Result<Member, Failure>>;
 
 /// A device that is not open.
-pub(super) struct Away {
+pub(crate) struct Away {
     entry: Entry,
     tried: Option<Instant>,
     opening: Option<Opening>,
-    pub(super) why: String,
+    pub(crate) why: String,
 }
 
 impl Away {
     /// One that is to be opened.
-    pub(super) fn new(entry: Entry) -> Self {
+    pub(crate) fn new(entry: Entry) -> Self {
         Self {
             entry,
             tried: None,
@@ -121,9 +128,9 @@ impl Away {
 /// Opens the devices of one pool for reading.
 #[derive(Clone)]
 pub struct PoolOpener {
-    pub(super) opener: Arc<Opener>,
-    pub(super) control: Handle,
-    pub(super) pool: Uuid,
+    pub(crate) opener: Arc<Opener>,
+    pub(crate) control: Handle,
+    pub(crate) pool: Uuid,
 }
 
 impl PoolOpener {
@@ -146,6 +153,8 @@ impl PoolOpener {
         match label {
             Ok(label) if label.pool == self.pool => Ok(Member {
                 uuid: label.device,
+                label,
+                is_disconnected: false,
                 entry: entry.clone(),
                 disk,
                 is_answering: false,
@@ -200,7 +209,7 @@ impl PoolOpener {
 
 impl Standby {
     /// Opens what is not open, without waiting for it.
-    pub(super) fn open_devices(&mut self) {
+    pub(crate) fn open_devices(&mut self) {
         self.close_failing();
         let is_wanted = self.lacks();
         let mut opened = Vec::new();
@@ -215,7 +224,12 @@ impl Standby {
                     Err(_) => away.why = "opening it did not finish".to_owned(),
                 }
             }
-            let rests = away.tried.is_some_and(|tried| tried.elapsed() < OPEN_EVERY);
+            let pause = if self.links.is_in_pool() {
+                OPEN_LENT_EVERY
+            } else {
+                OPEN_EVERY
+            };
+            let rests = away.tried.is_some_and(|tried| tried.elapsed() < pause);
             if away.opening.is_none() && !rests {
                 away.tried = Some(Instant::now());
                 let (devices, entry) = (self.devices.clone(), away.entry.clone());
@@ -252,7 +266,7 @@ impl Standby {
     fn close_failing(&mut self) {
         for member in std::mem::take(&mut self.members) {
             match member.failing {
-                Some((since, why)) if since.elapsed() >= REOPEN_AFTER => {
+                Some((since, why)) if member.is_disconnected || since.elapsed() >= REOPEN_AFTER => {
                     member.disk.close();
                     self.watch.silent(member.uuid);
                     let path = member.entry.path.clone();
@@ -265,7 +279,7 @@ impl Standby {
     }
 
     /// Follows a new notice: looks for new devices where the serving head has them, and forgets those that have left.
-    pub(super) fn follow(&mut self, notice: &Notice) {
+    pub(crate) fn follow(&mut self, notice: &Notice) {
         for device in &notice.devices {
             let is_open = self.members.iter().any(|member| member.uuid == device.uuid);
             if !is_open && !self.away.contains_key(&device.path) {
@@ -305,6 +319,26 @@ impl Standby {
         let is_open = |path: &PathBuf| notice.devices.iter().any(|device| device.path == *path);
         if self.members.len() == notice.devices.len() {
             self.away.retain(|away, _| is_open(away));
+        }
+        if self.links.is_in_pool()
+            && let Err(failure) = self.list_devices()
+        {
+            tracing::warn!(%failure, "the devices are not recorded for the next start");
+        }
+    }
+
+    /// Records the devices. Nobody names them to a head of a pool of machines, and the next start may not reach a notice.
+    fn list_devices(&self) -> Result<(), Failure> {
+        let open = self.members.iter().map(|member| &member.entry);
+        let mut entries: Vec<Entry> = open
+            .chain(self.away.values().map(|away| &away.entry))
+            .cloned()
+            .collect();
+        entries.sort_by(|a, b| a.path.cmp(&b.path));
+        let mut list = DeviceList::load(&self.state)?;
+        match list.entries() == entries {
+            true => Ok(()),
+            false => list.replace_all(entries).map_err(|error| unwritten(&error)),
         }
     }
 }

@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 
 use api::model::PoolAddress;
 use disks::disk::Disk;
-use heads::notice::KnownHead;
-use heads::proof::missing_features;
+use links::Roster;
 use serde::{Deserialize, Serialize};
 use volume_manager::{Feature, Pool};
+
+use crate::notice::KnownHead;
+use crate::proof::missing_features;
 
 /// Kind and name of the document. A daemon that does not know it leaves it alone.
 const KIND: &str = "heads";
@@ -24,6 +26,9 @@ pub struct Record {
     /// The keys of the heads that were removed, the latest last.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<u64>,
+    /// The machines, if the pool is made of local disks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub roster: Option<Roster>,
 }
 
 impl Record {
@@ -64,9 +69,8 @@ impl Record {
 
 #[cfg(test)]
 mod tests {
-    use heads::proof::own_features;
-
     use super::*;
+    use crate::proof::own_features;
 
     #[test]
     fn features_are_withheld_until_the_last_older_head_is_upgraded() {

@@ -12,22 +12,21 @@ use disks::on_reactor::on_reactor;
 use volume_manager::counter::{self, Counters, Follower, Learned};
 use volume_manager::standby::{self, PROMPT};
 
-use super::Standby;
-use crate::counters;
+use crate::{Standby, counters};
 
 /// Between two reads of the counters.
 const READ_EVERY: Duration = Duration::from_secs(2);
 
 /// The highest recorded values that this head has seen.
-pub(super) struct Remembered {
-    pub(super) follower: Follower,
+pub(crate) struct Remembered {
+    pub(crate) follower: Follower,
     state: PathBuf,
     read: Option<Instant>,
 }
 
 impl Remembered {
     /// Begins with what this machine saved when it served the pool or stood by.
-    pub(super) fn new(state: &Path) -> Self {
+    pub(crate) fn new(state: &Path) -> Self {
         Self {
             follower: Follower::new(counters::load(state)),
             state: state.to_owned(),
@@ -38,7 +37,7 @@ impl Remembered {
 
 impl Standby {
     /// Reads what the devices have recorded, if that is due.
-    pub(super) fn remember_counters(&mut self) -> Result<(), Failure> {
+    pub(crate) fn remember_counters(&mut self) -> Result<(), Failure> {
         if self
             .remembered
             .read

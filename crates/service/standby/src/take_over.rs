@@ -1,5 +1,6 @@
 //! Taking the pool over: who served before is kept from the devices first.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,12 +11,12 @@ use disks::disk::Disk;
 use disks::on_reactor::on_reactor;
 use heads::fences::Progress;
 use heads::notice::KnownHead;
+use heads::record::Record;
 use volume_manager::mark::Mark;
 use volume_manager::standby::Takeover;
 use volume_manager::{DeviceSource, Head as PoolHead, Pool};
 
-use super::Standby;
-use crate::heads_record::Record;
+use crate::Standby;
 
 /// How much longer each head waits than the one before it when they have to switch each other off.
 const AFTER_RIVAL: Duration = Duration::from_secs(60);
@@ -26,7 +27,7 @@ const NOTICE_PATIENCE: Duration = Duration::from_secs(3);
 
 impl Standby {
     /// Who served last, when it was another head.
-    pub(super) fn before(&self) -> Option<KnownHead> {
+    pub(crate) fn before(&self) -> Option<KnownHead> {
         let last = self.watch.last().filter(|mark| mark.key != self.key)?;
         let known = self.notice.iter().flat_map(|notice| &notice.heads);
         let named = known.clone().find(|head| head.key == last.key).cloned();
@@ -38,7 +39,7 @@ impl Standby {
     }
 
     /// The other heads that may write to the devices, and whether all of these know reservations.
-    pub(super) fn others(&self) -> (Vec<KnownHead>, bool) {
+    pub(crate) fn others(&self) -> (Vec<KnownHead>, bool) {
         let notice = self.notice.as_ref();
         let heads = notice.iter().flat_map(|notice| &notice.heads);
         let mut others: Vec<KnownHead> =
@@ -54,7 +55,7 @@ impl Standby {
 
     /// Sees to it that no other head writes to the devices when the pool is opened; `None` when that is not so yet. What it gives
     /// is whether it holds without reservations.
-    pub(super) fn is_safe(&mut self, takeover: &Takeover) -> Option<bool> {
+    pub(crate) fn is_safe(&mut self, takeover: &Takeover) -> Option<bool> {
         if takeover.alone {
             return Some(true);
         }
@@ -115,7 +116,7 @@ impl Standby {
     }
 
     /// Takes the devices and opens the pool; `None` when that cannot be done now.
-    pub(super) fn take_over(
+    pub(crate) fn take_over(
         &mut self,
         still: Vec<Mark>,
         alone: bool,
@@ -123,7 +124,8 @@ impl Standby {
         let answering = self
             .members
             .iter()
-            .filter(|member| member.disk.abandoned() == 0);
+            // The machine of the head that has just left may be restarting.
+            .filter(|member| member.disk.abandoned() == 0 || member.disk.is_reconnecting());
         let sources: Vec<_> = answering
             .map(|member| DeviceSource {
                 path: member.entry.path.display().to_string(),
@@ -131,6 +133,11 @@ impl Standby {
             })
             .collect();
         tracing::info!(devices = sources.len(), "taking the pool over");
+        if self.links.is_in_pool()
+            && let Err(failure) = self.links.begin_term(self.key)
+        {
+            return Ok(self.not_taken_over(&failure));
+        }
         // From here on it writes, and learns when another head takes the devices.
         self.devices.opener.shared_pool().set(true);
         let (server, head) = (
@@ -153,13 +160,16 @@ impl Standby {
         })?;
         match opened {
             Ok(pool) => Ok(Some(Arc::new(pool))),
-            Err(error) => {
-                tracing::warn!(%error, "the pool was not taken over");
-                self.failed = Some(format!("it could not take the pool over: {error}"));
-                self.watch.failed(reactor::now(), pause());
-                Ok(None)
-            }
+            Err(error) => Ok(self.not_taken_over(&error)),
         }
+    }
+
+    fn not_taken_over(&mut self, error: &dyn Display) -> Option<Arc<Pool<Disk>>> {
+        tracing::warn!(%error, "the pool was not taken over");
+        self.links.end_term();
+        self.failed = Some(format!("it could not take the pool over: {error}"));
+        self.watch.failed(reactor::now(), pause());
+        None
     }
 }
 

@@ -10,13 +10,14 @@ use block::BlockDevice;
 use block::join::{boxed, join_all};
 use disks::on_reactor::on_reactor;
 use heads::proof::{Proof, Sender, own_features, unseen};
+use heads::route::Route;
 use heads::talk::{Ask, Reply, Request};
 use heads::{Notice, addresses, talk};
 use host::secret;
 use volume_manager::standby::PROMPT;
 
-use super::Standby;
-use super::members::Member;
+use crate::Standby;
+use crate::members::Member;
 
 /// Between two proofs.
 const SPEAK_EVERY: Duration = Duration::from_secs(1);
@@ -25,25 +26,25 @@ const FIRST_LOOKS: Duration = Duration::from_secs(2);
 
 /// The conversation with the serving head.
 #[derive(Default)]
-pub(super) struct Conversation {
+pub(crate) struct Conversation {
     /// When the latest proof was made.
     spoke: Option<Instant>,
     speaking: Option<JoinHandle<Reply>>,
-    /// The latest proof, and the notice that says where it goes.
-    pub(super) talk: Option<(Notice, Request)>,
+    /// The way to the serving head, its secret, and the latest proof.
+    pub(crate) talk: Option<(Route, String, Request)>,
     /// What the latest proof found wrong.
-    pub(super) problems: Vec<String>,
+    pub(crate) problems: Vec<String>,
     /// The latest list of heads, and when the proof was made that it answers.
-    pub(super) heads: Option<(Vec<Head>, Instant)>,
+    pub(crate) heads: Option<(Vec<Head>, Instant)>,
     /// When the serving head last answered, be it with a refusal.
-    pub(super) answered: Option<Instant>,
+    pub(crate) answered: Option<Instant>,
     /// Why the latest proof was not accepted.
-    pub(super) unheard: Option<String>,
+    pub(crate) unheard: Option<String>,
 }
 
 impl Conversation {
     /// The serving head listens elsewhere now: a request that waits at its old portals is abandoned.
-    pub(super) fn start_over(&mut self) {
+    pub(crate) fn start_over(&mut self) {
         self.speaking = None;
         self.spoke = None;
     }
@@ -76,7 +77,7 @@ impl Conversation {
 
 impl Standby {
     /// Checks everything that a takeover needs, and tells the serving head.
-    pub(super) fn speak(&mut self) -> Result<(), Failure> {
+    pub(crate) fn speak(&mut self) -> Result<(), Failure> {
         let conversation = &mut self.conversation;
         conversation.gather();
         let rests = conversation
@@ -106,13 +107,14 @@ impl Standby {
             from,
             ask: Ask::Here,
         };
-        self.conversation.talk = Some((notice.clone(), request.clone()));
+        let route = Route::to(&notice, &self.links);
+        self.conversation.talk = Some((route.clone(), notice.secret.clone(), request.clone()));
         let is_complete = self.away.is_empty() && self.members.iter().all(Member::has_heartbeat);
         if !is_complete && self.started.elapsed() < FIRST_LOOKS {
             self.conversation.spoke = None;
         } else if !self.is_removed() {
             let thread = std::thread::Builder::new().name("heads".to_owned());
-            let ask = move || talk::ask(&notice.portals, &notice.secret, &request);
+            let ask = move || talk::ask(&route, &notice.secret, &request);
             self.conversation.speaking = thread.spawn(ask).ok();
         }
         Ok(())

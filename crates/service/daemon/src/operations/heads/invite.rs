@@ -1,0 +1,271 @@
+//! Machines that join the pool with their local disks: the invitation, and both ends of accepting it.
+
+use std::path::PathBuf;
+
+use api::events::{Event, HeadEvent, Operator};
+use api::failure::Failure;
+use api::model::{self, Machine};
+use api::names::object_name;
+use daemon_process::signals::Order;
+use disks::disk::{Address, address};
+use heads::addresses;
+use heads::call::{Join, Joined};
+use heads::notice::KnownHead;
+use heads::proof::{Sender, own_features};
+use jiff::Timestamp;
+use links::{Peer, Roster};
+use machines::describe::role;
+use machines::invitation::{self, Invitation, MOST_LINKS};
+use machines::member;
+
+use crate::operations::{Operations, lock};
+
+/// The most machines of a pool, witnesses included.
+const MOST_MACHINES: usize = 7;
+
+api::handles! { Operations (self, operator, sink):
+    HeadInvite { witness, valid_seconds, unencrypted } => self.head_invite(witness, valid_seconds, !unencrypted, operator),
+    PoolAccept { invitation } => self.pool_accept(invitation.parse()?),
+}
+
+impl Operations {
+    fn head_invite(
+        &self,
+        is_witness: bool,
+        valid_seconds: u64,
+        encrypted: bool,
+        by: &Operator,
+    ) -> Result<model::Invitation, Failure> {
+        let _turn = lock(&self.turns.machines);
+        let roster = self.roster_or_first(encrypted)?;
+        if !encrypted && roster.encrypted {
+            return Err(Failure::refused("the links of this pool are encrypted")
+                .advise("omit --no-encryption: it is only for the first invitation"));
+        }
+        check_room(&roster)?;
+        let me = self.own_peer()?;
+        let (secret, issued) = invitation::issue(
+            &self.state,
+            is_witness,
+            encrypted,
+            valid_seconds,
+            Timestamp::now(),
+        )?;
+        let (role, by) = (role(is_witness), by.clone());
+        self.audit
+            .log()
+            .record(Event::Head(HeadEvent::MachineInvited {
+                role: role.to_string(),
+                by,
+            }));
+        let Peer {
+            fingerprint, links, ..
+        } = me;
+        let invitation = Invitation {
+            is_witness,
+            fingerprint,
+            secret,
+            links,
+        }
+        .to_string();
+        Ok(model::Invitation {
+            invitation,
+            role,
+            expires: issued.expires,
+        })
+    }
+
+    pub(super) fn own_peer(&self) -> Result<Peer, Failure> {
+        member::describe(&self.links, &self.heads.name, false, &self.address_list())
+    }
+
+    /// The roster. A pool on a single server gets one with only this machine, which is not stored yet.
+    fn roster_or_first(&self, encrypted: bool) -> Result<Roster, Failure> {
+        if let Some(roster) = self.links.roster() {
+            return Ok(roster);
+        }
+        let pool = std::sync::Arc::clone(&self.pool);
+        let pool = self
+            .run(move || async move { pool.uuid().await })?
+            .ok_or_else(|| {
+                Failure::refused("there is no pool here")
+                    .advise("add a disk first: ringfence device add NAME PATH")
+            })?;
+        let devices = self.device_states()?;
+        let network = devices
+            .iter()
+            .find(|device| !matches!(address(device.path.as_ref()), Ok(None)));
+        if self.heads.are_there() || network.is_some() {
+            return Err(Failure::refused("an invitation is for a pool of local disks, and this pool is on shared disks")
+                .advise("run 'ringfence pool join DISK...' on the other machine, or move the pool to local disks first"));
+        }
+        object_name(&self.heads.name).map_err(|why| {
+            Failure::refused(format!("the name of this machine cannot be used: {why}"))
+                .advise("give it one: ringfence serve --head NAME")
+        })?;
+        self.links.start()?;
+        // A first join that was interrupted may have left one in the pool.
+        let revision = lock(&self.heads.record)
+            .roster
+            .as_ref()
+            .map_or(0, |old| old.revision);
+        Ok(Roster {
+            pool,
+            revision,
+            encrypted,
+            machines: vec![self.own_peer()?],
+        })
+    }
+
+    /// The serving head's end. A pool on a single server restarts afterwards, to open its disks through its lender.
+    pub(super) fn admit_machine(&self, join: Join, reply: &mut dyn FnMut(Result<Joined, Failure>)) {
+        let _turn = lock(&self.turns.machines);
+        let was_single = !self.links.is_in_pool();
+        reply(self.admit_now(join));
+        if was_single && self.links.is_in_pool() {
+            let reason = "its disks are lent to other machines from now on".to_owned();
+            self.heads.order(Order::StartAgain {
+                reason,
+                heir: self.heads.key(),
+            });
+        }
+    }
+
+    fn admit_now(
+        &self,
+        Join {
+            secret,
+            mut peer,
+            head,
+        }: Join,
+    ) -> Result<Joined, Failure> {
+        let issued = invitation::redeem(&self.state, &secret, &peer.fingerprint, Timestamp::now())?;
+        self.still_serves()?;
+        let mut roster = self.roster_or_first(issued.encrypted)?;
+        peer.is_witness = issued.is_witness;
+        peer.links.truncate(MOST_LINKS);
+        let rename = "give this machine another name (ringfence serve --head NAME), and use the same invitation again";
+        object_name(&peer.name).map_err(|why| Failure::usage(why).advise(rename))?;
+        let same = |other: &&Peer| other.name == peer.name || other.fingerprint == peer.fingerprint;
+        match roster.machines.iter().find(same) {
+            None => check_room(&roster)?,
+            // It has missed the answer.
+            Some(known)
+                if (&known.name, &known.fingerprint, known.is_witness)
+                    == (&peer.name, &peer.fingerprint, peer.is_witness) => {}
+            Some(known) if known.fingerprint == peer.fingerprint => {
+                return Err(Failure::exists(format!("this machine has the key of {}", known.name)).advise(format!(
+                    "remove {} from the pool first; if this machine is a clone, stop ringfence, delete link.pem in the state directory, \
+                     start it, and use a new invitation",
+                    known.name
+                )));
+            }
+            Some(known) => {
+                let advice = format!(
+                    "remove the old one ('ringfence head remove {}'), or {rename}",
+                    known.name
+                );
+                return Err(Failure::exists(format!(
+                    "the pool has a machine named {} already",
+                    known.name
+                ))
+                .advise(advice));
+            }
+        }
+        if !peer.is_witness {
+            self.admit(&head)?;
+        }
+        if !self.links.is_in_pool() {
+            self.make_durable_for(&peer.name)?;
+            // The head's key must be the same after the restart.
+            lock(&self.heads.membership).set(None)?;
+            self.change_record(|record| record.heads.clear())?;
+        }
+        let me = self.heads.me();
+        let Sender {
+            key,
+            addresses,
+            features,
+            initiator,
+            ..
+        } = head;
+        let new = KnownHead {
+            name: peer.name.clone(),
+            key,
+            addresses,
+            methods: Vec::new(),
+            features,
+            initiator,
+        };
+        let joined = HeadEvent::MachineJoined {
+            machine: peer.name.clone(),
+            role: role(peer.is_witness).to_string(),
+        };
+        self.change_record(|record| {
+            record.put(&me);
+            if !peer.is_witness {
+                record.removed.retain(|removed| *removed != key);
+                record.put(&new);
+            }
+        })?;
+        roster.put(peer);
+        let roster = self.change_roster(roster)?;
+        self.audit.log().record(Event::Head(joined));
+        let lent = |path: String| match address(path.as_ref()) {
+            Ok(Some(Address::Lent(_))) => PathBuf::from(path),
+            _ => links::Address {
+                machine: self.heads.name.clone(),
+                path: path.into(),
+            }
+            .into(),
+        };
+        let devices = self
+            .device_states()?
+            .into_iter()
+            .map(|device| lent(device.path))
+            .collect();
+        Ok(Joined {
+            roster,
+            machines: self.machine_list()?,
+            devices,
+        })
+    }
+
+    /// The end of the machine that joins.
+    fn pool_accept(&self, invitation: Invitation) -> Result<Vec<Machine>, Failure> {
+        let _alone = self.alone()?;
+        if !self.device_infos()?.is_empty() || self.links.is_in_pool() {
+            return Err(Failure::exists("the daemon already has a pool").advise(
+                "a machine that joins must have none: remove its devices ('ringfence device remove'), and add them to the other pool \
+                 afterwards",
+            ));
+        }
+        // The key must be the same if it has to ask again.
+        lock(&self.heads.membership).set(None)?;
+        let head = Sender {
+            name: self.heads.name.clone(),
+            key: self.heads.key(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            addresses: addresses::of_this_machine(&[]),
+            features: own_features(),
+            initiator: Some(self.heads.initiator.clone()),
+            ..Sender::default()
+        };
+        let machines = member::join(&self.links, invitation, head, &mut lock(&self.devices))?;
+        self.heads.order(Order::StartAgain {
+            reason: "it has joined a pool".to_owned(),
+            heir: 0,
+        });
+        Ok(machines)
+    }
+}
+
+fn check_room(roster: &Roster) -> Result<(), Failure> {
+    match roster.machines.len() < MOST_MACHINES {
+        true => Ok(()),
+        false => Err(
+            Failure::refused(format!("a pool can have at most {MOST_MACHINES} machines"))
+                .advise("remove one with 'ringfence head remove NAME'; for more servers, use Ceph"),
+        ),
+    }
+}

@@ -1,0 +1,292 @@
+//! The serving head of a pool that is made of local disks: it keeps the roster, and takes back the devices of machines that
+//! return.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::events::{Event, Operator};
+use api::failure::Failure;
+use api::model::{Job, Machine};
+use daemon_process::restart;
+use disks::device_list::Entry;
+use disks::disk::{Address, address, lent};
+use heads::call::{Join, Joined};
+use iscsi_portal::HeadRequests;
+use links::{Peer, Roster, WITNESS_PATH};
+use machines::invitation::MOST_LINKS;
+use machines::service::ServingHead;
+use volume_manager::{DeviceSource, Feature};
+
+use crate::explain::explain;
+use crate::operations::{Operations, lock};
+
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How long a device is left alone that could not be taken back although its machine answers.
+const REST: Duration = Duration::from_secs(2);
+
+api::handles! { Operations (self, operator, sink):
+    MachineList {} => self.machine_list(),
+    PoolProtect { rate_bytes_per_second } => self.pool_protect(rate_bytes_per_second, operator),
+}
+
+impl ServingHead for Operations {
+    fn admit(&self, join: Join, reply: &mut dyn FnMut(Result<Joined, Failure>)) {
+        self.admit_machine(join, reply);
+    }
+
+    fn announced(&self, mut peer: Peer) -> Result<(), Failure> {
+        let of_pool = self.address_list();
+        peer.links
+            .retain(|link| of_pool.iter().all(|it| it.address != link.ip()));
+        peer.links.truncate(MOST_LINKS);
+        let is_new = |roster: &Roster| {
+            !peer.links.is_empty()
+                && roster
+                    .with(&peer.fingerprint)
+                    .is_some_and(|known| *known != peer)
+        };
+        if self.links.roster().is_some_and(|roster| is_new(&roster)) {
+            let _turn = lock(&self.turns.machines);
+            if let Some(mut roster) = self.links.roster().filter(is_new) {
+                roster.put(peer);
+                self.change_roster(roster)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn head_line(&self, line: &[u8]) -> Option<Vec<u8>> {
+        self.answer(line)
+    }
+}
+
+impl Operations {
+    /// Takes up what the pool knows of its machines, and starts looking after them.
+    pub(crate) fn begin_with_machines(self: &Arc<Self>) -> Result<(), Failure> {
+        if !self.links.is_in_pool() {
+            return Ok(());
+        }
+        if let Some(roster) = lock(&self.heads.record).roster.clone() {
+            self.links.adopt(roster)?;
+        }
+        let start = |name: &str, work: fn(&Self)| {
+            let this = Arc::clone(self);
+            let started = std::thread::Builder::new()
+                .name(name.to_owned())
+                .spawn(move || work(&this));
+            started.map_err(|error| {
+                Failure::failed(format!("cannot start a thread for the machines: {error}"))
+            })
+        };
+        start("majority", Self::restart_without_majority)?;
+        start("machines", Self::look_after_machines).map(drop)
+    }
+
+    /// A head that has lost the majority cannot record what fails, and another head may take over. It stands by.
+    fn restart_without_majority(&self) {
+        while !self.chores.has_stopped() {
+            if self.pool.lease().has_ended() {
+                restart::start_again("it has lost the connection to a majority of the machines");
+            }
+            std::thread::sleep(LOOK_EVERY);
+        }
+    }
+
+    fn look_after_machines(&self) {
+        let (mut rests, mut is_recorded) = (BTreeMap::new(), false);
+        while !self.chores.has_stopped() {
+            if !is_recorded {
+                let me = self.own_peer().and_then(|me| self.announced(me));
+                is_recorded = me.and_then(|()| self.need_machines(true)).is_ok();
+            }
+            if let Err(failure) = self.take_devices_back(&mut rests) {
+                tracing::warn!(%failure, "the devices of the machines could not be checked");
+            }
+            std::thread::sleep(LOOK_EVERY);
+        }
+    }
+
+    /// While the pool needs the feature, older versions refuse it by name.
+    pub(super) fn need_machines(&self, is_needed: bool) -> Result<(), Failure> {
+        let pool = Arc::clone(&self.pool);
+        let set =
+            self.run(move || async move { pool.set_needed(Feature::Machines, is_needed).await })?;
+        set.map_err(|error| explain(&error))
+    }
+
+    /// Takes back each missing device whose machine answers, and adds the file of each new witness.
+    fn take_devices_back(&self, rests: &mut BTreeMap<PathBuf, Instant>) -> Result<(), Failure> {
+        let pool = Arc::clone(&self.pool);
+        let devices = self.run(move || async move { pool.devices_without_volumes().await })?;
+        rests.retain(|_, since| since.elapsed() < REST);
+        for peer in self
+            .links
+            .roster()
+            .into_iter()
+            .flat_map(|roster| roster.machines)
+        {
+            let own = devices
+                .iter()
+                .filter(|it| lent(it.path.as_ref()).is_some_and(|it| it.machine == peer.name));
+            let missing = own.clone().filter(|it| !it.present && it.failed.is_none());
+            let mut wanted: Vec<_> = missing
+                .map(|it| (PathBuf::from(&it.path), Some(&it.name)))
+                .collect();
+            if peer.is_witness && own.count() == 0 {
+                wanted.push((
+                    links::Address {
+                        machine: peer.name.clone(),
+                        path: WITNESS_PATH.into(),
+                    }
+                    .into(),
+                    None,
+                ));
+            }
+            wanted.retain(|(path, _)| !rests.contains_key(path));
+            if wanted.is_empty() || peer.name != self.heads.name && self.links.call(&peer).is_err()
+            {
+                continue;
+            }
+            for (path, name) in wanted {
+                let done = match name {
+                    Some(name) => self.bring_online(name, None, None).map(drop),
+                    None => self.add_witness_of(&peer, &path),
+                };
+                if let Err(failure) = done {
+                    tracing::debug!(path = %path.display(), %failure, "the device cannot be used yet");
+                    self.opener.note(&path, Some(&failure));
+                    rests.insert(path, Instant::now());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn add_witness_of(&self, peer: &Peer, path: &Path) -> Result<(), Failure> {
+        let _turn = lock(&self.turns.machines);
+        // It may have been removed meanwhile.
+        self.links.peer(&peer.name)?;
+        let device = Arc::new(self.opener.open(&Entry::shared(path.to_owned()))?);
+        let (pool, path) = (Arc::clone(&self.pool), path.display().to_string());
+        let source = DeviceSource {
+            path: path.clone(),
+            device,
+        };
+        let added = self.run(move || async move { pool.witness_add(source).await })?;
+        let device = added.map_err(|error| explain(&error))?.name;
+        self.audit
+            .log()
+            .record(Event::WitnessAdded { device, path });
+        self.list_devices()?;
+        self.tell_heads()
+    }
+
+    /// Stores a changed roster in the pool and here, and sends it to the machines that answer.
+    pub(super) fn change_roster(&self, mut roster: Roster) -> Result<Roster, Failure> {
+        let stored = lock(&self.heads.record)
+            .roster
+            .as_ref()
+            .map(|it| it.revision);
+        roster.revision = roster.revision.max(stored.unwrap_or_default()) + 1;
+        self.change_record(|record| record.roster = Some(roster.clone()))?;
+        let before = self
+            .links
+            .roster()
+            .map(|before| before.machines)
+            .unwrap_or_default();
+        self.links.adopt(roster.clone())?;
+        std::thread::scope(|scope| {
+            // One that was removed learns of it too. The others get it with the next check of their links.
+            for peer in before.iter().filter(|peer| peer.name != self.heads.name) {
+                scope.spawn(|| self.links.send_roster(peer, &peer.links, &roster));
+            }
+        });
+        Ok(roster)
+    }
+
+    /// The machines by name; none unless the pool is made of local disks.
+    pub(crate) fn machine_list(&self) -> Result<Vec<Machine>, Failure> {
+        let Some(roster) = self.links.roster() else {
+            return Ok(Vec::new());
+        };
+        let pool = Arc::clone(&self.pool);
+        let states = self.run(move || async move { pool.machine_states().await })?;
+        let has_standby = self
+            .head_list()?
+            .iter()
+            .any(|head| !head.serving && head.automatic);
+        Ok(machines::describe::machines(
+            &roster,
+            &self.heads.name,
+            &states,
+            &self.probes,
+            has_standby,
+        ))
+    }
+
+    /// Where a new device is, as the pool records it. `head` is the server that an operator has named.
+    pub(in crate::operations) fn place_on(
+        &self,
+        head: Option<&str>,
+        path: PathBuf,
+    ) -> Result<PathBuf, Failure> {
+        let machine = head.unwrap_or(&self.heads.name).to_owned();
+        if !self.links.is_in_pool() && machine == self.heads.name {
+            return Ok(path);
+        }
+        let address = match address(&path)? {
+            None => links::Address { machine, path },
+            Some(Address::Lent(address)) if head.is_none_or(|head| head == address.machine) => {
+                address
+            }
+            Some(_) => {
+                return Err(Failure::refused(
+                    "a pool of several servers can have only their files and local disks",
+                ));
+            }
+        };
+        machines::files::server(&self.links, &address.machine)?;
+        Ok(address.into())
+    }
+
+    fn pool_protect(&self, rate: Option<u64>, operator: &Operator) -> Result<Vec<Job>, Failure> {
+        let pool = Arc::clone(&self.pool);
+        let (copies, volumes) = self.run(move || async move {
+            (
+                pool.default_mirrors(&[]).await,
+                pool.unprotected_volumes().await,
+            )
+        })?;
+        if copies < 2 {
+            return Err(Failure::refused("only one server has disks in the pool")
+                .advise("let another join ('ringfence head invite'), and add its disks ('ringfence device add --head')"));
+        }
+        // A volume that is restricted to devices of its server may use these too.
+        let mut devices = self.device_infos()?;
+        devices.retain(|it| {
+            it.online && it.closed.is_none() && it.role == volume_manager::config::DeviceRole::Data
+        });
+        devices.sort_by_key(|device| std::cmp::Reverse(device.free_bytes));
+        let (mut jobs, mut failures) = (Vec::new(), Vec::new());
+        for name in volumes {
+            let on = match self.volume(&name)?.record().placement.is_empty() {
+                true => Vec::new(),
+                false => devices.iter().map(|device| device.name.clone()).collect(),
+            };
+            match self.volume_add_mirror(&name, on, rate, operator) {
+                Ok(begun) => jobs.extend(begun),
+                Err(failure) => failures.push(failure.about(&format!("volume {name}"))),
+            }
+        }
+        let failed = failures.len();
+        match failures.into_iter().next() {
+            None => Ok(jobs),
+            Some(first) => Err(first.about(&format!(
+                "{} volumes are being copied, and {failed} could not be",
+                jobs.len()
+            ))),
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Removing a server or a witness from a pool that is made of local disks.
+//!
+//! Each step can be repeated, and the roster changes last. So after a crash the command is simply given again.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::events::{Event, HeadEvent, Operator};
+use api::failure::{Code, Failure};
+use api::model::Head;
+use daemon_process::signals::Order;
+use jiff::Timestamp;
+
+use crate::explain::explain;
+use crate::operations::{Operations, lock};
+
+/// How long the keeper may take to move the machine's vote and keys.
+const PATIENCE: Duration = Duration::from_secs(60);
+const LOOK_AGAIN: Duration = Duration::from_millis(100);
+
+impl Operations {
+    /// The machine needs no fence: the others refuse it from now on, and its own disks no longer count.
+    pub(super) fn machine_remove(
+        &self,
+        name: &str,
+        operator: &Operator,
+    ) -> Result<Vec<Head>, Failure> {
+        let _turn = lock(&self.turns.machines);
+        let peer = self.links.peer(name)?;
+        if name == self.heads.name {
+            return Err(Failure::refused(format!("{name} serves the pool"))
+                .advise("switch to another head first: 'ringfence head switch NAME'"));
+        }
+        let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
+        let released = self.run(move || async move { pool.machine_release(&owned).await })?;
+        let devices = released.map_err(|error| {
+            explain(&error).advise(
+                "give those volumes a copy elsewhere ('ringfence pool protect'), or delete them",
+            )
+        })?;
+        let deadline = Instant::now() + PATIENCE;
+        for device in devices {
+            while !self.device_info(&device)?.volumes.is_empty() {
+                if Instant::now() > deadline {
+                    return Err(Failure::refused(format!(
+                        "the keys are still being moved away from {name}"
+                    ))
+                    .with_code(Code::TryAgain)
+                    .advise("check 'ringfence health', and give the command again"));
+                }
+                std::thread::sleep(LOOK_AGAIN);
+            }
+            self.device_remove(&device, operator)?;
+        }
+        if let Some(head) = self.known_heads().iter().find(|head| head.name == name) {
+            self.forget_head(head.key)?;
+        }
+        machines::invitation::withdraw(&self.state, &peer.fingerprint, Timestamp::now())?;
+        if let Some(mut roster) = self.links.roster() {
+            roster.machines.retain(|other| other.name != name);
+            self.change_roster(roster)?;
+        }
+        let (machine, by) = (name.to_owned(), operator.clone());
+        self.audit
+            .log()
+            .record(Event::Head(HeadEvent::MachineRemoved { machine, by }));
+        self.head_list()
+    }
+
+    /// The last machine serves the pool as a single server again.
+    pub(super) fn become_single(&self) -> Result<(), Failure> {
+        let _turn = lock(&self.turns.machines);
+        let machines = self
+            .links
+            .roster()
+            .into_iter()
+            .flat_map(|roster| roster.machines);
+        let others: Vec<String> = machines
+            .map(|peer| peer.name)
+            .filter(|name| *name != self.heads.name)
+            .collect();
+        if !others.is_empty() {
+            return Err(Failure::refused(format!(
+                "this head serves the pool, which also has {}",
+                others.join(", ")
+            ))
+            .advise("remove the other machines first: 'ringfence head remove NAME'"));
+        }
+        self.need_machines(false)?;
+        self.change_record(|record| (record.heads, record.roster) = Default::default())?;
+        // The chores would list the devices by their addresses again.
+        self.stop_chores();
+        machines::member::become_single(
+            &self.links,
+            &mut lock(&self.devices),
+            &mut lock(&self.heads.membership),
+        )?;
+        self.heads.order(Order::StartAgain {
+            reason: "it is a single server again".to_owned(),
+            heir: 0,
+        });
+        Ok(())
+    }
+}

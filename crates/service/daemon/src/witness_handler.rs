@@ -1,0 +1,180 @@
+//! What a witness answers at the control socket. It knows nothing of the pool but which machines it has.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use api::commands;
+use api::events::Operator;
+use api::failure::{Code, Failure};
+use api::health::{Health, Level, Problem};
+use api::model::{Status, StatusWrites};
+use api::protocol::{Answer, Handler, MetricsFormat, Reply, Request, Sink};
+use daemon_process::signals::Order;
+use disks::device_list::DeviceList;
+use event_log::writer::EventLog;
+use heads::Membership;
+use jiff::Timestamp;
+use links::Links;
+use machines::probe::Probes;
+use monitoring::health::Facts;
+use monitoring::metrics::Metrics;
+use monitoring::usage::Sample;
+
+use crate::operations::stream_events;
+
+/// A takeover needs less time.
+const UNSERVED: Duration = Duration::from_secs(10);
+
+/// Answers for a witness, and for a machine that was removed from its pool.
+pub struct WitnessHandler {
+    /// The state directory.
+    pub state: PathBuf,
+    /// Its links.
+    pub links: Arc<Links>,
+    /// What the checks of the links have found.
+    pub probes: Arc<Probes>,
+    /// Where the end of the daemon is asked for.
+    pub orders: mpsc::Sender<Order>,
+    /// The event log.
+    pub log: EventLog,
+    /// When the daemon started.
+    pub since: Timestamp,
+}
+
+impl WitnessHandler {
+    fn health(&self) -> Health {
+        let problem = |id: &str, what: &str, advice: &str| Problem {
+            id: id.to_owned(),
+            level: Level::Warning,
+            what: what.to_owned(),
+            advice: Some(advice.to_owned()),
+            since: self.since,
+        };
+        let serving = self.probes.serving().filter(|(_, ago)| *ago < UNSERVED);
+        let found = if self.probes.is_removed() {
+            Some(problem(
+                "machine-removed",
+                "this machine was removed from its pool",
+                "run 'ringfence pool leave' here",
+            ))
+        } else if !self.links.witness_file().exists() {
+            let advice =
+                "remove this witness ('ringfence head remove' on a server), and let it join again";
+            Some(problem(
+                "witness-file",
+                "the file of this witness is missing, so it has no vote",
+                advice,
+            ))
+        } else {
+            let what = "no head serves the pool, as far as this witness can tell";
+            serving.is_none().then(|| {
+                problem(
+                    "pool-not-served",
+                    what,
+                    "run 'ringfence health' on the servers",
+                )
+            })
+        };
+        let head = serving.map(|(head, _)| head).unwrap_or_default();
+        Health::new(
+            found.into_iter().collect(),
+            &format!("witness; {head} serves the pool"),
+        )
+    }
+}
+
+impl Handler for WitnessHandler {
+    fn handle(
+        &self,
+        request: Request,
+        _: &Operator,
+        sink: &mut dyn Sink,
+    ) -> Result<Answer, Failure> {
+        match request {
+            Request::Status(_) => Ok(status_without_pool(&self.state, self.health()).into_answer()),
+            Request::Health(_) => Ok(self.health().into_answer()),
+            Request::Metrics(commands::Metrics { format }) => {
+                metrics_without_pool(Facts::default(), self.health(), &self.log, format)
+                    .map(Reply::into_answer)
+            }
+            Request::Events(commands::Events {
+                since,
+                follow,
+                selection,
+            }) => stream_events(&self.log, since, selection, follow, sink).map(Reply::into_answer),
+            Request::PoolLeave(_) => {
+                leave_machines(&self.state, &self.links, &self.probes)?;
+                let reason = "it has left its pool".to_owned();
+                // The daemon ends already.
+                let _ = self.orders.send(Order::StartAgain { reason, heir: 0 });
+                Ok(Answer::Done)
+            }
+            _ if self.probes.is_removed() => {
+                Err(Failure::refused("this machine was removed from its pool")
+                    .advise("run 'ringfence pool leave' here"))
+            }
+            _ => Err(Failure::refused(
+                "this machine is a witness, and gives no commands to its pool",
+            )
+            .with_code(Code::Standby)
+            .advise("run the command on one of the servers")),
+        }
+    }
+}
+
+/// Forgets a pool of machines, if that has removed this one.
+pub fn leave_machines(state: &Path, links: &Links, probes: &Probes) -> Result<(), Failure> {
+    probes.check_all();
+    if let Some(me) = links.me().filter(|_| !probes.is_removed()) {
+        return Err(Failure::refused("this machine is still a member of the pool, and may have a vote or the only copy of some data")
+            .advise(format!("remove it first: run 'ringfence head remove {}' on a server", me.name)));
+    }
+    machines::member::leave(
+        links,
+        &mut DeviceList::load(state)?,
+        &mut Membership::load(state)?,
+    )
+}
+
+/// The status of a daemon that does not serve.
+pub fn status_without_pool(state: &Path, health: Health) -> Status {
+    Status {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        pid: std::process::id(),
+        state: state.to_owned(),
+        target_name: String::new(),
+        portals: Vec::new(),
+        io: String::new(),
+        reactors: 0,
+        domains: Vec::new(),
+        certificates: Vec::new(),
+        writes: StatusWrites::default(),
+        health: Some(health),
+        heads: Vec::new(),
+        machines: Vec::new(),
+    }
+}
+
+/// The metrics of a daemon that does not serve. Those of the pool come from the head that does.
+pub fn metrics_without_pool(
+    facts: Facts,
+    health: Health,
+    log: &EventLog,
+    format: MetricsFormat,
+) -> Result<String, Failure> {
+    let sample = Sample {
+        at: Instant::now(),
+        volumes: BTreeMap::new(),
+        devices: Vec::new(),
+    };
+    Metrics {
+        sample,
+        facts,
+        health,
+        fences: log.fences(),
+        sessions: 0,
+    }
+    .text(format)
+}

@@ -1,0 +1,65 @@
+//! The requests that the machines of a pool send each other over their links.
+
+use std::path::PathBuf;
+
+use api::events::Operator;
+use api::model::Machine;
+use api::protocol::Request;
+use links::{Peer, Roster};
+use serde::{Deserialize, Serialize};
+
+use crate::proof::Sender;
+
+/// A request. Unless it says otherwise, only a head may send it, and its answer is one line with a `Result`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Call {
+    /// Any machine that has an invitation asks the serving head to join. The answer is [`Joined`].
+    Join(Box<Join>),
+    /// Any machine of the pool says where it listens. The answer is whether the other end serves the pool.
+    Announce(Peer),
+    /// A line for the serving head, as [`talk`](crate::talk) sends it. The answer is a line of the same kind.
+    HeadLine(String),
+    /// An operator's command for the serving head. The frames of the control socket come back.
+    Forward {
+        /// The command. The head that received it has checked the operator's rights.
+        request: Box<Request>,
+        /// Who gave it.
+        operator: Operator,
+    },
+    /// Lists the machine's unused disks.
+    AvailableDisks,
+    /// Creates a file for a device.
+    CreateFile {
+        /// Where.
+        path: PathBuf,
+        /// Its size.
+        size_bytes: u64,
+        /// Whether it takes its space now.
+        preallocate: bool,
+    },
+    /// Deletes a file that [`Call::CreateFile`] has made, because it could not be added to the pool.
+    DeleteFile(PathBuf),
+}
+
+/// What a machine that joins says.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Join {
+    /// The secret of the invitation.
+    pub secret: String,
+    /// The machine.
+    pub peer: Peer,
+    /// What it says as a head.
+    pub head: Sender,
+}
+
+/// What a machine needs in order to start as a member.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Joined {
+    /// The machines, with the new one.
+    pub roster: Roster,
+    /// The same for people.
+    pub machines: Vec<Machine>,
+    /// The addresses of the pool's devices.
+    pub devices: Vec<PathBuf>,
+}

@@ -1,0 +1,52 @@
+//! The address of a disk in one of the pool's machines: `head://NAME/PATH`. It is the same for all heads.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+const SCHEME: &str = "head://";
+
+/// A file or block device of a machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Address {
+    /// The machine's name.
+    pub machine: String,
+    /// The absolute path there.
+    pub path: PathBuf,
+}
+
+impl Address {
+    /// Whether `text` is meant to be such an address.
+    pub fn is_meant(text: &str) -> bool {
+        text.starts_with(SCHEME)
+    }
+}
+
+impl FromStr for Address {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parts = text
+            .strip_prefix(SCHEME)
+            .and_then(|rest| rest.split_at_checked(rest.find('/')?));
+        match parts {
+            Some((machine, path)) if !machine.is_empty() && path.len() > 1 => Ok(Self {
+                machine: machine.to_owned(),
+                path: path.into(),
+            }),
+            _ => Err("a disk of another head is written head://NAME/PATH"),
+        }
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{SCHEME}{}{}", self.machine, self.path.display())
+    }
+}
+
+impl From<Address> for PathBuf {
+    fn from(address: Address) -> Self {
+        address.to_string().into()
+    }
+}

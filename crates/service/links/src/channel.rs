@@ -1,0 +1,264 @@
+//! A TLS connection between two machines that carries lines of JSON. It blocks its thread.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use api::failure::{Failure, FailureKind};
+use rustls::pki_types::ServerName;
+use rustls::{ClientConnection, Connection, ServerConnection};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::fence::Ballot;
+use crate::identity::{Fingerprint, Identity};
+use crate::roster::Roster;
+
+/// How long a step of the handshake may take.
+const HANDSHAKE: Duration = Duration::from_secs(3);
+/// How long the preferred link has before the next one is tried beside it.
+const HEAD_START: Duration = Duration::from_millis(100);
+/// The longest first line. It is read from machines that are not known yet.
+const HELLO_MAX_BYTES: u64 = 64 << 10;
+
+/// The first line of a connection.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Hello {
+    /// The I/O of a disk follows. The answer is a [`DiskFacts`](crate::wire::DiskFacts).
+    Disk {
+        path: std::path::PathBuf,
+        /// The ballot of a serving head that opens the disk as a new device, or to take it back.
+        reopen: Option<Ballot>,
+    },
+    /// The machines, as the caller knows them. The answer is the revision that the other end has afterwards.
+    Roster(Roster),
+    /// A request for the [`Service`](crate::Service) follows, once the other end has answered that it accepts the caller.
+    Service,
+}
+
+struct Tls {
+    connection: Connection,
+    socket: TcpStream,
+}
+
+impl Read for Tls {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        loop {
+            match self.connection.reader().read(buf) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                // Lines show their own ends.
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(0),
+                read => return read,
+            }
+            match self.connection.read_tls(&mut self.socket) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                read => read?,
+            };
+            self.connection
+                .process_new_packets()
+                .map_err(io::Error::other)?;
+        }
+    }
+}
+
+/// An authenticated connection.
+pub struct Channel {
+    reader: BufReader<Tls>,
+}
+
+impl Channel {
+    /// Connects to the machine with this fingerprint, at whichever of its links answers first.
+    pub(crate) fn dial(
+        identity: &Arc<Identity>,
+        links: &[SocketAddr],
+        expected: &Fingerprint,
+        patience: Duration,
+    ) -> io::Result<Self> {
+        let (sender, results) = mpsc::channel();
+        let mut errors = Vec::new();
+        for &link in links {
+            let (sender, identity, expected) =
+                (sender.clone(), Arc::clone(identity), expected.clone());
+            std::thread::Builder::new()
+                .name("link-dial".to_owned())
+                .spawn(move || {
+                    // Another link may have won.
+                    let _ =
+                        sender.send((link, Self::dial_one(&identity, link, &expected, patience)));
+                })?;
+            match results.recv_timeout(HEAD_START) {
+                Ok((_, Ok(channel))) => return Ok(channel),
+                Ok((link, Err(error))) => errors.push((link, error)),
+                Err(_) => {}
+            }
+        }
+        drop(sender);
+        for (link, result) in results {
+            match result {
+                Ok(channel) => return Ok(channel),
+                Err(error) => errors.push((link, error)),
+            }
+        }
+        let is_refused = errors
+            .iter()
+            .all(|(_, error)| error.kind() == io::ErrorKind::ConnectionRefused);
+        let kind = if is_refused {
+            io::ErrorKind::ConnectionRefused
+        } else {
+            io::ErrorKind::NotConnected
+        };
+        let why: Vec<String> = errors
+            .iter()
+            .map(|(link, error)| format!("{link}: {error}"))
+            .collect();
+        Err(io::Error::new(kind, why.join("; ")))
+    }
+
+    fn dial_one(
+        identity: &Identity,
+        link: SocketAddr,
+        expected: &Fingerprint,
+        patience: Duration,
+    ) -> io::Result<Self> {
+        let socket = TcpStream::connect_timeout(&link, patience)?;
+        let name = ServerName::IpAddress(link.ip().into());
+        let connection =
+            ClientConnection::new(Arc::clone(&identity.client), name).map_err(io::Error::other)?;
+        match Self::handshake(connection.into(), socket)? {
+            (channel, shown) if shown == *expected => Ok(channel),
+            _ => Err(io::Error::other("another machine answers there")),
+        }
+    }
+
+    /// Completes the handshake with a client, and reads its first line.
+    pub(crate) fn accept(
+        identity: &Identity,
+        socket: TcpStream,
+    ) -> io::Result<(Self, Fingerprint, Hello)> {
+        let connection =
+            ServerConnection::new(Arc::clone(&identity.server)).map_err(io::Error::other)?;
+        let (mut channel, fingerprint) = Self::handshake(connection.into(), socket)?;
+        let hello = channel.receive_short()?;
+        Ok((channel, fingerprint, hello))
+    }
+
+    fn handshake(
+        mut connection: Connection,
+        mut socket: TcpStream,
+    ) -> io::Result<(Self, Fingerprint)> {
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(HANDSHAKE))?;
+        socket.set_write_timeout(Some(HANDSHAKE))?;
+        connection.set_buffer_limit(None);
+        while connection.is_handshaking() {
+            connection.complete_io(&mut socket).map_err(plainly)?;
+        }
+        let certificate = connection.peer_certificates().and_then(<[_]>::first);
+        let fingerprint =
+            Fingerprint::of(certificate.ok_or_else(|| io::Error::other("it has no certificate"))?);
+        let reader = BufReader::new(Tls { connection, socket });
+        Ok((Self { reader }, fingerprint))
+    }
+
+    /// How long [`Channel::receive`] waits from now on; `None` is without limit.
+    pub fn set_patience(&self, patience: Option<Duration>) -> io::Result<()> {
+        self.reader.get_ref().socket.set_read_timeout(patience)
+    }
+
+    /// Sends one line.
+    pub fn send(&mut self, value: &impl Serialize) -> io::Result<()> {
+        let Tls { connection, socket } = self.reader.get_mut();
+        api::line::write_line(&mut connection.writer(), value)?;
+        while connection.wants_write() {
+            connection.write_tls(socket)?;
+        }
+        socket.flush()
+    }
+
+    /// Waits for at most `patience` until a line begins, or the connection ends. False if neither has happened.
+    pub fn wait(&mut self, patience: Duration) -> io::Result<bool> {
+        self.set_patience(Some(patience))?;
+        let filled = self.reader.fill_buf().map(|_| true);
+        self.set_patience(Some(HANDSHAKE))?;
+        filled.or_else(|error| {
+            if error.kind() == io::ErrorKind::WouldBlock {
+                Ok(false)
+            } else {
+                Err(error)
+            }
+        })
+    }
+
+    /// Reads one line.
+    pub fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        line(&mut self.reader)
+    }
+
+    /// Reads one line of at most 64 KiB, as from a machine that is not trusted.
+    pub fn receive_short<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        line(&mut self.reader.by_ref().take(HELLO_MAX_BYTES))
+    }
+
+    /// Sends a request to `machine`, and reads its answer or its failure.
+    pub fn ask<T: DeserializeOwned>(
+        &mut self,
+        machine: &str,
+        request: &impl Serialize,
+    ) -> Result<T, Failure> {
+        let answer = self
+            .send(request)
+            .and_then(|()| self.receive::<Result<T, Failure>>());
+        answer.map_err(|error| unreachable(machine, &error))?
+    }
+
+    /// Whether the other end has closed the connection.
+    pub fn is_closed(&self) -> bool {
+        let socket = &self.reader.get_ref().socket;
+        let peeked = socket
+            .set_nonblocking(true)
+            .and_then(|()| socket.peek(&mut [0]));
+        let is_open = peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        socket.set_nonblocking(false).is_err() || !is_open
+    }
+
+    /// The socket, without timeouts, and the state of TLS. Nothing may have arrived after the last line.
+    pub(crate) fn into_parts(self) -> io::Result<(TcpStream, Connection)> {
+        if !self.reader.buffer().is_empty() {
+            return Err(io::Error::other("the other machine sent data too early"));
+        }
+        let Tls { connection, socket } = self.reader.into_inner();
+        socket.set_read_timeout(None)?;
+        socket.set_write_timeout(None)?;
+        Ok((socket, connection))
+    }
+}
+
+fn line<T: DeserializeOwned>(reader: &mut impl BufRead) -> io::Result<T> {
+    match api::line::read_line(reader) {
+        Ok(Some(value)) => Ok(value),
+        Ok(None) => Err(io::Error::other("the connection was closed")),
+        Err(api::line::LineError::Io(error)) => Err(plainly(error)),
+        Err(error) => Err(io::Error::other(error)),
+    }
+}
+
+/// The kernel reports a timeout of a socket as "resource temporarily unavailable".
+fn plainly(error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::WouldBlock => io::Error::new(io::ErrorKind::TimedOut, "no answer in time"),
+        _ => error,
+    }
+}
+
+/// The failure when `machine` cannot be asked.
+pub(crate) fn unreachable(machine: &str, error: &io::Error) -> Failure {
+    Failure::new(
+        FailureKind::Unreachable,
+        format!("{machine} does not answer ({error})"),
+    )
+    .advise(format!(
+        "check that ringfence runs on {machine}, and that no firewall blocks its links"
+    ))
+}

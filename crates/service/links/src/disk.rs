@@ -1,0 +1,391 @@
+//! A disk of one of the pool's machines, as a storage device.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use block::{Allocation, BlockDevice, Condition, Disconnected, Machine};
+use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
+
+use crate::address::Address;
+use crate::fence::Ballot;
+use crate::lender::{Disk, Lender, Writer};
+use crate::remote::{Remote, next_id};
+use crate::wire::{self, DATA_MAX_BYTES, Frame, Kind};
+
+/// How the disk is reached.
+pub(crate) enum Way {
+    /// It is in this machine. The operations go straight to its file, and writes pass the lender's check.
+    Local(Local),
+    Remote(Arc<Remote>),
+}
+
+pub(crate) struct Local {
+    disk: Arc<Disk>,
+    writer: Mutex<Writer>,
+    is_closed: AtomicBool,
+}
+
+impl Local {
+    pub(crate) fn new(disk: Arc<Disk>) -> Self {
+        Self {
+            disk,
+            writer: Mutex::default(),
+            is_closed: AtomicBool::new(false),
+        }
+    }
+
+    fn open(&self) -> io::Result<&Disk> {
+        match self.is_closed.load(SeqCst) || self.disk.is_replaced() {
+            true => Err(Disconnected("the disk was closed".to_owned()).into()),
+            false => Ok(&self.disk),
+        }
+    }
+
+    async fn change(
+        &self,
+        lender: &Lender,
+        change: impl Future<Output = io::Result<()>>,
+    ) -> io::Result<()> {
+        let writer = *self.writer.lock();
+        let _admitted = lender.admit(self.open()?, writer)?;
+        self.disk.noted(change.await)
+    }
+}
+
+/// A disk that a machine lends to the heads of its pool.
+pub struct LentDisk {
+    address: Address,
+    machine: Machine,
+    size_bytes: AtomicU64,
+    alignment_bytes: usize,
+    /// This machine's. It knows the ballot of this machine's head.
+    lender: Arc<Lender>,
+    way: Way,
+}
+
+impl LentDisk {
+    pub(crate) fn new(
+        address: Address,
+        size_bytes: u64,
+        alignment_bytes: usize,
+        lender: Arc<Lender>,
+        way: Way,
+    ) -> Self {
+        Self {
+            machine: Machine {
+                name: address.machine.clone(),
+                is_local: matches!(way, Way::Local(_)),
+            },
+            address,
+            size_bytes: AtomicU64::new(size_bytes),
+            alignment_bytes,
+            lender,
+            way,
+        }
+    }
+
+    /// Where it is.
+    pub fn address(&self) -> &Address {
+        &self.address
+    }
+
+    /// Whether its machine has just stopped answering. Within two seconds it answers again, or the disk is disconnected.
+    pub fn is_reconnecting(&self) -> bool {
+        matches!(&self.way, Way::Remote(remote) if remote.is_reconnecting())
+    }
+
+    fn term(&self) -> io::Result<Ballot> {
+        self.lender
+            .term()
+            .ok_or_else(|| io::Error::other("this head does not serve"))
+    }
+
+    async fn read_as(
+        &self,
+        kind: Kind,
+        offset_bytes: u64,
+        mut buf: BytesMut,
+    ) -> (io::Result<()>, BytesMut) {
+        let remote = match &self.way {
+            Way::Remote(remote) => remote,
+            Way::Local(local) => {
+                let (read, buf) = match local.open() {
+                    Ok(disk) if kind == Kind::Read => disk.file.read(offset_bytes, buf).await,
+                    Ok(disk) => disk.file.read_past_cache(offset_bytes, buf).await,
+                    Err(error) => return (Err(error), buf),
+                };
+                return (local.disk.noted(read), buf);
+            }
+        };
+        let read = async {
+            for (part, at) in buf
+                .chunks_mut(DATA_MAX_BYTES)
+                .zip((offset_bytes..).step_by(DATA_MAX_BYTES))
+            {
+                let answer = remote.ask(Frame::new(kind, at, part.len() as u64)).await?;
+                if answer.data.len() != part.len() {
+                    return Err(io::Error::other("a read was answered with another length"));
+                }
+                part.copy_from_slice(&answer.data);
+            }
+            Ok(())
+        };
+        (read.await, buf)
+    }
+
+    async fn write_as(&self, kind: Kind, mut offset_bytes: u64, mut data: Bytes) -> io::Result<()> {
+        match &self.way {
+            Way::Local(local) => {
+                let file = &local.disk.file;
+                let write = async {
+                    match kind {
+                        Kind::WritePastCache => file.write_past_cache(offset_bytes, data).await,
+                        Kind::WriteThrough => file.write_through(offset_bytes, data).await,
+                        _ => file.write(offset_bytes, data).await,
+                    }
+                };
+                local.change(&self.lender, write).await
+            }
+            Way::Remote(remote) => {
+                while !data.is_empty() {
+                    let part = data.split_to(data.len().min(DATA_MAX_BYTES));
+                    remote
+                        .ask(Frame::new(kind, offset_bytes, 0).with(part))
+                        .await?;
+                    offset_bytes = offset_bytes.saturating_add(DATA_MAX_BYTES as u64);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Changes a range without sending data.
+    async fn change_range(
+        &self,
+        kind: Kind,
+        offset_bytes: u64,
+        length_bytes: u64,
+    ) -> io::Result<()> {
+        let local = match &self.way {
+            Way::Local(local) => local,
+            Way::Remote(remote) => {
+                return remote
+                    .ask(Frame::new(kind, offset_bytes, length_bytes))
+                    .await
+                    .map(drop);
+            }
+        };
+        let file = &local.disk.file;
+        let change = async {
+            match kind {
+                Kind::Discard => file.discard(offset_bytes, length_bytes).await,
+                Kind::Allocate => file.allocate(offset_bytes, length_bytes).await,
+                _ => {
+                    file.write_zeroes(offset_bytes, length_bytes, kind == Kind::Deallocate)
+                        .await
+                }
+            }
+        };
+        local.change(&self.lender, change).await
+    }
+}
+
+impl std::fmt::Debug for LentDisk {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "LentDisk({})", self.address)
+    }
+}
+
+impl Drop for LentDisk {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+impl BlockDevice for LentDisk {
+    fn size_bytes(&self) -> u64 {
+        self.size_bytes.load(SeqCst)
+    }
+
+    fn alignment_bytes(&self) -> usize {
+        self.alignment_bytes
+    }
+
+    fn machine(&self) -> Option<&Machine> {
+        Some(&self.machine)
+    }
+
+    fn read(
+        &self,
+        offset_bytes: u64,
+        buf: BytesMut,
+    ) -> impl Future<Output = (io::Result<()>, BytesMut)> {
+        self.read_as(Kind::Read, offset_bytes, buf)
+    }
+
+    fn read_past_cache(
+        &self,
+        offset_bytes: u64,
+        buf: BytesMut,
+    ) -> impl Future<Output = (io::Result<()>, BytesMut)> {
+        self.read_as(Kind::ReadPastCache, offset_bytes, buf)
+    }
+
+    fn write(&self, offset_bytes: u64, data: Bytes) -> impl Future<Output = io::Result<()>> {
+        self.write_as(Kind::Write, offset_bytes, data)
+    }
+
+    fn write_past_cache(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+    ) -> impl Future<Output = io::Result<()>> {
+        self.write_as(Kind::WritePastCache, offset_bytes, data)
+    }
+
+    fn write_through(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+    ) -> impl Future<Output = io::Result<()>> {
+        self.write_as(Kind::WriteThrough, offset_bytes, data)
+    }
+
+    async fn flush(&self) -> io::Result<()> {
+        match &self.way {
+            Way::Local(local) => local.disk.noted(local.open()?.file.flush().await),
+            Way::Remote(remote) => remote.ask(Frame::new(Kind::Flush, 0, 0)).await.map(drop),
+        }
+    }
+
+    async fn write_back(&self, offset_bytes: u64) -> io::Result<u64> {
+        match &self.way {
+            Way::Local(local) => local
+                .disk
+                .noted(local.open()?.file.write_back(offset_bytes).await),
+            Way::Remote(remote) => Ok(remote
+                .ask(Frame::new(Kind::WriteBack, offset_bytes, 0))
+                .await?
+                .a),
+        }
+    }
+
+    fn write_zeroes(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+        deallocate: bool,
+    ) -> impl Future<Output = io::Result<()>> {
+        let kind = if deallocate {
+            Kind::Deallocate
+        } else {
+            Kind::Zero
+        };
+        self.change_range(kind, offset_bytes, length_bytes)
+    }
+
+    fn discard(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+    ) -> impl Future<Output = io::Result<()>> {
+        self.change_range(Kind::Discard, offset_bytes, length_bytes)
+    }
+
+    fn allocate(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+    ) -> impl Future<Output = io::Result<()>> {
+        self.change_range(Kind::Allocate, offset_bytes, length_bytes)
+    }
+
+    async fn condition(&self) -> io::Result<Condition> {
+        match &self.way {
+            Way::Local(local) => {
+                let condition = local.open()?.file.condition().await?;
+                local.disk.file.extend(condition.size_bytes);
+                Ok(condition)
+            }
+            Way::Remote(remote) => {
+                wire::decode_condition(&remote.ask(Frame::new(Kind::Condition, 0, 0)).await?.data)
+            }
+        }
+    }
+
+    fn extend(&self, size_bytes: u64) {
+        self.size_bytes.fetch_max(size_bytes, SeqCst);
+    }
+
+    async fn allocation(&self, offset_bytes: u64, length_bytes: u64) -> io::Result<Allocation> {
+        match &self.way {
+            Way::Local(local) => {
+                local
+                    .open()?
+                    .file
+                    .allocation(offset_bytes, length_bytes)
+                    .await
+            }
+            Way::Remote(remote) => {
+                let answer = remote
+                    .ask(Frame::new(Kind::Allocation, offset_bytes, length_bytes))
+                    .await?;
+                Ok(Allocation {
+                    allocated: answer.a != 0,
+                    length_bytes: answer.b.min(length_bytes).max(1),
+                })
+            }
+        }
+    }
+
+    fn in_flight(&self) -> u64 {
+        match &self.way {
+            // What other handles do after this one was closed is not its own.
+            Way::Local(local) if local.is_closed.load(SeqCst) => 0,
+            Way::Local(local) => local.disk.file.in_flight(),
+            Way::Remote(remote) => remote.counts.in_flight(),
+        }
+    }
+
+    fn abandoned(&self) -> u64 {
+        match &self.way {
+            Way::Local(local) => local.disk.file.abandoned(),
+            Way::Remote(remote) => remote.counts.abandoned(),
+        }
+    }
+
+    fn close(&self) {
+        match &self.way {
+            Way::Local(local) => local.is_closed.store(true, SeqCst),
+            Way::Remote(remote) => remote.close(),
+        }
+    }
+
+    /// The key is part of the head's ballot already.
+    async fn take(&self, _key: u64) -> io::Result<()> {
+        let ballot = self.term()?;
+        match &self.way {
+            Way::Local(local) => {
+                *local.writer.lock() = self.lender.take(local.open()?, ballot, next_id()).await?
+            }
+            Way::Remote(remote) => drop(
+                remote
+                    .ask(Frame::new(Kind::Take, ballot.epoch, ballot.key))
+                    .await?,
+            ),
+        }
+        Ok(())
+    }
+
+    /// A fence is never forgotten, and the next write shows that another head has raised it. So the lender is not asked.
+    async fn is_taken_with(&self, key: u64) -> io::Result<bool> {
+        let taken = match &self.way {
+            Way::Local(local) => Some(local.writer.lock().ballot),
+            Way::Remote(remote) => remote.taken(),
+        };
+        Ok(taken.is_some_and(|ballot| ballot.key == key && Some(ballot) == self.lender.term()))
+    }
+}

@@ -1,0 +1,470 @@
+//! This machine's end of all links.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use api::defaults::DEFAULT_LINK_PORT;
+use api::failure::Failure;
+use block::BlockDevice;
+use host::state_file;
+use parking_lot::{Mutex, RwLock};
+use reactor::{FileDevice, Reactors};
+
+use crate::address::Address;
+use crate::channel::{Channel, Hello, unreachable};
+use crate::disk::{LentDisk, Local, Way};
+use crate::fence::{self, Ballot, FenceFile};
+use crate::identity::{Fingerprint, Identity};
+use crate::lender::{Lender, WITNESS_PATH};
+use crate::listener::{self, Caller, Handle, Service};
+use crate::remote::{Remote, Route, Session};
+use crate::roster::{self, Peer, Roster};
+use crate::serve::{Ending, serve};
+use crate::stream::Handshaken;
+use crate::wire::DiskFacts;
+
+/// How long a link may take to accept a connection for a disk. It is tried again soon.
+const CONNECT_DISK: Duration = Duration::from_millis(400);
+/// The same for a request.
+const CONNECT: Duration = Duration::from_millis(1500);
+/// How long a lender may take to open a disk.
+const OPENING: Duration = Duration::from_secs(5);
+/// How long a shutdown waits until the clients have heard of it.
+const GOODBYE: Duration = Duration::from_millis(300);
+/// The witness's file in the state directory.
+const WITNESS_FILE: &str = "pool-witness.disk";
+
+/// What [`Links`] needs from its daemon.
+pub struct Setup {
+    /// The state directory.
+    pub state: PathBuf,
+    /// Where to listen; if it is empty, at all addresses.
+    pub listen: Vec<SocketAddr>,
+    /// Where the connections of disks live.
+    pub reactors: Reactors,
+    /// Opens a file or block device of this machine.
+    pub open_file: fn(&Path) -> Result<FileDevice, Failure>,
+    /// Called when another head has fenced this machine's head, before that head gets an answer.
+    pub on_fenced: fn(),
+}
+
+/// What exists once the machine listens.
+struct Started {
+    identity: Arc<Identity>,
+    lender: Arc<Lender>,
+    addresses: Vec<SocketAddr>,
+}
+
+/// The links of this machine. It listens only after [`Links::start`].
+pub struct Links {
+    setup: Setup,
+    started: OnceLock<Started>,
+    /// Held while it starts, and while the roster is written.
+    changing: Mutex<()>,
+    roster: RwLock<Option<Roster>>,
+    service: OnceLock<Arc<dyn Service>>,
+    /// The highest epoch that any lender has reported.
+    seen_epoch: AtomicU64,
+    ending: Arc<Ending>,
+}
+
+impl Links {
+    /// Reads the roster, if the machine has one.
+    pub fn new(setup: Setup) -> Result<Arc<Self>, Failure> {
+        Ok(Arc::new(Self {
+            roster: RwLock::new(Roster::load(&setup.state)?),
+            setup,
+            started: OnceLock::new(),
+            changing: Mutex::default(),
+            service: OnceLock::new(),
+            seen_epoch: AtomicU64::new(0),
+            ending: Arc::default(),
+        }))
+    }
+
+    /// Sets who answers requests. The first one stays.
+    pub fn set_service(&self, service: Arc<dyn Service>) {
+        self.service.get_or_init(|| service);
+    }
+
+    /// Listens from now on, unless it does already. A machine that is in no pool of machines yet gets its key.
+    pub fn start(self: &Arc<Self>) -> Result<(), Failure> {
+        let _changing = self.changing.lock();
+        if self.started.get().is_some() {
+            return Ok(());
+        }
+        let (
+            Setup {
+                state,
+                listen,
+                open_file,
+                on_fenced,
+                ..
+            },
+            is_new,
+        ) = (&self.setup, !self.is_in_pool());
+        let identity = Arc::new(Identity::load(state, is_new)?);
+        let fence = FenceFile::open(state, is_new).map_err(|error| {
+            Failure::failed(format!("{} cannot be used: {error}", state.join(fence::NAME).display())).advise(
+                "it records which head may write to this machine's disks, and must not be restored from a backup; replace this \
+                 machine as docs/operators/servers.md describes",
+            )
+        })?;
+        let lender = Arc::new(Lender::new(
+            fence,
+            Box::new(*open_file),
+            Box::new(*on_fenced),
+        ));
+        let this = Arc::downgrade(self);
+        let handle: Handle = Arc::new(move |channel, who, hello, keep| match this.upgrade() {
+            Some(this) => this.handle(channel, who, hello, keep),
+            None => Ok(()),
+        });
+        let addresses = listener::listen(listen, DEFAULT_LINK_PORT, &identity, &handle)?;
+        self.started.get_or_init(|| Started {
+            identity,
+            lender,
+            addresses,
+        });
+        Ok(())
+    }
+
+    fn started(&self) -> Result<&Started, Failure> {
+        self.started.get().ok_or_else(|| {
+            Failure::refused("this daemon is not in a pool of several machines")
+                .advise("'ringfence head invite' lets another machine join")
+        })
+    }
+
+    /// Where it listens, and whether the operator has named these addresses.
+    pub fn addresses(&self) -> Result<(&[SocketAddr], bool), Failure> {
+        Ok((&self.started()?.addresses, !self.setup.listen.is_empty()))
+    }
+
+    /// The fingerprint of this machine.
+    pub fn fingerprint(&self) -> Result<Fingerprint, Failure> {
+        Ok(self.started()?.identity.fingerprint.clone())
+    }
+
+    /// Whether this machine has a roster.
+    pub fn is_in_pool(&self) -> bool {
+        self.roster.read().is_some()
+    }
+
+    /// The machines of the pool.
+    pub fn roster(&self) -> Option<Roster> {
+        self.roster.read().clone()
+    }
+
+    /// This machine; `None` if it is in no pool of machines, or was removed.
+    pub fn me(&self) -> Option<Peer> {
+        let own = &self.started.get()?.identity.fingerprint;
+        self.roster.read().as_ref()?.with(own).cloned()
+    }
+
+    /// The machine with this name.
+    pub fn peer(&self, name: &str) -> Result<Peer, Failure> {
+        self.started()?;
+        let peer = self
+            .roster
+            .read()
+            .as_ref()
+            .and_then(|roster| roster.named(name).cloned());
+        peer.ok_or_else(|| {
+            Failure::not_found(format!("the pool has no machine named {name}"))
+                .advise("'ringfence machine list' shows them")
+        })
+    }
+
+    /// Makes `roster` the one in force, durably, unless that is newer.
+    pub fn adopt(&self, roster: Roster) -> Result<(), Failure> {
+        let _changing = self.changing.lock();
+        let is_known = |own: &Roster| own.pool != roster.pool || own.revision >= roster.revision;
+        if !self.roster.read().as_ref().is_some_and(is_known) {
+            state_file::write_json(&self.setup.state.join(roster::NAME), &roster)?;
+            *self.roster.write() = Some(roster);
+        }
+        Ok(())
+    }
+
+    /// This machine leaves its pool.
+    pub fn forget(&self) -> Result<(), Failure> {
+        let _changing = self.changing.lock();
+        for name in [WITNESS_FILE, roster::NAME] {
+            let path = self.setup.state.join(name);
+            match std::fs::remove_file(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    return Err(Failure::failed(format!(
+                        "{} cannot be removed: {error}",
+                        path.display()
+                    )));
+                }
+                _ => {}
+            }
+        }
+        *self.roster.write() = None;
+        Ok(())
+    }
+
+    /// The file that this machine lends if it is a witness.
+    pub fn witness_file(&self) -> PathBuf {
+        self.setup.state.join(WITNESS_FILE)
+    }
+
+    /// This machine's head, which has `key`, begins to take over. It has fenced this machine when this returns.
+    pub fn begin_term(&self, key: u64) -> Result<(), Failure> {
+        let begun = self
+            .started()?
+            .lender
+            .begin_term(self.seen_epoch.load(SeqCst), key);
+        begun.map_err(|error| {
+            Failure::failed(format!(
+                "the fence of this machine cannot be written: {error}"
+            ))
+        })
+    }
+
+    /// The takeover has failed.
+    pub fn end_term(&self) {
+        self.started
+            .get()
+            .iter()
+            .for_each(|started| started.lender.end_term());
+    }
+
+    /// The daemon is about to restart or stop. A head that takes over from now on waits until it has.
+    pub fn hold_takes(&self) {
+        self.ending.holds_takes.store(true, SeqCst);
+    }
+
+    /// Tells the other machines that this one shuts down, so that they do not wait for it.
+    pub fn say_goodbye(&self) {
+        let (ending, deadline) = (&self.ending, Instant::now() + GOODBYE);
+        ending.says_goodbye.store(true, SeqCst);
+        ending.changed.notify(usize::MAX);
+        while ending.connections.load(SeqCst) > 0 && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+    }
+
+    fn dial(
+        &self,
+        peer: &Peer,
+        links: &[SocketAddr],
+        patience: Duration,
+    ) -> Result<Channel, Failure> {
+        let dialled = Channel::dial(
+            &self.started()?.identity,
+            links,
+            &peer.fingerprint,
+            patience,
+        );
+        dialled.map_err(|error| unreachable(&peer.name, &error))
+    }
+
+    /// Connects to the [`Service`] of a machine.
+    pub fn call(&self, peer: &Peer) -> Result<Channel, Failure> {
+        let mut channel = self.dial(peer, &peer.links, CONNECT)?;
+        channel.ask::<()>(&peer.name, &Hello::Service)?;
+        Ok(channel)
+    }
+
+    /// Sends the roster to a machine over one of `links`. Gives the revision that the machine has then.
+    pub fn send_roster(
+        &self,
+        peer: &Peer,
+        links: &[SocketAddr],
+        roster: &Roster,
+    ) -> Result<u64, Failure> {
+        self.dial(peer, links, CONNECT)?
+            .ask(&peer.name, &Hello::Roster(roster.clone()))
+    }
+
+    /// Opens a disk of this machine or of another. Blocks.
+    pub fn open(self: &Arc<Self>, address: &Address) -> Result<LentDisk, Failure> {
+        let (peer, lender) = (
+            self.peer(&address.machine)?,
+            Arc::clone(&self.started()?.lender),
+        );
+        if peer.fingerprint == self.fingerprint()? {
+            let disk = lender.open(&address.path, lender.term())?;
+            let (size_bytes, alignment_bytes) =
+                (disk.file.size_bytes(), disk.file.alignment_bytes());
+            let way = Way::Local(Local::new(disk));
+            return Ok(LentDisk::new(
+                address.clone(),
+                size_bytes,
+                alignment_bytes,
+                lender,
+                way,
+            ));
+        }
+        let route = Arc::new(DiskRoute {
+            links: Arc::clone(self),
+            address: address.clone(),
+        });
+        let opened = route
+            .open(lender.term())
+            .map_err(|error| unreachable(&peer.name, &error));
+        let (socket, facts) = opened??;
+        let remote = Arc::new(Remote::default());
+        let session = Session::new(Arc::clone(&remote), route, peer.name, facts.opening);
+        drop(
+            self.setup
+                .reactors
+                .pick()
+                .spawn(move || session.run(socket)),
+        );
+        Ok(LentDisk::new(
+            address.clone(),
+            facts.size_bytes,
+            facts.alignment_bytes,
+            lender,
+            Way::Remote(remote),
+        ))
+    }
+
+    fn handle(
+        &self,
+        mut channel: Channel,
+        fingerprint: Fingerprint,
+        hello: Hello,
+        keep: &dyn Fn(),
+    ) -> io::Result<()> {
+        let Some(started) = self
+            .started
+            .get()
+            .filter(|_| !self.ending.says_goodbye.load(SeqCst))
+        else {
+            return Ok(());
+        };
+        let peer = self
+            .roster
+            .read()
+            .as_ref()
+            .and_then(|roster| roster.with(&fingerprint).cloned());
+        let caller = Caller { fingerprint, peer };
+        if caller.peer.is_some() {
+            keep();
+        }
+        match hello {
+            Hello::Service => {
+                channel.send(&Ok::<(), Failure>(()))?;
+                self.service
+                    .get()
+                    .map_or(Ok(()), |service| service.answer(&caller, &mut channel))
+            }
+            Hello::Roster(roster) => {
+                let adopted = caller.head().and_then(|_| self.adopt(roster));
+                channel.send(&adopted.map(|()| self.roster().map_or(0, |roster| roster.revision)))
+            }
+            Hello::Disk { path, reopen } => {
+                let opened = caller
+                    .head()
+                    .and_then(|_| started.lender.open(&self.lent_path(path)?, reopen));
+                let disk = match opened {
+                    Ok(disk) => disk,
+                    Err(failure) => return channel.send(&Err::<(), _>(failure)),
+                };
+                let facts = DiskFacts {
+                    size_bytes: disk.file.size_bytes(),
+                    alignment_bytes: disk.file.alignment_bytes(),
+                    opening: disk.opening,
+                    epoch: started.lender.fence().epoch,
+                    encrypted: self.roster().is_none_or(|roster| roster.encrypted),
+                };
+                channel.send(&Ok::<_, Failure>(facts))?;
+                let socket = Handshaken::new(channel, facts.encrypted)?;
+                let (lender, ending) = (Arc::clone(&started.lender), Arc::clone(&self.ending));
+                drop(
+                    self.setup
+                        .reactors
+                        .pick()
+                        .spawn(move || serve(socket, lender, disk, ending)),
+                );
+                Ok(())
+            }
+        }
+    }
+
+    /// What this machine lends under `path`.
+    fn lent_path(&self, path: PathBuf) -> Result<PathBuf, Failure> {
+        match self.me() {
+            Some(me) if !me.is_witness && path.is_absolute() => Ok(path),
+            Some(me) if me.is_witness && path == Path::new(WITNESS_PATH) => Ok(self.witness_file()),
+            _ => Err(Failure::refused(format!(
+                "that machine does not lend {}",
+                path.display()
+            ))),
+        }
+    }
+}
+
+/// The way to one disk of another machine.
+struct DiskRoute {
+    links: Arc<Links>,
+    address: Address,
+}
+
+impl DiskRoute {
+    /// The outer error is the link's, the inner one the lender's.
+    fn open(&self, reopen: Option<Ballot>) -> io::Result<Result<(Handshaken, DiskFacts), Failure>> {
+        let known = self
+            .links
+            .peer(&self.address.machine)
+            .and_then(|peer| Ok((peer, self.links.started()?)));
+        let (peer, started) = known.map_err(|failure| io::Error::other(failure.to_string()))?;
+        let mut channel = Channel::dial(
+            &started.identity,
+            &peer.links,
+            &peer.fingerprint,
+            CONNECT_DISK,
+        )?;
+        channel.set_patience(Some(OPENING))?;
+        channel.send(&Hello::Disk {
+            path: self.address.path.clone(),
+            reopen,
+        })?;
+        let facts: DiskFacts = match channel.receive::<Result<_, Failure>>()? {
+            Ok(facts) => facts,
+            Err(failure) => return Ok(Err(failure.about(&peer.name))),
+        };
+        // Both ends must agree: a machine with an old roster cannot turn encryption off.
+        let is_required = self.links.roster().is_none_or(|roster| roster.encrypted);
+        let is_aligned = facts.alignment_bytes.is_power_of_two()
+            && facts.alignment_bytes <= block::IO_ALIGNMENT_BYTES;
+        if is_required && !facts.encrypted || !is_aligned {
+            return Err(io::Error::other("its settings are not those of the pool"));
+        }
+        self.saw_epoch(facts.epoch);
+        Ok(Ok((Handshaken::new(channel, facts.encrypted)?, facts)))
+    }
+}
+
+impl Route for DiskRoute {
+    fn dial(&self) -> io::Result<(Handshaken, DiskFacts)> {
+        self.open(None)?
+            .map_err(|failure| io::Error::other(failure.to_string()))
+    }
+
+    fn term(&self) -> Option<Ballot> {
+        self.links.started.get()?.lender.term()
+    }
+
+    fn saw_epoch(&self, epoch: u64) {
+        self.links.seen_epoch.fetch_max(epoch, SeqCst);
+    }
+}
+
+impl std::fmt::Debug for Links {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Links")
+            .field("roster", &self.roster)
+            .finish_non_exhaustive()
+    }
+}

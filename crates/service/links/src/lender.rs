@@ -1,0 +1,285 @@
+//! The disks of this machine, and which head may write to them.
+//!
+//! Invariants:
+//! - The fence only rises, and is durable before any take with it is answered.
+//! - Raising it stops the writers of all disks at once.
+//! - A disk has at most one writer. A take is answered only after all writes of earlier writers have ended and were flushed.
+//! - A head that reconnects takes the disk again, so a write from its old connection cannot land after a newer one.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use api::failure::Failure;
+use block::{BlockDevice, Taken};
+use parking_lot::Mutex;
+use reactor::FileDevice;
+use uuid::Uuid;
+
+use crate::fence::{Ballot, FenceFile};
+
+/// The path under which a witness lends its one file.
+pub const WITNESS_PATH: &str = "/witness";
+/// Between two looks at writes that are being drained.
+const LOOK_AGAIN: Duration = Duration::from_millis(1);
+/// Nobody may write.
+const NO_WRITER: u64 = 0;
+
+/// Opens a file or block device exclusively.
+pub(crate) type OpenFile = Box<dyn Fn(&Path) -> Result<FileDevice, Failure> + Send + Sync>;
+
+/// An open disk. It is closed when nobody uses it any more.
+pub(crate) struct Disk {
+    pub(crate) file: FileDevice,
+    pub(crate) opening: Uuid,
+    /// What its path led to when it was opened.
+    node: Option<[u64; 3]>,
+    /// An operation has failed.
+    is_suspect: AtomicBool,
+    /// It was closed in order to be opened again.
+    is_replaced: AtomicBool,
+    /// The token of who may write.
+    writer: AtomicU64,
+    /// Writes that were admitted and have not ended.
+    writing: AtomicU64,
+    /// The latest take: its ballot and the number of its request.
+    claim: Mutex<(Ballot, u64)>,
+}
+
+/// The right to write to a disk, until another take.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Writer {
+    pub(crate) ballot: Ballot,
+    token: u64,
+}
+
+/// A write that was admitted. A take waits until it is dropped.
+pub(crate) struct Admitted<'a>(&'a AtomicU64);
+
+impl Drop for Admitted<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, SeqCst);
+    }
+}
+
+impl Disk {
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.is_replaced.load(SeqCst)
+    }
+
+    pub(crate) fn is_writer(&self, writer: Writer) -> bool {
+        writer.token != NO_WRITER && self.writer.load(SeqCst) == writer.token
+    }
+
+    /// Notes a failure, so that the disk is really opened again when a head takes it back.
+    pub(crate) fn noted<T>(&self, result: io::Result<T>) -> io::Result<T> {
+        result.inspect_err(|_| self.is_suspect.store(true, SeqCst))
+    }
+}
+
+/// Lends the disks of this machine.
+pub(crate) struct Lender {
+    /// Held while the fence is written.
+    file: Mutex<FenceFile>,
+    state: Mutex<State>,
+    /// Held while a disk is opened, by its path.
+    opening: Mutex<BTreeMap<PathBuf, Arc<Mutex<()>>>>,
+    open_file: OpenFile,
+    /// Called when another head has fenced the head of this machine.
+    on_fenced: Box<dyn Fn() + Send + Sync>,
+}
+
+struct State {
+    fence: Ballot,
+    /// The ballot of this machine's head, while it serves or takes over.
+    term: Option<Ballot>,
+    disks: BTreeMap<PathBuf, Weak<Disk>>,
+    last_token: u64,
+}
+
+impl Lender {
+    pub(crate) fn new(
+        (file, fence): (FenceFile, Ballot),
+        open_file: OpenFile,
+        on_fenced: Box<dyn Fn() + Send + Sync>,
+    ) -> Self {
+        Self {
+            file: Mutex::new(file),
+            state: Mutex::new(State {
+                fence,
+                term: None,
+                disks: BTreeMap::new(),
+                last_token: NO_WRITER,
+            }),
+            opening: Mutex::default(),
+            open_file,
+            on_fenced,
+        }
+    }
+
+    pub(crate) fn fence(&self) -> Ballot {
+        self.state.lock().fence
+    }
+
+    pub(crate) fn term(&self) -> Option<Ballot> {
+        self.state.lock().term
+    }
+
+    /// Chooses a ballot above `seen` for the head of this machine, and fences this machine with it. So no ballot is used twice.
+    pub(crate) fn begin_term(&self, seen: u64, key: u64) -> io::Result<()> {
+        let file = self.file.lock();
+        let epoch = self.fence().epoch.max(seen).checked_add(1);
+        let epoch = epoch.ok_or_else(|| io::Error::other("no epoch is left"))?;
+        self.store(&file, Ballot { epoch, key })?;
+        self.state.lock().term = Some(Ballot { epoch, key });
+        Ok(())
+    }
+
+    pub(crate) fn end_term(&self) {
+        self.state.lock().term = None;
+    }
+
+    fn store(&self, file: &FenceFile, ballot: Ballot) -> io::Result<()> {
+        file.store(ballot)?;
+        let mut state = self.state.lock();
+        state.fence = ballot;
+        let disks: Vec<_> = state.disks.values().filter_map(Weak::upgrade).collect();
+        disks
+            .iter()
+            .for_each(|disk| disk.writer.store(NO_WRITER, SeqCst));
+        drop(state);
+        Ok(())
+    }
+
+    /// Raises the fence to `ballot`, unless it is there or higher. Blocks.
+    fn raise(&self, ballot: Ballot) -> io::Result<()> {
+        let file = self.file.lock();
+        if ballot > self.fence() {
+            self.store(&file, ballot)?;
+            if self.term().is_some() {
+                (self.on_fenced)();
+            }
+        }
+        Ok(())
+    }
+
+    /// The disk at `path`. With `reopen`, which only the newest head may ask for, one that has failed or was swapped is opened
+    /// again. Blocks.
+    pub(crate) fn open(&self, path: &Path, reopen: Option<Ballot>) -> Result<Arc<Disk>, Failure> {
+        let turn = {
+            let mut opening = self.opening.lock();
+            opening.retain(|_, turn| Arc::strong_count(turn) > 1);
+            Arc::clone(opening.entry(path.to_owned()).or_default())
+        };
+        let busy = || {
+            Failure::busy(format!(
+                "opening {} takes long: the disk may hang",
+                path.display()
+            ))
+        };
+        let _turn = turn.try_lock_for(Duration::from_secs(1)).ok_or_else(busy)?;
+        let node = std::fs::metadata(path)
+            .ok()
+            .map(|it| [it.dev(), it.ino(), it.rdev()]);
+        let known = self.state.lock().disks.get(path).and_then(Weak::upgrade);
+        if let Some(disk) = known.filter(|disk| !disk.is_replaced()) {
+            let is_doubtful = disk.is_suspect.load(SeqCst) || disk.node != node;
+            let state = self.state.lock();
+            // Only the head that writes to it may have it closed.
+            let is_unused =
+                disk.writer.load(SeqCst) == NO_WRITER && disk.claim.lock().0 < state.fence;
+            if !is_doubtful || !(is_unused || reopen.is_some_and(|ballot| ballot >= state.fence)) {
+                return Ok(disk);
+            }
+            disk.is_replaced.store(true, SeqCst);
+            disk.writer.store(NO_WRITER, SeqCst);
+            drop(state);
+            // The file's lock is released when its last operation has ended. Until then it cannot be opened.
+            disk.file.close();
+        }
+        let disk = Arc::new(Disk {
+            file: (self.open_file)(path)?,
+            opening: Uuid::new_v4(),
+            node,
+            is_suspect: AtomicBool::new(false),
+            is_replaced: AtomicBool::new(false),
+            writer: AtomicU64::new(NO_WRITER),
+            writing: AtomicU64::new(0),
+            claim: Mutex::default(),
+        });
+        // A reactor must not wait for one disk while it serves others.
+        disk.file.never_block();
+        let mut state = self.state.lock();
+        state.disks.retain(|_, disk| disk.strong_count() > 0);
+        state.disks.insert(path.to_owned(), Arc::downgrade(&disk));
+        Ok(disk)
+    }
+
+    /// Makes the caller the only writer of `disk`. `number` orders the takes of one ballot.
+    ///
+    /// # Errors
+    /// [`Taken`] if the fence is higher.
+    pub(crate) async fn take(
+        self: &Arc<Self>,
+        disk: &Disk,
+        ballot: Ballot,
+        number: u64,
+    ) -> io::Result<Writer> {
+        // Also if the fence is there already: the head of this machine may not have been stopped yet.
+        let lender = Arc::clone(self);
+        let raised = reactor::unblock(move || lender.raise(ballot)).await;
+        raised.map_err(io::Error::other)??;
+        self.claim(disk, (ballot, number), None)?;
+        while disk.writing.load(SeqCst) > 0 || disk.file.abandoned() > 0 {
+            reactor::sleep(LOOK_AGAIN).await;
+            self.check_claim(&self.state.lock(), disk, (ballot, number))?;
+        }
+        disk.noted(disk.file.flush().await)?;
+        let token = {
+            let mut state = self.state.lock();
+            state.last_token += 1;
+            state.last_token
+        };
+        self.claim(disk, (ballot, number), Some(token))?;
+        Ok(Writer { ballot, token })
+    }
+
+    fn claim(&self, disk: &Disk, claim: (Ballot, u64), token: Option<u64>) -> io::Result<()> {
+        let state = self.state.lock();
+        self.check_claim(&state, disk, claim)?;
+        *disk.claim.lock() = claim;
+        disk.writer.store(token.unwrap_or(NO_WRITER), SeqCst);
+        Ok(())
+    }
+
+    fn check_claim(&self, state: &State, disk: &Disk, claim: (Ballot, u64)) -> io::Result<()> {
+        if claim.0 != state.fence {
+            return Err(Taken.into());
+        }
+        match disk.is_replaced() || claim < *disk.claim.lock() {
+            true => Err(io::Error::other(
+                "the disk was taken or opened again meanwhile",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Admits a write. It is counted before the writer is read, and a take sets the writer before it reads the count. So either
+    /// the take waits for the write, or the write is refused.
+    pub(crate) fn admit<'a>(&self, disk: &'a Disk, writer: Writer) -> io::Result<Admitted<'a>> {
+        disk.writing.fetch_add(1, SeqCst);
+        let admitted = Admitted(&disk.writing);
+        if disk.is_writer(writer) {
+            return Ok(admitted);
+        }
+        match writer.token != NO_WRITER && writer.ballot < self.fence() {
+            true => Err(Taken.into()),
+            false => Err(io::Error::other("this head has not taken the disk")),
+        }
+    }
+}

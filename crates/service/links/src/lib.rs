@@ -1,0 +1,33 @@
+//! Links between the machines of a pool that is made of local disks, and the disks that they lend each other.
+//!
+//! Each machine has a [`Links`]. It listens for the other machines, which the [`Roster`] names by the fingerprints of their
+//! certificates. A connection carries either one request in JSON ([`Channel`]) or the I/O of one disk ([`LentDisk`]).
+//!
+//! A head writes to a disk only through the lender of the disk's machine, also if that is its own. The lender lets only the head
+//! with the highest [`Ballot`] write. See `docs/decisions/0014-machines.md`.
+
+mod address;
+mod channel;
+mod disk;
+mod fence;
+mod hub;
+mod identity;
+mod lender;
+mod listener;
+mod remote;
+mod roster;
+mod serve;
+mod stream;
+#[cfg(test)]
+mod tests;
+pub mod wire;
+
+pub use address::Address;
+pub use channel::Channel;
+pub use disk::LentDisk;
+pub use fence::Ballot;
+pub use hub::{Links, Setup};
+pub use identity::Fingerprint;
+pub use lender::WITNESS_PATH;
+pub use listener::{Caller, Service};
+pub use roster::{Peer, Roster};

@@ -1,0 +1,148 @@
+//! Accepts connections from other machines, and decides what each may ask for.
+
+use std::io;
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::failure::{Code, Failure};
+use host::connection_limit::{Close, ConnectionLimit};
+
+use crate::channel::{Channel, Hello};
+use crate::identity::{Fingerprint, Identity};
+use crate::roster::Peer;
+
+/// The most connections that have a thread. Those of disks move to a reactor.
+const MOST_CONNECTIONS: usize = 128;
+/// After an error of accept(2), such as too many open files.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Who has connected.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    /// Of its certificate.
+    pub fingerprint: Fingerprint,
+    /// `None` if it is not a machine of the pool.
+    pub peer: Option<Peer>,
+}
+
+impl Caller {
+    /// The machine, if it belongs to the pool.
+    pub fn member(&self) -> Result<&Peer, Failure> {
+        self.peer.as_ref().ok_or_else(|| {
+            Failure::not_found("this machine is not a member of the pool, or was removed from it")
+        })
+    }
+
+    /// The machine, if it is a head. A witness may not use disks or give commands.
+    pub fn head(&self) -> Result<&Peer, Failure> {
+        match self.member()? {
+            peer if peer.is_witness => {
+                Err(Failure::refused("a witness may not ask for that")
+                    .with_code(Code::NotPermitted))
+            }
+            peer => Ok(peer),
+        }
+    }
+}
+
+/// Answers the requests that are not about the I/O of disks. It checks the caller itself, because a machine that joins is not a
+/// member yet.
+pub trait Service: Send + Sync + 'static {
+    /// Reads a request and answers it. It may block.
+    fn answer(&self, caller: &Caller, channel: &mut Channel) -> io::Result<()>;
+}
+
+/// Handles an authenticated connection. It calls its last argument once it knows that the caller is a member.
+pub(crate) type Handle =
+    Arc<dyn Fn(Channel, Fingerprint, Hello, &dyn Fn()) -> io::Result<()> + Send + Sync>;
+
+/// Listens at `addresses`, or at `port` of all addresses if there are none. Returns where it listens.
+pub(crate) fn listen(
+    addresses: &[SocketAddr],
+    port: u16,
+    identity: &Arc<Identity>,
+    handle: &Handle,
+) -> Result<Vec<SocketAddr>, Failure> {
+    let bind = |address: SocketAddr| {
+        TcpListener::bind(address).map_err(|error| {
+            let message = format!("the link {address} cannot be opened: {error}");
+            let failure = match error.kind() {
+                io::ErrorKind::AddrInUse => Failure::busy(message),
+                _ => Failure::failed(message),
+            };
+            failure.advise(
+                "name a free port on an address of this machine: ringfence serve --link ADDR:PORT",
+            )
+        })
+    };
+    let listeners = match addresses {
+        // The socket for IPv6 takes IPv4 too, unless the machine has no IPv6 or separates the two.
+        [] => match (
+            bind(([0_u16; 8], port).into()),
+            bind(([0_u8; 4], port).into()),
+        ) {
+            (Err(_), Err(failure)) => return Err(failure),
+            (v6, v4) => v6.into_iter().chain(v4).collect(),
+        },
+        named => named
+            .iter()
+            .copied()
+            .map(bind)
+            .collect::<Result<Vec<_>, _>>()?,
+    };
+    let limit = ConnectionLimit::new(MOST_CONNECTIONS);
+    let start = |listener: TcpListener| {
+        let address = listener.local_addr()?;
+        let (identity, handle, limit) =
+            (Arc::clone(identity), Arc::clone(handle), Arc::clone(&limit));
+        std::thread::Builder::new()
+            .name("links".to_owned())
+            .spawn(move || {
+                for socket in listener.incoming() {
+                    if let Err(error) =
+                        socket.and_then(|socket| admit(socket, &identity, &handle, &limit))
+                    {
+                        tracing::debug!(%error, "a connection to a link was not accepted");
+                        std::thread::sleep(PAUSE);
+                    }
+                }
+            })?;
+        Ok(address)
+    };
+    let started = listeners.into_iter().map(start).collect::<io::Result<_>>();
+    started.map_err(|error| Failure::failed(format!("the links cannot be opened: {error}")))
+}
+
+fn admit(
+    socket: TcpStream,
+    identity: &Arc<Identity>,
+    handle: &Handle,
+    limit: &Arc<ConnectionLimit>,
+) -> io::Result<()> {
+    // The client may have gone already.
+    let Ok(from) = socket.peer_addr() else {
+        return Ok(());
+    };
+    let closing = socket.try_clone()?;
+    let close: Close = Arc::new(move || drop(closing.shutdown(Shutdown::Both)));
+    let Some(slot) = limit.admit_blocking(Some(from.ip()), &close) else {
+        return Ok(());
+    };
+    let (identity, handle) = (Arc::clone(identity), Arc::clone(handle));
+    let serve = move || {
+        // Only a member's connection is safe from being replaced by a newer one.
+        let keep = || {
+            slot.set_busy();
+        };
+        let served = Channel::accept(&identity, socket)
+            .and_then(|(channel, who, hello)| handle(channel, who, hello, &keep));
+        if let Err(error) = served {
+            tracing::debug!(%from, %error, "a connection to a link has ended");
+        }
+    };
+    std::thread::Builder::new()
+        .name("link".to_owned())
+        .spawn(serve)
+        .map(drop)
+}

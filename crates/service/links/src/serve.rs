@@ -1,0 +1,207 @@
+//! The lender's end of a connection that carries the I/O of one disk.
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::time::{Duration, Instant};
+
+use block::{BlockDevice, aligned_buffer};
+use event_listener::Event;
+use futures_lite::future::or;
+
+use crate::fence::Ballot;
+use crate::lender::{Disk, Lender, Writer};
+use crate::stream::{Handshaken, Stream};
+use crate::wire::{self, DATA_MAX_BYTES, Frame, Kind, WINDOW_BYTES, WINDOW_REQUESTS};
+
+/// A client that sends nothing for this long has gone. Clients ping four times a second.
+const IDLE: Duration = Duration::from_secs(20);
+/// The shortest time between two pongs.
+const PONG_EVERY: Duration = Duration::from_millis(100);
+
+/// How the connections of a lender learn that its daemon ends.
+#[derive(Default)]
+pub(crate) struct Ending {
+    /// Takes are not answered any more: the next head must not begin with this process.
+    pub(crate) holds_takes: AtomicBool,
+    /// Clients are told to do without this machine.
+    pub(crate) says_goodbye: AtomicBool,
+    pub(crate) changed: Event,
+    pub(crate) connections: AtomicUsize,
+}
+
+struct Connection {
+    lender: Arc<Lender>,
+    disk: Arc<Disk>,
+    ending: Arc<Ending>,
+    writer: Cell<Writer>,
+    /// Requests whose answers were not sent yet, and their weight.
+    open: Cell<(usize, u64)>,
+    /// Frames to send. An answer has the weight of its request.
+    outbox: RefCell<Vec<(Frame, Option<u64>)>>,
+    filled: Event,
+}
+
+/// Serves a client until the connection ends. Operations that have begun continue after that.
+pub(crate) async fn serve(
+    socket: Handshaken,
+    lender: Arc<Lender>,
+    disk: Arc<Disk>,
+    ending: Arc<Ending>,
+) {
+    ending.connections.fetch_add(1, SeqCst);
+    let connection = Rc::new(Connection {
+        lender,
+        disk,
+        ending,
+        writer: Cell::default(),
+        open: Cell::default(),
+        outbox: RefCell::default(),
+        filled: Event::new(),
+    });
+    let ended = match socket.into_stream() {
+        Ok(stream) => or(connection.send(&stream), connection.receive(&stream)).await,
+        Err(error) => Err(error),
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%error, "a connection to a lent disk has ended");
+    }
+    connection.ending.connections.fetch_sub(1, SeqCst);
+}
+
+impl Connection {
+    fn post(&self, frame: Frame, weight: Option<u64>) {
+        self.outbox.borrow_mut().push((frame, weight));
+        self.filled.notify(1);
+    }
+
+    async fn send(&self, stream: &Stream) -> io::Result<()> {
+        let mut ending = self.ending.changed.listen();
+        loop {
+            if self.ending.says_goodbye.load(SeqCst) {
+                stream.send(vec![Frame::new(Kind::Goodbye, 0, 0)]).await?;
+                // The client closes first: a reset could overtake the frame.
+                return std::future::pending().await;
+            }
+            let (frames, weights): (Vec<_>, Vec<_>) = self.outbox.take().into_iter().unzip();
+            if frames.is_empty() {
+                or(self.filled.listen(), &mut ending).await;
+                continue;
+            }
+            for weight in weights.into_iter().flatten() {
+                self.open
+                    .update(|(requests, bytes)| (requests - 1, bytes - weight));
+            }
+            stream.send(frames).await?;
+        }
+    }
+
+    async fn receive(self: &Rc<Self>, stream: &Stream) -> io::Result<()> {
+        let mut ponged = Instant::now();
+        loop {
+            reactor::timeout(IDLE, stream.receive())
+                .await
+                .map_err(io::Error::other)??;
+            if self.disk.is_replaced() {
+                return Err(io::Error::other("the disk was opened again"));
+            }
+            // Only in answer to something, so that a link that works in one direction counts as down.
+            if ponged.elapsed() >= PONG_EVERY && self.outbox.borrow().is_empty() {
+                ponged = Instant::now();
+                self.post(Frame::new(Kind::Pong, self.lender.fence().epoch, 0), None);
+            }
+            while let Some(request) = stream.next_frame()? {
+                if request.kind != Kind::Ping {
+                    self.begin(request)?;
+                }
+            }
+        }
+    }
+
+    fn begin(self: &Rc<Self>, request: Frame) -> io::Result<()> {
+        let ((requests, bytes), weight) = (self.open.get(), request.weight());
+        if requests >= WINDOW_REQUESTS
+            || weight > DATA_MAX_BYTES as u64
+            || bytes + weight > WINDOW_BYTES
+        {
+            return Err(io::Error::other("the client has sent more than its window"));
+        }
+        self.open.set((requests + 1, bytes + weight));
+        let this = Rc::clone(self);
+        reactor::begin_detached(async move {
+            let id = request.id;
+            let answer = this
+                .carry_out(request)
+                .await
+                .unwrap_or_else(|error| Frame::failed(&error));
+            this.post(Frame { id, ..answer }, Some(weight));
+        });
+        Ok(())
+    }
+
+    async fn carry_out(&self, request: Frame) -> io::Result<Frame> {
+        let (Frame { kind, id, a, b, .. }, disk) = (&request, &self.disk);
+        let (file, done) = (&disk.file, |a, b| Frame::new(Kind::Done, a, b));
+        match kind {
+            Kind::Take => {
+                if self.ending.holds_takes.load(SeqCst) {
+                    std::future::pending::<()>().await;
+                }
+                let ballot = Ballot { epoch: *a, key: *b };
+                self.writer.set(self.lender.take(disk, ballot, *id).await?);
+                Ok(done(0, 0))
+            }
+            Kind::Read | Kind::ReadPastCache => {
+                let buf = aligned_buffer(*b as usize); // at most DATA_MAX_BYTES
+                let (read, buf) = match kind {
+                    Kind::Read => file.read(*a, buf).await,
+                    _ => file.read_past_cache(*a, buf).await,
+                };
+                disk.noted(read).map(|()| done(0, 0).with(buf.freeze()))
+            }
+            Kind::Flush => disk.noted(file.flush().await).map(|()| done(0, 0)),
+            Kind::WriteBack => disk
+                .noted(file.write_back(*a).await)
+                .map(|next| done(next, 0)),
+            Kind::Allocation => {
+                let run = file.allocation(*a, *b).await?;
+                Ok(done(run.allocated.into(), run.length_bytes))
+            }
+            Kind::Condition => {
+                let condition = file.condition().await?;
+                file.extend(condition.size_bytes);
+                Ok(done(0, 0).with(wire::encode_condition(condition)?))
+            }
+            _ => self.change(request).await.map(|()| done(0, 0)),
+        }
+    }
+
+    /// Carries out a request that changes the disk.
+    async fn change(
+        &self,
+        Frame {
+            kind, a, b, data, ..
+        }: Frame,
+    ) -> io::Result<()> {
+        let _admitted = self.lender.admit(&self.disk, self.writer.get())?;
+        let file = &self.disk.file;
+        let mut aligned = aligned_buffer(data.len());
+        aligned.copy_from_slice(&data);
+        drop(data);
+        let data = aligned.freeze();
+        self.disk.noted(match kind {
+            Kind::Write => file.write(a, data).await,
+            Kind::WritePastCache => file.write_past_cache(a, data).await,
+            Kind::WriteThrough => file.write_through(a, data).await,
+            Kind::Zero | Kind::Deallocate => {
+                file.write_zeroes(a, b, kind == Kind::Deallocate).await
+            }
+            Kind::Discard => file.discard(a, b).await,
+            Kind::Allocate => file.allocate(a, b).await,
+            _ => return Err(io::Error::other("that is no request")),
+        })
+    }
+}

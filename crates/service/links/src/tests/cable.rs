@@ -1,0 +1,119 @@
+//! A relay that can hold back what a client sends, and deliver it much later.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+/// How much of the clients' data is remembered.
+const REMEMBERED_BYTES: usize = 64 << 10;
+
+#[derive(Default)]
+struct State {
+    is_cut: bool,
+    connections: Vec<Arc<Mutex<Connection>>>,
+    carried: Vec<u8>,
+}
+
+struct Connection {
+    server: TcpStream,
+    /// `Some` while nothing is passed on.
+    held: Option<Vec<u8>>,
+}
+
+pub(super) struct Cable {
+    address: SocketAddr,
+    state: Arc<Mutex<State>>,
+}
+
+impl Cable {
+    pub(super) fn to(target: SocketAddr) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let cable = Self {
+            address: listener.local_addr().unwrap(),
+            state: Arc::default(),
+        };
+        let state = Arc::clone(&cable.state);
+        std::thread::spawn(move || {
+            for client in listener
+                .incoming()
+                .flatten()
+                .filter(|_| !state.lock().is_cut)
+            {
+                let (server, state) = (TcpStream::connect(target).unwrap(), Arc::clone(&state));
+                let (mut from, mut to) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+                std::thread::spawn(move || {
+                    // Either end may go first.
+                    let _ = std::io::copy(&mut from, &mut to);
+                    let _ = to.shutdown(Shutdown::Both);
+                });
+                let connection = Arc::new(Mutex::new(Connection { server, held: None }));
+                state.lock().connections.push(Arc::clone(&connection));
+                std::thread::spawn(move || pass_on(client, &connection, &state));
+            }
+        });
+        cable
+    }
+
+    pub(super) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Holds back what the clients of the present connections send. New connections work.
+    pub(super) fn hold_connections(&self) {
+        for connection in &self.state.lock().connections {
+            connection.lock().held.get_or_insert_default();
+        }
+    }
+
+    /// The same, and no new connection works until [`Cable::repair`].
+    pub(super) fn cut(&self) {
+        self.state.lock().is_cut = true;
+        self.hold_connections();
+    }
+
+    pub(super) fn repair(&self) {
+        self.state.lock().is_cut = false;
+    }
+
+    /// Delivers what was held back, and says how many bytes that is.
+    pub(super) fn release(&self) -> usize {
+        let deliver = |connection: &Arc<Mutex<Connection>>| {
+            let mut connection = connection.lock();
+            let held = connection.held.take().unwrap_or_default();
+            connection
+                .server
+                .write_all(&held)
+                .map_or(0, |()| held.len())
+        };
+        self.state.lock().connections.iter().map(deliver).sum()
+    }
+
+    pub(super) fn has_carried(&self, text: &[u8]) -> bool {
+        self.state
+            .lock()
+            .carried
+            .windows(text.len())
+            .any(|window| window == text)
+    }
+}
+
+fn pass_on(mut client: TcpStream, connection: &Mutex<Connection>, state: &Mutex<State>) {
+    let mut buf = vec![0; 64 << 10];
+    while let Ok(length @ 1..) = client.read(&mut buf) {
+        let carried = &mut state.lock().carried;
+        carried.extend(buf[..length].iter().take(REMEMBERED_BYTES - carried.len()));
+        match &mut *connection.lock() {
+            Connection {
+                held: Some(held), ..
+            } => held.extend(&buf[..length]),
+            Connection { server, .. } => drop(server.write_all(&buf[..length])),
+        }
+    }
+    // The server does not learn that the client of a held connection has gone.
+    let connection = connection.lock();
+    if connection.held.is_none() {
+        let _ = connection.server.shutdown(Shutdown::Both);
+    }
+}

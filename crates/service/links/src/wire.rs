@@ -1,0 +1,333 @@
+//! The frames in which the I/O of a disk travels. `docs/decisions/0014-machines.md` has the layout. This module does no I/O.
+
+use std::io;
+
+use block::{Below, Condition, Place, Room, Taken};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
+
+/// The length of a header.
+pub const HEADER_BYTES: usize = 40;
+/// The most data in one frame.
+pub const DATA_MAX_BYTES: usize = 4 << 20;
+/// The most requests of one connection that have no answer yet.
+pub const WINDOW_REQUESTS: usize = 512;
+/// The most bytes that these requests may read and write together.
+pub const WINDOW_BYTES: u64 = 64 << 20;
+
+macro_rules! kinds {
+    ($($(#[$doc:meta])* $name:ident = $number:literal,)*) => {
+        /// What a frame says. `a` and `b` are the two numbers of its header.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Kind {
+            $($(#[$doc])* $name = $number,)*
+        }
+
+        impl Kind {
+            fn of(number: u32) -> Option<Self> {
+                match number {
+                    $($number => Some(Self::$name),)*
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    /// The client is there.
+    Ping = 1,
+    /// Makes this connection the disk's only writer, with the ballot of epoch `a` and key `b`.
+    Take = 2,
+    /// Reads `b` bytes at `a`.
+    Read = 3,
+    /// The same, past the page cache.
+    ReadPastCache = 4,
+    /// Writes the data at `a`.
+    Write = 5,
+    /// The same, past the page cache.
+    WritePastCache = 6,
+    /// The same, for a heartbeat.
+    WriteThrough = 7,
+    /// Flushes the disk.
+    Flush = 8,
+    /// Writes back the page cache from `a` on. The answer's `a` is where to continue.
+    WriteBack = 9,
+    /// Zeroes `b` bytes at `a`.
+    Zero = 10,
+    /// The same, and deallocates them.
+    Deallocate = 11,
+    /// Discards `b` bytes at `a`.
+    Discard = 12,
+    /// Allocates `b` bytes at `a`.
+    Allocate = 13,
+    /// Asks about `b` bytes at `a`. The answer's `a` is 1 if its first `b` bytes are allocated.
+    Allocation = 14,
+    /// Asks for the disk's condition. The answer's data is JSON.
+    Condition = 15,
+    /// The lender is there. `a` is the epoch of its fence.
+    Pong = 64,
+    /// The request has succeeded.
+    Done = 65,
+    /// The request has failed. `a` is the class of the error, `b` its errno or 0, and the data its text.
+    Failed = 66,
+    /// The lender shuts down.
+    Goodbye = 67,
+}
+
+/// One frame.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Frame {
+    /// What it says.
+    pub kind: Kind,
+    /// The request's number, which its answer repeats. Each request of a head has a higher one than those before it.
+    pub id: u64,
+    /// See [`Kind`].
+    pub a: u64,
+    /// See [`Kind`].
+    pub b: u64,
+    /// At most [`DATA_MAX_BYTES`].
+    pub data: Bytes,
+}
+
+impl Frame {
+    /// A frame without a number and without data.
+    pub fn new(kind: Kind, a: u64, b: u64) -> Self {
+        let data = Bytes::new();
+        Self {
+            kind,
+            id: 0,
+            a,
+            b,
+            data,
+        }
+    }
+
+    /// The same frame with data.
+    pub fn with(self, data: Bytes) -> Self {
+        Self { data, ..self }
+    }
+
+    /// What a request counts against [`WINDOW_BYTES`].
+    pub fn weight(&self) -> u64 {
+        match self.kind {
+            Kind::Read | Kind::ReadPastCache => self.b,
+            _ => self.data.len() as u64,
+        }
+    }
+
+    /// The header. The data has a checksum only if it is `unencrypted`, because TLS has its own.
+    pub fn header(&self, unencrypted: bool) -> Bytes {
+        let mut header = BytesMut::with_capacity(HEADER_BYTES);
+        header.put_u32_le(self.kind as u32);
+        header.put_u32_le(self.data.len() as u32); // at most DATA_MAX_BYTES
+        for number in [self.id, self.a, self.b] {
+            header.put_u64_le(number);
+        }
+        header.put_u32_le(if unencrypted {
+            crc32c::crc32c(&self.data)
+        } else {
+            0
+        });
+        header.put_u32_le(crc32c::crc32c(&header));
+        header.freeze()
+    }
+
+    /// Takes the first frame from `received`; `None` if it is not complete yet.
+    ///
+    /// # Errors
+    /// The bytes are no frame. The connection must be closed.
+    pub fn parse(received: &mut BytesMut, unencrypted: bool) -> io::Result<Option<Self>> {
+        let invalid = |what| io::Error::new(io::ErrorKind::InvalidData, what);
+        let Some(mut header) = received.get(..HEADER_BYTES) else {
+            return Ok(None);
+        };
+        let right = crc32c::crc32c(&header[..HEADER_BYTES - 4]);
+        let (kind, length) = (header.get_u32_le(), header.get_u32_le() as usize);
+        let (id, a, b) = (
+            header.get_u64_le(),
+            header.get_u64_le(),
+            header.get_u64_le(),
+        );
+        let (of_data, of_header) = (header.get_u32_le(), header.get_u32_le());
+        let kind = Kind::of(kind).filter(|_| of_header == right && length <= DATA_MAX_BYTES);
+        let kind = kind.ok_or_else(|| invalid("a frame has an invalid header"))?;
+        if received.len() < HEADER_BYTES + length {
+            return Ok(None);
+        }
+        received.advance(HEADER_BYTES);
+        let data = received.split_to(length).freeze();
+        if unencrypted && crc32c::crc32c(&data) != of_data {
+            return Err(invalid("the data of a frame does not match its checksum"));
+        }
+        Ok(Some(Self {
+            kind,
+            id,
+            a,
+            b,
+            data,
+        }))
+    }
+
+    /// The answer to a request that has failed.
+    pub fn failed(error: &io::Error) -> Self {
+        let class = match CLASSES.iter().position(|kind| *kind == error.kind()) {
+            _ if Taken::is_cause_of(error) => TAKEN,
+            class => class.unwrap_or_default() as u64,
+        };
+        let errno = error.raw_os_error().unwrap_or_default().unsigned_abs();
+        Self::new(Kind::Failed, class, errno.into()).with(error.to_string().into())
+    }
+
+    /// An answer as a result.
+    pub fn into_result(self) -> io::Result<Self> {
+        if self.kind == Kind::Done {
+            return Ok(self);
+        }
+        Err(match i32::try_from(self.b) {
+            _ if self.a == TAKEN => Taken.into(),
+            Ok(errno @ 1..) => io::Error::from_raw_os_error(errno),
+            _ => {
+                let kind = usize::try_from(self.a)
+                    .ok()
+                    .and_then(|class| CLASSES.get(class));
+                io::Error::new(
+                    *kind.unwrap_or(&CLASSES[0]),
+                    String::from_utf8_lossy(&self.data),
+                )
+            }
+        })
+    }
+}
+
+/// The classes of errors, by number.
+const CLASSES: [io::ErrorKind; 5] = [
+    io::ErrorKind::Other,
+    io::ErrorKind::UnexpectedEof,
+    io::ErrorKind::InvalidInput,
+    io::ErrorKind::Unsupported,
+    io::ErrorKind::StorageFull,
+];
+/// The class that says that a higher ballot has taken the machine.
+const TAKEN: u64 = 255;
+
+/// What a lender says of a disk that it has opened.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct DiskFacts {
+    pub(crate) size_bytes: u64,
+    pub(crate) alignment_bytes: usize,
+    /// Changes whenever the lender opens the disk again. Writes that were not flushed may be lost then.
+    pub(crate) opening: uuid::Uuid,
+    /// The epoch of the lender's fence.
+    pub(crate) epoch: u64,
+    /// Whether the frames travel inside TLS.
+    pub(crate) encrypted: bool,
+}
+
+/// [`Condition`] as JSON.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Report {
+    size_bytes: u64,
+    is_deleted: bool,
+    is_moved: bool,
+    moved_to: Option<String>,
+    /// Free and missing bytes.
+    room: Option<(u64, u64)>,
+    is_in_memory: bool,
+    copy_on_write: Option<String>,
+}
+
+pub(crate) fn encode_condition(condition: Condition) -> io::Result<Bytes> {
+    let mut report = Report {
+        size_bytes: condition.size_bytes,
+        room: condition
+            .room
+            .map(|room| (room.free_bytes, room.missing_bytes)),
+        ..Report::default()
+    };
+    match condition.place {
+        Place::Deleted => report.is_deleted = true,
+        Place::Moved(to) => (report.is_moved, report.moved_to) = (true, to),
+        Place::Here | Place::Unreachable(..) => {}
+    }
+    match condition.below {
+        Some(Below::Memory) => report.is_in_memory = true,
+        Some(Below::CopyOnWrite { file_system }) => {
+            report.copy_on_write = Some(file_system.to_owned())
+        }
+        None => {}
+    }
+    Ok(serde_json::to_vec(&report)?.into())
+}
+
+pub(crate) fn decode_condition(data: &[u8]) -> io::Result<Condition> {
+    let report: Report = serde_json::from_slice(data)?;
+    let copy_on_write = report.copy_on_write.map(|name| {
+        let known = ["btrfs", "ZFS", "bcachefs", "NILFS2"]
+            .into_iter()
+            .find(|known| *known == name);
+        Below::CopyOnWrite {
+            file_system: known.unwrap_or("its file system"),
+        }
+    });
+    Ok(Condition {
+        size_bytes: report.size_bytes,
+        place: match (report.is_deleted, report.is_moved) {
+            (true, _) => Place::Deleted,
+            (_, true) => Place::Moved(report.moved_to),
+            _ => Place::Here,
+        },
+        room: report.room.map(|(free_bytes, missing_bytes)| Room {
+            free_bytes,
+            missing_bytes,
+        }),
+        below: report
+            .is_in_memory
+            .then_some(Below::Memory)
+            .or(copy_on_write),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_frame_arrives_whole_or_not_at_all(
+            (id, a, b) in any::<(u64, u64, u64)>(),
+            data in proptest::collection::vec(any::<u8>(), 0..200),
+            (cut, bit) in any::<(prop::sample::Index, prop::sample::Index)>(),
+        ) {
+            let frame = Frame { kind: Kind::Write, id, a, b, data: data.into() };
+            let bytes = [frame.header(true), frame.data.clone()].concat();
+            let (first, rest) = bytes.split_at(cut.index(bytes.len()));
+            let mut received = BytesMut::from(first);
+            prop_assert_eq!(Frame::parse(&mut received, true)?, None);
+            received.extend_from_slice(rest);
+            let (mut damaged, bit) = (received.clone(), bit.index(8 * bytes.len()));
+            prop_assert_eq!(Frame::parse(&mut received, true)?, Some(frame));
+            prop_assert!(received.is_empty());
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            prop_assert!(Frame::parse(&mut damaged, true).is_err());
+        }
+    }
+
+    #[test]
+    fn errors_keep_what_the_pool_decides_by() {
+        let sent = |error: io::Error| Frame::failed(&error).into_result().expect_err("it failed");
+        assert!(Taken::is_cause_of(&sent(Taken.into())));
+        assert_eq!(
+            sent(io::Error::from_raw_os_error(28)).kind(),
+            io::ErrorKind::StorageFull
+        );
+        assert_eq!(
+            sent(io::ErrorKind::UnexpectedEof.into()).kind(),
+            io::ErrorKind::UnexpectedEof
+        );
+        assert!(!Taken::is_cause_of(&sent(io::Error::from_raw_os_error(13))));
+    }
+}

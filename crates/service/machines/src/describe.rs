@@ -1,0 +1,67 @@
+//! The machines as an operator sees them.
+
+use api::model::{Link, Machine, MachineRole, Reachability};
+use heads::proof::loss;
+use links::{Peer, Roster};
+use volume_manager::pool::MachineState;
+
+use crate::probe::Probes;
+
+/// What a machine does for its pool.
+pub fn role(is_witness: bool) -> MachineRole {
+    match is_witness {
+        true => MachineRole::Witness,
+        false => MachineRole::Server,
+    }
+}
+
+/// All machines, as the head `serving` sees them. `has_standby` says whether another head has proven that it would take over.
+pub fn machines(
+    roster: &Roster,
+    serving: &str,
+    states: &[MachineState],
+    probes: &Probes,
+    has_standby: bool,
+) -> Vec<Machine> {
+    let describe = |peer: &Peer| {
+        let (is_serving, found) = (peer.name == serving, probes.of(&peer.name));
+        let state = states.iter().find(|state| state.name == peer.name);
+        let reason = found.as_ref().and_then(|found| found.unreachable());
+        let at_risk = match state.map(|state| &state.without_it) {
+            Some(forecast) if !forecast.opens => {
+                Some("the other machines would have no majority".to_owned())
+            }
+            Some(forecast) if forecast.unserved > 0 => {
+                loss(forecast).map(|loss| loss.replacen("it", "the pool", 1))
+            }
+            _ => (is_serving && !has_standby).then(|| "no other head would take over".to_owned()),
+        };
+        let link = |address: &std::net::SocketAddr| Link {
+            address: *address,
+            state: reachability(found.as_ref().and_then(|found| found.link_works(address))),
+        };
+        Machine {
+            name: peer.name.clone(),
+            role: role(peer.is_witness),
+            state: reachability((is_serving || found.is_some()).then_some(reason.is_none())),
+            reason: reason.map(str::to_owned),
+            serving: is_serving,
+            votes: state.is_some_and(|state| state.votes),
+            devices: state.map(|state| state.devices.clone()).unwrap_or_default(),
+            links: peer.links.iter().map(link).collect(),
+            encrypted: roster.encrypted,
+            survives_loss: at_risk.is_none(),
+            at_risk,
+            resync_source: state.is_some_and(|state| state.is_resync_source),
+        }
+    };
+    roster.machines.iter().map(describe).collect()
+}
+
+fn reachability(answers: Option<bool>) -> Reachability {
+    match answers {
+        Some(true) => Reachability::Online,
+        Some(false) => Reachability::Unreachable,
+        None => Reachability::Unknown,
+    }
+}

@@ -1,0 +1,181 @@
+//! What a machine does to its own state directory when it joins a pool of machines, starts as a member, and leaves.
+//!
+//! The roster decides: a machine is a member exactly if it has one. The other files are made to match it at every start.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::failure::Failure;
+use api::model::{Machine, PoolAddress};
+use disks::device_list::{DeviceList, Entry, unwritten};
+use disks::disk::lent;
+use disks::new_file::{self, Space};
+use heads::call::{Call, Join, Joined};
+use heads::proof::Sender;
+use heads::{Membership, addresses};
+use links::{Address, Links, Peer};
+use volume_manager::pool::WITNESS_BYTES;
+
+use crate::invitation::{Invitation, MOST_LINKS};
+
+/// How long the serving head may take to admit a machine. It makes every volume durable first.
+const ADMISSION: Duration = Duration::from_secs(120);
+
+/// This machine as the others are to know it. The addresses of the pool are not its own.
+pub fn describe(
+    links: &Links,
+    name: &str,
+    is_witness: bool,
+    of_pool: &[PoolAddress],
+) -> Result<Peer, Failure> {
+    let (listening, is_named) = links.addresses()?;
+    let own = addresses::of_this_machine(of_pool);
+    let mut all: Vec<SocketAddr> = Vec::new();
+    for address in listening {
+        let ips = match address.ip().is_unspecified() {
+            true => own
+                .iter()
+                .copied()
+                .filter(|ip| ip.is_ipv4() || address.is_ipv6())
+                .collect(),
+            false => vec![address.ip()],
+        };
+        for link in ips
+            .into_iter()
+            .map(|ip| SocketAddr::new(ip, address.port()))
+        {
+            if !all.contains(&link) && all.len() < MOST_LINKS {
+                all.push(link);
+            }
+        }
+    }
+    if all.is_empty() {
+        return Err(
+            Failure::refused("this machine has no address at which others can reach it")
+                .advise("connect it to a network, or name an address: ringfence serve --link ADDR"),
+        );
+    }
+    Ok(Peer {
+        name: name.to_owned(),
+        fingerprint: links.fingerprint()?,
+        links: all,
+        links_are_named: is_named
+            && listening
+                .iter()
+                .all(|address| !address.ip().is_unspecified()),
+        is_witness,
+    })
+}
+
+/// Joins the pool of the machine that made `invitation`. The daemon must restart afterwards.
+pub fn join(
+    links: &Arc<Links>,
+    invitation: Invitation,
+    head: Sender,
+    list: &mut DeviceList,
+) -> Result<Vec<Machine>, Failure> {
+    links.start()?;
+    let Invitation {
+        is_witness,
+        fingerprint,
+        secret,
+        links: addresses,
+    } = invitation;
+    if fingerprint == links.fingerprint()? {
+        return Err(Failure::usage("this machine has made the invitation")
+            .advise("paste the line on the other machine"));
+    }
+    let peer = describe(links, &head.name, is_witness, &[])?;
+    if is_witness && !links.witness_file().exists() {
+        // Sparse: it takes only the space of what is put on it.
+        new_file::create(&links.witness_file(), WITNESS_BYTES, Space::Sparse)?;
+    }
+    let name = "the machine that made the invitation".to_owned();
+    let inviter = Peer {
+        name,
+        fingerprint,
+        links: addresses,
+        links_are_named: false,
+        is_witness: false,
+    };
+    let mut channel = links.call(&inviter)?;
+    channel
+        .set_patience(Some(ADMISSION))
+        .map_err(|error| Failure::failed(error.to_string()))?;
+    let joined: Joined = channel.ask(
+        &inviter.name,
+        &Call::Join(Box::new(Join { secret, peer, head })),
+    )?;
+    if !is_witness {
+        let entries = joined.devices.into_iter().map(Entry::shared);
+        list.replace_all(entries.collect())
+            .map_err(|error| unwritten(&error))?;
+    }
+    if let Err(failure) = links.adopt(joined.roster) {
+        list.clear().map_err(|error| unwritten(&error))?;
+        return Err(failure);
+    }
+    Ok(joined.machines)
+}
+
+/// At the start of a server that has a roster: it is a head, and reaches its own disks through its lender too.
+pub fn start_as_head(
+    links: &Links,
+    list: &mut DeviceList,
+    membership: &mut Membership,
+) -> Result<(), Failure> {
+    let (Some(roster), Some(me)) = (links.roster(), links.me().filter(|me| !me.is_witness)) else {
+        return Ok(());
+    };
+    if list.entries().iter().any(|entry| entry.path.is_absolute()) {
+        let entries = list
+            .entries()
+            .iter()
+            .map(|entry| match entry.path.is_absolute() {
+                true => Entry::shared(
+                    Address {
+                        machine: me.name.clone(),
+                        path: entry.path.clone(),
+                    }
+                    .into(),
+                ),
+                false => entry.clone(),
+            });
+        list.replace_all(entries.collect())
+            .map_err(|error| unwritten(&error))?;
+    }
+    if membership.pool != Some(roster.pool) {
+        membership.set(Some(roster.pool))?;
+    }
+    Ok(())
+}
+
+/// The last machine of a pool serves it as a single server from its next start on.
+pub fn become_single(
+    links: &Links,
+    list: &mut DeviceList,
+    membership: &mut Membership,
+) -> Result<(), Failure> {
+    let own = list.entries().iter().filter_map(|entry| lent(&entry.path));
+    let own = own.filter(|address| links.me().is_some_and(|me| me.name == address.machine));
+    let entries = own.map(|address| Entry {
+        path: address.path,
+        ..Entry::default()
+    });
+    list.replace_all(entries.collect())
+        .map_err(|error| unwritten(&error))?;
+    membership.set(None)?;
+    links.forget()
+}
+
+/// A machine that was removed has no pool from its next start on.
+pub fn leave(
+    links: &Links,
+    list: &mut DeviceList,
+    membership: &mut Membership,
+) -> Result<(), Failure> {
+    list.clear().map_err(|error| unwritten(&error))?;
+    membership.set(None)?;
+    links.forget()
+}

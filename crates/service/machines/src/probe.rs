@@ -1,0 +1,219 @@
+//! Each machine checks its links to the others every second. A head sends the roster with the check, so all learn of a change.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::events::{Event, HeadEvent};
+use api::failure::{Failure, FailureKind};
+use event_log::writer::EventLog;
+use heads::call::Call;
+use links::{Links, Peer, Roster};
+use parking_lot::Mutex;
+
+use crate::member;
+
+const EVERY: Duration = Duration::from_secs(1);
+/// A machine or link counts as down after this many checks in a row have failed. One failure may be a restart.
+const FAILURES: u32 = 2;
+
+/// What the checks of one machine have found.
+#[derive(Clone, Debug, Default)]
+pub struct Found {
+    /// How many checks in a row have failed on all links, and the last reason.
+    failed: (u32, String),
+    /// The same count for each link that was named.
+    links: BTreeMap<SocketAddr, u32>,
+    /// It has said that this machine is no member.
+    disowns: bool,
+    /// When it last said that it serves the pool.
+    served: Option<Instant>,
+}
+
+impl Found {
+    /// Why the machine is unreachable, if it is.
+    pub fn unreachable(&self) -> Option<&str> {
+        (self.failed.0 >= FAILURES).then_some(&self.failed.1)
+    }
+
+    /// Whether a link works; `None` if it is not checked.
+    pub fn link_works(&self, link: &SocketAddr) -> Option<bool> {
+        self.links.get(link).map(|failures| *failures < FAILURES)
+    }
+
+    /// Takes the results of one check, and gives what has changed.
+    fn note(
+        &mut self,
+        peer: &Peer,
+        results: Vec<(Option<SocketAddr>, Result<bool, Failure>)>,
+    ) -> Vec<HeadEvent> {
+        let (before, machine) = (self.clone(), || peer.name.clone());
+        self.links
+            .retain(|link, _| results.iter().any(|(checked, _)| *checked == Some(*link)));
+        for (link, result) in &results {
+            if let Some(link) = link {
+                let failures = self.links.entry(*link).or_default();
+                *failures = if result.is_ok() {
+                    0
+                } else {
+                    failures.saturating_add(1)
+                };
+            }
+        }
+        let failures: Vec<&Failure> = results
+            .iter()
+            .filter_map(|(_, result)| result.as_ref().err())
+            .collect();
+        self.disowns = failures
+            .iter()
+            .any(|failure| failure.kind == FailureKind::NotFound);
+        self.failed = match failures.first() {
+            Some(first) if failures.len() == results.len() => {
+                (self.failed.0.saturating_add(1), first.message.clone())
+            }
+            _ => Default::default(),
+        };
+        if results.iter().any(|(_, result)| matches!(result, Ok(true))) {
+            self.served = Some(Instant::now());
+        }
+        match (before.unreachable(), self.unreachable()) {
+            (None, Some(reason)) => vec![HeadEvent::MachineUnreachable {
+                machine: machine(),
+                reason: reason.to_owned(),
+            }],
+            (Some(_), None) => vec![HeadEvent::MachineBack { machine: machine() }],
+            (Some(_), Some(_)) => Vec::new(),
+            (None, None) => {
+                let changes = self.links.keys().filter_map(|link| {
+                    let (machine, address) = (machine(), link.to_string());
+                    match (
+                        before.link_works(link).unwrap_or(true),
+                        self.link_works(link)?,
+                    ) {
+                        (true, false) => Some(HeadEvent::LinkDown { machine, address }),
+                        (false, true) => Some(HeadEvent::LinkUp { machine, address }),
+                        _ => None,
+                    }
+                });
+                changes.collect()
+            }
+        }
+    }
+}
+
+/// The checks of all other machines.
+pub struct Probes {
+    links: Arc<Links>,
+    log: EventLog,
+    found: Mutex<BTreeMap<String, Found>>,
+}
+
+impl Probes {
+    /// Starts checking, if this machine has a roster.
+    pub fn start(links: &Arc<Links>, log: &EventLog) -> Result<Arc<Self>, Failure> {
+        let probes = Arc::new(Self {
+            links: Arc::clone(links),
+            log: log.clone(),
+            found: Mutex::default(),
+        });
+        if links.is_in_pool() {
+            let running = Arc::clone(&probes);
+            let thread = std::thread::Builder::new().name("link-checks".to_owned());
+            let started = thread.spawn(move || {
+                loop {
+                    running.check_all();
+                    std::thread::sleep(EVERY);
+                }
+            });
+            started.map_err(|error| {
+                Failure::failed(format!("cannot start a thread for the links: {error}"))
+            })?;
+        }
+        Ok(probes)
+    }
+
+    /// What is known of a machine; `None` before its first check.
+    pub fn of(&self, machine: &str) -> Option<Found> {
+        self.found.lock().get(machine).cloned()
+    }
+
+    /// Whether the pool has removed this machine: the roster says so, or another machine does.
+    pub fn is_removed(&self) -> bool {
+        self.links.is_in_pool()
+            && (self.links.me().is_none() || self.found.lock().values().any(|found| found.disowns))
+    }
+
+    /// For a witness: the head that has last said that it serves, and how long ago.
+    pub fn serving(&self) -> Option<(String, Duration)> {
+        let found = self.found.lock();
+        let served = found
+            .iter()
+            .filter_map(|(name, found)| Some((name.clone(), found.served?.elapsed())));
+        served.min_by_key(|(_, ago)| *ago)
+    }
+
+    /// Checks all machines once, at the same time.
+    pub fn check_all(&self) {
+        let (Some(roster), Some(known)) = (self.links.roster(), self.links.me()) else {
+            return;
+        };
+        // The serving head leaves the pool's addresses out.
+        let me = member::describe(&self.links, &known.name, known.is_witness, &[])
+            .unwrap_or_else(|_| known.clone());
+        self.found
+            .lock()
+            .retain(|name, _| roster.named(name).is_some());
+        std::thread::scope(|scope| {
+            for peer in roster.machines.iter().filter(|peer| peer.name != me.name) {
+                let (roster, me, known) = (&roster, &me, &known);
+                scope.spawn(move || {
+                    let results = self.check(roster, me, known, peer);
+                    let events = self
+                        .found
+                        .lock()
+                        .entry(peer.name.clone())
+                        .or_default()
+                        .note(peer, results);
+                    events
+                        .into_iter()
+                        .for_each(|event| self.log.record(Event::Head(event)));
+                });
+            }
+        });
+    }
+
+    /// For each link, or for all together: whether the machine has said that it serves.
+    fn check(
+        &self,
+        roster: &Roster,
+        me: &Peer,
+        known: &Peer,
+        peer: &Peer,
+    ) -> Vec<(Option<SocketAddr>, Result<bool, Failure>)> {
+        let check = |links: Vec<SocketAddr>| {
+            let peer = Peer {
+                links,
+                ..peer.clone()
+            };
+            if !me.is_witness {
+                self.links.send_roster(&peer, &peer.links, roster)?;
+            }
+            match me.is_witness || me != known && !peer.is_witness {
+                true => self
+                    .links
+                    .call(&peer)?
+                    .ask(&peer.name, &Call::Announce(me.clone())),
+                false => Ok(false),
+            }
+        };
+        match peer.links_are_named {
+            true => peer
+                .links
+                .iter()
+                .map(|link| (Some(*link), check(vec![*link])))
+                .collect(),
+            false => vec![(None, check(peer.links.clone()))],
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Answers the requests of other machines.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock, Weak};
+
+use api::failure::{Code, Failure};
+use api::protocol::{Frame, Handler};
+use disks::new_file::Space;
+use heads::call::{Call, Join, Joined};
+use links::{Caller, Channel, Links, Peer, Service};
+use parking_lot::Mutex;
+
+use crate::{files, forward};
+
+/// What only the serving head does.
+pub trait ServingHead: Handler {
+    /// Admits a machine that has an invitation. `reply` sends the answer, before the head may restart.
+    fn admit(&self, join: Join, reply: &mut dyn FnMut(Result<Joined, Failure>));
+    /// A machine of the pool says where it listens.
+    fn announced(&self, peer: Peer) -> Result<(), Failure>;
+    /// Answers a line of another head; `None` if the line is not signed with the current secret.
+    fn head_line(&self, line: &[u8]) -> Option<Vec<u8>>;
+}
+
+/// The [`Service`] of a daemon.
+pub struct Requests {
+    links: Weak<Links>,
+    serving: OnceLock<Arc<dyn ServingHead>>,
+    /// The files that other heads have had created. No other file is ever deleted for them.
+    created: Mutex<BTreeSet<PathBuf>>,
+}
+
+impl Requests {
+    /// Answers at `links` from now on.
+    pub fn install(links: &Arc<Links>) -> Arc<Self> {
+        let requests = Arc::new(Self {
+            links: Arc::downgrade(links),
+            serving: OnceLock::new(),
+            created: Mutex::default(),
+        });
+        links.set_service(Arc::clone(&requests) as Arc<_>);
+        requests
+    }
+
+    /// This daemon serves the pool, until it restarts.
+    pub fn serve(&self, head: Arc<dyn ServingHead>) {
+        self.serving.get_or_init(|| head);
+    }
+
+    fn serving(&self) -> Result<&dyn ServingHead, Failure> {
+        let serving = self.serving.get().map(|head| &**head);
+        serving.ok_or_else(|| {
+            Failure::refused("that machine does not serve the pool at this moment")
+                .with_code(Code::TryAgain)
+                .advise("try again in a few seconds; an invitation works only while the head that made it serves")
+        })
+    }
+
+    /// Checks that a head asks a server about its own disks.
+    fn about_disks(&self, caller: &Caller) -> Result<Arc<Links>, Failure> {
+        caller.head()?;
+        let links = self
+            .links
+            .upgrade()
+            .filter(|links| links.me().is_some_and(|me| !me.is_witness));
+        links.ok_or_else(|| Failure::refused("that machine is not a server of the pool"))
+    }
+}
+
+impl Service for Requests {
+    fn answer(&self, caller: &Caller, channel: &mut Channel) -> io::Result<()> {
+        let call = match caller.head() {
+            Ok(_) => channel.receive()?,
+            Err(_) => channel.receive_short()?,
+        };
+        match call {
+            Call::Join(mut join) => {
+                join.peer.fingerprint = caller.fingerprint.clone();
+                let mut sent = Ok(());
+                match self.serving() {
+                    Ok(head) => head.admit(*join, &mut |answer| sent = channel.send(&answer)),
+                    Err(failure) => sent = channel.send(&Err::<(), _>(failure)),
+                }
+                sent
+            }
+            Call::Announce(Peer {
+                links,
+                links_are_named,
+                ..
+            }) => channel.send(&caller.member().and_then(|known| {
+                let Ok(head) = self.serving() else {
+                    return Ok(false);
+                };
+                head.announced(Peer {
+                    links,
+                    links_are_named,
+                    ..known.clone()
+                })
+                .map(|()| true)
+            })),
+            Call::HeadLine(line) => channel.send(&caller.head().and_then(|_| {
+                let answer = self.serving()?.head_line(line.as_bytes());
+                let answer = answer.ok_or_else(|| {
+                    Failure::refused("the serving head has a newer secret; it is asked again")
+                })?;
+                Ok(String::from_utf8_lossy(&answer).into_owned())
+            })),
+            Call::Forward { request, operator } => match caller.head().and_then(|_| self.serving())
+            {
+                Ok(head) => forward::answer(head, *request, &operator, channel),
+                Err(failure) => channel.send(&Frame::Error(failure)),
+            },
+            Call::AvailableDisks => channel.send(
+                &self
+                    .about_disks(caller)
+                    .and_then(|links| files::available(&links, None)),
+            ),
+            Call::CreateFile {
+                path,
+                size_bytes,
+                preallocate,
+            } => channel.send(&self.about_disks(caller).and_then(|_| {
+                disks::new_file::create(
+                    &path,
+                    size_bytes,
+                    if preallocate {
+                        Space::Taken
+                    } else {
+                        Space::Sparse
+                    },
+                )?;
+                self.created.lock().insert(path);
+                Ok(())
+            })),
+            Call::DeleteFile(path) => channel.send(&self.about_disks(caller).and_then(|links| {
+                match self.created.lock().remove(&path) {
+                    true => files::delete(&links, &path),
+                    false => Err(Failure::refused("the file was not created for the pool")),
+                }
+            })),
+        }
+    }
+}
