@@ -142,18 +142,18 @@ impl Context {
         Ok(self.binary.get_or_init(|| path))
     }
 
-    /// The release build of `ringfence-node` for guests, which needs nothing but a kernel.
+    /// The optimized build of `ringfence-node` for guests, which needs nothing but a kernel.
     ///
     /// # Errors
     /// When it does not compile.
     pub fn static_node(&self) -> Result<PathBuf> {
         let triple = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
-        let arguments = ["build", "--release", "--locked", "-p", "node", "--target"];
+        let arguments = ["build", "--profile=dist", "--locked", "-p", "node", "--target"];
         let mut build = checkout::cargo(&arguments);
         build.arg(&triple);
         build.env("RUSTFLAGS", "-C target-feature=+crt-static");
         run_within(&mut build, checkout::CARGO_LIMIT)?;
-        let release = checkout::target_folder()?.join(triple).join("release");
-        Ok(release.join("ringfence-node"))
+        let built = checkout::target_folder()?.join(triple).join("dist");
+ Ok(built.join("ringfence-node"))
     }
 }

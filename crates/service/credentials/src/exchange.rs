@@ -123,6 +123,6 @@ mod tests {
     #[test]
     fn the_largest_document_fits_into_a_line() {
         let (_, line) = seal("s", &[], &offer(&"x".repeat(MAX_BYTES))).unwrap();
-        assert!((line.len() as u64) < LINE_MAX_BYTES);
+        assert!((line.len() as u64) < api::head_line::LINE_MAX_BYTES);
     }
 }

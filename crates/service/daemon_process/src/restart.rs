@@ -3,6 +3,7 @@
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The variable that tells the program why it was started anew.
 const WHY: &str = "RINGFENCE_STARTED_AGAIN";
@@ -12,10 +13,22 @@ pub fn why() -> Option<String> {
     std::env::var(WHY).ok()
 }
 
+/// A signal has told the daemon to stop.
+static IS_STOPPING: AtomicBool = AtomicBool::new(false);
+
+/// From now on the program ends where it would restart. The new start would not know of the signal.
+pub(crate) fn never_again() {
+    IS_STOPPING.store(true, Ordering::SeqCst);
+}
+
 /// Replaces this program by a new start of it, with the same arguments.
 pub fn start_again(reason: &str) -> ! {
     // First of all nobody hears anything more: the kernel may have to wait for a disk before it replaces a program.
     reactor::hang_up();
+    if IS_STOPPING.load(Ordering::SeqCst) {
+        tracing::warn!(reason, "stopping at once");
+        std::process::exit(0);
+    }
     tracing::warn!(reason, "restarting");
     let mut arguments = std::env::args_os();
     let mut command = Command::new(program());

@@ -29,9 +29,10 @@ pub(crate) struct FenceFile(File);
 
 impl FenceFile {
     /// Opens the file and reads it. A machine that is in a pool must have one: without it, a fenced head could write again.
+    /// With `create` it starts from nothing, because the ballots of an earlier pool mean nothing in the next.
     pub(crate) fn open(state: &Path, create: bool) -> io::Result<(Self, Ballot)> {
         let path = state.join(NAME);
-        if create && !path.try_exists()? {
+        if create {
             state_file::replace(&path, &encode(Ballot::default()))?;
         }
         let file = OpenOptions::new().read(true).write(true).open(path)?;

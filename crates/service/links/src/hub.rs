@@ -36,6 +36,8 @@ const CONNECT: Duration = Duration::from_millis(1500);
 const OPENING: Duration = Duration::from_secs(5);
 /// How long a shutdown waits until the clients have heard of it.
 const GOODBYE: Duration = Duration::from_millis(300);
+/// The most by which one takeover raises the epoch.
+const EPOCH_STEP_MAX: u64 = 1 << 20;
 /// The witness's file in the state directory.
 const WITNESS_FILE: &str = "pool-witness.disk";
 
@@ -66,7 +68,7 @@ pub struct Links {
     started: OnceLock<Started>,
     /// Held while it starts, and while the roster is written.
     changing: Mutex<()>,
-    roster: RwLock<Option<Roster>>,
+    roster: Arc<RwLock<Option<Roster>>>,
     service: OnceLock<Arc<dyn Service>>,
     /// The highest epoch that any lender has reported.
     seen_epoch: AtomicU64,
@@ -77,7 +79,7 @@ impl Links {
     /// Reads the roster, if the machine has one.
     pub fn new(setup: Setup) -> Result<Arc<Self>, Failure> {
         Ok(Arc::new(Self {
-            roster: RwLock::new(Roster::load(&setup.state)?),
+            roster: Arc::new(RwLock::new(Roster::load(&setup.state)?)),
             setup,
             started: OnceLock::new(),
             changing: Mutex::default(),
@@ -274,13 +276,12 @@ impl Links {
         Ok(channel)
     }
 
-    /// Sends the roster to a machine over one of `links`. Gives the revision that the machine has then.
+    /// Sends the roster to a machine over one of `links`. It fails with "not found" only if this machine was removed.
     pub fn send_roster(
         &self,
         peer: &Peer,
         links: &[SocketAddr],
-        roster: &Roster,
-    ) -> Result<u64, Failure> {
+        roster: &Roster) -> Result<(), Failure> {
         self.dial(peer, links, CONNECT)?
             .ask(&peer.name, &Hello::Roster(roster.clone()))
     }
@@ -360,8 +361,14 @@ impl Links {
                     .map_or(Ok(()), |service| service.answer(&caller, &mut channel))
             }
             Hello::Roster(roster) => {
-                let adopted = caller.head().and_then(|_| self.adopt(roster));
-                channel.send(&adopted.map(|()| self.roster().map_or(0, |roster| roster.revision)))
+                let is_newer = |own: Roster| own.pool == roster.pool && own.revision > roster.revision;
+                channel.send(&match caller.member() {
+                    // Only a newer roster proves that. A machine with an older one, or with none, has missed a change itself.
+                    Err(_) if self.roster().is_some_and(is_newer) => Err(Failure::not_found("this machine was removed from the pool")),
+                    Err(failure) => Err(failure),
+                    Ok(peer) if peer.is_witness => Ok(()),
+                    Ok(_) => self.adopt(roster),
+                })
             }
             Hello::Disk { path, reopen } => {
                 let opened = caller
@@ -381,12 +388,9 @@ impl Links {
                 channel.send(&Ok::<_, Failure>(facts))?;
                 let socket = Handshaken::new(channel, facts.encrypted)?;
                 let (lender, ending) = (Arc::clone(&started.lender), Arc::clone(&self.ending));
-                drop(
-                    self.setup
-                        .reactors
-                        .pick()
-                        .spawn(move || serve(socket, lender, disk, ending)),
-                );
+                let (roster, who) = (Arc::clone(&self.roster), caller.fingerprint);
+                let is_member = Box::new(move || roster.read().as_ref().is_some_and(|it| it.with(&who).is_some()));
+                drop(self.setup.reactors.pick().spawn(move || serve(socket, lender, disk, ending, is_member)));
                 Ok(())
             }
         }
@@ -457,7 +461,9 @@ impl Route for DiskRoute {
     }
 
     fn saw_epoch(&self, epoch: u64) {
-        self.links.seen_epoch.fetch_max(epoch, SeqCst);
+        // A machine that reports a huge epoch must not use up all epochs.
+        let own = self.links.started.get().map_or(0, |it| it.lender.fence().epoch);
+        self.links.seen_epoch.fetch_max(epoch.min(own.saturating_add(EPOCH_STEP_MAX)), SeqCst);
     }
 }
 

@@ -187,8 +187,14 @@ impl Lender {
             .ok()
             .map(|it| [it.dev(), it.ino(), it.rdev()]);
         let known = self.state.lock().disks.get(path).and_then(Weak::upgrade);
+ let mut file = None;
         if let Some(disk) = known.filter(|disk| !disk.is_replaced()) {
-            let is_doubtful = disk.is_suspect.load(SeqCst) || disk.node != node;
+            // A file that was deleted exists only as long as it is open.
+            let is_swapped = node.is_some() && disk.node != node;
+            let is_doubtful = is_swapped || node.is_some() && disk.is_suspect.load(SeqCst);
+            if is_swapped {
+                file = Some((self.open_file)(path)?);
+            }
             let state = self.state.lock();
             // Only the head that writes to it may have it closed.
             let is_unused =
@@ -203,8 +209,7 @@ impl Lender {
             disk.file.close();
         }
         let disk = Arc::new(Disk {
-            file: (self.open_file)(path)?,
-            opening: Uuid::new_v4(),
+            file: file.map_or_else(|| (self.open_file)(path), Ok)?, opening: Uuid::new_v4(),
             node,
             is_suspect: AtomicBool::new(false),
             is_replaced: AtomicBool::new(false),

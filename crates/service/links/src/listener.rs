@@ -30,7 +30,7 @@ impl Caller {
     /// The machine, if it belongs to the pool.
     pub fn member(&self) -> Result<&Peer, Failure> {
         self.peer.as_ref().ok_or_else(|| {
-            Failure::not_found("this machine is not a member of the pool, or was removed from it")
+            Failure::refused("it does not know this machine as a member of its pool").with_code(Code::NotPermitted)
         })
     }
 

@@ -32,7 +32,9 @@ const PING_EVERY: Duration = Duration::from_millis(200);
 /// After this much silence, a new connection is tried beside the old one.
 const REDIAL_AFTER: Duration = Duration::from_millis(600);
 /// After this much silence, the machine counts as gone. A stall of one second is shorter, with TCP's retransmissions.
-const SILENCE: Duration = Duration::from_secs(2);
+pub(crate) const SILENCE: Duration = Duration::from_secs(2);
+/// So many new connections in a row may bring no answer. A link with a wrong MTU passes the handshake, but no data.
+const FRUITLESS_MAX: u32 = 3;
 const TICK: Duration = Duration::from_millis(50);
 
 /// The numbers of requests, for all disks of this process.
@@ -152,6 +154,8 @@ pub(crate) struct Session {
     is_taking: Cell<bool>,
     silence: Cell<Duration>,
     is_broken: Cell<bool>,
+    /// New connections since a request was last answered, while requests were waiting.
+    fruitless: Cell<u32>,
 }
 
 impl Drop for Session {
@@ -179,7 +183,7 @@ impl Session {
             sent_bytes: Cell::new(0),
             is_taking: Cell::new(false),
             silence: Cell::default(),
-            is_broken: Cell::new(false),
+            is_broken: Cell::new(false), fruitless: Cell::new(0),
         }
     }
 
@@ -203,6 +207,12 @@ impl Session {
             match next {
                 Ok(next) => socket = next,
                 Err(end) => break end,
+            }
+            if self.sent.borrow().values().any(|it| it.asked.is_some()) {
+                self.fruitless.update(|count| count + 1);
+            }
+            if self.fruitless.get() >= FRUITLESS_MAX {
+                break self.gone("accepts connections, but answers no request; check the MTU of the link");
             }
             self.start_over();
         };
@@ -316,7 +326,7 @@ impl Session {
             }
         }
         Ok(match (asked, result) {
-            (Some(asked), result) => {
+            (Some(asked), result) => { self.fruitless.set(0);
                 asked.put(result);
                 None
             }

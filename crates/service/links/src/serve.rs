@@ -16,6 +16,7 @@ use crate::fence::Ballot;
 use crate::lender::{Disk, Lender, Writer};
 use crate::stream::{Handshaken, Stream};
 use crate::wire::{self, DATA_MAX_BYTES, Frame, Kind, WINDOW_BYTES, WINDOW_REQUESTS};
+use crate::remote::SILENCE;
 
 /// A client that sends nothing for this long has gone. Clients ping four times a second.
 const IDLE: Duration = Duration::from_secs(20);
@@ -37,7 +38,9 @@ struct Connection {
     lender: Arc<Lender>,
     disk: Arc<Disk>,
     ending: Arc<Ending>,
-    writer: Cell<Writer>,
+    /// Whether the client still belongs to the pool.
+    is_member: Box<dyn Fn() -> bool + Send>,
+writer: Cell<Writer>,
     /// Requests whose answers were not sent yet, and their weight.
     open: Cell<(usize, u64)>,
     /// Frames to send. An answer has the weight of its request.
@@ -50,14 +53,13 @@ pub(crate) async fn serve(
     socket: Handshaken,
     lender: Arc<Lender>,
     disk: Arc<Disk>,
-    ending: Arc<Ending>,
-) {
+    ending: Arc<Ending>, is_member: Box<dyn Fn() -> bool + Send>) {
     ending.connections.fetch_add(1, SeqCst);
     let connection = Rc::new(Connection {
         lender,
         disk,
         ending,
-        writer: Cell::default(),
+        is_member, writer: Cell::default(),
         open: Cell::default(),
         outbox: RefCell::default(),
         filled: Event::new(),
@@ -70,6 +72,10 @@ pub(crate) async fn serve(
         tracing::debug!(%error, "a connection to a lent disk has ended");
     }
     connection.ending.connections.fetch_sub(1, SeqCst);
+    if connection.disk.is_writer(connection.writer.get()) {
+        // The head may reconnect. It could not continue if the disk had been closed meanwhile.
+        reactor::sleep(SILENCE).await;
+    }
 }
 
 impl Connection {
@@ -105,8 +111,7 @@ impl Connection {
             reactor::timeout(IDLE, stream.receive())
                 .await
                 .map_err(io::Error::other)??;
-            if self.disk.is_replaced() {
-                return Err(io::Error::other("the disk was opened again"));
+            if self.disk.is_replaced() || !(self.is_member)() { return Err(io::Error::other("the disk was opened again, or the client was removed from the pool"));
             }
             // Only in answer to something, so that a link that works in one direction counts as down.
             if ponged.elapsed() >= PONG_EVERY && self.outbox.borrow().is_empty() {

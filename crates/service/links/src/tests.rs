@@ -261,6 +261,38 @@ fn a_writer_does_not_continue_with_a_lender_that_has_restarted() {
 }
 
 #[test]
+fn a_machine_is_told_that_it_was_removed_only_by_a_newer_roster_and_loses_its_disks() {
+    let [a, b, _w] = pool(true);
+    let (disk, known) = (b.open("a", &a.file("1")), b.links.roster().unwrap());
+    let without_b = |revision| {
+        let mut roster = Roster { revision, ..known.clone() };
+        roster.machines.remove(1);
+        a.links.adopt(roster).unwrap();
+    };
+    let told = |revision| {
+        let (peer, own) = (a.peer("a"), Roster { revision, ..known.clone() });
+        b.links.send_roster(&peer, &peer.links, &own).unwrap_err().kind
+    };
+    without_b(2);
+    assert_eq!((told(1), told(3)), (FailureKind::NotFound, FailureKind::Refused));
+    b.links.begin_term(2).unwrap();
+    assert!(is_disconnected(disk.take()));
+}
+
+#[test]
+fn a_deleted_file_stays_open_and_a_swapped_one_is_opened_again() {
+    let [a, b, _w] = pool(true);
+    let path = b.file("1");
+    a.links.begin_term(1).unwrap();
+    let first = a.open("b", &path);
+    first.take().and_then(|()| first.write(1)).unwrap();
+    std::fs::remove_file(&path).unwrap();
+    assert_eq!(a.open("b", &path).read(), 1);
+    assert_eq!(a.open("b", &b.file("1")).read(), 0);
+    assert!(is_disconnected(first.write(2)));
+}
+
+#[test]
 fn a_lender_that_shuts_down_says_so() {
     let [a, b, _w] = pool(true);
     let disk = a.open("b", &b.file("1"));
@@ -358,7 +390,7 @@ fn openssl_needs_tls_1_3_and_the_key_of_a_head() {
         line
     };
     assert!(answer("-tls1_3", Some(&a)).contains(&format!("\"size_bytes\":{DISK_BYTES}")));
-    assert!(answer("-tls1_3", Some(&stranger)).contains("not a member"));
+    assert!(answer("-tls1_3", Some(&stranger)).contains("does not know this machine"));
     assert_eq!(answer("-tls1_3", None), "");
     assert_eq!(answer("-tls1_2", Some(&a)), "");
 }

@@ -177,21 +177,31 @@ pub fn redeem(
     machine: &Fingerprint,
     now: Timestamp,
 ) -> Result<Issued, Failure> {
-    let (mut issued, digest) = (load(state, now)?, digest(secret));
-    let is_open = |it: &&mut Issued| {
+    let (mut issued, at) = find(state, secret, machine, now)?;
+    issued[at].used_by = Some(machine.clone());
+    state_file::write_json(&state.join(NAME), &issued)?;
+    Ok(issued.swap_remove(at))
+}
+
+/// Refuses a secret that [`redeem`] would refuse. It changes nothing, so it needs no lock.
+pub fn check(state: &Path, secret: &str, machine: &Fingerprint, now: Timestamp) -> Result<(), Failure> {
+    find(state, secret, machine, now).map(drop)
+}
+
+/// All open invitations, and the position of the one with this secret.
+fn find(state: &Path, secret: &str, machine: &Fingerprint, now: Timestamp) -> Result<(Vec<Issued>, usize), Failure> {
+    let (issued, digest) = (load(state, now)?, digest(secret));
+    let is_open = |it: &Issued| {
         it.digest == digest && it.used_by.as_ref().is_none_or(|user| user == machine)
     };
-    let Some(found) = issued.iter_mut().find(is_open) else {
+    let Some(at) = issued.iter().position(is_open) else {
         return Err(
             Failure::refused("the invitation has expired, or another machine has used it")
                 .with_code(Code::NotPermitted)
                 .advise("create a new one with 'ringfence head invite'"),
         );
     };
-    found.used_by = Some(machine.clone());
-    let found = found.clone();
-    state_file::write_json(&state.join(NAME), &issued)?;
-    Ok(found)
+    Ok((issued, at))
 }
 
 /// Withdraws the invitation that `machine` has used, so that a machine that was removed cannot join again with it.

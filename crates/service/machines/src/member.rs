@@ -119,12 +119,17 @@ pub fn join(
     Ok(joined.machines)
 }
 
-/// At the start of a server that has a roster: it is a head, and reaches its own disks through its lender too.
-pub fn start_as_head(
+/// At every start. A server that has a roster is a head, and reaches its own disks through its lender too.
+pub fn follow_roster(
     links: &Links,
     list: &mut DeviceList,
     membership: &mut Membership,
 ) -> Result<(), Failure> {
+    let is_lent = |entry: &Entry| lent(&entry.path).is_some();
+    if !links.is_in_pool() && membership.pool.is_none() && list.entries().iter().any(is_lent) {
+        tracing::warn!("joining a pool was interrupted; the same invitation works again");
+        return list.clear().map_err(|error| unwritten(&error));
+    }
     let (Some(roster), Some(me)) = (links.roster(), links.me().filter(|me| !me.is_witness)) else {
         return Ok(());
     };

@@ -1,4 +1,4 @@
-//! Each machine checks its links to the others every second. A head sends the roster with the check, so all learn of a change.
+//! Each machine checks its links to the others every second. It sends the roster with the check, so all learn of a change.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -196,9 +196,7 @@ impl Probes {
                 links,
                 ..peer.clone()
             };
-            if !me.is_witness {
-                self.links.send_roster(&peer, &peer.links, roster)?;
-            }
+            self.links.send_roster(&peer, &peer.links, roster)?;
             match me.is_witness || me != known && !peer.is_witness {
                 true => self
                     .links

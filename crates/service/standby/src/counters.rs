@@ -44,7 +44,7 @@ pub fn save(state: &Path, counters: Counters, saved: &mut Counters) {
 mod tests {
     use uuid::Uuid;
 
-    use crate::*;
+    use super::*;
 
     #[test]
     fn counters_are_read_as_they_were_saved_and_a_damaged_file_has_none() {

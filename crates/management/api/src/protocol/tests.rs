@@ -21,7 +21,7 @@ fn requests_survive_the_wire() {
     let requests = [
         Request::Status(commands::Status {}),
         Request::Health(commands::Health {}),
-        Request::DeviceAdd(commands::DeviceAdd {
+        Request::DeviceAdd(commands::DeviceAdd { head: None,
             name: name(),
             path: "/dev/sd b".into(),
             size_bytes: Some(1 << 30),
@@ -119,7 +119,7 @@ fn requests_survive_the_wire() {
             force: true,
         }),
         Request::TokenRemove(commands::TokenRemove { name: name() }),
-        Request::DeviceAvailable(commands::DeviceAvailable {}),
+        Request::DeviceAvailable(commands::DeviceAvailable { head: None }),
         Request::DeviceList(commands::DeviceList {}),
         Request::DeviceShow(commands::DeviceShow { name: name() }),
         Request::DeviceRemove(commands::DeviceRemove { name: name() }),

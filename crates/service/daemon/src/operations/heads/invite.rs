@@ -119,6 +119,10 @@ impl Operations {
 
     /// The serving head's end. A pool on a single server restarts afterwards, to open its disks through its lender.
     pub(super) fn admit_machine(&self, join: Join, reply: &mut dyn FnMut(Result<Joined, Failure>)) {
+        // Anybody can ask, so nobody waits for the lock without an invitation.
+        if let Err(failure) = invitation::check(&self.state, &join.secret, &join.peer.fingerprint, Timestamp::now()) {
+            return reply(Err(failure));
+        }
         let _turn = lock(&self.turns.machines);
         let was_single = !self.links.is_in_pool();
         reply(self.admit_now(join));
