@@ -20,6 +20,8 @@ pub fn run(data: &[u8]) {
     reads_back::<Advertised>(&text);
     reads_back::<iscsi_disk::Address>(&text);
     reads_back::<rbd_disk::Address>(&text);
+    reads_back::<links::Address>(&text);
+    reads_back::<machines::invitation::Invitation>(&text);
     for parsed in [WebAddress::parse(&text), WebAddress::parse_public(&text)]
         .into_iter()
         .flatten()

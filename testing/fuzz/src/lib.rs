@@ -8,6 +8,7 @@ mod counter;
 mod damage;
 mod driver;
 mod label;
+mod link;
 mod login;
 mod mailbox;
 mod parameters;
@@ -23,6 +24,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("connection", connection::run),
     ("counter", counter::run),
     ("label", label::run),
+    ("link", link::run),
     ("login", login::run),
     ("mailbox", mailbox::run),
     ("parameters", parameters::run),

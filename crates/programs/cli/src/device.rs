@@ -326,7 +326,7 @@ fn warn(context: &Context, device: &Device) {
 
 fn available(disks: &[AvailableDisk]) -> String {
     if disks.is_empty() {
-        return "every disk of this machine is in use".to_owned();
+        return "every disk of the machine is in use".to_owned();
     }
     let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
     let rows = disks.iter().map(|disk| {

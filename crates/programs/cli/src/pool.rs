@@ -137,7 +137,7 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
             wait_until_joined(context)?;
             context.output.show(&machines, |machines| {
                 let all: Vec<String> = machines.iter().map(|it| format!("{} ({})", it.name, it.role)).collect();
-                format!("this machine has joined the pool, which has {}; 'ringfence machine list' on a server shows its state", names(&all))
+                format!("this machine has joined the pool, which has {}; 'ringfence machine list' on a server shows its state", all.join(", "))
             })
         }
         PoolCommand::Join(args) => {

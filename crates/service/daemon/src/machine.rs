@@ -104,8 +104,8 @@ impl<'a> Machine<'a> {
         let requests = Requests::install(&links);
         if links.is_in_pool() {
             patience::until(Instant::now() + patience::PATIENCE, || links.start())?;
-            }
- machines::member::follow_roster(&links, &mut devices, &mut membership)?;
+        }
+        machines::member::follow_roster(&links, &mut devices, &mut membership)?;
         // The addresses of its disks contain the name under which it joined.
         let name = links.me().map(|me| me.name).or(args.head.clone());
         let machine = Self {

@@ -7,15 +7,16 @@ use ::credentials::Credentials;
 use api::commands;
 use api::events::{Event, HeadEvent, Operator};
 use api::failure::{Code, Failure};
-use api::health::Health;
+use api::health::{Health, Level, Problem};
 use api::model::{Head, Machine, Status};
-use api::protocol::{Answer, Call, Handler, MetricsFormat, Reply, Request, Sink};
+use api::protocol::{Answer, Call, Command, Handler, MetricsFormat, Reply, Request, Sink};
 use daemon_process::signals::Order;
 use disks::device_list::DeviceList;
 use event_log::writer::EventLog;
 use heads::Membership;
 use heads::standby_view::View;
 use heads::talk::Ask;
+use jiff::Timestamp;
 use links::Links;
 use machines::probe::Probes;
 use monitoring::health::{Facts, with_alerts};
@@ -68,6 +69,38 @@ impl StandbyHandler {
         with_alerts(view.health(), &self.credentials.facts())
     }
 
+    /// In a pool of machines an operator decides by it whether a machine may be stopped. So it has the serving head's problems too.
+    fn health_of_pool(&self) -> Health {
+        let (own, view) = (self.health(), self.view());
+        if !self.links.is_in_pool() {
+            return own;
+        }
+        let mut problems = own.problems;
+        match self.ask_serving(commands::Health {}) {
+            Ok(Health {
+                problems: theirs, ..
+            }) => {
+                let about_this = format!("head-standby:{}", view.name);
+                let is_known = problems.iter().any(|own| own.id == "head");
+                let is_new = |it: &Problem| {
+                    !(is_known && it.id == about_this) && problems.iter().all(|own| own.id != it.id)
+                };
+                let new: Vec<Problem> = theirs.into_iter().filter(is_new).collect();
+                problems.extend(new);
+            }
+            Err(failure) if problems.is_empty() => problems.push(Problem {
+                id: "pool-unknown".to_owned(),
+                level: Level::Warning,
+                what: format!("the health of the pool is not known: {}", failure.message),
+                advice: None,
+                since: Timestamp::now(),
+            }),
+            Err(_) => {}
+        }
+        let serving = view.serving.unwrap_or_default();
+        Health::new(problems, &format!("standing by; {serving} serves the pool"))
+    }
+
     fn heads(&self) -> Vec<Head> {
         self.view().heads()
     }
@@ -77,7 +110,7 @@ impl StandbyHandler {
             heads: self.heads(),
             // Only the serving head knows them, and none may serve.
             machines: self.machines().unwrap_or_default(),
-            ..status_without_pool(&self.state, self.health())
+            ..status_without_pool(&self.state, self.health_of_pool())
         }
     }
 
@@ -91,14 +124,14 @@ impl StandbyHandler {
 
     /// The machines of the pool, as the serving head sees them.
     pub fn machines(&self) -> Result<Vec<Machine>, Failure> {
+        self.ask_serving(commands::MachineList {})
+    }
+
+    fn ask_serving<C: Command>(&self, command: C) -> Result<C::Reply, Failure> {
         let operator = Operator::Head {
             head: self.view().name,
         };
-        Reply::from_answer(self.pass_on(
-            commands::MachineList {}.into(),
-            &operator,
-            &mut NoFrames,
-        )?)
+        Reply::from_answer(self.pass_on(command.into(), &operator, &mut NoFrames)?)
     }
 
     /// In a pool of machines, the serving head carries out what a standby cannot.
@@ -182,7 +215,7 @@ handles_credentials!(StandbyHandler);
 
 api::handles! { StandbyHandler (self, operator, sink):
     Status {} => Ok(self.status()),
-    Health {} => Ok(self.health()),
+    Health {} => Ok(self.health_of_pool()),
     Metrics { format } => self.metrics(format),
     HeadList {} => Ok(self.heads()),
     HeadSwitch { head } => self.view().ask(Ask::Switch(head)),

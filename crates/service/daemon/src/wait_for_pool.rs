@@ -77,6 +77,10 @@ impl Machine<'_> {
             Turn::Serves(pool, before) => {
                 // The standby has recorded the devices that were added meanwhile.
                 files.devices = DeviceList::load(self.state)?;
+                if before.is_some() {
+                    // Another head has served since this daemon last ended, so a crash then says nothing about the pool now.
+                    last_run::forget(self.state).map_err(|error| self.unmarked(&error))?;
+                }
                 Waited::Serves {
                     pool,
                     before,

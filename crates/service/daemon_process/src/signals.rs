@@ -100,8 +100,10 @@ fn listen(mut signals: Signals, orders: &mpsc::Sender<Order>) {
                 continue;
             }
         };
-        if matches!(order, Order::Stop(_)) { crate::restart::never_again(); }
- if orders.send(order).is_err() {
+        if matches!(order, Order::Stop(_)) {
+            crate::restart::never_again();
+        }
+        if orders.send(order).is_err() {
             return;
         }
     }

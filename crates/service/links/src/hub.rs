@@ -281,7 +281,8 @@ impl Links {
         &self,
         peer: &Peer,
         links: &[SocketAddr],
-        roster: &Roster) -> Result<(), Failure> {
+        roster: &Roster,
+    ) -> Result<(), Failure> {
         self.dial(peer, links, CONNECT)?
             .ask(&peer.name, &Hello::Roster(roster.clone()))
     }
@@ -361,10 +362,13 @@ impl Links {
                     .map_or(Ok(()), |service| service.answer(&caller, &mut channel))
             }
             Hello::Roster(roster) => {
-                let is_newer = |own: Roster| own.pool == roster.pool && own.revision > roster.revision;
+                let is_newer =
+                    |own: Roster| own.pool == roster.pool && own.revision > roster.revision;
                 channel.send(&match caller.member() {
                     // Only a newer roster proves that. A machine with an older one, or with none, has missed a change itself.
-                    Err(_) if self.roster().is_some_and(is_newer) => Err(Failure::not_found("this machine was removed from the pool")),
+                    Err(_) if self.roster().is_some_and(is_newer) => {
+                        Err(Failure::not_found("this machine was removed from the pool"))
+                    }
                     Err(failure) => Err(failure),
                     Ok(peer) if peer.is_witness => Ok(()),
                     Ok(_) => self.adopt(roster),
@@ -389,8 +393,18 @@ impl Links {
                 let socket = Handshaken::new(channel, facts.encrypted)?;
                 let (lender, ending) = (Arc::clone(&started.lender), Arc::clone(&self.ending));
                 let (roster, who) = (Arc::clone(&self.roster), caller.fingerprint);
-                let is_member = Box::new(move || roster.read().as_ref().is_some_and(|it| it.with(&who).is_some()));
-                drop(self.setup.reactors.pick().spawn(move || serve(socket, lender, disk, ending, is_member)));
+                let is_member = Box::new(move || {
+                    roster
+                        .read()
+                        .as_ref()
+                        .is_some_and(|it| it.with(&who).is_some())
+                });
+                drop(
+                    self.setup
+                        .reactors
+                        .pick()
+                        .spawn(move || serve(socket, lender, disk, ending, is_member)),
+                );
                 Ok(())
             }
         }
@@ -462,8 +476,14 @@ impl Route for DiskRoute {
 
     fn saw_epoch(&self, epoch: u64) {
         // A machine that reports a huge epoch must not use up all epochs.
-        let own = self.links.started.get().map_or(0, |it| it.lender.fence().epoch);
-        self.links.seen_epoch.fetch_max(epoch.min(own.saturating_add(EPOCH_STEP_MAX)), SeqCst);
+        let own = self
+            .links
+            .started
+            .get()
+            .map_or(0, |it| it.lender.fence().epoch);
+        self.links
+            .seen_epoch
+            .fetch_max(epoch.min(own.saturating_add(EPOCH_STEP_MAX)), SeqCst);
     }
 }
 

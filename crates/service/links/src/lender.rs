@@ -187,7 +187,7 @@ impl Lender {
             .ok()
             .map(|it| [it.dev(), it.ino(), it.rdev()]);
         let known = self.state.lock().disks.get(path).and_then(Weak::upgrade);
- let mut file = None;
+        let mut file = None;
         if let Some(disk) = known.filter(|disk| !disk.is_replaced()) {
             // A file that was deleted exists only as long as it is open.
             let is_swapped = node.is_some() && disk.node != node;
@@ -209,7 +209,8 @@ impl Lender {
             disk.file.close();
         }
         let disk = Arc::new(Disk {
-            file: file.map_or_else(|| (self.open_file)(path), Ok)?, opening: Uuid::new_v4(),
+            file: file.map_or_else(|| (self.open_file)(path), Ok)?,
+            opening: Uuid::new_v4(),
             node,
             is_suspect: AtomicBool::new(false),
             is_replaced: AtomicBool::new(false),

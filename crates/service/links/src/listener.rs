@@ -30,7 +30,8 @@ impl Caller {
     /// The machine, if it belongs to the pool.
     pub fn member(&self) -> Result<&Peer, Failure> {
         self.peer.as_ref().ok_or_else(|| {
-            Failure::refused("it does not know this machine as a member of its pool").with_code(Code::NotPermitted)
+            Failure::refused("it does not know this machine as a member of its pool")
+                .with_code(Code::NotPermitted)
         })
     }
 

@@ -183,7 +183,8 @@ impl Session {
             sent_bytes: Cell::new(0),
             is_taking: Cell::new(false),
             silence: Cell::default(),
-            is_broken: Cell::new(false), fruitless: Cell::new(0),
+            is_broken: Cell::new(false),
+            fruitless: Cell::new(0),
         }
     }
 
@@ -212,7 +213,9 @@ impl Session {
                 self.fruitless.update(|count| count + 1);
             }
             if self.fruitless.get() >= FRUITLESS_MAX {
-                break self.gone("accepts connections, but answers no request; check the MTU of the link");
+                break self.gone(
+                    "accepts connections, but answers no request; check the MTU of the link",
+                );
             }
             self.start_over();
         };
@@ -326,7 +329,8 @@ impl Session {
             }
         }
         Ok(match (asked, result) {
-            (Some(asked), result) => { self.fruitless.set(0);
+            (Some(asked), result) => {
+                self.fruitless.set(0);
                 asked.put(result);
                 None
             }

@@ -14,9 +14,9 @@ use futures_lite::future::or;
 
 use crate::fence::Ballot;
 use crate::lender::{Disk, Lender, Writer};
+use crate::remote::SILENCE;
 use crate::stream::{Handshaken, Stream};
 use crate::wire::{self, DATA_MAX_BYTES, Frame, Kind, WINDOW_BYTES, WINDOW_REQUESTS};
-use crate::remote::SILENCE;
 
 /// A client that sends nothing for this long has gone. Clients ping four times a second.
 const IDLE: Duration = Duration::from_secs(20);
@@ -40,7 +40,7 @@ struct Connection {
     ending: Arc<Ending>,
     /// Whether the client still belongs to the pool.
     is_member: Box<dyn Fn() -> bool + Send>,
-writer: Cell<Writer>,
+    writer: Cell<Writer>,
     /// Requests whose answers were not sent yet, and their weight.
     open: Cell<(usize, u64)>,
     /// Frames to send. An answer has the weight of its request.
@@ -53,13 +53,16 @@ pub(crate) async fn serve(
     socket: Handshaken,
     lender: Arc<Lender>,
     disk: Arc<Disk>,
-    ending: Arc<Ending>, is_member: Box<dyn Fn() -> bool + Send>) {
+    ending: Arc<Ending>,
+    is_member: Box<dyn Fn() -> bool + Send>,
+) {
     ending.connections.fetch_add(1, SeqCst);
     let connection = Rc::new(Connection {
         lender,
         disk,
         ending,
-        is_member, writer: Cell::default(),
+        is_member,
+        writer: Cell::default(),
         open: Cell::default(),
         outbox: RefCell::default(),
         filled: Event::new(),
@@ -111,7 +114,10 @@ impl Connection {
             reactor::timeout(IDLE, stream.receive())
                 .await
                 .map_err(io::Error::other)??;
-            if self.disk.is_replaced() || !(self.is_member)() { return Err(io::Error::other("the disk was opened again, or the client was removed from the pool"));
+            if self.disk.is_replaced() || !(self.is_member)() {
+                return Err(io::Error::other(
+                    "the disk was opened again, or the client was removed from the pool",
+                ));
             }
             // Only in answer to something, so that a link that works in one direction counts as down.
             if ponged.elapsed() >= PONG_EVERY && self.outbox.borrow().is_empty() {

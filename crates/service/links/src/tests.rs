@@ -265,16 +265,31 @@ fn a_machine_is_told_that_it_was_removed_only_by_a_newer_roster_and_loses_its_di
     let [a, b, _w] = pool(true);
     let (disk, known) = (b.open("a", &a.file("1")), b.links.roster().unwrap());
     let without_b = |revision| {
-        let mut roster = Roster { revision, ..known.clone() };
+        let mut roster = Roster {
+            revision,
+            ..known.clone()
+        };
         roster.machines.remove(1);
         a.links.adopt(roster).unwrap();
     };
     let told = |revision| {
-        let (peer, own) = (a.peer("a"), Roster { revision, ..known.clone() });
-        b.links.send_roster(&peer, &peer.links, &own).unwrap_err().kind
+        let (peer, own) = (
+            a.peer("a"),
+            Roster {
+                revision,
+                ..known.clone()
+            },
+        );
+        b.links
+            .send_roster(&peer, &peer.links, &own)
+            .unwrap_err()
+            .kind
     };
     without_b(2);
-    assert_eq!((told(1), told(3)), (FailureKind::NotFound, FailureKind::Refused));
+    assert_eq!(
+        (told(1), told(3)),
+        (FailureKind::NotFound, FailureKind::Refused)
+    );
     b.links.begin_term(2).unwrap();
     assert!(is_disconnected(disk.take()));
 }

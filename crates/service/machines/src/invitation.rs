@@ -184,16 +184,25 @@ pub fn redeem(
 }
 
 /// Refuses a secret that [`redeem`] would refuse. It changes nothing, so it needs no lock.
-pub fn check(state: &Path, secret: &str, machine: &Fingerprint, now: Timestamp) -> Result<(), Failure> {
+pub fn check(
+    state: &Path,
+    secret: &str,
+    machine: &Fingerprint,
+    now: Timestamp,
+) -> Result<(), Failure> {
     find(state, secret, machine, now).map(drop)
 }
 
 /// All open invitations, and the position of the one with this secret.
-fn find(state: &Path, secret: &str, machine: &Fingerprint, now: Timestamp) -> Result<(Vec<Issued>, usize), Failure> {
+fn find(
+    state: &Path,
+    secret: &str,
+    machine: &Fingerprint,
+    now: Timestamp,
+) -> Result<(Vec<Issued>, usize), Failure> {
     let (issued, digest) = (load(state, now)?, digest(secret));
-    let is_open = |it: &Issued| {
-        it.digest == digest && it.used_by.as_ref().is_none_or(|user| user == machine)
-    };
+    let is_open =
+        |it: &Issued| it.digest == digest && it.used_by.as_ref().is_none_or(|user| user == machine);
     let Some(at) = issued.iter().position(is_open) else {
         return Err(
             Failure::refused("the invitation has expired, or another machine has used it")

@@ -82,10 +82,6 @@ pub fn join(
         secret,
         links: addresses,
     } = invitation;
-    if fingerprint == links.fingerprint()? {
-        return Err(Failure::usage("this machine has made the invitation")
-            .advise("paste the line on the other machine"));
-    }
     let peer = describe(links, &head.name, is_witness, &[])?;
     if is_witness && !links.witness_file().exists() {
         // Sparse: it takes only the space of what is put on it.

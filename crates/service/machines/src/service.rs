@@ -18,6 +18,8 @@ use crate::{files, forward};
 pub trait ServingHead: Handler {
     /// Admits a machine that has an invitation. `reply` sends the answer, before the head may restart.
     fn admit(&self, join: Join, reply: &mut dyn FnMut(Result<Joined, Failure>));
+    /// Whether it is about to restart.
+    fn is_restarting(&self) -> bool;
     /// A machine of the pool says where it listens.
     fn announced(&self, peer: Peer) -> Result<(), Failure>;
     /// Answers a line of another head; `None` if the line is not signed with the current secret.
@@ -50,7 +52,11 @@ impl Requests {
     }
 
     fn serving(&self) -> Result<&dyn ServingHead, Failure> {
-        let serving = self.serving.get().map(|head| &**head);
+        let serving = self
+            .serving
+            .get()
+            .map(|head| &**head)
+            .filter(|head| !head.is_restarting());
         serving.ok_or_else(|| {
             Failure::refused("that machine does not serve the pool at this moment")
                 .with_code(Code::TryAgain)

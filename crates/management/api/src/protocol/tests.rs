@@ -21,7 +21,8 @@ fn requests_survive_the_wire() {
     let requests = [
         Request::Status(commands::Status {}),
         Request::Health(commands::Health {}),
-        Request::DeviceAdd(commands::DeviceAdd { head: None,
+        Request::DeviceAdd(commands::DeviceAdd {
+            head: None,
             name: name(),
             path: "/dev/sd b".into(),
             size_bytes: Some(1 << 30),

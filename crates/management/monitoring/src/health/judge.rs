@@ -138,8 +138,9 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
     found.extend(facts.keys_shortage.iter().map(keys_shortage));
     found.extend(repair::repair(facts.pool.as_ref(), now));
     found.extend(facts.domains.iter().flat_map(domain));
-    found.extend(machines::machines(&facts.machines));
-    found.extend(heads::heads(&facts.heads));
+    found.extend(machines::machines(facts));
+    // In a pool of several machines, their findings say more exactly why no head would take over.
+    found.extend(heads::heads(&facts.heads, facts.machines.len() < 2));
     found.extend(heads::sharing(&facts.sharing));
     found.extend(facts.certificates.iter().filter_map(certificate));
     found.extend(alerts::alerts(&facts.alerts));

@@ -22,7 +22,7 @@ pub struct ShapeArgs {
     /// Bytes stored on one device before the stripe moves to the next: a power of two, 4K to 16M [default for a new volume: 64K]
     #[arg(long, value_name = "SIZE", value_parser = stripe_unit)]
     pub stripe_unit: Option<u64>,
-    /// Number of copies of the data, each on separate devices [default for a new volume: 1]
+    /// Number of copies of the data, each on separate devices [default for a new volume: 1, or 2 if two servers have disks]
     #[arg(long, value_name = "N", value_parser = mirrors)]
     pub mirrors: Option<usize>,
 }

@@ -79,7 +79,10 @@ api::handles! { Operations (self, operator, sink):
     },
     DeviceList {} => self.device_list(),
     DeviceShow { name } => self.device_show(&name),
-    DeviceRemove { name } => self.device_remove(&name, operator),
+    DeviceRemove { name } => {
+        self.check_not_witness(&name)?;
+        self.device_remove(&name, operator)
+    },
     DeviceEvacuate { name, rate_bytes_per_second } => self.device_evacuate(&name, rate_bytes_per_second, operator),
     DeviceReplace { old, new, rate_bytes_per_second } => self.device_replace(&old, &new, rate_bytes_per_second, operator),
     DeviceFail { name, force } => self.device_fail(&name, force, operator),
@@ -263,6 +266,7 @@ impl Operations {
         operator: &Operator,
     ) -> Result<Vec<Job>, Failure> {
         let _shared = self.shared()?;
+        self.check_not_witness(name)?;
         let _acting = self.audit.acting(&Audit::device(name), operator);
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         let begun = self.run(move || async move { pool.device_evacuate(&owned, rate).await })?;
@@ -277,6 +281,7 @@ impl Operations {
         operator: &Operator,
     ) -> Result<Vec<Job>, Failure> {
         let _shared = self.shared()?;
+        self.check_not_witness(old)?;
         let _acting = self.audit.acting(&Audit::device(old), operator);
         let pool = Arc::clone(&self.pool);
         let (owned, with) = (old.to_owned(), new.to_owned());

@@ -34,6 +34,16 @@ pub(super) fn path_lost(info: &DeviceInfo, condition: &Condition) -> Option<Stri
     let (name, path) = (&info.name, &info.path);
     match &condition.place {
         Place::Here => None,
+        Place::Deleted | Place::Moved(_)
+            if let Some(witness) =
+                lent(Path::new(path)).filter(|it| it.path == Path::new(links::WITNESS_PATH)) =>
+        {
+            Some(format!(
+                "the file of the witness was deleted or moved, and its vote ends with its next start: run 'ringfence head remove {}', and let it \
+             join again",
+                witness.machine
+            ))
+        }
         Place::Deleted => Some(format!(
             "its file was deleted, and its data is LOST WHEN THE DAEMON STOPS. Keep the daemon running, and move the data to a new \
              device: 'ringfence device add NEW PATH --size {}', then 'ringfence device replace {name} NEW'",

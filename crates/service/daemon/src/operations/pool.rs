@@ -227,6 +227,10 @@ impl Operations {
 
     /// Stops serving all volumes and lets go of the pool.
     pub(super) fn pool_export(&self, force: bool, operator: &Operator) -> Result<Pool, Failure> {
+        if self.links.is_in_pool() {
+            return Err(Failure::refused("the pool is made of the disks of several machines")
+                .advise("remove the other machines ('ringfence head remove NAME'), and run 'ringfence pool leave' first"));
+        }
         if self.heads.are_there() {
             return Err(Failure::refused("the pool is shared with other heads").advise(
                 "switch to another head ('ringfence head switch NAME'), or stop sharing the pool ('ringfence pool leave')",

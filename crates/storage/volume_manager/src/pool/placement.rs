@@ -271,7 +271,7 @@ impl Placing<'_> {
         let mut candidates = self.candidates(request.on, request.avoid);
         candidates.retain(|device| self.machines.allows_copy(*device, request.avoid));
         if candidates.is_empty() && self.machines.separates_copies() && !request.avoid.is_empty() {
-            let problem = "each copy of a volume requires a server of its own, and no other server has a usable device".into();
+            let problem = "each copy of a volume requires a server of its own, and the devices that it may use are in too few servers".into();
             return Err(PoolError::Machines { problem });
         }
         self.in_one_machine(&candidates, |this, devices| this.plex_on(request, devices))
@@ -434,14 +434,10 @@ impl Placing<'_> {
             .iter()
             .copied()
             .filter(|device| self.machines.allows_move(old, from, *device, avoid));
-        let mut allowed: Vec<Uuid> = allowed.collect();
-        if allowed.is_empty()
-            && to
-                .iter()
-                .any(|device| !avoid.contains(device) && !from.contains(device))
-        {
+        let mut allowed: Vec<Uuid> = allowed.filter(|device| !from.contains(device)).collect();
+        if allowed.is_empty() && self.machines.separates_copies() {
             let problem =
-                "a copy must stay on its server, or move as a whole to a server that has no copy"
+                "a copy must stay on its server, or move as a whole to a server that has no copy; add a device there"
                     .into();
             return Err(PoolError::Machines { problem });
         }

@@ -51,7 +51,7 @@ pub(super) fn sharing(sharing: &Sharing) -> Vec<Finding> {
     found
 }
 
-pub(super) fn heads(heads: &[Head]) -> Vec<Finding> {
+pub(super) fn heads(heads: &[Head], needs_standby: bool) -> Vec<Finding> {
     // Right after a takeover the others have had no time to report.
     let grace = |head: &Head| match head.seen_ms {
         None => VALID,
@@ -112,13 +112,16 @@ pub(super) fn heads(heads: &[Head]) -> Vec<Finding> {
             ),
         });
     }
-    if !heads.is_empty() && !heads.iter().any(|head| !head.serving && head.automatic) {
+    if needs_standby
+        && !heads.is_empty()
+        && !heads.iter().any(|head| !head.serving && head.automatic)
+    {
         let what = "no other head would serve every volume if this one failed".to_owned();
         found.push(
             Finding::new("heads", "", Level::Warning, what)
                 .advise(
-                    "'ringfence head list' shows why; 'ringfence pool join' on another machine adds a head, and 'ringfence pool leave' on \
-                     the last head ends the sharing",
+                    "'ringfence head list' shows why; 'ringfence head invite' or, on shared disks, 'ringfence pool join' adds a head, and \
+                     'ringfence pool leave' on the last head ends the sharing",
                 )
                 .after(heads.iter().map(grace).max().unwrap_or_default()),
         );

@@ -1,17 +1,12 @@
 //! What is wrong with the machines of a pool that is made of local disks.
 
-use std::time::Duration;
-
 use api::health::Level;
-use api::model::{Machine, Reachability};
+use api::model::{Machine, MachineRole, Reachability};
 
-use super::Finding;
+use super::{Facts, Finding};
 
-/// How long the votes and keys may take to follow a change, and a standby to report it.
-const SETTLING: Duration = Duration::from_secs(5);
-
-pub(super) fn machines(machines: &[Machine]) -> Vec<Finding> {
-    let mut found = Vec::new();
+pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
+    let (machines, mut found) = (&facts.machines, quorum_devices(facts));
     let is_spread = machines.iter().filter(|machine| machine.votes).count() > 1;
     if machines.len() > 1 && !is_spread {
         let what = "all votes are on one server, so there is no failover".to_owned();
@@ -52,9 +47,36 @@ pub(super) fn machines(machines: &[Machine]) -> Vec<Finding> {
         }
         if let Some(at_risk) = machine.at_risk.as_ref().filter(|_| is_spread) {
             let finding = one("machine-loss", format!("if {name} failed now, {at_risk}"));
-            let advice = "'ringfence machine list' shows all machines; 'ringfence pool protect' mirrors the volumes that are on one server";
-            found.push(finding.advise(advice).after(SETTLING));
+            let advice = match machine.resync_source {
+                true => {
+                    "wait for the resync ('ringfence job list'), and do not stop this machine until then"
+                }
+                false if machines.iter().any(|other| other.reason.is_some()) => {
+                    "bring the unreachable machine back"
+                }
+                false => {
+                    "check the devices; if a volume is on one server only, 'ringfence pool protect' mirrors it"
+                }
+            };
+            found.push(finding.advise(advice));
         }
     }
     found
+}
+
+/// A quorum device in a server fails together with the guests of that server, which is when it is needed.
+fn quorum_devices(facts: &Facts) -> Vec<Finding> {
+    let is_witness = |machine: &&Machine| machine.role == MachineRole::Witness;
+    let witnesses = facts.machines.iter().filter(is_witness);
+    let witnesses: Vec<&String> = witnesses.flat_map(|machine| &machine.devices).collect();
+    let found = facts.domains.iter().filter_map(|domain| {
+        let (name, device) = (&domain.name, domain.quorum.as_ref()?.device.as_ref()?);
+        let witness = witnesses.first().filter(|_| !witnesses.contains(&device))?;
+        let what =
+            format!("the quorum device {device} of domain {name} would fail with its server");
+        let advice =
+            format!("move it to the witness: 'ringfence domain quorum {name} --device {witness}'");
+        Some(Finding::new("quorum-on-server", name, Level::Warning, what).advise(advice))
+    });
+    found.collect()
 }

@@ -120,7 +120,12 @@ impl Operations {
     /// The serving head's end. A pool on a single server restarts afterwards, to open its disks through its lender.
     pub(super) fn admit_machine(&self, join: Join, reply: &mut dyn FnMut(Result<Joined, Failure>)) {
         // Anybody can ask, so nobody waits for the lock without an invitation.
-        if let Err(failure) = invitation::check(&self.state, &join.secret, &join.peer.fingerprint, Timestamp::now()) {
+        if let Err(failure) = invitation::check(
+            &self.state,
+            &join.secret,
+            &join.peer.fingerprint,
+            Timestamp::now(),
+        ) {
             return reply(Err(failure));
         }
         let _turn = lock(&self.turns.machines);
@@ -238,7 +243,18 @@ impl Operations {
     /// The end of the machine that joins.
     fn pool_accept(&self, invitation: Invitation) -> Result<Vec<Machine>, Failure> {
         let _alone = self.alone()?;
-        if !self.device_infos()?.is_empty() || self.links.is_in_pool() {
+        if self
+            .links
+            .fingerprint()
+            .is_ok_and(|own| own == invitation.fingerprint)
+            || self.links.is_in_pool()
+        {
+            return Err(Failure::exists(
+                "this machine has made the invitation, or is in a pool of several machines already",
+            )
+            .advise("paste the line on the machine that is to join"));
+        }
+        if !self.device_infos()?.is_empty() {
             return Err(Failure::exists("the daemon already has a pool").advise(
                 "a machine that joins must have none: remove its devices ('ringfence device remove'), and add them to the other pool \
                  afterwards",

@@ -6,6 +6,7 @@ use std::time::Duration;
 use api::events::{Event, HeadEvent, Operator};
 use api::failure::Failure;
 use api::model::{Head, HeadState};
+use disks::disk::lent;
 use fencing::Method;
 use heads::by_disks::ByDisks;
 use heads::options::target_name_digest;
@@ -77,6 +78,23 @@ impl Operations {
         Ok(verdict)
     }
 
+    /// The same if this machine failed. Its own disks would fail with it, while they remain in a switch.
+    fn verdict_after_failure(
+        &self,
+        says: &Sender,
+        age: Duration,
+        serving: &Serving,
+    ) -> Result<Verdict, Failure> {
+        let is_own = |device: &DeviceState| {
+            lent(device.path.as_ref()).is_some_and(|it| it.machine == self.heads.name)
+        };
+        let (mut says, mut serving) = (says.clone(), serving.clone());
+        for own in serving.devices.extract_if(.., |device| is_own(device)) {
+            says.devices.retain(|device| *device != own.uuid);
+        }
+        self.verdict(&says, age, &serving, Checked::Lately)
+    }
+
     /// How the pool is set up for failover.
     pub(in crate::operations) fn sharing(&self) -> Result<Sharing, Failure> {
         if !self.heads.are_there() {
@@ -118,7 +136,7 @@ impl Operations {
             let was_fenced = before.is_some_and(|before| before.key == head.key);
             let verdict = match is_there {
                 Some(heard) => {
-                    self.verdict(&heard.says, heard.at.elapsed(), &facts, Checked::Lately)?
+                    self.verdict_after_failure(&heard.says, heard.at.elapsed(), &facts)?
                 }
                 None => Verdict::default(),
             };

@@ -36,6 +36,11 @@ impl ServingHead for Operations {
         self.admit_machine(join, reply);
     }
 
+    fn is_restarting(&self) -> bool {
+        // The first join has stored the roster, and only the next start makes it a head.
+        self.links.is_in_pool() && !self.heads.are_there()
+    }
+
     fn announced(&self, mut peer: Peer) -> Result<(), Failure> {
         let of_pool = self.address_list();
         peer.links
@@ -249,6 +254,17 @@ impl Operations {
         };
         machines::files::server(&self.links, &address.machine)?;
         Ok(address.into())
+    }
+
+    /// Refuses to empty or remove the file of a witness machine, which would end the failover unnoticed.
+    pub(in crate::operations) fn check_not_witness(&self, device: &str) -> Result<(), Failure> {
+        let machine = lent(self.device_info(device)?.path.as_ref()).map(|it| it.machine);
+        match machine.filter(|name| self.links.peer(name).is_ok_and(|peer| peer.is_witness)) {
+            Some(name) => Err(Failure::refused(format!("device {device} is the vote of the witness {name}")).advise(format!(
+                "to replace the witness, let another one join ('ringfence head invite --witness'), then run 'ringfence head remove {name}'"
+            ))),
+            None => Ok(()),
+        }
     }
 
     fn pool_protect(&self, rate: Option<u64>, operator: &Operator) -> Result<Vec<Job>, Failure> {

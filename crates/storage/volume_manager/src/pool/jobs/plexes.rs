@@ -90,12 +90,22 @@ impl<D: BlockDevice> Pool<D> {
                     named
                 };
                 let layout = record.plexes.first().map(request_of).unwrap_or_default();
-                let plex = placing.plex(&PlexRequest {
+                let request = PlexRequest {
                     size_bytes: record.size_bytes,
                     layout,
                     on: &allowed,
                     avoid: &devices_of(&record.plexes),
-                })?;
+                };
+                let plex = match placing.plex(&request) {
+                    // The other server may have fewer disks than the stripe has columns.
+                    Err(PoolError::TooFewDevices { .. }) if placing.machines.separates_copies() => {
+                        placing.plex(&PlexRequest {
+                            layout: LayoutRequest::Linear,
+                            ..request
+                        })?
+                    }
+                    placed => placed?,
+                };
                 Ok(Draft {
                     fresh: vec![(plex, Regions::new(region_count(record), true))],
                     keys: Vec::new(),

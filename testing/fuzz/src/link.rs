@@ -1,0 +1,27 @@
+//! The frames between two machines. Nothing panics, and a frame that is accepted is read back as itself.
+
+use bytes::BytesMut;
+use links::wire::{Frame, HEADER_BYTES};
+
+pub fn run(data: &[u8]) {
+    for unencrypted in [true, false] {
+        let mut received = BytesMut::from(data);
+        // Random bytes would never get past the checksum of the header.
+        if let Some(header) = received.get_mut(..HEADER_BYTES) {
+            let (fields, checksum) = header.split_at_mut(HEADER_BYTES - 4);
+            checksum.copy_from_slice(&crc32c::crc32c(fields).to_le_bytes());
+        }
+        while let Ok(Some(frame)) = Frame::parse(&mut received, unencrypted) {
+            let mut again =
+                BytesMut::from(&*[frame.header(unencrypted), frame.data.clone()].concat());
+            assert_eq!(
+                Frame::parse(&mut again, unencrypted)
+                    .ok()
+                    .flatten()
+                    .as_ref(),
+                Some(&frame)
+            );
+            let _ = (frame.weight(), frame.into_result());
+        }
+    }
+}
