@@ -101,9 +101,11 @@ impl<'a> Machine<'a> {
             open_file: disks::opener::open_to_lend,
             on_fenced: || restart::start_again("another head has fenced this machine"),
         })?;
-        let requests = Requests::install(&links);
+        let probes = Probes::new(&links, log);
+        let requests = Requests::install(&links, &probes);
         if links.is_in_pool() {
             patience::until(Instant::now() + patience::PATIENCE, || links.start())?;
+            probes.start()?;
         }
         machines::member::follow_roster(&links, &mut devices, &mut membership)?;
         // The addresses of its disks contain the name under which it joined.
@@ -116,7 +118,7 @@ impl<'a> Machine<'a> {
             identity,
             remote,
             opener: Arc::new(Opener::new(data.reactors(), &server).with_links(Arc::clone(&links))),
-            probes: Probes::start(&links, log)?,
+            probes,
             links,
             requests,
             name: name.unwrap_or_else(|| server.machine.clone()),

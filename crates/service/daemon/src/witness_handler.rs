@@ -69,8 +69,13 @@ impl WitnessHandler {
             ))
         } else {
             let what = "no head serves the pool, as far as this witness can tell";
-            serving.is_none().then(|| {
-                problem(
+            let ago = self.probes.serving().map(|(_, ago)| ago);
+            let since = ago
+                .and_then(|ago| Timestamp::now().checked_sub(ago).ok())
+                .unwrap_or(self.since);
+            serving.is_none().then(|| Problem {
+                since,
+                ..problem(
                     "pool-not-served",
                     what,
                     "run 'ringfence health' on the servers",

@@ -27,6 +27,8 @@ pub enum Call {
         /// Who gave it.
         operator: Operator,
     },
+    /// Asks whether the machine with this name answers the other end.
+    Reaches(String),
     /// Lists the machine's unused disks.
     AvailableDisks,
     /// Creates a file for a device.

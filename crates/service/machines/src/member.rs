@@ -2,7 +2,7 @@
 //!
 //! The roster decides: a machine is a member exactly if it has one. The other files are made to match it at every start.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +30,9 @@ pub fn describe(
     of_pool: &[PoolAddress],
 ) -> Result<Peer, Failure> {
     let (listening, is_named) = links.addresses()?;
-    let own = addresses::of_this_machine(of_pool);
+    let mut own = addresses::of_this_machine(of_pool);
+    // Another machine would have to know through which of its interfaces such an address is reached.
+    own.retain(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
     let mut all: Vec<SocketAddr> = Vec::new();
     for address in listening {
         let ips = match address.ip().is_unspecified() {

@@ -37,6 +37,11 @@ impl Found {
         (self.failed.0 >= FAILURES).then_some(&self.failed.1)
     }
 
+    /// Whether the machine has answered the latest check.
+    pub fn answers(&self) -> bool {
+        self.failed.0 == 0
+    }
+
     /// Whether a link works; `None` if it is not checked.
     pub fn link_works(&self, link: &SocketAddr) -> Option<bool> {
         self.links.get(link).map(|failures| *failures < FAILURES)
@@ -110,27 +115,50 @@ pub struct Probes {
 }
 
 impl Probes {
-    /// Starts checking, if this machine has a roster.
-    pub fn start(links: &Arc<Links>, log: &EventLog) -> Result<Arc<Self>, Failure> {
-        let probes = Arc::new(Self {
+    /// Nothing is checked before [`Probes::start`].
+    pub fn new(links: &Arc<Links>, log: &EventLog) -> Arc<Self> {
+        Arc::new(Self {
             links: Arc::clone(links),
             log: log.clone(),
             found: Mutex::default(),
+        })
+    }
+
+    /// A server that does not answer this machine, but does answer a third one.
+    pub fn server_behind_cut_link(&self) -> Option<String> {
+        let is_down = |peer: &Peer| {
+            self.of(&peer.name)
+                .map(|found| found.unreachable().is_some())
+        };
+        let machines = self.links.roster()?.machines;
+        let mut servers = machines
+            .iter()
+            .filter(|peer| !peer.is_witness && is_down(peer) == Some(true));
+        let found = servers.find(|server| {
+            let ask = |third: &Peer| {
+                self.links
+                    .call(third)?
+                    .ask::<bool>(&third.name, &Call::Reaches(server.name.clone()))
+            };
+            let mut thirds = machines.iter().filter(|peer| is_down(peer) == Some(false));
+            thirds.any(|third| ask(third).unwrap_or(false))
         });
-        if links.is_in_pool() {
-            let running = Arc::clone(&probes);
-            let thread = std::thread::Builder::new().name("link-checks".to_owned());
-            let started = thread.spawn(move || {
-                loop {
-                    running.check_all();
-                    std::thread::sleep(EVERY);
-                }
-            });
-            started.map_err(|error| {
-                Failure::failed(format!("cannot start a thread for the links: {error}"))
-            })?;
-        }
-        Ok(probes)
+        found.map(|server| server.name.clone())
+    }
+
+    /// Checks from now on.
+    pub fn start(self: &Arc<Self>) -> Result<(), Failure> {
+        let running = Arc::clone(self);
+        let thread = std::thread::Builder::new().name("link-checks".to_owned());
+        let started = thread.spawn(move || {
+            loop {
+                running.check_all();
+                std::thread::sleep(EVERY);
+            }
+        });
+        started.map(drop).map_err(|error| {
+            Failure::failed(format!("cannot start a thread for the links: {error}"))
+        })
     }
 
     /// What is known of a machine; `None` before its first check.

@@ -12,6 +12,7 @@ use heads::call::{Call, Join, Joined};
 use links::{Caller, Channel, Links, Peer, Service};
 use parking_lot::Mutex;
 
+use crate::probe::Probes;
 use crate::{files, forward};
 
 /// What only the serving head does.
@@ -29,6 +30,7 @@ pub trait ServingHead: Handler {
 /// The [`Service`] of a daemon.
 pub struct Requests {
     links: Weak<Links>,
+    probes: Weak<Probes>,
     serving: OnceLock<Arc<dyn ServingHead>>,
     /// The files that other heads have had created. No other file is ever deleted for them.
     created: Mutex<BTreeSet<PathBuf>>,
@@ -36,9 +38,10 @@ pub struct Requests {
 
 impl Requests {
     /// Answers at `links` from now on.
-    pub fn install(links: &Arc<Links>) -> Arc<Self> {
+    pub fn install(links: &Arc<Links>, probes: &Arc<Probes>) -> Arc<Self> {
         let requests = Arc::new(Self {
             links: Arc::downgrade(links),
+            probes: Arc::downgrade(probes),
             serving: OnceLock::new(),
             created: Mutex::default(),
         });
@@ -118,6 +121,10 @@ impl Service for Requests {
                 Ok(head) => forward::answer(head, *request, &operator, channel),
                 Err(failure) => channel.send(&Frame::Error(failure)),
             },
+            Call::Reaches(name) => channel.send(&caller.head().map(|_| {
+                let found = self.probes.upgrade().and_then(|probes| probes.of(&name));
+                found.is_some_and(|found| found.answers())
+            })),
             Call::AvailableDisks => channel.send(
                 &self
                     .about_disks(caller)

@@ -125,7 +125,19 @@ impl Finding {
 pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
     let mut found = Vec::new();
     found.extend(facts.pool.as_ref().and_then(configuration));
-    found.extend(facts.devices.iter().flat_map(device));
+    // The devices of an unreachable machine need nothing but that machine.
+    let is_away = |device: &&Device| {
+        let mut unreachable = facts.machines.iter().filter(|it| it.reason.is_some());
+        device.state == DeviceStatus::Missing
+            && unreachable.any(|it| it.devices.contains(&device.name))
+    };
+    found.extend(
+        facts
+            .devices
+            .iter()
+            .filter(|it| !is_away(it))
+            .flat_map(device),
+    );
     found.extend(facts.volumes.iter().flat_map(of_volume));
     found.extend(facts.qemu_registrants.iter().map(guests::qemu));
     found.extend(

@@ -125,6 +125,46 @@ async fn outvoting<D: BlockDevice>(
     (witnesses.refusal.is_none() && !witnesses.versions.is_empty()).then_some(winners)
 }
 
+/// In a pool of machines, refuses an opening that needs the vote of a device that went back, while a voter is missing. That voter
+/// may have the current configuration, which the opening would replace for good.
+async fn check_enough_trusted_votes<D: BlockDevice>(
+    pool: Uuid,
+    labelled: &[&Labelled<D>],
+    older: &BTreeMap<Uuid, u64>,
+) -> Result<(), PoolError> {
+    let is_older = |l: &&&Labelled<D>| older.contains_key(&l.label.device);
+    let Some(machine) = labelled
+        .iter()
+        .filter(is_older)
+        .find_map(|l| l.device.machine())
+    else {
+        return Ok(());
+    };
+    let mut replicas: Vec<_> = labelled.iter().map(|l| config_replica(l)).collect();
+    let newest = ConfigStore::inspect(pool, &replicas)
+        .await?
+        .versions
+        .into_iter()
+        .next();
+    let mut voters = newest.into_iter().flat_map(|version| version.members);
+    let is_one_missing = voters.any(|voter| replicas.iter().all(|replica| replica.uuid != voter));
+    replicas.retain(|replica| !older.contains_key(&replica.uuid));
+    if is_one_missing
+        && ConfigStore::inspect(pool, &replicas)
+            .await?
+            .refusal
+            .is_some()
+    {
+        let problem = format!(
+            "a disk of {} went back to an older state, so the pool waits for the machine that is missing; if that is gone for good, see \
+             docs/operators/servers.md",
+            machine.name
+        );
+        return Err(PoolError::Machines { problem });
+    }
+    Ok(())
+}
+
 /// Notes why an offered device is not used.
 fn reject(offers: &mut [OfferedDevice], device: Uuid, why: &str) {
     for offer in offers {
@@ -183,6 +223,7 @@ impl<D: BlockDevice> Pool<D> {
         let mut older = found.values.clone();
         older.retain(|device, value| *value < self.recorded.of(*device));
         let online: Vec<_> = labelled.iter().filter(|l| l.device.is_online()).collect();
+        check_enough_trusted_votes(pool, &online, &older).await?;
         let winners = outvoting(pool, &online, &read, &older.keys().copied().collect()).await;
         for Labelled { label, device } in online {
             if winners.as_ref().is_some_and(|w| w.contains(&label.device)) {

@@ -7,7 +7,7 @@ use api::failure::Failure;
 use api::model::{self, Machine};
 use api::names::object_name;
 use daemon_process::signals::Order;
-use disks::disk::{Address, address};
+use disks::disk::{Address, address, lent};
 use heads::addresses;
 use heads::call::{Join, Joined};
 use heads::notice::KnownHead;
@@ -95,6 +95,10 @@ impl Operations {
         let network = devices
             .iter()
             .find(|device| !matches!(address(device.path.as_ref()), Ok(None)));
+        if let Some(device) = network.filter(|device| lent(device.path.as_ref()).is_some()) {
+            return Err(Failure::refused(format!("device {} is left over from a machine that is gone", device.name))
+                .advise("remove its copies ('ringfence volume remove-mirror'), and then the device ('ringfence device remove')"));
+        }
         if self.heads.are_there() || network.is_some() {
             return Err(Failure::refused("an invitation is for a pool of local disks, and this pool is on shared disks")
                 .advise("run 'ringfence pool join DISK...' on the other machine, or move the pool to local disks first"));

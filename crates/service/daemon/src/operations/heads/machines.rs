@@ -26,6 +26,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How long a device is left alone that could not be taken back although its machine answers.
 const REST: Duration = Duration::from_secs(2);
 
+const GIVE_WAY_EVERY: Duration = Duration::from_secs(5);
+
 api::handles! { Operations (self, operator, sink):
     MachineList {} => self.machine_list(),
     PoolProtect { rate_bytes_per_second } => self.pool_protect(rate_bytes_per_second, operator),
@@ -101,15 +103,42 @@ impl Operations {
 
     fn look_after_machines(&self) {
         let (mut rests, mut is_recorded) = (BTreeMap::new(), false);
+        let mut considered = Instant::now();
         while !self.chores.has_stopped() {
             if !is_recorded {
                 let me = self.own_peer().and_then(|me| self.announced(me));
                 is_recorded = me.and_then(|()| self.need_machines(true)).is_ok();
             }
+            if considered.elapsed() >= GIVE_WAY_EVERY {
+                considered = Instant::now();
+                self.give_way();
+            }
             if let Err(failure) = self.take_devices_back(&mut rests) {
                 tracing::warn!(%failure, "the devices of the machines could not be checked");
             }
             std::thread::sleep(LOOK_EVERY);
+        }
+    }
+
+    /// A head with only stale copies hands the pool to a server that it cannot reach, but a third machine can. Together those two
+    /// are a majority, and may serve the volumes.
+    fn give_way(&self) {
+        let mut others = self.known_heads();
+        others.retain(|head| {
+            self.probes
+                .of(&head.name)
+                .is_some_and(|found| found.unreachable().is_some())
+        });
+        if others.is_empty() {
+            return;
+        }
+        let volumes = self.pool.volumes();
+        if !volumes.is_empty()
+            && volumes.iter().all(|volume| volume.fault().is_some())
+            && let Some(name) = self.probes.server_behind_cut_link()
+            && let Some(other) = others.iter().find(|head| head.name == name)
+        {
+            self.hand_over(&other.name, other.key);
         }
     }
 

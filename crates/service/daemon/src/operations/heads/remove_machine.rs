@@ -35,7 +35,8 @@ impl Operations {
         let released = self.run(move || async move { pool.machine_release(&owned).await })?;
         let devices = released.map_err(|error| {
             explain(&error).advise(
-                "give those volumes a copy elsewhere ('ringfence pool protect'), or delete them",
+                "mirror a volume that is only there ('ringfence pool protect'), and move a quorum device ('ringfence domain quorum'); if \
+                 the machine has the only current copy of a volume, bring it back, or see docs/operators/servers.md",
             )
         })?;
         let deadline = Instant::now() + PATIENCE;
