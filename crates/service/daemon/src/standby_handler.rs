@@ -69,7 +69,7 @@ impl StandbyHandler {
         with_alerts(view.health(), &self.credentials.facts())
     }
 
-    /// In a pool of machines an operator decides by it whether a machine may be stopped. So it has the serving head's problems too.
+    /// In a pool of machines it has the serving head's problems too, because it tells whether a machine may be stopped.
     fn health_of_pool(&self) -> Health {
         let (own, view) = (self.health(), self.view());
         if !self.links.is_in_pool() {
