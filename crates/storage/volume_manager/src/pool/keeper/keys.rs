@@ -138,6 +138,12 @@ impl<D: BlockDevice> Pool<D> {
             }
         }
         let record = volume.record();
+        // A replica that could not be opened does not know its device.
+        for info in health.iter_mut().filter(|info| info.device.is_none()) {
+            if let Some(keys) = record.keys.iter().find(|keys| keys.uuid == info.uuid) {
+                info.device_name = snapshot.name(keys.extent.device);
+            }
+        }
         let current = |info: &&ReplicaInfo| info.health == ReplicaHealth::Current;
         let well = health.iter().filter(current).count();
         let members: BTreeSet<Uuid> = health.iter().map(|info| info.uuid).collect();
