@@ -76,6 +76,7 @@ impl StandbyHandler {
             return own;
         }
         let mut problems = own.problems;
+        let serving = view.serving.unwrap_or_default();
         match self.ask_serving(commands::Health {}) {
             Ok(Health {
                 problems: theirs, ..
@@ -86,7 +87,10 @@ impl StandbyHandler {
                     !(is_known && it.id == about_this) && problems.iter().all(|own| own.id != it.id)
                 };
                 let new: Vec<Problem> = theirs.into_iter().filter(is_new).collect();
-                problems.extend(new);
+                problems.extend(new.into_iter().map(|problem| Problem {
+                    what: format!("{serving} reports: {}", problem.what),
+                    ..problem
+                }));
             }
             Err(failure) if problems.is_empty() => problems.push(Problem {
                 id: "pool-unknown".to_owned(),
@@ -97,7 +101,6 @@ impl StandbyHandler {
             }),
             Err(_) => {}
         }
-        let serving = view.serving.unwrap_or_default();
         Health::new(problems, &format!("standing by; {serving} serves the pool"))
     }
 
