@@ -101,6 +101,13 @@ impl Lease {
         self.renew(&signs);
     }
 
+    /// Ends it for good.
+    pub(crate) fn end(&self) {
+        let mut signs = self.signs.lock();
+        signs.has_ended = true;
+        self.renew(&signs);
+    }
+
     /// Whether it has ended for good. The pool must be opened again.
     pub fn has_ended(&self) -> bool {
         self.signs.lock().has_ended
@@ -191,7 +198,7 @@ mod tests {
         // Of two devices both are needed.
         lease.devices(devices[1..].iter().copied());
         assert!(lease.is_in_force(at(3499)) && !lease.is_in_force(at(3500)));
-        lease.devices(devices[..2].iter().copied());
+        lease.devices([devices[1], Uuid::from_u128(4)].into_iter());
         assert!(
             !lease.is_in_force(at(1500)),
             "a device that is new has no sign"

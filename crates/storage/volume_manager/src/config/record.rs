@@ -155,6 +155,9 @@ pub struct DeviceRecord {
     /// The machine that it is in, if the pool is made of the local disks of several machines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
+    /// Its machine is being removed from the pool. It stays `closed` although copies and keys are still on it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub released: bool,
 }
 
 impl DeviceRecord {
@@ -490,6 +493,7 @@ mod tests {
             failed: None,
             closed: false,
             replaced_by: None,
+            released: false,
             machine: None,
         };
         assert_eq!(record.config_length_bytes(), areas.config_length_bytes);

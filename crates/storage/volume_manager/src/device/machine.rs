@@ -21,7 +21,10 @@ impl<D: BlockDevice> Device<D> {
 
     /// From now on `lease` learns of a disconnection before any operation returns its error.
     pub(crate) fn report_to(&self, lease: &Arc<Lease>) {
-        self.lease.get_or_init(|| lease.clone());
+        // Its machine may have stopped answering while the pool was opened.
+        if self.lease.set(lease.clone()).is_ok() && self.is_disconnected() {
+            lease.disconnected(self.uuid, self.clock.now());
+        }
     }
 
     pub(super) fn disconnect(&self, opened: &Opened<D>, reason: String) {

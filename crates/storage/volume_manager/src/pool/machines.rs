@@ -30,6 +30,8 @@ pub(super) struct Machines {
     servers: usize,
     /// The machines that keys belong on: one, or at least three.
     voting: BTreeSet<String>,
+    /// Two machines vote. That is only so between two steps of a change, and it is not known where the votes will end.
+    is_changing: bool,
 }
 
 /// What may hold only one replica of a volume's keys.
@@ -53,11 +55,12 @@ impl Machines {
         for machine in members.iter().filter_map(|member| of.get(member)) {
             *votes.entry(machine).or_default() += 1;
         }
-        if votes.len() < votes::SPREAD {
-            // There are two only between two steps of a change.
-            let home = votes
-                .iter()
-                .max_by_key(|(name, count)| (servers.contains(*name), **count));
+        let is_changing = votes.len() == 2;
+        if is_changing {
+            let oldest = members.first().and_then(|member| of.get(member));
+            let home = votes.iter().max_by_key(|(name, count)| {
+                (servers.contains(*name), **count, Some(**name) == oldest)
+            });
             votes = home
                 .map(|(name, count)| (*name, *count))
                 .into_iter()
@@ -65,6 +68,7 @@ impl Machines {
         }
         Self {
             servers: servers.len(),
+            is_changing,
             voting: votes.into_keys().cloned().collect(),
             of,
         }
@@ -173,6 +177,9 @@ impl Machines {
         record: &VolumeRecord,
         works: impl Fn(Uuid) -> bool,
     ) -> Vec<Uuid> {
+        if self.is_changing {
+            return Vec::new();
+        }
         let mut keys: Vec<_> = record.keys.iter().collect();
         keys.sort_by_key(|keys| !works(keys.extent.device));
         let (mut staying, mut misplaced) = (Vec::new(), Vec::new());
@@ -183,6 +190,12 @@ impl Machines {
             }
         }
         misplaced
+    }
+
+    /// Whether a replica of keys on `device` is given up even if no other takes its place, because its machine has no vote. Any
+    /// other replica waits for its machine to return.
+    pub(super) fn gives_keys_up(&self, device: Uuid) -> bool {
+        !self.is_changing && self.holder(device).is_none()
     }
 
     /// Refuses devices that an operator names for keys.
@@ -199,7 +212,7 @@ impl Machines {
     pub(super) fn check_keys(&self, plexes: usize, keys: usize) -> Result<(), PoolError> {
         if self.is_spread() && plexes > 1 && keys < DEFAULT_KEYS_REPLICAS {
             let problem =
-                "the keys require three machines, and one of them is unreachable or has no room"
+                "the keys of a mirror require three machines, and the third has no usable device with room"
                     .into();
             return Err(PoolError::Machines { problem });
         }
@@ -243,6 +256,18 @@ impl<D: BlockDevice> Pool<D> {
             .devices
             .values()
             .for_each(|device| device.report_to(&lease));
+    }
+
+    /// The configuration cannot be opened again. If a machine is away, a change of the voters may have been cut off that needs
+    /// it. The lease would still count the voters from before that change, and initiators would see every commit fail.
+    pub(super) fn end_lease_if_cut_off(&self, inner: &Inner<D>) {
+        if inner
+            .devices
+            .values()
+            .any(|device| device.is_disconnected())
+        {
+            self.lease().end();
+        }
     }
 
     /// How many copies a new volume gets unless the operator chooses: two if the devices `on` are in two machines. If none is

@@ -278,9 +278,11 @@ impl<D: BlockDevice> Pool<D> {
         if !before.is_unsettled() {
             return Ok(());
         }
-        let mut config = before.reopen().await?;
+        let reopened = before.reopen().await;
+        let mut config = reopened.inspect_err(|_| self.end_lease_if_cut_off(inner))?;
+        let before = inner.config()?;
         check(config.config())?;
-        let taken_back = not_to_be_followed(before.config(), config.config());
+        let taken_back = not_to_be_followed(before, config.config());
         if !taken_back.is_empty() {
             config.commit(taken_back).await?;
         }

@@ -415,6 +415,7 @@ mod tests {
             failed: None,
             closed: false,
             replaced_by: None,
+            released: false,
             machine: None,
         };
         let config = Config {

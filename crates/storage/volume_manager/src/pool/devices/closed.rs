@@ -7,6 +7,9 @@
 //!
 //! One that is replaced says by what, and leaves the pool when it is empty, whatever restarts lie between.
 //!
+//! A device whose machine is [released](Pool::machine_release) stays closed until it is removed or an operator opens it. The
+//! keeper empties it without a job.
+//!
 //! So a closed device is being emptied or empty. One function sees to it in every commit, so that it is durable with what it
 //! follows from.
 
@@ -102,7 +105,7 @@ pub(in crate::pool) fn complete(
                 closed.insert(record.uuid, record.clone());
             }
             Change::Device(record) => {
-                record.replaced_by = None;
+                (record.replaced_by, record.released) = (None, false);
                 closed.remove(&record.uuid);
             }
             Change::Remove(uuid) => drop(closed.remove(uuid)),
@@ -138,7 +141,17 @@ pub(in crate::pool) fn complete(
         if let Some(successor) = jobs.filter_map(|v| successor(v, device)).next() {
             record.replaced_by = Some(successor);
         }
-        if volumes.values().any(|volume| empties(volume, device)) {
+        if record.released {
+            if comes {
+                return Err(PoolError::DeviceUnusable {
+                    problem: format!(
+                        "its machine is being removed; `ringfence device online {}` takes it into use again",
+                        record.name
+                    ),
+                    name: record.name,
+                });
+            }
+        } else if volumes.values().any(|volume| empties(volume, device)) {
             if comes {
                 return Err(being_emptied(&record.name));
             }

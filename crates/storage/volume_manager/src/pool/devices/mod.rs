@@ -140,6 +140,7 @@ impl<D: BlockDevice> Pool<D> {
                 failed: None,
                 closed: false,
                 replaced_by: None,
+                released: false,
                 machine,
             },
             areas,
@@ -256,6 +257,7 @@ impl<D: BlockDevice> Pool<D> {
     /// [`PoolError::DeviceInUse`] says by what.
     pub async fn device_remove(&self, name: &str) -> Result<(), PoolError> {
         self.wait_until_free(name).await;
+        self.pass_vote_on(name).await?;
         let mut guard = self.settled().await?;
         let inner = &mut *guard;
         self.count_voters(inner);
@@ -328,6 +330,41 @@ impl<D: BlockDevice> Pool<D> {
             self.life.disown(&device).await;
             device.leave("it was removed from its pool");
         }
+        Ok(())
+    }
+
+    /// In a pool of machines, closes an empty voter, so that another device gets its vote first. Its machine would otherwise have
+    /// none for a while, and all keys would move.
+    async fn pass_vote_on(&self, name: &str) -> Result<(), PoolError> {
+        let mut inner = self.settled().await?;
+        let config = inner.config.as_ref().map(ConfigStore::config);
+        let Some(config) = config.filter(|_| inner.has_machines()) else {
+            return Ok(());
+        };
+        let (found, rest): (Vec<_>, Vec<_>) =
+            config.devices.values().partition(|it| it.name == name);
+        let can_go = |it: &&DeviceRecord| {
+            uses(config, it.uuid).is_empty()
+                && !inner.space.is_held_on(it.uuid)
+                && rest.iter().any(|other| other.role == DeviceRole::Data)
+        };
+        let Some(record) = found
+            .into_iter()
+            .find(can_go)
+            .filter(|it| inner.votes(it.uuid))
+            .cloned()
+        else {
+            return Ok(());
+        };
+        if !record.closed {
+            let closed = DeviceRecord {
+                closed: true,
+                ..record
+            };
+            inner.commit(vec![Change::Device(closed)]).await?;
+        }
+        drop(inner);
+        self.adjust_voters().await;
         Ok(())
     }
 

@@ -328,11 +328,14 @@ impl<D: BlockDevice> Pool<D> {
             // The keeper tries again; if the commit below needs this copy for its quorum, it says so.
             tracing::warn!(device = name, %error, "the copy of the configuration is not current yet");
         }
-        // What an operator takes into use is open, if nobody is emptying it.
+        // What an operator takes into use is open, if nobody is emptying it. A device that returns with its machine stays as it
+        // was.
+        let has_returned = record.machine.is_some() && record.failed.is_none();
         let changed = DeviceRecord {
             path: source.path.clone(),
             failed: None,
-            closed: record.closed && !emptied_by(inner.config()?, uuid).is_empty(),
+            closed: record.closed
+                && (has_returned || !emptied_by(inner.config()?, uuid).is_empty()),
             ..record
         };
         let mut edits = Vec::new();

@@ -248,7 +248,9 @@ impl<D: BlockDevice> Pool<D> {
                     let kept = inner.data_devices(&job.placement)?;
                     match placing.replacement(plex, &[from], &kept, &avoid) {
                         // It has to leave: where the devices it keeps to have no room, others will do.
-                        Err(PoolError::NoSpace { .. }) if !job.placement.is_empty() => {
+                        Err(PoolError::NoSpace { .. } | PoolError::Machines { .. })
+                            if !job.placement.is_empty() =>
+                        {
                             let any = inner.data_devices(&[])?;
                             placing.replacement(plex, &[from], &any, &avoid)?
                         }
@@ -287,6 +289,10 @@ impl<D: BlockDevice> Pool<D> {
                 });
             }
             job.keys_retire.push(replica.uuid);
+        }
+        if keys.len() < job.keys_retire.len() && inner.is_usable(from) {
+            let left = record.keys.len() + keys.len() - job.keys_retire.len();
+            placing.machines.check_keys(record.plexes.len(), left)?;
         }
         Ok(Draft { fresh, keys, job })
     }

@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use super::{PoolEvent, Snapshot};
 use crate::config::{DeviceRecord, DeviceRole, KeysReplica, VolumeRecord};
+use crate::page_store::verdict::majority;
 use crate::page_store::{ReplicaHealth, ReplicaInfo};
 use crate::pool::change::KeysChange;
 use crate::pool::open::{keys_replicas, map_of};
@@ -291,6 +292,20 @@ impl<D: BlockDevice> KeysChange<'_, D> {
                 dead.push(replica);
             }
         }
+        let is_current = |replica: &Uuid| {
+            health
+                .iter()
+                .any(|it| it.uuid == *replica && it.health == ReplicaHealth::Current)
+        };
+        if snapshot.machines.exist() {
+            // A machine that is being removed may be gone already, unnoticed. It must not be among the last two.
+            let is_open = |replica| {
+                device_of(replica)
+                    .and_then(|it| snapshot.records.get(&it))
+                    .is_some_and(|it| !it.closed)
+            };
+            dead.sort_by_key(|replica| (is_current(replica), is_open(*replica)));
+        }
         // With all well, one that stands in for another goes home, and nowhere else.
         let away = if dead.is_empty() && members.len() >= usize::from(record.keys_wanted) {
             away_from_home(&snapshot, record)
@@ -311,15 +326,24 @@ impl<D: BlockDevice> KeysChange<'_, D> {
                 return Ok(true);
             }
             if snapshot.machines.exist() {
-                // The keys follow the votes back to one machine. Any other replica waits for its machine to return.
-                let has_no_vote = |gone: &&Uuid| {
-                    device_of(**gone).is_some_and(|it| !snapshot.machines.allows_keys(it, []))
+                let machines = &snapshot.machines;
+                let is_given_up =
+                    |gone: &&Uuid| device_of(**gone).is_some_and(|it| machines.gives_keys_up(it));
+                let mut gone = dead.iter().find(is_given_up);
+                if gone.is_some() && !machines.is_spread() {
+                    // A dead one in the machine that keeps the keys would be needed for the last steps.
+                    gone = dead.first();
+                }
+                let leaves_majority = |gone: &&Uuid| {
+                    let left = members.iter().filter(|it| it != gone && is_current(it));
+                    left.count() >= majority(members.len() - 1)
                 };
-                let gone = dead
-                    .iter()
-                    .find(has_no_vote)
+                let gone = gone
+                    .filter(leaves_majority)
                     .filter(|_| good > 0 && record.job.is_none());
-                if let Some(gone) = gone {
+                if let Some(gone) = gone
+                    && !self.pool.find_disconnected(&snapshot.devices).await
+                {
                     self.remove(&[*gone]).await?;
                 }
                 return Ok(gone.is_some());
@@ -392,7 +416,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
             let known = devices.get(device);
             known.is_some_and(|known| known.role == DeviceRole::Data)
         };
-        let free: Vec<Uuid> = candidates
+        let mut free: Vec<Uuid> = candidates
             .into_iter()
             .filter(|device| {
                 let named = record.keys_placement.contains(device);
@@ -401,6 +425,11 @@ impl<D: BlockDevice> KeysChange<'_, D> {
                     && (named || !home && (witness_is_needed || is_data(device)))
             })
             .collect();
+        if machines.exist() && dead.is_empty() {
+            // Without room for a third replica, a second one would only make the keys depend on two machines.
+            let mut placing = inner.placing()?;
+            free.retain(|device| placing.has_room_for_keys(*device).unwrap_or(false));
+        }
         let places = machines.keys_places(free.iter().copied());
         let goal = keys_goal(machines.keys_wanted(record.keys_wanted), good + places);
         // A dead one is worth replacing by itself; without one, an even number is no better than the odd one below.

@@ -22,15 +22,16 @@ impl<D: BlockDevice> Pool<D> {
             let check_end = std::mem::take(&mut known.check_end);
             (suspect, known.hung_since, known.told, check_end)
         };
+        if check_end && suspect.is_none() {
+            suspect = self.without_end(&device).await;
+        }
         if device.is_disconnected() {
             // It is missing, not broken: nothing is recorded, and it is taken back when its machine answers.
             let mut known = self.keeper.device(uuid);
             (known.told, known.hung_since) = (true, None);
             return;
         }
-        if check_end && suspect.is_none() {
-            suspect = self.without_end(&device).await;
-        }
+
         let broken = match device.health() {
             DeviceHealth::Failed { reason } => Some(reason),
             DeviceHealth::Online => suspect,

@@ -1,19 +1,32 @@
 //! Carries out the changes of the voters that [`votes`] decides.
 
-use block::BlockDevice;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::PoolEvent;
+use block::BlockDevice;
+use block::join::{boxed, join_all};
+use uuid::Uuid;
+
+use super::{PoolEvent, TICK};
 use crate::config::{Config, DeviceRole};
+use crate::device::Device;
 use crate::pool::machines::votes::{self, Candidate, Step};
 use crate::pool::{Inner, Pool, PoolError};
 
+/// Longer than it takes to disconnect a machine that is silent.
+const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
+
 impl<D: BlockDevice> Pool<D> {
     /// Changes the voters of a pool of machines until they are right, or a step fails.
-    pub(super) async fn adjust_voters(&self) {
-        let before = self.voting_devices().await;
+    pub(in crate::pool) async fn adjust_voters(&self) {
+        let (before, mut has_changed) = (self.voting_devices().await, false);
         loop {
             match self.change_one_voter().await {
-                Ok(true) => self.keeper.voters_may_change(),
+                Ok(true) => {
+                    has_changed = true;
+                    self.keeper.voters_may_change();
+                }
                 Ok(false) => break,
                 Err(error) => {
                     tracing::warn!(%error, "the voters cannot be changed yet");
@@ -21,10 +34,22 @@ impl<D: BlockDevice> Pool<D> {
                 }
             }
         }
+        if self.awaits_heartbeat().await {
+            let mut state = self.keeper.state.lock();
+            state.config_at = state.config_at.min(self.clock.now() + TICK);
+        }
         let devices = self.voting_devices().await;
-        if devices != before {
+        if has_changed && devices != before {
             self.keeper.tell(PoolEvent::VotersChanged { devices });
         }
+    }
+
+    /// Whether a device cannot get a vote yet only because it is new, or has just returned.
+    async fn awaits_heartbeat(&self) -> bool {
+        let inner = self.inner.lock().await;
+        let (lease, now) = (self.lease(), self.clock.now());
+        let mut online = inner.devices.values().filter(|it| it.is_online());
+        online.any(|it| !inner.votes(it.uuid()) && !lease.is_signed(it.uuid(), now))
     }
 
     async fn voting_devices(&self) -> Vec<String> {
@@ -41,28 +66,43 @@ impl<D: BlockDevice> Pool<D> {
         names
     }
 
+    /// Asks the devices of other machines for an answer. Whether any of them turns out to be disconnected.
+    ///
+    /// A silent machine is noticed only after two seconds. A step that needs it in that time would leave the configuration or the
+    /// keys without a majority until it returns.
+    pub(super) async fn find_disconnected(&self, devices: &BTreeMap<Uuid, Arc<Device<D>>>) -> bool {
+        let asked = devices.values().filter(|it| {
+            it.is_online() && it.abandoned() == 0 && it.machine().is_some_and(|it| !it.is_local)
+        });
+        let asking = asked.map(|device| {
+            boxed(async move {
+                self.clock.at_most(ANSWER_PATIENCE, device.verify()).await;
+                device.is_disconnected()
+            })
+        });
+        join_all(asking).await.contains(&true)
+    }
+
     /// False if there is nothing to do.
     async fn change_one_voter(&self) -> Result<bool, PoolError> {
-        let mut inner = self.inner.lock().await;
+        let inner = self.inner.lock().await;
         let Some(step) = self.next_voter(&inner, inner.config()?) else {
             return Ok(false);
         };
+        let devices = inner.devices.clone();
+        // Devices may be slow, so they are read without the lock.
+        drop(inner);
+        self.find_disconnected(&devices).await;
         let mut place = None;
         if let Step::Add(device) = step {
-            // The device may be slow, so its label is read without the lock.
-            let device = inner
-                .devices
-                .get(&device)
-                .cloned()
-                .ok_or(PoolError::NoDevice)?;
-            drop(inner);
+            let device = devices.get(&device).ok_or(PoolError::NoDevice)?;
             place = Some(
-                Self::config_place(&device)
+                Self::config_place(device)
                     .await
                     .ok_or(PoolError::NoDevice)?,
             );
-            inner = self.inner.lock().await;
         }
+        let mut inner = self.inner.lock().await;
         self.settle(&mut inner).await?;
         self.count_voters(&inner);
         if self.next_voter(&inner, inner.config()?) != Some(step) {
@@ -97,6 +137,7 @@ impl<D: BlockDevice> Pool<D> {
                 is_local: machine.is_some_and(|it| it.is_local),
                 is_witness: record.role == DeviceRole::Witness,
                 is_closed: record.closed,
+                has_failed: record.failed.is_some(),
                 works: if votes { is_well } else { is_ready },
                 votes,
             })

@@ -156,6 +156,7 @@ impl<D: BlockDevice> Pool<D> {
         let closing = own.iter().map(|record| {
             Change::Device(DeviceRecord {
                 closed: true,
+                released: true,
                 ..record.clone()
             })
         });

@@ -23,6 +23,8 @@ pub(in crate::pool) struct Candidate<'a> {
     pub(in crate::pool) is_witness: bool,
     /// It is being emptied, or is about to leave the pool.
     pub(in crate::pool) is_closed: bool,
+    /// It is recorded as failed, so it does not return without an operator.
+    pub(in crate::pool) has_failed: bool,
     pub(in crate::pool) works: bool,
     pub(in crate::pool) votes: bool,
 }
@@ -51,7 +53,8 @@ pub(in crate::pool) fn next(devices: &[Candidate<'_>]) -> Option<Step> {
         voters.clone().filter(|it| it.works).count(),
     );
     let surplus = voters.filter(|it| !wanted.contains(&it.device));
-    let going = surplus.min_by_key(|it| (it.works, !it.is_witness))?;
+    // A machine that is being removed may be gone already, unnoticed. It must not be among the last two.
+    let going = surplus.min_by_key(|it| (it.works, !it.is_closed, !it.is_witness))?;
     (working - usize::from(going.works) >= majority(all - 1)).then_some(Step::Remove(going.device))
 }
 
@@ -66,13 +69,15 @@ fn wanted(devices: &[Candidate<'_>]) -> Option<BTreeSet<Uuid>> {
     // A machine keeps its vote while it is down, but does not get one then.
     let voter_of = |machine| {
         let able = in_machine(machine).filter(|it| it.votes || it.works && !it.is_closed);
-        let best =
-            able.max_by_key(|it| (it.works, !it.is_closed, !it.is_witness, it.votes, it.device));
-        best.map(|it| it.device)
+        able.max_by_key(|it| (it.works, !it.is_closed, !it.is_witness, it.votes, it.device))
     };
-    let spread: BTreeSet<Uuid> = open.iter().copied().filter_map(voter_of).collect();
+    let mut spread: Vec<&Candidate<'_>> = open.iter().copied().filter_map(voter_of).collect();
+    // A failed voter only makes the majority larger, if enough machines are left without it.
+    if spread.iter().filter(|it| !it.has_failed).count() >= SPREAD {
+        spread.retain(|it| !it.has_failed);
+    }
     if spread.len() >= SPREAD {
-        return Some(spread);
+        return Some(spread.iter().map(|it| it.device).collect());
     }
     let has_disk = |machine: &&str| {
         let mut disks = devices.iter().filter(|it| it.machine == *machine);
@@ -86,15 +91,18 @@ fn wanted(devices: &[Candidate<'_>]) -> Option<BTreeSet<Uuid>> {
             let votes = in_machine(machine).filter(|it| it.votes).count();
             (votes, in_machine(machine).any(|it| it.is_local))
         })?;
-    Some(in_machine(home).map(|it| it.device).collect())
+    // A dead disk of that machine must not keep the votes of the others from ending.
+    let is_alone = devices.iter().all(|it| !it.votes || it.machine == home);
+    let own = in_machine(home).filter(|it| it.works || is_alone);
+    Some(own.map(|it| it.device).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// One word for each device: its machine, then `*` if it votes, `!` if it is down and `-` if it is closed. Machine `a`
-    /// serves, and `w` is a witness.
+    /// One word for each device: its machine, then `*` if it votes, `!` if it is down, `!!` if it has failed and `-` if it is
+    /// closed. Machine `a` serves, and `w` is a witness.
     fn parse(text: &str) -> Vec<Candidate<'_>> {
         let words = text.split(' ').zip(0..);
         words
@@ -104,6 +112,7 @@ mod tests {
                 is_local: word.starts_with('a'),
                 is_witness: word.starts_with('w'),
                 is_closed: word.contains('-'),
+                has_failed: word.contains("!!"),
                 works: !word.contains('!'),
                 votes: word.contains('*'),
             })
@@ -146,6 +155,10 @@ mod tests {
             ("a* b* w*!-", "a"),
             ("a* b*!- w*", "a"),
             ("a* b* w*!- c", "abc"),
+            ("a* b* c*! w*", "abcw"),
+            ("a* b* c*!! w*", "abw"),
+            ("a* b*!! w*", "abw"),
+            ("a*! a b*- w*", "a"),
             ("a*- b", "b"),
             ("a b*", "b"),
         ] {

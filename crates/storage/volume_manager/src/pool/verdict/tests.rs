@@ -62,6 +62,7 @@ fn config(text: &str) -> Config {
                 failed: word.ends_with('*').then(|| "it broke".into()),
                 closed: false,
                 replaced_by: None,
+                released: false,
                 machine: None,
             };
             (uuid, record)

@@ -26,6 +26,7 @@ fn config() -> Config {
         failed: None,
         closed: false,
         replaced_by: None,
+        released: false,
         machine: None,
     };
     Config {
