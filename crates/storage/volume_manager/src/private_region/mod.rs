@@ -6,6 +6,7 @@
 
 pub mod commit_record;
 mod inspect;
+mod machines;
 mod medium;
 mod replicas;
 mod sanitizing;
@@ -319,8 +320,13 @@ impl<D: BlockDevice> PrivateRegion<D> {
     /// After [`StoreError::Unsettled`] whether the state will be found after a restart is not known: every later commit
     /// fails too until [`PrivateRegion::recover`] has settled it.
     pub async fn commit(&self, state: &State) -> Result<(), PrivateRegionError> {
-        let mut inner = self.lock().await?;
-        self.commit_locked(&mut inner, state).await
+        let committed = self.commit_locked(&mut *self.lock().await?, state).await;
+        match committed {
+            Err(error) if machines::lacks_majority(&error) => {
+                Box::pin(self.commit_again(state, error)).await
+            }
+            committed => committed,
+        }
     }
 
     /// The commit record of `table`, in this boot.
