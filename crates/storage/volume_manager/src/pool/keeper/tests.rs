@@ -30,6 +30,7 @@ mod jobs;
 mod keys;
 mod late;
 mod life;
+mod machines;
 mod majority;
 mod notices;
 mod pacing;
