@@ -20,6 +20,7 @@ mod page;
 mod power_cut;
 mod qemu;
 mod qemu_reconnect;
+mod servers;
 mod steps;
 mod storage;
 pub mod targets;

@@ -37,7 +37,7 @@ pub fn run_scenario(context: &Context, layout: Layout) -> Result<String> {
 }
 
 /// Runs `qemu-io` commands on a raw image; all must succeed.
-fn qemu_io(url: &str, format: &str, commands: &[&str]) -> Result<String> {
+pub fn qemu_io(url: &str, format: &str, commands: &[&str]) -> Result<String> {
     let mut io = command("qemu-io", ["-d", "unmap", "-f", format]);
     for each in commands {
         io.args(["-c", each]);

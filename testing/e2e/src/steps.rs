@@ -6,7 +6,7 @@ use crate::context::Context;
 use crate::targets::layout::Layout;
 use crate::{
     cli, cluster, devices, domains, downgrade, guests, heads, hostile, installed, kill9, libiscsi,
-    metrics, page, power_cut, qemu, qemu_reconnect, storage,
+    metrics, page, power_cut, qemu, qemu_reconnect, servers, storage,
 };
 
 /// A step: what it returns is shown beside its result.
@@ -69,6 +69,7 @@ pub const STEPS: &[(&str, Step)] = &[
     ("heads-off", heads::run_switched_off),
     ("heads-ceph", heads::run_on_ceph),
     ("heads-lio", heads::run_on_lio),
+    ("servers", servers::run),
     ("power-cut", power_cut::run),
     ("guests", |context| guests::run(context, guests::SHORT)),
     ("guests-all", |context| guests::run(context, NONE)),
@@ -77,6 +78,7 @@ pub const STEPS: &[(&str, Step)] = &[
         cluster::run(context, &all).map(|()| all.join(", "))
     }),
     ("heads-many", heads::run_many),
+    ("servers-many", servers::run_many),
     ("heads-kernel", heads::run_machines),
     ("heads-linux", heads::run_linux),
     ("installed", |context| {

@@ -2,10 +2,10 @@
 
 use std::fs::File;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
@@ -28,10 +28,21 @@ const PLACES: u64 = 50;
 const BLOCKS: u16 = 8;
 /// How long nobody may answer before the guest gives up.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// How long it waits after an error that it was told to expect.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// What the guest and the test tell each other.
+#[derive(Default)]
+struct Shared {
+    ends: AtomicBool,
+    expects_errors: AtomicBool,
+    /// How many writes were answered.
+    written: AtomicU64,
+}
 
 /// The guest, at work in a thread.
 pub struct Guest {
-    ends: Arc<AtomicBool>,
+    shared: Arc<Shared>,
     /// Asks it to look at everything; the answer is the longest pause since the last time.
     checks: mpsc::Sender<mpsc::Sender<Duration>>,
     thread: Option<JoinHandle<Result<u64>>>,
@@ -40,19 +51,20 @@ pub struct Guest {
 impl Guest {
     /// From a network namespace, at whichever of these portals lets it in: reserves the disk and begins to write.
     pub fn start_at(hub: File, portals: Vec<SocketAddr>) -> Result<Self> {
-        let ends = Arc::new(AtomicBool::new(false));
+        let shared = Arc::new(Shared::default());
         let (checks, asked) = mpsc::channel();
-        let end = Arc::clone(&ends);
+        let its = Arc::clone(&shared);
         let thread = std::thread::spawn(move || {
             enter(&hub)?;
             let mut work = Work {
                 disk: disk(portals, Lun::default(), NAME),
                 last: 0,
+                shared: its,
             };
-            work.go_on(&end, &asked)
+            work.go_on(&asked)
         });
         Ok(Guest {
-            ends,
+            shared,
             checks,
             thread: Some(thread),
         })
@@ -71,12 +83,28 @@ impl Guest {
         bail!("the guest has ended")
     }
 
+    /// How many writes were answered so far.
+    pub fn written(&self) -> u64 {
+        self.shared.written.load(Ordering::SeqCst)
+    }
+
+    /// Whether its disk may be out of service. It then repeats a command that fails, unless with a reservation conflict.
+    pub fn expect_errors(&self, expects: bool) {
+        self.shared.expects_errors.store(expects, Ordering::SeqCst);
+    }
+
     /// Ends it, and says what it did.
     pub fn end(&mut self) -> Result<String> {
-        self.ends.store(true, Ordering::SeqCst);
+        self.shared.ends.store(true, Ordering::SeqCst);
         let thread = self.thread.take().context("a guest that works")?;
         let written = thread.join().ok().context("the guest panicked")??;
         Ok(format!("{written} writes answered"))
+    }
+}
+
+impl Drop for Guest {
+    fn drop(&mut self) {
+        self.shared.ends.store(true, Ordering::SeqCst);
     }
 }
 
@@ -105,22 +133,24 @@ struct Work {
     disk: Failover,
     /// The last value that was answered; value `n` is in place `n % PLACES`.
     last: u64,
+    shared: Arc<Shared>,
 }
 
 impl Work {
-    fn go_on(
-        &mut self,
-        end: &AtomicBool,
-        checks: &mpsc::Receiver<mpsc::Sender<Duration>>,
-    ) -> Result<u64> {
+    fn go_on(&mut self, checks: &mpsc::Receiver<mpsc::Sender<Duration>>) -> Result<u64> {
         let lun = Lun::default();
         // A registration that no power loss survives, and every takeover does.
         self.insist(|session| session.register_and_ignore(lun, KEY, false))?;
         let kind = ReservationType::WriteExclusiveRegistrantsOnly;
         self.insist(|session| session.reserve(lun, KEY, kind))?;
         let before = self.insist(|session| session.read_full_status(lun))?;
-        while !end.load(Ordering::SeqCst) {
+        while !self.shared.ends.load(Ordering::SeqCst) {
+            // No value is overwritten unseen: that would hide its loss.
+            if self.last >= PLACES {
+                self.compare(self.last + 1 - PLACES)?;
+            }
             self.write(self.last + 1)?;
+            self.shared.written.store(self.last, Ordering::SeqCst);
             self.compare(self.last)?;
             if let Ok(answer) = checks.try_recv() {
                 for value in self.last.saturating_sub(PLACES - 1).max(1)..=self.last {
@@ -181,9 +211,20 @@ impl Work {
     }
 
     /// Asks until there is an answer. An error in it is one that no guest must see.
-    fn insist<T>(&mut self, ask: impl FnMut(&mut Session) -> Result<T, Error>) -> Result<T> {
-        let answer = self.disk.insist(ask);
-        answer.context("what the guest was told")
+    fn insist<T>(&mut self, mut ask: impl FnMut(&mut Session) -> Result<T, Error>) -> Result<T> {
+        let begun = Instant::now();
+        loop {
+            match self.disk.insist(&mut ask) {
+                Err(error)
+                    if self.shared.expects_errors.load(Ordering::SeqCst)
+                        && !error.is_reservation_conflict()
+                        && begun.elapsed() < PATIENCE =>
+                {
+                    std::thread::sleep(RETRY)
+                }
+                answer => return answer.context("what the guest was told"),
+            }
+        }
     }
 }
 

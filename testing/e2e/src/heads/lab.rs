@@ -5,6 +5,7 @@
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -106,10 +107,7 @@ impl Lab {
 
     /// A daemon with a folder of this name; not started.
     pub fn daemon(&self, name: &str) -> Result<Daemon> {
-        let folder = self.folder.join(name);
-        std::fs::create_dir_all(folder.join("state"))?;
-        std::fs::copy("/proc/sys/kernel/random/uuid", folder.join("boot_id"))?;
-        Ok(Daemon::new(&self.binary, &folder).among_many())
+        new_machine(&self.binary, &self.folder.join(name))
     }
 
     /// Starts a daemon as the head `name`, in the network and with the host name of `machine`.
@@ -124,21 +122,7 @@ impl Lab {
         let options = ["--head", name, "--portal", &portal, "--reactors", "1"];
         let serve =
             daemon.cli(&[&["serve", "--json", "--target-name", TARGET], &options[..]].concat());
-        let (namespace, boot) = (network.of_head(NAMES[machine]), daemon.path("boot_id"));
-        let boot = boot.to_str().context("a path in UTF-8")?;
-        let inside = [
-            "netns",
-            "exec",
-            &namespace,
-            "unshare",
-            "--uts",
-            "sh",
-            "-c",
-            AS_MACHINE,
-            NAMES[machine],
-            boot,
-        ];
-        daemon.start(&through("ip", &inside, &serve)).map(drop)
+        start_on(network, NAMES[machine], daemon, &serve)
     }
 
     /// Starts one of the two heads.
@@ -217,9 +201,8 @@ impl Lab {
 
     /// At every pool address, every volume has its last value, takes a new one, and registers a key.
     pub fn use_volumes(&mut self) -> Result<()> {
-        let (hub, portals, volumes) = (self.network.hub().hub()?, &self.portals, &mut self.volumes);
-        let work = || {
-            enter(&hub)?;
+        let (portals, volumes) = (&self.portals, &mut self.volumes);
+        self.network.as_guest(|| {
             for portal in portals {
                 for (lun, value) in volumes.iter_mut() {
                     use_volume(*portal, *lun, value)
@@ -227,10 +210,7 @@ impl Lab {
                 }
             }
             Ok(())
-        };
-        std::thread::scope(|scope| scope.spawn(work).join())
-            .ok()
-            .context("the guest panicked")?
+        })
     }
 
     /// Starts a write to the plain volume. The thread ends when the write is answered, or after a minute.
@@ -300,6 +280,35 @@ impl Lab {
             self.heads[B].log_tail()
         )
     }
+}
+
+/// A daemon with its own boot identity, which keeps everything in `folder`; not started.
+pub fn new_machine(binary: &Path, folder: &Path) -> Result<Daemon> {
+    std::fs::create_dir_all(folder.join("state"))?;
+    let daemon = Daemon::new(binary, folder).among_many();
+    reboot(&daemon)?;
+    Ok(daemon)
+}
+
+/// The next start of the daemon is on a machine that has booted again.
+pub fn reboot(daemon: &Daemon) -> Result<()> {
+    let boot = std::fs::read("/proc/sys/kernel/random/uuid")?;
+    Ok(std::fs::write(daemon.path("boot_id"), boot)?)
+}
+
+/// Starts `serve` in the network and with the host name of `machine`.
+pub fn start_on(
+    network: &Network,
+    machine: &str,
+    daemon: &mut Daemon,
+    serve: &Command,
+) -> Result<()> {
+    let (namespace, boot) = (network.of_head(machine), daemon.path("boot_id"));
+    let boot = boot.to_str().context("a path in UTF-8")?;
+    let inside = [
+        "netns", "exec", &namespace, "unshare", "--uts", "sh", "-c", AS_MACHINE, machine, boot,
+    ];
+    daemon.start(&through("ip", &inside, serve)).map(drop)
 }
 
 fn use_volume(portal: SocketAddr, lun: u16, value: &mut u64) -> Result<()> {

@@ -2,14 +2,14 @@
 //! switch while a guest writes at the pool's address. What was answered is there, no answer is older than another one before it,
 //! and keys and reservation are as they were.
 
-mod fence;
-mod guest;
-mod lab;
+pub mod fence;
+pub mod guest;
+pub mod lab;
 mod linux;
 mod lio;
 mod machines;
 mod many;
-mod network;
+pub mod network;
 mod prediction;
 mod setup;
 mod storage;

@@ -3,10 +3,10 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use tools::process::{command, run};
 
-use crate::vm::network::{Network as Hub, Seat};
+use crate::vm::network::{Network as Hub, Seat, enter};
 
 /// The machine in the middle.
 pub const HUB: &str = "hub";
@@ -15,6 +15,11 @@ pub const HUB: &str = "hub";
 pub const POOL_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 79, 0, 100);
 /// Another one, for guests that speak IPv6.
 pub const POOL_ADDRESS_6: Ipv6Addr = Ipv6Addr::new(0xfd79, 0, 0, 0, 0, 0, 0, 0x100);
+
+/// Both networks.
+pub const NETWORKS: [&str; 2] = ["front", "san"];
+/// A hardware address that no machine has.
+const NOBODY: &str = "02:00:00:00:00:01";
 
 /// The namespaces; dropped, they are gone.
 #[derive(Debug)]
@@ -112,6 +117,43 @@ impl Network {
         Ok(())
     }
 
+    /// From now on, what the head `from` sends to the head with the number `to` on these networks is lost. Neither gets an
+    /// error, and both still reach everybody else.
+    pub fn cut(&self, from: &str, to: usize, networks: &[&str]) -> Result<()> {
+        for network in networks {
+            let mut addresses = vec![self.head_address(to, network).to_string()];
+            addresses.extend((*network == "front").then(|| format!("fd79::{}", 11 + to)));
+            for address in &addresses {
+                self.ip(
+                    from,
+                    &[
+                        "neighbour",
+                        "replace",
+                        address,
+                        "lladdr",
+                        NOBODY,
+                        "dev",
+                        network,
+                    ],
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends all [cuts](Self::cut) of what a head sends.
+    pub fn reconnect(&self, from: &str) -> Result<()> {
+        self.ip(from, &["neighbour", "flush", "nud", "permanent"])
+    }
+
+    /// Does `work` where the guests are.
+    pub fn as_guest<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        let hub = self.hub.hub()?;
+        let inside = || enter(&hub).and_then(|()| work());
+        let ended = std::thread::scope(|scope| scope.spawn(inside).join());
+        ended.ok().context("the guest panicked")?
+    }
+
     /// The namespace of the disks.
     pub fn of_storage(&self) -> String {
         self.name("storage")
@@ -129,7 +171,12 @@ impl Network {
 
     /// The own address of a head.
     pub fn head_portal(&self, number: usize) -> SocketAddr {
-        SocketAddr::from(([10, 79, 0, 11 + number as u8], 3260)) // a few heads
+        SocketAddr::from((self.head_address(number, "front"), 3260))
+    }
+
+    /// The address of a head on a network.
+    pub fn head_address(&self, number: usize, network: &str) -> Ipv4Addr {
+        Ipv4Addr::new(10, 79, u8::from(network == "san"), 11 + number as u8) // a few heads
     }
 
     /// The namespace of the guests.

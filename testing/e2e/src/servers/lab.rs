@@ -1,0 +1,347 @@
+//! The machines, and what they report. Each has its own host name, boot identity and network namespace.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use jiff::Timestamp;
+use rustix::process::Signal;
+use serde_json::Value;
+use tools::daemon::Daemon;
+use tools::process::{self, wait_for};
+
+use crate::context::Context;
+use crate::heads::guest::TARGET;
+use crate::heads::lab::{new_machine, start_on};
+use crate::heads::network::Network;
+
+/// The machines, by number. At first, a and b are the servers, c is the witness, and d is the spare.
+pub const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+/// How long anything that must happen may take.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// What a machine is when a round begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    /// The server that serves.
+    Head,
+    /// The other server.
+    Standby,
+    /// The third machine.
+    Witness,
+}
+
+impl Role {
+    /// All three.
+    pub const ALL: [Role; 3] = [Role::Head, Role::Standby, Role::Witness];
+    /// All three, in every order.
+    pub const ORDERS: [[Role; 3]; 6] = [
+        [Role::Head, Role::Standby, Role::Witness],
+        [Role::Head, Role::Witness, Role::Standby],
+        [Role::Standby, Role::Head, Role::Witness],
+        [Role::Standby, Role::Witness, Role::Head],
+        [Role::Witness, Role::Head, Role::Standby],
+        [Role::Witness, Role::Standby, Role::Head],
+    ];
+}
+
+impl std::fmt::Display for Role {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(["head", "standby", "witness"][*self as usize])
+    }
+}
+
+/// The number of the machine in each role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Roles {
+    /// See [`Role::Head`].
+    pub head: usize,
+    /// See [`Role::Standby`].
+    pub standby: usize,
+    /// See [`Role::Witness`].
+    pub witness: usize,
+}
+
+impl Roles {
+    /// The machine in a role.
+    pub fn of(self, role: Role) -> usize {
+        self.all()[role as usize]
+    }
+
+    /// All three machines.
+    pub fn all(self) -> [usize; 3] {
+        [self.head, self.standby, self.witness]
+    }
+}
+
+/// Processes are dropped before the network.
+pub struct Lab {
+    /// The daemons, in the order of [`NAMES`].
+    pub machines: Vec<Daemon>,
+    /// Their networks.
+    pub network: Network,
+    /// The machines that are servers.
+    pub servers: [usize; 2],
+    /// The machine that is the witness.
+    pub witness: usize,
+    /// Whether daemons are started with a `--link` on each network.
+    pub names_links: bool,
+    /// Whether a daemon was ever killed.
+    has_killed: bool,
+}
+
+impl Lab {
+    /// Starts three machines that know nothing of each other.
+    pub fn start(context: &Context, name: &str) -> Result<Self> {
+        let (binary, folder) = (context.ringfence()?, context.folder(name)?);
+        let machines = NAMES
+            .iter()
+            .map(|name| new_machine(binary, &folder.join(name)));
+        let mut lab = Lab {
+            machines: machines.collect::<Result<_>>()?,
+            network: Network::create_lab(name, &NAMES)?,
+            servers: [0, 1],
+            witness: 2,
+            names_links: false,
+            has_killed: false,
+        };
+        (0..3).try_for_each(|machine| lab.start_machine(machine))?;
+        Ok(lab)
+    }
+
+    /// Starts the daemon of a machine.
+    pub fn start_machine(&mut self, machine: usize) -> Result<()> {
+        let portal = self.network.head_portal(machine).to_string();
+        let daemon = &mut self.machines[machine];
+        let mut serve = daemon.cli(&[
+            "serve",
+            "--json",
+            "--target-name",
+            TARGET,
+            "--portal",
+            &portal,
+            "--reactors",
+            "1",
+        ]);
+        if self.names_links {
+            for network in ["san", "front"] {
+                serve
+                    .arg("--link")
+                    .arg(self.network.head_address(machine, network).to_string());
+            }
+        }
+        start_on(&self.network, NAMES[machine], daemon, &serve)
+    }
+
+    /// Shuts the daemon of a machine down cleanly.
+    pub fn shut_down(&mut self, machine: usize) -> Result<()> {
+        let code = self.machines[machine].terminate()?;
+        ensure!(
+            code == 0,
+            "{} shut down with exit code {code}",
+            NAMES[machine]
+        );
+        Ok(())
+    }
+
+    /// Kills the daemon of a machine.
+    pub fn kill(&mut self, machine: usize) -> Result<()> {
+        self.has_killed = true;
+        self.machines[machine].kill()
+    }
+
+    /// Sends a signal to the daemon of a machine.
+    pub fn signal(&self, machine: usize, signal: Signal) -> Result<()> {
+        process::signal(
+            self.machines[machine].pid().context("a running daemon")?,
+            signal,
+        )
+    }
+
+    /// The machine that is no member of the pool.
+    pub fn spare(&self) -> Result<usize> {
+        let is_spare =
+            |machine: &usize| !self.servers.contains(machine) && *machine != self.witness;
+        (0..NAMES.len()).find(is_spare).context("a spare machine")
+    }
+
+    /// What `health` reports on a machine.
+    pub fn health(&self, machine: usize) -> Result<Value> {
+        let health = self.machines[machine].cli_finish(&["health", "--json"])?;
+        serde_json::from_str(&health.stdout).with_context(|| health.text())
+    }
+
+    /// The problems that `health` reports on a machine. After a kill, the warning of a crash is left out: it lasts an hour.
+    pub fn problems(&self, machine: usize) -> Result<Vec<Value>> {
+        let health = self.health(machine)?;
+        let counts = |it: &&Value| it["id"] != "crash" || !self.has_killed;
+        let problems = health["problems"]
+            .as_array()
+            .context("a list of problems")?;
+        Ok(problems.iter().filter(counts).cloned().collect())
+    }
+
+    /// Whether a server reports that it serves the pool.
+    pub fn serves(&self, machine: usize) -> Result<bool> {
+        let heads = self.machines[machine].cli_json(&["head", "list"])?;
+        Ok(items(&heads).any(|head| head["head"] == NAMES[machine] && head["serving"] == true))
+    }
+
+    /// Waits until a server serves the pool.
+    pub fn wait_until_serving(&self, machine: usize) -> Result<()> {
+        eventually(&format!("{} to serve", NAMES[machine]), || {
+            ensure!(self.serves(machine)?, "{}", self.health(machine)?);
+            Ok(())
+        })
+    }
+
+    /// Waits until the serving head `head` reports a machine as unreachable, and its health is not OK.
+    pub fn wait_until_missed(&self, head: usize, machine: usize) -> Result<()> {
+        eventually(
+            &format!("{} to miss {}", NAMES[head], NAMES[machine]),
+            || {
+                let listed = self.machines[head].cli_json(&["machine", "list"])?;
+                let is_missed =
+                    |it: &Value| it["name"] == NAMES[machine] && it["state"] == "unreachable";
+                ensure!(items(&listed).any(is_missed), "{listed}");
+                ensure!(!self.problems(head)?.is_empty(), "health is OK");
+                Ok(())
+            },
+        )
+    }
+
+    /// The roles, if health is OK everywhere and the pool would survive the loss of any machine.
+    fn roles_if_well(&self) -> Result<Roles> {
+        let [first, second] = self.servers;
+        let (head, standby) = if self.serves(first)? {
+            (first, second)
+        } else {
+            (second, first)
+        };
+        let roles = Roles {
+            head,
+            standby,
+            witness: self.witness,
+        };
+        for machine in roles.all() {
+            let problems = Value::from(self.problems(machine)?);
+            ensure!(
+                items(&problems).count() == 0,
+                "health of {}: {problems}",
+                NAMES[machine]
+            );
+        }
+        let listed = self.machines[head].cli_json(&["machine", "list"])?;
+        let is_well = |it: &Value| {
+            it["state"] == "online"
+                && it["votes"] == true
+                && it["survives_loss"] == true
+                && it["serving"] == (it["name"] == NAMES[head])
+        };
+        ensure!(
+            items(&listed).count() == 3 && items(&listed).all(is_well),
+            "health is OK, but the machines are {listed}"
+        );
+        let volumes = self.machines[head].cli_json(&["volume", "list"])?;
+        ensure!(
+            items(&volumes).all(|it| it["health"] == "good"),
+            "health is OK, but the volumes are {volumes}"
+        );
+        Ok(roles)
+    }
+
+    /// Waits until all is well, without any command that would help.
+    pub fn wait_until_well(&self) -> Result<Roles> {
+        eventually("all to be well", || self.roles_if_well())
+    }
+
+    /// Each volume has a copy of its data on each server, and a copy of its keys on each machine.
+    pub fn check_placement(&self, roles: Roles) -> Result<()> {
+        let head = &self.machines[roles.head];
+        let machines = head.cli_json(&["machine", "list"])?;
+        let machines_of = |devices: &Value| -> Vec<&Value> {
+            let has_one = |it: &&Value| {
+                items(&it["devices"]).any(|own| items(devices).any(|device| device == own))
+            };
+            items(&machines)
+                .filter(has_one)
+                .map(|it| &it["name"])
+                .collect()
+        };
+        for volume in items(&head.cli_json(&["volume", "list"])?) {
+            let copies: Vec<_> = items(&volume["plexes"])
+                .map(|plex| machines_of(&plex["devices"]))
+                .collect();
+            ensure!(
+                matches!(&copies[..], [one, other] if one.len() == 1 && other.len() == 1 && one != other),
+                "the copies are on {copies:?}: {volume}"
+            );
+            let keys = &volume["keys_on"];
+            ensure!(
+                items(keys).count() == 3 && machines_of(keys).len() == 3,
+                "the keys are not on three machines: {volume}"
+            );
+        }
+        Ok(())
+    }
+
+    /// The copies of all data and keys are equal.
+    pub fn verify(&self, head: usize) -> Result<()> {
+        let text = self.machines[head].cli_ok(&["volume", "verify", "--all", "--json"])?;
+        let lines = json_lines(&text)?;
+        let found: Vec<&Value> = lines
+            .iter()
+            .filter_map(|line| line.get("verified"))
+            .collect();
+        let is_equal = |it: &&Value| it["mismatched_bytes"] == 0 && it["skipped_bytes"] == 0;
+        ensure!(
+            !found.is_empty() && found.iter().all(is_equal),
+            "volume verify: {text}"
+        );
+        Ok(())
+    }
+
+    /// When the servers recorded events of a kind, from `since` on; the earliest first.
+    pub fn times_of(&self, kind: &str, since: Timestamp) -> Result<Vec<Timestamp>> {
+        let (since, mut times) = (since.to_string(), Vec::new());
+        for server in self.servers {
+            let lines = self.machines[server]
+                .cli_ok(&["events", "--json", "--kind", kind, "--since", &since])?;
+            for event in json_lines(&lines)? {
+                times.push(event["time"].as_str().context("a time")?.parse()?);
+            }
+        }
+        times.sort();
+        Ok(times)
+    }
+
+    /// The ends of all logs.
+    pub fn logs(&self) -> String {
+        let logs = NAMES.iter().zip(&self.machines);
+        logs.map(|(name, daemon)| format!("{name}: {}\n", daemon.log_tail()))
+            .collect()
+    }
+}
+
+fn json_lines(text: &str) -> Result<Vec<Value>> {
+    let parse = |line: &str| serde_json::from_str(line).with_context(|| line.to_owned());
+    text.lines().map(parse).collect()
+}
+
+/// The items of a JSON array.
+pub fn items(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
+}
+
+/// Waits until `probe` succeeds; the error has its last one.
+pub fn eventually<T>(what: &str, mut probe: impl FnMut() -> Result<T>) -> Result<T> {
+    let mut last = String::new();
+    let found = wait_for(what, PATIENCE, || {
+        let found = probe().map_err(|error| last = format!("{error:#}")).ok();
+        if found.is_none() {
+            // Asking costs processes.
+            std::thread::sleep(Duration::from_millis(150));
+        }
+        found
+    });
+    found.context(last)
+}

@@ -1,0 +1,199 @@
+//! Two servers with local disks and a witness, each in a network namespace of its own, set up as the guide says. They are killed,
+//! stopped, frozen and cut off while a guest writes at the pool's address. After each round, everything that was acknowledged is
+//! there, keys and reservations are unchanged, fenced initiators are still fenced, and health has returned to OK automatically.
+
+mod faults;
+mod lab;
+mod ledger;
+mod operations;
+mod round;
+mod setup;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use random::Random;
+
+use self::faults::{Fault, How};
+use self::lab::{Lab, Role};
+use self::round::{Measured, Trial};
+use crate::context::Context;
+use crate::heads::guest::TARGET;
+use crate::heads::network::POOL_ADDRESS;
+use crate::qemu::qemu_io;
+
+/// Limits a run to the faults whose names contain one of these texts, which are separated by commas.
+const ONLY: &str = "RINGFENCE_FAULTS";
+
+/// The rounds of the short step.
+fn common() -> Vec<Fault> {
+    let mut faults = vec![Fault::CommandsOnStandby, Fault::Switch];
+    for how in [How::Kill, How::Shutdown, How::Freeze] {
+        faults.extend(Role::ALL.map(|role| Fault::Down(role, how)));
+    }
+    faults.extend([
+        Fault::Cut(Role::Head, Role::Standby),
+        Fault::HeadCutOff,
+        Fault::OneWay(Role::Standby, Role::Head),
+        Fault::Stale,
+        Fault::AllDown([Role::Standby, Role::Witness, Role::Head]),
+    ]);
+    faults
+}
+
+/// The rounds that only the long step has.
+fn rare() -> Vec<Fault> {
+    let mut faults = vec![
+        Fault::Stall,
+        Fault::SecondLink,
+        Fault::Rollback,
+        Fault::RollbackWhileAllDown,
+        Fault::Replace(Role::Witness),
+        Fault::Replace(Role::Standby),
+    ];
+    for [first, second, third] in Role::ORDERS {
+        let order = [first, second, third];
+        faults.extend([
+            Fault::AllDown(order),
+            Fault::AllDownStale(order),
+            Fault::OneWay(first, second),
+        ]);
+        if first < second {
+            faults.extend([Fault::Two(first, second), Fault::Cut(first, second)]);
+        }
+    }
+    faults.extend(Role::ALL.map(|role| Fault::Down(role, How::PowerLoss)));
+    let common = common();
+    faults.retain(|fault| !common.contains(fault));
+    faults
+}
+
+fn is_wanted(name: &str) -> bool {
+    std::env::var(ONLY).map_or(true, |only| only.split(',').any(|part| name.contains(part)))
+}
+
+/// Each common fault once.
+///
+/// # Errors
+/// A promise of the guide is broken.
+pub fn run(context: &Context) -> Result<String> {
+    let mut faults = common();
+    faults.retain(|fault| is_wanted(&fault.to_string()));
+    // The rounds mostly wait, so two pools share them.
+    let share =
+        |first: usize| -> Vec<Fault> { faults.iter().skip(first).step_by(2).copied().collect() };
+    context.ringfence()?;
+    let (one, other) = std::thread::scope(|scope| {
+        let other = scope.spawn(|| rounds(context, "two", &share(1), Verify::AtTheEnd));
+        (
+            rounds(context, "one", &share(0), Verify::AtTheEnd),
+            other.join(),
+        )
+    });
+    let mut measured = one?;
+    measured.extend(other.ok().context("the second pool's thread panicked")??);
+    Ok(report(&measured))
+}
+
+/// A single server becomes one of two. Then each fault once in random order, the rare ones first, and again in further rounds.
+///
+/// # Errors
+/// As of [`run`].
+pub fn run_many(context: &Context) -> Result<String> {
+    let mut random = Random::new(context.seed);
+    let (mut deck, mut common) = (rare(), common());
+    random.shuffle(&mut deck);
+    random.shuffle(&mut common);
+    deck.extend(common);
+    deck.retain(|fault| is_wanted(&fault.to_string()));
+    let count = context.rounds.map_or(deck.len(), |rounds| rounds as usize);
+    let mut faults = Vec::new();
+    while faults.len() < count && !deck.is_empty() {
+        faults.extend(&deck);
+        random.shuffle(&mut deck);
+    }
+    faults.truncate(count);
+    let mut words = Vec::new();
+    if is_wanted("single server") {
+        let mut lab = Lab::start(context, "single")?;
+        words.push(lab.grow_from_single_server().with_context(|| lab.logs())?);
+    }
+    words.push(report(&rounds(
+        context,
+        "servers",
+        &faults,
+        Verify::EachRound,
+    )?));
+    Ok(words.join("; "))
+}
+
+/// QEMU's own initiator writes a pattern, or expects it. The members of a fence use only the first block of that volume.
+fn with_qemu(lab: &Lab, verb: &str, portal: std::net::Ipv4Addr) -> Result<()> {
+    let url = format!("iscsi://{portal}/{TARGET}/1");
+    let command = format!("{verb} -P 0x5a 1M 2M");
+    lab.network
+        .as_guest(|| qemu_io(&url, "raw", &[&command]).map(drop))
+}
+
+/// When the copies are compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verify {
+    EachRound,
+    AtTheEnd,
+}
+
+/// Sets a pool up in a lab of this name, and runs a round for each fault.
+fn rounds(
+    context: &Context,
+    name: &str,
+    faults: &[Fault],
+    verify: Verify,
+) -> Result<Vec<(Fault, Measured)>> {
+    let lab = Lab::start(context, name)?;
+    lab.set_up().with_context(|| lab.logs())?;
+    with_qemu(&lab, "write", POOL_ADDRESS)?;
+    let mut trial = Trial::begin(lab, context.seed)?;
+    let mut all = Vec::new();
+    for (round, fault) in faults.iter().enumerate() {
+        let (begun, now) = (Instant::now(), jiff::Timestamp::now());
+        let done = trial.round(*fault).and_then(|measured| {
+            with_qemu(&trial.lab, "read", POOL_ADDRESS)?;
+            if verify == Verify::EachRound || round + 1 == faults.len() {
+                trial.lab.verify(trial.lab.wait_until_well()?.head)?;
+            }
+            Ok(measured)
+        });
+        let measured = done.with_context(|| {
+            let (seed, logs) = (context.seed, trial.lab.logs());
+            format!("round {round} in {name} with seed {seed}, since {now}: {fault}\n{logs}")
+        })?;
+        println!(
+            "round {round} in {name} ({}): {fault}: {measured}",
+            seconds(begun.elapsed())
+        );
+        all.push((*fault, measured));
+    }
+    trial.guest.end()?;
+    Ok(all)
+}
+
+fn report(rounds: &[(Fault, Measured)]) -> String {
+    let mut worst: BTreeMap<String, Measured> = BTreeMap::new();
+    for (fault, measured) in rounds {
+        worst.entry(fault.kind()).or_default().keep_worst(measured);
+    }
+    let worst: Vec<String> = worst
+        .iter()
+        .map(|(kind, measured)| format!("{kind}: {measured}"))
+        .collect();
+    format!(
+        "{} rounds; the worst of each kind: {}",
+        rounds.len(),
+        worst.join("; ")
+    )
+}
+
+fn seconds(time: Duration) -> String {
+    format!("{:.1} s", time.as_secs_f32())
+}

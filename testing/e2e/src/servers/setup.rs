@@ -1,0 +1,133 @@
+//! The commands of `docs/operators/servers.md`, one after the other as a script would give them.
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::lab::{Lab, NAMES, items};
+use super::{seconds, with_qemu};
+use crate::heads::guest::Guest;
+use crate::heads::network::POOL_ADDRESS;
+
+const A: usize = 0;
+const B: usize = 1;
+const C: usize = 2;
+const DEVICE_SIZE: &str = "256M";
+/// The volumes of the guest, of the fences that are under way, and of the ledger; their LUNs are 0, 1 and 2.
+const VOLUMES: [(&str, &str); 3] = [
+    ("shared", "4M"),
+    ("fenced", "4M"),
+    ("ledger", super::ledger::SIZE),
+];
+
+impl Lab {
+    /// Invites a machine on the server `on`, and runs the printed line there.
+    pub fn join(&self, on: usize, machine: usize, options: &[&str]) -> Result<()> {
+        let line = self.machines[on].cli_ok(&[&["head", "invite"], options].concat())?;
+        let line = line
+            .trim()
+            .strip_prefix("ringfence ")
+            .with_context(|| format!("head invite printed {line}"))?;
+        self.machines[machine]
+            .cli_ok(&line.split(' ').collect::<Vec<_>>())
+            .map(drop)
+    }
+
+    /// On the server `on`, adds a new file of another server as its first device.
+    pub fn add_device_of(&self, on: usize, server: usize) -> Result<()> {
+        let name = format!("{}1", NAMES[server]);
+        let path = self.machines[server].path(&format!("{name}.img"));
+        let path = path.to_str().context("a path in UTF-8")?;
+        self.machines[on]
+            .cli_ok(&[
+                "device",
+                "add",
+                &name,
+                path,
+                "--size",
+                DEVICE_SIZE,
+                "--head",
+                NAMES[server],
+            ])
+            .map(drop)
+    }
+
+    /// Server a has three devices. They would be a majority if devices were counted, and could hold both copies of a volume.
+    fn add_first_devices(&self) -> Result<()> {
+        ["a1", "a2", "a3"]
+            .iter()
+            .try_for_each(|name| self.machines[A].add_device(name, DEVICE_SIZE).map(drop))
+    }
+
+    fn add_machines(&self) -> Result<()> {
+        self.join(A, B, &[])?;
+        self.join(A, C, &["--witness"])?;
+        self.add_device_of(A, B)?;
+        self.machines[A]
+            .cli_ok(&["pool", "address", "add", &POOL_ADDRESS.to_string()])
+            .map(drop)
+    }
+
+    fn create_volumes(&self) -> Result<()> {
+        for (name, size) in VOLUMES {
+            self.machines[A].cli_ok(&["volume", "create", name, "--size", size])?;
+            self.machines[A].cli_ok(&["grant", name, "*", "rw"])?;
+        }
+        Ok(())
+    }
+
+    /// The section "Set it up".
+    pub fn set_up(&self) -> Result<()> {
+        self.add_first_devices()?;
+        self.add_machines()?;
+        self.create_volumes()?;
+        self.check_placement(self.wait_until_well()?)
+    }
+
+    /// The section "From a single server", while a guest writes. Then the first server dies, and the other one has the data.
+    pub fn grow_from_single_server(&mut self) -> Result<String> {
+        self.add_first_devices()?;
+        self.create_volumes()?;
+        with_qemu(self, "write", self.network.head_address(A, "front"))?;
+        let mut guest =
+            Guest::start_at(self.network.hub().hub()?, vec![self.network.head_portal(A)])?;
+        guest.check()?;
+        self.add_machines()?;
+        let joining = guest.check()?;
+        ensure!(
+            self.health(A)?["level"] != "ok",
+            "health is OK, although all volumes are on one server"
+        );
+        self.machines[A].cli_ok(&["pool", "protect"])?;
+        let roles = self.wait_until_well()?;
+        ensure!(roles.head == A, "the first server no longer serves");
+        self.check_placement(roles)?;
+        let protecting = guest.check()?;
+        guest.end()?;
+        self.verify(A)?;
+        let keys = |lab: &Lab, server: usize| -> Result<_> {
+            let keys = lab.machines[server].cli_json(&["keys", VOLUMES[0].0])?;
+            let registered: Vec<_> = items(&keys["registrations"])
+                .map(|it| it["key"].clone())
+                .collect();
+            Ok((
+                registered,
+                keys["generation"].clone(),
+                keys["reservation"].clone(),
+            ))
+        };
+        let before = keys(self, A)?;
+        ensure!(before.0.len() == 1, "the guest's keys are {before:?}");
+        self.kill(A)?;
+        self.wait_until_serving(B)?;
+        super::lab::eventually("the data on b", || with_qemu(self, "read", POOL_ADDRESS))?;
+        let after = keys(self, B)?;
+        ensure!(
+            after == before,
+            "the keys were {before:?} and are {after:?}"
+        );
+        Ok(format!(
+            "a single server: pause {} while machines join, {} during pool protect",
+            seconds(joining),
+            seconds(protecting)
+        ))
+    }
+}
