@@ -122,6 +122,9 @@ struct Told(char, Arc<Story>, Arc<EventList>);
 
 impl PoolEvents for Told {
     fn record(&self, event: PoolEvent) {
+        if let PoolEvent::KeysReplicaLost { device, .. } = &event {
+            assert!(!device.is_empty(), "the event names no device: {event}");
+        }
         self.1.note(format!("{}: {event}", self.0));
         self.2.record(event);
     }
