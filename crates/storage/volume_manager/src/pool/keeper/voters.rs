@@ -72,7 +72,9 @@ impl<D: BlockDevice> Pool<D> {
     /// keys without a majority until it returns.
     pub(super) async fn find_disconnected(&self, devices: &BTreeMap<Uuid, Arc<Device<D>>>) -> bool {
         let asked = devices.values().filter(|it| {
-            it.is_online() && it.abandoned() == 0 && it.machine().is_some_and(|it| !it.is_local)
+            it.is_online()
+                && !self.keeper.hangs(it.uuid())
+                && it.machine().is_some_and(|it| !it.is_local)
         });
         let asking = asked.map(|device| {
             boxed(async move {

@@ -8,6 +8,7 @@
 
 use super::*;
 use crate::pool::repair::RepairAfter;
+use crate::private_region::PrivateRegionError;
 
 const MACHINES: [char; 3] = ['a', 'b', 'w'];
 /// The blocks of a volume that are written: one in each region.
@@ -131,7 +132,12 @@ impl History {
             *numbers
         };
         let had_means = self.has_means(head, &volume, item.1).await;
-        let work = Box::pin(perform(&volume, item.1, is_write.then_some(sent)));
+        let work = Box::pin(perform(
+            &self.site.net,
+            &volume,
+            item.1,
+            is_write.then_some(sent),
+        ));
         let Some(answer) = head.answer(work).await else {
             return false;
         };
@@ -383,6 +389,7 @@ impl History {
 
 /// Writes `number` to a block or to the keys, or reads it. Returns what is there.
 async fn perform(
+    net: &Net,
     volume: &Volume<Lent>,
     cell: Option<u64>,
     number: Option<u64>,
@@ -395,12 +402,15 @@ async fn perform(
         }
         (None, _) => {
             let region = volume.private_region().map_err(|it| it.to_string())?;
-            let found = match region.load().await {
-                Ok(found) => found,
-                Err(_) => region.recover().await.map_err(|it| it.to_string())?,
-            };
             let Some(number) = number else {
-                return Ok(found.generation.into());
+                // A reader waits for the outcome of a commit.
+                loop {
+                    match region.load().await {
+                        Ok(found) => return Ok(found.generation.into()),
+                        Err(PrivateRegionError::Closed) => return Err("it is closed".to_owned()),
+                        Err(_) => net.sleep(ms(100)).await,
+                    }
+                }
             };
             // As the logical unit does.
             let state = keys(number as u32);
@@ -480,7 +490,10 @@ fn nothing_acknowledged_is_lost_and_no_answer_is_stale() {
     let counts = Rc::default();
     let seeds = random::seeds(0..200, 2);
     let histories = seeds.end - seeds.start;
-    seeds.for_each(|seed| run(seed, &counts));
+    for seed in seeds {
+        println!("seed {seed}");
+        run(seed, &counts);
+    }
     let counts = counts.borrow();
     println!("{counts:?}");
     assert!(
