@@ -11,7 +11,8 @@ use super::faults::How;
 use super::lab::{Lab, NAMES, Role, Roles, eventually, items};
 use super::round::Trial;
 
-/// After this time, the other machines have recorded the counter of a disk that was written. An earlier rollback may go unnoticed.
+/// After this time, the other machines have recorded the counter of a disk that was written. An earlier rollback may go
+/// unnoticed.
 const RECORDED: Duration = Duration::from_secs(8);
 
 impl Trial {
