@@ -4,42 +4,54 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde_json::Value;
+use syn::punctuated::Punctuated;
+use syn::{Attribute, Expr, ExprLit, Item, Lit, Meta, Token};
 
 const CRATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
-/// The enums that an entry of the log is one of, and their crates.
-const DEFINITIONS: [(&str, &str); 7] = [
-    ("management/api", "Event"),
-    ("management/api", "DeviceEvent"),
-    ("management/api", "DomainEvent"),
-    ("management/api", "ServiceEvent"),
-    ("management/api", "HeadEvent"),
-    ("storage/volume_manager", "PoolEvent"),
-    ("core/fencing", "Event"),
+/// The files with the enums that an entry of the log is one of.
+const DEFINITIONS: [&str; 7] = [
+    "management/api/src/events/event.rs",
+    "management/api/src/events/device.rs",
+    "management/api/src/events/domain.rs",
+    "management/api/src/events/service.rs",
+    "management/api/src/events/head.rs",
+    "storage/volume_manager/src/pool/keeper/events.rs",
+    "core/fencing/src/coordinator/event.rs",
 ];
 
 /// An event as its definition has it: its comment, and fields with theirs.
-#[derive(Default)]
 struct Definition {
     comment: String,
     fields: Vec<(String, String)>,
 }
 
-/// The text between the braces of `pub enum NAME`, from the one file below `folder` that has events of that name.
-fn body(folder: &Path, name: &str) -> Option<String> {
-    let head =
-        format!("#[serde(tag = \"event\", rename_all = \"kebab-case\")]\npub enum {name} {{\n");
-    let mut entries = std::fs::read_dir(folder)
-        .unwrap()
-        .map(|entry| entry.unwrap().path());
-    entries.find_map(|path| match path.is_dir() {
-        true => body(&path, name),
-        false => {
-            let source = std::fs::read_to_string(path).ok()?;
-            let (_, rest) = source.split_once(&head)?;
-            Some(rest.split_once("\n}\n")?.0.to_owned())
-        }
-    })
+fn text(value: &Expr) -> Option<String> {
+    match value {
+        Expr::Lit(ExprLit {
+            lit: Lit::Str(text),
+            ..
+        }) => Some(text.value()),
+        _ => None,
+    }
+}
+
+/// The doc comment among `attributes`, on one line.
+fn comment(attributes: &[Attribute]) -> String {
+    let lines = attributes.iter().filter(|it| it.path().is_ident("doc"));
+    let lines = lines.filter_map(|it| text(&it.meta.require_name_value().ok()?.value));
+    lines.collect::<String>().trim().to_owned()
+}
+
+/// The value of `#[serde(OPTION)]`. It is empty if the option has none.
+fn serde_option(attributes: &[Attribute], option: &str) -> Option<String> {
+    let lists = attributes.iter().filter(|it| it.path().is_ident("serde"));
+    let parser = Punctuated::<Meta, Token![,]>::parse_terminated;
+    let mut options = lists.flat_map(|it| it.parse_args_with(parser).unwrap());
+    match options.find(|it| it.path().is_ident(option))? {
+        Meta::NameValue(pair) => text(&pair.value),
+        _ => Some(String::new()),
+    }
 }
 
 /// `DeviceAdded` as `device-added`.
@@ -54,43 +66,37 @@ fn kebab(name: &str) -> String {
     text
 }
 
-/// The events of an enum by name. It reads what rustfmt writes.
-fn definitions(body: &str) -> BTreeMap<String, Definition> {
-    let mut events = BTreeMap::new();
-    let mut event = (String::new(), Definition::default());
-    let (mut comment, mut renamed, mut skipped) = (String::new(), None, false);
-    let mut lines = body.lines();
-    while let Some(line) = lines.next() {
-        let (in_event, line) = (line.starts_with("        "), line.trim());
-        if let Some(text) = line.strip_prefix("/// ") {
-            let space = if comment.is_empty() { "" } else { " " };
-            comment.push_str(&format!("{space}{text}"));
-        } else if line.starts_with("#[") {
-            let name = line.strip_prefix("#[serde(rename = \"");
-            renamed = renamed.or(name.and_then(|name| name.split('"').next()));
-            skipped |= line == "#[serde(skip)]";
-            if !line.ends_with(']') {
-                lines.find(|line| line.ends_with(")]"));
-            }
-        } else if in_event {
-            let name = line.split(':').next().unwrap();
-            let name = renamed.take().unwrap_or(name).to_owned();
-            let comment = std::mem::take(&mut comment);
-            if !std::mem::take(&mut skipped) {
-                event.1.fields.push((name, comment));
-            }
-        } else if let Some(name) = line.strip_suffix(" {") {
-            event = (kebab(name), Definition::default());
-            event.1.comment = std::mem::take(&mut comment);
-        } else if line == "}," {
-            let (name, event) = std::mem::take(&mut event);
-            events.insert(name, event);
-        } else {
-            // Events that another enum defines.
-            comment.clear();
+/// The events that `file` defines, by name.
+fn definitions(file: &str) -> BTreeMap<String, Definition> {
+    let source = std::fs::read_to_string(Path::new(CRATES).join(file)).unwrap();
+    let items = syn::parse_file(&source).unwrap().items;
+    let variants = items.iter().filter_map(|item| match item {
+        Item::Enum(events) if serde_option(&events.attrs, "tag")? == "event" => {
+            Some(&events.variants)
         }
-    }
-    events
+        _ => None,
+    });
+    // An untagged variant holds the events of another enum.
+    let own = variants
+        .flatten()
+        .filter(|it| serde_option(&it.attrs, "untagged").is_none());
+    own.map(|event| {
+        let fields = event
+            .fields
+            .iter()
+            .filter(|it| serde_option(&it.attrs, "skip").is_none());
+        let fields = fields.map(|field| {
+            let name = serde_option(&field.attrs, "rename")
+                .unwrap_or_else(|| field.ident.as_ref().unwrap().to_string());
+            (name, comment(&field.attrs))
+        });
+        let definition = Definition {
+            comment: comment(&event.attrs),
+            fields: fields.collect(),
+        };
+        (kebab(&event.ident.to_string()), definition)
+    })
+    .collect()
 }
 
 /// The fields that events of each kind have in [`super::EXAMPLES`].
@@ -125,11 +131,7 @@ fn cell((field, comment): &(String, String)) -> String {
 }
 
 fn table() -> String {
-    let mut events = BTreeMap::new();
-    for (package, name) in DEFINITIONS {
-        let folder = Path::new(CRATES).join(package).join("src");
-        events.extend(definitions(&body(&folder, name).unwrap()));
-    }
+    let events: BTreeMap<_, _> = DEFINITIONS.into_iter().flat_map(definitions).collect();
     let in_use = fields_in_use();
     assert!(
         events.keys().eq(in_use.keys()),
