@@ -117,8 +117,6 @@ fn accept(listener: &UnixListener, handler: &Arc<dyn Handler>, busy: &Arc<Atomic
     for stream in listener.incoming() {
         let stream = match stream {
             Ok(stream) => Arc::new(stream),
-            // The daemon has shut its sockets down, because it restarts.
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
             Err(error) => {
                 // Out of descriptors, most likely: wait for others to close instead of spinning.
                 tracing::warn!(%error, "control connection not accepted");

@@ -8,13 +8,15 @@ use tracing::level_filters::LevelFilter;
 use tracing_subscriber::field::MakeExt;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::{FormatFields, Writer, debug_fn};
+use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::log_writer::LogWriter;
+use super::restart;
 
 /// The crates that `RUST_LOG` selects with the name `ringfence`.
-const PROGRAM: [&str; 13] = [
+const PROGRAM: [&str; 16] = [
     "api",
     "client",
     "credentials",
@@ -25,8 +27,11 @@ const PROGRAM: [&str; 13] = [
     "heads",
     "host",
     "iscsi_portal",
+    "links",
+    "machines",
     "monitoring",
     "server",
+    "standby",
     "stonith",
 ];
 
@@ -40,11 +45,12 @@ pub fn start() {
             other.and_then(Result::err),
         ),
     };
+    let writer = std::sync::Arc::new(LogWriter::start(std::io::stderr()));
     // It fails when there is a subscriber already, which then serves as well.
     let _ = tracing_subscriber::fmt()
         .with_max_level(LevelFilter::TRACE)
         .fmt_fields(fields())
-        .with_writer(std::sync::Arc::new(LogWriter::start(std::io::stderr())))
+        .with_writer(writer.with_filter(|line| restart::allows_log_of(line.target())))
         .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
         // Telling of it would end the thread that logs when the terminal has gone.
         .log_internal_errors(false)

@@ -1,14 +1,13 @@
-//! Starting anew in the same process: all sockets and devices close at once, and nothing that hangs is waited for.
+//! Restarting in the same process: all sockets and devices close at once, and nothing that hangs is waited for.
 
-use std::os::unix::process::CommandExt;
+use std::ffi::OsStr;
 use std::path::PathBuf;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The variable that tells the program why it was started anew.
+/// The variable that tells the program why it was restarted.
 const WHY: &str = "RINGFENCE_STARTED_AGAIN";
 
-/// Why this process was started anew; `None` when it was not.
+/// Why this process was restarted; `None` when it was not.
 pub fn why() -> Option<String> {
     std::env::var(WHY).ok()
 }
@@ -21,8 +20,17 @@ pub(crate) fn never_again() {
     IS_STOPPING.store(true, Ordering::SeqCst);
 }
 
+/// The sockets are being shut down.
+static IS_RESTARTING: AtomicBool = AtomicBool::new(false);
+
+/// During a restart only this module logs. All listeners and links would report the errors that the restart causes.
+pub(crate) fn allows_log_of(target: &str) -> bool {
+    target == module_path!() || !IS_RESTARTING.load(Ordering::SeqCst)
+}
+
 /// Replaces this program by a new start of it, with the same arguments.
 pub fn start_again(reason: &str) -> ! {
+    IS_RESTARTING.store(true, Ordering::SeqCst);
     // First of all nobody hears anything more: the kernel may have to wait for a disk before it replaces a program.
     reactor::hang_up();
     if IS_STOPPING.load(Ordering::SeqCst) {
@@ -30,12 +38,15 @@ pub fn start_again(reason: &str) -> ! {
         std::process::exit(0);
     }
     tracing::warn!(reason, "restarting");
-    let mut arguments = std::env::args_os();
-    let mut command = Command::new(program());
-    if let Some(name) = arguments.next() {
-        command.arg0(name);
-    }
-    let error = command.args(arguments).env(WHY, reason).exec();
+    let inherited = std::env::vars_os().filter(|(name, _)| name != WHY);
+    let environment = inherited
+        .chain([(WHY.into(), reason.into())])
+        .map(|(name, value)| [name, value].join(OsStr::new("=")));
+    let error = reactor::replace_process(
+        program(),
+        std::env::args_os().collect(),
+        environment.collect(),
+    );
     // Whoever supervises the daemon starts it.
     tracing::error!(%error, "the program cannot be restarted");
     std::process::abort()
@@ -51,4 +62,58 @@ fn program() -> PathBuf {
     let path = path.to_string_lossy();
     let path = PathBuf::from(path.strip_suffix(GONE).unwrap_or(&path));
     if path.is_file() { path } else { own }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{IoSlice, Read, Write};
+    use std::os::fd::OwnedFd;
+    use std::os::unix::net::UnixStream;
+    use std::process::{Command, Stdio};
+    use std::sync::Barrier;
+
+    use super::*;
+
+    /// Runs [`daemon`] in a process of its own. Its standard error is a socket, as under systemd. Returns what arrives there.
+    fn log_of_a_restart() -> String {
+        let (mut journal, stderr) = UnixStream::pair().unwrap();
+        let status = Command::new(std::env::current_exe().unwrap())
+            .args(["--exact", "restart::tests::daemon", "--ignored"])
+            .stdout(Stdio::null())
+            .stderr(OwnedFd::from(stderr))
+            .status()
+            .unwrap();
+        assert!(status.success(), "{status}");
+        let mut log = String::new();
+        journal.read_to_string(&mut log).unwrap();
+        log
+    }
+
+    #[test]
+    #[ignore = "it replaces its process; the test below runs it"]
+    fn daemon() {
+        static WRITING: Barrier = Barrier::new(2);
+        if let Some(reason) = why() {
+            // An error here shows as an empty log.
+            return drop(std::io::stderr().write_all(reason.as_bytes()));
+        }
+        std::thread::spawn(|| {
+            let (mut link, _peer) = UnixStream::pair().unwrap();
+            link.set_nonblocking(true).unwrap();
+            WRITING.wait();
+            loop {
+                // As TLS writes. Unlike `write`, this raises SIGPIPE on a socket that was shut down.
+                drop(link.write_vectored(&[IoSlice::new(b"data")]));
+            }
+        });
+        WRITING.wait();
+        start_again("it was fenced");
+    }
+
+    #[test]
+    fn a_restart_survives_threads_that_write_to_sockets_and_keeps_the_log() {
+        for _ in 0..100 {
+            assert_eq!(log_of_a_restart(), "it was fenced");
+        }
+    }
 }

@@ -4,10 +4,10 @@
 mod aio;
 mod buffer;
 mod cache;
-mod hang_up;
 mod link;
 #[cfg(test)]
 mod refusal;
+mod restart;
 mod ring;
 mod sg;
 mod sleeps;
@@ -18,10 +18,10 @@ use rustix::io::Errno;
 pub(crate) use aio::Aio;
 pub(crate) use buffer::recv_now;
 pub(crate) use cache::is_cached;
-pub use hang_up::hang_up;
 pub use link::broadcast_arp;
 #[cfg(test)]
 pub(crate) use refusal::refuse_io_uring;
+pub use restart::{hang_up, replace_process};
 pub(crate) use ring::{Completion, OpId, Request, Ring};
 pub use sg::{ScsiAnswer, scsi_command};
 pub(crate) use sleeps::sleeps;
