@@ -1,8 +1,8 @@
 //! What heads tell each other, over the portals of the one that serves.
 //!
-//! A connection begins with [`OPENING`] instead of an iSCSI login; then a line goes each way. Each carries a code (HMAC-SHA256)
-//! that only somebody can make who has read the [notice](super::notice) on the devices. A request names the last sign of life
-//! that its sender has seen there, so that an old one is worth nothing.
+//! A connection begins with [`api::head_line::OPENING`] instead of an iSCSI login. Then one line goes each way. Each line carries
+//! an HMAC-SHA256, whose key is in the [notice](super::notice) on the devices. A request names the last heartbeat that its sender
+//! has seen there, so an old request cannot be replayed.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
