@@ -13,6 +13,7 @@ use crate::address::Address;
 use crate::fence::Ballot;
 use crate::lender::{Disk, Lender, Writer};
 use crate::remote::{Remote, next_id};
+use crate::unflushed::Unflushed;
 use crate::wire::{self, DATA_MAX_BYTES, Frame, Kind};
 
 /// How the disk is reached.
@@ -44,11 +45,11 @@ impl Local {
         }
     }
 
-    async fn change(
+    async fn change<T>(
         &self,
         lender: &Lender,
-        change: impl Future<Output = io::Result<()>>,
-    ) -> io::Result<()> {
+        change: impl Future<Output = io::Result<T>>,
+    ) -> io::Result<T> {
         let writer = *self.writer.lock();
         let _admitted = lender.admit(self.open()?, writer)?;
         self.disk.noted(change.await)
@@ -64,6 +65,7 @@ pub struct LentDisk {
     /// This machine's. It knows the ballot of this machine's head.
     lender: Arc<Lender>,
     way: Way,
+    unflushed: Unflushed,
 }
 
 impl LentDisk {
@@ -84,6 +86,7 @@ impl LentDisk {
             alignment_bytes,
             lender,
             way,
+            unflushed: Unflushed::new(),
         }
     }
 
@@ -137,29 +140,36 @@ impl LentDisk {
     }
 
     async fn write_as(&self, kind: Kind, mut offset_bytes: u64, mut data: Bytes) -> io::Result<()> {
-        match &self.way {
+        let mut change = self.unflushed.begin_change();
+        change.is_durable = match &self.way {
             Way::Local(local) => {
-                let file = &local.disk.file;
+                let disk = &local.disk;
                 let write = async {
                     match kind {
-                        Kind::WritePastCache => file.write_past_cache(offset_bytes, data).await,
-                        Kind::WriteThrough => file.write_through(offset_bytes, data).await,
-                        _ => file.write(offset_bytes, data).await,
+                        Kind::WritePastCache => {
+                            return disk.write_past_cache(offset_bytes, data).await;
+                        }
+                        Kind::WriteThrough => disk.file.write_through(offset_bytes, data).await?,
+                        _ => disk.file.write(offset_bytes, data).await?,
                     }
+                    Ok(false)
                 };
-                local.change(&self.lender, write).await
+                local.change(&self.lender, write).await?
             }
             Way::Remote(remote) => {
+                let mut is_durable = true;
                 while !data.is_empty() {
                     let part = data.split_to(data.len().min(DATA_MAX_BYTES));
-                    remote
+                    let answer = remote
                         .ask(Frame::new(kind, offset_bytes, 0).with(part))
                         .await?;
+                    is_durable &= answer.a == 1;
                     offset_bytes = offset_bytes.saturating_add(DATA_MAX_BYTES as u64);
                 }
-                Ok(())
+                is_durable
             }
-        }
+        };
+        Ok(())
     }
 
     /// Changes a range without sending data.
@@ -169,6 +179,7 @@ impl LentDisk {
         offset_bytes: u64,
         length_bytes: u64,
     ) -> io::Result<()> {
+        let _change = self.unflushed.begin_change();
         let local = match &self.way {
             Way::Local(local) => local,
             Way::Remote(remote) => {
@@ -255,9 +266,17 @@ impl BlockDevice for LentDisk {
     }
 
     async fn flush(&self) -> io::Result<()> {
+        let abandoned = || self.abandoned();
         match &self.way {
-            Way::Local(local) => local.disk.noted(local.open()?.file.flush().await),
-            Way::Remote(remote) => remote.ask(Frame::new(Kind::Flush, 0, 0)).await.map(drop),
+            Way::Local(local) => {
+                let disk = local.open()?;
+                disk.noted(self.unflushed.flush(abandoned, disk.file.flush()).await)
+            }
+            Way::Remote(remote) => {
+                remote.check()?;
+                let flush = async { remote.ask(Frame::new(Kind::Flush, 0, 0)).await.map(drop) };
+                self.unflushed.flush(abandoned, flush).await
+            }
         }
     }
 
@@ -367,6 +386,8 @@ impl BlockDevice for LentDisk {
     /// The key is part of the head's ballot already.
     async fn take(&self, _key: u64) -> io::Result<()> {
         let ballot = self.term()?;
+        // Other heads may have written to it.
+        let _change = self.unflushed.begin_change();
         match &self.way {
             Way::Local(local) => {
                 *local.writer.lock() = self.lender.take(local.open()?, ballot, next_id()).await?

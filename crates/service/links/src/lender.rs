@@ -17,11 +17,13 @@ use std::time::Duration;
 
 use api::failure::Failure;
 use block::{BlockDevice, Taken};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use reactor::FileDevice;
 use uuid::Uuid;
 
 use crate::fence::{Ballot, FenceFile};
+use crate::unflushed::FLUSH_AT_ONCE_MAX_BYTES;
 
 /// The path under which a witness lends its one file.
 pub const WITNESS_PATH: &str = "/witness";
@@ -74,6 +76,18 @@ impl Disk {
 
     pub(crate) fn is_writer(&self, writer: Writer) -> bool {
         writer.token != NO_WRITER && self.writer.load(SeqCst) == writer.token
+    }
+
+    /// Writes past the page cache, and flushes a short write at once. Returns whether the write is durable. If that flush
+    /// fails, all later flushes of the file fail too. The head learns of it from its own flush, as on any other device.
+    pub(crate) async fn write_past_cache(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+    ) -> io::Result<bool> {
+        let is_short = data.len() <= FLUSH_AT_ONCE_MAX_BYTES;
+        self.file.write_past_cache(offset_bytes, data).await?;
+        Ok(is_short && self.noted(self.file.flush().await).is_ok())
     }
 
     /// Notes a failure, so that the disk is really opened again when a head takes it back.

@@ -20,6 +20,7 @@ mod serve;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod unflushed;
 pub mod wire;
 
 pub use address::Address;

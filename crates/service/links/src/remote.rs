@@ -111,6 +111,15 @@ impl Remote {
         answer.await
     }
 
+    /// Fails if all requests do.
+    pub(crate) fn check(&self) -> io::Result<()> {
+        self.queue
+            .lock()
+            .end
+            .as_ref()
+            .map_or(Ok(()), |end| Err(end.error()))
+    }
+
     pub(crate) fn taken(&self) -> Option<Ballot> {
         self.queue.lock().taken
     }

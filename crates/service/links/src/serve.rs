@@ -186,26 +186,31 @@ impl Connection {
                 file.extend(condition.size_bytes);
                 Ok(done(0, 0).with(wire::encode_condition(condition)?))
             }
-            _ => self.change(request).await.map(|()| done(0, 0)),
+            _ => self
+                .change(request)
+                .await
+                .map(|is_durable| done(is_durable.into(), 0)),
         }
     }
 
-    /// Carries out a request that changes the disk.
+    /// Carries out a request that changes the disk. Returns whether the change is durable.
     async fn change(
         &self,
         Frame {
             kind, a, b, data, ..
         }: Frame,
-    ) -> io::Result<()> {
+    ) -> io::Result<bool> {
         let _admitted = self.lender.admit(&self.disk, self.writer.get())?;
         let file = &self.disk.file;
         let mut aligned = aligned_buffer(data.len());
         aligned.copy_from_slice(&data);
         drop(data);
         let data = aligned.freeze();
-        self.disk.noted(match kind {
+        let changed = match kind {
             Kind::Write => file.write(a, data).await,
-            Kind::WritePastCache => file.write_past_cache(a, data).await,
+            Kind::WritePastCache => {
+                return self.disk.noted(self.disk.write_past_cache(a, data).await);
+            }
             Kind::WriteThrough => file.write_through(a, data).await,
             Kind::Zero | Kind::Deallocate => {
                 file.write_zeroes(a, b, kind == Kind::Deallocate).await
@@ -213,6 +218,7 @@ impl Connection {
             Kind::Discard => file.discard(a, b).await,
             Kind::Allocate => file.allocate(a, b).await,
             _ => return Err(io::Error::other("that is no request")),
-        })
+        };
+        self.disk.noted(changed).map(|()| false)
     }
 }

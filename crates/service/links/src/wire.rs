@@ -45,7 +45,7 @@ kinds! {
     ReadPastCache = 4,
     /// Writes the data at `a`.
     Write = 5,
-    /// The same, past the page cache.
+    /// The same, past the page cache. The answer's `a` is 1 if the lender has also flushed it.
     WritePastCache = 6,
     /// The same, for a heartbeat.
     WriteThrough = 7,

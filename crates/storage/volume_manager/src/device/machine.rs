@@ -14,6 +14,11 @@ impl<D: BlockDevice> Device<D> {
         self.opened.load().inner.machine().cloned()
     }
 
+    /// Whether a machine of the pool lends it.
+    pub(crate) fn is_lent(&self) -> bool {
+        self.opened.load().inner.machine().is_some()
+    }
+
     /// Whether it is out of use only because its machine stopped answering. That is not recorded as a failure.
     pub fn is_disconnected(&self) -> bool {
         self.opened.load().is_disconnected.load(Ordering::SeqCst)

@@ -193,6 +193,14 @@ impl<D: BlockDevice> Layout<D> {
         member.device.flush_since(member.incarnation).await
     }
 
+    /// Whether the machines of the pool lend its devices.
+    pub(super) fn is_lent(&self) -> bool {
+        self.devices
+            .iter()
+            .flatten()
+            .any(|member| member.device.is_lent())
+    }
+
     /// Notes that a client uses the volume, and all of its devices.
     pub(super) fn note_client(&self) {
         for member in self.devices.iter().flatten() {

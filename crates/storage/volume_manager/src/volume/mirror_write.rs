@@ -273,7 +273,7 @@ impl<D: BlockDevice> Volume<D> {
         Ok(())
     }
 
-    /// Makes the regions dirty in the log of every attached plex.
+    /// Makes the regions dirty, durably.
     async fn make_dirty(
         &self,
         layout: &Layout<D>,
@@ -281,8 +281,7 @@ impl<D: BlockDevice> Volume<D> {
         regions: Range<u32>,
     ) -> Result<(), VolumeError> {
         let sequence = tracker.mark_dirty(regions.clone());
-        self.logs(layout, tracker, regions.clone(), sequence)
-            .for_client()
+        self.log_dirty(layout, tracker, regions.clone(), sequence)
             .await?;
         tracker.show_dirty(regions);
         Ok(())

@@ -35,6 +35,10 @@ pub(super) fn stale_in_replacement<D: BlockDevice>(
     new: &Plex,
 ) -> Regions {
     let mut stale = stale_in(volume, record, old.uuid);
+    if !old.is_attached() && volume.is_lent() {
+        // Only its own log may know of the writes that were in flight on it, and that log is not read again.
+        return Regions::new(stale.count(), true);
+    }
     for range in moved_ranges(old, new, record.size_bytes) {
         for region in range.start / record.region_bytes..range.end.div_ceil(record.region_bytes) {
             // Regions are at most 32,000.

@@ -166,7 +166,13 @@ impl<D: BlockDevice> Write<D> {
     async fn run(&self) -> Result<(), VolumeError> {
         let writes = self.pages.iter().map(|(page, copy, bytes)| {
             let at = page_offset(self.offset_bytes, *page, *copy);
-            boxed(self.device.write(at, bytes.clone()))
+            boxed(async move {
+                match self.device.is_lent() {
+                    // Its lender flushes it in the same round trip.
+                    true => self.device.write_past_cache(at, bytes.clone()).await,
+                    false => self.device.write(at, bytes.clone()).await,
+                }
+            })
         });
         join_all(writes)
             .await

@@ -25,6 +25,7 @@ mod bitmap;
 pub(crate) mod compare;
 pub(crate) mod complete;
 pub(crate) mod copy;
+mod local_log;
 mod log;
 pub(crate) mod log_page;
 mod members;
@@ -117,7 +118,7 @@ pub(super) struct Settled {
 pub(crate) struct RegionTracker<D> {
     volume: Uuid,
     geometry: Geometry,
-    /// Writes may be in flight there; durable in the logs of all attached plexes.
+    /// Writes may be in flight there; durable in the logs of all attached plexes, or in the [local one](local_log).
     dirty: AtomicRegions,
     /// Written since the last sweep.
     touched: AtomicRegions,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use uuid::Uuid;
 
+use super::local_log::add_what_one_log_has;
 use super::log::{Image, Member, Page, PlexLog, State};
 use super::log_page::{Geometry, Kind, LOG_BYTES, LOG_OFFSET, PAGES};
 use super::merge::{LogPages, Merged, merge, page_of, read_log};
@@ -128,7 +129,7 @@ impl<D: BlockDevice> RegionTracker<D> {
         Self::open(record, map, devices).await.map(Some)
     }
 
-    /// Makes the image durable on all logs that are written; nothing is served yet.
+    /// Makes the image durable on all logs that are written.
     async fn persist_everywhere(&self) -> Result<(), VolumeError> {
         let sequence = self.sequence();
         let logged = self.logged();
@@ -223,6 +224,9 @@ impl<D: BlockDevice> RegionTracker<D> {
                 if let Some(stale) = own.remove(&Kind::Stale(plex.uuid)) {
                     set.union(&stale);
                 }
+                // The format erases what may be the only record of these regions.
+                self.add_stale_of_detached(plex.uuid, &set);
+                self.persist_everywhere().await?;
             }
             format(device.clone(), offset_bytes, true).await?;
             coming.push((plex.uuid, set, device, offset_bytes));
@@ -260,6 +264,15 @@ impl<D: BlockDevice> RegionTracker<D> {
             image.members.push(member);
         }
         Ok(image.touch_all())
+    }
+
+    fn add_stale_of_detached(&self, plex: Uuid, regions: &Regions) {
+        let mut image = self.image.lock();
+        let sequence = image.step();
+        if let Some(member) = image.member(plex) {
+            member.stale.set.union(regions);
+            member.stale.sequence = sequence;
+        }
     }
 
     /// The commit that was to attach them failed for sure.
@@ -457,6 +470,12 @@ pub(super) async fn read_image<D: BlockDevice>(
         image.members.push(member);
     }
     believe_the_last(&mut image, &unproven);
+    let is_lent = logs.iter().any(|(_, (device, ..))| device.is_lent());
+    let logs: Vec<_> = logs
+        .iter()
+        .map(|(plex, (.., pages))| (*plex, pages))
+        .collect();
+    add_what_one_log_has(&mut image, &logs, record, geometry, is_lent);
     (image, uniform)
 }
 

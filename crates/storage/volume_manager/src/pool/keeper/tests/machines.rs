@@ -8,6 +8,7 @@ use crate::config::{Config, Extent, Writes};
 use crate::page_store::ReplicaHealth;
 
 mod histories;
+mod local_log;
 mod net;
 mod placement;
 mod site;

@@ -25,7 +25,7 @@ async fn settles(site: &Site, votes: &str, keys: &str) -> Head {
 }
 
 /// `a` serves a pool of `disks`, and `v` has a copy on `a` and one on `b`. No other head runs.
-async fn protected(world: &SimWorld, disks: &str) -> (Rc<Site>, Head) {
+pub(super) async fn protected(world: &SimWorld, disks: &str) -> (Rc<Site>, Head) {
     let site = Site::new(world, disks, 64, "a1").await;
     let head = site.head().await;
     for name in disks.split(' ').skip(1) {
@@ -37,13 +37,13 @@ async fn protected(world: &SimWorld, disks: &str) -> (Rc<Site>, Head) {
     (site, head)
 }
 
-async fn write(head: &Head, offset_bytes: u64, number: u64) {
+pub(super) async fn write(head: &Head, offset_bytes: u64, number: u64) {
     let volume = head.pool.volume("v").unwrap();
     let written = head.answer(volume.write(offset_bytes, filled(number)));
     written.await.unwrap().unwrap();
 }
 
-async fn read(head: &Head, offset_bytes: u64) -> u64 {
+pub(super) async fn read(head: &Head, offset_bytes: u64) -> u64 {
     let volume = head.pool.volume("v").unwrap();
     let read = head.answer(number_at(&volume, offset_bytes));
     read.await.unwrap().unwrap()

@@ -1,0 +1,117 @@
+//! Whether a disk has anything to flush.
+//!
+//! A lender flushes a short durable write before it answers. The flush that follows such a write then needs no round trip.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
+
+/// The longest write that a lender flushes at once. A longer one takes longer to send than a round trip does. Copies of whole
+/// volumes use longer writes, and flush rarely.
+pub(crate) const FLUSH_AT_ONCE_MAX_BYTES: usize = 256 << 10;
+
+/// Counts the changes that were made through one handle of a disk.
+pub(crate) struct Unflushed {
+    /// Changes that have ended or were given up, and that were not durable then.
+    changes: AtomicU64,
+    /// So many of them are durable.
+    flushed: AtomicU64,
+}
+
+/// A change in flight. It counts when it is dropped, unless it is known to be durable.
+pub(crate) struct Change<'a> {
+    unflushed: &'a Unflushed,
+    pub(crate) is_durable: bool,
+}
+
+impl Drop for Change<'_> {
+    fn drop(&mut self) {
+        if !self.is_durable {
+            self.unflushed.changes.fetch_add(1, SeqCst);
+        }
+    }
+}
+
+impl Unflushed {
+    /// Others may have written to the disk before, so the first flush is never left out.
+    pub(crate) fn new() -> Self {
+        Self {
+            changes: AtomicU64::new(1),
+            flushed: AtomicU64::new(0),
+        }
+    }
+
+    pub(crate) fn begin_change(&self) -> Change<'_> {
+        Change {
+            unflushed: self,
+            is_durable: false,
+        }
+    }
+
+    /// Runs `flush`, unless all changes that have ended are durable. `abandoned` gives the number of operations that were given
+    /// up and still run. Such a change may land after the flush, so the next flush is not left out either.
+    pub(crate) async fn flush<E>(
+        &self,
+        abandoned: impl FnOnce() -> u64,
+        flush: impl Future<Output = Result<(), E>>,
+    ) -> Result<(), E> {
+        let changes = self.changes.load(SeqCst);
+        if self.flushed.load(SeqCst) >= changes {
+            return Ok(());
+        }
+        let covers_all = abandoned() == 0;
+        flush.await?;
+        if covers_all {
+            self.flushed.fetch_max(changes, SeqCst);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures_lite::future::block_on;
+
+    use super::*;
+
+    /// Whether the disk was asked.
+    fn flushes(
+        unflushed: &Unflushed,
+        abandoned: u64,
+        during: impl FnOnce() -> Result<(), ()>,
+    ) -> bool {
+        let asked = Cell::new(false);
+        let _ = block_on(unflushed.flush(|| abandoned, async {
+            asked.set(true);
+            during()
+        }));
+        asked.get()
+    }
+
+    #[test]
+    fn a_flush_is_left_out_only_when_every_change_is_durable() {
+        let unflushed = Unflushed::new();
+        let flush = || flushes(&unflushed, 0, || Ok(()));
+        assert!(flush() && !flush());
+        unflushed.begin_change().is_durable = true;
+        assert!(!flush());
+
+        let running = unflushed.begin_change();
+        drop(unflushed.begin_change());
+        assert!(flushes(&unflushed, 0, || {
+            drop(running);
+            Ok(())
+        }));
+        assert!(flush(), "a change has ended during the last flush");
+
+        drop(unflushed.begin_change());
+        assert!(flushes(&unflushed, 0, || Err(())));
+        assert!(
+            flushes(&unflushed, 1, || Ok(())),
+            "the last flush has failed"
+        );
+        assert!(flush(), "a change that was given up has landed since");
+        assert!(!flush());
+    }
+}
