@@ -22,7 +22,7 @@ use block::BlockDevice;
 /// Regions of one volume that are copied at the same time.
 const TOGETHER: usize = 8;
 /// Copied regions whose bits are cleared with one commit of the log, and how long they wait for it at most.
-const FINISH_REGIONS: usize = 64;
+const FINISH_REGIONS: usize = 512;
 const FINISH_AFTER: Duration = Duration::from_secs(1);
 
 /// What is to be done in a volume.
@@ -71,8 +71,17 @@ enum Step {
     Copy,
 }
 
+/// What runs at the same time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Task {
+    Region(u32),
+    Finish,
+}
+
 /// How a step ended.
 enum Ended {
+    /// These copied regions were made valid, or not.
+    Finished(Vec<u32>, Result<(), String>),
     Copied(u32),
     Settled(u32),
     Stopped(u32),
@@ -124,13 +133,24 @@ impl<D: BlockDevice> Pool<D> {
         let mut copied: Vec<u32> = Vec::new();
         let mut finished_at = self.clock.now();
         let ended: RefCell<Vec<Ended>> = RefCell::default();
-        let mut running: Tasks<'_, u32> = Tasks::new();
+        let mut running: Tasks<'_, Task> = Tasks::new();
         loop {
             // A copier that has nothing to wait for must not keep the others of its thread from going on.
             futures_lite::future::yield_now().await;
             for outcome in ended.borrow_mut().drain(..) {
                 match outcome {
-                    Ended::Copied(region) => copied.push(region),
+                    Ended::Copied(region) => {
+                        // Once each: what is stale again, or still, is for the next time.
+                        skipped.insert(region);
+                        copied.push(region);
+                    }
+                    Ended::Finished(regions, finished) => {
+                        regions.iter().for_each(|region| pacer.forget(*region));
+                        match finished {
+                            Ok(()) => pacer.gets_on(),
+                            Err(error) => drop(failure.get_or_insert(error)),
+                        }
+                    }
                     Ended::Settled(region) => drop(settled.insert(region)),
                     // The volume has grown, perhaps: its regions are others now.
                     Ended::Stopped(region) => {
@@ -154,16 +174,15 @@ impl<D: BlockDevice> Pool<D> {
             }
             // What is still to be done; a region that was copied waits for `finish` and is not copied again.
             let record = volume.record();
-            let busy = running.count(|_| true);
+            let busy = running.count(|task| *task != Task::Finish);
             if !pacer.is_stopped() && busy < TOGETHER {
                 let (job_paused, resync_paused) = self.paused(&record);
                 let work = Work::of(volume, &record);
-                let next = |regions: &Regions, running: &Tasks<'_, u32>, but: &BTreeSet<u32>| {
+                let next = |regions: &Regions, running: &Tasks<'_, Task>, but: &BTreeSet<u32>| {
                     regions.iter().find(|region| {
-                        !running.has(region)
+                        !running.has(&Task::Region(*region))
                             && !skipped.contains(region)
                             && !but.contains(region)
-                            && !copied.contains(region)
                     })
                 };
                 let none = BTreeSet::new();
@@ -179,7 +198,7 @@ impl<D: BlockDevice> Pool<D> {
                     let step = unsettled.map(|region| (region, Step::Settle)).or_else(copy);
                     let Some((region, step)) = step else { break };
                     let (ended, pacer) = (&ended, &pacer);
-                    running.start(region, async move {
+                    running.start(Task::Region(region), async move {
                         let outcome = step_of(volume, region, step, pacer).await;
                         ended.borrow_mut().push(outcome);
                     });
@@ -188,22 +207,22 @@ impl<D: BlockDevice> Pool<D> {
             }
             let idle = running.count(|_| true) == 0;
             let due = self.clock.now().saturating_sub(finished_at) >= FINISH_AFTER;
-            if !copied.is_empty() && (idle || due || copied.len() >= FINISH_REGIONS) {
-                let regions = std::mem::take(&mut copied);
+            if !copied.is_empty()
+                && (idle || due || copied.len() >= FINISH_REGIONS)
+                && !running.has(&Task::Finish)
+            {
+                let (regions, ended) = (std::mem::take(&mut copied), &ended);
                 finished_at = self.clock.now();
-                let finished = running.drive(volume.finish(&regions)).await;
-                regions.iter().for_each(|region| pacer.forget(*region));
-                match finished {
-                    Ok(_) => pacer.gets_on(),
-                    Err(error) => {
-                        failure.get_or_insert(error.to_string());
-                    }
-                }
-                // Once each: what is stale again, or still, is for the next time.
-                skipped.extend(regions);
-                continue;
-            }
-            if idle {
+                // Copying continues during the flush.
+                running.start(Task::Finish, async move {
+                    let finished = volume
+                        .finish(&regions)
+                        .await
+                        .map(drop)
+                        .map_err(|error| error.to_string());
+                    ended.borrow_mut().push(Ended::Finished(regions, finished));
+                });
+            } else if idle {
                 break;
             }
             running.run(pending()).await;
@@ -219,7 +238,9 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     fn tell_resync(&self, volume: &Volume<D>) {
-        let record = volume.record();
+        let mut record = VolumeRecord::clone(&volume.record());
+        // A plex that is being detached has stale regions too, but nothing is copied to it.
+        record.plexes.retain(|plex| !volume.is_leaving(plex.uuid));
         let work = Work::of(volume, &record);
         let mut regions = work.resync;
         regions.union(&work.unsettled);
