@@ -148,6 +148,10 @@ impl<'a> Running<'a> {
                 Order::Reload => files.read_again(),
             }
         };
+        // After this message systemd kills the process when its time to stop is over, even if it has restarted meanwhile.
+        if !again {
+            notify::notify("STOPPING=1");
+        }
         Ok(Ended {
             server: self.stop(&reason, heir)?,
             again: again.then_some(reason),
@@ -159,7 +163,7 @@ impl<'a> Running<'a> {
         let (machine, operations) = (self.machine, &self.operations);
         tracing::info!(reason, "stopping");
         operations.pool.leave_to(heir);
-        notify::notify("STOPPING=1");
+
         let server = self.listeners.close();
         if let Some(api) = &self.api {
             api.close();

@@ -37,4 +37,5 @@ mod restore;
 mod rollback;
 mod served_elsewhere;
 mod storage;
+mod systemd;
 mod write_cache;
