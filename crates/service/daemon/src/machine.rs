@@ -110,6 +110,16 @@ impl<'a> Machine<'a> {
         machines::member::follow_roster(&links, &mut devices, &mut membership)?;
         // The addresses of its disks contain the name under which it joined.
         let name = links.me().map(|me| me.name).or(args.head.clone());
+        if let Some((wanted, name)) = args
+            .head
+            .as_ref()
+            .zip(name.as_ref())
+            .filter(|(wanted, name)| wanted != name)
+        {
+            tracing::warn!(
+                "--head {wanted} is ignored: this machine has joined its pool as {name}; to rename it, remove it and let it join again"
+            );
+        }
         let machine = Self {
             state,
             args,

@@ -161,7 +161,7 @@ pub fn judge(
     if says.proof.is_none() && !says.features.is_empty() {
         blockers.push("it has not sent a proof yet".to_owned());
     }
-    blockers.extend(loss(forecast));
+    blockers.extend(loss("it", forecast));
     blockers.extend(says.problems.iter().cloned());
     let missing = missing_features(&says.features);
     if !missing.is_disjoint(&serving.in_use) {
@@ -205,10 +205,12 @@ pub fn judge(
     }
 }
 
-/// What would not be served, in words.
-pub fn loss(forecast: &Forecast) -> Option<String> {
+/// What `subject` would not serve, in words.
+pub fn loss(subject: &str, forecast: &Forecast) -> Option<String> {
     if !forecast.opens {
-        return Some("it lacks a majority of the devices, and could not open the pool".to_owned());
+        return Some(format!(
+            "{subject} lacks a majority of the devices, and could not open the pool"
+        ));
     }
     let describe = |(volume, lack): &(String, Lack)| match lack {
         Lack::Data => format!("{volume} (no current copy of its data)"),
@@ -219,7 +221,12 @@ pub fn loss(forecast: &Forecast) -> Option<String> {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    (forecast.unserved > 0).then(|| format!("it would not serve volume {}{more}", named.join(", ")))
+    (forecast.unserved > 0).then(|| {
+        format!(
+            "{subject} would not serve volume {}{more}",
+            named.join(", ")
+        )
+    })
 }
 
 #[cfg(test)]

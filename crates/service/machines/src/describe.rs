@@ -31,9 +31,7 @@ pub fn machines(
             Some(forecast) if !forecast.opens => {
                 Some("the other machines would have no majority".to_owned())
             }
-            Some(forecast) if forecast.unserved > 0 => {
-                loss(forecast).map(|loss| loss.replacen("it", "the pool", 1))
-            }
+            Some(forecast) if forecast.unserved > 0 => loss("the pool", forecast),
             _ => (is_serving && !has_standby).then(|| "no other head would take over".to_owned()),
         };
         let link = |address: &std::net::SocketAddr| Link {

@@ -132,7 +132,9 @@ impl Standby {
                 device: Arc::clone(&member.disk),
             })
             .collect();
-        tracing::info!(devices = sources.len(), "taking the pool over");
+        if self.failed.is_none() {
+            tracing::info!(devices = sources.len(), "taking the pool over");
+        }
         if self.links.is_in_pool()
             && let Err(failure) = self.links.begin_term(self.key)
         {
@@ -165,9 +167,12 @@ impl Standby {
     }
 
     fn not_taken_over(&mut self, error: &dyn Display) -> Option<Arc<Pool<Disk>>> {
-        tracing::warn!(%error, "the pool was not taken over");
+        let failed = Some(format!("it could not take the pool over: {error}"));
+        if self.failed != failed {
+            tracing::warn!(%error, "the pool was not taken over; this head keeps trying");
+        }
         self.links.end_term();
-        self.failed = Some(format!("it could not take the pool over: {error}"));
+        self.failed = failed;
         self.watch.failed(reactor::now(), pause());
         None
     }

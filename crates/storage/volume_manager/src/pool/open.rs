@@ -19,6 +19,7 @@ use super::{DeviceSource, Inner, Pool, PoolError};
 use crate::config::{Change, Config, ConfigStore, VolumeRecord};
 use crate::counter::Counters;
 use crate::device::Device;
+use crate::error::VolumeError;
 use crate::label::{Label, LabelError};
 use crate::mark::Server;
 use crate::page_store::Replica;
@@ -531,7 +532,12 @@ pub(super) async fn open_volume<D: BlockDevice>(
         Err(error) => Volume::faulted(
             VolumeRecord::clone(&volume.record()),
             map,
-            format!("its atomic writes could not be checked or finished: {error}"),
+            match error {
+                VolumeError::NoCopy { .. } => {
+                    "no copy that has all of its data is available".to_owned()
+                }
+                error => format!("its atomic writes could not be checked or finished: {error}"),
+            },
             clock.clone(),
         ),
     }

@@ -263,7 +263,7 @@ impl<D: BlockDevice> Volume<D> {
             volume: self.record.load().name.clone(),
             reason: match &self.fault {
                 Some(fault) => fault.clone(),
-                None => "it was deleted".into(),
+                None => "it was deleted, or is being reopened after a failure of its device".into(),
             },
         }
     }

@@ -23,10 +23,18 @@ use crate::explain::explain;
 use crate::operations::{Operations, lock};
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How long a device is left alone that could not be taken back although its machine answers.
-const REST: Duration = Duration::from_secs(2);
+/// How long a device is left alone that could not be taken back although its machine answers. The first failure is usually that
+/// its daemon restarts to stand by. Each further failure doubles the time.
+const FIRST_REST: Duration = Duration::from_millis(200);
+const LONGEST_REST: Duration = Duration::from_secs(3);
 
 const GIVE_WAY_EVERY: Duration = Duration::from_secs(5);
+
+/// The pause after a failure to take a device back.
+struct Rest {
+    since: Instant,
+    length: Duration,
+}
 
 api::handles! { Operations (self, operator, sink):
     MachineList {} => self.machine_list(),
@@ -151,10 +159,10 @@ impl Operations {
     }
 
     /// Takes back each missing device whose machine answers, and adds the file of each new witness.
-    fn take_devices_back(&self, rests: &mut BTreeMap<PathBuf, Instant>) -> Result<(), Failure> {
+    fn take_devices_back(&self, rests: &mut BTreeMap<PathBuf, Rest>) -> Result<(), Failure> {
         let pool = Arc::clone(&self.pool);
         let devices = self.run(move || async move { pool.devices_without_volumes().await })?;
-        rests.retain(|_, since| since.elapsed() < REST);
+        rests.retain(|_, rest| rest.since.elapsed() < 2 * LONGEST_REST);
         for peer in self
             .links
             .roster()
@@ -178,7 +186,11 @@ impl Operations {
                     None,
                 ));
             }
-            wanted.retain(|(path, _)| !rests.contains_key(path));
+            wanted.retain(|(path, _)| {
+                rests
+                    .get(path)
+                    .is_none_or(|rest| rest.since.elapsed() >= rest.length)
+            });
             if wanted.is_empty() || peer.name != self.heads.name && self.links.call(&peer).is_err()
             {
                 continue;
@@ -191,7 +203,16 @@ impl Operations {
                 if let Err(failure) = done {
                     tracing::debug!(path = %path.display(), %failure, "the device cannot be used yet");
                     self.opener.note(&path, Some(&failure));
-                    rests.insert(path, Instant::now());
+                    let length = rests
+                        .get(&path)
+                        .map_or(FIRST_REST, |last| LONGEST_REST.min(2 * last.length));
+                    rests.insert(
+                        path,
+                        Rest {
+                            since: Instant::now(),
+                            length,
+                        },
+                    );
                 }
             }
         }
