@@ -17,6 +17,7 @@ mod network;
 mod pinned;
 mod process_cost;
 mod reservations;
+mod servers;
 mod session;
 mod spdk;
 mod subjects;
@@ -102,6 +103,8 @@ enum Part {
     Layer,
     /// Migration, new mirrors and resynchronization compared with dd, and the effect of a migration on a client
     Moves,
+    /// Two servers and a witness, compared with a single server. Requires root
+    Servers,
     /// Pools with thousands of volumes
     Many,
     /// Fencing a machine on many volumes, compared with loops of PREEMPT on tgt
@@ -199,8 +202,8 @@ fn measure(arguments: &Arguments, place: &Path, binary: &Path) -> Result<Vec<Mea
                 Part::Targets => true,
                 // It takes a second build.
                 Part::Figures => false,
-                // They take two processors, and minutes.
-                Part::Conditions | Part::Cache | Part::Cores => arguments.write,
+                // They take minutes, and two processors or root.
+                Part::Conditions | Part::Cache | Part::Cores | Part::Servers => arguments.write,
                 _ => whole,
             }
         } else {
@@ -291,6 +294,10 @@ fn measure(arguments: &Arguments, place: &Path, binary: &Path) -> Result<Vec<Mea
     if wanted(Part::Moves) {
         let rows = volumes::moves::measure(&place.join("moves"), binary, rounds_of_moves, run)?;
         done(topics::MOVES, rows);
+    }
+    if wanted(Part::Servers) {
+        let rows = servers::measure(&place.join("servers"), binary, only, rounds, run)?;
+        done(topics::SERVERS, rows);
     }
     if wanted(Part::Many) {
         let (few, many) = if arguments.quick {

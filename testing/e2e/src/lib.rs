@@ -29,3 +29,5 @@ pub mod vm_command;
 pub mod wire;
 
 pub use steps::{IN_MEMORY, STEPS, Step};
+
+pub use vm::network::Network as Namespace;

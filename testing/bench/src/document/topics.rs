@@ -25,12 +25,13 @@ pub const CORES: Topic = topic("cores", "on one processor");
 pub const NETWORK: Topic = topic("network", "the LUN itself");
 pub const LAYER: Topic = topic("layer", "plain files");
 pub const MOVES: Topic = topic("moves", "comparison");
+pub const SERVERS: Topic = topic("servers", "comparison");
 pub const MEMORY: Topic = topic("memory", "tgt");
 pub const MANY: Topic = topic("many", "-");
 pub const METRICS: Topic = topic("metrics", "without metrics");
 
 /// In the order of the page.
-pub const ALL: [Topic; 15] = [
+pub const ALL: [Topic; 16] = [
     ISCSI,
     DURABLE,
     RESERVATIONS,
@@ -43,6 +44,7 @@ pub const ALL: [Topic; 15] = [
     NETWORK,
     LAYER,
     MOVES,
+    SERVERS,
     MEMORY,
     MANY,
     METRICS,

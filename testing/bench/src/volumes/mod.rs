@@ -3,3 +3,45 @@
 pub mod layer;
 pub mod many;
 pub mod moves;
+
+use anyhow::{Context as _, Result};
+use e2e::targets::Target;
+use e2e::targets::ringfence::Ringfence;
+
+use super::load::Subject;
+use super::process_cost::Source;
+
+/// Adds a new file that is used with direct I/O.
+pub fn add_direct_device(daemon: &Ringfence, name: &str, size_mib: u64) -> Result<()> {
+    let path = daemon.path(&format!("{name}.img"));
+    let path = path.to_str().context("a path in UTF-8")?;
+    daemon
+        .cli_ok(&[
+            "device",
+            "add",
+            name,
+            path,
+            "--size",
+            &format!("{size_mib}M"),
+            "--direct",
+        ])
+        .map(drop)
+}
+
+/// Creates a volume that every initiator may write.
+pub fn create_volume(
+    daemon: &Ringfence,
+    name: &str,
+    size_mib: u64,
+    options: &[&str],
+) -> Result<Subject> {
+    let create = ["volume", "create", name, "--size", &format!("{size_mib}M")];
+    let created = daemon.cli_json(&[&create, options].concat())?;
+    daemon.cli_ok(&["grant", name, "*", "rw"])?;
+    Ok(Subject {
+        portal: daemon.portals()[0],
+        name: daemon.name().into(),
+        lun: u16::try_from(created["lun"].as_u64().context("a LUN")?)?,
+        cost: Source::Process(daemon.pid().context("a running daemon")?),
+    })
+}

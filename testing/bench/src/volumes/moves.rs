@@ -3,25 +3,27 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 
 use super::super::load::{self, Subject};
-use super::super::process_cost::Source;
 use super::super::session::Pattern;
 use super::super::table::{Bar, Row};
+use super::{add_direct_device, create_volume};
 use e2e::targets::ringfence::Ringfence;
 use e2e::targets::{Target, loopback_portals};
 use tools::process::{command, run_within, wait_for};
 
 const SIZE_MIB: u64 = 1024;
+/// The size of each device.
+pub const DEVICE_MIB: u64 = SIZE_MIB + 256;
 const LIMIT: Duration = Duration::from_secs(600);
-const BESIDE_DD: Bar = Bar::RatioAtLeast(0.7);
+const BESIDE_DD: Bar = Bar::RatioAtLeast(0.85);
 /// Half as many commands a second of one command outstanding: twice the latency.
 const LATENCY: Bar = Bar::RatioAtLeast(0.5);
 
 /// The daemon with two devices, used with direct I/O, and a volume on the first.
-struct World {
-    daemon: Ringfence,
+struct World<'a> {
+    daemon: &'a Ringfence,
     subject: Subject,
     plain: [PathBuf; 2],
     on: usize,
@@ -35,32 +37,13 @@ const DEVICES: [&str; 2] = ["a", "b"];
 /// # Errors
 /// When the daemon or `dd` fails.
 pub fn measure(folder: &Path, binary: &Path, rounds: u32, length: Duration) -> Result<Vec<Row>> {
-    let mut world = World::start(folder, binary)?;
-    let row = |measure: &str, bar| Row {
-        measure: measure.into(),
-        ours: Vec::new(),
-        theirs: Vec::new(),
-        limit: Vec::new(),
-        bar,
-    };
-    let mut migration = row("migration, MiB/s (compared with dd)", BESIDE_DD);
-    let mut mirroring = row("a new mirror, MiB/s (compared with dd)", BESIDE_DD);
-    let mut resync = row(
-        "resynchronization of a whole copy, MiB/s (compared with dd)",
-        BESIDE_DD,
-    );
-    for round in 0..rounds {
-        eprintln!("moves: round {}", round + 1);
-        migration.ours.push(rate(world.migrate(&[])?));
-        migration.theirs.push(rate(world.copy()?));
-        let (added, resynchronized) = world.mirror()?;
-        mirroring.ours.push(rate(added));
-        resync.ours.push(rate(resynchronized));
-        let copied = rate(world.copy()?);
-        mirroring.theirs.push(copied);
-        resync.theirs.push(copied);
+    let mut daemon = Ringfence::new(binary, folder, loopback_portals(1)?)?;
+    daemon.start()?;
+    for name in DEVICES {
+        add_direct_device(&daemon, name, DEVICE_MIB)?;
     }
-    let mut rows = vec![migration, mirroring, resync];
+    let mut world = World::create(&daemon, folder)?;
+    let mut rows = world.copies(rounds)?;
     for (name, write) in [("reads", false), ("writes", true)] {
         eprintln!("moves: {name} during a migration");
         let mut latency = row(
@@ -76,8 +59,26 @@ pub fn measure(folder: &Path, binary: &Path, rounds: u32, length: Duration) -> R
         }
         rows.push(latency);
     }
-    world.daemon.terminate()?;
+    daemon.terminate()?;
     Ok(rows)
+}
+
+/// The first three rows of [`measure`], for a daemon that has the devices `a` and `b`.
+///
+/// # Errors
+/// When the daemon or `dd` fails.
+pub fn copies(daemon: &Ringfence, folder: &Path, rounds: u32) -> Result<Vec<Row>> {
+    World::create(daemon, folder)?.copies(rounds)
+}
+
+fn row(measure: &str, bar: Bar) -> Row {
+    Row {
+        measure: measure.into(),
+        ours: Vec::new(),
+        theirs: Vec::new(),
+        limit: Vec::new(),
+        bar,
+    }
 }
 
 /// MiB a second for the whole volume in this time.
@@ -85,29 +86,14 @@ fn rate(time: Duration) -> f64 {
     SIZE_MIB as f64 / time.as_secs_f64()
 }
 
-impl World {
-    fn start(folder: &Path, binary: &Path) -> Result<Self> {
-        let mut daemon = Ringfence::new(binary, folder, loopback_portals(1)?)?;
-        daemon.start()?;
-        for name in DEVICES {
-            let path = folder.join(format!("{name}.img"));
-            let path = path.to_str().context("a path in UTF-8")?;
-            let size = format!("{}M", SIZE_MIB + 256);
-            daemon.cli_ok(&["device", "add", name, path, "--size", &size, "--direct"])?;
-        }
-        let size = format!("{SIZE_MIB}M");
-        let create = [
-            "volume", "create", "moves", "--size", &size, "--on", DEVICES[0],
-        ];
-        let created = daemon.cli_json(&create)?;
-        daemon.cli_ok(&["grant", "moves", "*", "rw"])?;
-        let lun = created["lun"].as_u64().context("a LUN")?;
-        let subject = Subject {
-            portal: daemon.portals()[0],
-            name: daemon.name().into(),
-            lun: u16::try_from(lun)?,
-            cost: Source::Process(daemon.pid().context("a running daemon")?),
-        };
+impl<'a> World<'a> {
+    fn create(daemon: &'a Ringfence, folder: &Path) -> Result<Self> {
+        let subject = create_volume(
+            daemon,
+            "moves",
+            SIZE_MIB,
+            &["--mirrors", "1", "--on", DEVICES[0]],
+        )?;
         let plain = ["plain-a", "plain-b"].map(|name| folder.join(name));
         let world = Self {
             daemon,
@@ -127,6 +113,27 @@ impl World {
             run_within(&mut dd, LIMIT)?;
         }
         Ok(world)
+    }
+
+    fn copies(&mut self, rounds: u32) -> Result<Vec<Row>> {
+        let mut migration = row("migration, MiB/s (compared with dd)", BESIDE_DD);
+        let mut mirroring = row("a new mirror, MiB/s (compared with dd)", BESIDE_DD);
+        let mut resync = row(
+            "resynchronization of a whole copy, MiB/s (compared with dd)",
+            BESIDE_DD,
+        );
+        for round in 0..rounds {
+            eprintln!("moves: round {}", round + 1);
+            migration.ours.push(rate(self.migrate()?));
+            migration.theirs.push(rate(self.copy()?));
+            let (added, resynchronized) = self.mirror()?;
+            mirroring.ours.push(rate(added));
+            resync.ours.push(rate(resynchronized));
+            let copied = rate(self.copy()?);
+            mirroring.theirs.push(copied);
+            resync.theirs.push(copied);
+        }
+        Ok(vec![migration, mirroring, resync])
     }
 
     /// Writes the whole volume.
@@ -155,11 +162,11 @@ impl World {
     }
 
     /// The time of a migration to the other device.
-    fn migrate(&mut self, options: &[&str]) -> Result<Duration> {
+    fn migrate(&mut self) -> Result<Duration> {
         let to = DEVICES[1 - self.on];
         let migrate = ["volume", "migrate", "moves", "--to", to];
         let begun = Instant::now();
-        run_within(&mut self.daemon.cli(&[&migrate, options].concat()), LIMIT)?;
+        run_within(&mut self.daemon.cli(&migrate), LIMIT)?;
         let taken = begun.elapsed();
         self.on = 1 - self.on;
         self.wait_for_room()?;

@@ -1,0 +1,194 @@
+//! Two servers and a witness, beside a single server with the same files. All daemons share this machine's processors and disk.
+
+mod delay;
+mod pool;
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Result;
+use e2e::targets::Target;
+use e2e::targets::loopback_portals;
+use e2e::targets::ringfence::Ringfence;
+
+use super::load::{self, Subject};
+use super::session::Pattern;
+use super::table::{Bar, Row};
+use super::volumes::{add_direct_device, create_volume, moves};
+use pool::{Link, Pool};
+
+const VOLUME_MIB: u64 = 1024;
+const LARGE_MIB: u64 = 100 << 10;
+/// Room for the configuration, logs and keys beside the volumes.
+const SPARE_MIB: u64 = 256;
+/// What the relay adds to a round trip.
+const ROUND_TRIP: Duration = Duration::from_millis(5);
+
+const READS: Pattern = Pattern::reads(VOLUME_MIB << 20);
+const WRITES: Pattern = Pattern {
+    write: true,
+    ..READS
+};
+const WRITES_32: Pattern = Pattern {
+    depth: 32,
+    ..WRITES
+};
+const LONG_WRITES: Pattern = Pattern {
+    length_bytes: 256 << 10,
+    random: false,
+    depth: 8,
+    ..WRITES
+};
+
+/// Measures in alternating runs.
+///
+/// # Errors
+/// When a daemon does not start or refuses a command. The relay requires root.
+pub fn measure(
+    folder: &Path,
+    binary: &Path,
+    only: &str,
+    rounds: u32,
+    run: Duration,
+) -> Result<Vec<Row>> {
+    let mut rows = rates(&folder.join("rates"), binary, only, rounds, run)?;
+    if "round trips".contains(only) {
+        rows.push(round_trips(&folder.join("delayed"), binary, rounds, run)?);
+    }
+    if "copies".contains(only) {
+        let folder = folder.join("copies");
+        let pool = Pool::start(&folder, binary, Link::Encrypted, moves::DEVICE_MIB)?;
+        rows.extend(moves::copies(pool.head(), &folder, rounds.min(3))?);
+    }
+    Ok(rows)
+}
+
+fn rates(folder: &Path, binary: &Path, only: &str, rounds: u32, run: Duration) -> Result<Vec<Row>> {
+    #[derive(Clone, Copy)]
+    enum Other {
+        Volume,
+        Mirror,
+        Unencrypted,
+    }
+    let workloads = [
+        ("random 4 KiB reads, depth 1", READS, Other::Volume, 0.9),
+        (
+            "random 4 KiB reads, depth 32",
+            Pattern { depth: 32, ..READS },
+            Other::Volume,
+            0.9,
+        ),
+        ("durable 4 KiB writes, depth 1", WRITES, Other::Mirror, 0.6),
+        (
+            "durable 4 KiB writes, depth 32",
+            WRITES_32,
+            Other::Mirror,
+            0.75,
+        ),
+        (
+            "encrypted 4 KiB writes, depth 1",
+            WRITES,
+            Other::Unencrypted,
+            0.8,
+        ),
+        (
+            "encrypted 4 KiB writes, depth 32",
+            WRITES_32,
+            Other::Unencrypted,
+            0.8,
+        ),
+        (
+            "encrypted 256 KiB writes, depth 8",
+            LONG_WRITES,
+            Other::Unencrypted,
+            0.8,
+        ),
+    ];
+    let workloads: Vec<_> = workloads
+        .into_iter()
+        .filter(|it| it.0.contains(only))
+        .collect();
+    if workloads.is_empty() {
+        return Ok(Vec::new());
+    }
+    let filled = |daemon: &Ringfence, name: &str, options: &[&str]| -> Result<Subject> {
+        let subject = create_volume(daemon, name, VOLUME_MIB, options)?;
+        load::fill(&subject, 256 << 10, 8, VOLUME_MIB << 20)?;
+        Ok(subject)
+    };
+    let pool =
+        |name: &str, link| Pool::start(&folder.join(name), binary, link, VOLUME_MIB + SPARE_MIB);
+    let pools = [
+        pool("encrypted", Link::Encrypted)?,
+        pool("unencrypted", Link::Unencrypted)?,
+    ];
+    let mut single = Ringfence::new(binary, &folder.join("single"), loopback_portals(1)?)?;
+    single.start()?;
+    for name in ["a", "b"] {
+        add_direct_device(&single, name, 2 * VOLUME_MIB + SPARE_MIB)?;
+    }
+    let ours = filled(pools[0].head(), "bench", &[])?;
+    let others = [
+        (
+            filled(&single, "volume", &["--on", "a", "--writes", "durable"])?,
+            "a local volume",
+        ),
+        (
+            filled(
+                &single,
+                "mirror",
+                &["--mirrors", "2", "--writes", "durable"],
+            )?,
+            "a mirror of two local disks",
+        ),
+        (filled(pools[1].head(), "bench", &[])?, "no encryption"),
+    ];
+    let row = |(name, pattern, other, bar): (&str, Pattern, Other, f64)| {
+        let (theirs, called) = &others[other as usize];
+        let rate = |subject| Ok(load::run(subject, pattern, 1, run)?.per_second);
+        let measure = format!("{name}, IOPS (compared with {called})");
+        Row::in_turn(
+            measure,
+            Bar::RatioAtLeast(bar),
+            rounds,
+            || rate(&ours),
+            || rate(theirs),
+        )
+    };
+    workloads.into_iter().map(row).collect()
+}
+
+/// Nearly every write is the first to its region, because the volume is large and the writes are slow.
+fn round_trips(folder: &Path, binary: &Path, rounds: u32, run: Duration) -> Result<Row> {
+    let delay = delay::Delay::default();
+    let pool = Pool::start(folder, binary, Link::Delayed(&delay), LARGE_MIB + SPARE_MIB)?;
+    let subject = create_volume(pool.head(), "large", LARGE_MIB, &[])?;
+    let pattern = Pattern {
+        span_bytes: LARGE_MIB << 20,
+        ..WRITES
+    };
+    // Each run writes to other regions than the one before, so that it finds none dirty.
+    let runs = std::cell::Cell::new(0);
+    let write_us = |round_trip| -> Result<f64> {
+        delay.set(round_trip);
+        runs.update(|count| count + 1);
+        let pattern = Pattern {
+            start_bytes: runs.get() % 4 * (pattern.span_bytes / 4),
+            span_bytes: pattern.span_bytes / 4,
+            ..pattern
+        };
+        Ok(1e6 / load::run(&subject, pattern, 1, run)?.per_second)
+    };
+    let echo = delay.echo()?;
+    let echo_us = |round_trip| {
+        delay.set(round_trip);
+        echo.round_trip_us()
+    };
+    Row::in_turn(
+        "time that a slow link adds to a random write on 100 GiB, µs (compared with one round trip)".into(),
+        Bar::RatioAtMost(1.2),
+        rounds,
+        || Ok(write_us(2 * ROUND_TRIP)? - write_us(ROUND_TRIP)?),
+        || Ok(echo_us(2 * ROUND_TRIP)? - echo_us(ROUND_TRIP)?),
+    )
+}
