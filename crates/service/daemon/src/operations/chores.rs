@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use api::events::Event;
-use api::failure::Failure;
+use api::failure::{Code, Failure};
 use disks::device_list::{DeviceList, Entry, unwritten};
 use disks::disk::lent;
 use disks::new_file;
@@ -142,7 +142,7 @@ impl Operations {
                 self.health_may_have_changed();
             }
             if let Err(failure) = self.witness_and_list() {
-                tracing::warn!(%failure, "a background task failed");
+                report(&failure);
                 next = now + REST;
             }
         }
@@ -187,7 +187,7 @@ impl Operations {
             self.tell_heads(),
         ] {
             if let Err(failure) = kept {
-                tracing::warn!(%failure, "a background task failed");
+                report(&failure);
             }
         }
         self.open_addresses();
@@ -311,4 +311,12 @@ pub(super) fn forget_gone(list: &mut DeviceList, devices: &[DeviceInfo]) -> Resu
         list.remove(&path).map_err(|error| unwritten(&error))?;
     }
     Ok(())
+}
+
+/// A task that only has to wait for a command is repeated soon, and is no cause for a warning.
+fn report(failure: &Failure) {
+    match failure.code {
+        Code::TryAgain => tracing::debug!(%failure, "a background task has to wait"),
+        _ => tracing::warn!(%failure, "a background task failed"),
+    }
 }
