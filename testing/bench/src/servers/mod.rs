@@ -20,7 +20,7 @@ use pool::{Link, Pool};
 const VOLUME_MIB: u64 = 1024;
 const LARGE_MIB: u64 = 100 << 10;
 /// Room for the configuration, logs and keys beside the volumes.
-const SPARE_MIB: u64 = 256;
+const SPARE_MIB: u64 = 1024;
 /// What the relay adds to a round trip.
 const ROUND_TRIP: Duration = Duration::from_millis(5);
 
