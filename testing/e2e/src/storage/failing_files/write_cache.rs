@@ -10,7 +10,7 @@ enum State {
     /// The file never loses its power.
     #[default]
     Absent,
-    /// What the writes since the last flush have overwritten, and where; the oldest first.
+    /// Where the writes since the last flush went, and what a power loss restores there; the oldest first.
     On(Vec<(u64, Vec<u8>)>),
     Off,
 }
@@ -37,8 +37,14 @@ impl WriteCache {
             State::Absent => {}
             State::Off => return Err(rustix::io::Errno::IO.into()),
             State::On(undo) if is_durable => {
-                // Undone in reverse order, so this is restored last.
-                undo.insert(0, (offset, data.to_vec()));
+                for (at, old) in undo {
+                    let start = offset.max(*at);
+                    let end = (offset + data.len() as u64).min(*at + old.len() as u64);
+                    if start < end {
+                        let part = |base: u64| (start - base) as usize..(end - base) as usize;
+                        old[part(*at)].copy_from_slice(&data[part(offset)]);
+                    }
+                }
             }
             State::On(undo) => {
                 let mut old = vec![0; data.len()];
@@ -47,6 +53,13 @@ impl WriteCache {
             }
         }
         file.write_all_at(data, offset)
+    }
+
+    pub(super) fn unflushed(&self) -> usize {
+        match &*self.state() {
+            State::On(undo) => undo.len(),
+            State::Absent | State::Off => 0,
+        }
     }
 
     pub(super) fn flush(&self, file: &File) -> io::Result<()> {
@@ -88,6 +101,7 @@ mod tests {
         cache.write(&file, b"bbbb", 0, false).unwrap();
         cache.write(&file, b"cc", 2, true).unwrap();
         cache.write(&file, b"ddd", 3, false).unwrap();
+        assert_eq!(cache.unflushed(), 2);
         cache.set_power(&file, false).unwrap();
         assert!(cache.flush(&file).is_err());
         let mut left = [0; 6];
