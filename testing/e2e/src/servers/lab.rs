@@ -1,5 +1,6 @@
 //! The machines, and what they report. Each has its own host name, boot identity and network namespace.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -9,6 +10,7 @@ use serde_json::Value;
 use tools::daemon::Daemon;
 use tools::process::{self, wait_for};
 
+use super::disks::Disks;
 use crate::context::Context;
 use crate::heads::guest::TARGET;
 use crate::heads::lab::{new_machine, start_on};
@@ -79,6 +81,8 @@ pub struct Lab {
     pub machines: Vec<Daemon>,
     /// Their networks.
     pub network: Network,
+    /// Their disks, unless those are plain files.
+    pub disks: Option<Arc<Disks>>,
     /// The machines that are servers.
     pub servers: [usize; 2],
     /// The machine that is the witness.
@@ -99,6 +103,7 @@ impl Lab {
         let mut lab = Lab {
             machines: machines.collect::<Result<_>>()?,
             network: Network::create_lab(name, &NAMES)?,
+            disks: None,
             servers: [0, 1],
             witness: 2,
             names_links: false,

@@ -2,20 +2,26 @@
 //! stopped, frozen and cut off while a guest writes at the pool's address. After each round, everything that was acknowledged is
 //! there, keys and reservations are unchanged, fenced initiators are still fenced, and health has returned to OK automatically.
 
+mod cuts;
+mod disks;
 mod faults;
 mod lab;
 mod ledger;
 mod operations;
+mod outages;
+mod restores;
 mod round;
 mod setup;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use random::Random;
 
-use self::faults::{Fault, How};
+use self::disks::Disks;
+use self::faults::{Fault, How, Swap};
 use self::lab::{Lab, Role};
 use self::round::{Measured, Trial};
 use crate::context::Context;
@@ -49,6 +55,10 @@ fn rare() -> Vec<Fault> {
         Fault::SecondLink,
         Fault::Rollback,
         Fault::RollbackWhileAllDown,
+        Fault::Swap(Role::Head, Swap::Blank),
+        Fault::Swap(Role::Standby, Swap::Foreign),
+        Fault::ShutdownDuringResync,
+        Fault::Handover,
         Fault::Replace(Role::Witness),
         Fault::Replace(Role::Standby),
     ];
@@ -85,11 +95,8 @@ pub fn run(context: &Context) -> Result<String> {
         |first: usize| -> Vec<Fault> { faults.iter().skip(first).step_by(2).copied().collect() };
     context.ringfence()?;
     let (one, other) = std::thread::scope(|scope| {
-        let other = scope.spawn(|| rounds(context, "two", &share(1), Verify::AtTheEnd));
-        (
-            rounds(context, "one", &share(0), Verify::AtTheEnd),
-            other.join(),
-        )
+        let other = scope.spawn(|| rounds(context, "two", &share(1), Step::Short));
+        (rounds(context, "one", &share(0), Step::Short), other.join())
     });
     let mut measured = one?;
     measured.extend(other.ok().context("the second pool's thread panicked")??);
@@ -119,12 +126,7 @@ pub fn run_many(context: &Context) -> Result<String> {
         let mut lab = Lab::start(context, "single")?;
         words.push(lab.grow_from_single_server().with_context(|| lab.logs())?);
     }
-    words.push(report(&rounds(
-        context,
-        "servers",
-        &faults,
-        Verify::EachRound,
-    )?));
+    words.push(report(&rounds(context, "servers", &faults, Step::Long)?));
     Ok(words.join("; "))
 }
 
@@ -136,11 +138,12 @@ fn with_qemu(lab: &Lab, verb: &str, portal: std::net::Ipv4Addr) -> Result<()> {
         .as_guest(|| qemu_io(&url, "raw", &[&command]).map(drop))
 }
 
-/// When the copies are compared.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Verify {
-    EachRound,
-    AtTheEnd,
+enum Step {
+    /// The disks are plain files. The copies are compared at the end.
+    Short,
+    /// The disks lose unflushed writes with their power. The copies are compared after each round.
+    Long,
 }
 
 /// Sets a pool up in a lab of this name, and runs a round for each fault.
@@ -148,9 +151,14 @@ fn rounds(
     context: &Context,
     name: &str,
     faults: &[Fault],
-    verify: Verify,
+    step: Step,
 ) -> Result<Vec<(Fault, Measured)>> {
-    let lab = Lab::start(context, name)?;
+    let disks = match step {
+        Step::Short => None,
+        Step::Long => Some(Arc::new(Disks::mount(&context.folder("disks")?)?)),
+    };
+    let mut lab = Lab::start(context, name)?;
+    lab.disks = disks;
     lab.set_up().with_context(|| lab.logs())?;
     with_qemu(&lab, "write", POOL_ADDRESS)?;
     let mut trial = Trial::begin(lab, context.seed)?;
@@ -159,7 +167,7 @@ fn rounds(
         let (begun, now) = (Instant::now(), jiff::Timestamp::now());
         let done = trial.round(*fault).and_then(|measured| {
             with_qemu(&trial.lab, "read", POOL_ADDRESS)?;
-            if verify == Verify::EachRound || round + 1 == faults.len() {
+            if step == Step::Long || round + 1 == faults.len() {
                 trial.lab.verify(trial.lab.wait_until_well()?.head)?;
             }
             Ok(measured)
@@ -175,6 +183,9 @@ fn rounds(
         all.push((*fault, measured));
     }
     trial.guest.end()?;
+    if step == Step::Long {
+        println!("power losses took {} unflushed writes", trial.lost_writes);
+    }
     Ok(all)
 }
 

@@ -1,27 +1,41 @@
-//! The rounds in which an operator does something: a switch, commands on the standby, a restored disk, a new machine.
+//! The rounds in which an operator does something: a switch, commands on the standby, a new machine.
 
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use jiff::Timestamp;
-use tools::process::{command, run};
 
-use super::faults::How;
 use super::lab::{Lab, NAMES, Role, Roles, eventually, items};
 use super::round::Trial;
 
-/// After this time, the other machines have recorded the counter of a disk that was written. An earlier rollback may go
-/// unnoticed.
-const RECORDED: Duration = Duration::from_secs(8);
+/// How long a new head waits for the lender of the old one.
+const LENDER_PATIENCE: Duration = Duration::from_secs(2);
+/// A busy machine may restart too slowly once, but not so often.
+const SWITCHES: u32 = 5;
 
 impl Trial {
-    /// Switches to the standby, with the command given on either server; returns the new head.
-    pub fn switch(&mut self, roles: Roles) -> Result<usize> {
-        let on = *self.random.one_of(&self.lab.servers);
-        self.lab.machines[on].cli_ok(&["head", "switch", NAMES[roles.standby]])?;
-        self.lab.wait_until_serving(roles.standby)?;
-        self.continues()?;
+    /// Switches to the standby, with the command given on either server; returns the new head. The old head restarts. Its disks
+    /// stay lent, so nothing is copied.
+    pub fn switch(&mut self, mut roles: Roles) -> Result<usize> {
+        for left in (0..SWITCHES).rev() {
+            let (on, since) = (*self.random.one_of(&self.lab.servers), Timestamp::now());
+            self.lab.machines[on].cli_ok(&["head", "switch", NAMES[roles.standby]])?;
+            let begun = Instant::now();
+            eventually("the old head to stand by", || {
+                ensure!(!self.lab.serves(roles.head)?, "it serves");
+                Ok(())
+            })?;
+            let restart = begun.elapsed();
+            self.lab.wait_until_serving(roles.standby)?;
+            self.continues()?;
+            let now = self.lab.wait_until_well()?;
+            match self.lab.copied_nothing(since) {
+                Ok(()) => break,
+                Err(error) if restart < LENDER_PATIENCE / 2 || left == 0 => return Err(error),
+                Err(error) => println!("the old head needed {restart:?} to restart: {error}"),
+            }
+            roles = now;
+        }
         Ok(roles.standby)
     }
 
@@ -60,50 +74,6 @@ impl Trial {
         self.continues()
     }
 
-    /// The standby's files are saved, and restored some writes later. In the end it serves, so that its copies are read.
-    pub fn roll_back(&mut self, roles: Roles, are_all_down: bool) -> Result<usize> {
-        let standby = roles.standby;
-        let files = self.lab.files_of(standby)?;
-        let saved = |file: &Path| file.with_extension("saved");
-        self.lab.shut_down(standby)?;
-        files.iter().try_for_each(|file| copy(file, &saved(file)))?;
-        self.lab.start_machine(standby)?;
-        self.resumes()?;
-        self.lab.wait_until_well()?;
-        // Both copies have this entry, so no region log names it.
-        self.resumes()?;
-        std::thread::sleep(RECORDED);
-        let since = Timestamp::now();
-        match are_all_down {
-            true => self.kill_at_once(&roles.all())?,
-            false => self.lab.shut_down(standby)?,
-        }
-        files.iter().try_for_each(|file| copy(&saved(file), file))?;
-        if are_all_down {
-            let mut order = roles.all();
-            self.random.shuffle(&mut order);
-            println!(
-                "they start in the order {:?}",
-                order.map(|machine| NAMES[machine])
-            );
-            // The standby may have forgotten a commit that it made with the witness, so its vote proves nothing.
-            self.start_in_order(&order, &[roles.head, roles.witness])?;
-        } else {
-            self.continues_without(roles.head, standby)?;
-            self.bring_back(standby, How::Shutdown)?;
-        }
-        let now = self.lab.wait_until_well()?;
-        ensure!(
-            !self.lab.times_of("device-rolled-back", since)?.is_empty(),
-            "no rollback was reported"
-        );
-        if now.head != standby {
-            self.lab.machines[now.head].cli_ok(&["head", "switch", NAMES[standby]])?;
-            self.lab.wait_until_serving(standby)?;
-        }
-        Ok(standby)
-    }
-
     /// The section "Replace a machine" of the guide. The old machine is the spare one afterwards.
     pub fn replace(&mut self, roles: Roles, role: Role) -> Result<()> {
         let (head, old, new) = (roles.head, roles.of(role), self.lab.spare()?);
@@ -131,29 +101,20 @@ impl Trial {
             self.lab.servers = [head, new];
         }
         self.continues()?;
-        if is_gone {
-            let state = self.lab.machines[old].state();
-            std::fs::remove_dir_all(&state)?;
-            std::fs::create_dir(&state)?;
-        } else {
-            self.lab.leave(old)?;
+        match is_gone {
+            true => self.lab.reinstall(old)?,
+            false => self.lab.leave(old)?,
         }
-        self.lab
-            .files_of(old)?
-            .iter()
-            .try_for_each(|file| Ok(std::fs::remove_file(file)?))
+        self.lab.disks()?.unplug(old)
     }
 }
 
 impl Lab {
-    /// The files that are the disks of a machine.
-    fn files_of(&self, machine: usize) -> Result<Vec<PathBuf>> {
-        let mut files = Vec::new();
-        for entry in std::fs::read_dir(self.machines[machine].path(""))? {
-            files.push(entry?.path());
-        }
-        files.retain(|file| file.extension().is_some_and(|extension| extension == "img"));
-        Ok(files)
+    /// A machine that is down loses its state directory.
+    pub fn reinstall(&self, machine: usize) -> Result<()> {
+        let state = self.machines[machine].state();
+        std::fs::remove_dir_all(&state)?;
+        Ok(std::fs::create_dir(&state)?)
     }
 
     /// A machine that was removed reports that, forgets the pool, and is shut down. It keeps its state directory.
@@ -171,8 +132,4 @@ impl Lab {
         })?;
         self.shut_down(machine)
     }
-}
-
-fn copy(from: &Path, to: &Path) -> Result<()> {
-    run(command("cp", ["--sparse=always"]).arg(from).arg(to)).map(drop)
 }

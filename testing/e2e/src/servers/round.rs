@@ -60,6 +60,8 @@ pub struct Trial {
     pub lab: Lab,
     /// For what a fault leaves to chance.
     pub random: Random,
+    /// The writes that disks had answered, and have lost with their power.
+    pub lost_writes: usize,
     ledger: Ledger,
     measured: Measured,
     /// When a server returned last in this round.
@@ -75,6 +77,7 @@ impl Trial {
             ledger: Ledger::open(&lab.network, random.fork())?,
             lab,
             random,
+            lost_writes: 0,
             measured: Measured::default(),
             returned: None,
         })

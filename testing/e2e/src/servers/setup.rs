@@ -10,9 +10,12 @@ use crate::heads::network::POOL_ADDRESS;
 const A: usize = 0;
 const B: usize = 1;
 const C: usize = 2;
-const DEVICE_SIZE: &str = "256M";
+/// The size of each disk.
+pub const DEVICE_MIB: u64 = 256;
+/// A witness uses this file of its state directory if it exists already.
+const WITNESS_FILE: (&str, u64) = ("pool-witness.disk", 32 << 10);
 /// The volumes of the guest, of the fences that are under way, and of the ledger; their LUNs are 0, 1 and 2.
-const VOLUMES: [(&str, &str); 3] = [
+pub const VOLUMES: [(&str, &str); 3] = [
     ("shared", "4M"),
     ("fenced", "4M"),
     ("ledger", super::ledger::SIZE),
@@ -21,6 +24,11 @@ const VOLUMES: [(&str, &str); 3] = [
 impl Lab {
     /// Invites a machine on the server `on`, and runs the printed line there.
     pub fn join(&self, on: usize, machine: usize, options: &[&str]) -> Result<()> {
+        if let (Some(disks), ["--witness"]) = (&self.disks, options) {
+            let (name, size_mib) = WITNESS_FILE;
+            let file = self.machines[machine].state().join(name);
+            std::os::unix::fs::symlink(disks.plug(machine, size_mib)?, file)?;
+        }
         let line = self.machines[on].cli_ok(&[&["head", "invite"], options].concat())?;
         let line = line
             .trim()
@@ -34,27 +42,31 @@ impl Lab {
     /// On the server `on`, adds a new file of another server as its first device.
     pub fn add_device_of(&self, on: usize, server: usize) -> Result<()> {
         let name = format!("{}1", NAMES[server]);
-        let path = self.machines[server].path(&format!("{name}.img"));
-        let path = path.to_str().context("a path in UTF-8")?;
-        self.machines[on]
-            .cli_ok(&[
-                "device",
-                "add",
-                &name,
-                path,
-                "--size",
-                DEVICE_SIZE,
-                "--head",
-                NAMES[server],
-            ])
-            .map(drop)
+        self.add_disk(on, server, &name)
+    }
+
+    /// On the server `on`, adds a new disk of `server`.
+    fn add_disk(&self, on: usize, server: usize, name: &str) -> Result<()> {
+        let (mut add, size) = (vec!["device", "add", name], format!("{DEVICE_MIB}M"));
+        let path = match &self.disks {
+            Some(disks) => disks.plug(server, DEVICE_MIB)?,
+            None => {
+                add.extend(["--size", &size]);
+                self.machines[server].path(&format!("{name}.img"))
+            }
+        };
+        add.push(path.to_str().context("a path in UTF-8")?);
+        if server != on {
+            add.extend(["--head", NAMES[server]]);
+        }
+        self.machines[on].cli_ok(&add).map(drop)
     }
 
     /// Server a has three devices. They would be a majority if devices were counted, and could hold both copies of a volume.
     fn add_first_devices(&self) -> Result<()> {
         ["a1", "a2", "a3"]
             .iter()
-            .try_for_each(|name| self.machines[A].add_device(name, DEVICE_SIZE).map(drop))
+            .try_for_each(|name| self.add_disk(A, A, name))
     }
 
     fn add_machines(&self) -> Result<()> {

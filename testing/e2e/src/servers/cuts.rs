@@ -1,0 +1,159 @@
+//! The rounds in which links fail, and what the guide promises during each.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use jiff::Timestamp;
+
+use super::faults::How;
+use super::lab::{Lab, NAMES, Role, Roles, eventually, items};
+use super::outages::TAKEOVER;
+use super::round::Trial;
+use crate::heads::network::NETWORKS;
+
+/// The stall that the guide allows without a resync.
+const STALL: Duration = Duration::from_secs(1);
+
+impl Trial {
+    /// Cuts these ways for a while. `serving` must serve then.
+    pub fn cut(
+        &mut self,
+        roles: Roles,
+        ways: &[(usize, usize)],
+        serving: usize,
+    ) -> Result<Option<usize>> {
+        self.lab.cut(ways, &NETWORKS)?;
+        let begun = Instant::now();
+        let lost = ways.iter().find_map(|(from, to)| {
+            (*from == serving)
+                .then_some(*to)
+                .or((*to == serving).then_some(*from))
+        });
+        if let Some(lost) = lost {
+            self.lab.wait_until_serving(serving)?;
+            self.lab.wait_until_missed(serving, lost)?;
+        }
+        // A takeover that must not happen has had its time.
+        sleep(TAKEOVER.saturating_sub(begun.elapsed()));
+        self.continues()?;
+        if lost.is_some_and(|lost| lost != roles.witness) {
+            self.note_return(roles.standby);
+        }
+        self.lab.reconnect(ways)?;
+        Ok(Some(serving))
+    }
+
+    /// The link between the servers stalls, and nothing is copied afterwards.
+    pub fn stall(&mut self, roles: Roles) -> Result<Option<usize>> {
+        let (ways, since, begun) = (
+            both_ways(roles.head, roles.standby),
+            Timestamp::now(),
+            Instant::now(),
+        );
+        self.lab.cut(&ways, &NETWORKS)?;
+        sleep(STALL.saturating_sub(begun.elapsed()));
+        self.lab.reconnect(&ways)?;
+        // A busy machine may have made it longer than the guide allows.
+        let was_short = begun.elapsed() < STALL + STALL / 10;
+        sleep(TAKEOVER);
+        self.continues()?;
+        if was_short {
+            self.lab.copied_nothing(since)?;
+        }
+        Ok(Some(roles.head))
+    }
+
+    /// The standby misses writes, and then serves the pool with the witness. The other server returns, but reaches only the
+    /// witness. It must get the pool while the link is still cut.
+    pub fn hand_over(&mut self, roles: Roles) -> Result<()> {
+        let Roles { head, standby, .. } = roles;
+        self.take_down(standby, How::Kill)?;
+        self.continues_without(head, standby)?;
+        self.kill_at_once(&[head])?;
+        let ways = both_ways(head, standby);
+        self.lab.cut(&ways, &NETWORKS)?;
+        self.stands_still(|lab| {
+            lab.start_machine(standby)?;
+            lab.wait_until_serving(standby)?;
+            lab.serves_no_stale_copy(head)
+        })?;
+        self.lab.start_machine(head)?;
+        self.lab.wait_until_serving(head)?;
+        self.resumes()?;
+        // The stale server must not take the pool back.
+        sleep(TAKEOVER);
+        self.guest.expect_errors(false);
+        self.continues_without(head, standby)?;
+        self.note_return(standby);
+        self.lab.reconnect(&ways)
+    }
+
+    /// Restarts one machine at a time with two `--link`s, unless they have them. Then each network fails between the machines.
+    pub fn second_link(&mut self) -> Result<usize> {
+        if !std::mem::replace(&mut self.lab.names_links, true) {
+            for machine in self.lab.wait_until_well()?.all() {
+                self.lab.shut_down(machine)?;
+                self.lab.start_machine(machine)?;
+                self.resumes()?;
+                self.lab.wait_until_well()?;
+            }
+        }
+        let roles = self.lab.wait_until_well()?;
+        let ways = Role::ORDERS.map(|[from, to, _]| (roles.of(from), roles.of(to)));
+        for network in ["san", "front"] {
+            self.guest.check()?;
+            let since = Timestamp::now();
+            self.lab.cut(&ways, &[network])?;
+            let link = format!(
+                "{}:3264",
+                self.lab.network.head_address(roles.standby, network)
+            );
+            eventually("a warning about the link", || {
+                let listed = self.lab.machines[roles.head].cli_json(&["machine", "list"])?;
+                let mut links = items(&listed).flat_map(|machine| items(&machine["links"]));
+                ensure!(
+                    links.any(|it| it["address"] == link && it["state"] == "unreachable"),
+                    "{listed}"
+                );
+                let problems = self.lab.problems(roles.head)?;
+                ensure!(
+                    !problems.is_empty() && problems.iter().all(|it| it["level"] == "warning"),
+                    "{problems:?}"
+                );
+                Ok(())
+            })?;
+            self.continues()?;
+            self.lab.reconnect(&ways)?;
+            self.lab.wait_until_well()?;
+            self.lab.copied_nothing(since)?;
+        }
+        Ok(roles.head)
+    }
+}
+
+impl Lab {
+    fn cut(&self, ways: &[(usize, usize)], networks: &[&str]) -> Result<()> {
+        ways.iter()
+            .try_for_each(|(from, to)| self.network.cut(NAMES[*from], *to, networks))
+    }
+
+    fn reconnect(&self, ways: &[(usize, usize)]) -> Result<()> {
+        ways.iter()
+            .try_for_each(|(from, _)| self.network.reconnect(NAMES[*from]))
+    }
+
+    /// No copy was detached or resynchronized from `since` on.
+    pub fn copied_nothing(&self, since: Timestamp) -> Result<()> {
+        for kind in ["plex-detached", "resync-started"] {
+            let times = self.times_of(kind, since)?;
+            ensure!(times.is_empty(), "{kind} at {times:?}");
+        }
+        Ok(())
+    }
+}
+
+/// Both directions of the link between two machines.
+pub fn both_ways(one: usize, other: usize) -> [(usize, usize); 2] {
+    [(one, other), (other, one)]
+}

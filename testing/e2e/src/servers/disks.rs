@@ -1,0 +1,148 @@
+//! Disks with a volatile write cache, and the power loss that empties it.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use rustix::process::Signal;
+
+use super::lab::{Lab, NAMES};
+use super::round::Trial;
+use crate::heads::lab::reboot;
+use crate::heads::network::{NETWORKS, POOL_ADDRESS};
+use crate::storage::failing_files::{FailingFiles, Fault, Release};
+
+/// Before a power loss, flushes do not end for up to so many milliseconds. The writes of that time are lost.
+const UNFLUSHED_MS: u64 = 100;
+
+/// The disks of all machines. They must be mounted before a daemon starts, or it does not see them.
+pub struct Disks {
+    files: FailingFiles,
+    /// The machine that each disk is in, by the number of its file. `None` after it was taken out.
+    machines: Mutex<Vec<Option<usize>>>,
+}
+
+impl Disks {
+    /// Mounts them in `folder`.
+    pub fn mount(folder: &Path) -> Result<Self> {
+        Ok(Disks {
+            files: FailingFiles::mount(folder)?,
+            machines: Mutex::default(),
+        })
+    }
+
+    fn machines(&self) -> MutexGuard<'_, Vec<Option<usize>>> {
+        self.machines.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn names_in(&self, machine: usize) -> Vec<String> {
+        let machines = self.machines();
+        let own = (0..machines.len()).filter(|number| machines[*number] == Some(machine));
+        own.map(|number| number.to_string()).collect()
+    }
+
+    /// Puts a blank disk into a machine, and returns its path.
+    pub fn plug(&self, machine: usize, size_mib: u64) -> Result<PathBuf> {
+        let mut machines = self.machines();
+        let name = machines.len().to_string();
+        let path = self.files.create(&name, size_mib)?;
+        self.files.set_power(&name, true)?;
+        machines.push(Some(machine));
+        Ok(path)
+    }
+
+    /// Takes all disks out of a machine that is down.
+    pub fn unplug(&self, machine: usize) -> Result<()> {
+        for file in self.contents(machine) {
+            std::fs::File::create(file)?;
+        }
+        for place in self.machines().iter_mut() {
+            place.take_if(|it| *it == machine);
+        }
+        Ok(())
+    }
+
+    /// The real files behind the disks of a machine. They may be changed while the machine is down.
+    pub fn contents(&self, machine: usize) -> Vec<PathBuf> {
+        let names = self.names_in(machine);
+        names.iter().map(|name| self.files.backing(name)).collect()
+    }
+
+    /// Each operation of a machine's disks takes so long from now on, or with `None` its usual time.
+    pub fn slow_down(&self, machine: usize, time: Option<Duration>) {
+        for name in self.names_in(machine) {
+            self.files.set(&name, time.map_or(Fault::None, Fault::Slow));
+        }
+    }
+
+    fn hold_flushes(&self, machine: usize) {
+        for name in self.names_in(machine) {
+            self.files.set(&name, Fault::FlushesHang);
+        }
+    }
+
+    /// Switches the disks of a machine off while `meanwhile` runs. Returns how many writes they had answered, and have lost.
+    pub fn power_cycle(
+        &self,
+        machine: usize,
+        meanwhile: impl FnOnce() -> Result<()>,
+    ) -> Result<usize> {
+        let (names, mut lost) = (self.names_in(machine), 0);
+        for name in &names {
+            lost += self.files.unflushed(name);
+            self.files.set_power(name, false)?;
+            self.files.release(name, Release::Failed);
+        }
+        meanwhile()?;
+        for name in &names {
+            self.files.set_power(name, true)?;
+        }
+        Ok(lost)
+    }
+}
+
+impl Trial {
+    /// The machines lose power at the same moment. They are silent on all networks until they are plugged in again. Plain files
+    /// keep their unflushed writes.
+    pub fn lose_power(&mut self, machines: &[usize]) -> Result<()> {
+        let lab = &mut self.lab;
+        let disks = lab.disks.clone();
+        if let Some(disks) = &disks {
+            machines.iter().for_each(|it| disks.hold_flushes(*it));
+            std::thread::sleep(Duration::from_millis(self.random.below(UNFLUSHED_MS)));
+        }
+        machines
+            .iter()
+            .try_for_each(|machine| lab.signal(*machine, Signal::STOP))?;
+        for machine in machines.iter().copied() {
+            lab.network.plug(NAMES[machine], &NETWORKS, false)?;
+            match &disks {
+                Some(disks) => {
+                    // It must not see the errors of its disks, and it cannot end while it waits for them.
+                    lab.signal(machine, Signal::KILL)?;
+                    self.lost_writes += disks.power_cycle(machine, || lab.kill(machine))?;
+                }
+                None => lab.kill(machine)?,
+            }
+            lab.boot_again(machine)?;
+        }
+        Ok(())
+    }
+}
+
+impl Lab {
+    /// The disks of the long step.
+    pub fn disks(&self) -> Result<&Disks> {
+        self.disks.as_deref().context("disks with a write cache")
+    }
+
+    /// What a boot changes: the boot identity, and the pool's address is gone.
+    fn boot_again(&self, machine: usize) -> Result<()> {
+        self.network.ip(
+            NAMES[machine],
+            &["address", "flush", "to", &POOL_ADDRESS.to_string()],
+        )?;
+        reboot(&self.machines[machine])
+    }
+}

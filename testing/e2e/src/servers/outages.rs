@@ -1,0 +1,228 @@
+//! The rounds in which machines are down, and what the guide promises during each.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use jiff::Timestamp;
+use rustix::process::Signal;
+use tools::process::wait_for;
+
+use super::faults::How;
+use super::lab::{Lab, NAMES, Role, Roles, eventually, items};
+use super::round::Trial;
+use crate::heads::network::NETWORKS;
+
+/// Longer than a standby needs to decide on a takeover.
+pub const TAKEOVER: Duration = Duration::from_secs(4);
+/// How long a server with stale copies is given to open the pool. It need not do that.
+const OPENING: Duration = Duration::from_secs(15);
+/// What an operation of a slow disk takes.
+const SLOW: Duration = Duration::from_millis(50);
+/// How often the test tries to pause a resync.
+const PAUSES: u32 = 5;
+
+impl Trial {
+    /// The server `serving` serves, and has noticed that `machine` is away.
+    pub fn continues_without(&mut self, serving: usize, machine: usize) -> Result<()> {
+        self.lab.wait_until_serving(serving)?;
+        self.lab.wait_until_missed(serving, machine)?;
+        self.continues()
+    }
+
+    /// Takes a machine down.
+    pub fn take_down(&mut self, machine: usize, how: How) -> Result<()> {
+        match how {
+            How::Kill => self.lab.kill(machine),
+            How::PowerLoss => self.lose_power(&[machine]),
+            How::Shutdown => self.lab.shut_down(machine),
+            How::Freeze => self.lab.signal(machine, Signal::STOP),
+        }
+    }
+
+    /// A machine returns to a pool that is served.
+    pub fn bring_back(&mut self, machine: usize, how: How) -> Result<()> {
+        self.note_return(machine);
+        self.bring_up(machine, how)
+    }
+
+    /// Ends what [`Self::take_down`] did.
+    fn bring_up(&mut self, machine: usize, how: How) -> Result<()> {
+        if how == How::PowerLoss {
+            self.lab.network.plug(NAMES[machine], &NETWORKS, true)?;
+        }
+        match how {
+            How::Freeze => self.lab.signal(machine, Signal::CONT),
+            _ => self.lab.start_machine(machine),
+        }
+    }
+
+    /// The machines lose power without noticing each other's loss, and boot again when they are started.
+    pub fn kill_at_once(&mut self, machines: &[usize]) -> Result<()> {
+        self.lose_power(machines)?;
+        let plug = |machine: &usize| self.lab.network.plug(NAMES[*machine], &NETWORKS, true);
+        machines.iter().try_for_each(plug)
+    }
+
+    /// Two machines are down. Nothing is served until one of them is back.
+    pub fn two_down(&mut self, roles: Roles, pair: [Role; 2]) -> Result<()> {
+        let ways = [How::Kill, How::PowerLoss, How::Shutdown, How::Freeze];
+        let mut down = pair.map(|role| (roles.of(role), *self.random.one_of(&ways)));
+        self.random.shuffle(&mut down);
+        println!(
+            "down: {:?}",
+            down.map(|(machine, how)| (NAMES[machine], how))
+        );
+        down.iter()
+            .try_for_each(|(machine, how)| self.take_down(*machine, *how))?;
+        for server in self
+            .lab
+            .servers
+            .into_iter()
+            .filter(|server| down.iter().all(|(machine, _)| machine != server))
+        {
+            eventually("the last machine to stop serving", || {
+                ensure!(!self.lab.serves(server)?, "{} serves alone", NAMES[server]);
+                Ok(())
+            })?;
+        }
+        self.stands_still(|_| {
+            sleep(TAKEOVER);
+            Ok(())
+        })?;
+        self.random.shuffle(&mut down);
+        let [first, second] = down;
+        self.bring_up(first.0, first.1)?;
+        if pair.contains(&Role::Witness) {
+            self.resumes()?;
+            return self.bring_back(second.0, second.1);
+        }
+        // The server that went down first may be stale.
+        sleep(TAKEOVER);
+        self.bring_up(second.0, second.1)
+    }
+
+    /// Starts the machines that are down. The volumes are served when two machines run, and not before. The machines in
+    /// `needed` must be among them.
+    pub fn start_in_order(&mut self, order: &[usize], needed: &[usize]) -> Result<()> {
+        for (started, machine) in order.iter().copied().enumerate() {
+            let missing = &order[started + 1..];
+            if missing.len() > 1 {
+                self.stands_still(|lab| lab.start_machine(machine))?;
+            } else if missing.iter().any(|machine| needed.contains(machine)) {
+                self.stands_still(|lab| {
+                    lab.start_machine(machine)
+                        .and_then(|()| lab.serves_no_stale_copy(missing[0]))
+                })?;
+            } else {
+                if missing.is_empty() {
+                    self.note_return(machine);
+                }
+                self.lab.start_machine(machine)?;
+                self.resumes()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The standby misses writes. Then the other machines in `order` lose power, and all start in that order.
+    pub fn stale(&mut self, roles: Roles, order: &[usize]) -> Result<()> {
+        self.take_down(roles.standby, How::Kill)?;
+        self.lab.wait_until_missed(roles.head, roles.standby)?;
+        self.resumes()?;
+        let others: Vec<usize> = order
+            .iter()
+            .copied()
+            .filter(|machine| *machine != roles.standby)
+            .collect();
+        self.kill_at_once(&others)?;
+        self.start_in_order(order, &[roles.head])
+    }
+
+    /// The standby misses writes, and returns with slow disks. Whether the resync of the ledger was paused before it ended.
+    fn pause_a_resync(&mut self, head: usize, standby: usize) -> Result<bool> {
+        self.lab.wait_until_well()?;
+        self.take_down(standby, How::Kill)?;
+        self.continues_without(head, standby)?;
+        (0..3).try_for_each(|_| self.continues())?;
+        self.lab.disks()?.slow_down(standby, Some(SLOW));
+        self.lab.start_machine(standby)?;
+        let head = &self.lab.machines[head];
+        let is_paused = eventually("the resync", || {
+            if head.cli_finish(&["job", "pause", "ledger"])?.code == 0 {
+                return Ok(true);
+            }
+            let volume = head.cli_json(&["volume", "show", "ledger"])?;
+            ensure!(volume["health"] == "good", "{volume}");
+            Ok(false)
+        });
+        self.lab.disks()?.slow_down(standby, None);
+        is_paused
+    }
+
+    /// The head gets SIGTERM while the standby's resync is paused. It says that it waits, serves on, and ends by itself after
+    /// the resync.
+    pub fn shut_down_in_resync(&mut self, roles: Roles) -> Result<()> {
+        let Roles { head, standby, .. } = roles;
+        let mut tries = 1;
+        while !self.pause_a_resync(head, standby)? {
+            ensure!(tries < PAUSES, "the resync always ends before it is paused");
+            tries += 1;
+        }
+        eventually("the head to be the source of a resync", || {
+            let listed = self.lab.machines[head].cli_json(&["machine", "list"])?;
+            let source = items(&listed).find(|it| it["resync_source"] == true);
+            ensure!(
+                source.is_some_and(|it| it["name"] == NAMES[head]),
+                "{listed}"
+            );
+            Ok(())
+        })?;
+        let since = Timestamp::now();
+        self.lab.signal(head, Signal::TERM)?;
+        eventually("the head to say that it waits", || {
+            self.lab.machines[head].check_running()?;
+            let said = self.lab.times_of("shutdown-waits", since)?;
+            ensure!(!said.is_empty(), "no such event");
+            Ok(())
+        })?;
+        sleep(TAKEOVER);
+        ensure!(self.lab.serves(head)?, "the head has not waited");
+        self.continues()?;
+        self.lab.machines[head].cli_ok(&["job", "resume", "ledger"])?;
+        eventually("the head to end", || {
+            let ended = self.lab.machines[head].check_running().err();
+            ended.context("it still runs")
+        })?;
+        // It has ended, so this only fetches the exit code.
+        self.lab.shut_down(head)?;
+        self.continues_without(standby, head)?;
+        self.bring_back(head, How::Shutdown)
+    }
+}
+
+impl Lab {
+    /// The machine `missing` is down. A server may open the pool, but serves no volume whose copies may be stale.
+    pub fn serves_no_stale_copy(&self, missing: usize) -> Result<()> {
+        let running = || self.servers.into_iter().filter(|server| *server != missing);
+        let head = wait_for("the pool", OPENING, || {
+            running().find(|server| self.serves(*server).is_ok_and(|serves| serves))
+        });
+        if let Ok(head) = head {
+            for name in ["shared", "ledger"] {
+                let volume = self.machines[head].cli_json(&["volume", "show", name])?;
+                ensure!(
+                    volume["state"] != "online" || volume["health"] == "failed",
+                    "a stale copy is served: {volume}"
+                );
+            }
+        }
+        running().try_for_each(|server| {
+            eventually("health to be CRITICAL", || {
+                let health = self.health(server)?;
+                ensure!(health["level"] == "critical", "{health}");
+                Ok(())
+            })
+        })
+    }
+}
