@@ -15,6 +15,11 @@ use uuid::Uuid;
 pub const LEASE: Duration = Duration::from_secs(2);
 /// It is over after this, by whichever machine's clock.
 pub const LEASE_IS_OVER: Duration = LEASE.saturating_add(Duration::from_millis(500));
+/// How long a pool of machines repeats a commit that lacks a majority. By then a machine that was silent or has restarted is used
+/// again, or the lease is over and no initiator sees the error.
+pub(crate) const MAJORITY_PATIENCE: Duration = LEASE.saturating_add(Duration::from_secs(1));
+/// Between two tries of such a commit.
+pub(crate) const MAJORITY_AGAIN: Duration = Duration::from_millis(100);
 /// A pool that no other machine takes over needs no lease.
 const FOR_EVER: u64 = u64::MAX;
 

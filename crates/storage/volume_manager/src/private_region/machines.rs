@@ -1,17 +1,11 @@
 //! Commits in a pool of machines, where a replica leaves and returns with its machine.
 
-use std::time::Duration;
-
 use block::BlockDevice;
 use reservation::State;
 
 use super::{PrivateRegion, PrivateRegionError};
-use crate::lease::LEASE;
+use crate::lease::{MAJORITY_AGAIN, MAJORITY_PATIENCE};
 use crate::page_store::StoreError;
-
-/// By then a machine that has restarted is used again, or the lease is over and no initiator sees the error.
-const PATIENCE: Duration = LEASE.saturating_add(Duration::from_secs(1));
-const TRY_EVERY: Duration = Duration::from_millis(100);
 
 impl<D: BlockDevice> PrivateRegion<D> {
     /// Repeats a commit that has failed with `error`. One machine may have returned while the commit waited for another: the
@@ -30,10 +24,10 @@ impl<D: BlockDevice> PrivateRegion<D> {
             return Err(error);
         };
         drop(inner);
-        let deadline = clock.now() + PATIENCE;
+        let deadline = clock.now() + MAJORITY_PATIENCE;
         while lacks_majority(&error) && clock.now() < deadline {
             // Without the lock, so that the keeper can take a replica back.
-            clock.sleep(TRY_EVERY).await;
+            clock.sleep(MAJORITY_AGAIN).await;
             if self.recover().await.is_ok() {
                 match self.commit_locked(&mut *self.lock().await?, state).await {
                     Ok(()) => return Ok(()),

@@ -14,6 +14,7 @@ use uuid::Uuid;
 use super::state::Trouble;
 use super::{Decision, PoolEvent, Snapshot, View, decide, position, region_count, stale_in};
 use crate::config::{Change, Plex, PlexState, VolumeRecord};
+use crate::lease::{MAJORITY_AGAIN, MAJORITY_PATIENCE};
 use crate::pool::change::PlexesChange;
 use crate::pool::jobs::JobError;
 use crate::pool::{Inner, Pool, PoolError};
@@ -271,7 +272,7 @@ impl<D: BlockDevice> Pool<D> {
                 .map_or_else(String::new, |trouble| trouble.reason.clone())
         };
         let before = volume.record();
-        let mut first = true;
+        let mut patient_until = None;
         loop {
             let changed = volume
                 .commit(|record| {
@@ -297,7 +298,15 @@ impl<D: BlockDevice> Pool<D> {
                 }
                 Err(error) => error,
             };
-            if std::mem::take(&mut first) {
+            if patient_until.is_none_or(|until| self.clock.now() < until) {
+                if patient_until.is_some() {
+                    self.clock.sleep(MAJORITY_AGAIN).await;
+                } else {
+                    // A machine that is silent may answer again, and renew the lease before the error is delivered.
+                    let has_machines = self.inner.lock().await.has_machines();
+                    let patience = MAJORITY_PATIENCE * u32::from(has_machines);
+                    patient_until = Some(self.clock.now() + patience);
+                }
                 // A copy of the configuration that is behind and well may be the one that is missing.
                 self.repair_config().await;
                 continue;

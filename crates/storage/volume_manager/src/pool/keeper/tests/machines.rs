@@ -12,6 +12,7 @@ mod local_log;
 mod net;
 mod placement;
 mod site;
+mod stalls;
 mod votes;
 
 use net::{Lent, Net};
