@@ -54,6 +54,8 @@ pub enum Fault {
     SecondLink,
     /// `head switch`.
     Switch,
+    /// `head switch` while the witness is down. The new head needs the vote of the old one, which restarts.
+    SwitchWithoutWitness,
     /// The operator works on the standby.
     CommandsOnStandby,
     /// The standby's disks go back to an older state while it is down.
@@ -109,6 +111,7 @@ impl fmt::Display for Fault {
             Fault::Stall => f.write_str("link stalls"),
             Fault::SecondLink => f.write_str("one of two links fails"),
             Fault::Switch => f.write_str("head switch"),
+            Fault::SwitchWithoutWitness => f.write_str("head switch without the witness"),
             Fault::CommandsOnStandby => f.write_str("commands on the standby"),
             Fault::Rollback => f.write_str("rollback of the standby"),
             Fault::RollbackWhileAllDown => f.write_str("rollback of a stopped pool's standby"),
@@ -161,7 +164,8 @@ impl Trial {
             ),
             Fault::Stall => self.stall(roles),
             Fault::SecondLink => self.second_link().map(Some),
-            Fault::Switch => self.switch(roles).map(Some),
+            Fault::Switch => self.switch(roles, false).map(Some),
+            Fault::SwitchWithoutWitness => self.switch(roles, true).map(Some),
             Fault::CommandsOnStandby => self.commands_on_standby(roles).map(|()| Some(head)),
             Fault::Rollback => self.roll_back(roles, false).map(Some),
             Fault::RollbackWhileAllDown => self.roll_back(roles, true).map(Some),

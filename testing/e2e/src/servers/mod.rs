@@ -59,6 +59,7 @@ fn rare() -> Vec<Fault> {
         Fault::Swap(Role::Standby, Swap::Foreign),
         Fault::ShutdownDuringResync,
         Fault::Handover,
+        Fault::SwitchWithoutWitness,
         Fault::Replace(Role::Witness),
         Fault::Replace(Role::Standby),
     ];
@@ -103,16 +104,14 @@ pub fn run(context: &Context) -> Result<String> {
     Ok(report(&measured))
 }
 
-/// A single server becomes one of two. Then each fault once in random order, the rare ones first, and again in further rounds.
+/// A single server becomes one of two. Then each fault once in random order, and again in further rounds.
 ///
 /// # Errors
 /// As of [`run`].
 pub fn run_many(context: &Context) -> Result<String> {
     let mut random = Random::new(context.seed);
-    let (mut deck, mut common) = (rare(), common());
+    let mut deck = [rare(), common()].concat();
     random.shuffle(&mut deck);
-    random.shuffle(&mut common);
-    deck.extend(common);
     deck.retain(|fault| is_wanted(&fault.to_string()));
     let count = context.rounds.map_or(deck.len(), |rounds| rounds as usize);
     let mut faults = Vec::new();

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use jiff::Timestamp;
 
+use super::faults::How;
 use super::lab::{Lab, NAMES, Role, Roles, eventually, items};
 use super::round::Trial;
 
@@ -16,8 +17,12 @@ const SWITCHES: u32 = 5;
 impl Trial {
     /// Switches to the standby, with the command given on either server; returns the new head. The old head restarts. Its disks
     /// stay lent, so nothing is copied.
-    pub fn switch(&mut self, mut roles: Roles) -> Result<usize> {
+    pub fn switch(&mut self, mut roles: Roles, is_witness_down: bool) -> Result<usize> {
         for left in (0..SWITCHES).rev() {
+            if is_witness_down {
+                self.take_down(roles.witness, How::Kill)?;
+                self.continues_without(roles.head, roles.witness)?;
+            }
             let (on, since) = (*self.random.one_of(&self.lab.servers), Timestamp::now());
             self.lab.machines[on].cli_ok(&["head", "switch", NAMES[roles.standby]])?;
             let begun = Instant::now();
@@ -28,6 +33,9 @@ impl Trial {
             let restart = begun.elapsed();
             self.lab.wait_until_serving(roles.standby)?;
             self.continues()?;
+            if is_witness_down {
+                self.bring_back(roles.witness, How::Kill)?;
+            }
             let now = self.lab.wait_until_well()?;
             match self.lab.copied_nothing(since) {
                 Ok(()) => break,
