@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::OnceLock;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
+use clap::Parser;
 use tools::checkout::{build_simulation, cargo, test_simulation};
 use tools::process::{finish, tail};
 
@@ -40,11 +41,66 @@ const SEEDED: &[&str] = &[
     "-p=reservation",
 ];
 
+/// The histories of two servers and a witness. They are a unit test, because they share their simulated lenders with others.
+const MACHINES: &[&str] = &[
+    "test",
+    "-q",
+    "--locked",
+    "--profile=simulation",
+    "-p=volume_manager",
+    "--lib",
+    "--",
+    "--ignored",
+    "--nocapture",
+    "machines::histories::many_crash_points",
+];
+
+#[derive(Parser)]
+#[command(
+    name = "cargo xtask sim --machines",
+    about = "Histories of two servers and a witness, with partitions and power losses"
+)]
+struct Machines {
+    /// Go on until so many crashes were made, opened and checked
+    #[arg(long, default_value_t = 100_000, conflicts_with = "replay")]
+    crash_points: u64,
+    /// Seed of the first history; the others follow it. By default another one each time; it is printed
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Run the history of --seed alone, as a failed run printed it
+    #[arg(long, requires = "seed")]
+    replay: bool,
+}
+
+impl Machines {
+    fn run(&self) -> Result<()> {
+        let clock = SystemTime::now().duration_since(UNIX_EPOCH)?;
+        let seed = self.seed.unwrap_or(clock.as_micros().try_into()?);
+        println!("seed {seed}");
+        let crash_points = if self.replay { 0 } else { self.crash_points };
+        let status = cargo(MACHINES)
+            .env("RINGFENCE_SEED", seed.to_string())
+            .env("RINGFENCE_CRASH_POINTS", crash_points.to_string())
+            // Otherwise glibc returns each large buffer to the kernel, which takes a third of the time.
+            .env("MALLOC_TRIM_THRESHOLD_", "268435456")
+            .env("MALLOC_MMAP_THRESHOLD_", "16777216")
+            .status();
+        let status = status.context("cargo does not start")?;
+        ensure!(status.success(), "the simulation failed");
+        Ok(())
+    }
+}
+
 /// Runs histories; the program prints its progress, a summary, and how a failure is replayed.
 ///
 /// # Errors
 /// When it does not build. Where a promise was broken it ends the program.
 pub fn run(passed: &Passed) -> Result<()> {
+    if passed.arguments.iter().any(|it| it == "--machines") {
+        let others = passed.arguments.iter().filter(|it| *it != "--machines");
+        let line = ["cargo xtask sim --machines"].into_iter();
+        return Machines::parse_from(line.chain(others.map(String::as_str))).run();
+    }
     let is_part = |argument: &String| PARTS.iter().any(|part| argument.starts_with(part));
     if !passed.arguments.iter().any(is_part) {
         println!("unit tests with all their seeds:");

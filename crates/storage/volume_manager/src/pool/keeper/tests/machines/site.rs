@@ -131,19 +131,30 @@ impl PoolEvents for Told {
 }
 
 impl Site {
-    /// `disks` have `mib` each. Those in `single` are the pool of the single server `a`, which has the volume `v`. Then its
-    /// daemon starts with a lender.
-    pub(super) async fn new(world: &SimWorld, disks: &str, mib: u64, single: &str) -> Rc<Site> {
-        let net = Net::new(world);
-        disks.split(' ').for_each(|name| net.plug(name, mib));
-        let site = Rc::new(Site {
+    fn of(net: Net, story: Vec<String>) -> Rc<Site> {
+        Rc::new(Site {
+            story: Arc::new(Story(net.world.clone(), story.into())),
             net,
             daemons: RefCell::default(),
             heads: RefCell::default(),
             counters: RefCell::default(),
             takeovers: Cell::new(0),
-            story: Arc::new(Story(world.clone(), parking_lot::Mutex::default())),
-        });
+        })
+    }
+
+    /// A copy in which all machines have lost power at this moment. No daemon runs in it.
+    pub(super) fn after_power_loss(&self, seed: u64) -> Rc<Site> {
+        let site = Site::of(self.net.after_power_loss(seed), vec![self.story()]);
+        site.counters.replace(self.counters.borrow().clone());
+        site
+    }
+
+    /// `disks` have `mib` each. Those in `single` are the pool of the single server `a`, which has the volume `v`. Then its
+    /// daemon starts with a lender.
+    pub(super) async fn new(world: &SimWorld, disks: &str, mib: u64, single: &str) -> Rc<Site> {
+        let net = Net::new(world);
+        disks.split(' ').for_each(|name| net.plug(name, mib));
+        let site = Site::of(net, Vec::new());
         let opened = Pool::open_as(Vec::new(), site.server('a'), world.clock());
         let pool: Pool<Lent> = opened.await.unwrap();
         for name in single.split(' ') {
@@ -234,6 +245,55 @@ impl Site {
         self.daemons.borrow_mut().insert(machine, daemon);
     }
 
+    /// Opens the pool on `machine` while no daemon runs, with the disks that it reaches. It renews its lease, but has no keeper.
+    pub(super) async fn open_at_once(&self, machine: char) -> Option<Head> {
+        let (net, clock) = (self.net.clone(), self.net.world.clock());
+        let (mut sources, mut still) = (Vec::new(), Vec::new());
+        for source in net.names().iter().filter_map(|it| net.open(machine, it)) {
+            let label =
+                standby::identify(source.path.clone(), source.device.clone(), clock.clone());
+            if label.await.is_ok() {
+                still.extend(standby::mark(&*source.device).await.ok().flatten());
+                sources.push(source);
+            }
+        }
+        let takeover = standby::Takeover {
+            still,
+            alone: false,
+        };
+        let pool = Arc::new(self.take_over(machine, sources, takeover, clock).await?);
+        pool.withhold(BTreeSet::new());
+        let living = pool.clone();
+        spawn(async move { living.show_life().await });
+        Some(Head {
+            machine,
+            pool,
+            events: Arc::default(),
+            run: net.run(machine)?,
+            net,
+        })
+    }
+
+    async fn take_over(
+        &self,
+        machine: char,
+        sources: Vec<DeviceSource<Lent>>,
+        standby::Takeover { still, alone }: standby::Takeover,
+        clock: block::Clock,
+    ) -> Option<Pool<Lent>> {
+        self.net.begin_term(machine);
+        let key = u64::from(machine);
+        let head = Some(crate::pool::keeper::Head { key, still, alone });
+        let counters = self.counters.borrow().get(&machine).cloned();
+        let (server, counters) = (self.server(machine), counters.unwrap_or_default());
+        let opened = Box::pin(Pool::open_knowing(sources, server, head, counters, clock)).await;
+        if let Err(error) = &opened {
+            self.note(format!("{machine} does not take over: {error}"));
+            self.net.end_term(machine);
+        }
+        opened.ok()
+    }
+
     /// Ends the standby of a machine for good. Its lender continues.
     pub(super) fn stop(&self, machine: char) {
         let daemon = self.daemons.borrow_mut().remove(&machine);
@@ -274,7 +334,7 @@ impl Site {
 
     async fn stand_by(&self, machine: char, own: &SimWorld) -> Pool<Lent> {
         let (clock, server, key) = (own.clock(), self.server(machine), u64::from(machine));
-        let mut watch = Watch::new(server.clone(), key);
+        let mut watch = Watch::new(server, key);
         let mut members: BTreeMap<String, (Label, Arc<Lent>)> = BTreeMap::new();
         loop {
             // Opens what is not open. Before a takeover it also finds the devices that have left or joined again.
@@ -331,27 +391,15 @@ impl Site {
                 voters = standby::voters(answering[0].0.pool, answering, clock.clone()).await;
             }
             watch.has_voters(voters);
-            if let Some(standby::Takeover { still, alone }) = watch.takes_over(clock.now()) {
-                self.net.begin_term(machine);
+            if let Some(takeover) = watch.takes_over(clock.now()) {
                 let sources = members.iter().map(|(name, (_, disk))| DeviceSource {
                     path: name.clone(),
                     device: disk.clone(),
                 });
-                let head = Some(crate::pool::keeper::Head { key, still, alone });
-                let counters = self.counters.borrow().get(&machine).cloned();
-                let counters = counters.unwrap_or_default();
-                let opened = Pool::open_knowing(
-                    sources.collect(),
-                    server.clone(),
-                    head,
-                    counters,
-                    clock.clone(),
-                );
-                match Box::pin(opened).await {
-                    Ok(pool) => return pool,
-                    Err(error) => self.note(format!("{machine} does not take over: {error}")),
+                let opened = self.take_over(machine, sources.collect(), takeover, clock.clone());
+                if let Some(pool) = opened.await {
+                    return pool;
                 }
-                self.net.end_term(machine);
                 watch.failed(clock.now(), ms(own.chance(200..2750)));
             }
             clock.sleep(ms(250)).await;
