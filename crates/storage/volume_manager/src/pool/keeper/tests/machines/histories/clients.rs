@@ -144,7 +144,11 @@ impl History {
         };
         let Ok(found) = &answer else {
             self.counts.borrow_mut().errors += 1;
-            if self.is_safe.get() || had_means && self.has_means(head, &volume, item.1).await {
+            let is_wrong = self.is_safe.get()
+                || had_means
+                    && self.has_means(head, &volume, item.1).await
+                    && !(item.1.is_none() && are_keys_gathered(head, item.0).await);
+            if is_wrong {
                 fail("although it has what it needs".to_owned());
             }
             return None;
@@ -224,6 +228,13 @@ impl History {
             this.ask_all(this.pick(&items).unwrap(), false)
         });
     }
+}
+
+/// Whether the keys are following the votes back to one server. For a moment they need two particular machines.
+async fn are_keys_gathered(head: &Head, volume: &str) -> bool {
+    let places = Places::of(&head.pool).await;
+    let machines = |paths: &[String]| BTreeSet::from_iter(paths.iter().map(|it| machine_of(it)));
+    machines(&places.voters).len() == 1 && machines(&places.keys(volume)).len() > 1
 }
 
 fn numbers_of(data: &[u8]) -> Vec<u64> {
