@@ -49,8 +49,8 @@ impl Trial {
         self.lab.make_head(standby)
     }
 
-    /// All disks of a server are swapped while all machines are down. The other server serves, and nothing is written to the
-    /// wrong disks. Then the right ones are put back. In the end their server serves, so that they are read.
+    /// All disks of a server are swapped while all machines are down. The other server's copies are served, and nothing is
+    /// written to the wrong disks. Then the right ones are put back. In the end their server serves, so that they are read.
     pub fn swap(&mut self, roles: Roles, role: Role, swap: Swap) -> Result<usize> {
         let server = roles.of(role);
         let other = roles.head + roles.standby - server;
@@ -60,7 +60,6 @@ impl Trial {
         let files = self.lab.disks()?.contents(server);
         files.iter().try_for_each(|file| copy(&wrong, file))?;
         self.start_in_any_order(roles, &[other, roles.witness])?;
-        self.lab.wait_until_serving(other)?;
         eventually("health to report the swapped disks", || {
             let problems = serde_json::Value::from(self.lab.problems(other)?).to_string();
             let name = format!("{}1", NAMES[server]);
@@ -68,7 +67,9 @@ impl Trial {
             Ok(())
         })?;
         self.resumes()?;
+        // It may be the head, and serve from the other server's disks.
         self.lab.shut_down(server)?;
+        self.lab.wait_until_serving(other)?;
         for file in &files {
             run(command("cmp", ["--"]).arg(&wrong).arg(file))
                 .context("a wrong disk was written")?;
