@@ -32,6 +32,17 @@ pub struct Notice {
     pub credentials: Option<api::credentials::Digests>,
     /// The keys of heads that were removed. They must not take over.
     pub removed: Vec<u64>,
+    /// The connections of initiators to the pool's addresses, a few seconds ago. The next head resets them.
+    pub connections: Vec<Connection>,
+}
+
+/// The two ends of a TCP connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Connection {
+    /// The head's end.
+    pub portal: SocketAddr,
+    /// The other end.
+    pub initiator: SocketAddr,
 }
 
 /// A device of the pool.
@@ -70,10 +81,19 @@ pub struct KnownHead {
 }
 
 impl Notice {
-    /// The stored form.
+    /// The stored form. Connections are left out as far as they do not fit.
     pub fn encode(&self) -> Vec<u8> {
         // Strings and numbers have one always.
-        serde_json::to_vec(self).unwrap_or_default()
+        let text = serde_json::to_vec(self).unwrap_or_default();
+        if text.len() <= volume_manager::notice::MAX_TEXT_BYTES || self.connections.is_empty() {
+            return text;
+        }
+        let connections = self.connections[..self.connections.len() / 2].to_vec();
+        Notice {
+            connections,
+            ..self.clone()
+        }
+        .encode()
     }
 
     /// Reads a notice; `None` when it makes no sense.
@@ -85,6 +105,25 @@ impl Notice {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn many_connections_do_not_make_it_too_long() {
+        let address = "[fd00::1]:3260".parse().unwrap();
+        let connections = vec![
+            Connection {
+                portal: address,
+                initiator: address
+            };
+            10_000
+        ];
+        let text = Notice {
+            connections,
+            ..Notice::default()
+        }
+        .encode();
+        assert!(text.len() <= volume_manager::notice::MAX_TEXT_BYTES);
+        assert!(Notice::decode(&text).unwrap().connections.len() > 500);
+    }
 
     #[test]
     fn a_later_version_may_say_more_and_an_earlier_one_less() {

@@ -208,7 +208,11 @@ impl Standby {
             {
                 let before = self.before();
                 match self.take_over(takeover.still, alone)? {
-                    Some(pool) => return Ok(Turn::Serves(pool, before)),
+                    Some(pool) => {
+                        let connections = self.notice.take().map(|notice| notice.connections);
+                        heads::addresses::reset_old_connections(connections.unwrap_or_default());
+                        return Ok(Turn::Serves(pool, before));
+                    }
                     None => continue,
                 }
             }

@@ -5,6 +5,7 @@
 mod cuts;
 mod disks;
 mod faults;
+mod idle;
 mod lab;
 mod ledger;
 mod operations;
@@ -182,8 +183,12 @@ fn rounds(
         all.push((*fault, measured));
     }
     trial.guest.end()?;
-    if step == Step::Long {
-        println!("power losses took {} unflushed writes", trial.lost_writes);
+    match step {
+        Step::Long => println!("power losses took {} unflushed writes", trial.lost_writes),
+        Step::Short => trial
+            .lab
+            .reset_idle_connection()
+            .with_context(|| trial.lab.logs())?,
     }
     Ok(all)
 }

@@ -6,6 +6,7 @@ use api::failure::{Code, Failure};
 use api::model::PoolAddress;
 use heads::addresses;
 use heads::addresses::prefix_for;
+use heads::notice::Connection;
 use iscsi_portal::PortalInfo;
 
 use super::{Operations, lock};
@@ -206,6 +207,26 @@ impl Operations {
             }
         }
         *lock(&self.heads.without_address) = problems;
+    }
+
+    /// The connections of initiators to them.
+    pub(super) fn connections_to_pool(&self) -> Vec<Connection> {
+        let addresses = self.address_list();
+        let sessions = self
+            .service
+            .sessions()
+            .into_iter()
+            .filter(|session| !session.discovery);
+        let connections = sessions.filter_map(|session| {
+            let address = addresses
+                .iter()
+                .find(|it| it.target_port == session.target_port)?;
+            Some(Connection {
+                portal: address.portal(),
+                initiator: session.peer,
+            })
+        });
+        connections.collect()
     }
 
     /// Why initiators cannot reach this head at all of them.

@@ -8,6 +8,7 @@ mod announce;
 mod netlink;
 mod probe;
 mod readiness;
+mod tickle;
 
 use std::io;
 use std::net::IpAddr;
@@ -20,6 +21,7 @@ use netlink::{Interface, Netlink};
 use parking_lot::Mutex;
 pub use probe::user_of;
 pub use readiness::{configured_here, connected, link_problems, standby_problems};
+pub use tickle::reset_old_connections;
 use volume_manager::Lease;
 
 /// How long an address stays without being renewed, in seconds: as long as others wait before they take over.

@@ -224,6 +224,7 @@ impl Operations {
     pub(super) fn tell_heads(&self) -> Result<(), Failure> {
         let devices = self.device_states()?;
         let unreserved = self.pool.unreserved();
+        let connections = self.connections_to_pool();
         let notice = Notice {
             head: self.heads.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -242,6 +243,7 @@ impl Operations {
             heads: self.known_heads(),
             addresses: self.address_list(),
             removed: lock(&self.heads.record).removed.clone(),
+            connections,
         };
         let pool = Arc::clone(&self.pool);
         let told = self.run(move || async move { pool.tell_heads(notice.encode()).await })?;
