@@ -54,7 +54,10 @@ impl History {
     fn crash_point(&self, is_in_write: bool) {
         // The history is the same, however many of its crash points are checked.
         let seed = self.chance(0..u64::MAX);
-        if self.checks_one_in.is_none_or(|one_in| seed % one_in != 0) {
+        if self
+            .checks_one_in
+            .is_none_or(|one_in| !seed.is_multiple_of(one_in))
+        {
             return;
         }
         let mut random = random::Random::new(seed);
