@@ -13,6 +13,10 @@ use crate::wire::Frame;
 /// The least room that one read of the socket is given.
 const RECEIVE_BYTES: usize = 256 << 10;
 
+/// The most that is encrypted before something is sent. A slow processor would otherwise be silent during a long frame, and the
+/// other end would take the link for broken.
+const ENCRYPT_BYTES: usize = 64 << 10;
+
 /// A connection on its way to a reactor.
 pub(crate) struct Handshaken {
     socket: Accepted,
@@ -54,12 +58,14 @@ impl Stream {
         let parts = frames
             .into_iter()
             .flat_map(|frame| [frame.header(self.tls.is_none()), frame.data]);
-        let parts: Vec<Bytes> = parts.collect();
-        let parts = match &self.tls {
-            None => parts,
-            Some(tls) => vec![encrypt(&mut tls.borrow_mut(), &parts)?],
+        let Some(tls) = &self.tls else {
+            return self.socket.send_vectored(parts.collect()).await.0;
         };
-        self.socket.send_vectored(parts).await.0
+        for batch in batches(parts) {
+            let records = encrypt(&mut tls.borrow_mut(), &batch)?;
+            self.socket.send_vectored(vec![records]).await.0?;
+        }
+        Ok(())
     }
 
     /// Waits for more bytes. [`Stream::next_frame`] then gives the frames that they complete.
@@ -99,6 +105,24 @@ impl Stream {
     }
 }
 
+/// The same bytes in batches of at most [`ENCRYPT_BYTES`].
+fn batches(parts: impl Iterator<Item = Bytes>) -> Vec<Vec<Bytes>> {
+    let (mut all, mut room) = (Vec::<Vec<Bytes>>::new(), 0);
+    for mut part in parts {
+        while !part.is_empty() {
+            let is_full = room == 0;
+            room = if is_full { ENCRYPT_BYTES } else { room };
+            let piece = part.split_to(part.len().min(room));
+            room -= piece.len();
+            match all.last_mut().filter(|_| !is_full) {
+                Some(batch) => batch.push(piece),
+                None => all.push(vec![piece]),
+            }
+        }
+    }
+    all
+}
+
 fn encrypt(tls: &mut Connection, parts: &[Bytes]) -> io::Result<Bytes> {
     let slices: Vec<_> = parts.iter().map(|part| io::IoSlice::new(part)).collect();
     let length: usize = parts.iter().map(Bytes::len).sum();
@@ -124,4 +148,25 @@ fn decrypt(tls: &mut Connection, mut records: &[u8], plain: &mut BytesMut) -> io
         tls.reader().read_exact(&mut plain[before..])?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_frames_are_split_and_short_ones_share_a_batch() {
+        let lengths = [40, 0, 4096, 40, 2 * ENCRYPT_BYTES, 40];
+        let parts = (0..)
+            .zip(lengths)
+            .map(|(byte, length)| Bytes::from(vec![byte; length]));
+        let parts: Vec<Bytes> = parts.collect();
+        let batches: Vec<_> = batches(parts.iter().cloned())
+            .iter()
+            .map(|batch| batch.concat())
+            .collect();
+        let lengths: Vec<usize> = batches.iter().map(Vec::len).collect();
+        assert_eq!(lengths, [ENCRYPT_BYTES, ENCRYPT_BYTES, 4216]);
+        assert_eq!(batches.concat(), parts.concat());
+    }
 }
