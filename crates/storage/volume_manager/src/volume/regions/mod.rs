@@ -25,6 +25,7 @@ mod bitmap;
 pub(crate) mod compare;
 pub(crate) mod complete;
 pub(crate) mod copy;
+mod crossed;
 mod local_log;
 mod log;
 pub(crate) mod log_page;

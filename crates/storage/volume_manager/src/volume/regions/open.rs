@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use uuid::Uuid;
 
+use super::crossed::believe_own_log;
 use super::local_log::add_what_one_log_has;
 use super::log::{Image, Member, Page, PlexLog, State};
 use super::log_page::{Geometry, Kind, LOG_BYTES, LOG_OFFSET, PAGES};
@@ -469,12 +470,13 @@ pub(super) async fn read_image<D: BlockDevice>(
         }
         image.members.push(member);
     }
-    believe_the_last(&mut image, &unproven);
     let is_lent = logs.iter().any(|(_, (device, ..))| device.is_lent());
     let logs: Vec<_> = logs
         .iter()
         .map(|(plex, (.., pages))| (*plex, pages))
         .collect();
+    believe_own_log(&mut image, &logs, record, geometry);
+    believe_the_last(&mut image, &unproven);
     add_what_one_log_has(&mut image, &logs, record, geometry, is_lent);
     (image, uniform)
 }
@@ -502,14 +504,8 @@ fn new_member<D>(
 /// Where no attached plex would be valid only because a sector of the log was damaged, those whose sector it was are
 /// valid: without them there is nothing, and a single log cannot know more. They are unsettled there.
 fn believe_the_last<D>(image: &mut Image<D>, unproven: &BTreeMap<Kind, Regions>) {
-    let count = image.dirty.set.count();
-    let mut nowhere = Regions::new(count, true);
+    let nowhere = image.valid_nowhere();
     let attached = |member: &&mut Member<D>| member.state == State::Attached;
-    for member in image.members.iter_mut().filter(attached) {
-        let mut valid = nowhere.clone();
-        valid.subtract(&member.stale.set);
-        nowhere.subtract(&valid);
-    }
     for member in image.members.iter_mut().filter(attached) {
         let Some(unproven) = unproven.get(&Kind::Stale(member.slot.uuid)) else {
             continue;

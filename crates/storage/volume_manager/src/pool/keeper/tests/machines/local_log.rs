@@ -58,12 +58,12 @@ impl Copies {
         })
     }
 
-    /// Replaces both copies of the page of dirty regions.
-    fn overwrite_dirty(&self, plex: usize, page: &[u8]) {
+    /// Replaces both copies of a page in the log of a plex. Page 0 has the dirty regions, and the others follow the plexes.
+    fn overwrite(&self, plex: usize, number: usize, page: &[u8]) {
         let (net, log) = (&self.site.net, &self.record.plexes[plex].log);
         net.world.overwrite(
             net.disk(Self::DISKS[plex]),
-            log.offset_bytes + LOG_OFFSET,
+            log.offset_bytes + LOG_OFFSET + (2 * number * PAGE_BYTES) as u64,
             &page.repeat(2),
         );
     }
@@ -170,10 +170,30 @@ fn a_newer_log_of_the_other_server_does_not_hide_the_write() {
         let record = &copies.record;
         let geometry = Geometry::new(record.size_bytes, record.region_bytes).unwrap();
         let clean = Regions::new(geometry.count, false);
-        copies.overwrite_dirty(
+        copies.overwrite(
             1,
+            0,
             &log_page::encode(record.uuid, Kind::Dirty, 1 << 40, geometry, &clean),
         );
+        copies.restart_both().await;
+    });
+}
+
+/// Each server has begun to detach the other's copy, and has failed before the commit.
+#[test]
+fn the_copies_are_made_equal_if_each_log_calls_the_other_copy_stale() {
+    each_seed(3, async |copies, _| {
+        let record = &copies.record;
+        let geometry = Geometry::new(record.size_bytes, record.region_bytes).unwrap();
+        let all = Regions::new(geometry.count, true);
+        for (plex, other) in [(0, 1), (1, 0)] {
+            let kind = Kind::Stale(record.plexes[other].uuid);
+            copies.overwrite(
+                plex,
+                1 + other,
+                &log_page::encode(record.uuid, kind, 1 << 40, geometry, &all),
+            );
+        }
         copies.restart_both().await;
     });
 }
@@ -181,7 +201,7 @@ fn a_newer_log_of_the_other_server_does_not_hide_the_write() {
 #[test]
 fn a_copy_whose_log_is_damaged_is_copied_from_the_other() {
     each_seed(3, async |copies, _| {
-        copies.overwrite_dirty(0, &[0x5a; PAGE_BYTES]);
+        copies.overwrite(0, 0, &[0x5a; PAGE_BYTES]);
         assert_eq!(copies.restart_both().await, 0);
     });
 }
