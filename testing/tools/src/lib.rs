@@ -5,5 +5,6 @@ pub mod checkout;
 pub mod daemon;
 pub mod guest_image;
 pub mod packages;
+pub mod ports;
 pub mod process;
 pub mod skip;

@@ -5,11 +5,11 @@ pub(crate) mod lio;
 pub mod ringfence;
 pub mod tgt;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use rustix::process::Signal;
+use tools::ports::free_port;
 
 /// Which target a run uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -77,23 +77,6 @@ pub trait Target {
     fn url(&self, portal: usize, lun: u16) -> String {
         format!("iscsi://{}/{}/{lun}", self.portals()[portal], self.name())
     }
-}
-
-/// A free TCP port of a loopback address. It is none of those that the kernel gives out by itself, so that nobody gets it
-/// before the daemon listens, or while it is restarted; each process begins to look in another place.
-fn free_port(address: IpAddr) -> Result<u16> {
-    const FIRST: u32 = 12_000;
-    const PORTS: u32 = 20_000;
-    static TAKEN: AtomicU32 = AtomicU32::new(0);
-    let begin = std::process::id().wrapping_mul(211);
-    for _ in 0..PORTS {
-        let place = begin.wrapping_add(TAKEN.fetch_add(1, Ordering::Relaxed));
-        let port = u16::try_from(FIRST + place % PORTS)?;
-        if TcpListener::bind((address, port)).is_ok() {
-            return Ok(port);
-        }
-    }
-    bail!("no port of {address} is free")
 }
 
 /// `count` portals on the loopback interface, in turn of IPv4 and IPv6, each with a free port.

@@ -1,6 +1,6 @@
 //! A real tgtd on a loopback port, with one target whose LUN 1 is a file.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::Command;
@@ -101,7 +101,8 @@ pub fn url(portal: SocketAddr) -> String {
     format!("iscsi://{portal}/{NAME}/1")
 }
 
+/// No other test gets this port, even while its tgtd restarts.
 pub fn free_port() -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap()
+    let address = Ipv4Addr::LOCALHOST.into();
+    SocketAddr::new(address, tools::ports::free_port(address).unwrap())
 }
