@@ -79,6 +79,8 @@ pub const STEPS: &[(&str, Step)] = &[
     }),
     ("heads-many", heads::run_many),
     ("servers-many", servers::run_many),
+    ("servers-linux", servers::run_linux),
+    ("servers-installed", servers::run_installed),
     ("heads-kernel", heads::run_machines),
     ("heads-linux", heads::run_linux),
     ("installed", |context| {

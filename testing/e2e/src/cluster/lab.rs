@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 
 use super::records;
-use super::storage::Storage;
+use super::storage::{Kind, Storage};
 use super::tools::Tools;
 use super::watch::Watch;
 use crate::context::Context;
-use crate::targets::Target;
+
 use crate::vm::accelerator::{self, Accelerator};
 use crate::vm::guest::{Guest, GuestDisk};
 use crate::vm::network::Seat;
@@ -40,7 +40,8 @@ pub struct Cluster {
     disks: Vec<Disk>,
     seats: Vec<Seat>,
     image: Image,
-    tools: Tools,
+    /// The scenarios on two servers need nothing of ringfence in the guests.
+    tools: Option<Tools>,
     accelerator: Accelerator,
     start: Instant,
 }
@@ -62,16 +63,21 @@ impl Cluster {
     ///
     /// # Errors
     /// When one of them does not come up.
-    pub fn start(context: &Context, name: &str, with_heads: bool) -> Result<Self> {
+    pub fn start(context: &Context, name: &str, kind: Kind) -> Result<Self> {
         let image = Image::obtain()?;
         let folder = context.folder(name)?;
-        let portal = Storage::portal(with_heads);
-        let tools = Tools::make(context, &folder, portal.ip())?;
+        let portal = Storage::portal(kind);
+        let tools = (kind != Kind::Servers)
+            .then(|| Tools::make(context, &folder, portal.ip()))
+            .transpose()?;
         let start = Instant::now();
-        let arguments = tools.serve_arguments();
+        let arguments = tools
+            .as_ref()
+            .map(Tools::serve_arguments)
+            .unwrap_or_default();
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         let accelerator = accelerator::choose(&image, &folder);
-        let storage = Storage::start(context, &folder, with_heads, &arguments)?;
+        let storage = Storage::start(context, &folder, kind, &arguments)?;
         storage.network().add_cluster()?;
         let watch = Watch::start(storage.daemons().iter().map(|daemon| daemon.state()));
         let mut cluster = Self {
@@ -122,7 +128,9 @@ impl Cluster {
     /// When the daemon refuses.
     pub fn record_volume(&mut self, name: &str) -> Result<()> {
         self.volume(name, records::VOLUME_MIB)?;
-        self.watch.add(self.storage.place(name)?);
+        for daemon in 0..self.storage.daemons().len() {
+            self.watch.add(daemon, self.storage.place(name, daemon)?);
+        }
         if let Some(disk) = self.disks.last_mut() {
             disk.records = true;
         }
@@ -166,7 +174,7 @@ impl Cluster {
     /// # Errors
     /// When the login fails or a disk does not appear.
     pub fn login(&mut self, index: usize) -> Result<()> {
-        let (name, portal) = (self.storage.daemons()[0].name().to_owned(), self.portal);
+        let (name, portal) = (self.storage.target_name(), self.portal);
         let guest = &mut self.guests[index];
         guest.ok(&format!(
             "set -e; iscsiadm -m discovery -t sendtargets -p {portal}; \
@@ -201,7 +209,7 @@ impl Cluster {
         let source = format!(
             "driver=iscsi,transport=tcp,portal={},target={},lun={},initiator-name=iqn.2026-11.dev.ringfence.test:observer",
             self.portal,
-            self.storage.daemons()[0].name(),
+            self.storage.target_name(),
             disk.lun
         );
         let mut convert = command(
@@ -272,7 +280,10 @@ impl Cluster {
             &self.seats[index],
             number,
             &self.folder,
-            &[GuestDisk::Archive(self.tools.tar.clone())],
+            self.tools
+                .as_ref()
+                .map(|tools| GuestDisk::Archive(tools.tar.clone()))
+                .as_slice(),
         )
     }
 }

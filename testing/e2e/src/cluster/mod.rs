@@ -18,14 +18,21 @@ use anyhow::{Result, ensure};
 
 use lab::Cluster;
 use pacemaker::Agent;
+use storage::Kind;
 
 use crate::context::Context;
 
 /// Name, what it shows, and the scenario; each has guests of its own.
 type Scenario = (&'static str, &'static str, fn(&mut Cluster) -> Result<()>);
 
-/// What the names of those begin with in which a head dies whenever a node is fenced.
-const WITH_HEADS: &str = "takeover-";
+/// The storage of a scenario, by the first word of its name.
+fn kind_of(name: &str) -> Kind {
+    match name.split('-').next() {
+        Some("takeover") => Kind::Heads,
+        Some("servers") => Kind::Servers,
+        _ => Kind::Daemon,
+    }
+}
 
 const SCENARIOS: &[Scenario] = &[
     (
@@ -63,6 +70,11 @@ const SCENARIOS: &[Scenario] = &[
         "ringfence node alone, while heads take over from each other",
         node::run,
     ),
+    (
+        "servers-fence-scsi",
+        "Pacemaker with fence_scsi on two servers and a witness, while the servers lose power in turn",
+        |cluster| pacemaker::run(cluster, Agent::Scsi),
+    ),
 ];
 
 /// The names of the scenarios.
@@ -82,7 +94,7 @@ pub fn run(context: &Context, only: &[String]) -> Result<()> {
         }
         println!("...... {name}: {about}");
         let start = Instant::now();
-        let result = Cluster::start(context, name, name.starts_with(WITH_HEADS))
+        let result = Cluster::start(context, name, kind_of(name))
             .and_then(|mut cluster| scenario(&mut cluster).inspect_err(|_| cluster.gather_logs()));
         let seconds = start.elapsed().as_secs_f32();
         match result {

@@ -45,9 +45,11 @@ pub fn run(cluster: &mut Cluster, agent: Agent) -> Result<()> {
 impl Software for Pacemaker {
     fn start(&self, cluster: &mut Cluster, index: usize) -> Result<()> {
         let guest = &mut cluster.guests[index];
-        if self.agent == Agent::Ringfence {
-            guest.ok("tar -C / -xf /dev/vdb")?;
-        }
+        match self.agent {
+            Agent::Ringfence => guest.ok("tar -C / -xf /dev/vdb")?,
+            // Pacemaker allows 10 s for this. The first run compiles Python modules, which may take an emulated guest longer.
+            Agent::Scsi => guest.ok("fence_scsi -o metadata")?,
+        };
         guest.put("/etc/corosync/corosync.conf", "644", COROSYNC)?;
         guest.put("/usr/sbin/rf-alert", "755", ALERT)?;
         guest.ok("install -m 666 /dev/null /run/rf-alerts.log; mkdir -p /var/log/corosync /var/log/pacemaker; corosync && (setsid pacemakerd -f >/run/rf-pacemakerd.log 2>&1 </dev/null &)")?;

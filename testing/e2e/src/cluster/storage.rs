@@ -1,19 +1,32 @@
-//! What the guests of a cluster connect to: one daemon, or two heads, of which the one that serves is killed while a node is
-//! fenced.
+//! What the guests of a cluster connect to: one daemon, two heads, or two servers with a witness. Where there are two heads, the one
+//! that serves dies while a node is fenced.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use tools::daemon::{Daemon, TARGET_NAME};
 
 use super::watch::Place;
 use crate::context::Context;
 use crate::heads::{self, Blow, pool_portal};
+use crate::servers;
 use crate::targets::Target;
 use crate::targets::ringfence::Ringfence;
 use crate::vm::network::{self, Network, Seat};
 
 const FOLDER: &str = "target";
+
+/// The kinds of [`Storage`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// See [`Storage::Daemon`].
+    Daemon,
+    /// See [`Storage::Heads`].
+    Heads,
+    /// See [`Storage::Servers`].
+    Servers,
+}
 
 /// The daemons, with the network that the guests are on.
 pub enum Storage {
@@ -28,14 +41,21 @@ pub enum Storage {
     },
     /// Two heads that share disks of a third machine.
     Heads(Box<heads::Cluster>),
+    /// Two servers with local disks, and a witness.
+    Servers {
+        /// The machines.
+        lab: Box<servers::Lab>,
+        /// The server that has no power.
+        lost: Option<usize>,
+    },
 }
 
 impl Storage {
     /// Where the guests find it.
-    pub fn portal(with_heads: bool) -> SocketAddr {
-        match with_heads {
-            true => pool_portal(),
-            false => network::portal(0),
+    pub fn portal(kind: Kind) -> SocketAddr {
+        match kind {
+            Kind::Daemon => network::portal(0),
+            Kind::Heads | Kind::Servers => pool_portal(),
         }
     }
 
@@ -43,19 +63,19 @@ impl Storage {
     ///
     /// # Errors
     /// A daemon does not start.
-    pub fn start(
-        context: &Context,
-        folder: &Path,
-        with_heads: bool,
-        arguments: &[&str],
-    ) -> Result<Self> {
+    pub fn start(context: &Context, folder: &Path, kind: Kind, arguments: &[&str]) -> Result<Self> {
         let folder = folder.join(FOLDER);
-        if with_heads {
+        if kind == Kind::Servers {
+            let lab = Box::new(servers::Lab::start(context, "servers")?);
+            lab.set_up_pool().with_context(|| lab.logs())?;
+            return Ok(Self::Servers { lab, lost: None });
+        }
+        if kind == Kind::Heads {
             let heads = heads::Cluster::start(context, &folder, arguments)?;
             return Ok(Self::Heads(Box::new(heads)));
         }
         let network = Network::create()?;
-        let portals = vec![Self::portal(false)];
+        let portals = vec![Self::portal(kind)];
         let mut daemon = Ringfence::new(context.ringfence()?, &folder, portals)?
             .in_namespace(network.name())
             .with_arguments(arguments);
@@ -68,10 +88,23 @@ impl Storage {
     }
 
     /// All daemons that may serve.
-    pub fn daemons(&self) -> &[Ringfence] {
+    pub fn daemons(&self) -> Vec<&Daemon> {
         match self {
-            Self::Daemon { daemon, .. } => std::slice::from_ref(daemon),
-            Self::Heads(heads) => heads.heads(),
+            Self::Daemon { daemon, .. } => vec![daemon],
+            Self::Heads(heads) => heads.heads().iter().map(|head| &**head).collect(),
+            Self::Servers { lab, .. } => lab
+                .servers
+                .iter()
+                .map(|server| &lab.machines[*server])
+                .collect(),
+        }
+    }
+
+    /// The name of the target.
+    pub fn target_name(&self) -> &'static str {
+        match self {
+            Self::Daemon { .. } | Self::Heads(_) => TARGET_NAME,
+            Self::Servers { .. } => heads::guest::TARGET,
         }
     }
 
@@ -79,10 +112,14 @@ impl Storage {
     ///
     /// # Errors
     /// None does.
-    pub fn serving(&self) -> Result<&Ringfence> {
+    pub fn serving(&self) -> Result<&Daemon> {
         match self {
             Self::Daemon { daemon, .. } => Ok(daemon),
-            Self::Heads(heads) => heads.head(),
+            Self::Heads(heads) => Ok(heads.head()?),
+            // A standby passes commands on to the serving head.
+            Self::Servers { lab, lost } => {
+                Ok(&lab.machines[lost.map_or(lab.servers[0], |lost| lab.other_server(lost))])
+            }
         }
     }
 
@@ -91,6 +128,7 @@ impl Storage {
         match self {
             Self::Daemon { network, .. } => network,
             Self::Heads(heads) => heads.network().hub(),
+            Self::Servers { lab, .. } => lab.network.hub(),
         }
     }
 
@@ -101,9 +139,11 @@ impl Storage {
     pub fn seat(&self, guest: u8) -> Result<Seat> {
         match self {
             Self::Daemon { network, .. } => network.cluster_seat(guest),
-            Self::Heads(heads) => {
-                let seat = heads.network().seat(guest)?;
-                self.network().join_cluster(guest, seat)
+            Self::Heads(heads) => self
+                .network()
+                .join_cluster(guest, heads.network().seat(guest)?),
+            Self::Servers { lab, .. } => {
+                self.network().join_cluster(guest, lab.network.seat(guest)?)
             }
         }
     }
@@ -115,8 +155,8 @@ impl Storage {
     pub fn create_volume(&mut self, name: &str, size_mib: u32) -> Result<u16> {
         match self {
             Self::Daemon { daemon, .. } => daemon.create_volume(name, size_mib, 512),
-            Self::Heads(heads) => {
-                let (head, size) = (heads.head()?, format!("{size_mib}M"));
+            Self::Heads(_) | Self::Servers { .. } => {
+                let (head, size) = (self.serving()?, format!("{size_mib}M"));
                 let created = head.cli_json(&["volume", "create", name, "--size", &size])?;
                 head.cli_ok(&["grant", name, "*", "rw"])?;
                 let lun = created["lun"].as_u64().context("a LUN")?;
@@ -125,13 +165,26 @@ impl Storage {
         }
     }
 
-    /// Where the data of a volume lies in files of this machine.
+    /// Where the data of a volume lies in files of this machine, while this one of the [daemons](Self::daemons) serves.
     ///
     /// # Errors
     /// The daemon says something else than that.
-    pub fn place(&self, volume: &str) -> Result<Place> {
-        let map = self.serving()?.cli_json(&["volume", "map", volume])?;
+    pub fn place(&self, volume: &str, daemon: usize) -> Result<Place> {
+        let mut map = self.serving()?.cli_json(&["volume", "map", volume])?;
         match self {
+            Self::Servers { lab, .. } => {
+                // The other copy is stale while its server is down.
+                let server = lab.servers[daemon];
+                let extents = map["extents"].as_array_mut().context("a map has extents")?;
+                extents.retain(|extent| {
+                    extent["device"]
+                        .as_str()
+                        .is_some_and(|name| name.starts_with(servers::NAMES[server]))
+                });
+                Place::new(volume, &map, |device| {
+                    lab.machines[server].path(&format!("{device}.img"))
+                })
+            }
             Self::Daemon { folder, .. } => {
                 Place::new(volume, &map, |device| folder.join(format!("{device}.img")))
             }
@@ -149,15 +202,40 @@ impl Storage {
         }
     }
 
-    /// Where there are heads, the one that serves dies, and comes back when the other one has taken over. Whether there are.
+    /// Where there are two heads, the one that serves dies and the other takes over. A head on shared disks returns at once. A
+    /// server stays down until [`Self::restore`]. Returns whether a head has died.
     ///
     /// # Errors
-    /// The other one does not.
+    /// The other head does not take over.
     pub fn lose_head(&mut self) -> Result<bool> {
-        let Self::Heads(heads) = self else {
-            return Ok(false);
-        };
-        heads.strike(Blow::Kill, || ())?;
+        match self {
+            Self::Daemon { .. } => return Ok(false),
+            Self::Heads(heads) => heads.strike(Blow::Kill, || ())?,
+            Self::Servers { lab, lost } => {
+                let roles = lab.wait_until_well()?;
+                lab.power_off(roles.head)?;
+                *lost = Some(roles.head);
+                println!(
+                    "         server {} has lost power",
+                    servers::NAMES[roles.head]
+                );
+                lab.wait_until_serving(roles.standby)?;
+            }
+        }
         Ok(true)
+    }
+
+    /// Starts a server that is down, and waits until its copies are current.
+    ///
+    /// # Errors
+    /// They do not become current.
+    pub fn restore(&mut self) -> Result<()> {
+        if let Self::Servers { lab, lost } = self
+            && let Some(server) = lost.take()
+        {
+            lab.power_on(server)?;
+            lab.wait_until_well()?;
+        }
+        Ok(())
     }
 }

@@ -82,6 +82,7 @@ pub fn run(cluster: &mut Cluster, software: &impl Software, fates: &[(usize, Fat
     cluster.say("all are members and write");
     for (position, &(loser, fate)) in fates.iter().enumerate() {
         strike(cluster, software, loser, fate)?;
+        cluster.storage.restore()?;
         if position + 1 < fates.len() {
             come_back(cluster, software, loser, fate)?;
         }

@@ -28,7 +28,8 @@ pub struct Watch {
 
 #[derive(Debug, Default)]
 struct Shared {
-    places: Mutex<Vec<Place>>,
+    /// Each with the number of the daemon whose events it is for.
+    places: Mutex<Vec<(usize, Place)>>,
     sights: Mutex<Vec<Sight>>,
     stop: AtomicBool,
 }
@@ -59,21 +60,21 @@ impl Watch {
     /// Starts to follow the event logs of the daemons that keep their state in these folders.
     pub fn start(states: impl Iterator<Item = PathBuf>) -> Self {
         let shared = Arc::new(Shared::default());
-        let follow = |state: PathBuf| {
+        let follow = |(daemon, state): (usize, PathBuf)| {
             let inner = Arc::clone(&shared);
             std::thread::spawn(move || {
-                if let Err(error) = inner.follow(&state.join("events.jsonl")) {
+                if let Err(error) = inner.follow(daemon, &state.join("events.jsonl")) {
                     println!("       the event log cannot be followed any more: {error:#}");
                 }
             })
         };
-        let threads = states.map(follow).collect();
+        let threads = states.enumerate().map(follow).collect();
         Self { shared, threads }
     }
 
-    /// Looks at this volume too from now on.
-    pub fn add(&self, place: Place) {
-        lock(&self.shared.places).push(place);
+    /// From now on, looks at this place after the events of a daemon.
+    pub fn add(&self, daemon: usize, place: Place) {
+        lock(&self.shared.places).push((daemon, place));
     }
 
     /// Forgets what was seen.
@@ -101,7 +102,7 @@ impl Drop for Watch {
 }
 
 impl Shared {
-    fn follow(&self, log: &Path) -> Result<()> {
+    fn follow(&self, daemon: usize, log: &Path) -> Result<()> {
         let mut file = File::open(log).with_context(|| log.display().to_string())?;
         let mut text = Vec::new();
         while !self.stop.load(Ordering::Relaxed) {
@@ -111,19 +112,19 @@ impl Shared {
                 continue;
             };
             for line in text[..end].split(|&byte| byte == b'\n') {
-                self.event(&serde_json::from_slice(line)?)?;
+                self.event(daemon, &serde_json::from_slice(line)?)?;
             }
             text.drain(..=end);
         }
         Ok(())
     }
 
-    fn event(&self, event: &Value) -> Result<()> {
+    fn event(&self, daemon: usize, event: &Value) -> Result<()> {
         let Some((volume, node)) = loss(event) else {
             return Ok(());
         };
-        for place in lock(&self.places).iter() {
-            if volume.is_some_and(|volume| volume != place.volume) {
+        for (number, place) in lock(&self.places).iter() {
+            if *number != daemon || volume.is_some_and(|volume| volume != place.volume) {
                 continue;
             }
             let area = place.read(records::area_range(node))?;

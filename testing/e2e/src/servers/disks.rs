@@ -137,6 +137,20 @@ impl Lab {
         self.disks.as_deref().context("disks with a write cache")
     }
 
+    /// A machine with plain files falls silent on all networks, and its daemon ends.
+    pub fn power_off(&mut self, machine: usize) -> Result<()> {
+        self.signal(machine, Signal::STOP)?;
+        self.network.plug(NAMES[machine], &NETWORKS, false)?;
+        self.kill(machine)?;
+        self.boot_again(machine)
+    }
+
+    /// Connects a machine to all networks, and starts its daemon.
+    pub fn power_on(&mut self, machine: usize) -> Result<()> {
+        self.network.plug(NAMES[machine], &NETWORKS, true)?;
+        self.start_machine(machine)
+    }
+
     /// What a boot changes: the boot identity, and the pool's address is gone.
     fn boot_again(&self, machine: usize) -> Result<()> {
         self.network.ip(

@@ -162,6 +162,11 @@ impl Lab {
         )
     }
 
+    /// The server that is not `server`.
+    pub fn other_server(&self, server: usize) -> usize {
+        self.servers[usize::from(self.servers[0] == server)]
+    }
+
     /// The machine that is no member of the pool.
     pub fn spare(&self) -> Result<usize> {
         let is_spare =

@@ -48,12 +48,10 @@ impl Trial {
 
     /// Ends what [`Self::take_down`] did.
     fn bring_up(&mut self, machine: usize, how: How) -> Result<()> {
-        if how == How::PowerLoss {
-            self.lab.network.plug(NAMES[machine], &NETWORKS, true)?;
-        }
         match how {
             How::Freeze => self.lab.signal(machine, Signal::CONT),
-            _ => self.lab.start_machine(machine),
+            How::PowerLoss => self.lab.power_on(machine),
+            How::Kill | How::Shutdown => self.lab.start_machine(machine),
         }
     }
 

@@ -86,10 +86,15 @@ impl Lab {
         Ok(())
     }
 
+    /// The section "Set it up", without any volume.
+    pub fn set_up_pool(&self) -> Result<()> {
+        self.add_first_devices()?;
+        self.add_machines()
+    }
+
     /// The section "Set it up".
     pub fn set_up(&self) -> Result<()> {
-        self.add_first_devices()?;
-        self.add_machines()?;
+        self.set_up_pool()?;
         self.create_volumes()?;
         self.check_placement(self.wait_until_well()?)
     }

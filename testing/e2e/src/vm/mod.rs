@@ -6,3 +6,4 @@ pub mod disk_log;
 pub mod guest;
 pub mod network;
 pub mod qmp;
+pub mod writer;

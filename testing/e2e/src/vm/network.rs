@@ -24,7 +24,7 @@ pub struct Network {
 }
 
 /// One guest's place in the network.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Seat {
     /// TAP interfaces, in the order of the portals; the cluster's is the last.
     pub taps: Vec<String>,
