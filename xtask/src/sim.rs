@@ -41,8 +41,10 @@ const SEEDED: &[&str] = &[
     "-p=reservation",
 ];
 
-/// The histories of two servers and a witness. They are a unit test, because they share their simulated lenders with others.
-const MACHINES: &[&str] = &[
+/// The histories that are unit tests, because they share their simulated pools with others. Each is chosen by its option, which is
+/// also the name of its module.
+const OF_UNIT_TESTS: [&str; 2] = ["--machines", "--snapshots"];
+const UNIT_TEST: &[&str] = &[
     "test",
     "-q",
     "--locked",
@@ -52,15 +54,13 @@ const MACHINES: &[&str] = &[
     "--",
     "--ignored",
     "--nocapture",
-    "machines::histories::many_crash_points",
 ];
 
 #[derive(Parser)]
 #[command(
-    name = "cargo xtask sim --machines",
-    about = "Histories of two servers and a witness, with partitions and power losses"
+    about = "Histories of two servers and a witness (--machines), or of snapshots (--snapshots), with crashes"
 )]
-struct Machines {
+struct CrashPoints {
     /// Go on until so many crashes were made, opened and checked
     #[arg(long, default_value_t = 100_000, conflicts_with = "replay")]
     crash_points: u64,
@@ -72,13 +72,14 @@ struct Machines {
     replay: bool,
 }
 
-impl Machines {
-    fn run(&self) -> Result<()> {
+impl CrashPoints {
+    fn run(&self, module: &str) -> Result<()> {
         let clock = SystemTime::now().duration_since(UNIX_EPOCH)?;
         let seed = self.seed.unwrap_or(clock.as_micros().try_into()?);
         println!("seed {seed}");
         let crash_points = if self.replay { 0 } else { self.crash_points };
-        let status = cargo(MACHINES)
+        let status = cargo(UNIT_TEST)
+            .arg(format!("{module}::histories::many_crash_points"))
             .env("RINGFENCE_SEED", seed.to_string())
             .env("RINGFENCE_CRASH_POINTS", crash_points.to_string())
             // Otherwise glibc returns each large buffer to the kernel, which takes a third of the time.
@@ -96,10 +97,16 @@ impl Machines {
 /// # Errors
 /// When it does not build. Where a promise was broken it ends the program.
 pub fn run(passed: &Passed) -> Result<()> {
-    if passed.arguments.iter().any(|it| it == "--machines") {
-        let others = passed.arguments.iter().filter(|it| *it != "--machines");
-        let line = ["cargo xtask sim --machines"].into_iter();
-        return Machines::parse_from(line.chain(others.map(String::as_str))).run();
+    if let Some(option) = passed
+        .arguments
+        .iter()
+        .find(|it| OF_UNIT_TESTS.contains(&it.as_str()))
+    {
+        let others = passed.arguments.iter().filter(|it| *it != option).cloned();
+        let line = [format!("cargo xtask sim {option}")]
+            .into_iter()
+            .chain(others);
+        return CrashPoints::parse_from(line).run(option.trim_start_matches('-'));
     }
     let is_part = |argument: &String| PARTS.iter().any(|part| argument.starts_with(part));
     if !passed.arguments.iter().any(is_part) {

@@ -19,6 +19,7 @@ mod process_cost;
 mod reservations;
 mod servers;
 mod session;
+mod snapshots;
 mod spdk;
 mod subjects;
 mod table;
@@ -105,6 +106,8 @@ enum Part {
     Moves,
     /// Two servers and a witness, compared with a single server. Requires root
     Servers,
+    /// Volumes with snapshots, compared with volumes without, with qcow2 and with dd
+    Snapshots,
     /// Pools with thousands of volumes
     Many,
     /// Fencing a machine on many volumes, compared with loops of PREEMPT on tgt
@@ -203,7 +206,9 @@ fn measure(arguments: &Arguments, place: &Path, binary: &Path) -> Result<Vec<Mea
                 // It takes a second build.
                 Part::Figures => false,
                 // They take minutes, and two processors or root.
-                Part::Conditions | Part::Cache | Part::Cores | Part::Servers => arguments.write,
+                Part::Conditions | Part::Cache | Part::Cores | Part::Servers | Part::Snapshots => {
+                    arguments.write
+                }
                 _ => whole,
             }
         } else {
@@ -298,6 +303,12 @@ fn measure(arguments: &Arguments, place: &Path, binary: &Path) -> Result<Vec<Mea
     if wanted(Part::Servers) {
         let rows = servers::measure(&place.join("servers"), binary, only, rounds, run)?;
         done(topics::SERVERS, rows);
+    }
+    if wanted(Part::Snapshots) {
+        done(
+            topics::SNAPSHOTS,
+            snapshots::measure(&place.join("snapshots"), binary, rounds, run)?,
+        );
     }
     if wanted(Part::Many) {
         let (few, many) = if arguments.quick {

@@ -24,6 +24,12 @@ pub fn object_name(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
+/// Checks the name of a volume, or of the store of its snapshots: `VOLUME:snapshots`.
+pub fn volume_or_store_name(text: &str) -> Result<String, String> {
+    let owner = text.strip_suffix(&volume_manager::config::store_name(""));
+    object_name(owner.unwrap_or(text)).map(|_| text.to_owned())
+}
+
 /// Checks an iSCSI name and gives its normal form: what may log in by [`iscsi_name::normal`], and nothing else. It may be
 /// pasted as open-iscsi writes it: see [`pasted_initiator`].
 pub fn iscsi_name(text: &str) -> Result<String, String> {

@@ -3,7 +3,7 @@
 use api::commands;
 use api::failure::{Failure, FailureKind};
 use api::model::{Job, JobEnd, JobOutcome, JobStatus};
-use api::names::object_name;
+use api::names::volume_or_store_name;
 use api::protocol::{JobAction, JobName};
 use api::size::{HumanSize, parse_rate};
 use clap::{Args, Subcommand};
@@ -48,7 +48,7 @@ pub enum JobCommand {
 #[derive(Debug, Args)]
 pub struct VolumeArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = volume_or_store_name)]
     pub volume: String,
 }
 
@@ -59,7 +59,7 @@ pub struct VolumeArgs {
   ringfence job rate shared auto      no limit; the job yields to initiator I/O automatically")]
 pub struct RateArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = volume_or_store_name)]
     pub volume: String,
     /// Bytes per second (K, M, G are powers of 1024), or 'auto'
     #[arg(value_parser = rate_or_auto)]

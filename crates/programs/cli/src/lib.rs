@@ -22,6 +22,7 @@ pub mod pool;
 mod program;
 pub mod progress;
 pub mod session;
+pub mod snapshot;
 pub mod status;
 #[cfg(test)]
 mod tests;
@@ -169,6 +170,9 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
     /// Manage volumes (virtual disks)
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
+    /// Manage snapshots of volumes: take them, copy them to image files, and roll volumes back
+    #[command(subcommand)]
+    Snapshot(snapshot::SnapshotCommand),
     /// Manage long-running jobs: migrations, new mirrors, device evacuations and replacements, resyncs
     #[command(subcommand)]
     Job(job::JobCommand),
@@ -377,6 +381,7 @@ fn carry_out(context: &Context, command: Command) -> Result<(), Failure> {
         Command::Machine(command) => machine::run(context, &command),
         Command::Device(command) => device::run(context, command),
         Command::Volume(command) => volume::run(context, command),
+        Command::Snapshot(command) => snapshot::run(context, command),
         Command::Job(command) => job::run(context, command),
         Command::Domain(command) => domain::run(context, command),
         Command::Fence(args) => domain::race::fence(context, args),

@@ -3,6 +3,7 @@
 use api::failure::{Code, Failure, FailureKind};
 use volume_manager::config::ConfigError;
 use volume_manager::page_store::StoreError;
+use volume_manager::pool::SnapshotError;
 use volume_manager::pool::jobs::JobError;
 use volume_manager::{PoolError, PoolErrorKind};
 
@@ -58,6 +59,14 @@ fn code(error: &PoolError) -> Option<Code> {
             Code::TryAgain
         }
         E::HeadTooOld { .. } => Code::HeadTooOld,
+        E::Snapshot(SnapshotError::NameTaken { .. }) => Code::Exists,
+        E::Snapshot(SnapshotError::NoRoom { .. } | SnapshotError::TooMany { .. }) => Code::NoSpace,
+        E::Snapshot(SnapshotError::VolumeHasSnapshots { .. } | SnapshotError::IsSource { .. }) => {
+            Code::InUse
+        }
+        E::Snapshot(SnapshotError::NotNow { .. } | SnapshotError::RollingBack { .. }) => {
+            Code::TryAgain
+        }
         _ => return None,
     })
 }

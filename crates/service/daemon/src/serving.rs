@@ -18,6 +18,7 @@ use disks::on_reactor::on_reactor;
 use logical_unit::{RemoveError, Target};
 use reactor::Handle;
 use volume_manager::Pool;
+use volume_manager::config::STORE_LUNS;
 
 use super::audit::Audit;
 use super::domains::Domains;
@@ -154,6 +155,7 @@ impl Serving {
         if !self.domains.are_known() {
             return;
         }
+        luns.retain(|lun| *lun < STORE_LUNS);
         luns.retain(|lun| !self.held.is_idle(lun) || !self.is_in_line(*lun));
         for lun in luns.iter().copied() {
             let served = || Some(Arc::clone(self.target.logical_unit(lun)?.volume()));
@@ -259,7 +261,7 @@ impl Serving {
         let was_served = self.target.logical_unit(lun).is_some();
         self.withdraw(lun).await?;
         let now = self.pool.volume_at(lun);
-        let Some(now) = now.filter(|now| now.uuid() == uuid) else {
+        let Some(now) = now.filter(|now| now.uuid() == uuid && !now.is_store()) else {
             // Nobody can use it: there is nothing to wait for.
             let _ = self.target.forget_policy(uuid).await;
             return Ok(if was_served {

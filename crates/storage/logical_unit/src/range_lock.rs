@@ -57,6 +57,8 @@ pub struct RangeLock {
     on: AtomicBool,
     table: Mutex<Table>,
     released: Event,
+    /// Held from turning the lock on until it is armed.
+    pub arming: async_lock::Mutex<()>,
 }
 
 impl RangeLock {

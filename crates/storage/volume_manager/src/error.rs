@@ -65,6 +65,15 @@ pub enum VolumeError {
         /// The reason.
         reason: String,
     },
+    /// Its data is not served until a rollback to a snapshot has ended.
+    #[error("volume {volume} is being rolled back to a snapshot")]
+    RollingBack {
+        /// The volume.
+        volume: String,
+    },
+    /// The caller gave up a write that was waiting for its old data to be saved. It has changed nothing since it last waited.
+    #[error("the write was withdrawn")]
+    Withdrawn,
     /// An atomic write that failed may still be carried out there: what is read now may change.
     #[error("volume {volume}: an atomic write that failed at {offset_bytes} is not resolved yet")]
     Undecided {

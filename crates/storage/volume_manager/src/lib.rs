@@ -46,4 +46,4 @@ pub use pool::{
     PoolErrorKind, PoolInfo, Recovery, VolumeIdentity, VolumeSettings,
 };
 pub use private_region::{PrivateRegion, PrivateRegionError, ReadBack};
-pub use volume::{Awaited, Volume};
+pub use volume::{Awaited, Volume, Writer};

@@ -26,12 +26,13 @@ pub const NETWORK: Topic = topic("network", "the LUN itself");
 pub const LAYER: Topic = topic("layer", "plain files");
 pub const MOVES: Topic = topic("moves", "comparison");
 pub const SERVERS: Topic = topic("servers", "comparison");
+pub const SNAPSHOTS: Topic = topic("snapshots", "comparison");
 pub const MEMORY: Topic = topic("memory", "tgt");
 pub const MANY: Topic = topic("many", "-");
 pub const METRICS: Topic = topic("metrics", "without metrics");
 
 /// In the order of the page.
-pub const ALL: [Topic; 16] = [
+pub const ALL: [Topic; 17] = [
     ISCSI,
     DURABLE,
     RESERVATIONS,
@@ -45,6 +46,7 @@ pub const ALL: [Topic; 16] = [
     LAYER,
     MOVES,
     SERVERS,
+    SNAPSHOTS,
     MEMORY,
     MANY,
     METRICS,

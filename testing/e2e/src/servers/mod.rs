@@ -47,6 +47,7 @@ fn common() -> Vec<Fault> {
     faults.extend([
         Fault::Cut(Role::Head, Role::Standby),
         Fault::HeadCutOff,
+        Fault::Snapshot,
         Fault::OneWay(Role::Standby, Role::Head),
         Fault::Stale,
         Fault::AllDown([Role::Standby, Role::Witness, Role::Head]),

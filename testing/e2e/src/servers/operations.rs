@@ -47,6 +47,53 @@ impl Trial {
         Ok(roles.standby)
     }
 
+    /// Old data is saved on one server at a time, and read on the other. The standby passes the commands on.
+    pub fn snapshot_through_failovers(&mut self, roles: Roles) -> Result<()> {
+        self.lab.machines[roles.standby].cli_ok(&["snapshot", "create", "shared,ledger@before"])?;
+        let images = |lab: &Lab, on: usize| -> Result<Vec<Vec<u8>>> {
+            let image = |snapshot| {
+                let file = lab.machines[on].path("image");
+                lab.machines[on].cli_ok(&[
+                    "snapshot",
+                    "send",
+                    snapshot,
+                    "--format",
+                    "raw",
+                    &file.to_string_lossy(),
+                ])?;
+                let image = std::fs::read(&file)?;
+                std::fs::remove_file(file)?;
+                Ok(image)
+            };
+            ["shared@before", "ledger@before"]
+                .into_iter()
+                .map(image)
+                .collect()
+        };
+        let before = images(&self.lab, roles.standby)?;
+        ensure!(
+            before
+                .iter()
+                .all(|image| image.iter().any(|byte| *byte != 0)),
+            "a snapshot is empty"
+        );
+        for (lost, other) in [(roles.head, roles.standby), (roles.standby, roles.head)] {
+            self.lab.wait_until_well()?;
+            self.take_down(lost, How::PowerLoss)?;
+            self.continues_without(other, lost)?;
+            ensure!(
+                images(&self.lab, other)? == before,
+                "a snapshot has changed with the loss of {}",
+                NAMES[lost]
+            );
+            self.bring_back(lost, How::PowerLoss)?;
+        }
+        self.lab.verify(self.lab.wait_until_well()?.head)?;
+        self.lab.machines[roles.head]
+            .cli_ok(&["snapshot", "delete", "shared,ledger@before"])
+            .map(drop)
+    }
+
     /// The standby passes commands and their errors on, and a path is one of its own. The witness refuses them.
     pub fn commands_on_standby(&mut self, roles: Roles) -> Result<()> {
         let [head, standby, witness] = roles.all().map(|machine| &self.lab.machines[machine]);

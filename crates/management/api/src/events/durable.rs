@@ -40,6 +40,8 @@ impl Event {
             | Self::DeviceNotOpened { .. }
             | Self::VolumeCreated { .. }
             | Self::VolumeGrown { .. }
+            | Self::SnapshotCreated { .. }
+            | Self::ScheduleMissed { .. }
             | Self::VolumeVerified { .. }
             | Self::VolumeRenamed { .. }
             | Self::VolumeWritesChanged { .. }

@@ -96,6 +96,66 @@ pub enum Event {
         /// Who requested it.
         by: Operator,
     },
+    /// A snapshot was taken.
+    #[display("{volume}: snapshot {snapshot} taken by {by}")]
+    SnapshotCreated {
+        /// The volume.
+        volume: String,
+        /// The snapshot.
+        snapshot: String,
+        /// Who requested it.
+        by: Operator,
+    },
+    /// A snapshot was deleted.
+    #[display("{volume}: snapshot {snapshot} deleted by {by}")]
+    SnapshotDeleted {
+        /// The volume.
+        volume: String,
+        /// The snapshot.
+        snapshot: String,
+        /// Who requested it.
+        by: Operator,
+    },
+    /// A schedule of snapshots was created or changed.
+    #[display("schedule {schedule} set by {by}: every {every}, keeping {keep}")]
+    ScheduleSet {
+        /// The schedule.
+        schedule: String,
+        /// Its period.
+        every: String,
+        /// How many snapshots it keeps.
+        keep: u16,
+        /// Who requested it.
+        by: Operator,
+    },
+    /// A schedule of snapshots was removed.
+    #[display("schedule {schedule} removed by {by}")]
+    ScheduleRemoved {
+        /// The schedule.
+        schedule: String,
+        /// Who requested it.
+        by: Operator,
+    },
+    /// A schedule has failed, or whole periods have passed without a snapshot.
+    #[display("schedule {schedule} is behind: {reason}")]
+    ScheduleMissed {
+        /// The schedule.
+        schedule: String,
+        /// What happened.
+        reason: String,
+    },
+    /// A rollback to a snapshot has begun. The volume's data is not served until it has ended.
+    #[display("{volume}: rollback to snapshot {snapshot} begun by {by}; snapshot {undo} undoes it")]
+    RollbackStarted {
+        /// The volume.
+        volume: String,
+        /// The snapshot.
+        snapshot: String,
+        /// The new snapshot with the data from before the rollback.
+        undo: String,
+        /// Who requested it.
+        by: Operator,
+    },
     /// A volume is not served: its private region or a device of it cannot be trusted.
     #[display("{volume}: NOT SERVED: {reason}")]
     VolumeNotServed {

@@ -68,6 +68,11 @@ pub enum Operator {
         /// Its name.
         head: String,
     },
+    /// A schedule of snapshots.
+    Schedule {
+        /// Its name.
+        schedule: String,
+    },
 }
 
 /// One end of what happened at a logical unit: a nexus, and where it came from. Of a volume with `registrants` `initiator` all

@@ -17,6 +17,7 @@ impl fmt::Display for Operator {
             }
             | Self::Token { token: name, peer } => write!(f, "{name} ({peer})"),
             Self::Head { head } => write!(f, "head {head}"),
+            Self::Schedule { schedule } => write!(f, "schedule {schedule}"),
         }
     }
 }

@@ -14,7 +14,9 @@ mod machine;
 mod pool;
 mod registrants;
 mod repair;
+mod schedule;
 mod setting;
+mod snapshot;
 mod token;
 mod volume;
 mod words;
@@ -41,9 +43,14 @@ pub use machine::{Invitation, Link, Machine, MachineRole, Reachability};
 pub use pool::{MissingDevice, Pool, PoolRecovery, PoolState, Restore};
 pub use registrants::Registrants;
 pub use repair::{Repair, RepairMode, VolumeRepair, VolumeRepairState, repair_after};
+pub use schedule::{NewSchedule, Schedule, schedule_period};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 pub use setting::Writes;
+pub use snapshot::{
+    ChangedRange, Rollback, SNAPSHOT_READ_BYTES, Snapshot, SnapshotChanges, SnapshotData,
+    SnapshotState, VolumeSnapshots,
+};
 pub use token::{Token, TokenRole};
 pub use volume::{
     LayoutName, MapEntry, MapRegion, NotVerified, PersistMode, Plex, PlexStatus, Verified,

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use volume_manager::pool::jobs::Mismatch;
 
 use super::words::words;
-use super::{Job, Quorum, Registrants, Writes};
+use super::{Job, Quorum, Registrants, VolumeSnapshots, Writes};
 use crate::schemas;
 
 /// A volume.
@@ -74,6 +74,12 @@ pub struct Volume {
     /// The members of that domain that have no access, by name.
     #[serde(default)]
     pub fenced: Vec<String>,
+    /// Its snapshots. Omitted if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshots: Option<VolumeSnapshots>,
+    /// The volume whose snapshots it stores. Omitted unless it is such a store, which is not listed and not served.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store_of: Option<String>,
     /// Risks to the volume, and what to do about them. Only replies about a single volume include them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,

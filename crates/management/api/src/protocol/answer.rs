@@ -11,7 +11,8 @@ use crate::health::Health;
 use crate::model::{
     AvailableDisk, CertificateInfo, Device, Domain, DomainMember, Fence, Grant, GrantInForce,
     Grants, Head, Invitation, Job, JobEnd, Keys, KeysRecovery, Load, Machine, Pool, PoolAddress,
-    RaceVerdict, Restore, Session, Status, Token, Verified, VerifiedAll, Volume, VolumeMap,
+    RaceVerdict, Restore, Schedule, Session, Snapshot, SnapshotChanges, SnapshotData, Status,
+    Token, Verified, VerifiedAll, Volume, VolumeMap,
 };
 
 /// The result of a command, which travels as one kind of [`Answer`].
@@ -75,6 +76,18 @@ answers! {
     Volume(Volume),
     /// Volumes by LUN.
     Volumes(Vec<Volume>),
+    /// One snapshot.
+    Snapshot(Snapshot),
+    /// Snapshots by the LUN of their volume, oldest first.
+    Snapshots(Vec<Snapshot>),
+    /// What was written between two snapshots.
+    SnapshotChanges(SnapshotChanges),
+    /// A part of the data of a snapshot.
+    SnapshotData(SnapshotData),
+    /// One schedule.
+    Schedule(Schedule),
+    /// Schedules by name.
+    Schedules(Vec<Schedule>),
     /// Where a volume lies.
     Map(VolumeMap),
     /// The grant as it is now.

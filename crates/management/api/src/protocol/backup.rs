@@ -10,7 +10,7 @@ use volume_manager::pool::plan::Plan;
 
 use super::{DomainCreate, VolumeCreate};
 use crate::failure::Failure;
-use crate::model::PoolAddress;
+use crate::model::{NewSchedule, PoolAddress};
 
 mod unique_keys;
 
@@ -69,6 +69,9 @@ pub struct Backup {
     pub volumes: Vec<VolumeCreate>,
     /// The fence domains, by name.
     pub domains: Vec<DomainCreate>,
+    /// The schedules of snapshots, by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub schedules: Vec<NewSchedule>,
     /// The names and serial numbers of the certificates that the API refuses.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub refused_certificates: BTreeSet<String>,

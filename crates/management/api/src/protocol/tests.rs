@@ -68,6 +68,7 @@ fn requests_survive_the_wire() {
                 version: 1,
                 target_name: name(),
                 credentials: None,
+                schedules: Vec::new(),
                 repair_after: Some(name()),
                 devices: vec![BackupDevice {
                     name: name(),

@@ -7,6 +7,7 @@ mod heads;
 mod keys_room;
 mod machines;
 mod repair;
+mod snapshots;
 
 use std::time::Duration;
 
@@ -53,6 +54,10 @@ pub struct Facts {
     pub keys_shortage: Option<KeysShortage>,
     /// Its fence domains.
     pub domains: Vec<Domain>,
+    /// Its schedules of snapshots.
+    pub schedules: Vec<api::model::Schedule>,
+    /// Why the schedules cannot be read.
+    pub without_schedules: Option<String>,
     /// The machines that share the pool.
     pub heads: Vec<Head>,
     /// The machines, if the pool is made of local disks.
@@ -138,7 +143,9 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
             .filter(|it| !is_away(it))
             .flat_map(device),
     );
-    found.extend(facts.volumes.iter().flat_map(of_volume));
+    found.extend(snapshots::once_each(
+        facts.volumes.iter().flat_map(of_volume),
+    ));
     found.extend(facts.qemu_registrants.iter().map(guests::qemu));
     found.extend(
         facts
@@ -150,6 +157,16 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
     found.extend(facts.keys_shortage.iter().map(keys_shortage));
     found.extend(repair::repair(facts.pool.as_ref(), now));
     found.extend(facts.domains.iter().flat_map(domain));
+    found.extend(
+        facts
+            .schedules
+            .iter()
+            .filter_map(|it| snapshots::of_schedule(it, now)),
+    );
+    found.extend(facts.without_schedules.iter().map(|why| {
+        Finding::new("snapshot-schedule", "", Level::Warning, why.clone())
+            .advise("no schedule runs; a newer version of ringfence may have written them")
+    }));
     found.extend(machines::machines(facts));
     // In a pool of several machines, their findings say more exactly why no head would take over.
     found.extend(heads::heads(&facts.heads, facts.machines.len() < 2));
@@ -185,9 +202,16 @@ pub fn is_well(volume: &Volume) -> bool {
 }
 
 fn of_volume(one: &Volume) -> impl Iterator<Item = Finding> {
-    [keys(one), keys_lost(one), volume(one), writes_refused(one)]
-        .into_iter()
-        .flatten()
+    let found = match &one.store_of {
+        Some(owner) => [
+            snapshots::of_store(one, owner).or_else(|| volume(one)),
+            None,
+            None,
+            None,
+        ],
+        None => [keys(one), keys_lost(one), volume(one), writes_refused(one)],
+    };
+    found.into_iter().flatten().chain(snapshots::of_volume(one))
 }
 
 /// Guests are told NOT READY and try again, so no command of theirs grows old.

@@ -230,6 +230,7 @@ impl Metrics {
                 .iter()
                 .map(|volume| ([("volume", &*volume.name)], volume.size_bytes)),
         )?;
+        self.snapshots(families)?;
         let volumes = self.sample.volumes.values();
         let used: Vec<_> = volumes
             .map(|volume| (&*volume.name, volume.all()))
@@ -279,6 +280,54 @@ impl Metrics {
             name("volume_operations_in_flight", "Operations in progress."),
             used.iter()
                 .map(|(volume, usage)| ([("volume", *volume)], usage.in_flight)),
+        )
+    }
+
+    fn snapshots(&self, families: &mut Families<'_>) -> fmt::Result {
+        let all = || {
+            self.facts
+                .volumes
+                .iter()
+                .filter_map(|volume| Some((&*volume.name, volume.snapshots.as_ref()?)))
+        };
+        families.gauge(
+            name_in(
+                Unit::Seconds,
+                "snapshot_schedule_last_timestamp",
+                "When the schedule last took a snapshot.",
+            ),
+            self.facts
+                .schedules
+                .iter()
+                .filter_map(|it| Some(([("schedule", &*it.name)], it.last?.as_second()))),
+        )?;
+        families.gauge(
+            name("snapshots", "Snapshots of the volume, by state."),
+            all().flat_map(|(volume, it)| {
+                [("good", it.count - it.lost.len()), ("lost", it.lost.len())]
+                    .map(|(state, count)| ([("volume", volume), ("state", state)], count as u64))
+            }),
+        )?;
+        families.gauge(
+            name_in(
+                Unit::Bytes,
+                "snapshot_store_size",
+                "Size of one copy of the store that holds the volume's snapshots.",
+            ),
+            all().map(|(volume, it)| ([("volume", volume)], it.store_bytes)),
+        )?;
+        families.gauge(
+            name_in(
+                Unit::Bytes,
+                "snapshot_store_free",
+                "Free space in that store, without what is kept for reserved snapshots.",
+            ),
+            all().filter_map(|(volume, it)| {
+                Some((
+                    [("volume", volume)],
+                    it.free_bytes?.saturating_sub(it.reserved_bytes),
+                ))
+            }),
         )
     }
 

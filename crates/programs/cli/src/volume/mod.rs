@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use api::commands;
 use api::failure::Failure;
 use api::model::Writes;
-use api::names::object_name;
+use api::names::{object_name, volume_or_store_name};
 use api::protocol::{Growth, VolumeCreate};
 use api::size::{HumanSize, made, parse_capacity, parse_offset, parse_size};
 use clap::{Args, Subcommand};
@@ -128,7 +128,7 @@ fn lun(text: &str) -> Result<u16, String> {
 #[derive(Debug, Args)]
 pub struct NameArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = volume_or_store_name)]
     pub name: String,
 }
 
@@ -187,7 +187,7 @@ pub struct RenameArgs {
 #[derive(Debug, Args)]
 pub struct MapArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = volume_or_store_name)]
     pub name: String,
     /// Show only where this byte offset of the volume is stored (a size such as 4G, or 0x...)
     #[arg(value_parser = parse_offset)]

@@ -5,8 +5,8 @@ use api::model::{
 };
 use api::size::HumanSize;
 
-use super::super::job;
 use super::super::output::{fields, names, table};
+use super::super::{job, snapshot};
 
 pub(super) fn list(volumes: &[Volume]) -> String {
     if volumes.is_empty() {
@@ -76,6 +76,19 @@ pub(super) fn describe(volume: &Volume) -> String {
         };
         rows.push(("Fence domain", format!("{what}{domain}{fenced}")));
     }
+    if let Some(owner) = &volume.store_of {
+        // No initiator uses a store, and it is flushed before a write relies on it.
+        rows.retain(|(name, _)| {
+            !["LUN", "Persist", "Writes", "Registrants", "Sessions", "NAA"].contains(name)
+        });
+        rows.push(("Holds", format!("the snapshots of {owner}")));
+    }
+    rows.extend(
+        volume
+            .snapshots
+            .iter()
+            .flat_map(|snapshots| snapshot::text::of_volume(volume, snapshots)),
+    );
     rows.extend(volume.job.iter().map(|job| ("Job", job::in_words(job))));
     format!("{}\n\n{}", fields(&rows), plexes(&volume.plexes))
 }
@@ -83,6 +96,16 @@ pub(super) fn describe(volume: &Volume) -> String {
 /// `online`, or what is not as it should be.
 fn state(volume: &Volume) -> String {
     let progress = |job: &api::model::Job| format!("{} {}%", job.job, job.percent);
+    if let Some(rollback) = volume
+        .snapshots
+        .as_ref()
+        .and_then(|it| it.rollback.as_ref())
+    {
+        return format!(
+            "rollback {}%",
+            api::model::Job::percent(rollback.done_bytes, volume.size_bytes)
+        );
+    }
     match (volume.health, &volume.job) {
         (VolumeHealth::Good, None) => volume.state.to_string(),
         (VolumeHealth::Good | VolumeHealth::Resync, Some(job)) => progress(job),

@@ -3,7 +3,7 @@
 use api::commands;
 use api::failure::Failure;
 use api::model::Verified;
-use api::names::object_name;
+use api::names::{object_name, volume_or_store_name};
 use clap::Args;
 use serde_json::json;
 
@@ -26,7 +26,7 @@ the data differ and there is no majority, it changes them only with --believe.
 Exit code 1 means that a difference remains, or that a volume could not be compared. Ctrl-C stops the comparison.")]
 pub struct VerifyArgs {
     /// The volume's name
-    #[arg(value_parser = object_name, required_unless_present = "all")]
+    #[arg(value_parser = volume_or_store_name, required_unless_present = "all")]
     pub name: Option<String>,
     /// Verify all volumes, one after the other
     #[arg(long, conflicts_with_all = ["name", "believe"])]

@@ -10,7 +10,7 @@ use initiator::{Config, ReservationType, Session};
 use scsi::Lun;
 use tools::daemon::TARGET_NAME;
 
-use crate::common::{Daemon, text};
+use crate::common::{Daemon, await_events, text, wait_until};
 
 const TYPE: ReservationType = ReservationType::WriteExclusiveRegistrantsOnly;
 const PORTAL: [&str; 2] = ["--portal", "127.0.0.1:0"];
@@ -158,5 +158,43 @@ fn an_old_file_on_btrfs_is_warned_of_until_it_is_moved() {
     let replaced = daemon.run(&["device", "replace", "old", "new"]);
     assert!(replaced.status.success(), "{replaced:?}");
     assert_eq!(daemon.json(&["volume", "show", "v"])["state"], "online");
+    daemon.terminate();
+}
+
+/// The snapshot that undoes a rollback is the only copy of the data that it replaces.
+#[test]
+fn a_rollback_needs_room_below_a_sparse_file() {
+    if tools::skip::without_root("mounting") {
+        return;
+    }
+    let mounted = Mounted::new("ext4");
+    let mut daemon = Daemon::start();
+    let path = mounted.root().join("disk.img");
+    daemon.json(&["device", "add", "d1", text(&path), "--size", "2G"]);
+    daemon.json(&["volume", "create", "db", "--size", "16M"]);
+    daemon.json(&["grant", "db", "iqn.x:guest", "rw"]);
+    daemon.json(&["snapshot", "create", "db@empty"]);
+    let lun = Lun::new(0).unwrap();
+    let mut guest = log_in(&daemon, "guest", lun);
+    for block in 0..32 {
+        let data = Bytes::from(vec![0x5a; 256 << 10]);
+        guest.write(lun, block * 512, data, 512, true).unwrap();
+    }
+    daemon.json(&["grant", "db", "iqn.x:guest", "none"]);
+    let spare = mounted.root().join("spare");
+    fs::write(&spare, vec![1; 4 * MIB as usize]).unwrap();
+    mounted.fill();
+    fs::remove_file(&spare).unwrap();
+    let refusal = daemon.fails(6, &["snapshot", "rollback", "db@empty"]);
+    assert!(refusal.contains("no room for the rollback"), "{refusal}");
+    wait_until("the space is given back", || {
+        fs::write(&spare, vec![1; 2 * MIB as usize]).is_ok()
+    });
+    fs::remove_file(mounted.root().join("rest")).unwrap();
+    daemon.json(&["snapshot", "rollback", "db@empty", "--detach"]);
+    await_events(&daemon, "rollback-ended", 1);
+    let undo = daemon.json(&["snapshot", "show", "db@before-rollback-1"]);
+    assert_eq!(undo["saved_bytes"], 8 * MIB, "{undo}");
+    drop(guest);
     daemon.terminate();
 }

@@ -36,6 +36,8 @@ mod repair;
 mod restore;
 mod rollback;
 mod served_elsewhere;
+mod snapshot_schedules;
+mod snapshots;
 mod storage;
 mod systemd;
 mod write_cache;

@@ -72,6 +72,7 @@ impl Operations {
             devices: self.backup_devices(infos)?,
             volumes,
             domains,
+            schedules: self.schedules_to_back_up(&records)?,
             refused_certificates: self.certificates.refused().map_err(Failure::failed)?,
             addresses: self.address_list(),
             placement: Plan::new(),

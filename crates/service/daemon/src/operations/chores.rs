@@ -101,6 +101,7 @@ impl Operations {
     /// Starts the thread that does the chores; it ends after [`Wakeup::stop`].
     pub(crate) fn start_chores(self: &Arc<Self>) -> std::io::Result<JoinHandle<()>> {
         self.start_watching_health()?;
+        self.start_schedules()?;
         let operations = Arc::clone(self);
         std::thread::Builder::new()
             .name("chores".to_owned())
@@ -111,6 +112,7 @@ impl Operations {
     pub(crate) fn stop_chores(&self) {
         self.chores.stop();
         self.stop_watching_health();
+        self.noted.scheduler.wakeup.stop();
     }
 
     fn do_chores(&self) {

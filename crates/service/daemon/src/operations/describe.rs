@@ -211,6 +211,11 @@ impl Operations {
                 .unwrap_or_default(),
             domain: domain.map(|domain| domain.name.clone()),
             plexes,
+            snapshots: self.describe_snapshots(volume),
+            store_of: self
+                .pool
+                .owner_of(volume)
+                .map(|owner| owner.record().name.clone()),
             warnings: Vec::new(),
         }
     }

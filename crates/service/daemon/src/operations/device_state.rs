@@ -178,7 +178,7 @@ impl Operations {
     ) -> Device {
         let keys_of = self
             .pool
-            .volumes()
+            .volumes_and_stores()
             .into_iter()
             .map(|volume| volume.record())
             .filter(|record| {

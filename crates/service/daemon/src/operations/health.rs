@@ -182,6 +182,7 @@ impl Operations {
         let now = Timestamp::now();
         let pool = self.describe_pool(&devices, &volumes)?;
         let manager = Arc::clone(&self.pool);
+        let schedules = self.schedule_list();
         let facts = Facts {
             volumes,
             qemu_registrants: self.qemu_registrants(),
@@ -191,6 +192,11 @@ impl Operations {
             pool: Some(pool),
             devices,
             domains: self.domain_list()?,
+            without_schedules: schedules
+                .as_ref()
+                .err()
+                .map(|failure| failure.message.clone()),
+            schedules: schedules.unwrap_or_default(),
             heads: self.head_list()?,
             machines: self.machine_list()?,
             sharing: self.sharing()?,

@@ -52,7 +52,7 @@ impl Operations {
 
     pub(super) fn job_show(&self, volume: &str) -> Result<Job, Failure> {
         // The volume's name is checked first, for a message that fits.
-        let record = self.volume(volume)?.record();
+        let record = self.volume_or_store(volume)?.record();
         self.job_list()?
             .into_iter()
             .find(|job| job.volume == record.name)
@@ -141,7 +141,7 @@ impl Operations {
 
     /// How the last job of a volume ended, where none is under way.
     pub(super) fn job_ended(&self, volume: &str) -> Result<JobEnd, Failure> {
-        self.volume(volume)?;
+        self.volume_or_store(volume)?;
         if self.job_show(volume).is_ok() {
             return Err(
                 Failure::refused(format!("the job of volume {volume} has not finished"))
@@ -167,7 +167,7 @@ impl Operations {
                 reason,
             })
         };
-        let volumes = self.pool.volumes();
+        let volumes = self.pool.volumes_and_stores();
         for volume in &volumes {
             let is_resync = Some(volume.uuid()) == id;
             let job = volume.record().job.as_ref().map(|job| job.uuid);

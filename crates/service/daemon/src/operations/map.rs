@@ -18,7 +18,7 @@ impl Operations {
         name: &str,
         offset_bytes: Option<u64>,
     ) -> Result<VolumeMap, Failure> {
-        let volume = self.volume(name)?;
+        let volume = self.volume_or_store(name)?;
         let (map, record) = (volume.map(), volume.record());
         let devices = self.device_names()?;
         let mut extents = Vec::new();

@@ -31,8 +31,10 @@ mod registrants;
 mod repair;
 mod restore;
 mod rollback;
+mod schedule;
 mod session;
 mod set;
+mod snapshot;
 mod stream;
 mod target_name;
 mod telling;
@@ -162,6 +164,7 @@ pub(super) struct Noted {
     /// What the event log knows of the devices.
     told: Mutex<device_watch::Told>,
     rollbacks: Mutex<rollback::Rollbacks>,
+    scheduler: schedule::Scheduler,
 }
 
 /// The right to change volumes; the pool neither comes nor goes meanwhile.
@@ -192,10 +195,13 @@ impl Operations {
     }
 
     /// For changes of the volumes with these names, whether or not there are any; it may last for hours, where one grows.
-    fn change_volumes<const N: usize>(&self, names: [&str; N]) -> Result<Changing<'_>, Failure> {
+    fn change_volumes<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a str>,
+    ) -> Result<Changing<'_>, Failure> {
         let pool = self.shared()?;
         // Each once, and always in the same order, so that two cannot wait for each other.
-        let names = BTreeSet::from(names).into_iter();
+        let names = BTreeSet::from_iter(names).into_iter();
         Ok(Changing {
             _pool: pool,
             _volumes: names
@@ -250,6 +256,11 @@ impl Operations {
     }
 
     fn volume(&self, name: &str) -> Result<Arc<Volume<Disk>>, Failure> {
+        self.pool.own_volume(name).map_err(|error| explain(&error))
+    }
+
+    /// For the commands that only look at a volume's copies and jobs. They work on the store of its snapshots too.
+    fn volume_or_store(&self, name: &str) -> Result<Arc<Volume<Disk>>, Failure> {
         self.pool.volume(name).map_err(|error| explain(&error))
     }
 

@@ -180,14 +180,15 @@ impl Operations {
                 if let Some(mailbox) = &domain.mailbox
                     && let Some(registrants) = mailbox.registrants
                 {
-                    let _changing = self.change_volumes([&mailbox.name])?;
+                    let _changing = self.change_volumes([&*mailbox.name])?;
                     self.set_registrants(&mailbox.name, registrants, operator)?;
                 }
             }
             if let Some(after) = &backup.repair_after {
                 self.set_repair_after(after, operator)?;
             }
-            Ok(())
+            // Last, because a volume with snapshots could not be taken back.
+            self.restore_schedules(&backup.schedules, operator)
         };
         let Err(failure) = make() else {
             return Ok(());

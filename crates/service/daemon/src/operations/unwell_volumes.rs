@@ -48,7 +48,7 @@ impl Operations {
         let devices: Vec<_> = devices.iter().map(state).collect();
         // The keeper reports all volumes after a device has changed, but it may not have looked yet.
         if devices != known.devices {
-            let all = self.pool.volumes();
+            let all = self.pool.volumes_and_stores();
             known.luns.extend(all.iter().map(|volume| volume.lun()));
             known.devices = devices;
         }

@@ -39,7 +39,7 @@ impl Operations {
         operator: &Operator,
         sink: &mut dyn Sink,
     ) -> Result<Verified, Failure> {
-        self.volume(name)?;
+        self.volume_or_store(name)?;
         if believe.is_some() && !repair {
             return Err(Failure::usage(
                 "a device can be named as the trusted copy only for a repair",
@@ -60,7 +60,7 @@ impl Operations {
             volumes: Vec::new(),
             not_verified: Vec::new(),
         };
-        for listed in self.pool.volumes() {
+        for listed in self.pool.volumes_and_stores() {
             if sink.is_gone() {
                 return Err(Failure::failed("the client is no longer waiting"));
             }
@@ -96,7 +96,7 @@ impl Operations {
         operator: &Operator,
         sink: &mut dyn Sink,
     ) -> Result<Result<Verified, Failure>, Failure> {
-        let (uuid, lun) = match self.volume(name) {
+        let (uuid, lun) = match self.volume_or_store(name) {
             Ok(volume) => (volume.uuid(), volume.lun()),
             Err(failure) => return Ok(Err(failure)),
         };

@@ -11,6 +11,7 @@ use api::protocol::{Growth, VolumeCreate, VolumeIdentity};
 use api::size::HumanSize;
 use disks::disk::Disk;
 use monitoring::health::keys_shortage;
+use volume_manager::pool::SnapshotError;
 use volume_manager::{Access, CreateVolume, Persist, Volume as PoolVolume};
 
 use super::Operations;
@@ -102,7 +103,7 @@ impl Operations {
         }
         let mut grants = request.grants.clone();
         grants.extend(request.prefix_grants.clone());
-        let _changing = self.change_volumes([&name])?;
+        let _changing = self.change_volumes([&*name])?;
         let pool = Arc::clone(&self.pool);
         let volume = self
             .run(move || async move { pool.volume_create(request).await })?
@@ -157,7 +158,7 @@ impl Operations {
     }
 
     pub(super) fn volume_show(&self, name: &str) -> Result<Volume, Failure> {
-        let volume = self.volume(name)?;
+        let volume = self.volume_or_store(name)?;
         self.described(&volume)
     }
 
@@ -171,6 +172,12 @@ impl Operations {
         let held = self.hold(name)?;
         let volume = held.volume();
         self.of_no_domain(volume)?;
+        if let count @ 1.. = volume.record().snapshots.len() {
+            let volume = name.to_owned();
+            return Err(explain(
+                &SnapshotError::VolumeHasSnapshots { volume, count }.into(),
+            ));
+        }
         let used = self.who_uses(volume);
         if !force && let Some(failure) = used.refusal(name) {
             return Err(failure);
@@ -238,7 +245,10 @@ impl Operations {
 
     /// Serves again what could not be served before and can be now: a device that it needs is back.
     pub(super) fn serve_what_can_be(&self) -> Result<(), Failure> {
-        for mut volume in self.pool.volumes() {
+        // Stores first: a write that waits for one gives its snapshots up.
+        let mut volumes = self.pool.volumes_and_stores();
+        volumes.sort_by_key(|volume| !volume.is_store());
+        for mut volume in volumes {
             if volume.fault().is_some() {
                 let _held = self.serving.hold(Arc::clone(&volume));
                 let (pool, name) = (Arc::clone(&self.pool), volume.record().name.clone());
@@ -246,7 +256,7 @@ impl Operations {
                 volume = opened.map_err(|error| explain(&error))?;
             }
             // The pool may have opened it anew by itself, too.
-            if !self.serving.serves(&volume) {
+            if !volume.is_store() && !self.serving.serves(&volume) {
                 let done = self.serving.bring_in_line(&volume)?;
                 self.serving.tell(&volume, done);
             }

@@ -10,11 +10,13 @@ use std::time::{Duration, Instant};
 use block::BlockDevice;
 use bytes::{Bytes, BytesMut};
 use figures::Kind;
+use futures_lite::future::or;
 use pin_project_lite::pin_project;
 use scsi::cdb::{Cdb, CommandId};
 use scsi::sam::TaskAttribute;
 use scsi::sense::AdditionalSense;
 use scsi::{Sense, Status};
+use volume_manager::VolumeError;
 
 use crate::access::{self, Row};
 use crate::gate::{GateWord, Grant};
@@ -27,6 +29,9 @@ use crate::task_set::{AbortedBy, TaskSlot};
 use crate::unit::LogicalUnit;
 use crate::unit::reserve::InFlight;
 use crate::usage;
+
+/// How often a task that waits for blocks looks whether it is still allowed.
+const RECHECK: Duration = Duration::from_millis(20);
 
 /// A command as it arrives at a session.
 #[derive(Clone, Copy, Debug)]
@@ -388,12 +393,43 @@ impl<'a, D: BlockDevice> Admitted<'a, D> {
     }
 
     /// Shares the blocks with other ordinary transfers, against COMPARE AND WRITE and the like.
-    pub(crate) async fn share(&self, lba: u64, blocks: u64) -> Option<LockedBlocks<'_>> {
+    pub(crate) async fn share(
+        &self,
+        lba: u64,
+        blocks: u64,
+    ) -> Result<Option<LockedBlocks<'_>>, Failure> {
         let ranges = &self.unit().ranges;
-        if ranges.is_on() {
-            ranges.shared(lba, blocks).await
-        } else {
-            None
+        match ranges.is_on() {
+            true => self.while_allowed(ranges.shared(lba, blocks)).await,
+            false => Ok(None),
+        }
+    }
+
+    /// Waits for blocks that another task has, unless this one is refused meanwhile. The other task may be waiting for a snapshot,
+    /// and a fence must not wait for that.
+    pub(crate) async fn while_allowed<T>(
+        &self,
+        waiting: impl Future<Output = T>,
+    ) -> Result<T, Failure> {
+        let refused = async {
+            loop {
+                self.unit().shared.runtime.sleep(RECHECK).await;
+                self.recheck()?;
+            }
+        };
+        or(async { Ok(waiting.await) }, refused).await
+    }
+
+    /// Says whether the task is refused by now. A write that waits for a snapshot is withdrawn then.
+    pub(crate) fn is_refused(&self) -> impl Fn() -> bool {
+        || self.recheck().is_err()
+    }
+
+    /// What the initiator is told of a change of the medium that has failed at `lba`.
+    pub(crate) fn write_failure(&self, error: &VolumeError, lba: u64) -> Failure {
+        match (error, self.recheck()) {
+            (VolumeError::Withdrawn, Err(failure)) => failure,
+            _ => commands::medium_failure(error, lba, true),
         }
     }
 

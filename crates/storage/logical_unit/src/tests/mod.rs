@@ -26,6 +26,7 @@ mod removal;
 mod reserving;
 mod sanitize_crashes;
 mod sanitizing;
+mod snapshots;
 mod stress;
 mod threads;
 mod undecided;

@@ -5,6 +5,7 @@ mod needs;
 mod record;
 mod recover;
 mod repair;
+mod snapshot;
 mod store;
 
 pub(crate) use needs::NEED_KIND;
@@ -16,4 +17,5 @@ pub use record::{
 pub use recover::{ConfigCopies, ConfigVersion};
 pub use repair::RepairAfter;
 pub(crate) use repair::RepairRecord;
+pub use snapshot::{STORE_LUNS, SnapshotRecord, SnapshotState, StoreRecord, store_name};
 pub use store::{Change, Config, ConfigError, ConfigStore};

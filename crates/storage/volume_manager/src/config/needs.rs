@@ -23,13 +23,18 @@ const POOL_CREDENTIALS: &str = "pool-credentials";
 
 /// The devices are the local disks of several machines. A reader that ignored this would put two copies on one machine.
 const MACHINES: &str = "machines";
+
+/// The volume has snapshots, or is their store. A reader that ignored this would overwrite their data, or serve the store.
+const SNAPSHOTS: &str = "snapshots";
+
 /// All names that are known.
-const KNOWN: [&str; 5] = [
+const KNOWN: [&str; 6] = [
     DURABLE_WRITES,
     PREFIX_GRANTS,
     ROLLED_BACK,
     POOL_CREDENTIALS,
     MACHINES,
+    SNAPSHOTS,
 ];
 
 /// The kind of a document without a body that stands for one need of the pool as a whole. Its name is the need.
@@ -55,6 +60,9 @@ impl VolumeRecord {
         }
         if self.rolled_back.is_some() {
             needs.push(ROLLED_BACK);
+        }
+        if !self.snapshots.is_empty() || self.store.is_some() {
+            needs.push(SNAPSHOTS);
         }
         needs
     }

@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::snapshot::{SnapshotRecord, StoreRecord};
 use crate::label::CONFIG_OFFSET_BYTES;
 
 /// What an initiator may do with a volume. Ordered: `None < Ro < Rw`.
@@ -358,7 +359,7 @@ pub struct VolumeRecord {
     pub uuid: Uuid,
     /// The operator's name for it.
     pub name: String,
-    /// Logical unit number, 0 to 16383, for the life of the volume.
+    /// Logical unit number, 0 to 16383, for the life of the volume. A [store](Self::store) has a higher number.
     pub lun: u16,
     /// NAA designator, locally assigned (NAA=3h, SPC-4 7.8.6.6.4), 8 bytes as 16 hexadecimal digits.
     pub naa: String,
@@ -403,6 +404,15 @@ pub struct VolumeRecord {
     /// Grants to all initiators whose names begin with a prefix, by that prefix without its `*`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub prefix_grants: BTreeMap<String, Access>,
+    /// Its snapshots, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub snapshots: Vec<SnapshotRecord>,
+    /// The snapshot that it is being rolled back to. Its data is not served meanwhile.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restoring: Option<Uuid>,
+    /// Set if it is the store of another volume's snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store: Option<StoreRecord>,
 }
 
 /// A record whose content is not the pool's business. In the configuration it is this as JSON on one line, a newline, and

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::PoolError;
-use crate::config::Config;
+use crate::config::{Config, STORE_LUNS};
 use crate::translate::Map;
 
 /// Refuses records that contradict each other. The isolation of volumes depends on it.
@@ -16,6 +16,21 @@ pub(super) fn check(config: &Config) -> Result<(), PoolError> {
             return Err(problem(format!(
                 "volumes {other} and {} have the same LUN {}",
                 record.name, record.lun
+            )));
+        }
+        if record.store.is_some() != (record.lun >= STORE_LUNS) {
+            return Err(problem(format!(
+                "volume {} cannot have the LUN {}",
+                record.name, record.lun
+            )));
+        }
+        if !record
+            .snapshots
+            .is_sorted_by(|one, next| one.generation < next.generation)
+        {
+            return Err(problem(format!(
+                "the snapshots of volume {} are out of order",
+                record.name
             )));
         }
         if names.insert(&record.name, ()).is_some() {

@@ -24,7 +24,7 @@ use super::{
     CreateVolume, DEFAULT_STRIPE_UNIT_BYTES, Inner, LayoutRequest, Pool, PoolError, VolumeIdentity,
     check_name,
 };
-use crate::config::{Change, DeviceRole, MAX_PLEXES, Plex, VolumeRecord};
+use crate::config::{Change, DeviceRole, MAX_PLEXES, Plex, StoreRecord, VolumeRecord, store_name};
 use crate::fresh_uuid::fresh_uuid;
 use crate::private_region::PrivateRegion;
 use crate::volume::regions::RegionTracker;
@@ -70,15 +70,27 @@ impl<D: BlockDevice> Pool<D> {
     /// [`PoolError`]; there is no such volume then.
     pub async fn volume_create(&self, request: CreateVolume) -> Result<Arc<Volume<D>>, PoolError> {
         check_request(&request)?;
-        self.with_room(async || self.create(request.clone()).await)
+        self.with_room(async || self.create(request.clone(), None).await)
             .await
     }
 
-    async fn create(&self, request: CreateVolume) -> Result<Arc<Volume<D>>, PoolError> {
+    /// Creates a volume, or else the `store` of a volume's snapshots.
+    pub(super) async fn create(
+        &self,
+        request: CreateVolume,
+        store: Option<StoreRecord>,
+    ) -> Result<Arc<Volume<D>>, PoolError> {
         let name = request.name.clone();
         let mut inner = self.settled().await?;
         let (wanted, given) = (request.lun, request.identity.clone());
-        let Draft { record, reserved } = self.draft(&mut inner, request)?;
+        let Draft {
+            mut record,
+            reserved,
+        } = match (&store, wanted) {
+            (Some(_), Some(lun)) => draft(&mut inner, request, lun)?,
+            _ => self.draft(&mut inner, request)?,
+        };
+        record.store = store;
         let lun = record.lun;
         let map = map_of(&record)?;
         let replicas = keys_replicas(&inner.devices, &record, &map);
@@ -111,6 +123,15 @@ impl<D: BlockDevice> Pool<D> {
         check_usable(&inner, &record)?;
         // Another one may have been made with it meanwhile.
         check_identity(&inner, given.as_ref())?;
+        if let Some(store) = &record.store {
+            // The owner may have been renamed meanwhile.
+            let owner = inner
+                .config()?
+                .volumes
+                .get(&store.owner)
+                .ok_or(PoolError::NoSuchVolume { name })?;
+            (record.name, record.placement) = (store_name(&owner.name), owner.placement.clone());
+        }
         let mut pool = inner.config()?.pool.clone();
         if wanted.is_none() {
             pool.next_lun = (lun + 1) % LUNS;
@@ -293,6 +314,9 @@ fn draft<D: BlockDevice>(
         keys_placement,
         keys_doubtful: false,
         rolled_back: None,
+        snapshots: Vec::new(),
+        restoring: None,
+        store: None,
         job: None,
         grants: request.grants,
         prefix_grants: prefix_grants(&request.prefix_grants)?,

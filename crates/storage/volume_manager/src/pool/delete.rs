@@ -2,9 +2,10 @@
 
 use super::change::extents_of;
 use super::zeroing::discard;
-use super::{Pool, PoolError};
+use super::{Pool, PoolError, SnapshotError};
 use crate::config::Change;
 use block::BlockDevice;
+use uuid::Uuid;
 
 impl<D: BlockDevice> Pool<D> {
     /// Deletes a volume, of any layout and whatever job it has. The caller has stopped serving it: later operations fail,
@@ -13,8 +14,30 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError`]. A failure to give space back is not one: it is zeroed before it is used again.
     pub async fn volume_delete(&self, name: &str) -> Result<(), PoolError> {
+        let volume = self.own_volume(name)?;
+        let _snapshots = self.keeper.snapshots_change(volume.uuid()).lock_arc().await;
+        // A commit whose outcome is not known may have added one.
+        drop(self.settled().await?);
+        let count = self.volume(name)?.record().snapshots.len();
+        if count > 0 {
+            return Err(SnapshotError::VolumeHasSnapshots {
+                volume: name.into(),
+                count,
+            }
+            .into());
+        }
+        if let Some(store) = self.store_of(&volume) {
+            self.delete(store.uuid(), &store.record().name).await?;
+        }
+        self.delete(volume.uuid(), name).await
+    }
+
+    /// Deletes a volume or a store.
+    pub(super) async fn delete(&self, uuid: Uuid, name: &str) -> Result<(), PoolError> {
         let mut inner = self.settled().await?;
-        let volume = self.volume(name)?;
+        let volume = self
+            .volume_with(uuid)
+            .ok_or_else(|| PoolError::NoSuchVolume { name: name.into() })?;
         let record = volume.record();
         let extents = extents_of(&record);
         let reserved = inner.space.hold(extents.clone());

@@ -31,6 +31,9 @@ pub enum PoolError {
         /// The name.
         name: String,
     },
+    /// Something about snapshots.
+    #[error(transparent)]
+    Snapshot(#[from] super::SnapshotError),
     /// No device of that name.
     #[error("no device named {name}; `ringfence device list` shows them")]
     NoSuchDevice {
@@ -506,6 +509,7 @@ impl PoolError {
             | PoolError::Device(_)
             | PoolError::PrivateRegion(_) => PoolErrorKind::Failed,
             PoolError::Job(error) => error.kind(),
+            PoolError::Snapshot(error) => error.kind(),
         }
     }
 }

@@ -23,16 +23,19 @@ pub enum Feature {
     PoolCredentials,
     /// Devices that are the local disks of several machines.
     Machines,
+    /// Snapshots of volumes, and their stores.
+    Snapshots,
 }
 
 impl Feature {
     /// All that this version understands.
-    pub const ALL: [Feature; 5] = [
+    pub const ALL: [Feature; 6] = [
         Feature::DeviceCounters,
         Feature::PrefixGrants,
         Feature::AutomaticRepair,
         Feature::PoolCredentials,
         Feature::Machines,
+        Feature::Snapshots,
     ];
 
     /// The name under which heads report it to each other.
@@ -43,6 +46,7 @@ impl Feature {
             Feature::AutomaticRepair => "automatic-repair",
             Feature::PoolCredentials => "pool-credentials",
             Feature::Machines => "machines",
+            Feature::Snapshots => "snapshots",
         }
     }
 

@@ -59,6 +59,12 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError`]; the volume is as before then.
     pub async fn volume_grow(&self, name: &str, size_bytes: u64) -> Result<(), PoolError> {
+        self.own_volume(name)?;
+        self.grow(name, size_bytes).await
+    }
+
+    /// Grows a volume or a store.
+    pub(super) async fn grow(&self, name: &str, size_bytes: u64) -> Result<(), PoolError> {
         check_size(size_bytes)?;
         // Zeroes of one that is overtaken would land on what another has made room for.
         let uuid = self.volume(name)?.uuid();

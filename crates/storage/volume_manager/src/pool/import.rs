@@ -65,7 +65,7 @@ impl<D: BlockDevice> Pool<D> {
     /// [`PoolError`] before anything has ended: the pool is as before.
     pub async fn export(&self) -> Result<(), PoolError> {
         // Without the lock: a flush may wait for a plex to be detached, which is a commit.
-        let volumes = self.volumes();
+        let volumes = self.volumes_and_stores();
         let served = volumes.iter().filter(|volume| volume.fault().is_none());
         let flushes = served.map(|volume| boxed(volume.flush_in_time(PATIENCE)));
         for flushed in join_all(flushes).await {
@@ -84,7 +84,7 @@ impl<D: BlockDevice> Pool<D> {
             self.settle(&mut inner).await?;
             return Err(error);
         }
-        let volumes = self.volumes();
+        let volumes = self.volumes_and_stores();
         let closes = volumes.iter().map(|volume| {
             boxed(async move {
                 let close = async {

@@ -32,6 +32,7 @@ pub(crate) mod quorum;
 mod recover_keys;
 mod recover_pool;
 pub mod repair;
+mod snapshots;
 mod space;
 mod table;
 mod verdict;
@@ -68,6 +69,7 @@ use names::VolumeNames;
 pub use quorum::{QUORUM_LIMIT, QUORUM_MAX_BYTES, QuorumError};
 pub use recover_keys::{KeysCopy, KeysInspection, KeysReplicaStatus, KeysVersion};
 pub use recover_pool::{Recovery, RecoveryInfo, RecoveryVersion, RecoveryVolume};
+pub use snapshots::{MAX_SNAPSHOTS, NewSnapshot, SnapshotError, SnapshotStatus};
 use space::{Reserved, Space};
 pub use table::LunTable;
 pub use volumes::VolumeSettings;
@@ -90,6 +92,7 @@ pub struct Pool<D> {
     features: features::Features,
     forecasts: forecast::Forecasts<D>,
     recorded: Arc<crate::counter::Recorded>,
+    store_sizes: parking_lot::Mutex<snapshots::StoreSizes>,
 }
 
 impl<D> Default for Inner<D> {
@@ -221,17 +224,27 @@ impl<D: BlockDevice> Inner<D> {
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// All volumes by LUN.
+    /// All volumes by LUN, without the stores of their snapshots.
     pub fn volumes(&self) -> Vec<Arc<Volume<D>>> {
+        let volumes = self.volumes.load();
+        volumes
+            .values()
+            .filter(|volume| !volume.is_store())
+            .cloned()
+            .collect()
+    }
+
+    /// All volumes by LUN, and then the stores of their snapshots.
+    pub fn volumes_and_stores(&self) -> Vec<Arc<Volume<D>>> {
         self.volumes.load().values().cloned().collect()
     }
 
-    /// The volume with this LUN.
+    /// The volume with this LUN, or the store with this number.
     pub fn volume_at(&self, lun: u16) -> Option<Arc<Volume<D>>> {
         self.volumes.load().get(lun).cloned()
     }
 
-    /// A volume by name.
+    /// A volume or a store by name.
     ///
     /// # Errors
     /// [`PoolError::NoSuchVolume`].
@@ -274,7 +287,11 @@ impl<D: BlockDevice> Pool<D> {
             uuid: config.pool.uuid,
             devices: config.devices.len(),
             missing,
-            volumes: config.volumes.len(),
+            volumes: config
+                .volumes
+                .values()
+                .filter(|it| it.store.is_none())
+                .count(),
             capacity_bytes: data.clone().map(|device| device.data_length_bytes).sum(),
             free_bytes: data
                 .filter_map(|device| free.get(&device.uuid))

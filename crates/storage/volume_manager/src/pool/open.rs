@@ -122,6 +122,7 @@ impl<D: BlockDevice> Pool<D> {
             features: Default::default(),
             forecasts: Default::default(),
             recorded: Default::default(),
+            store_sizes: Default::default(),
         };
         pool.recorded.raise(counters);
         if !devices.is_empty() {
@@ -291,7 +292,7 @@ impl<D: BlockDevice> Pool<D> {
         inner.names = None;
         let mut known: BTreeMap<u16, Arc<Volume<D>>> = BTreeMap::new();
         let mut deleted = Vec::new();
-        for volume in self.volumes() {
+        for volume in self.volumes_and_stores() {
             let lun = volume.lun();
             match config.config().volumes.get(&volume.uuid()) {
                 // What is in flight is not waited for with the pool's lock in hand: it may need the keeper to end.
@@ -512,6 +513,15 @@ pub(super) async fn open_volume<D: BlockDevice>(
     let opened = match restart {
         Restart::PowerOn => PrivateRegion::open(uuid, replicas, boot_id, persist).await,
         Restart::Handover => PrivateRegion::take_over(uuid, replicas, boot_id, persist).await,
+    };
+    let opened = match opened {
+        // The keys of a store are empty, so nothing is lost with them.
+        Err(_) if record.store.is_some() => {
+            let mut replicas = keys_replicas(devices, &record, &map);
+            replicas.retain(|replica| replica.device.is_online());
+            PrivateRegion::create(uuid, replicas, boot_id, persist).await
+        }
+        opened => opened,
     };
     let private_region = match opened {
         Ok(private_region) => private_region,

@@ -55,7 +55,7 @@ pub(super) async fn take_space_of_logs<D: BlockDevice>(
     Ok(())
 }
 
-async fn take<D: BlockDevice>(
+pub(super) async fn take<D: BlockDevice>(
     device: &Device<D>,
     offset_bytes: u64,
     length_bytes: u64,

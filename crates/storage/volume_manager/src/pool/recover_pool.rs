@@ -294,13 +294,17 @@ async fn volumes<D: BlockDevice>(
     let mut volumes = Vec::new();
     for record in config.volumes.values() {
         let complete = RegionTracker::complete(record, &map_of(record)?, here).await?;
-        volumes.push(RecoveryVolume {
-            name: record.name.clone(),
-            complete: matches!(complete, Complete::Here(_)),
-            missing: missing(config, record, here),
-        });
+        if record.store.is_none() {
+            volumes.push(RecoveryVolume {
+                name: record.name.clone(),
+                complete: matches!(complete, Complete::Here(_)),
+                missing: missing(config, record, here),
+            });
+        }
         let mut record = record.clone();
         record.keys_doubtful = true;
+        // The configuration may list snapshots that were deleted, and whose slots were used again.
+        record.distrust_snapshots();
         if let Complete::Here(plexes) | Complete::Away(plexes) = complete {
             believe_only(&mut record, &plexes, LEFT_BEHIND);
         }

@@ -1,7 +1,7 @@
 //! Changes of a volume that touch no extent: its name and its settings.
 
 use super::{Pool, PoolError, check_name};
-use crate::config::{VolumeRecord, Writes};
+use crate::config::{VolumeRecord, Writes, store_name};
 use block::BlockDevice;
 
 /// What of a volume is to be set; `None` leaves it as it is.
@@ -42,7 +42,7 @@ impl<D: BlockDevice> Pool<D> {
     pub async fn volume_rename(&self, old: &str, new: &str) -> Result<(), PoolError> {
         check_name("volume", new)?;
         let mut inner = self.settled().await?;
-        let volume = self.volume(old)?;
+        let volume = self.own_volume(old)?;
         if old == new {
             return Ok(());
         }
@@ -51,7 +51,14 @@ impl<D: BlockDevice> Pool<D> {
             new.clone_into(&mut record.name);
             Ok(())
         })?;
-        self.commit(&mut inner, vec![edit], Vec::new()).await
+        let mut edits = vec![edit];
+        if let Some(store) = self.store_of(&volume) {
+            edits.push(self.edit(&inner, &store, |record| {
+                record.name = store_name(new);
+                Ok(())
+            })?);
+        }
+        self.commit(&mut inner, edits, Vec::new()).await
     }
 
     /// Changes settings of a volume. When its writes become durable, that holds for those that are answered from now on; a
@@ -74,7 +81,7 @@ impl<D: BlockDevice> Pool<D> {
         change: impl FnOnce(&mut VolumeRecord) -> Result<(), PoolError>,
     ) -> Result<(), PoolError> {
         let mut inner = self.settled().await?;
-        let volume = self.volume(name)?;
+        let volume = self.own_volume(name)?;
         let edit = self.edit(&inner, &volume, change)?;
         self.commit(&mut inner, vec![edit], Vec::new()).await
     }

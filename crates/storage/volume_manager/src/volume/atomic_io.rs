@@ -15,7 +15,7 @@ use super::plex_fan_out::{Failure, OperationKind};
 use super::refusal::PendingIntent;
 use super::regions::RegionTracker;
 use super::write_table::Use;
-use super::{HANG_LIMIT, Layout, LayoutGuard, Volume};
+use super::{HANG_LIMIT, Layout, LayoutGuard, Volume, Writer};
 use crate::error::VolumeError;
 use crate::page_store::{QUORUM_PATIENCE, READ_PATIENCE};
 use crate::translate::Area;
@@ -61,6 +61,7 @@ impl<D: BlockDevice> Volume<D> {
         mut layout: LayoutGuard<D>,
         offset_bytes: u64,
         data: Bytes,
+        writer: Writer<'_>,
     ) -> Result<(), VolumeError> {
         loop {
             let range = self.bounds(&layout, offset_bytes, data.len() as u64)?;
@@ -70,13 +71,14 @@ impl<D: BlockDevice> Volume<D> {
             let slot = self.slot().await?;
             let locked = self.table.take(layout.locked(&range), Use::Write).await;
             // The write that it waited for may be stuck.
-            let now = self.writable()?;
+            self.writable()?;
             if tracker.is_retired() {
-                drop((locked, slot));
-                layout = now;
+                drop((locked, slot, layout));
+                layout = self
+                    .admit_change(offset_bytes, data.len() as u64, writer)
+                    .await?;
                 continue;
             }
-            drop(now);
             let _load = tracker.load();
             let intent = Intent {
                 offset_bytes,

@@ -100,8 +100,8 @@ impl<D: BlockDevice> Volume<D> {
             tracker.before_publish(&attached);
         }
         self.map.store(layout.map.clone());
-        self.durability.follow(&record);
-        self.record.store(Arc::new(record));
+
+        self.set_record(record);
         let old = self.layout.swap(Some(Arc::new(layout)));
         if let Some(tracker) = &tracker {
             tracker.after_publish(number, &attached, &recorded);
@@ -127,11 +127,18 @@ impl<D: BlockDevice> Volume<D> {
         match layout {
             Some(layout) => self.publish(record, layout),
             None => {
-                self.durability.follow(&record);
-                self.record.store(Arc::new(record));
+                self.set_record(record);
                 self.change_mark.note();
             }
         }
+    }
+
+    fn set_record(&self, record: VolumeRecord) {
+        let record = Arc::new(record);
+        self.durability.follow(&record);
+        // In this order: a reader of a snapshot must see that it is lost before any write may change its data.
+        self.record.store(record.clone());
+        self.guard.follow(&record);
     }
 
     /// Waits until nobody uses a layout that was published before the present one. Plexes that came with it take part in
@@ -153,6 +160,8 @@ impl<D: BlockDevice> Volume<D> {
     pub(crate) fn shut(&self) {
         self.refuse_as_deleted();
         drop(self.layout.swap(None));
+        self.guard.wake_writers();
+        self.guard.wake_saver();
         if let Some(tracker) = self.tracker.load_full() {
             // Those who wait for a plex see that there is no layout any more.
             tracker.notify();
@@ -504,9 +513,15 @@ impl<D: BlockDevice> Volume<D> {
         let everything = self.table.take(0..u64::MAX, Use::Write);
         // An operation that waits for a plex to be detached may take as long as the keeper does, and the keeper may wait
         // for the caller.
+        // A store grows by itself and tries again, so it keeps no commit of a fence waiting.
+        let patience = if self.is_store() {
+            HANG_LIMIT / 50
+        } else {
+            2 * HANG_LIMIT
+        };
         let everything = self
             .clock
-            .at_most(2 * HANG_LIMIT, everything)
+            .at_most(patience, everything)
             .await
             .ok_or_else(|| self.impossible("operations in flight do not end".into()))?;
         let changing = self.changing.lock().await;

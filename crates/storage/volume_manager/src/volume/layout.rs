@@ -56,6 +56,7 @@ struct Member<D> {
 }
 
 /// A plex that takes part.
+#[derive(Clone)]
 pub(super) struct PlexView {
     pub(super) uuid: Uuid,
     /// Its position in the map.
@@ -161,6 +162,27 @@ impl<D: BlockDevice> Layout<D> {
             durability: Arc::default(),
             generation: None,
         })
+    }
+
+    /// The same layout under a new number, so that the operations which use this one can be waited for.
+    pub(super) fn renewed(&self, generation: Generation) -> Layout<D> {
+        let member = |it: &Member<D>| Member {
+            device: it.device.clone(),
+            incarnation: it.incarnation,
+        };
+        Layout {
+            map: self.map.clone(),
+            devices: self
+                .devices
+                .iter()
+                .map(|it| it.as_ref().map(member))
+                .collect(),
+            plexes: self.plexes.clone(),
+            tracker: self.tracker.clone(),
+            durability: self.durability.clone(),
+            generation: Some(generation),
+            ..*self
+        }
     }
 
     /// The device of a range.

@@ -16,7 +16,7 @@ use super::plex_fan_out::{OperationKind, PlexFanOut};
 use super::regions::RegionTracker;
 use super::reports::Report;
 use super::write_table::Use;
-use super::{Layout, LayoutGuard, Volume};
+use super::{Layout, LayoutGuard, Volume, Writer};
 use crate::device::Device;
 use crate::error::VolumeError;
 use crate::translate::{Area, DeviceRange};
@@ -193,6 +193,7 @@ impl<D: BlockDevice> Volume<D> {
         offset_bytes: u64,
         length_bytes: u64,
         deallocate: bool,
+        writer: Writer<'_>,
     ) -> Result<(), VolumeError> {
         let range = self.bounds(&layout, offset_bytes, length_bytes)?;
         let mut at = range.start;
@@ -203,12 +204,12 @@ impl<D: BlockDevice> Volume<D> {
                 length_bytes: end - at,
                 deallocate,
             };
-            self.mirror_write(layout, at, change).await?;
+            self.mirror_write(layout, at, change, writer).await?;
             if end == range.end {
                 return Ok(());
             }
             at = end;
-            layout = self.writable()?;
+            layout = self.admit_change(at, range.end - at, writer).await?;
         }
     }
 
@@ -217,6 +218,7 @@ impl<D: BlockDevice> Volume<D> {
         layout: LayoutGuard<D>,
         offset_bytes: u64,
         change: Change,
+        writer: Writer<'_>,
     ) -> Result<(), VolumeError> {
         let mut layout = layout.counted();
         loop {
@@ -237,8 +239,9 @@ impl<D: BlockDevice> Volume<D> {
             };
             let locked = self.table.take(layout.locked(&range), Use::Write).await;
             if tracker.is_retired() {
-                drop(locked);
-                layout = self.writable()?.counted();
+                drop((locked, layout));
+                let admitted = self.admit_change(offset_bytes, change.length_bytes(), writer);
+                layout = admitted.await?.counted();
                 continue;
             }
             let _load = tracker.load();

@@ -20,6 +20,7 @@ mod plex_fan_out;
 mod refusal;
 pub mod regions;
 pub mod reports;
+pub(crate) mod snapshots;
 mod write_table;
 
 use std::sync::Arc;
@@ -45,9 +46,12 @@ use mirror_write::Change;
 use refusal::Refusals;
 use regions::RegionTracker;
 use reports::Reports;
+use snapshots::guard::Guard;
 use write_table::WriteTable;
 
 pub use awaited::Awaited;
+pub use snapshots::write::Writer;
+pub use snapshots::{SanitizeTurn, SnapshotReadError, SnapshotUsage};
 
 pub(crate) use control::ClientLoad;
 pub(crate) use layout::Layout;
@@ -127,6 +131,8 @@ pub struct Volume<D> {
     reports: Arc<Reports>,
     change_mark: ChangeMark,
     awaited: AllAwaited,
+    /// Keeps writes from changing what a snapshot still reads.
+    guard: Guard<D>,
 }
 
 impl<D: BlockDevice> Volume<D> {
@@ -179,6 +185,7 @@ impl<D: BlockDevice> Volume<D> {
             block_size: record.block_size,
             clock,
             durability: Arc::new(Durability::of(&record)),
+            guard: Guard::of(&record),
             record: ArcSwap::from_pointee(record),
             map: ArcSwap::new(map),
             layout: ArcSwapOption::empty(),
@@ -221,6 +228,11 @@ impl<D: BlockDevice> Volume<D> {
     /// Logical unit number, 0 to 16383.
     pub fn lun(&self) -> u16 {
         self.lun
+    }
+
+    /// Whether it is the store of another volume's snapshots, which is never served.
+    pub fn is_store(&self) -> bool {
+        self.lun >= crate::config::STORE_LUNS
     }
 
     /// Logical block size.
@@ -310,7 +322,7 @@ impl<D: BlockDevice> Volume<D> {
     /// Fills `buf` when a device has everything at hand and nothing has to be waited for. Most reads of cached devices end
     /// here: the futures of the long way cost as much as a tenth of them.
     pub fn read_now(&self, offset_bytes: u64, buf: &mut [u8]) -> bool {
-        if self.is_undecided.load(Ordering::Acquire) {
+        if self.is_undecided.load(Ordering::Acquire) || self.guard.is_restoring() {
             return false;
         }
         match self.layout() {
@@ -327,6 +339,18 @@ impl<D: BlockDevice> Volume<D> {
     /// # Errors
     /// Those of [`Volume::read`].
     pub async fn read_waiting(
+        &self,
+        offset_bytes: u64,
+        buf: BytesMut,
+    ) -> (Result<(), VolumeError>, BytesMut) {
+        match self.check_not_restoring() {
+            Ok(()) => self.read_data(offset_bytes, buf).await,
+            Err(error) => (Err(error), buf),
+        }
+    }
+
+    /// Reads what the volume has, even during a rollback.
+    async fn read_data(
         &self,
         offset_bytes: u64,
         buf: BytesMut,
@@ -366,14 +390,17 @@ impl<D: BlockDevice> Volume<D> {
         if self.write_now(offset_bytes, &data) {
             return Ok(());
         }
-        self.write_waiting(offset_bytes, data).await
+        self.write_waiting(offset_bytes, data, Writer::Patient)
+            .await
     }
 
     /// Writes a part of something larger, when a device takes all of it without waiting. `false`: nothing is known of the range.
     pub fn write_now(&self, offset_bytes: u64, data: &[u8]) -> bool {
         self.may_write_now()
             && self.layout().is_ok_and(|layout| {
-                layout.tracker.is_none() && layout.write_now(offset_bytes, data)
+                layout.tracker.is_none()
+                    && self.may_change_now(offset_bytes, data.len() as u64)
+                    && layout.write_now(offset_bytes, data)
             })
     }
 
@@ -387,6 +414,13 @@ impl<D: BlockDevice> Volume<D> {
             let may_write = self.may_write_now();
             if let Ok(layout) = self.layout()
                 && layout.tracker.is_none()
+                && (!self.guard.is_on()
+                    || batch.iter().all(|one| match &one.data {
+                        Data::Read(_) => !self.guard.is_restoring(),
+                        Data::Write(data) => {
+                            self.may_change_now(one.offset_bytes, data.len() as u64)
+                        }
+                    }))
             {
                 return layout.batch_now(batch, may_write);
             }
@@ -403,15 +437,22 @@ impl<D: BlockDevice> Volume<D> {
     ///
     /// # Errors
     /// As of [`Volume::write`].
-    pub async fn write_waiting(&self, offset_bytes: u64, data: Bytes) -> Result<(), VolumeError> {
-        let layout = self.writable()?;
+    pub async fn write_waiting(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+        writer: Writer<'_>,
+    ) -> Result<(), VolumeError> {
+        let layout = self
+            .admit_change(offset_bytes, data.len() as u64, writer)
+            .await?;
         if layout.tracker.is_none() {
             let layout = layout.counted();
             return layout.write_only(&self.table, offset_bytes, data).await;
         }
         let change = Change::Data(data);
         // Boxed, as in `read_waiting`.
-        boxed(self.mirror_write(layout, offset_bytes, change)).await
+        boxed(self.mirror_write(layout, offset_bytes, change, writer)).await
     }
 
     /// Writes all of `data` (at most [`MAX_ATOMIC_BYTES`]) so that after a power cut at any moment the range holds all
@@ -422,6 +463,20 @@ impl<D: BlockDevice> Volume<D> {
     /// [`VolumeError`]. When the intent cannot be removed again, all later writes are refused until the keeper has done it,
     /// or the pool is opened again: replaying the intent would undo them.
     pub async fn write_atomic(&self, offset_bytes: u64, data: Bytes) -> Result<(), VolumeError> {
+        self.write_atomic_as(offset_bytes, data, Writer::Patient)
+            .await
+    }
+
+    /// [`Volume::write_atomic`] for a writer that may withdraw.
+    ///
+    /// # Errors
+    /// As of [`Volume::write_atomic`].
+    pub async fn write_atomic_as(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+        writer: Writer<'_>,
+    ) -> Result<(), VolumeError> {
         let length_bytes = data.len() as u64;
         if length_bytes > MAX_ATOMIC_BYTES {
             return Err(VolumeError::AtomicTooLong {
@@ -429,7 +484,10 @@ impl<D: BlockDevice> Volume<D> {
                 max_bytes: MAX_ATOMIC_BYTES,
             });
         }
-        let layout = self.writable()?;
+        // The old data is saved before the intent is written, because a replay saves nothing.
+        let layout = self
+            .admit_change(offset_bytes, length_bytes, writer)
+            .await?;
         if data.is_empty() {
             return layout
                 .map
@@ -439,7 +497,8 @@ impl<D: BlockDevice> Volume<D> {
         if layout.tracker.is_none() {
             return self.atomic_write_only(layout, offset_bytes, data).await;
         }
-        self.mirror_write_atomic(layout, offset_bytes, data).await
+        self.mirror_write_atomic(layout, offset_bytes, data, writer)
+            .await
     }
 
     /// Makes every write that completed before this call durable. Concurrent callers share device flushes.
@@ -482,7 +541,22 @@ impl<D: BlockDevice> Volume<D> {
         length_bytes: u64,
         deallocate: bool,
     ) -> Result<(), VolumeError> {
-        self.zero_data(offset_bytes, length_bytes, deallocate)
+        self.write_zeroes_as(offset_bytes, length_bytes, deallocate, Writer::Patient)
+            .await
+    }
+
+    /// [`Volume::write_zeroes`] for a writer that may withdraw.
+    ///
+    /// # Errors
+    /// [`VolumeError`].
+    pub async fn write_zeroes_as(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+        deallocate: bool,
+        writer: Writer<'_>,
+    ) -> Result<(), VolumeError> {
+        self.zero_data(offset_bytes, length_bytes, deallocate, writer)
             .await?;
         self.settle_change().await
     }
@@ -492,14 +566,17 @@ impl<D: BlockDevice> Volume<D> {
         offset_bytes: u64,
         length_bytes: u64,
         deallocate: bool,
+        writer: Writer<'_>,
     ) -> Result<(), VolumeError> {
-        let layout = self.writable()?;
+        let layout = self
+            .admit_change(offset_bytes, length_bytes, writer)
+            .await?;
         if layout.tracker.is_none() {
             return layout
                 .zero_only(&self.table, offset_bytes, length_bytes, deallocate)
                 .await;
         }
-        self.mirror_zero(layout, offset_bytes, length_bytes, deallocate)
+        self.mirror_zero(layout, offset_bytes, length_bytes, deallocate, writer)
             .await
     }
 

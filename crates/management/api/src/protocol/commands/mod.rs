@@ -8,6 +8,7 @@ mod domain;
 mod head;
 mod job;
 mod pool;
+mod snapshot;
 mod volume;
 
 pub use access::*;
@@ -18,6 +19,7 @@ pub use domain::*;
 pub use head::*;
 pub use job::*;
 pub use pool::*;
+pub use snapshot::*;
 pub use volume::*;
 
-super::command::requests! { [access credentials daemon device domain head job pool volume] }
+super::command::requests! { [access credentials daemon device domain head job pool snapshot volume] }

@@ -302,7 +302,7 @@ impl Operations {
             record.plexes.len() - record.job.as_ref().map_or(0, |job| job.retire.len())
         });
         let request = self.mailbox_request(wanted, copies.max().unwrap_or(1))?;
-        let _changing = self.change_volumes([&name])?;
+        let _changing = self.change_volumes([&*name])?;
         let pool = Arc::clone(&self.pool);
         self.run(move || async move { pool.volume_create(request).await })?
             .map_err(|error| {

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use api::failure::Failure;
-use api::model::PoolAddress;
+use api::model::{NewSchedule, PoolAddress};
 use api::names::{DOMAIN_PREFIX, grantee, iscsi_name, object_name};
 use api::protocol::{Backup, DomainCreate, OPTIONS_LEFT_OUT, VolumeCreate};
 use fencing::mailbox::MAILBOX_BYTES;
@@ -30,6 +30,16 @@ pub(super) fn check(backup: &Backup) -> Result<String, Failure> {
     for domain in &backup.domains {
         check_mailbox(domain).map_err(wrong(format!("fence domain {}", domain.name)))?;
     }
+    let mut schedules = BTreeSet::new();
+    for schedule in &backup.schedules {
+        let wrong = wrong(format!(
+            "schedule {:?}",
+            schedule.name.as_deref().unwrap_or_default()
+        ));
+        if !schedules.insert(check_schedule(schedule, backup).map_err(&wrong)?) {
+            return Err(wrong("it appears twice".to_owned()));
+        }
+    }
     for address in &backup.addresses {
         check_address(address).map_err(wrong(format!("address {}", address.address)))?;
     }
@@ -50,6 +60,23 @@ pub(super) fn check(backup: &Backup) -> Result<String, Failure> {
 
 fn wrong(what: String) -> impl Fn(String) -> Failure {
     move |why| Failure::usage(format!("{what}: {why}")).advise("correct it in the backup")
+}
+
+/// Returns its name.
+fn check_schedule(schedule: &NewSchedule, backup: &Backup) -> Result<String, String> {
+    let (name, _) = crate::operations::schedule::check(schedule)?;
+    let mut volumes = schedule
+        .volumes
+        .iter()
+        .filter(|name| backup.volumes.iter().all(|it| it.name != **name));
+    let domain = schedule
+        .domain
+        .as_ref()
+        .filter(|name| backup.domains.iter().all(|it| it.name != **name));
+    match volumes.next().or(domain) {
+        Some(missing) => Err(format!("{missing} is not in the backup")),
+        None => Ok(name),
+    }
 }
 
 fn check_volume(volume: &VolumeCreate, domains: &[DomainCreate]) -> Result<(), String> {

@@ -201,14 +201,18 @@ async fn copy_segment<D: BlockDevice>(
         // exclusive one, wait for each other.
         let data = {
             let blocks = length >> source.unit.block_shift;
-            let _range = reader.share(source_lba, blocks).await;
+            let _range = reader
+                .share(source_lba, blocks)
+                .await
+                .map_err(third_party)?;
             read_into(&reader, source_lba, buffer).await
         };
         let data = data.map_err(third_party)?;
         let destination_lba = to_lba + (at >> destination.unit.block_shift);
         let _range = writer
             .share(destination_lba, length >> destination.unit.block_shift)
-            .await;
+            .await
+            .map_err(third_party)?;
         write_from(&writer, destination_lba, data.freeze(), false)
             .await
             .map_err(third_party)?;

@@ -4,9 +4,10 @@ use block::{BlockDevice, aligned_buffer, first_difference};
 use bytes::{Bytes, BytesMut};
 use scsi::Sense;
 use scsi::cdb::{CompareAndWrite, Transfer, WriteAtomic16};
+use volume_manager::Writer;
 
+use super::Reply;
 use super::read_write::{read_into, write_from};
-use super::{Reply, medium_failure};
 use crate::range_lock::LockedBlocks;
 use crate::response::Failure;
 use crate::scsi_target::task::{Admitted, Task};
@@ -20,8 +21,9 @@ async fn exclude<D: BlockDevice>(
     let unit = &task.attached().unit;
     loop {
         if !unit.ranges.is_armed() {
-            // Not counted in flight here: the drain below would wait for this task.
-            let _change = unit.changing().await;
+            // Not counted in flight here: the drain below would wait for this task. It may also wait for a snapshot, so it does not
+            // hold the lock that a fence needs.
+            let _arming = unit.ranges.arming.lock().await;
             if !unit.ranges.is_armed() {
                 unit.ranges.turn_on();
                 unit.drain_all().await;
@@ -29,7 +31,10 @@ async fn exclude<D: BlockDevice>(
             }
         }
         let admitted = task.admit()?;
-        if let Some(range) = unit.ranges.exclusive(lba, blocks).await {
+        if let Some(range) = admitted
+            .while_allowed(unit.ranges.exclusive(lba, blocks))
+            .await?
+        {
             // It may have waited long.
             admitted.recheck()?;
             return Ok((admitted, range));
@@ -128,10 +133,13 @@ pub(crate) async fn write_atomic<D: BlockDevice>(
     }
     let (admitted, _range) = exclude(task, command.lba, command.length_blocks.into()).await?;
     let unit = admitted.unit();
-    let write = unit
-        .volume
-        .write_atomic(command.lba << unit.block_shift, data);
+    let is_refused = admitted.is_refused();
+    let write = unit.volume.write_atomic_as(
+        command.lba << unit.block_shift,
+        data,
+        Writer::Unless(&is_refused),
+    );
     let result = admitted.io(write).await;
-    result.map_err(|error| medium_failure(&error, command.lba, true))?;
+    result.map_err(|error| admitted.write_failure(&error, command.lba))?;
     Ok(Reply::good())
 }

@@ -130,9 +130,14 @@ pub(crate) fn medium_failure(error: &VolumeError, lba: u64, write: bool) -> Fail
         }
         VolumeError::NotServed { .. }
         | VolumeError::WritesRefused { .. }
+        | VolumeError::Withdrawn
         | VolumeError::Undecided { .. } => {
             // Passes by itself, or lasts too long: see `Task::execute`.
             Sense::not_ready(AdditionalSense::BECOMING_READY)
+        }
+        // Not BECOMING READY: `qemu-img convert` takes that for success.
+        VolumeError::RollingBack { .. } => {
+            Sense::not_ready(AdditionalSense::NOT_READY_OPERATION_IN_PROGRESS)
         }
         _ if write => Sense::write_error(lba),
         _ => Sense::unrecovered_read_error(lba),

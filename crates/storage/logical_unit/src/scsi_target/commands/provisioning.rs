@@ -5,6 +5,7 @@ use bytes::Bytes;
 use scsi::cdb::{GetLbaStatus, WriteSame};
 use scsi::lba_status::{self, LbaStatus, ProvisioningStatus};
 use scsi::{Sense, truncated, unmap};
+use volume_manager::Writer;
 
 use super::plan::UNMAP_MAX_DESCRIPTORS;
 use super::read_write::write_from;
@@ -25,7 +26,7 @@ pub(crate) async fn write_same<D: BlockDevice>(
     let admitted = task.admit()?;
     let block = task.data(data)?;
     let blocks = u64::from(command.length_blocks);
-    let _range = admitted.share(command.lba, blocks).await;
+    let _range = admitted.share(command.lba, blocks).await?;
     // An unmapped block reads as zeroes (LBPRZ), so only zeroes may be unmapped (SBC-3 5.43); others are written.
     if block::is_zero(&block) {
         zero(&admitted, command.lba, blocks, command.unmap).await?;
@@ -47,9 +48,12 @@ pub(crate) async fn zero<D: BlockDevice>(
     let end = offset + (blocks << unit.block_shift);
     while offset < end {
         let length = (end - offset).min(ZERO_CHUNK_BYTES);
-        let zero = unit.volume.write_zeroes(offset, length, deallocate);
+        let is_refused = admitted.is_refused();
+        let zero =
+            unit.volume
+                .write_zeroes_as(offset, length, deallocate, Writer::Unless(&is_refused));
         let result = admitted.io(zero).await;
-        result.map_err(|error| medium_failure(&error, offset >> unit.block_shift, true))?;
+        result.map_err(|error| admitted.write_failure(&error, offset >> unit.block_shift))?;
         offset += length;
         if offset < end {
             admitted.recheck()?;
@@ -101,7 +105,7 @@ pub(crate) async fn unmap<D: BlockDevice>(task: &Task<D>, list: Bytes) -> Result
             continue;
         }
         admitted.recheck()?;
-        let _range = admitted.share(descriptor.lba, blocks).await;
+        let _range = admitted.share(descriptor.lba, blocks).await?;
         zero(&admitted, descriptor.lba, blocks, true).await?;
     }
     Ok(Reply::good())

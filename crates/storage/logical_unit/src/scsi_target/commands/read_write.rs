@@ -3,6 +3,7 @@
 use block::BlockDevice;
 use bytes::{Bytes, BytesMut};
 use scsi::cdb::Transfer;
+use volume_manager::Writer;
 
 use super::exclusive::write_partial;
 use super::{Reply, medium_failure};
@@ -48,7 +49,7 @@ pub(crate) async fn read<D: BlockDevice>(
 ) -> Result<Reply, Failure> {
     let admitted = task.admit()?;
     let asked = Asked::new(task, transfer);
-    let _range = admitted.share(transfer.lba, asked.blocks).await;
+    let _range = admitted.share(transfer.lba, asked.blocks).await?;
     let buffer = buffers::to_fill((asked.blocks << admitted.unit().block_shift) as usize);
     Ok(asked.reply(read_into(&admitted, transfer.lba, buffer).await?))
 }
@@ -110,7 +111,7 @@ pub(crate) async fn write<D: BlockDevice>(
     }
     let admitted = task.admit()?;
     let blocks = data.len() as u64 >> admitted.unit().block_shift;
-    let _range = admitted.share(transfer.lba, blocks).await;
+    let _range = admitted.share(transfer.lba, blocks).await?;
     write_from(&admitted, transfer.lba, data, transfer.fua).await?;
     Ok(Reply::good())
 }
@@ -138,8 +139,13 @@ pub(crate) async fn write_from<D: BlockDevice>(
     while !data.is_empty() {
         let part = data.split_to(data.len().min(CHUNK_BYTES));
         let length = part.len() as u64;
-        let result = admitted.io(unit.volume.write_waiting(offset, part)).await;
-        result.map_err(|error| medium_failure(&error, offset >> unit.block_shift, true))?;
+        let is_refused = admitted.is_refused();
+        let result = admitted
+            .io(unit
+                .volume
+                .write_waiting(offset, part, Writer::Unless(&is_refused)))
+            .await;
+        result.map_err(|error| admitted.write_failure(&error, offset >> unit.block_shift))?;
         offset += length;
         if !data.is_empty() {
             admitted.recheck()?;

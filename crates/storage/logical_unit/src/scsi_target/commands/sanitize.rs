@@ -18,6 +18,7 @@ use futures_lite::future::or;
 use scsi::Sense;
 use scsi::cdb::{Sanitize, SanitizeAction};
 use scsi::sanitize::OverwriteParameters;
+use scsi::sense::AdditionalSense;
 use volume_manager::private_region::{MediumState, SanitizeMethod, Sanitizing};
 
 use super::Reply;
@@ -68,6 +69,11 @@ pub(crate) async fn sanitize<D: BlockDevice>(
         let change = unit.changing().await;
         // Reservations may have changed while this waited.
         task.allowed()?;
+        // It would leave the old data that snapshots keep.
+        let turn = unit.volume.sanitize_turn();
+        let _turn = turn.ok_or(Sense::illegal_request(
+            AdditionalSense::COMMAND_SEQUENCE_ERROR,
+        ))?;
         let before = unit.condition.sanitize_failure();
         if !unit.condition.begin_sanitize(
             &attached.nexus.nexus.initiator.name,

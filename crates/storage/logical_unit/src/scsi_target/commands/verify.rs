@@ -21,7 +21,7 @@ pub(crate) async fn verify<D: BlockDevice>(
     let data = task.data(data)?;
     let _range = admitted
         .share(command.lba, command.length_blocks.into())
-        .await;
+        .await?;
     let expected = match command.byte_check {
         ByteCheck::Medium => Expected::Anything,
         ByteCheck::Compare => Expected::Bytes(&data),
@@ -46,7 +46,7 @@ pub(crate) async fn write_and_verify<D: BlockDevice>(
     let admitted = task.admit()?;
     let data = task.data(data)?;
     let blocks = data.len() as u64 >> admitted.unit().block_shift;
-    let _range = admitted.share(command.lba, blocks).await;
+    let _range = admitted.share(command.lba, blocks).await?;
     write_from(&admitted, command.lba, data.clone(), true).await?;
     let expected = match command.byte_check {
         ByteCheck::Medium => Expected::Anything,

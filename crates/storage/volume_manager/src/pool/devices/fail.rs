@@ -167,7 +167,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Has the plexes on a device that is out of use taken out, but for those of the volumes in `kept`, which have no other.
     async fn detach_all(&self, device: Uuid, name: &str, kept: &[String]) -> Result<(), PoolError> {
-        for volume in self.volumes() {
+        for volume in self.volumes_and_stores() {
             if volume.fault().is_some() || attached_on(&volume, device).is_empty() {
                 continue;
             }
@@ -235,7 +235,7 @@ impl<D: BlockDevice> Pool<D> {
         if !answers {
             return losses;
         }
-        for volume in self.volumes() {
+        for volume in self.volumes_and_stores() {
             let record = volume.record();
             if volume.fault().is_some() && self.only_there(&record, device) {
                 losses.push(Loss::Data {

@@ -411,7 +411,7 @@ impl<D: BlockDevice> Pool<D> {
     pub(in crate::pool) async fn remove_replaced_device(&self, old: Uuid, new: Uuid) {
         let snapshot = self.snapshot().await;
         let used = self
-            .volumes()
+            .volumes_and_stores()
             .iter()
             .any(|volume| volume.record().extents().any(|extent| extent.device == old));
         if used {

@@ -57,7 +57,7 @@ impl<D: BlockDevice> Pool<D> {
             only: Vec::new(),
             leaving: Vec::new(),
         };
-        for volume in self.volumes() {
+        for volume in self.volumes_and_stores() {
             // With one plex and no region log there is nobody to compare it with.
             if volume.fault().is_some()
                 || volume.regions() == 0
@@ -360,7 +360,7 @@ impl<D: BlockDevice> Pool<D> {
         self.commit(&mut inner, edits, vec![Change::Device(changed)])
             .await?;
         // Volumes that use it now write to the new incarnation.
-        for volume in self.volumes() {
+        for volume in self.volumes_and_stores() {
             let record = volume.record();
             let concerned = volume.fault().is_none()
                 && !closed.iter().any(|one| Arc::ptr_eq(&one.0, &volume))
@@ -371,7 +371,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         // And those that could not be served are opened again: without it, or without a majority of the configuration.
         let mut served = Vec::new();
-        for volume in self.volumes() {
+        for volume in self.volumes_and_stores() {
             let record = VolumeRecord::clone(&volume.record());
             if volume.fault().is_some()
                 && self

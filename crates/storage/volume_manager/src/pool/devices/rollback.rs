@@ -212,7 +212,7 @@ impl<D: BlockDevice> Pool<D> {
                     .any(|extent| extent.device == uuid)
         };
         let (mut staying, mut stopping, mut to_erase) = (BTreeMap::new(), Vec::new(), Vec::new());
-        for volume in self.volumes().into_iter().filter(is_concerned) {
+        for volume in self.volumes_and_stores().into_iter().filter(is_concerned) {
             let (fate, replicas) = keys_fate(&volume.record(), &devices, &older).await?;
             if fate == KeysFate::Doubt || !attached_on(&volume, uuid).is_empty() {
                 stopping.push(volume);
@@ -235,8 +235,11 @@ impl<D: BlockDevice> Pool<D> {
         });
         drop(closed);
         self.settle(&mut inner).await?;
-        let volumes: BTreeMap<Uuid, _> =
-            self.volumes().into_iter().map(|v| (v.uuid(), v)).collect();
+        let volumes: BTreeMap<Uuid, _> = self
+            .volumes_and_stores()
+            .into_iter()
+            .map(|v| (v.uuid(), v))
+            .collect();
         let stays = |volume: &Arc<Volume<D>>| {
             staying
                 .get(&volume.uuid())
@@ -377,7 +380,10 @@ async fn consequences<D: BlockDevice>(
                 }
                 distrust_plexes(&mut record, devices, older).await?;
                 let (fate, replicas) = keys_fate(&record, devices, older).await?;
-                record.keys_doubtful |= fate == KeysFate::Doubt;
+                record.keys_doubtful |= fate == KeysFate::Doubt && record.store.is_none();
+                if record.rolled_back.is_some() {
+                    record.distrust_snapshots();
+                }
                 Ok::<_, PoolError>((Some(record).filter(|record| record != *before), replicas))
             })
         });

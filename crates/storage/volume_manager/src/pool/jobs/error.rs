@@ -45,7 +45,8 @@ pub enum JobError {
     /// A dead device is to be emptied, and something is nowhere else.
     #[error(
         "volume {volume} has {ranges} only on device {device}, which cannot be read: bring it back (`ringfence device online {device}`), \
-         or if it is permanently lost, delete the volume (`ringfence volume delete {volume}`); then repeat the command"
+         or if it is permanently lost, {}; then repeat the command",
+        how_to_delete(volume)
     )]
     OnlyOnDead {
         /// The volume.
@@ -283,5 +284,15 @@ impl JobError {
             | JobError::NotKnown { .. }
             | JobError::NotDetached { .. } => PoolErrorKind::Failed,
         }
+    }
+}
+
+/// The store of snapshots is deleted with the last of them.
+fn how_to_delete(volume: &str) -> String {
+    match volume.strip_suffix(&crate::config::store_name("")) {
+        Some(owner) => {
+            format!("delete all snapshots of volume {owner} (`ringfence snapshot list {owner}`)")
+        }
+        None => format!("delete the volume (`ringfence volume delete {volume}`)"),
     }
 }

@@ -113,7 +113,7 @@ impl<D: BlockDevice> Pool<D> {
     /// The volumes that have something on a device. All must be served.
     pub(super) async fn volumes_on(&self, from: Uuid) -> Result<Vec<Arc<Volume<D>>>, PoolError> {
         let volumes: Vec<Arc<Volume<D>>> = self
-            .volumes()
+            .volumes_and_stores()
             .into_iter()
             .filter(|volume| {
                 let record = volume.record();
@@ -199,7 +199,7 @@ impl<D: BlockDevice> Pool<D> {
             }
         };
         let mut edits = Vec::new();
-        for volume in self.volumes() {
+        for volume in self.volumes_and_stores() {
             let record = volume.record();
             let is_named = record.placement.contains(&old) || record.keys_placement.contains(&old);
             if !is_named || record.job.is_some() || record.extents().any(|e| e.device == old) {

@@ -197,7 +197,7 @@ fn devices_by_name<'a>(
 impl<D: BlockDevice> Pool<D> {
     /// What goes on now: at most one job for each volume, or its resync, by LUN.
     pub async fn jobs(&self) -> Vec<JobInfo> {
-        self.jobs_of(&self.volumes()).await
+        self.jobs_of(&self.volumes_and_stores()).await
     }
 
     /// The jobs that some of `volumes` have. A job is listed until the space that it left is free.

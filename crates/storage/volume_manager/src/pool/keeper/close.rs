@@ -36,7 +36,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         // A commit that is under way comes to its end first.
         drop(self.inner.lock().await);
-        for batch in self.volumes().chunks(TOGETHER) {
+        for batch in self.volumes_and_stores().chunks(TOGETHER) {
             join_all(batch.iter().filter(|v| v.fault().is_none()).map(|volume| {
                 boxed(async {
                     let closed = self.clock.at_most(PATIENCE, volume.close_clean()).await;

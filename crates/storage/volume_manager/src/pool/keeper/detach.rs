@@ -41,7 +41,7 @@ impl<D: BlockDevice> Pool<D> {
 
     fn note(&self, report: Report, now: Duration) {
         // What is said of a plex that takes no part is old: it must not count against it when it comes back.
-        let volumes = self.volumes();
+        let volumes = self.volumes_and_stores();
         let volume = volumes.iter().find(|v| v.uuid() == report.volume);
         let is_attached = volume.is_some_and(|volume| {
             let record = volume.record();
@@ -431,7 +431,7 @@ impl<D: BlockDevice> Pool<D> {
     /// Volumes (names) that would lose the only valid copy of something without `device`.
     pub(in crate::pool) fn needing(&self, device: Uuid) -> Vec<String> {
         let mut names = Vec::new();
-        for volume in self.volumes() {
+        for volume in self.volumes_and_stores() {
             if volume.fault().is_some() {
                 continue;
             }

@@ -264,6 +264,24 @@ pub enum PoolEvent {
         /// The volume.
         volume: String,
     },
+    /// A snapshot cannot be read any more. It was given up so that writes could continue, or its store is damaged.
+    #[display("{volume}: snapshot {snapshot} LOST: {reason}")]
+    SnapshotLost {
+        /// The volume.
+        volume: String,
+        /// The snapshot.
+        snapshot: String,
+        /// Why.
+        reason: String,
+    },
+    /// A volume has the data of one of its snapshots again, and is served.
+    #[display("{volume}: rolled back to snapshot {snapshot}")]
+    RollbackEnded {
+        /// The volume.
+        volume: String,
+        /// The snapshot.
+        snapshot: String,
+    },
     /// A device left the pool because another one has taken its place.
     #[display("device {device} replaced by {with}")]
     DeviceReplaced {

@@ -33,6 +33,7 @@ pub(crate) mod pace;
 mod pending_free;
 mod repair;
 mod scan;
+mod snapshots;
 mod state;
 mod tasks;
 mod troubled_devices;

@@ -55,6 +55,12 @@ pub(super) enum Key {
     Repairs,
     /// Starts or abandons the repair of a volume.
     Repair(Uuid),
+    /// Saves the old data of a volume for its snapshots.
+    Save(Uuid),
+    /// Rolls a volume back to a snapshot.
+    Restore(Uuid),
+    /// Lets the store of a volume's snapshots follow the volume, or deletes it.
+    Store(Uuid),
 }
 
 impl<D: BlockDevice> Pool<D> {
@@ -84,7 +90,7 @@ impl<D: BlockDevice> Pool<D> {
         };
         for (old, new) in leaving {
             let used = self
-                .volumes()
+                .volumes_and_stores()
                 .iter()
                 .any(|volume| volume.record().extents().any(|extent| extent.device == old));
             if !used {
@@ -99,7 +105,9 @@ impl<D: BlockDevice> Pool<D> {
         self.scan_notices(snapshot, &awake);
         self.scan_repairs(snapshot, tasks, &awake, now);
         for volume in awake {
-            if volume.fault().is_some() || self.scan_volume(snapshot, tasks, &volume, now) {
+            let snapshots_rest = self.scan_snapshots(tasks, &volume, now);
+            let rests = volume.fault().is_some() || self.scan_volume(snapshot, tasks, &volume, now);
+            if rests && snapshots_rest {
                 self.let_rest(volume.lun());
             }
         }

@@ -90,6 +90,10 @@ pub(super) struct VolumeKeeper {
     /// Held by whoever changes which replicas of the keys there are, from the look at the members to the commit of the
     /// record: a list of members that is older than the record would take new members for leftovers.
     pub(super) keys_change: Arc<Mutex<()>>,
+    /// Held by whoever takes or deletes snapshots of the volume, or deletes their store.
+    pub(super) snapshots_change: Arc<Mutex<()>>,
+    /// When that store may next try to follow the volume.
+    pub(super) store: Backoff,
     /// Devices on which a new replica of the keys could not be made: others come first.
     pub(super) keys_refused: BTreeSet<Uuid>,
     pub(super) trouble: BTreeMap<Uuid, Trouble>,

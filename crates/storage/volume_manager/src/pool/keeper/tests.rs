@@ -40,6 +40,7 @@ mod repair;
 mod resting;
 mod returning;
 mod rolled_back;
+mod snapshots;
 mod source;
 mod starting;
 mod stuck;

@@ -86,6 +86,11 @@ impl<D: BlockDevice> Keeper<D> {
         self.volume(volume).plexes_change.clone()
     }
 
+    /// The mutex of whoever takes or deletes snapshots of a volume. It is taken before all others.
+    pub(in crate::pool) fn snapshots_change(&self, volume: Uuid) -> Arc<async_lock::Mutex<()>> {
+        self.volume(volume).snapshots_change.clone()
+    }
+
     /// A job begins: what failed before is tried again at once.
     pub(in crate::pool) fn job_begins(&self, volume: Uuid) {
         let mut known = self.volume(volume);
@@ -197,6 +202,7 @@ impl<D: BlockDevice> Keeper<D> {
             known.copy.worked();
             known.finish.worked();
             known.keys.worked();
+            known.store.worked();
             known.keys_at = Duration::ZERO;
         }
     }

@@ -115,7 +115,7 @@ impl<D: BlockDevice> Pool<D> {
             .collect();
         drop(inner);
         let mut copies = Vec::new();
-        for volume in self.volumes() {
+        for volume in self.volumes_and_stores() {
             let record = volume.record();
             let (there, others): (Vec<&Plex>, Vec<_>) = record
                 .plexes

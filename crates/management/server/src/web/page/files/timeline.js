@@ -18,7 +18,8 @@ const LANES = {
   },
   Failures: {
     "device-failed": "bad", "device-hung": "bad", "device-full": "bad", "device-path-lost": "warn", "device-not-opened": "bad",
-    "device-back": "good", "device-replaced": "good", "plex-detached": "warn", "last-copy-fails": "bad", "keys-replica-lost": "warn",
+    "device-back": "good", "device-replaced": "good", "plex-detached": "warn", "last-copy-fails": "bad",
+    "snapshot-lost": "bad", "keys-replica-lost": "warn",
     "quorum-lost": "bad", "quorum-back": "good", "volume-not-served": "bad", "volume-served": "good", "job-stalled": "warn",
     "resync-done": "good", "daemon-started": "plain", "daemon-stopped": "plain",
     "device-rolled-back": "bad", "rollback-accepted": "warn", "repair-blocked": "warn", "repair-abandoned": "plain",

@@ -1,0 +1,141 @@
+//! Snapshots.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use jiff::Timestamp;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::words::words;
+
+words! {
+    /// Whether a snapshot can be read.
+    pub enum SnapshotState {
+        /// It can be read.
+        Good => "good",
+        /// Its volume or its store cannot be read at the moment.
+        Unavailable => "unavailable",
+        /// It can never be read again, and can only be deleted.
+        Lost => "lost",
+    }
+}
+
+/// A snapshot of one volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Snapshot {
+    /// The volume.
+    pub volume: String,
+    /// Its name, which is unique in the volume.
+    pub name: String,
+    /// UUID.
+    pub uuid: String,
+    /// When it was taken.
+    pub time: Timestamp,
+    /// Whether it can be read.
+    pub state: SnapshotState,
+    /// Why it is unavailable or lost. Null if it is good.
+    pub reason: Option<String>,
+    /// The size of the volume when it was taken.
+    pub size_bytes: u64,
+    /// A UUID that the snapshots of several volumes share if they were taken at one instant. Null if it was taken alone.
+    pub group: Option<String>,
+    /// Whether room is kept for all of its data.
+    pub reserved: bool,
+    /// How much of its data is in the store, because the volume has changed there. Null unless it is good.
+    pub saved_bytes: Option<u64>,
+    /// The part of that which no other snapshot reads. Deleting the snapshot frees it. Null unless it is good.
+    pub own_bytes: Option<u64>,
+}
+
+/// The snapshots of a volume, and the store that holds their data.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct VolumeSnapshots {
+    /// How many there are, including the lost ones.
+    pub count: usize,
+    /// The names of the lost ones.
+    pub lost: Vec<String>,
+    /// The size of one copy of the store.
+    pub store_bytes: u64,
+    /// The free part of the store. Null while that is not known.
+    pub free_bytes: Option<u64>,
+    /// The part of the free space that is kept for reserved snapshots.
+    pub reserved_bytes: u64,
+    /// Why the store cannot be used. Null if it can.
+    pub trouble: Option<String>,
+    /// Why the store cannot grow as it should. Null if it can.
+    pub shortage: Option<String>,
+    /// The rollback that is under way. Null if there is none.
+    pub rollback: Option<Rollback>,
+}
+
+/// A rollback to a snapshot. The volume's data is not served until it has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Rollback {
+    /// The snapshot.
+    pub snapshot: String,
+    /// The offset in the volume up to which it is done.
+    pub done_bytes: u64,
+    /// Why it does not continue. Null if it does.
+    pub stalled: Option<String>,
+}
+
+/// A range of a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ChangedRange {
+    /// Its first byte.
+    pub offset_bytes: u64,
+    /// Its length.
+    pub length_bytes: u64,
+}
+
+/// What was written between two snapshots, or before one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SnapshotChanges {
+    /// The volume.
+    pub volume: String,
+    /// The earlier snapshot. Null if the later one is compared with an empty volume.
+    pub since: Option<String>,
+    /// Its UUID.
+    pub since_uuid: Option<String>,
+    /// The later snapshot.
+    pub snapshot: String,
+    /// Its UUID.
+    pub uuid: String,
+    /// The ranges, sorted. Outside them the two are equal.
+    pub ranges: Vec<ChangedRange>,
+    /// There may be more ranges: ask again with this as `from_bytes`. Null if these are the last.
+    pub next_bytes: Option<u64>,
+}
+
+/// The most bytes of a snapshot in one reply.
+pub const SNAPSHOT_READ_BYTES: u64 = 4 << 20;
+
+/// A part of the data of a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SnapshotData {
+    /// The UUID of the snapshot. It shows if another one has taken the name between two requests.
+    pub uuid: String,
+    /// The data in Base64. Null if all of it is zero.
+    pub base64: Option<String>,
+}
+
+impl SnapshotData {
+    /// `data` is `None` for zeroes.
+    pub fn new(uuid: String, data: Option<&[u8]>) -> Self {
+        SnapshotData {
+            uuid,
+            base64: data.map(|data| STANDARD.encode(data)),
+        }
+    }
+
+    /// The data, which is to have `length` bytes. `None` if the reply has anything else.
+    pub fn bytes(&self, length: usize) -> Option<Vec<u8>> {
+        match &self.base64 {
+            Some(text) => STANDARD
+                .decode(text)
+                .ok()
+                .filter(|data| data.len() == length),
+            None => Some(vec![0; length]),
+        }
+    }
+}

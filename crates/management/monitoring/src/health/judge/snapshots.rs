@@ -1,0 +1,131 @@
+//! Snapshots that are lost or at risk, and rollbacks.
+
+use std::time::Duration;
+
+use api::health::Level;
+use api::model::{Schedule, Volume, VolumeHealth};
+use api::names::first_few;
+use api::size::HumanSize;
+use jiff::Timestamp;
+
+use super::Finding;
+
+const AT_RISK: &str = "snapshots-at-risk";
+/// How long a schedule may be late. It is late for a moment after each start of the daemon.
+const LATE: Duration = Duration::from_secs(30);
+
+/// A store that cannot be used is a risk to snapshots, and none to guests.
+pub(super) fn of_store(store: &Volume, owner: &str) -> Option<Finding> {
+    let has_lost_keys = store.keys.is_some_and(|keys| keys.current < keys.needed);
+    let is_down =
+        has_lost_keys || matches!(store.health, VolumeHealth::NotServed | VolumeHealth::Failed);
+    is_down.then(|| {
+        at_risk(
+            owner,
+            store.reason.as_deref().unwrap_or("its devices are missing"),
+        )
+    })
+}
+
+/// A volume and its store may both report the store's failure.
+pub(super) fn once_each(findings: impl Iterator<Item = Finding>) -> impl Iterator<Item = Finding> {
+    let mut seen = std::collections::BTreeSet::new();
+    findings.filter(move |it| !it.id.starts_with(AT_RISK) || seen.insert(it.id.clone()))
+}
+
+fn at_risk(owner: &str, reason: &str) -> Finding {
+    let what = format!(
+        "the store of the snapshots of volume {owner} is failing, and writes to the volume may lose them ({reason})"
+    );
+    Finding::new(AT_RISK, owner, Level::Warning, what)
+        .advise("bring its devices back ('ringfence device list')")
+}
+
+pub(super) fn of_volume(volume: &Volume) -> Vec<Finding> {
+    let (name, mut found) = (&volume.name, Vec::new());
+    let Some(snapshots) = &volume.snapshots else {
+        return found;
+    };
+    if let Some(first) = snapshots.lost.first() {
+        let what = format!(
+            "volume {name} has lost snapshots: {}",
+            first_few(snapshots.lost.iter().map(String::as_str))
+        );
+        found.push(Finding::new("snapshot-lost", name, Level::Warning, what).advise(format!(
+            "'ringfence snapshot list {name}' says why; take a new one if you need it, and run 'ringfence snapshot delete {name}@{first}'"
+        )));
+    }
+    found.extend(
+        snapshots
+            .trouble
+            .as_deref()
+            .map(|reason| at_risk(name, reason)),
+    );
+    if let Some(reason) = &snapshots.shortage {
+        let left = snapshots
+            .free_bytes
+            .unwrap_or(0)
+            .saturating_sub(snapshots.reserved_bytes);
+        let what = format!(
+            "the snapshots of volume {name} have {} left and cannot get more, so the oldest will be lost ({reason})",
+            HumanSize(left)
+        );
+        found.push(
+            Finding::new("snapshot-space", name, Level::Warning, what)
+                .advise("delete snapshots, or add a device ('ringfence device add')"),
+        );
+    }
+    if let Some(rollback) = &snapshots.rollback {
+        let snapshot = &rollback.snapshot;
+        let what = format!(
+            "volume {name} is being rolled back to snapshot {snapshot}, and its data is not served"
+        );
+        found.push(match &rollback.stalled {
+            None => Finding::new("rollback", name, Level::Warning, what).advise(format!("wait; 'ringfence volume show {name}' shows the progress")),
+            Some(reason) => Finding::new("rollback", name, Level::Critical, format!("{what}; that has stalled ({reason})")).advise(format!(
+                "bring missing devices back or make room; or accept a mixture of old and new data with \
+                 'ringfence snapshot delete {name}@{snapshot} --force'"
+            )),
+        });
+    }
+    found
+}
+
+pub(super) fn of_schedule(schedule: &Schedule, now: Timestamp) -> Option<Finding> {
+    let name = &schedule.name;
+    let warning = |what| Finding::new("snapshot-schedule", name, Level::Warning, what);
+    if let Some(failure) = &schedule.failure {
+        return Some(warning(format!("schedule {name} fails: {failure}")).advise(format!(
+            "remove the cause, and the daemon tries again within a minute; or run 'ringfence snapshot unschedule {name}'"
+        )));
+    }
+    let is_late = now.as_second() - schedule.next.as_second() > 2;
+    is_late.then(|| {
+        warning(format!("schedule {name} has not taken the snapshot that was due at {:.0}", schedule.next))
+            .advise("a snapshot waits for other changes of its volumes, such as 'volume grow', and for devices that hang")
+            .after(LATE)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_schedule_that_is_stuck_is_a_problem_without_a_failure() {
+        let time = |seconds| Timestamp::from_second(seconds).unwrap();
+        let schedule = Schedule {
+            name: "db-1h".into(),
+            volumes: vec!["db".into()],
+            domain: None,
+            every_s: 3600,
+            keep: 1,
+            last: Some(time(0)),
+            next: time(3600),
+            failure: None,
+        };
+        assert_eq!(of_schedule(&schedule, time(3601)), None);
+        let late = of_schedule(&schedule, time(3700)).unwrap();
+        assert_eq!((&*late.id, late.grace), ("snapshot-schedule:db-1h", LATE));
+    }
+}

@@ -1,0 +1,286 @@
+//! `ringfence snapshot ...`.
+
+mod name;
+mod qcow2;
+mod schedule;
+mod send;
+pub(crate) mod text;
+
+use std::time::Duration;
+
+use api::commands;
+use api::failure::Failure;
+use api::model::{JobStatus, Progress, Snapshot, SnapshotChanges};
+use api::names::object_name;
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use self::name::{Group, One};
+use crate::Context;
+use crate::progress::Meter;
+
+/// How often the progress of a rollback is asked for.
+const LOOK: Duration = Duration::from_millis(200);
+
+/// The commands on snapshots.
+#[derive(Debug, Subcommand)]
+#[command(
+    after_help = "A snapshot is named VOLUME@NAME. 'create', 'delete' and 'rollback' also take several volumes, as in \
+db,log@monday, or all volumes of a fence domain, as in domain:web@monday."
+)]
+pub enum SnapshotCommand {
+    /// Take a snapshot of one volume, or of several at one instant
+    Create(CreateArgs),
+    /// List snapshots, with the space that deleting each would free
+    List(ListArgs),
+    /// Show a snapshot
+    Show(ShowArgs),
+    /// Delete a snapshot
+    Delete(DeleteArgs),
+    /// Give volumes the data of a snapshot again. Their keys, grants and newer snapshots stay
+    Rollback(RollbackArgs),
+    /// List the ranges that were written between two snapshots
+    Changes(ChangesArgs),
+    /// Copy a snapshot, or what has changed since an earlier one, to an image file or a pipe
+    Send(send::SendArgs),
+    /// Take snapshots regularly and delete the old ones, or list the schedules
+    Schedule(schedule::ScheduleArgs),
+    /// Remove a schedule. Its snapshots stay
+    Unschedule(schedule::UnscheduleArgs),
+}
+
+/// `snapshot create`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  ringfence snapshot create db@monday
+  ringfence snapshot create db,log@monday         both at one instant
+  ringfence snapshot create domain:web@monday     all volumes of a fence domain at one instant
+
+A snapshot has what a power cut would have left at that instant. It takes space only for data that is overwritten later. If the \
+pool has no room for that, the oldest snapshot is lost, so that the write succeeds.")]
+pub struct CreateArgs {
+    /// VOLUME@NAME, VOLUME,VOLUME@NAME or domain:DOMAIN@NAME
+    #[arg(value_name = "SNAPSHOT", value_parser = name::group)]
+    pub snapshots: Group,
+    /// Take room for the whole volume now, so that the snapshot is never lost for lack of room
+    #[arg(long)]
+    pub reserve: bool,
+}
+
+/// `snapshot list`.
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// Only the snapshots of this volume
+    #[arg(value_parser = object_name)]
+    pub volume: Option<String>,
+}
+
+/// `snapshot show`.
+#[derive(Debug, Args)]
+pub struct ShowArgs {
+    /// VOLUME@NAME
+    #[arg(value_parser = name::one)]
+    pub snapshot: One,
+}
+
+/// `snapshot delete`.
+#[derive(Debug, Args)]
+pub struct DeleteArgs {
+    /// VOLUME@NAME, VOLUME,VOLUME@NAME or domain:DOMAIN@NAME
+    #[arg(value_name = "SNAPSHOT", value_parser = name::group)]
+    pub snapshots: Group,
+    /// Delete it even if a rollback to it has not ended. The volume is left with a mixture of old and new data
+    #[arg(long)]
+    pub force: bool,
+}
+
+/// `snapshot rollback`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Stop the guests or log them out first. The command is refused while an initiator with access is logged in.
+
+It first takes a snapshot 'before-rollback-N' of the present data. Roll back to that one to undo it. The data is not served \
+until the rollback has ended. It continues if you end this command, and after a restart or a failover."
+)]
+pub struct RollbackArgs {
+    /// VOLUME@NAME, VOLUME,VOLUME@NAME or domain:DOMAIN@NAME
+    #[arg(value_name = "SNAPSHOT", value_parser = name::group)]
+    pub snapshots: Group,
+    /// Return immediately and leave the rollback running. 'ringfence volume show VOLUME' shows its progress
+    #[arg(long)]
+    pub detach: bool,
+}
+
+/// `snapshot changes`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Offsets and lengths are in bytes. A write counts with each chunk of 64 KiB that it touches."
+)]
+pub struct ChangesArgs {
+    /// The later snapshot, as VOLUME@NAME
+    #[arg(value_parser = name::one)]
+    pub snapshot: One,
+    /// The earlier snapshot of the same volume [default: an empty volume, which lists all ranges that may have data]
+    #[arg(long, value_name = "NAME")]
+    pub since: Option<String>,
+}
+
+/// Carries a snapshot command out.
+pub fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
+    match command {
+        SnapshotCommand::Create(CreateArgs {
+            snapshots:
+                Group {
+                    volumes,
+                    domain,
+                    name,
+                },
+            reserve,
+        }) => {
+            let taken = context.ask(commands::SnapshotCreate {
+                name,
+                volumes,
+                domain,
+                reserve,
+            })?;
+            context.output.show(&taken, |taken| {
+                format!("snapshot {} taken", text::group(taken))
+            })
+        }
+        SnapshotCommand::List(ListArgs { volume }) => {
+            let snapshots = context.ask(commands::SnapshotList { volume })?;
+            context
+                .output
+                .show(&snapshots, |snapshots| text::list(snapshots))
+        }
+        SnapshotCommand::Show(ShowArgs {
+            snapshot: One { volume, name },
+        }) => context.output.show(
+            &context.ask(commands::SnapshotShow { volume, name })?,
+            text::describe,
+        ),
+        SnapshotCommand::Delete(DeleteArgs {
+            snapshots:
+                Group {
+                    volumes,
+                    domain,
+                    name,
+                },
+            force,
+        }) => {
+            context.ask(commands::SnapshotDelete {
+                name: name.clone(),
+                volumes,
+                domain,
+                force,
+            })?;
+            context.output.show(&json!({ "deleted": name }), |_| {
+                format!("snapshot {name} deleted")
+            })
+        }
+        SnapshotCommand::Rollback(args) => roll_back(context, args),
+        SnapshotCommand::Changes(ChangesArgs { snapshot, since }) => {
+            let since = since
+                .map(|since| snapshot.sibling(&since))
+                .transpose()
+                .map_err(Failure::usage)?;
+            context.output.show(
+                &all_changes(context, &snapshot, since.as_deref())?,
+                text::changes,
+            )
+        }
+        SnapshotCommand::Send(args) => send::run(context, args),
+        SnapshotCommand::Schedule(args) => schedule::set_or_list(context, args),
+        SnapshotCommand::Unschedule(args) => schedule::remove(context, args),
+    }
+}
+
+fn all_changes(
+    context: &Context,
+    snapshot: &One,
+    since: Option<&str>,
+) -> Result<SnapshotChanges, Failure> {
+    let ask = |from_bytes| {
+        context.ask(commands::SnapshotChanges {
+            volume: snapshot.volume.clone(),
+            name: snapshot.name.clone(),
+            since: since.map(str::to_owned),
+            from_bytes,
+        })
+    };
+    let mut all = ask(0)?;
+    while let Some(from_bytes) = all.next_bytes {
+        let more = ask(from_bytes)?;
+        if (&more.uuid, &more.since_uuid) != (&all.uuid, &all.since_uuid) {
+            return Err(replaced());
+        }
+        all.ranges.extend(more.ranges);
+        all.next_bytes = more.next_bytes;
+    }
+    Ok(all)
+}
+
+/// Two replies were about different snapshots.
+fn replaced() -> Failure {
+    Failure::failed("the snapshot was deleted meanwhile, and another one has its name")
+        .advise("repeat the command")
+}
+
+fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Failure> {
+    let Group {
+        volumes,
+        domain,
+        name,
+    } = args.snapshots;
+    let undo = context.ask(commands::SnapshotRollback {
+        name: name.clone(),
+        volumes,
+        domain,
+    })?;
+    let undoing = format!(
+        "to undo it: ringfence snapshot rollback {}",
+        text::group(&undo)
+    );
+    if args.detach {
+        return context.output.show(&undo, |_| {
+            format!("the rollback to {name} has begun; {undoing}")
+        });
+    }
+    wait_for_rollback(context, &undo)?;
+    // One line, because it follows the lines of progress.
+    context.output.line(&json!({ "undo": undo }), || {
+        format!("rolled back to {name}; {undoing}")
+    })
+}
+
+fn wait_for_rollback(context: &Context, undo: &[Snapshot]) -> Result<(), Failure> {
+    let mut meter = Meter::new(context.output);
+    for snapshot in undo {
+        loop {
+            let volume = context.ask(commands::VolumeShow {
+                name: snapshot.volume.clone(),
+            })?;
+            let Some(rollback) = volume.snapshots.and_then(|it| it.rollback) else {
+                break;
+            };
+            if let Some(reason) = rollback.stalled {
+                return Err(Failure::failed(format!(
+                    "the rollback of volume {} has stalled: {reason}",
+                    volume.name
+                ))
+                .advise("the daemon keeps trying; 'ringfence status' says what to do"));
+            }
+            meter.show(Progress {
+                volume: volume.name,
+                job: "rollback".to_owned(),
+                state: JobStatus::Running,
+                done_bytes: rollback.done_bytes,
+                total_bytes: volume.size_bytes,
+                rate_bytes_per_second: None,
+                eta_s: None,
+            })?;
+            std::thread::sleep(LOOK);
+        }
+    }
+    Ok(())
+}

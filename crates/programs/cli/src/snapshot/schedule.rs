@@ -1,0 +1,121 @@
+//! `ringfence snapshot schedule` and `unschedule`.
+
+use api::commands;
+use api::failure::Failure;
+use api::model::{NewSchedule, Schedule, schedule_period};
+use api::names::object_name;
+use api::time::seconds_text;
+use clap::Args;
+use serde_json::json;
+
+use super::name::{self, Subject};
+use super::text::time;
+use crate::Context;
+use crate::output::table;
+
+/// `snapshot schedule`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  ringfence snapshot schedule domain:web --every 1h --keep 24
+  ringfence snapshot schedule db,log --every 1d --keep 7 --name nightly
+  ringfence snapshot schedule                     lists the schedules
+
+The first snapshot is taken at once. The others are taken at the start of each period in UTC, and named NAME-YYYYMMDD-HHMMSS. \
+The same command with the same name changes a schedule.")]
+pub struct ScheduleArgs {
+    /// VOLUME, VOLUME,VOLUME or domain:DOMAIN [default: list the schedules]
+    #[arg(value_name = "VOLUMES", value_parser = name::subject, requires_all = ["every", "keep"])]
+    pub subject: Option<Subject>,
+    /// The period, like 15m, 1h or 1d
+    #[arg(long, value_name = "TIME", value_parser = schedule_period, requires = "subject")]
+    pub every: Option<u64>,
+    /// How many of its snapshots each volume keeps, at most 200. Older ones are deleted
+    #[arg(long, value_name = "COUNT", requires = "subject")]
+    pub keep: Option<u16>,
+    /// The name of the schedule [default: the first volume or the domain, and the period, like web-1h]
+    #[arg(long, value_parser = object_name, requires = "subject")]
+    pub name: Option<String>,
+}
+
+/// `snapshot unschedule`.
+#[derive(Debug, Args)]
+pub struct UnscheduleArgs {
+    /// The schedule
+    #[arg(value_parser = object_name)]
+    pub name: String,
+}
+
+pub(super) fn set_or_list(context: &Context, args: ScheduleArgs) -> Result<(), Failure> {
+    let ScheduleArgs {
+        subject: Some(Subject { volumes, domain }),
+        every: Some(every),
+        keep: Some(keep),
+        name,
+    } = args
+    else {
+        return context
+            .output
+            .show(&context.ask(commands::ScheduleList {})?, |schedules| {
+                list(schedules)
+            });
+    };
+    let schedule = NewSchedule {
+        name,
+        volumes,
+        domain,
+        every: seconds_text(every),
+        keep,
+    };
+    context
+        .output
+        .show(&context.ask(commands::ScheduleSet { schedule })?, |it| {
+            format!(
+                "schedule {} takes a snapshot of {} every {}, and keeps {}",
+                it.name,
+                subject(it),
+                seconds_text(it.every_s),
+                it.keep
+            )
+        })
+}
+
+pub(super) fn remove(
+    context: &Context,
+    UnscheduleArgs { name }: UnscheduleArgs,
+) -> Result<(), Failure> {
+    context.ask(commands::ScheduleRemove { name: name.clone() })?;
+    context.output.show(&json!({ "removed": name }), |_| {
+        format!("schedule {name} removed; its snapshots stay")
+    })
+}
+
+fn subject(schedule: &Schedule) -> String {
+    match &schedule.domain {
+        Some(domain) => format!("domain:{domain}"),
+        None if schedule.volumes.is_empty() => "(deleted)".to_owned(),
+        None => schedule.volumes.join(","),
+    }
+}
+
+fn list(schedules: &[Schedule]) -> String {
+    if schedules.is_empty() {
+        return "no schedules; set one with: ringfence snapshot schedule VOLUME --every 1h --keep 24".to_owned();
+    }
+    let rows = schedules.iter().map(|it| {
+        vec![
+            it.name.clone(),
+            subject(it),
+            seconds_text(it.every_s),
+            it.keep.to_string(),
+            it.last.map_or_else(|| "-".to_owned(), time),
+            it.failure
+                .as_ref()
+                .map_or_else(|| time(it.next), |failure| format!("FAILS: {failure}")),
+        ]
+    });
+    table(
+        &["SCHEDULE", "VOLUMES", "EVERY", "KEEP", "LAST", "NEXT"],
+        &[2, 3],
+        rows,
+    )
+}

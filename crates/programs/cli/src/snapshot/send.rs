@@ -1,0 +1,400 @@
+//! `snapshot send`: a snapshot as an image. `docs/on-disk-format.md` describes what ringfence adds to qcow2.
+
+mod base;
+mod target;
+
+use std::io::{self, Write};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::mpsc::sync_channel;
+use std::time::{Duration, Instant};
+
+use api::commands;
+use api::failure::Failure;
+use api::model::{JobStatus, Progress, SNAPSHOT_READ_BYTES, Snapshot, SnapshotChanges};
+use api::size::HumanSize;
+use clap::{Args, ValueEnum};
+use host::output::Output;
+use serde_json::json;
+
+use self::target::Target;
+use super::name::{self, One};
+use super::qcow2::{BACKING_NAME_BYTES, CLUSTER_BYTES, Image, Run};
+use super::{all_changes, replaced};
+use crate::Context;
+use crate::progress::Meter;
+
+/// How many parts are read at a time.
+const READERS: usize = 3;
+/// The time between two reports of progress.
+const REPORT: Duration = Duration::from_millis(250);
+/// The last bytes of a complete qcow2 image.
+const END: &[u8; 8] = b"RFNCEND1";
+
+/// The formats of images.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    /// QEMU's format. It holds only ranges with data, and can be an increment
+    Qcow2,
+    /// Every byte of the volume. A file has holes where the data is zero
+    Raw,
+}
+
+/// `snapshot send`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  ringfence snapshot send db@monday /backup                     writes /backup/db@monday.qcow2
+  ringfence snapshot send db@tuesday --since monday /backup     only what has changed; needs db@monday.qcow2 beside it
+  ringfence snapshot send db@monday - | ssh vault 'cat > db@monday.qcow2'
+
+qemu-img restores an image, together with those that it builds on:
+  qemu-img convert -n -O raw /backup/db@tuesday.qcow2 iscsi://HOST/TARGET/LUN")]
+pub struct SendArgs {
+    /// VOLUME@NAME
+    #[arg(value_parser = name::one)]
+    pub snapshot: One,
+    /// A new file, a directory in which VOLUME@NAME.qcow2 or .raw is created, or '-' for standard output
+    pub file: PathBuf,
+    /// Send only what has changed since this earlier snapshot
+    #[arg(long, value_name = "NAME")]
+    pub since: Option<String>,
+    /// With --since: the qcow2 image of that snapshot, as seen from the new file's directory [default: VOLUME@NAME.qcow2]
+    #[arg(long, value_name = "FILE", requires = "since")]
+    pub base_file: Option<String>,
+    /// The format of the image [default: qcow2]
+    #[arg(long, value_enum)]
+    pub format: Option<Format>,
+}
+
+/// The clusters that the ranges touch, sorted and joined.
+fn clusters_of(changes: &SnapshotChanges) -> Vec<Range<u64>> {
+    let mut clusters: Vec<Range<u64>> = Vec::new();
+    for range in &changes.ranges {
+        let (start, end) = (
+            range.offset_bytes / CLUSTER_BYTES,
+            (range.offset_bytes + range.length_bytes).div_ceil(CLUSTER_BYTES),
+        );
+        match clusters.last_mut() {
+            Some(last) if last.end >= start => last.end = end,
+            _ => clusters.push(start..end),
+        }
+    }
+    clusters
+}
+
+/// Divides the clusters that are `wanted` into those that are `allocated`, and those that are zero.
+fn runs_of(wanted: &[Range<u64>], mut allocated: &[Range<u64>]) -> Vec<Run> {
+    let mut runs = Vec::new();
+    for range in wanted {
+        let mut at = range.start;
+        while at < range.end {
+            allocated = &allocated[allocated.partition_point(|it| it.end <= at)..];
+            let (has_data, until) = match allocated.first() {
+                Some(next) if next.start <= at => (true, next.end),
+                next => (false, next.map_or(u64::MAX, |next| next.start)),
+            };
+            runs.push(Run {
+                clusters: at..until.min(range.end),
+                has_data,
+            });
+            at = until;
+        }
+    }
+    runs
+}
+
+/// The name of the backing file as QEMU is to read it.
+fn backing_name(args: &SendArgs, since: &str) -> Result<String, Failure> {
+    let name = args
+        .base_file
+        .clone()
+        .unwrap_or_else(|| format!("{}@{since}.qcow2", args.snapshot.volume));
+    // QEMU takes what comes before a colon for a protocol.
+    let has_protocol = name
+        .split('/')
+        .next()
+        .is_some_and(|first| first.contains(':'));
+    let name = if has_protocol {
+        format!("./{name}")
+    } else {
+        name
+    };
+    match (1..=BACKING_NAME_BYTES).contains(&name.len()) {
+        true => Ok(name),
+        false => Err(Failure::usage(format!(
+            "--base-file must have 1 to {BACKING_NAME_BYTES} bytes"
+        ))),
+    }
+}
+
+pub(super) fn run(context: &Context, args: SendArgs) -> Result<(), Failure> {
+    let One { volume, name } = args.snapshot.clone();
+    let since = args
+        .since
+        .as_ref()
+        .map(|since| args.snapshot.sibling(since))
+        .transpose()
+        .map_err(Failure::usage)?;
+    if since.as_ref() == Some(&name) {
+        return Err(Failure::usage("--since must name an earlier snapshot"));
+    }
+    let looks_raw = args
+        .file
+        .extension()
+        .is_some_and(|it| it.eq_ignore_ascii_case("raw"))
+        && !args.file.is_dir();
+    if looks_raw && args.format.is_none() {
+        return Err(Failure::usage(
+            "the file's name ends in .raw, but the default format is qcow2",
+        )
+        .advise("add --format raw"));
+    }
+    let format = args.format.unwrap_or(Format::Qcow2);
+    if since.is_some() && format == Format::Raw {
+        return Err(Failure::usage("a raw image cannot be an increment")
+            .advise("leave out --since, or --format raw"));
+    }
+    let backing = since
+        .as_ref()
+        .map(|since| backing_name(&args, since))
+        .transpose()?;
+    let snapshot = context.ask(commands::SnapshotShow {
+        volume: volume.clone(),
+        name: name.clone(),
+    })?;
+    let allocation = all_changes(context, &args.snapshot, None)?;
+    let changes = since
+        .map(|since| all_changes(context, &args.snapshot, Some(&since)))
+        .transpose()?;
+    if changes
+        .iter()
+        .chain([&allocation])
+        .any(|it| it.uuid != snapshot.uuid)
+    {
+        return Err(replaced());
+    }
+    let runs = runs_of(
+        &clusters_of(changes.as_ref().unwrap_or(&allocation)),
+        &clusters_of(&allocation),
+    );
+    let extension = if format == Format::Raw {
+        "raw"
+    } else {
+        "qcow2"
+    };
+    let mut target = Target::open(&args.file, &format!("{volume}@{name}.{extension}"))?;
+    // Standard output may be the image.
+    let output = Output {
+        json: context.output.json && target.path().is_some(),
+    };
+    let source = Source {
+        context,
+        snapshot: &snapshot,
+        runs: &runs,
+        output,
+    };
+    let image = Image {
+        size_bytes: snapshot.size_bytes,
+        runs: &runs,
+        backing: backing.as_deref(),
+    };
+    let base_uuid = changes.and_then(|changes| changes.since_uuid);
+    if let Some((path, backing)) = target.path().zip(backing.as_ref())
+        && let Some(warning) = base::check(
+            &target::directory_of(path).join(backing),
+            base_uuid.as_deref(),
+        )?
+    {
+        eprintln!("warning: {warning}");
+    }
+    match format {
+        Format::Qcow2 => {
+            let block_size_bytes = context
+                .ask(commands::VolumeShow {
+                    name: volume.clone(),
+                })?
+                .block_size_bytes;
+            let label = json!({
+                "volume": volume, "snapshot": name, "uuid": snapshot.uuid, "base_uuid": base_uuid, "time": snapshot.time,
+                "block_size_bytes": block_size_bytes, "data_offset_bytes": image.data_offset_bytes(), "data_clusters": image.data_clusters(),
+            });
+            write_qcow2(&source, &image, &label.to_string(), &mut target)?;
+        }
+        Format::Raw => write_raw(&source, &mut target)?,
+    }
+    let data_bytes = image.data_clusters() * CLUSTER_BYTES;
+    let Some(path) = target.finish()? else {
+        return Ok(());
+    };
+    let sent = json!({ "sent": { "file": path.to_string_lossy(), "uuid": snapshot.uuid, "data_bytes": data_bytes, "base_file": backing } });
+    output.line(&sent, || {
+        let base = backing.as_ref().map_or_else(String::new, |base| {
+            format!("; to be restored, it needs {base}")
+        });
+        format!(
+            "{volume}@{name} is in {}, with {} of data{base}",
+            path.display(),
+            HumanSize(data_bytes)
+        )
+    })
+}
+
+/// Sums up what is written through it.
+struct Summed<'a>(&'a mut Target, u32);
+
+impl Write for Summed<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.put(bytes)?;
+        self.1 = crc32c::crc32c_append(self.1, bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn write_qcow2(
+    source: &Source,
+    image: &Image,
+    label: &str,
+    target: &mut Target,
+) -> Result<(), Failure> {
+    let mut front = Summed(target, 0);
+    image
+        .write_front(&mut front, label.as_bytes())
+        .map_err(target::not_written)?;
+    let mut sums = front.1.to_be_bytes().to_vec();
+    source.read(|_, mut data| {
+        data.resize(data.len().next_multiple_of(CLUSTER_BYTES as usize), 0);
+        sums.extend(
+            data.chunks(CLUSTER_BYTES as usize)
+                .flat_map(|cluster| crc32c::crc32c(cluster).to_be_bytes()),
+        );
+        target.put(&data)
+    })?;
+    sums.extend(crc32c::crc32c(&sums).to_be_bytes());
+    sums.extend(END);
+    target.put(&sums).map_err(target::not_written)
+}
+
+fn write_raw(source: &Source, target: &mut Target) -> Result<(), Failure> {
+    let mut written_bytes = 0;
+    source.read(|offset_bytes, data| {
+        target.put_zeroes(offset_bytes - written_bytes)?;
+        written_bytes = offset_bytes + data.len() as u64;
+        target.put(&data)
+    })?;
+    target
+        .put_zeroes(source.snapshot.size_bytes - written_bytes)
+        .map_err(target::not_written)
+}
+
+/// The data that is sent.
+struct Source<'a> {
+    context: &'a Context,
+    snapshot: &'a Snapshot,
+    runs: &'a [Run],
+    output: Output,
+}
+
+impl Source<'_> {
+    /// Calls `take` with the offset and the data of each part, in order, and shows the progress.
+    fn read(&self, mut take: impl FnMut(u64, Vec<u8>) -> io::Result<()>) -> Result<(), Failure> {
+        let snapshot = self.snapshot;
+        let parts_of = |run: &Run| {
+            let end = (run.clusters.end * CLUSTER_BYTES).min(snapshot.size_bytes);
+            let starts =
+                (run.clusters.start * CLUSTER_BYTES..end).step_by(SNAPSHOT_READ_BYTES as usize);
+            starts.map(move |start| (start, SNAPSHOT_READ_BYTES.min(end - start)))
+        };
+        let parts: &[(u64, u64)] = &self
+            .runs
+            .iter()
+            .filter(|run| run.has_data)
+            .flat_map(parts_of)
+            .collect::<Vec<_>>();
+        std::thread::scope(|scope| {
+            let mut readers = Vec::new();
+            for number in 0..READERS {
+                let (mut client, (sender, receiver)) = (self.context.connect()?, sync_channel(1));
+                let mut read = move |&(offset_bytes, length_bytes): &(u64, u64)| {
+                    let (volume, name) = (snapshot.volume.clone(), snapshot.name.clone());
+                    let reply = client.ask(commands::SnapshotRead {
+                        volume,
+                        name,
+                        offset_bytes,
+                        length_bytes,
+                    })?;
+                    if reply.uuid != snapshot.uuid {
+                        return Err(replaced());
+                    }
+                    reply.bytes(length_bytes as usize).ok_or_else(|| {
+                        Failure::failed(
+                            "the daemon's reply does not have the data that was asked for",
+                        )
+                    })
+                };
+                // It ends when the receiver is dropped.
+                scope.spawn(move || {
+                    parts
+                        .iter()
+                        .skip(number)
+                        .step_by(READERS)
+                        .all(|part| sender.send(read(part)).is_ok())
+                });
+                readers.push(receiver);
+            }
+            let total_bytes: u64 = parts.iter().map(|(_, length_bytes)| length_bytes).sum();
+            let (mut meter, begun, mut next_report, mut done_bytes) =
+                (Meter::new(self.output), Instant::now(), REPORT, 0);
+            for (&(offset_bytes, length_bytes), reader) in parts.iter().zip(readers.iter().cycle())
+            {
+                let data = reader
+                    .recv()
+                    .map_err(|_| Failure::failed("a reader of the snapshot has ended early"))??;
+                take(offset_bytes, data).map_err(target::not_written)?;
+                done_bytes += length_bytes;
+                if begun.elapsed() >= next_report {
+                    next_report = begun.elapsed() + REPORT;
+                    let rate = (done_bytes as f64 / begun.elapsed().as_secs_f64()) as u64;
+                    meter.show(Progress {
+                        volume: snapshot.volume.clone(),
+                        job: "send".to_owned(),
+                        state: JobStatus::Running,
+                        done_bytes,
+                        total_bytes,
+                        rate_bytes_per_second: Some(rate),
+                        eta_s: (total_bytes - done_bytes).checked_div(rate),
+                    })?;
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changed_clusters_without_data_become_zeroes() {
+        let runs = runs_of(&[0..6, 8..9, 20..22], &[1..2, 4..10, 15..16]);
+        let runs: Vec<_> = runs
+            .into_iter()
+            .map(|run| (run.clusters, run.has_data))
+            .collect();
+        assert_eq!(
+            runs,
+            [
+                (0..1, false),
+                (1..2, true),
+                (2..4, false),
+                (4..6, true),
+                (8..9, true),
+                (20..22, false)
+            ]
+        );
+    }
+}

@@ -1,0 +1,147 @@
+//! Schedules of snapshots in the real daemon.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::common::{Daemon, await_events, events, text, wait_until};
+
+fn with_device() -> Daemon {
+    let daemon = Daemon::start();
+    daemon.add_device("d1", "512M");
+    daemon
+}
+
+fn with_volumes() -> Daemon {
+    let daemon = with_device();
+    for name in ["db", "log"] {
+        daemon.json(&["volume", "create", name, "--size", "4M"]);
+    }
+    daemon
+}
+
+fn run(daemon: &Daemon, command: &str) -> Value {
+    daemon.json(&command.split(' ').collect::<Vec<_>>())
+}
+
+fn snapshots(daemon: &Daemon, volume: &str) -> Vec<String> {
+    let all = daemon.json(&["snapshot", "list", volume]);
+    all.as_array()
+        .unwrap()
+        .iter()
+        .map(|it| it["name"].as_str().unwrap().to_owned())
+        .collect()
+}
+
+fn warns(daemon: &Daemon, id: &str) -> bool {
+    let health: Value = serde_json::from_slice(&daemon.run(&["health", "--json"]).stdout).unwrap();
+    health["problems"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .any(|it| it["id"] == id)
+}
+
+#[test]
+fn a_schedule_survives_a_crash_and_deletes_only_its_own_snapshots() {
+    let mut daemon = with_volumes();
+    run(&daemon, "domain create web --volumes db,log");
+    run(&daemon, "snapshot create db@mine");
+    assert_eq!(
+        run(&daemon, "snapshot schedule domain:web --every 1s --keep 2")["name"],
+        "web-1s"
+    );
+    wait_until("a snapshot expires", || {
+        !events(&daemon, "snapshot-deleted").is_empty()
+    });
+    assert_eq!(
+        events(&daemon, "snapshot-deleted")[0]["by"],
+        json!({"schedule": "web-1s"})
+    );
+    let (missed, before) = (
+        events(&daemon, "schedule-missed").len(),
+        snapshots(&daemon, "log"),
+    );
+    daemon.kill();
+    std::thread::sleep(Duration::from_secs(3));
+    daemon.restart(&["--portal", "127.0.0.1:0"]);
+    wait_until("the gap is reported", || {
+        events(&daemon, "schedule-missed").len() > missed
+    });
+    wait_until("all snapshots are new", || {
+        snapshots(&daemon, "log")
+            .iter()
+            .all(|it| !before.contains(it))
+    });
+    // A longer period lets it come to rest.
+    run(
+        &daemon,
+        "snapshot schedule domain:web --every 365d --keep 2 --name web-1s",
+    );
+    wait_until("it keeps two", || {
+        let kept = snapshots(&daemon, "log");
+        kept.len() == 2 && snapshots(&daemon, "db") == [&["mine".to_owned()], &kept[..]].concat()
+    });
+    assert!(!warns(&daemon, "snapshot-schedule:web-1s"));
+    run(&daemon, "snapshot unschedule web-1s");
+    assert_eq!(run(&daemon, "snapshot schedule"), json!([]));
+    assert!(snapshots(&daemon, "log").len() >= 2);
+}
+
+#[test]
+fn health_warns_while_a_schedule_fails() {
+    let daemon = with_volumes();
+    // The pool has no room for a store.
+    run(&daemon, "volume create filler --size 470M");
+    while daemon
+        .run(&["volume", "grow", "filler", "+1M"])
+        .status
+        .success()
+    {}
+    run(&daemon, "snapshot schedule db --every 1s --keep 1");
+    await_events(&daemon, "schedule-missed", 1);
+    wait_until("the warning", || warns(&daemon, "snapshot-schedule:db-1s"));
+    run(&daemon, "volume delete filler --force");
+    wait_until("the warning ends", || {
+        !warns(&daemon, "snapshot-schedule:db-1s")
+    });
+    assert!(!snapshots(&daemon, "db").is_empty());
+}
+
+#[test]
+fn a_schedule_follows_a_new_name_and_is_in_the_backup() {
+    let daemon = with_volumes();
+    run(&daemon, "snapshot schedule db,log --every 1d --keep 7");
+    for (code, refused) in [
+        (6, "db --every 1d --keep 7"),
+        (2, "db --every 1h"),
+        (2, "db --every 1h --keep 0"),
+        (2, "db --every 1h --keep 201"),
+        (2, "db --every 0s --keep 1"),
+        (2, "--every 1h --keep 1"),
+    ] {
+        daemon.fails(
+            code,
+            &[
+                &["snapshot", "schedule"],
+                &refused.split(' ').collect::<Vec<_>>()[..],
+            ]
+            .concat(),
+        );
+    }
+    run(&daemon, "volume rename db data");
+    let file = daemon.path("backup.json");
+    daemon.json(&["pool", "backup", text(&file)]);
+
+    let other = with_device();
+    other.json(&["pool", "restore", text(&file), "--yes"]);
+    let restored = &run(&other, "snapshot schedule")[0];
+    let settings = ["name", "volumes", "every_s", "keep"].map(|field| &restored[field]);
+    assert_eq!(
+        json!(settings),
+        json!(["db-1d", ["data", "log"], 86_400, 7])
+    );
+    wait_until("the first snapshot", || {
+        !snapshots(&other, "data").is_empty()
+    });
+}

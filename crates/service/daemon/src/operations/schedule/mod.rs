@@ -1,0 +1,269 @@
+//! Schedules of snapshots. One document of the pool has them all, so they move with it to the head that serves.
+
+mod rules;
+mod run;
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+use std::sync::{Arc, Mutex};
+
+use api::events::{Event, Operator};
+use api::failure::Failure;
+use api::model::{NewSchedule, Schedule, schedule_period};
+use api::names::{NAME_MAX_BYTES, object_name};
+use api::time::seconds_text;
+use jiff::Timestamp;
+use volume_manager::VolumeRecord;
+
+use self::rules::{STAMP_BYTES, Schedules, Stored, Subject};
+use super::chores::Wakeup;
+use super::{Operations, lock};
+use crate::explain::explain;
+
+/// Kind and name of the document. A daemon that does not know it leaves it alone.
+const KIND: &str = "schedules";
+const MAX_SCHEDULES: usize = 256;
+/// It leaves room for other snapshots below the limit of a volume.
+const MAX_KEEP: u16 = 200;
+
+/// What the daemon has of schedules apart from their document.
+#[derive(Default)]
+pub(super) struct Scheduler {
+    /// Held while the document is read, changed and written.
+    editing: Mutex<()>,
+    /// The schedules whose last attempt failed.
+    failures: Mutex<BTreeMap<String, run::Failed>>,
+    pub(super) wakeup: Wakeup,
+}
+
+api::handles! { Operations (self, operator, sink):
+    ScheduleSet { schedule } => self.schedule_set(&schedule, operator),
+    ScheduleList {} => self.schedule_list(),
+    ScheduleRemove { name } => self.schedule_remove(name, operator),
+}
+
+/// Checks what needs no pool. Returns the name and the period.
+pub(super) fn check(new: &NewSchedule) -> Result<(String, NonZeroU32), String> {
+    let every_s = schedule_period(&new.every)?;
+    if !(1..=MAX_KEEP).contains(&new.keep) {
+        return Err(format!("a schedule keeps 1 to {MAX_KEEP} snapshots"));
+    }
+    let ((Some(first), None) | (None, Some(first))) = (new.volumes.first(), new.domain.as_ref())
+    else {
+        return Err("a schedule is either for volumes or for a fence domain".to_owned());
+    };
+    let name = new
+        .name
+        .clone()
+        .unwrap_or_else(|| format!("{first}-{}", seconds_text(every_s)));
+    let longest = NAME_MAX_BYTES - STAMP_BYTES;
+    if name.len() > longest {
+        return Err(format!(
+            "the name of a schedule has at most {longest} characters; give a shorter one with --name"
+        ));
+    }
+    let every_s = u32::try_from(every_s)
+        .and_then(NonZeroU32::try_from)
+        .map_err(|error| error.to_string())?;
+    Ok((object_name(&name)?, every_s))
+}
+
+impl Operations {
+    fn stored_schedules(&self) -> Result<Schedules, Failure> {
+        let pool = Arc::clone(&self.pool);
+        let document = self.run(move || async move { pool.document(KIND, KIND).await })?;
+        document.map_or(Ok(Schedules::new()), |document| {
+            serde_json::from_slice(&document.body).map_err(|error| {
+                Failure::failed(format!("the pool's schedules cannot be read: {error}"))
+            })
+        })
+    }
+
+    fn edit_schedules<T>(
+        &self,
+        edit: impl FnOnce(&mut Schedules) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let (_pool, _editing) = (self.shared()?, lock(&self.noted.scheduler.editing));
+        let mut schedules = self.stored_schedules()?;
+        let result = edit(&mut schedules)?;
+        if schedules.len() > MAX_SCHEDULES {
+            return Err(
+                Failure::refused(format!("a pool has at most {MAX_SCHEDULES} schedules"))
+                    .advise("let one schedule take several volumes"),
+            );
+        }
+        let body =
+            serde_json::to_vec(&schedules).map_err(|error| Failure::failed(error.to_string()))?;
+        let pool = Arc::clone(&self.pool);
+        self.run(move || async move { pool.keep_document(KIND, KIND, body).await })?
+            .map_err(|error| explain(&error))?;
+        Ok(result)
+    }
+
+    /// The names of the volumes or of the domain. What was deleted is left out.
+    fn names_of(&self, subject: &Subject) -> (Vec<String>, Option<String>) {
+        match subject {
+            Subject::Volumes(uuids) => {
+                let volumes = uuids.iter().filter_map(|uuid| self.pool.volume_with(*uuid));
+                let mut names: Vec<String> =
+                    volumes.map(|volume| volume.record().name.clone()).collect();
+                names.sort();
+                (names, None)
+            }
+            Subject::Domain(uuid) => (
+                Vec::new(),
+                self.domains
+                    .documents()
+                    .iter()
+                    .find(|it| it.uuid == *uuid)
+                    .map(|it| it.name.clone()),
+            ),
+        }
+    }
+
+    fn new_schedule(&self, new: &NewSchedule) -> Result<(String, Stored), Failure> {
+        let (name, every_s) = check(new).map_err(Failure::usage)?;
+        let volumes = self.chosen(new.volumes.clone(), new.domain.clone())?;
+        let domain = self
+            .domains
+            .documents()
+            .into_iter()
+            .find(|it| Some(&it.name) == new.domain.as_ref());
+        let mut uuids = volumes
+            .iter()
+            .map(|name| Ok(self.volume(name)?.uuid()))
+            .collect::<Result<Vec<_>, Failure>>()?;
+        uuids.sort();
+        let of = domain.map_or(Subject::Volumes(uuids), |domain| {
+            Subject::Domain(domain.uuid)
+        });
+        Ok((
+            name,
+            Stored {
+                of,
+                every_s,
+                keep: new.keep,
+                created: Timestamp::now(),
+                last: None,
+            },
+        ))
+    }
+
+    fn schedule_set(&self, new: &NewSchedule, operator: &Operator) -> Result<Schedule, Failure> {
+        let (name, mut stored) = self.new_schedule(new)?;
+        self.edit_schedules(|schedules| {
+            match schedules.get(&name) {
+                Some(old) if old.of == stored.of => {
+                    (stored.created, stored.last) = (old.created, old.last)
+                }
+                Some(_) => {
+                    return Err(Failure::refused(format!(
+                        "schedule {name} exists, and is for other volumes"
+                    ))
+                    .advise(format!(
+                        "give another --name, or first run 'ringfence snapshot unschedule {name}'"
+                    )));
+                }
+                None => {}
+            }
+            schedules.insert(name.clone(), stored.clone());
+            Ok(())
+        })?;
+        self.schedule_was_set(&name, &stored, operator);
+        Ok(self.describe_schedule(&name, &stored))
+    }
+
+    fn schedule_was_set(&self, name: &str, stored: &Stored, operator: &Operator) {
+        self.audit.log().record(Event::ScheduleSet {
+            schedule: name.to_owned(),
+            every: seconds_text(stored.every_s.get().into()),
+            keep: stored.keep,
+            by: operator.clone(),
+        });
+        lock(&self.noted.scheduler.failures).remove(name);
+        self.noted.scheduler.wakeup.wake();
+    }
+
+    fn schedule_remove(&self, name: String, operator: &Operator) -> Result<(), Failure> {
+        self.edit_schedules(|schedules| {
+            let missing = || {
+                Failure::not_found(format!("there is no schedule {name}"))
+                    .advise("'ringfence snapshot schedule' lists them")
+            };
+            schedules.remove(&name).ok_or_else(missing)
+        })?;
+        lock(&self.noted.scheduler.failures).remove(&name);
+        self.audit.log().record(Event::ScheduleRemoved {
+            schedule: name,
+            by: operator.clone(),
+        });
+        self.health_may_have_changed();
+        Ok(())
+    }
+
+    pub(super) fn schedule_list(&self) -> Result<Vec<Schedule>, Failure> {
+        Ok(self
+            .stored_schedules()?
+            .iter()
+            .map(|(name, stored)| self.describe_schedule(name, stored))
+            .collect())
+    }
+
+    fn describe_schedule(&self, name: &str, stored: &Stored) -> Schedule {
+        let (volumes, domain) = self.names_of(&stored.of);
+        Schedule {
+            name: name.to_owned(),
+            volumes,
+            domain,
+            every_s: stored.every_s.get().into(),
+            keep: stored.keep,
+            last: stored.last,
+            next: stored.next(Timestamp::now()),
+            failure: lock(&self.noted.scheduler.failures)
+                .get(name)
+                .map(|failed| failed.reason.clone()),
+        }
+    }
+
+    /// The schedules that still have volumes or a domain. The volumes have the names of `records`, though one may be renamed by now.
+    pub(super) fn schedules_to_back_up(
+        &self,
+        records: &[Arc<VolumeRecord>],
+    ) -> Result<Vec<NewSchedule>, Failure> {
+        let all = self.stored_schedules()?.into_iter().map(|(name, stored)| {
+            let is_its = |record: &&Arc<VolumeRecord>| matches!(&stored.of, Subject::Volumes(uuids) if uuids.contains(&record.uuid));
+            NewSchedule {
+                name: Some(name),
+                volumes: records.iter().filter(is_its).map(|record| record.name.clone()).collect(),
+                domain: self.names_of(&stored.of).1,
+                every: seconds_text(stored.every_s.get().into()),
+                keep: stored.keep,
+            }
+        });
+        Ok(all
+            .filter(|it| it.domain.is_some() || !it.volumes.is_empty())
+            .collect())
+    }
+
+    /// Sets all of them with one commit.
+    pub(super) fn restore_schedules(
+        &self,
+        saved: &[NewSchedule],
+        operator: &Operator,
+    ) -> Result<(), Failure> {
+        let new = saved
+            .iter()
+            .map(|new| self.new_schedule(new))
+            .collect::<Result<Schedules, _>>()?;
+        if !new.is_empty() {
+            self.edit_schedules(|schedules| {
+                schedules.extend(new.clone());
+                Ok(())
+            })?;
+        }
+        for (name, stored) in &new {
+            self.schedule_was_set(name, stored, operator);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,166 @@
+//! When a schedule is due, and which snapshots it deletes.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+/// The end of a snapshot's name.
+const STAMP: &str = "-%Y%m%d-%H%M%S";
+/// Its length.
+pub(super) const STAMP_BYTES: usize = 16;
+
+/// The schedules of a pool, by name.
+pub(super) type Schedules = BTreeMap<String, Stored>;
+
+/// What a schedule takes snapshots of. It goes by identity, so it follows a new name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Subject {
+    /// Sorted.
+    Volumes(Vec<Uuid>),
+    Domain(Uuid),
+}
+
+/// A schedule as the pool stores it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Stored {
+    pub(super) of: Subject,
+    pub(super) every_s: std::num::NonZeroU32,
+    pub(super) keep: u16,
+    /// When it was created.
+    pub(super) created: Timestamp,
+    /// When it last took a snapshot.
+    pub(super) last: Option<Timestamp>,
+}
+
+impl Stored {
+    /// The number of the period that `time` is in. Periods count from 1970 in UTC, so hours begin on the hour.
+    fn period(&self, time: Timestamp) -> i64 {
+        time.as_second().div_euclid(self.every_s.get().into())
+    }
+
+    /// When the next snapshot is or was due. If the clock was set back to an earlier period, that is now. Otherwise one wrong
+    /// time could stop the schedule for years.
+    pub(super) fn next(&self, now: Timestamp) -> Timestamp {
+        let start = |period: i64| {
+            Timestamp::from_second(period * i64::from(self.every_s.get())).unwrap_or(now)
+        };
+        match self.last {
+            None => self.created.min(now),
+            Some(last) if self.period(last) > self.period(now) => start(self.period(now)),
+            Some(last) => start(self.period(last) + 1),
+        }
+    }
+
+    /// Whether a time in milliseconds is in the same period as `now`.
+    pub(super) fn is_in_period(&self, time_ms: i64, now: Timestamp) -> bool {
+        Timestamp::from_millisecond(time_ms).is_ok_and(|time| self.period(time) == self.period(now))
+    }
+
+    /// How many whole periods have passed since the last snapshot.
+    pub(super) fn missed(&self, now: Timestamp) -> i64 {
+        self.last
+            .map_or(0, |last| (self.period(now) - self.period(last) - 1).max(0))
+    }
+}
+
+pub(super) fn snapshot_name(schedule: &str, time: Timestamp) -> String {
+    format!("{schedule}{}", time.strftime(STAMP))
+}
+
+/// Whether a snapshot has a name that the schedule gives.
+pub(super) fn is_own(schedule: &str, snapshot: &str) -> bool {
+    snapshot.strip_prefix(schedule).is_some_and(|stamp| {
+        stamp.len() == STAMP_BYTES && jiff::civil::DateTime::strptime(STAMP, stamp).is_ok()
+    })
+}
+
+/// Those of a volume's snapshots that the schedule deletes. They are given oldest first, each with whether it is good. Lost ones
+/// are counted apart, so that they never push a good one out.
+pub(super) fn expired<'a>(
+    schedule: &str,
+    keep: u16,
+    snapshots: impl DoubleEndedIterator<Item = (&'a str, bool)>,
+) -> Vec<&'a str> {
+    let (mut good, mut lost, mut expired) = (0, 0, Vec::new());
+    for (name, is_good) in snapshots.rev().filter(|(name, _)| is_own(schedule, name)) {
+        match (good < keep, is_good) {
+            (true, true) => good += 1,
+            (true, false) if lost < keep => lost += 1,
+            _ => expired.push(name),
+        }
+    }
+    expired
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(time: &str) -> Timestamp {
+        format!("2026-03-29T{time}Z").parse().unwrap()
+    }
+
+    #[test]
+    fn an_hourly_schedule_is_due_on_the_hour_whatever_the_clock_does() {
+        let mut hourly = Stored {
+            of: Subject::Domain(Uuid::nil()),
+            every_s: 3600.try_into().unwrap(),
+            keep: 1,
+            created: at("10:20:00"),
+            last: None,
+        };
+        assert_eq!(hourly.next(at("10:20:05")), at("10:20:00"));
+        assert_eq!(hourly.next(at("09:00:05")), at("09:00:05"));
+        hourly.last = Some(at("10:20:05"));
+        for (now, next, missed) in [
+            ("10:00:00", "11:00:00", 0),
+            ("10:59:59", "11:00:00", 0),
+            ("11:59:59", "11:00:00", 0),
+            ("14:00:00", "11:00:00", 3),
+            ("08:30:00", "08:00:00", 0),
+        ] {
+            assert_eq!(
+                (hourly.next(at(now)), hourly.missed(at(now))),
+                (at(next), missed),
+                "{now}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_its_own_oldest_snapshots_expire() {
+        let own = ["12:00:00", "09:00:00", "10:00:00"].map(|time| snapshot_name("db", at(time)));
+        assert_eq!(own[1], "db-20260329-090000");
+        let others = [
+            "db",
+            "db-monday",
+            "db-1h-20260329-080000",
+            "db-20260329-080000-x",
+            "db-20269999-080000",
+            "xdb-20260329-080000",
+        ];
+        let all = || {
+            others
+                .into_iter()
+                .chain(own.iter().map(String::as_str))
+                .map(|name| (name, true))
+        };
+        assert_eq!(expired("db", 1, all()), [&own[1], &own[0]]);
+        assert!(expired("db", 3, all()).is_empty());
+    }
+
+    #[test]
+    fn lost_snapshots_push_no_good_one_out() {
+        let names: Vec<String> = (0..6)
+            .map(|hour| snapshot_name("db", at(&format!("0{hour}:00:00"))))
+            .collect();
+        let states = [false, true, false, false, false, true];
+        assert_eq!(
+            expired("db", 2, names.iter().map(String::as_str).zip(states)),
+            [&names[2], &names[0]]
+        );
+    }
+}

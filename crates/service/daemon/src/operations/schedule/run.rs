@@ -1,0 +1,176 @@
+//! The thread that takes the snapshots of schedules.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::events::{Event, Operator};
+use api::failure::Failure;
+use jiff::Timestamp;
+
+use super::rules::{Stored, expired, is_own, snapshot_name};
+use crate::operations::{Operations, lock};
+
+/// How often the schedules are checked.
+const LOOK: Duration = Duration::from_millis(500);
+/// The longest time between two attempts. An attempt may hold the guests' writes, so it is not repeated at once.
+const RETRY: Duration = Duration::from_secs(60);
+
+/// The last attempt of a schedule.
+pub(super) struct Failed {
+    pub(super) reason: String,
+    retry: Instant,
+}
+
+impl Operations {
+    /// The thread is apart from the chores, because a snapshot waits for other changes of its volumes.
+    pub(in crate::operations) fn start_schedules(self: &Arc<Self>) -> std::io::Result<()> {
+        let this = Arc::clone(self);
+        let run = move || {
+            while this.noted.scheduler.wakeup.wait(LOOK).is_some() {
+                // Health warns if they cannot be read.
+                for (name, stored) in &this.stored_schedules().unwrap_or_default() {
+                    this.run_if_due(name, stored);
+                }
+            }
+        };
+        std::thread::Builder::new()
+            .name("schedules".to_owned())
+            .spawn(run)
+            .map(drop)
+    }
+
+    fn run_if_due(&self, name: &str, stored: &Stored) {
+        let scheduler = &self.noted.scheduler;
+        let now = Timestamp::now();
+        let retry = lock(&scheduler.failures)
+            .get(name)
+            .map(|failed| failed.retry);
+        let is_due = retry.map_or(now >= stored.next(now), |retry| Instant::now() >= retry);
+        if !is_due || scheduler.wakeup.has_stopped() {
+            return;
+        }
+        // It may have been changed or removed while the schedules before it ran.
+        if !self
+            .stored_schedules()
+            .is_ok_and(|all| all.get(name) == Some(stored))
+        {
+            return;
+        }
+        let (volumes, domain) = self.names_of(&stored.of);
+        let volumes = self.chosen(volumes, domain);
+        // A volume may grow for hours, and the other schedules must not wait for it. Health says when this one is late.
+        if !volumes
+            .iter()
+            .flatten()
+            .all(|volume| self.turns.volumes.is_idle(volume))
+        {
+            return;
+        }
+        let result = volumes.and_then(|volumes| self.take_and_expire(name, stored, &volumes, now));
+        if scheduler.wakeup.has_stopped() {
+            return;
+        }
+        let mut failures = lock(&scheduler.failures);
+        let missed = match result {
+            Ok(()) => {
+                failures.remove(name);
+                Some(stored.missed(now))
+                    .filter(|count| *count > 0)
+                    .map(|count| {
+                        format!("periods without a snapshot: {count}; they are not made up")
+                    })
+            }
+            Err(failure) => {
+                let retry =
+                    Instant::now() + RETRY.min(Duration::from_secs(stored.every_s.get().into()));
+                let before = failures.insert(
+                    name.to_owned(),
+                    Failed {
+                        reason: failure.message.clone(),
+                        retry,
+                    },
+                );
+                before.is_none().then_some(failure.message)
+            }
+        };
+        drop(failures);
+        if let Some(reason) = missed {
+            self.audit.log().record(Event::ScheduleMissed {
+                schedule: name.to_owned(),
+                reason,
+            });
+            self.health_may_have_changed();
+        }
+    }
+
+    /// Any step may have failed in an earlier attempt. Those that were done are not repeated.
+    fn take_and_expire(
+        &self,
+        name: &str,
+        stored: &Stored,
+        volumes: &[String],
+        now: Timestamp,
+    ) -> Result<(), Failure> {
+        if volumes.is_empty() {
+            return Err(Failure::refused("it has no volumes"));
+        }
+        let operator = Operator::Schedule {
+            schedule: name.to_owned(),
+        };
+        // A volume may be at its limit of snapshots, and `keep` may have been lowered for that reason.
+        self.expire(name, stored.keep, volumes, &operator)?;
+        if now < stored.next(now) {
+            return Ok(());
+        }
+        let has_one = |volume: &String| {
+            self.volume(volume).is_ok_and(|volume| {
+                volume
+                    .record()
+                    .good_snapshots()
+                    .any(|it| is_own(name, &it.name) && stored.is_in_period(it.time_ms, now))
+            })
+        };
+        if !volumes.iter().all(has_one) {
+            self.snapshot_create(volumes.to_vec(), snapshot_name(name, now), false, &operator)?;
+        }
+        let keep = self.edit_schedules(|schedules| {
+            Ok(schedules
+                .get_mut(name)
+                .filter(|it| it.of == stored.of)
+                .map(|it| {
+                    it.last = Some(now);
+                    it.keep
+                }))
+        })?;
+        keep.map_or(Ok(()), |keep| self.expire(name, keep, volumes, &operator))
+    }
+
+    fn expire(
+        &self,
+        name: &str,
+        keep: u16,
+        volumes: &[String],
+        operator: &Operator,
+    ) -> Result<(), Failure> {
+        let mut old = BTreeMap::<String, Vec<String>>::new();
+        for volume in volumes {
+            let record = self.volume(volume)?.record();
+            for snapshot in expired(
+                name,
+                keep,
+                record.snapshots.iter().map(|it| (&*it.name, it.is_good())),
+            ) {
+                old.entry(snapshot.to_owned())
+                    .or_default()
+                    .push(volume.clone());
+            }
+        }
+        let mut old = old
+            .into_iter()
+            .take_while(|_| !self.noted.scheduler.wakeup.has_stopped());
+        old.try_for_each(|(snapshot, volumes)| {
+            self.snapshot_delete(volumes, snapshot, false, operator)
+        })
+    }
+}

@@ -1,0 +1,390 @@
+//! Snapshots.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use api::events::{Event, Operator};
+use api::failure::{Code, Failure};
+use api::model::{
+    ChangedRange, Rollback, SNAPSHOT_READ_BYTES, Snapshot, SnapshotChanges, SnapshotData,
+    SnapshotState, VolumeSnapshots,
+};
+use api::names::{first_few, object_name};
+use disks::disk::Disk;
+use jiff::Timestamp;
+use volume_manager::config::SnapshotRecord;
+use volume_manager::pool::{NewSnapshot, SnapshotError};
+use volume_manager::volume::{SnapshotReadError, SnapshotUsage};
+use volume_manager::{Access, Volume};
+
+use super::Operations;
+use crate::explain::explain;
+
+/// About how many ranges a reply has.
+const RANGES: usize = 5000;
+
+api::handles! { Operations (self, operator, sink):
+    SnapshotCreate { name, volumes, domain, reserve } => {
+        self.snapshot_create(self.chosen(volumes, domain)?, name, reserve, operator)
+    },
+    SnapshotList { volume } => match volume {
+        Some(volume) => self.snapshots_of(vec![self.volume(&volume)?], None),
+        None => self.snapshots_of(self.pool.volumes(), None),
+    },
+    SnapshotShow { volume, name } => self.snapshot_show(&volume, &name),
+    SnapshotDelete { name, volumes, domain, force } => {
+        let is_domain = domain.is_some();
+        let mut volumes = self.chosen(volumes, domain)?;
+        let has_it = |volume: &String| self.pool.volume_snapshot(volume, &name).is_ok();
+        if is_domain && volumes.iter().any(has_it) {
+            volumes.retain(has_it);
+        }
+        self.snapshot_delete(volumes, name, force, operator)
+    },
+    SnapshotRollback { name, volumes, domain } => self.snapshot_rollback(self.chosen(volumes, domain)?, name, operator),
+    SnapshotChanges { volume, name, since, from_bytes } => self.snapshot_changes(volume, name, since, from_bytes),
+    SnapshotRead { volume, name, offset_bytes, length_bytes } => self.snapshot_read(&volume, &name, offset_bytes, length_bytes),
+}
+
+impl Operations {
+    /// The names of the volumes that a request is for, each once.
+    pub(super) fn chosen(
+        &self,
+        mut volumes: Vec<String>,
+        domain: Option<String>,
+    ) -> Result<Vec<String>, Failure> {
+        if let Some(domain) = domain {
+            if !volumes.is_empty() {
+                return Err(Failure::usage(
+                    "a request can name volumes or a fence domain, but not both",
+                ));
+            }
+            self.domain(&domain)?;
+            let document = self
+                .domains
+                .documents()
+                .into_iter()
+                .find(|it| it.name == domain);
+            let members = document.iter().flat_map(|document| document.volumes.iter());
+            volumes = members
+                .filter_map(|uuid| Some(self.pool.volume_with(*uuid)?.record().name.clone()))
+                .collect();
+        }
+        for name in &volumes {
+            let volume = self.volume(name)?;
+            if self.is_mailbox(&volume) {
+                return Err(Failure::refused(format!(
+                    "volume {name} is the mailbox of a fence domain, and has no snapshots"
+                )));
+            }
+        }
+        let mut seen = BTreeSet::new();
+        volumes.retain(|name| seen.insert(name.clone()));
+        Ok(volumes)
+    }
+
+    fn named_snapshots(&self, volumes: &[String], name: &str) -> Result<Vec<Snapshot>, Failure> {
+        let volumes = volumes.iter().map(|volume| self.volume(volume));
+        self.snapshots_of(volumes.collect::<Result<_, _>>()?, Some(name))
+    }
+
+    pub(super) fn snapshot_create(
+        &self,
+        volumes: Vec<String>,
+        name: String,
+        reserve: bool,
+        operator: &Operator,
+    ) -> Result<Vec<Snapshot>, Failure> {
+        object_name(&name).map_err(Failure::usage)?;
+        let _changing = self.change_volumes(volumes.iter().map(String::as_str))?;
+        let new = NewSnapshot {
+            name: name.clone(),
+            reserve,
+            time_ms: Timestamp::now().as_millisecond(),
+        };
+        let (pool, names) = (Arc::clone(&self.pool), volumes.clone());
+        self.run(move || async move { pool.snapshot_create(&names, &new).await })?
+            .map_err(|error| explain(&error))?;
+        for volume in &volumes {
+            self.audit.log().record(Event::SnapshotCreated {
+                volume: volume.clone(),
+                snapshot: name.clone(),
+                by: operator.clone(),
+            });
+        }
+        self.named_snapshots(&volumes, &name)
+    }
+
+    fn snapshot_show(&self, volume: &str, name: &str) -> Result<Snapshot, Failure> {
+        let found = self
+            .snapshots_of(vec![self.volume(volume)?], Some(name))?
+            .pop();
+        found.ok_or_else(|| {
+            explain(
+                &SnapshotError::NoSuchSnapshot {
+                    volume: volume.into(),
+                    name: name.into(),
+                }
+                .into(),
+            )
+        })
+    }
+
+    pub(super) fn snapshot_delete(
+        &self,
+        volumes: Vec<String>,
+        name: String,
+        force: bool,
+        operator: &Operator,
+    ) -> Result<(), Failure> {
+        let _changing = self.change_volumes(volumes.iter().map(String::as_str))?;
+        let (pool, names, snapshot) = (Arc::clone(&self.pool), volumes.clone(), name.clone());
+        self.run(move || async move { pool.snapshot_delete(&names, &snapshot, force).await })?
+            .map_err(|error| explain(&error))?;
+        for volume in volumes {
+            self.audit.log().record(Event::SnapshotDeleted {
+                volume,
+                snapshot: name.clone(),
+                by: operator.clone(),
+            });
+        }
+        self.health_may_have_changed();
+        Ok(())
+    }
+
+    fn snapshot_rollback(
+        &self,
+        volumes: Vec<String>,
+        name: String,
+        operator: &Operator,
+    ) -> Result<Vec<Snapshot>, Failure> {
+        let _changing = self.change_volumes(volumes.iter().map(String::as_str))?;
+        let mut taken = BTreeSet::new();
+        for volume in &volumes {
+            let (volume, _) = self.snapshot(volume, &name)?;
+            self.check_nobody_logged_in(&volume)?;
+            taken.extend(volume.record().snapshots.iter().map(|it| it.name.clone()));
+        }
+        let names = (1..).map(|number| format!("before-rollback-{number}"));
+        let undo = names
+            .take(taken.len() + 1)
+            .find(|name| !taken.contains(name))
+            .unwrap_or_default();
+        let new = NewSnapshot {
+            name: undo.clone(),
+            reserve: false,
+            time_ms: Timestamp::now().as_millisecond(),
+        };
+        let (pool, names, snapshot) = (Arc::clone(&self.pool), volumes.clone(), name.clone());
+        self.run(move || async move { pool.snapshot_rollback(&names, &snapshot, &new).await })?
+            .map_err(|error| explain(&error))?;
+        for volume in &volumes {
+            self.audit.log().record(Event::RollbackStarted {
+                volume: volume.clone(),
+                snapshot: name.clone(),
+                undo: undo.clone(),
+                by: operator.clone(),
+            });
+        }
+        self.named_snapshots(&volumes, &undo)
+    }
+
+    /// A guest that is logged in may have the newer data in its caches, and would corrupt the older data with it.
+    fn check_nobody_logged_in(&self, volume: &Volume<Disk>) -> Result<(), Failure> {
+        let sessions = self.service.sessions();
+        let users = sessions
+            .iter()
+            .filter(|it| !it.discovery && self.access_of(volume, &it.initiator) != Access::None);
+        let users: BTreeSet<&str> = users.map(|session| &*session.initiator).collect();
+        let Some(first) = users.first() else {
+            return Ok(());
+        };
+        let name = &volume.record().name;
+        Err(Failure::refused(format!("volume {name} cannot be rolled back while initiators with access to it are logged in: {}", first_few(users.iter().copied())))
+            .with_code(Code::InUse)
+            .advise(format!("unmount it in the guests, then log them out or take their access away: ringfence grant {name} {first} none")))
+    }
+
+    fn snapshot_changes(
+        &self,
+        volume: String,
+        name: String,
+        since: Option<String>,
+        from_bytes: u64,
+    ) -> Result<SnapshotChanges, Failure> {
+        let (found, new) = self.snapshot(&volume, &name)?;
+        let old = since
+            .as_ref()
+            .map(|since| self.snapshot(&volume, since))
+            .transpose()?
+            .map(|(_, old)| old);
+        if let Some(old) = old.as_ref().filter(|old| old.generation > new.generation) {
+            return Err(Failure::usage(format!(
+                "snapshot {} is newer than snapshot {name}",
+                old.name
+            ))
+            .advise("name the earlier one with --since"));
+        }
+        let (since_uuid, uuid) = (old.map(|old| old.uuid), new.uuid);
+        let listed = self.run(move || async move {
+            let Some(since) = since_uuid else {
+                return found.snapshot_allocation(uuid, from_bytes, RANGES).await;
+            };
+            let ranges = found
+                .snapshot_changes(since, Some(uuid), from_bytes, RANGES)
+                .await?;
+            let next_bytes = ranges.get(RANGES - 1).map(|last| last.end);
+            Ok((ranges, next_bytes))
+        })?;
+        let (ranges, next_bytes) = listed.map_err(|error| unreadable(&volume, error))?;
+        let range = |range: &std::ops::Range<u64>| ChangedRange {
+            offset_bytes: range.start,
+            length_bytes: range.end - range.start,
+        };
+        Ok(SnapshotChanges {
+            volume,
+            since,
+            since_uuid: since_uuid.map(|uuid| uuid.to_string()),
+            snapshot: name,
+            uuid: uuid.to_string(),
+            ranges: ranges.iter().map(range).collect(),
+            next_bytes,
+        })
+    }
+
+    fn snapshot_read(
+        &self,
+        volume: &str,
+        name: &str,
+        offset_bytes: u64,
+        length_bytes: u64,
+    ) -> Result<SnapshotData, Failure> {
+        let (
+            found,
+            SnapshotRecord {
+                uuid, size_bytes, ..
+            },
+        ) = self.snapshot(volume, name)?;
+        if length_bytes > SNAPSHOT_READ_BYTES
+            || offset_bytes.saturating_add(length_bytes) > size_bytes
+        {
+            return Err(Failure::usage(format!(
+                "a read can have at most {SNAPSHOT_READ_BYTES} bytes, and must end within the snapshot's {size_bytes} bytes"
+            )));
+        }
+        let read = self.run(move || async move {
+            found
+                .read_snapshot(uuid, offset_bytes, length_bytes as usize)
+                .await
+        })?;
+        let data = read.map_err(|error| unreadable(volume, error))?;
+        Ok(SnapshotData::new(
+            uuid.to_string(),
+            Some(&data[..]).filter(|data| !block::is_zero(data)),
+        ))
+    }
+
+    fn snapshot(
+        &self,
+        volume: &str,
+        name: &str,
+    ) -> Result<(Arc<Volume<Disk>>, SnapshotRecord), Failure> {
+        self.pool
+            .volume_snapshot(volume, name)
+            .map_err(|error| explain(&error))
+    }
+
+    /// The snapshots of some volumes, or only those with a name.
+    fn snapshots_of(
+        &self,
+        mut volumes: Vec<Arc<Volume<Disk>>>,
+        name: Option<&str>,
+    ) -> Result<Vec<Snapshot>, Failure> {
+        volumes.retain(|volume| !volume.record().snapshots.is_empty());
+        let found = self.run(move || async move {
+            let mut found = Vec::new();
+            for volume in volumes {
+                let usage = volume
+                    .snapshot_usage()
+                    .await
+                    .map_err(|error| error.to_string());
+                found.push((volume.record(), usage));
+            }
+            found
+        })?;
+        let all = found.iter().flat_map(|(record, usage)| {
+            let wanted = record
+                .snapshots
+                .iter()
+                .filter(|it| name.is_none_or(|name| it.name == name));
+            wanted.map(|snapshot| describe(&record.name, snapshot, usage))
+        });
+        Ok(all.collect())
+    }
+
+    pub(super) fn describe_snapshots(&self, volume: &Volume<Disk>) -> Option<VolumeSnapshots> {
+        let record = volume.record();
+        if record.snapshots.is_empty() {
+            return None;
+        }
+        let status = self.pool.snapshot_status(volume);
+        let lost = record.snapshots.iter().filter(|it| !it.is_good());
+        let rollback = record.rollback_source().map(|source| {
+            let loss = source
+                .state
+                .loss()
+                .map(|why| format!("the snapshot is lost, because {why}"));
+            Rollback {
+                snapshot: source.name.clone(),
+                done_bytes: status.restored_bytes,
+                stalled: loss.or(status.stall).or(volume.fault()),
+            }
+        });
+        Some(VolumeSnapshots {
+            count: record.snapshots.len(),
+            lost: lost.map(|it| it.name.clone()).collect(),
+            store_bytes: status.store_bytes,
+            free_bytes: status.free_bytes,
+            reserved_bytes: status.reserved_bytes,
+            trouble: status.trouble,
+            shortage: status.shortage,
+            rollback,
+        })
+    }
+}
+
+fn unreadable(volume: &str, source: SnapshotReadError) -> Failure {
+    explain(
+        &SnapshotError::Unreadable {
+            volume: volume.into(),
+            source,
+        }
+        .into(),
+    )
+}
+
+fn describe(
+    volume: &str,
+    snapshot: &SnapshotRecord,
+    usage: &Result<SnapshotUsage, String>,
+) -> Snapshot {
+    let (state, reason) = match (snapshot.state.loss(), usage) {
+        (Some(why), _) => (SnapshotState::Lost, Some(why.to_owned())),
+        (None, Err(why)) => (SnapshotState::Unavailable, Some(why.clone())),
+        (None, Ok(_)) => (SnapshotState::Good, None),
+    };
+    let usage = usage.as_ref().ok().filter(|_| snapshot.is_good());
+    Snapshot {
+        volume: volume.to_owned(),
+        name: snapshot.name.clone(),
+        uuid: snapshot.uuid.to_string(),
+        time: Timestamp::from_millisecond(snapshot.time_ms).unwrap_or_default(),
+        state,
+        reason,
+        size_bytes: snapshot.size_bytes,
+        group: snapshot.group.map(|group| group.to_string()),
+        reserved: snapshot.reserved,
+        saved_bytes: usage.and_then(|usage| usage.saved_bytes.get(&snapshot.uuid).copied()),
+        own_bytes: usage.and_then(|usage| usage.own_bytes.get(&snapshot.uuid).copied()),
+    }
+}

@@ -1,0 +1,404 @@
+//! The saver of a volume: it saves the chunks that writes ask for, grows the store, and gives snapshots up so that writes go on.
+//!
+//! A snapshot is recorded as lost before any write may change what it reads.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::BlockDevice;
+use futures_lite::future::{or, yield_now, zip};
+
+use crate::allocator::DATA_UNIT_BYTES;
+use crate::config::SnapshotState;
+use crate::error::VolumeError;
+use crate::pool::keeper::PoolEvent;
+use crate::pool::{Pool, PoolError};
+use crate::volume::snapshots::store::{OpenPiece, Outcome, Store, StoreError};
+use crate::volume::{HANG_LIMIT, Volume};
+
+/// The most chunks in one batch.
+const BATCH_CHUNKS: usize = 128;
+/// How long a write waits for room, or for a store that fails, before a snapshot is given up.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// How long it waits for a store that does not answer. A mirrored store detaches a copy well before that, and initiators give
+/// a command 30 s.
+const HANG_PATIENCE: Duration = Duration::from_secs(20);
+/// The time between two tries while a write waits, and while none does.
+const RETRY: Duration = Duration::from_millis(100);
+const IDLE_RETRY: Duration = Duration::from_secs(5);
+
+struct Saver<'a, D> {
+    pool: &'a Pool<D>,
+    owner: Arc<Volume<D>>,
+    /// When the I/O began that it is waiting for.
+    busy_since: Cell<Option<Duration>>,
+    /// Since when the waiting writes have met a failure, or a full store.
+    stalled_since: Cell<Option<Duration>>,
+}
+
+impl<D: BlockDevice> Pool<D> {
+    /// Runs until the volume needs no store, or is closed.
+    pub(super) async fn run_saver(&self, owner: Arc<Volume<D>>) {
+        let saver = Saver {
+            pool: self,
+            owner,
+            busy_since: Cell::new(None),
+            stalled_since: Cell::new(None),
+        };
+        let has_ended = Cell::new(false);
+        let saving = async {
+            saver.save().await;
+            has_ended.set(true);
+            saver.owner.guard().wake_writers();
+            saver.owner.guard().wake_saver();
+        };
+        zip(
+            saving,
+            zip(saver.grow(&has_ended), saver.watch_for_hang(&has_ended)),
+        )
+        .await;
+        // The volume may need a saver again by now, or have been opened again.
+        saver.owner.mark_changed();
+    }
+}
+
+impl<D: BlockDevice> Saver<'_, D> {
+    fn loaded(&self) -> Option<Arc<Store<D>>> {
+        self.owner.guard().look(|state| state.store.clone())
+    }
+
+    fn has_waiters(&self) -> bool {
+        self.owner.guard().look(|state| state.has_waiters())
+    }
+
+    async fn save(&self) {
+        let (guard, mut open) = (self.owner.guard(), None);
+        loop {
+            let work = guard.next_work();
+            if self.owner.is_closed() || !guard.look(|state| state.needs_store()) {
+                return;
+            }
+            self.busy_since.set(Some(self.pool.clock.now()));
+            let stepped = self.step(&mut open).await;
+            self.busy_since.set(None);
+            if !self.has_waiters() {
+                self.stalled_since.set(None);
+            }
+            match stepped {
+                Ok(None) => work.await,
+                Ok(Some(Outcome::Saved)) => yield_now().await,
+                Ok(Some(Outcome::Full)) => self.make_room().await,
+                Err(error) => self.handle_failure(error).await,
+            }
+        }
+    }
+
+    /// Does the next thing. `None` if there is nothing to do.
+    async fn step(&self, open: &mut Option<OpenPiece>) -> Result<Option<Outcome>, StoreError> {
+        let guard = self.owner.guard();
+        let Some(store) = self
+            .loaded()
+            .filter(|store| self.pool.is_current(&store.volume))
+        else {
+            *open = None;
+            return self.load().await.map(|()| Some(Outcome::Saved));
+        };
+        // Before any batch, after which the damage would not be found at the next start.
+        let damaged = guard.look(|state| state.damaged.clone());
+        if !damaged.is_empty() {
+            self.give_up(
+                SnapshotState::Damaged,
+                "saved data fails its checksum",
+                |generation| damaged.contains(&generation),
+            )
+            .await;
+            return Ok(Some(Outcome::Saved));
+        }
+        if store.follow(&self.owner).await {
+            *open = None;
+            self.owner.mark_changed();
+            return Ok(Some(Outcome::Saved));
+        }
+        let chunks = guard.take_asked(BATCH_CHUNKS);
+        if chunks.is_empty() {
+            // A new snapshot may be reserving the space of those slots, and a rollback has done so.
+            if !store.has_slots_to_erase()
+                || guard.look(|state| state.is_creating)
+                || guard.is_restoring()
+            {
+                return Ok(None);
+            }
+            store.erase_some().await?;
+            guard.wake_writers();
+            return Ok(Some(Outcome::Saved));
+        }
+        let outcome = store.save(&self.owner, chunks, open).await?;
+        if outcome == Outcome::Saved {
+            self.stalled_since.set(None);
+        }
+        guard.wake_writers();
+        Ok(Some(outcome))
+    }
+
+    async fn load(&self) -> Result<(), StoreError> {
+        let guard = self.owner.guard();
+        let points = guard.change(|state| {
+            state.store = None;
+            state.points()
+        });
+        let volume = self
+            .pool
+            .store_of(&self.owner)
+            .ok_or_else(|| StoreError::Damaged("it does not exist".into()))?;
+        let record = volume.record();
+        if record.store.as_ref().is_some_and(|it| it.went_back) {
+            return Err(StoreError::WentBack);
+        }
+        if let Some(reason) = volume.fault() {
+            return Err(VolumeError::NotServed {
+                volume: record.name.clone(),
+                reason,
+            }
+            .into());
+        }
+        let (store, damaged) = Store::load(&self.owner, volume, &points).await?;
+        guard.change(|state| {
+            (state.store, state.trouble) = (Some(Arc::new(store)), None);
+            state.damaged.extend(damaged);
+        });
+        self.owner.mark_changed();
+        Ok(())
+    }
+
+    /// Waits a moment and returns true, until the writes have been stalled for [`PATIENCE`].
+    async fn is_patient(&self) -> bool {
+        let (clock, now) = (&self.pool.clock, self.pool.clock.now());
+        let since = self.stalled_since.get().unwrap_or(now);
+        self.stalled_since.set(Some(since));
+        let is_patient = now < since + PATIENCE;
+        if is_patient {
+            clock.sleep(RETRY).await;
+        }
+        is_patient
+    }
+
+    /// Gives the store time to grow, and then gives up the oldest snapshot that is not reserved.
+    async fn make_room(&self) {
+        if !self.has_waiters() || self.is_patient().await {
+            return;
+        }
+        // No guest is waiting, and the snapshot that undoes the rollback may be the only copy of its data.
+        if self.owner.guard().is_restoring() {
+            return self.refuse("its snapshots have no room".into());
+        }
+        let points = self.owner.guard().look(|state| state.points());
+        let oldest = points.iter().find(|point| !point.is_reserved);
+        // What is left then is reserved, and the file system below a sparse file has not kept its promise.
+        match oldest.or(points.first()) {
+            Some(oldest) => {
+                let shortage = self.owner.guard().look(|state| state.shortage.clone());
+                let detail =
+                    shortage.unwrap_or_else(|| "the store could not take more data".into());
+                self.give_up(SnapshotState::NoRoom, &detail, |generation| {
+                    generation == oldest.generation
+                })
+                .await;
+            }
+            None => self.refuse("its snapshots have no room".into()),
+        }
+    }
+
+    async fn handle_failure(&self, error: StoreError) {
+        let (guard, clock, text) = (self.owner.guard(), &self.pool.clock, error.to_string());
+        let store = self.loaded();
+        if !matches!(error, StoreError::Volume { .. }) {
+            let before = guard.change(|state| {
+                state.store = None;
+                state.trouble.replace(text.clone())
+            });
+            if before.is_none() {
+                self.owner.mark_changed();
+            }
+        }
+        match &error {
+            StoreError::Damaged(_) => {
+                return self.give_up(SnapshotState::Damaged, &text, |_| true).await;
+            }
+            StoreError::WentBack => {
+                return self.give_up(SnapshotState::WentBack, &text, |_| true).await;
+            }
+            _ if !self.has_waiters() => {
+                let work = guard.next_work();
+                clock.sleep(RETRY).await;
+                return or(work, clock.sleep(IDLE_RETRY)).await;
+            }
+            StoreError::Store(error) if error.is_full() => return self.make_room().await,
+            _ if self.is_patient().await => return,
+            _ => {}
+        }
+        // No snapshot is given up for a write that would fail anyway, or for a rollback.
+        let is_unserved = matches!(&error, StoreError::Volume { error, .. } if !matches!(error, VolumeError::Device { .. }));
+        if is_unserved
+            || guard.is_restoring()
+            || self.owner.flush_in_time(HANG_LIMIT).await.is_err()
+        {
+            return self.refuse(text);
+        }
+        let has_it_up_to = match (&error, store) {
+            (StoreError::Volume { chunk, .. }, Some(store)) => store.newest_entry(*chunk),
+            _ => 0,
+        };
+        self.give_up(SnapshotState::Failed, &text, |generation| {
+            generation > has_it_up_to
+        })
+        .await;
+    }
+
+    /// The waiting writes fail, and their initiators repeat them.
+    fn refuse(&self, reason: String) {
+        self.stalled_since.set(None);
+        self.owner.guard().change(|state| {
+            state.refuse_waiters(format!(
+                "old data cannot be saved for its snapshots: {reason}"
+            ))
+        });
+    }
+
+    /// Records snapshots as lost, by their generations. If that fails, the waiting writes are refused.
+    async fn give_up(&self, state: SnapshotState, detail: &str, is_lost: impl Fn(u32) -> bool) {
+        let recorded = self.record_loss(state, detail, is_lost).await;
+        if let Err(error) = &recorded {
+            self.refuse(format!("{detail}, and that cannot be recorded: {error}"));
+        }
+        if recorded.is_err() || self.loaded().is_none() {
+            // A new snapshot may be waiting for a store that keeps failing.
+            self.pool.clock.sleep(RETRY).await;
+        }
+    }
+
+    async fn record_loss(
+        &self,
+        state: SnapshotState,
+        detail: &str,
+        is_lost: impl Fn(u32) -> bool,
+    ) -> Result<(), PoolError> {
+        let mut inner = self.pool.settled().await?;
+        let mut names = Vec::new();
+        let edit = self.pool.edit(&inner, &self.owner, |record| {
+            for snapshot in record
+                .snapshots
+                .iter_mut()
+                .filter(|it| it.is_good() && is_lost(it.generation))
+            {
+                snapshot.state = state;
+                names.push(snapshot.name.clone());
+            }
+            Ok(())
+        })?;
+        self.pool.commit(&mut inner, vec![edit], Vec::new()).await?;
+        self.owner
+            .guard()
+            .change(|state| state.pending.take_if(|pending| is_lost(pending.generation)));
+        for snapshot in names {
+            self.pool.keeper.tell(PoolEvent::SnapshotLost {
+                volume: self.owner.record().name.clone(),
+                snapshot,
+                reason: format!("{}: {detail}", state.loss().unwrap_or_default()),
+            });
+        }
+        self.pool.keeper.wake();
+        Ok(())
+    }
+
+    /// Keeps the store ahead of the writes, and its space allocated while a snapshot is reserved.
+    async fn grow(&self, has_ended: &Cell<bool>) {
+        let (pool, guard) = (self.pool, self.owner.guard());
+
+        loop {
+            let progress = guard.next_progress();
+            if has_ended.get() {
+                return;
+            }
+            let Some(store) = self.loaded().filter(|_| !pool.keeper.state.lock().closing) else {
+                progress.await;
+                continue;
+            };
+            let (wanted_bytes, must_allocate) = (
+                pool.wanted_growth(&self.owner, &store),
+                store.begin_allocation(),
+            );
+            let done = match (must_allocate, wanted_bytes) {
+                (true, _) => pool
+                    .allocate_store(&store.volume)
+                    .await
+                    .inspect_err(|_| store.allocation_has_failed()),
+                (false, 0) => Ok(()),
+                (false, _) => pool.grow_store(&store, wanted_bytes, DATA_UNIT_BYTES).await,
+            };
+            let shortage = done.as_ref().err().map(ToString::to_string);
+            if guard.look(|state| state.shortage != shortage) {
+                guard.change(|state| state.shortage = shortage);
+                self.owner.mark_changed();
+            }
+            if done.is_err() {
+                let progress = guard.next_progress();
+                pool.clock.sleep(RETRY).await;
+                or(progress, pool.clock.sleep(IDLE_RETRY)).await;
+            } else if !must_allocate && wanted_bytes == 0 {
+                progress.await;
+            }
+        }
+    }
+
+    /// Gives all snapshots up if writes wait for a store that hangs on a device which the volume does not need.
+    async fn watch_for_hang(&self, has_ended: &Cell<bool>) {
+        let guard = self.owner.guard();
+        loop {
+            let work = guard.next_work();
+            if has_ended.get() {
+                return;
+            }
+            let is_late = self
+                .busy_since
+                .get()
+                .is_some_and(|since| self.pool.clock.now() >= since + HANG_PATIENCE);
+            if is_late
+                && self.has_waiters()
+                && !guard.is_restoring()
+                && self.store_hangs_alone().await
+            {
+                self.give_up(SnapshotState::Failed, "the store does not answer", |_| true)
+                    .await;
+                guard.change(|state| state.store = None);
+            }
+            if is_late {
+                self.pool.clock.sleep(PATIENCE).await;
+            } else {
+                work.await;
+            }
+        }
+    }
+
+    /// Whether the volume answers, and its store does not. Reading a large table takes long too, but is no hang.
+    async fn store_hangs_alone(&self) -> bool {
+        let Some(store) = self.pool.store_of(&self.owner) else {
+            return false;
+        };
+        let (own, theirs) = (self.owner.map(), store.map());
+        for device in theirs
+            .data_devices()
+            .iter()
+            .filter(|device| !own.data_devices().contains(device))
+        {
+            if let Some(device) = self.pool.handle_of(*device) {
+                let reading = device.read(0, block::aligned_buffer(block::IO_ALIGNMENT_BYTES));
+                let answers = async { (reading.await.0, device.flush().await) };
+                if device.in_time(HANG_LIMIT, "read", answers).await.is_err() {
+                    return self.owner.flush_in_time(HANG_LIMIT).await.is_ok();
+                }
+            }
+        }
+        false
+    }
+}

@@ -1,0 +1,530 @@
+//! Random histories: clients write to two volumes, while an operator takes, deletes and rolls back snapshots, and changes the
+//! volumes' copies. At random writes to a disk, a copy of the history crashes, is opened again, and is compared with the [oracle].
+//!
+//! `cargo xtask sim --snapshots` runs them until 100,000 crash points are checked.
+
+use super::oracle::{Content, Group, Oracle, RUN, WRITERS, Write};
+use super::*;
+
+/// The volume `x` has durable writes, and `y` has cached ones.
+const VOLUMES: [&str; 2] = ["x", "y"];
+const DISKS: usize = 4;
+const STEPS: u64 = 40;
+/// One of so many crash points goes on writing, and crashes again.
+const CONTINUED: u64 = 4;
+
+#[derive(Debug, Default)]
+struct Counts {
+    histories: u64,
+    crash_points: u64,
+    crashes_in_rollbacks: u64,
+    second_crashes: u64,
+    snapshots_taken: u64,
+    snapshots_lost: u64,
+    snapshots_compared: u64,
+    rollbacks: u64,
+    jobs: u64,
+}
+
+#[derive(Clone)]
+struct History {
+    seed: u64,
+    world: SimWorld,
+    pool: TestPool,
+    oracle: Rc<RefCell<Oracle>>,
+    /// The pool has little room, so snapshots that are not reserved may be lost.
+    is_tight: bool,
+    is_paused: Rc<Cell<bool>>,
+    counts: Rc<RefCell<Counts>>,
+}
+
+impl History {
+    fn volume(&self, name: &str) -> TestVolume {
+        self.pool.volume(name).unwrap()
+    }
+
+    async fn sleep(&self, most_ms: u64) {
+        self.world
+            .clock()
+            .sleep(Duration::from_micros(self.world.chance(1..most_ms * 1000)))
+            .await;
+    }
+
+    async fn write_forever(self, writer: usize) {
+        for number in 1.. {
+            self.sleep(3).await;
+            if self.is_paused.get() {
+                continue;
+            }
+            let name = VOLUMES[self.world.chance(0..2) as usize];
+            let volume = self.volume(name);
+            let rounds = volume.size_bytes() / BLOCK / (RUN * WRITERS) as u64;
+            let start = (self.world.chance(0..rounds) as usize * WRITERS + writer) * RUN;
+            let sectors = start..start + self.world.chance(1..RUN as u64 + 1) as usize;
+            let (at, length) = (start as u64 * BLOCK, sectors.len() as u64 * BLOCK);
+            let kind = self.world.chance(0..12);
+            let number = if kind == 0 { 0 } else { number };
+            self.oracle.borrow_mut().writes[writer].push(Write {
+                volume: name,
+                sectors,
+                number,
+            });
+            let written = match kind {
+                0 => volume.write_zeroes(at, length, true).await,
+                1 => volume.write_atomic(at, numbered(number, length)).await,
+                _ => volume.write(at, numbered(number, length)).await,
+            };
+            written.unwrap_or_else(|error| panic!("seed {}: {error}", self.seed));
+            self.oracle.borrow_mut().acknowledged[writer] += 1;
+        }
+    }
+
+    /// Compares the snapshots with one name with the oracle. Returns what those hold that are not lost.
+    async fn check_group(&self, name: &str) -> Content {
+        let group = self.oracle.borrow().groups[name].clone();
+        let what = format!("seed {}: snapshot {name}", self.seed);
+        let have_it = VOLUMES
+            .iter()
+            .filter(|volume| self.volume(volume).record().snapshot(name).is_some())
+            .count();
+        assert!(
+            have_it == group.volumes.len() || have_it == 0 && !group.must_exist,
+            "{what} is on {have_it} volumes"
+        );
+        let mut found = Content::new();
+        for volume in group.volumes.iter().filter(|_| have_it > 0) {
+            match content(&self.volume(volume), name).await {
+                Ok(numbers) => drop(found.insert(volume, numbers)),
+                Err(SnapshotReadError::Lost(_)) if self.is_tight && !group.is_reserved => {}
+                Err(error) => panic!("{what} of {volume}: {error}"),
+            }
+        }
+        let oracle = self.oracle.borrow();
+        match &group.shadow {
+            Some(shadow) => assert!(
+                found.iter().all(|(volume, found)| shadow[volume] == *found),
+                "{what} has changed"
+            ),
+            None => assert!(
+                oracle.is_instant(
+                    &found,
+                    group.at_least,
+                    group.at_most.unwrap_or(oracle.begun())
+                ),
+                "{what} shows no instant"
+            ),
+        }
+        self.counts.borrow_mut().snapshots_compared += found.len() as u64;
+        found
+    }
+
+    /// Checks every snapshot. From then on, each must stay as it was found.
+    async fn check_snapshots(&self) {
+        let known: Vec<String> = self.oracle.borrow().groups.keys().cloned().collect();
+        for record in VOLUMES.map(|volume| self.volume(volume).record()) {
+            assert!(
+                record.snapshots.iter().all(|it| known.contains(&it.name)),
+                "seed {}: a deleted snapshot is back",
+                self.seed
+            );
+        }
+        for name in known {
+            let found = self.check_group(&name).await;
+            let mut oracle = self.oracle.borrow_mut();
+            match oracle.groups.get_mut(&name) {
+                Some(group)
+                    if self
+                        .volume(group.volumes[0])
+                        .record()
+                        .snapshot(&name)
+                        .is_some() =>
+                {
+                    group.must_exist = true;
+                    group.shadow.get_or_insert(found);
+                }
+                _ => drop(oracle.groups.remove(&name)),
+            }
+        }
+    }
+
+    /// Outside the ranges that the volume names, its snapshots are zero, and equal to the one before. The ranges come in pages.
+    async fn check_ranges(&self, volume: &TestVolume) {
+        let oracle = self.oracle.borrow().clone();
+        let record = volume.record();
+        let mut before: Option<(Uuid, Vec<u64>)> = None;
+        for snapshot in record.good_snapshots() {
+            let numbers = &oracle.groups[&snapshot.name].shadow.as_ref().unwrap()[&*record.name];
+            let sectors = |range: &std::ops::Range<u64>| {
+                (range.start / BLOCK) as usize..(range.end / BLOCK) as usize
+            };
+            let (mut rest, mut next) = (numbers.clone(), Some(0));
+            while let Some(from_bytes) = next {
+                let ranges;
+                (ranges, next) = volume
+                    .snapshot_allocation(snapshot.uuid, from_bytes, 3)
+                    .await
+                    .unwrap();
+                ranges.iter().for_each(|range| rest[sectors(range)].fill(0));
+            }
+            assert!(
+                rest.iter().all(|it| *it == 0),
+                "seed {}: data outside the allocation",
+                self.seed
+            );
+            if let Some((since, mut copy)) = before {
+                copy.resize(numbers.len(), u64::MAX);
+                let mut from_bytes = 0;
+                while let ranges @ [.., last] = &volume
+                    .snapshot_changes(since, Some(snapshot.uuid), from_bytes, 3)
+                    .await
+                    .unwrap()[..]
+                {
+                    ranges.iter().for_each(|range| {
+                        copy[sectors(range)].copy_from_slice(&numbers[sectors(range)])
+                    });
+                    from_bytes = last.end;
+                }
+                assert!(
+                    copy == *numbers,
+                    "seed {}: a change is not listed",
+                    self.seed
+                );
+            }
+            before = Some((snapshot.uuid, numbers.clone()));
+        }
+    }
+
+    /// Takes snapshots, or begins a rollback and takes those that undo it. Returns whether that was done.
+    async fn take(
+        &self,
+        name: &str,
+        volumes: &[&'static str],
+        reserve: bool,
+        source: Option<&str>,
+    ) -> bool {
+        let at_least = self.oracle.borrow().acknowledged;
+        let group = Group {
+            volumes: volumes.to_vec(),
+            is_reserved: reserve,
+            must_exist: false,
+            at_least,
+            at_most: None,
+            shadow: None,
+        };
+        self.oracle.borrow_mut().groups.insert(name.into(), group);
+        let new = NewSnapshot {
+            reserve,
+            ..new(name)
+        };
+        let taken = match source {
+            Some(source) => {
+                self.pool
+                    .snapshot_rollback(&names(volumes), source, &new)
+                    .await
+            }
+            None => self.pool.snapshot_create(&names(volumes), &new).await,
+        };
+        let mut oracle = self.oracle.borrow_mut();
+        let at_most = Some(oracle.begun());
+        match (&taken, oracle.groups.get_mut(name)) {
+            (Ok(()), Some(group)) => (group.must_exist, group.at_most) = (true, at_most),
+            (Err(PoolError::Snapshot(_)), _) if self.is_tight => drop(oracle.groups.remove(name)),
+            _ => panic!("seed {}: {taken:?}", self.seed),
+        }
+        self.counts.borrow_mut().snapshots_taken += u64::from(taken.is_ok());
+        taken.is_ok()
+    }
+
+    fn some_group(&self) -> Option<(String, Vec<&'static str>)> {
+        let oracle = self.oracle.borrow();
+        let at = self.world.chance(0..oracle.groups.len().max(1) as u64) as usize;
+        oracle
+            .groups
+            .iter()
+            .nth(at)
+            .map(|(name, group)| (name.clone(), group.volumes.clone()))
+    }
+
+    async fn delete(&self, name: &str, volumes: &[&str]) {
+        self.oracle
+            .borrow_mut()
+            .groups
+            .get_mut(name)
+            .unwrap()
+            .must_exist = false;
+        self.pool
+            .snapshot_delete(&names(volumes), name, false)
+            .await
+            .unwrap();
+        self.oracle.borrow_mut().groups.remove(name);
+    }
+
+    async fn roll_back(&self, source: &str, volumes: &[&'static str], undo: &str) {
+        self.is_paused.set(true);
+        let is_quiet = || self.oracle.borrow().begun() == self.oracle.borrow().acknowledged;
+        until(&self.world, 60, "the writers pause", is_quiet).await;
+        self.oracle.borrow_mut().rollback = Some((source.into(), undo.into()));
+        self.counts.borrow_mut().rollbacks +=
+            u64::from(self.take(undo, volumes, false, Some(source)).await);
+        self.check_volumes(true).await;
+        self.is_paused.set(false);
+    }
+
+    /// Waits for a rollback to end, and checks the volumes and all snapshots. No write is under way.
+    async fn check_volumes(&self, has_cached_writes: bool) {
+        let rollback = self.oracle.borrow().rollback.clone();
+        let mut all = Content::new();
+        for name in VOLUMES {
+            let volume = self.volume(name);
+            until(&self.world, 60, "the rollback ends", || {
+                !volume.is_restoring()
+            })
+            .await;
+            let found = live(&volume)
+                .await
+                .unwrap_or_else(|error| panic!("seed {}: {error}", self.seed));
+            let oracle = self.oracle.borrow();
+            match rollback
+                .as_ref()
+                .filter(|(_, undo)| volume.record().snapshot(undo).is_some())
+            {
+                Some((source, _)) => {
+                    let mut expected = oracle.groups[source].shadow.as_ref().unwrap()[name].clone();
+                    expected.resize(found.len(), 0);
+                    assert!(
+                        found == expected,
+                        "seed {}: {name} is not rolled back",
+                        self.seed
+                    );
+                }
+                None if volume.is_durable() || has_cached_writes => assert!(
+                    oracle.may_be_live(name, &found),
+                    "seed {}: {name} has lost a write",
+                    self.seed
+                ),
+                None => {}
+            }
+            all.insert(name, found);
+        }
+        self.check_snapshots().await;
+        let mut oracle = self.oracle.borrow_mut();
+        oracle.start_from(all);
+        oracle.rollback = None;
+    }
+
+    /// Starts a job or fails a disk. The pool may refuse, because another job is running.
+    async fn change_copies(&self) {
+        let name = VOLUMES[self.world.chance(0..2) as usize];
+        let disk = self.world.chance(0..DISKS as u64) as usize;
+        let (device, other) = (format!("d{disk}"), format!("d{}", (disk + 1) % DISKS));
+        let done = match self.world.chance(0..5) {
+            0 if self.volume(name).record().plexes.len() == 1 => self
+                .pool
+                .volume_add_mirror(name, &[device], None)
+                .await
+                .is_ok(),
+            0 => self
+                .pool
+                .volume_remove_mirror(name, WhichPlex::Any)
+                .await
+                .is_ok(),
+            1 => self
+                .pool
+                .volume_migrate(
+                    name,
+                    Migrate {
+                        to: vec![device, other],
+                        ..Migrate::default()
+                    },
+                )
+                .await
+                .is_ok(),
+            2 => self
+                .pool
+                .volume_grow(name, self.volume(name).size_bytes() + 3 * 4096)
+                .await
+                .is_ok(),
+            _ => {
+                let has_failed = self.pool.device_fail(&device).await.is_ok();
+                if has_failed {
+                    self.sleep(100).await;
+                    self.pool
+                        .device_online(&device, source(&self.world, disk))
+                        .await
+                        .unwrap();
+                }
+                has_failed
+            }
+        };
+        self.counts.borrow_mut().jobs += u64::from(done);
+    }
+
+    async fn operate(&self, step: u64) {
+        let name = format!("s{step}");
+        match (self.world.chance(0..10), self.some_group()) {
+            (0..=2, Some((name, volumes))) => self.delete(&name, &volumes).await,
+            (3, Some((source, volumes))) => self.roll_back(&source, &volumes, &name).await,
+            (4, _) => self.change_copies().await,
+            _ => {
+                let volumes = [&VOLUMES[..], &VOLUMES, &VOLUMES[..1], &VOLUMES[1..]]
+                    [self.world.chance(0..4) as usize];
+                self.take(&name, volumes, self.world.chance(0..6) == 0, None)
+                    .await;
+                self.check_snapshots().await;
+            }
+        }
+    }
+
+    /// Crashes a copy of the history, and checks it. The copy may go on for a while, and crash again.
+    fn crash(&self, may_continue: bool) {
+        let seed = self.world.chance(0..u64::MAX);
+        let stop = if seed.is_multiple_of(5) {
+            Stop::Kill
+        } else {
+            Stop::PowerCut
+        };
+        let (world, oracle) = (self.world.after(stop, seed), self.oracle.borrow().clone());
+        let mut counts = self.counts.borrow_mut();
+        counts.crash_points += 1;
+        counts.second_crashes += u64::from(!may_continue);
+        counts.crashes_in_rollbacks += u64::from(oracle.rollback.is_some());
+        drop(counts);
+        world.run(async {
+            let (pool, _) = open(&world, &Vec::from_iter(0..DISKS)).await;
+            *pool.store_sizes.lock() = *self.pool.store_sizes.lock();
+            keep(&pool);
+            let copy = History {
+                world: world.clone(),
+                pool,
+                oracle: Rc::new(RefCell::new(oracle)),
+                is_paused: Rc::default(),
+                ..self.clone()
+            };
+            copy.check_volumes(false).await;
+            if may_continue && world.chance(0..CONTINUED) == 0 {
+                // What a crash has left of a batch or of a snapshot must not mislead later ones.
+                (0..WRITERS).for_each(|writer| drop(spawn(copy.clone().write_forever(writer))));
+                if world.chance(0..2) == 0 && !copy.has_failed_device().await {
+                    copy.take("later", &VOLUMES, false, None).await;
+                }
+                copy.sleep(60).await;
+                world.landings(world.chance(1..8)).await;
+                copy.crash(false);
+            }
+        });
+    }
+
+    async fn has_failed_device(&self) -> bool {
+        self.pool
+            .devices()
+            .await
+            .iter()
+            .any(|device| device.failed.is_some())
+    }
+}
+
+/// Runs a history. On average, one of `landings` writes to a disk is followed by a crash point.
+fn run(seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
+    let world = SimWorld::seeded(seed);
+    world.run(async {
+        let is_tight = seed % 4 == 3;
+        let (pool, events) = pool(&world, &[40; DISKS]).await;
+        *pool.store_sizes.lock() = StoreSizes {
+            chunk_bytes: 4096 << (seed % 3),
+            step_bytes: MIB,
+        };
+        for (name, kib, writes) in [("x", 400, Writes::Durable), ("y", 200, Writes::Cached)] {
+            let mirrors = world.chance(1..3) as usize;
+            let on = &["d0", "d1"][..mirrors];
+            pool.volume_create(CreateVolume {
+                size_bytes: kib << 10,
+                writes,
+                ..request(name, 0, mirrors, on)
+            })
+            .await
+            .unwrap();
+        }
+        let history = History {
+            seed,
+            world: world.clone(),
+            pool,
+            oracle: Rc::default(),
+            is_tight,
+            is_paused: Rc::default(),
+            counts: counts.clone(),
+        };
+        if is_tight {
+            history.take("first", &VOLUMES, false, None).await;
+            let case = Case {
+                world: world.clone(),
+                pool: history.pool.clone(),
+                events: events.clone(),
+                v: history.volume("x"),
+            };
+            for disk in 0..DISKS {
+                case.fill_device(&format!("d{disk}")).await;
+            }
+            history.check_snapshots().await;
+        }
+        (0..WRITERS).for_each(|writer| drop(spawn(history.clone().write_forever(writer))));
+        let crashing = history.clone();
+        spawn(async move {
+            loop {
+                crashing
+                    .world
+                    .landings(crashing.world.chance(1..2 * landings))
+                    .await;
+                crashing.crash(true);
+            }
+        });
+        for step in 0..STEPS {
+            history.sleep(if is_tight { 400 } else { 100 }).await;
+            history.operate(step).await;
+        }
+        history.check_snapshots().await;
+        for name in VOLUMES.iter().filter(|_| !is_tight) {
+            history.check_ranges(&history.volume(name)).await;
+        }
+        let mut counts = counts.borrow_mut();
+        counts.histories += 1;
+        counts.snapshots_lost += events
+            .all()
+            .iter()
+            .filter(|event| matches!(event, PoolEvent::SnapshotLost { .. }))
+            .count() as u64;
+    });
+}
+
+#[test]
+fn every_snapshot_shows_one_instant_and_keeps_it_through_crashes() {
+    let counts = Rc::default();
+    random::seeds(0..100, 4).for_each(|seed| run(seed, 300, &counts));
+    let counts = counts.borrow();
+    assert!(
+        counts.snapshots_lost > 0
+            && counts.rollbacks > 0
+            && counts.second_crashes > 0
+            && counts.jobs > 0,
+        "{counts:?}"
+    );
+}
+
+/// Runs at least one history, and further ones until enough crash points are checked.
+#[test]
+#[ignore = "takes minutes: cargo xtask sim --snapshots"]
+fn many_crash_points() {
+    let number = |name: &str| std::env::var(name).ok().map_or(0, |it| it.parse().unwrap());
+    let counts = Rc::<RefCell<Counts>>::default();
+    for seed in number("RINGFENCE_SEED").. {
+        let before = counts.borrow().crash_points;
+        run(seed, 20, &counts);
+        let done = counts.borrow().crash_points;
+        if done >= number("RINGFENCE_CRASH_POINTS") {
+            break;
+        }
+        if done / 10_000 > before / 10_000 {
+            println!("...... {done} crash points");
+        }
+    }
+    println!("{:#?}", counts.borrow());
+}

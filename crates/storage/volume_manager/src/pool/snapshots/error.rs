@@ -1,0 +1,138 @@
+//! Why an operation on snapshots is refused.
+
+use thiserror::Error;
+
+use crate::HumanSize;
+use crate::pool::PoolErrorKind;
+use crate::volume::SnapshotReadError;
+
+/// Why an operation on snapshots failed. The text says what to do.
+#[derive(Debug, Error)]
+pub enum SnapshotError {
+    /// The volume has no snapshot of that name.
+    #[error(
+        "volume {volume} has no snapshot named {name}; `ringfence snapshot list {volume}` shows them"
+    )]
+    NoSuchSnapshot {
+        /// The volume.
+        volume: String,
+        /// The name.
+        name: String,
+    },
+    /// The request names no volume.
+    #[error("a snapshot needs at least one volume")]
+    NoVolumes,
+    /// The name is in use.
+    #[error("volume {volume} already has a snapshot named {name}; choose another name")]
+    NameTaken {
+        /// The volume.
+        volume: String,
+        /// The name.
+        name: String,
+    },
+    /// The volume has the most snapshots that it can have.
+    #[error(
+        "volume {volume} has {} snapshots, which is the limit; delete some first",
+        super::MAX_SNAPSHOTS
+    )]
+    TooMany {
+        /// The volume.
+        volume: String,
+    },
+    /// The volume has more chunks than a table can name.
+    #[error("volume {volume} is too large for snapshots; it must have less than {}", HumanSize(*limit_bytes))]
+    TooLarge {
+        /// The volume.
+        volume: String,
+        /// The limit.
+        limit_bytes: u64,
+    },
+    /// The name is that of a store.
+    #[error(
+        "{name} holds the snapshots of a volume, and follows that volume; use the commands of `ringfence snapshot`"
+    )]
+    IsStore {
+        /// The name.
+        name: String,
+    },
+    /// A volume with snapshots is not deleted.
+    #[error(
+        "volume {volume} has snapshots ({count}); delete them first, see `ringfence snapshot list {volume}`"
+    )]
+    VolumeHasSnapshots {
+        /// The volume.
+        volume: String,
+        /// How many.
+        count: usize,
+    },
+    /// The volume is being rolled back.
+    #[error(
+        "volume {volume} is being rolled back; wait until that has ended, see `ringfence volume show {volume}`"
+    )]
+    RollingBack {
+        /// The volume.
+        volume: String,
+    },
+    /// The snapshot is the source of a rollback.
+    #[error(
+        "volume {volume} is being rolled back to this snapshot; wait until that has ended, or use --force to leave the volume with a mixture of old and new data"
+    )]
+    IsSource {
+        /// The volume.
+        volume: String,
+    },
+    /// The volume is in no state for a snapshot now.
+    #[error("no snapshot was taken, because volume {volume} {why}; try again later")]
+    NotNow {
+        /// The volume.
+        volume: String,
+        /// What it does, as the rest of the sentence.
+        why: String,
+    },
+    /// The pool lacks the room for a store, a reservation or a rollback.
+    #[error("no room for {what} of volume {volume}: {reason}")]
+    NoRoom {
+        /// The volume.
+        volume: String,
+        /// What needs the room.
+        what: &'static str,
+        /// What the placement has said.
+        reason: String,
+    },
+    /// A snapshot or its store cannot be read.
+    #[error("volume {volume}: {source}")]
+    Unreadable {
+        /// The volume.
+        volume: String,
+        /// Why.
+        source: SnapshotReadError,
+    },
+}
+
+impl SnapshotError {
+    /// What kind of failure it is.
+    pub fn kind(&self) -> PoolErrorKind {
+        match self {
+            Self::NoSuchSnapshot { .. }
+            | Self::Unreadable {
+                source: SnapshotReadError::Deleted,
+                ..
+            } => PoolErrorKind::NotFound,
+            Self::NoVolumes => PoolErrorKind::Usage,
+            Self::NameTaken { .. }
+            | Self::TooMany { .. }
+            | Self::TooLarge { .. }
+            | Self::IsStore { .. }
+            | Self::VolumeHasSnapshots { .. }
+            | Self::RollingBack { .. }
+            | Self::IsSource { .. }
+            | Self::NotNow { .. }
+            | Self::NoRoom { .. }
+            | Self::Unreadable {
+                source: SnapshotReadError::Lost(_),
+                ..
+            } => PoolErrorKind::Refused,
+            Self::Unreadable { .. } => PoolErrorKind::Failed,
+        }
+    }
+}

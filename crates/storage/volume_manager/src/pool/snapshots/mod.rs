@@ -1,0 +1,136 @@
+//! Taking and deleting snapshots, and rolling volumes back.
+//!
+//! These changes of a volume take turns. The keeper does the rest: it saves old data, grows the stores, gives up snapshots that
+//! cannot be kept, and writes old data back ([`super::keeper`]).
+
+mod create;
+mod error;
+mod rollback;
+mod store;
+
+use std::sync::Arc;
+
+use async_lock::MutexGuardArc;
+use block::BlockDevice;
+
+use super::{Pool, PoolError};
+use crate::config::{SnapshotRecord, VolumeRecord};
+use crate::volume::Volume;
+
+pub use create::{MAX_SNAPSHOTS, NewSnapshot};
+pub use error::SnapshotError;
+pub use store::SnapshotStatus;
+pub(super) use store::StoreSizes;
+
+/// The right to change which snapshots some volumes have.
+struct SnapshotsChange<D> {
+    /// Each once.
+    volumes: Vec<Arc<Volume<D>>>,
+    _turns: Vec<MutexGuardArc<()>>,
+}
+
+fn named<'a>(record: &'a VolumeRecord, name: &str) -> Result<&'a SnapshotRecord, SnapshotError> {
+    record
+        .snapshot(name)
+        .ok_or_else(|| SnapshotError::NoSuchSnapshot {
+            volume: record.name.clone(),
+            name: name.into(),
+        })
+}
+
+impl<D: BlockDevice> Pool<D> {
+    /// A volume by name, but no store: only the pool changes those.
+    ///
+    /// # Errors
+    /// [`PoolError::NoSuchVolume`], [`SnapshotError::IsStore`].
+    pub fn own_volume(&self, name: &str) -> Result<Arc<Volume<D>>, PoolError> {
+        let volume = self.volume(name)?;
+        match volume.is_store() {
+            true => Err(SnapshotError::IsStore { name: name.into() }.into()),
+            false => Ok(volume),
+        }
+    }
+
+    /// A snapshot by name, with its volume.
+    ///
+    /// # Errors
+    /// [`PoolError::NoSuchVolume`], [`SnapshotError::NoSuchSnapshot`].
+    pub fn volume_snapshot(
+        &self,
+        volume: &str,
+        name: &str,
+    ) -> Result<(Arc<Volume<D>>, SnapshotRecord), PoolError> {
+        let volume = self.own_volume(volume)?;
+        let snapshot = named(&volume.record(), name)?.clone();
+        Ok((volume, snapshot))
+    }
+
+    async fn change_snapshots(&self, names: &[String]) -> Result<SnapshotsChange<D>, PoolError> {
+        let uuids = names
+            .iter()
+            .map(|name| Ok((self.own_volume(name)?.uuid(), name)));
+        // In one order, so that two callers never wait for each other.
+        let uuids = uuids.collect::<Result<std::collections::BTreeMap<_, _>, PoolError>>()?;
+        let mut turns = Vec::new();
+        for uuid in uuids.keys() {
+            turns.push(self.keeper.snapshots_change(*uuid).lock_arc().await);
+        }
+        drop(self.settled().await?);
+        let now = uuids.into_iter().map(|(uuid, name)| {
+            self.volume_with(uuid)
+                .ok_or_else(|| PoolError::NoSuchVolume { name: name.clone() })
+        });
+        let mut volumes = now.collect::<Result<Vec<_>, _>>()?;
+        volumes.sort_by_key(|volume| volume.lun());
+        match volumes.is_empty() {
+            true => Err(SnapshotError::NoVolumes.into()),
+            false => Ok(SnapshotsChange {
+                volumes,
+                _turns: turns,
+            }),
+        }
+    }
+
+    /// Deletes the snapshot `name` of each volume, with one commit. The keeper frees their data afterwards, and deletes a store
+    /// with its last snapshot. The source of a rollback is deleted only by `force`. That ends the rollback, with the data as it is.
+    ///
+    /// # Errors
+    /// [`PoolError`]. No snapshot is deleted then.
+    pub async fn snapshot_delete(
+        &self,
+        volumes: &[String],
+        name: &str,
+        force: bool,
+    ) -> Result<(), PoolError> {
+        let change = self.change_snapshots(volumes).await?;
+        let mut inner = self.settled().await?;
+        let edits = change.volumes.iter().map(|volume| {
+            self.edit(&inner, volume, |record| {
+                let snapshot = named(record, name)?.clone();
+                if record
+                    .restoring
+                    .take_if(|source| *source == snapshot.uuid)
+                    .is_some()
+                    && !force
+                {
+                    return Err(SnapshotError::IsSource {
+                        volume: record.name.clone(),
+                    }
+                    .into());
+                }
+                record.snapshots.retain(|other| other.uuid != snapshot.uuid);
+                Ok(())
+            })
+        });
+        let edits = edits.collect::<Result<_, _>>()?;
+        self.commit(&mut inner, edits, Vec::new()).await?;
+        drop(inner);
+        for volume in &change.volumes {
+            // The keeper tries again if this fails.
+            if let Err(error) = self.delete_unused_store(volume).await {
+                tracing::warn!(volume = volume.record().name, %error, "the store of its snapshots is not deleted yet");
+            }
+        }
+        Ok(())
+    }
+}

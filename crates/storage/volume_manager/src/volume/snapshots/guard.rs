@@ -1,0 +1,292 @@
+//! What the writers of a volume and its saver share.
+//!
+//! A writer takes the volume's layout first, and asks the guard then. Whoever closes the guard replaces the layout afterwards, and
+//! waits until the old one is not in use. So a write is either waited for, or finds the guard closed.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
+use arc_swap::ArcSwapOption;
+use event_listener::{Event, EventListener};
+use parking_lot::Mutex;
+
+use super::bitmap::SavedChunks;
+use super::index::Point;
+use super::store::Store;
+use crate::config::VolumeRecord;
+
+/// How many chunks one write asks for at a time, so that a long one does not keep the others waiting.
+const ASKED_AT_ONCE: usize = 64;
+
+/// The guard of one volume.
+pub(crate) struct Guard<D> {
+    /// False while the volume has nothing to do with snapshots. Every write looks at it.
+    is_on: AtomicBool,
+    /// The volume is being rolled back. Every read looks at it.
+    is_restoring: AtomicBool,
+    /// `None` while all writes wait.
+    saved: ArcSwapOption<SavedChunks>,
+    state: Mutex<State<D>>,
+    /// Waiting writers look again.
+    progress: Event,
+    /// The saver looks again.
+    work: Event,
+}
+
+/// Everything that the atomics of the guard are derived from.
+pub(crate) struct State<D> {
+    /// The good snapshots of the record.
+    recorded: Vec<Point>,
+    is_recorded_as_restoring: bool,
+    /// A snapshot is being taken, so the store is needed even without any.
+    pub(crate) is_creating: bool,
+    /// All writes wait for the instant of a snapshot.
+    pub(crate) is_held: bool,
+    /// A snapshot whose instant has passed, and whose commit has not ended.
+    pub(crate) pending: Option<Point>,
+    /// That commit begins a rollback.
+    pub(crate) is_pending_rollback: bool,
+    /// The store, once its table has been read.
+    pub(crate) store: Option<Arc<Store<D>>>,
+    /// Why the store cannot be used.
+    pub(crate) trouble: Option<String>,
+    /// The generations of the snapshots whose saved data fails its checksum, until they are recorded as lost.
+    pub(crate) damaged: BTreeSet<u32>,
+    /// Why the store cannot grow as it should.
+    pub(crate) shortage: Option<String>,
+    /// Why a rollback does not continue.
+    pub(crate) stall: Option<String>,
+    /// The part of a rollback that is done, in bytes of the volume.
+    pub(crate) restored_bytes: u64,
+    pub(super) saved: Option<Arc<SavedChunks>>,
+    /// The chunks that writers have asked for, in the order of their asking, and as a set.
+    asked: (Vec<u32>, BTreeSet<u32>),
+    waiting: usize,
+    /// How often the waiting writes were refused, and the last reason.
+    refusals: (u64, String),
+    /// How many SANITIZE commands are about to begin.
+    pub(crate) sanitizers: usize,
+}
+
+impl<D> State<D> {
+    /// The snapshots that old data is saved for, oldest first.
+    pub(crate) fn points(&self) -> Vec<Point> {
+        let pending = self
+            .pending
+            .filter(|pending| self.recorded.last() != Some(pending));
+        self.recorded.iter().copied().chain(pending).collect()
+    }
+
+    fn newest(&self) -> Option<Point> {
+        self.pending.or(self.recorded.last().copied())
+    }
+
+    /// Whether the volume needs its store.
+    pub(crate) fn needs_store(&self) -> bool {
+        self.is_creating || self.newest().is_some()
+    }
+
+    /// Whether a write is waiting.
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.waiting > 0
+    }
+
+    /// Makes the writes that are waiting now fail.
+    pub(crate) fn refuse_waiters(&mut self, reason: String) {
+        self.refusals = (self.refusals.0 + 1, reason);
+    }
+}
+
+impl<D> Guard<D> {
+    pub(in crate::volume) fn of(record: &VolumeRecord) -> Self {
+        let guard = Guard {
+            is_on: AtomicBool::new(false),
+            is_restoring: AtomicBool::new(false),
+            saved: ArcSwapOption::empty(),
+            state: Mutex::new(State {
+                recorded: Vec::new(),
+                is_recorded_as_restoring: false,
+                is_creating: false,
+                is_held: false,
+                pending: None,
+                is_pending_rollback: false,
+                store: None,
+                trouble: None,
+                shortage: None,
+                damaged: BTreeSet::new(),
+                stall: None,
+                restored_bytes: 0,
+                saved: None,
+                asked: Default::default(),
+                waiting: 0,
+                refusals: Default::default(),
+                sanitizers: 0,
+            }),
+            progress: Event::new(),
+            work: Event::new(),
+        };
+        guard.follow(record);
+        guard
+    }
+
+    /// Takes over what a committed record says.
+    pub(in crate::volume) fn follow(&self, record: &VolumeRecord) {
+        self.change(|state| {
+            state.recorded = record.good_snapshots().map(Point::from).collect();
+            state.is_recorded_as_restoring = record.restoring.is_some();
+        });
+    }
+
+    /// Looks at the state.
+    pub(crate) fn look<T>(&self, look: impl FnOnce(&State<D>) -> T) -> T {
+        look(&self.state.lock())
+    }
+
+    /// Changes the state, and tells the writers and the saver.
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State<D>) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+        if !state.needs_store() {
+            (state.store, state.trouble, state.shortage) = (None, None, None);
+        }
+        if !state.damaged.is_empty() {
+            let points = state.points();
+            state
+                .damaged
+                .retain(|generation| points.iter().any(|point| point.generation == *generation));
+        }
+        // What is saved for a snapshot is saved for all older ones too.
+        let newest = state.newest();
+        state.saved = state
+            .saved
+            .take()
+            .filter(|saved| newest.is_some_and(|it| saved.generation >= it.generation));
+        let is_restoring = state.is_recorded_as_restoring || state.is_pending_rollback;
+        self.is_restoring.store(is_restoring, SeqCst);
+        self.saved
+            .store(state.saved.clone().filter(|_| !state.is_held));
+        self.is_on
+            .store(state.is_held || is_restoring || newest.is_some(), SeqCst);
+        drop(state);
+        self.wake_writers();
+        self.wake_saver();
+        result
+    }
+
+    /// Whether writes have to ask.
+    pub(crate) fn is_on(&self) -> bool {
+        self.is_on.load(SeqCst)
+    }
+
+    /// Whether the volume is being rolled back.
+    pub(crate) fn is_restoring(&self) -> bool {
+        self.is_restoring.load(SeqCst)
+    }
+
+    /// Whether the old content of a range is saved.
+    pub(super) fn is_saved(&self, bytes: Range<u64>) -> bool {
+        let saved = self.saved.load();
+        saved
+            .as_ref()
+            .is_some_and(|saved| saved.missing(bytes).next().is_none())
+    }
+
+    /// Counts a write as waiting, until the result is dropped.
+    pub(super) fn begin_waiting(&self) -> Waiting<'_, D> {
+        let mut state = self.state.lock();
+        state.waiting += 1;
+        Waiting {
+            guard: self,
+            refusals: state.refusals.0,
+        }
+    }
+
+    /// Takes up to `most` of the chunks that were asked for. The writers ask again for the others.
+    pub(crate) fn take_asked(&self, most: usize) -> Vec<u32> {
+        let mut asked = std::mem::take(&mut self.state.lock().asked).0;
+        asked.truncate(most);
+        asked
+    }
+
+    pub(crate) fn wake_writers(&self) {
+        self.progress.notify(usize::MAX);
+    }
+
+    pub(crate) fn wake_saver(&self) {
+        self.work.notify(usize::MAX);
+    }
+
+    /// Ends at the next change of the state, or when a batch is saved.
+    pub(crate) fn next_progress(&self) -> EventListener {
+        self.progress.listen()
+    }
+
+    /// Ends at the next change of the state, or when a write asks for a chunk.
+    pub(crate) fn next_work(&self) -> EventListener {
+        self.work.listen()
+    }
+
+    /// See [`Volume::sanitize_turn`](crate::Volume::sanitize_turn).
+    pub(super) fn sanitize_turn(&self) -> Option<SanitizeTurn<'_, D>> {
+        let mut state = self.state.lock();
+        if state.needs_store() {
+            return None;
+        }
+        state.sanitizers += 1;
+        Some(SanitizeTurn(self))
+    }
+}
+
+/// A write that waits for its old data to be saved.
+pub(super) struct Waiting<'a, D> {
+    guard: &'a Guard<D>,
+    refusals: u64,
+}
+
+impl<D> Waiting<'_, D> {
+    /// Asks for the next chunks of a range.
+    ///
+    /// # Errors
+    /// The reason why the write is refused.
+    pub(super) fn ask(&self, bytes: Range<u64>) -> Result<(), String> {
+        let mut state = self.guard.state.lock();
+        if state.refusals.0 != self.refusals {
+            return Err(state.refusals.1.clone());
+        }
+        let State {
+            saved,
+            asked: (order, set),
+            ..
+        } = &mut *state;
+        let missing = saved.iter().flat_map(|saved| saved.missing(bytes.clone()));
+        order.extend(
+            missing
+                .take(ASKED_AT_ONCE)
+                .filter(|chunk| set.insert(*chunk)),
+        );
+        drop(state);
+        self.guard.wake_saver();
+        Ok(())
+    }
+}
+
+impl<D> Drop for Waiting<'_, D> {
+    fn drop(&mut self) {
+        let mut state = self.guard.state.lock();
+        state.waiting -= 1;
+        if state.waiting == 0 {
+            state.asked = Default::default();
+        }
+    }
+}
+
+/// While it lives, no snapshot of the volume is taken.
+pub struct SanitizeTurn<'a, D>(&'a Guard<D>);
+
+impl<D> Drop for SanitizeTurn<'_, D> {
+    fn drop(&mut self) {
+        self.0.state.lock().sanitizers -= 1;
+    }
+}

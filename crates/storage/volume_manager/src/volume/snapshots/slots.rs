@@ -1,0 +1,91 @@
+//! A set of slots, kept as runs.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+#[derive(Clone, Default)]
+pub(super) struct Slots {
+    /// The end of each run, by its start. No two runs touch.
+    runs: BTreeMap<u32, u32>,
+    count: u64,
+}
+
+impl Slots {
+    pub(super) fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// Adds slots that are not in the set.
+    pub(super) fn add(&mut self, slots: Range<u32>) {
+        if slots.is_empty() {
+            return;
+        }
+        self.count += slots.len() as u64;
+        let end = self.runs.remove(&slots.end).unwrap_or(slots.end);
+        let before = self.runs.range(..slots.start).next_back();
+        let start = before
+            .filter(|(_, end)| **end == slots.start)
+            .map_or(slots.start, |(start, _)| *start);
+        self.runs.insert(start, end);
+    }
+
+    /// Takes a slot out. Returns whether it was there.
+    pub(super) fn remove(&mut self, slot: u32) -> bool {
+        let Some((&start, &end)) = self
+            .runs
+            .range(..=slot)
+            .next_back()
+            .filter(|(_, end)| **end > slot)
+        else {
+            return false;
+        };
+        self.runs.remove(&start);
+        self.runs.extend(
+            [(start, slot), (slot + 1, end)]
+                .into_iter()
+                .filter(|(start, end)| start < end),
+        );
+        self.count -= 1;
+        true
+    }
+
+    /// Takes out the lowest slot, and those that follow it without a gap, `most` in all.
+    pub(super) fn take(&mut self, most: u32) -> Option<Range<u32>> {
+        let (start, end) = self.runs.pop_first()?;
+        let taken = start..end.min(start.saturating_add(most));
+        if taken.end < end {
+            self.runs.insert(taken.end, end);
+        }
+        self.count -= taken.len() as u64;
+        Some(taken)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn it_is_a_set_that_gives_its_lowest_run(steps in prop::collection::vec((0..4, 0..40u32), 1..200)) {
+            let (mut slots, mut oracle) = (Slots::default(), BTreeSet::new());
+            for (step, number) in steps {
+                match step {
+                    0 => prop_assert_eq!(slots.remove(number), oracle.remove(&number)),
+                    1 => {
+                        let first = oracle.first().copied().unwrap_or(0);
+                        let run: Vec<u32> = (first..=first + number % 4).take_while(|slot| oracle.remove(slot)).collect();
+                        prop_assert_eq!(slots.take(number % 4 + 1).into_iter().flatten().collect::<Vec<_>>(), run);
+                    }
+                    _ if oracle.insert(number) => slots.add(number..number + 1),
+                    _ => {}
+                }
+                prop_assert_eq!(slots.count(), oracle.len() as u64);
+            }
+        }
+    }
+}

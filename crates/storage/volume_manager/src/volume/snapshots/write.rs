@@ -1,0 +1,157 @@
+//! How a write waits for its old data to be saved, and how all writes are held for a new snapshot.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::BlockDevice;
+use block::join::boxed;
+use bytes::Bytes;
+use futures_lite::future::or;
+
+use super::SanitizeTurn;
+use super::guard::Guard;
+use crate::error::VolumeError;
+use crate::volume::{LayoutGuard, Volume};
+
+/// How often a waiting write asks whether its caller has withdrawn it. A fence waits for it at most this long.
+const WITHDRAWAL_CHECK: Duration = Duration::from_millis(5);
+
+/// Who changes the data of a volume.
+#[derive(Clone, Copy)]
+pub enum Writer<'a> {
+    /// A client that waits as long as it takes.
+    Patient,
+    /// A client whose write fails with [`VolumeError::Withdrawn`] if it has to wait for a snapshot while this returns true.
+    Unless(&'a dyn Fn() -> bool),
+    /// The rollback of the volume, during which clients are refused.
+    Rollback,
+}
+
+impl<D: BlockDevice> Volume<D> {
+    /// The layout through which a range may be changed now. It must be held until the change has ended.
+    pub(in crate::volume) async fn admit_change(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+        writer: Writer<'_>,
+    ) -> Result<LayoutGuard<D>, VolumeError> {
+        let layout = self.writable()?;
+        if self.may_change_now(offset_bytes, length_bytes) {
+            return Ok(layout);
+        }
+        let bytes = self.bounds(&layout, offset_bytes, length_bytes)?;
+        drop(layout);
+        boxed(self.wait_until_saved(bytes, writer)).await
+    }
+
+    /// Whether a client may change a range without waiting. The caller holds the layout.
+    pub(in crate::volume) fn may_change_now(&self, offset_bytes: u64, length_bytes: u64) -> bool {
+        let guard = &self.guard;
+        !guard.is_on()
+            || guard.is_saved(offset_bytes..offset_bytes.saturating_add(length_bytes))
+                && !guard.is_restoring()
+    }
+
+    async fn wait_until_saved(
+        &self,
+        bytes: Range<u64>,
+        writer: Writer<'_>,
+    ) -> Result<LayoutGuard<D>, VolumeError> {
+        let waiting = self.guard.begin_waiting();
+        loop {
+            let progress = self.guard.next_progress();
+            let layout = self.writable()?;
+            let is_saved = !self.guard.is_on() || self.guard.is_saved(bytes.clone());
+            if !matches!(writer, Writer::Rollback) {
+                self.check_not_restoring()?;
+            }
+            if is_saved {
+                return Ok(layout);
+            }
+            drop(layout);
+            if matches!(writer, Writer::Unless(is_withdrawn) if is_withdrawn()) {
+                return Err(VolumeError::Withdrawn);
+            }
+            waiting
+                .ask(bytes.clone())
+                .map_err(|reason| self.not_served_because(reason))?;
+            or(progress, self.clock.sleep(WITHDRAWAL_CHECK)).await;
+        }
+    }
+
+    pub(in crate::volume) fn check_not_restoring(&self) -> Result<(), VolumeError> {
+        match self.guard.is_restoring() {
+            true => Err(VolumeError::RollingBack {
+                volume: self.record().name.clone(),
+            }),
+            false => Ok(()),
+        }
+    }
+
+    fn not_served_because(&self, reason: String) -> VolumeError {
+        VolumeError::NotServed {
+            volume: self.record().name.clone(),
+            reason,
+        }
+    }
+
+    /// Whether its data is not served, because it is being rolled back to a snapshot.
+    pub fn is_restoring(&self) -> bool {
+        self.guard.is_restoring()
+    }
+
+    /// Keeps snapshots from being taken until a SANITIZE is recorded in the private region. `None` if snapshots keep old data of
+    /// the volume, which SANITIZE would not erase.
+    pub fn sanitize_turn(&self) -> Option<SanitizeTurn<'_, D>> {
+        self.guard.sanitize_turn()
+    }
+
+    /// Makes all new writes wait. When [`Volume::drained`] returns, the earlier ones have ended. The caller has the pool's lock.
+    pub(crate) fn hold_writes(&self) {
+        self.guard.change(|state| state.is_held = true);
+        let Some(old) = self.layout.load_full() else {
+            return;
+        };
+        let renewed = old.renewed(self.generations.begin());
+        // It fails only if the volume was closed meanwhile.
+        self.layout.compare_and_swap(&old, Some(Arc::new(renewed)));
+    }
+
+    /// Writes old data back, for a rollback. It is durable after a flush.
+    pub(crate) async fn write_back(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+    ) -> Result<(), VolumeError> {
+        match block::is_zero(&data) {
+            true => self.zero_back(offset_bytes, data.len() as u64).await,
+            false => {
+                self.write_waiting(offset_bytes, data, Writer::Rollback)
+                    .await
+            }
+        }
+    }
+
+    /// Writes zeroes back, for a rollback.
+    pub(crate) async fn zero_back(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+    ) -> Result<(), VolumeError> {
+        self.zero_data(offset_bytes, length_bytes, true, Writer::Rollback)
+            .await
+    }
+}
+
+impl<D> Volume<D> {
+    /// What its writers and its saver share.
+    pub(crate) fn guard(&self) -> &Guard<D> {
+        &self.guard
+    }
+
+    /// Has the keeper and health look at it again.
+    pub(crate) fn mark_changed(&self) {
+        self.change_mark.note();
+    }
+}

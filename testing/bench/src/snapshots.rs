@@ -1,0 +1,222 @@
+//! What snapshots cost. All volumes have durable writes, and lie in one file with direct I/O.
+
+use std::cell::Cell;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use e2e::targets::ringfence::Ringfence;
+use e2e::targets::{Target, loopback_portals};
+use tools::process::{command, run_within};
+
+use super::load::{self, Subject};
+use super::session::Pattern;
+use super::table::{Bar, Row};
+use super::volumes::{add_direct_device, create_volume};
+
+const VOLUME_MIB: u64 = 1024;
+const CHUNK_BYTES: u64 = 64 << 10;
+/// The device is sparse. It has room for the volume whose size must not matter.
+const DEVICE_MIB: u64 = 11 << 20;
+const LIMIT: Duration = Duration::from_secs(600);
+const READS: Pattern = Pattern {
+    depth: 32,
+    ..Pattern::reads(VOLUME_MIB << 20)
+};
+const WRITES: Pattern = Pattern {
+    write: true,
+    ..READS
+};
+
+struct World<'a> {
+    daemon: Ringfence,
+    folder: &'a Path,
+    rounds: u32,
+    run: Duration,
+    /// How many snapshots were taken.
+    taken: Cell<u32>,
+}
+
+/// Measures in alternating runs.
+///
+/// # Errors
+/// When the daemon does not start, or it or QEMU refuses a command.
+pub fn measure(folder: &Path, binary: &Path, rounds: u32, run: Duration) -> Result<Vec<Row>> {
+    let mut daemon = Ringfence::new(binary, &folder.join("ringfence"), loopback_portals(1)?)?;
+    daemon.start()?;
+    add_direct_device(&daemon, "disk", DEVICE_MIB)?;
+    let world = World {
+        daemon,
+        folder,
+        rounds,
+        run,
+        taken: Cell::new(0),
+    };
+    let (plain, one) = (world.filled("plain")?, world.filled("one")?);
+    let mut rows = vec![world.send("one")?];
+    rows.extend(world.first_writes(&plain, &one)?);
+    rows.extend(world.saved_chunks(&plain, &one)?);
+    rows.push(world.creation()?);
+    Ok(rows)
+}
+
+fn seconds(work: impl FnOnce() -> Result<String>) -> Result<f64> {
+    let begun = Instant::now();
+    work().map(|_| begun.elapsed().as_secs_f64())
+}
+
+impl World<'_> {
+    fn filled(&self, name: &str) -> Result<Subject> {
+        let subject = create_volume(&self.daemon, name, VOLUME_MIB, &["--writes", "durable"])?;
+        load::fill(&subject, 256 << 10, 8, VOLUME_MIB << 20)?;
+        Ok(subject)
+    }
+
+    /// Takes a snapshot, and returns its full name.
+    fn take(&self, volume: &str) -> Result<String> {
+        self.taken.update(|count| count + 1);
+        let snapshot = format!("{volume}@s{}", self.taken.get());
+        self.daemon
+            .cli_ok(&["snapshot", "create", &snapshot])
+            .map(|_| snapshot)
+    }
+
+    fn rate(&self, subject: &Subject, pattern: Pattern) -> Result<f64> {
+        Ok(load::run(subject, pattern, 1, self.run)?.per_second)
+    }
+
+    fn tool(&self, program: &str, arguments: &str) -> Result<String> {
+        run_within(
+            command(program, arguments.split(' ')).current_dir(self.folder),
+            LIMIT,
+        )
+    }
+
+    /// It leaves the image as `sent.qcow2`.
+    fn send(&self, volume: &str) -> Result<Row> {
+        let (snapshot, image, copy) = (
+            self.take(volume)?,
+            self.folder.join("sent.qcow2"),
+            self.folder.join("copy"),
+        );
+        let ours = || {
+            // The first round finds none.
+            let _ = std::fs::remove_file(&image);
+            let mut send = self.daemon.cli(&[
+                "snapshot",
+                "send",
+                &snapshot,
+                image.to_str().context("a path in UTF-8")?,
+            ]);
+            Ok(VOLUME_MIB as f64 / seconds(|| run_within(&mut send, LIMIT))?)
+        };
+        let theirs = || {
+            let time = seconds(|| {
+                self.tool(
+                    "dd",
+                    "if=sent.qcow2 of=copy bs=1M iflag=direct oflag=direct conv=fsync status=none",
+                )
+            })?;
+            std::fs::remove_file(&copy)?;
+            Ok(VOLUME_MIB as f64 / time)
+        };
+        Row::in_turn(
+            "send to a file, MiB/s (compared with dd)".into(),
+            Bar::RatioAtLeast(0.6),
+            self.rounds.min(3),
+            ours,
+            theirs,
+        )
+    }
+
+    /// Our writes go to random places. QEMU writes to the start of one chunk after the
+    /// other, and directly to its file.
+    fn first_writes(&self, plain: &Subject, one: &Subject) -> Result<Vec<Row>> {
+        let first_writes = |subject: &Subject, volume: &str, depth| {
+            let snapshot = self.take(volume)?;
+            let rate = self.rate(subject, Pattern { depth, ..WRITES })?;
+            let saved_bytes = self.daemon.cli_json(&["snapshot", "show", &snapshot])?["own_bytes"]
+                .as_u64()
+                .context("a size")?;
+            self.daemon.cli_ok(&["snapshot", "delete", &snapshot])?;
+            // The space of the snapshot is given back first.
+            std::thread::sleep(self.run);
+            // Only first writes count. They are taken to be as rare as at the end of the run.
+            Ok(rate * (1.0 - saved_bytes as f64 / (VOLUME_MIB << 20) as f64))
+        };
+        let mut rows = Vec::new();
+        for (depth, bar) in [(1, 1.5), (32, 3.0)] {
+            let count = 500;
+            let qcow2 = || {
+                self.tool("qemu-img", "snapshot -c s sent.qcow2")?;
+                let bench = format!(
+                    "bench -w -t directsync -f qcow2 -s 4096 -S {CHUNK_BYTES} -c {count} -d {depth} sent.qcow2"
+                );
+                let said = self.tool("qemu-img", &bench)?;
+                let time = said
+                    .split("completed in ")
+                    .nth(1)
+                    .and_then(|rest| rest.split(' ').next()?.parse::<f64>().ok());
+                Ok(f64::from(count) / time.with_context(|| said.clone())?)
+            };
+            let measure = format!(
+                "first 4 KiB writes after a snapshot, depth {depth}, IOPS (compared with qcow2)"
+            );
+            rows.push(Row::in_turn(
+                measure,
+                Bar::RatioAtLeast(bar),
+                self.rounds,
+                || first_writes(one, "one", depth),
+                qcow2,
+            )?);
+        }
+        let hundred = (0..99)
+            .map(|_| self.take("plain"))
+            .collect::<Result<Vec<_>>>()?;
+        rows.push(Row::in_turn(
+            "first writes with 100 snapshots, depth 32, IOPS (compared with 2 snapshots)".into(),
+            Bar::RatioAtLeast(0.95),
+            self.rounds,
+            || first_writes(plain, "plain", 32),
+            || first_writes(one, "one", 32),
+        )?);
+        for snapshot in hundred {
+            self.daemon.cli_ok(&["snapshot", "delete", &snapshot])?;
+        }
+        Ok(rows)
+    }
+
+    fn saved_chunks(&self, plain: &Subject, one: &Subject) -> Result<Vec<Row>> {
+        load::fill(one, 256 << 10, 8, VOLUME_MIB << 20)?;
+        let row = |(name, pattern): (&str, Pattern)| {
+            let measure = format!("{name}, depth 32, IOPS (compared with no snapshot)");
+            Row::in_turn(
+                measure,
+                Bar::RatioAtLeast(0.95),
+                self.rounds,
+                || self.rate(one, pattern),
+                || self.rate(plain, pattern),
+            )
+        };
+        [
+            ("4 KiB writes to saved chunks", WRITES),
+            ("4 KiB reads", READS),
+        ]
+        .into_iter()
+        .map(row)
+        .collect()
+    }
+
+    fn creation(&self) -> Result<Row> {
+        create_volume(&self.daemon, "large", 10 << 20, &[])?;
+        create_volume(&self.daemon, "small", 10 << 10, &[])?;
+        let time_ms = |volume| Ok(1000.0 * seconds(|| self.take(volume))?);
+        Row::in_turn(
+            "taking a snapshot of 10 TiB, ms (compared with 10 GiB)".into(),
+            Bar::RatioAtMost(1.1),
+            self.rounds,
+            || time_ms("large"),
+            || time_ms("small"),
+        )
+    }
+}
