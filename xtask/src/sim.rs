@@ -41,8 +41,8 @@ const SEEDED: &[&str] = &[
     "-p=reservation",
 ];
 
-/// The histories that are unit tests, because they share their simulated pools with others. Each is chosen by its option, which is
-/// also the name of its module.
+/// The histories that are unit tests, because they share their simulated pools with others. Each is chosen by its option, which
+/// is also the name of its module.
 const OF_UNIT_TESTS: [&str; 2] = ["--machines", "--snapshots"];
 const UNIT_TEST: &[&str] = &[
     "test",

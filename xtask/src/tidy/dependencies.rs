@@ -42,11 +42,14 @@ const ALLOWED: &[(&str, &str)] = &[
     ("server", "api host tls"),
     ("tls", "api host"),
     // service
+    ("audit", "api event_log host iscsi_portal logical_unit reservation"),
     ("credentials", "api heads host iscsi monitoring"),
-    ("daemon", "api block client credentials daemon_process disks event_log fencing heads host iscsi iscsi_name \
-        iscsi_portal links logical_unit machines monitoring reactor reservation server standby stonith tls volume_manager"),
+    ("daemon", "api audit block client credentials daemon_process disks domains event_log fencing heads host iscsi \
+        iscsi_name iscsi_portal links logical_unit machines monitoring reactor reservation server standby stonith \
+        tls volume_manager"),
     ("daemon_process", "api reactor"),
     ("disks", "api block daemon_process host iscsi_disk iscsi_name links rbd_disk reactor scsi scsi_client volume_manager"),
+    ("domains", "api audit block client disks fencing iscsi_portal logical_unit reactor stonith volume_manager"),
     ("heads", "api disks fencing host iscsi_name links reactor stonith volume_manager"),
     ("iscsi_portal", "api block host iscsi iscsi_name logical_unit reactor reservation scsi volume_manager"),
     ("links", "api block host reactor"),

@@ -16,14 +16,14 @@ use logical_unit::{Target, TargetConfig};
 use monitoring::job_endings::Endings;
 use volume_manager::Pool;
 
-use super::audit::Audit;
 use super::certificates::Certificates;
-use super::domains::Domains;
 use super::listen::{self, Listening};
 use super::machine::{Machine, PoolFiles};
 use super::operations::{Heads, Operations, Watch};
 use super::serving::Serving;
 use super::{keeper, runtime, target_name};
+use audit::Audit;
+use domains::Domains;
 
 /// All that serves a pool; nobody can reach it yet.
 pub struct Assembled {

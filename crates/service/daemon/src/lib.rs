@@ -4,13 +4,10 @@
 //! [`running`] opens it to initiators and operators until an order ends it.
 
 mod assemble;
-mod audit;
 mod certificates;
 
 mod credentials;
-mod domains;
 mod explain;
-mod fencers;
 
 mod identity;
 mod keeper;

@@ -20,9 +20,9 @@ use reactor::Handle;
 use volume_manager::Pool;
 use volume_manager::config::STORE_LUNS;
 
-use super::audit::Audit;
-use super::domains::Domains;
 use super::locks::Locks;
+use audit::Audit;
+use domains::Domains;
 
 type Volume = Arc<volume_manager::Volume<Disk>>;
 
@@ -324,7 +324,7 @@ mod tests {
     use volume_manager::{Access, CreateVolume, DeviceSource, VolumeSettings, Writes};
 
     use super::*;
-    use crate::{domains, runtime};
+    use crate::runtime;
 
     const LUN: u16 = 0;
 

@@ -1,5 +1,5 @@
-//! What the guests of a cluster connect to: one daemon, two heads, or two servers with a witness. Where there are two heads, the one
-//! that serves dies while a node is fenced.
+//! What the guests of a cluster connect to: one daemon, two heads, or two servers with a witness. Where there are two heads, the
+//! one that serves dies while a node is fenced.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

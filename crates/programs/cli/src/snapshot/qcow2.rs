@@ -1,7 +1,7 @@
 //! The front of a qcow2 image (version 3) whose data follows in one run, so that the image can be written to a pipe.
 //!
-//! The clusters are: the header, the L1 table, the refcount table, the refcount blocks, the L2 tables, and the data in the order of
-//! its addresses. Each has the reference count 1.
+//! The clusters are: the header, the L1 table, the refcount table, the refcount blocks, the L2 tables, and the data in the order
+//! of its addresses. Each has the reference count 1.
 
 use std::io::{self, Write};
 use std::ops::Range;

@@ -58,7 +58,7 @@ pub struct SendArgs {
     /// Send only what has changed since this earlier snapshot
     #[arg(long, value_name = "NAME")]
     pub since: Option<String>,
-    /// With --since: the qcow2 image of that snapshot, as seen from the new file's directory [default: VOLUME@NAME.qcow2]
+    /// With --since: the qcow2 image of that snapshot, as seen from the new file's directory. The default is VOLUME@NAME.qcow2
     #[arg(long, value_name = "FILE", requires = "since")]
     pub base_file: Option<String>,
     /// The format of the image [default: qcow2]

@@ -9,7 +9,7 @@ use volume_manager::pool::{KeysCopy, KeysInspection, KeysReplicaStatus};
 
 use super::Operations;
 use super::describe::DeviceNames;
-use crate::audit::{isid_text, key_text};
+use audit::{isid_text, key_text};
 
 api::handles! { Operations (self, operator, sink):
     Keys { volume } => self.keys(&volume),

@@ -73,12 +73,12 @@ use reactor::Handle;
 pub(crate) use stream::stream_events;
 use volume_manager::{Pool, Volume};
 
-use super::audit::Audit;
 use super::certificates::Certificates;
-use super::domains::Domains;
 use super::locks::Locks;
 use super::serving::{Held, Serving};
 use crate::explain::explain;
+use audit::Audit;
+use domains::Domains;
 
 /// How long a change of the pool as a whole waits for others to end.
 const ALONE_PATIENCE: Duration = Duration::from_secs(3);

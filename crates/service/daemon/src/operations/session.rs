@@ -7,7 +7,7 @@ use api::failure::Failure;
 use api::model::{Session, SessionKind};
 
 use super::Operations;
-use crate::audit::{isid_text, party_of};
+use audit::{isid_text, party_of};
 
 /// How long `session drop` waits for the end of the session: its I/O in flight is drained first.
 const DROP_PATIENCE: Duration = Duration::from_secs(30);

@@ -405,8 +405,8 @@ impl<'a, D: BlockDevice> Admitted<'a, D> {
         }
     }
 
-    /// Waits for blocks that another task has, unless this one is refused meanwhile. The other task may be waiting for a snapshot,
-    /// and a fence must not wait for that.
+    /// Waits for blocks that another task has, unless this one is refused meanwhile. The other task may be waiting for a
+    /// snapshot, and a fence must not wait for that.
     pub(crate) async fn while_allowed<T>(
         &self,
         waiting: impl Future<Output = T>,

@@ -225,7 +225,8 @@ impl Operations {
         }
     }
 
-    /// The schedules that still have volumes or a domain. The volumes have the names of `records`, though one may be renamed by now.
+    /// The schedules that still have volumes or a domain. The volumes have the names of `records`, though one may be renamed by
+    /// now.
     pub(super) fn schedules_to_back_up(
         &self,
         records: &[Arc<VolumeRecord>],

@@ -21,8 +21,8 @@ async fn exclude<D: BlockDevice>(
     let unit = &task.attached().unit;
     loop {
         if !unit.ranges.is_armed() {
-            // Not counted in flight here: the drain below would wait for this task. It may also wait for a snapshot, so it does not
-            // hold the lock that a fence needs.
+            // Not counted in flight here: the drain below would wait for this task. It may also wait for a snapshot, so it does
+            // not hold the lock that a fence needs.
             let _arming = unit.ranges.arming.lock().await;
             if !unit.ranges.is_armed() {
                 unit.ranges.turn_on();

@@ -92,7 +92,8 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Deletes the snapshot `name` of each volume, with one commit. The keeper frees their data afterwards, and deletes a store
-    /// with its last snapshot. The source of a rollback is deleted only by `force`. That ends the rollback, with the data as it is.
+    /// with its last snapshot. The source of a rollback is deleted only by `force`. That ends the rollback, with the data as it
+    /// is.
     ///
     /// # Errors
     /// [`PoolError`]. No snapshot is deleted then.

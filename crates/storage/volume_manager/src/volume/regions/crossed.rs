@@ -1,10 +1,11 @@
 //! Logs that each call the other's plex stale.
 //!
-//! A head that misses a plex marks it stale in the logs that it reaches, and then commits the detach. If it fails between the two,
-//! the plex stays attached, and no write was acknowledged without it. Another head may then do the same from the other side. Read
-//! together, the two logs say that no plex is valid in the regions that were dirty.
+//! A head that misses a plex marks it stale in the logs that it reaches, and then commits the detach. If it fails between the
+//! two, the plex stays attached, and no write was acknowledged without it. Another head may then do the same from the other side.
+//! Read together, the two logs say that no plex is valid in the regions that were dirty.
 //!
-//! An attached plex has all acknowledged writes wherever its own log calls it valid. A head that finds it alone relies on that too.
+//! An attached plex has all acknowledged writes wherever its own log calls it valid. A head that finds it alone relies on that
+//! too.
 
 use uuid::Uuid;
 

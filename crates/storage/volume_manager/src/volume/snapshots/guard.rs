@@ -1,7 +1,7 @@
 //! What the writers of a volume and its saver share.
 //!
-//! A writer takes the volume's layout first, and asks the guard then. Whoever closes the guard replaces the layout afterwards, and
-//! waits until the old one is not in use. So a write is either waited for, or finds the guard closed.
+//! A writer takes the volume's layout first, and asks the guard then. Whoever closes the guard replaces the layout afterwards,
+//! and waits until the old one is not in use. So a write is either waited for, or finds the guard closed.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

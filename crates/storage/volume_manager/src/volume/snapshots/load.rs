@@ -19,8 +19,8 @@ fn damaged(what: impl Into<String>) -> StoreError {
 }
 
 impl<D: BlockDevice> Store<D> {
-    /// Reads the table for the snapshots `points` of `owner`. Without any, it begins an empty table. Also returns the generations of
-    /// the snapshots whose saved data was found damaged.
+    /// Reads the table for the snapshots `points` of `owner`. Without any, it begins an empty table. Also returns the generations
+    /// of the snapshots whose saved data was found damaged.
     pub(crate) async fn load(
         owner: &Volume<D>,
         volume: Arc<Volume<D>>,

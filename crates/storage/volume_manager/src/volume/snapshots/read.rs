@@ -263,8 +263,8 @@ impl<D: BlockDevice> Volume<D> {
     }
 
     /// The ranges that were written between the snapshot `since` and a later one, or else until now. They begin at `from_bytes`,
-    /// are sorted, and do not touch. There are at most `most`; the next call continues at the end of the last. All that the volume
-    /// has grown by counts as written.
+    /// are sorted, and do not touch. There are at most `most`; the next call continues at the end of the last. All that the
+    /// volume has grown by counts as written.
     ///
     /// # Errors
     /// [`SnapshotReadError`].

@@ -3,6 +3,8 @@
 //! Only the volume's saver calls what changes the table, so one batch is under way at a time. After an error, what is on the
 //! devices is not known. The store is then dropped, and its table is read again.
 
+mod space;
+
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -23,8 +25,6 @@ use crate::volume::Volume;
 
 /// How many entries are looked at before other tasks get the processor. Fence domains run on the same thread.
 const ENTRIES_PER_STEP: usize = 4096;
-/// How many bytes of freed slots are given back to the devices at a time.
-const ERASED_AT_ONCE: u64 = 8 << 20;
 
 /// Why a store cannot be used.
 #[derive(Debug, Error)]
@@ -212,8 +212,8 @@ impl<D: BlockDevice> Store<D> {
         });
     }
 
-    /// If the owner's snapshots have changed, frees the entries that none reads, and gives the owner the bitmap of the newest one.
-    /// Returns whether they had. A snapshot that begins meanwhile reads no entry that exists.
+    /// If the owner's snapshots have changed, frees the entries that none reads, and gives the owner the bitmap of the newest
+    /// one. Returns whether they had. A snapshot that begins meanwhile reads no entry that exists.
     pub(crate) async fn follow(&self, owner: &Volume<D>) -> bool {
         let (points, known) = {
             let mut table = self.table.lock();
@@ -575,54 +575,5 @@ impl<D: BlockDevice> Store<D> {
             })
         };
         (0..).zip(data.as_chunks().0).map(decode).collect()
-    }
-
-    /// Lets the saver give the space of all free slots back to the devices.
-    pub(crate) fn erase_free_slots(&self) {
-        let mut table = self.table.lock();
-        self.take_in_growth(&mut table);
-        table.to_erase = table.free.clone();
-    }
-
-    /// Whether freed slots still take space on their devices. A reserved snapshot keeps that space.
-    pub(crate) fn has_slots_to_erase(&self) -> bool {
-        let table = self.table.lock();
-        table.to_erase.count() > 0 && table.reserve.is_none()
-    }
-
-    /// Gives the space of some freed slots back to the devices. The saver does this between batches, so that no write of it
-    /// can land in a slot that is in use again.
-    pub(crate) async fn erase_some(&self) -> Result<(), VolumeError> {
-        let most = (ERASED_AT_ONCE / self.chunk_bytes) as u32;
-        let Some(run) = self.table.lock().to_erase.take(most) else {
-            return Ok(());
-        };
-        let erased = self
-            .volume
-            .write_zeroes(
-                self.offset_of(run.start),
-                self.offset_of(run.end - run.start),
-                true,
-            )
-            .await;
-        // A reserved snapshot may have begun meanwhile.
-        self.table.lock().allocated.clear();
-        erased
-    }
-
-    /// Whether the space of the store is to be taken in its sparse files now, for a reserved snapshot. It counts as taken from
-    /// then on, until [`Store::allocation_has_failed`].
-    pub(crate) fn begin_allocation(&self) -> bool {
-        let (record, mut table) = (self.volume.record(), self.table.lock());
-        let is_due =
-            self.owed(&table) > 0 && record.job.is_none() && record.plexes != table.allocated;
-        if is_due {
-            table.allocated.clone_from(&record.plexes);
-        }
-        is_due
-    }
-
-    pub(crate) fn allocation_has_failed(&self) {
-        self.table.lock().allocated.clear();
     }
 }

@@ -1,5 +1,6 @@
 //! Random histories: clients write to two volumes, while an operator takes, deletes and rolls back snapshots, and changes the
-//! volumes' copies. At random writes to a disk, a copy of the history crashes, is opened again, and is compared with the [oracle].
+//! volumes' copies. At random writes to a disk, a copy of the history crashes, is opened again, and is compared with the
+//! [oracle].
 //!
 //! `cargo xtask sim --snapshots` runs them until 100,000 crash points are checked.
 

@@ -10,7 +10,7 @@ use logical_unit::{FenceOrder, Ownership};
 use parking_lot::Mutex;
 
 use super::running::Running;
-use super::{Domains, carry_out, policy};
+use super::{Domains, policy, volumes};
 
 /// Carries `method` out on `member`, whose access is gone, within `timeout`.
 pub(super) async fn execute(
@@ -79,7 +79,7 @@ async fn reserve_release(
     // have gone.
     let (mut owned, mut by_keys) = (0, 0);
     let mut without = Vec::new();
-    for (name, result) in carry_out::fence_all(domains, domain, &order).await {
+    for (name, result) in volumes::fence_all(domains, domain, &order).await {
         match result {
             Ok(done) => match done.ownership {
                 Ownership::Owner(_) => owned += 1,

@@ -10,13 +10,15 @@
 mod boots;
 mod carry_out;
 mod draining;
+mod following;
 mod mailbox;
 mod methods;
-pub(super) mod policy;
+pub mod policy;
 mod quorum;
 mod running;
 mod task;
-pub(super) mod tell;
+mod tell;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
@@ -36,22 +38,22 @@ use logical_unit::{FenceOrder, Target, UnitPolicy};
 use parking_lot::RwLock;
 use reactor::Handle;
 use running::Item;
-pub(super) use running::Running;
+pub use running::Running;
 use uuid::Uuid;
 use volume_manager::config::DocumentRecord;
 use volume_manager::{Pool, PoolError, Volume as PoolVolume};
 
-use super::audit::Audit;
+use audit::Audit;
 
 /// The kind of document that a domain is kept as.
-pub(super) const KIND: &str = "domain";
+pub const KIND: &str = "domain";
 /// How long a domain may take to say whether something is under way.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
 /// Between two looks at a configuration that has no quorum.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// All domains of the daemon.
-pub(super) struct Domains {
+pub struct Domains {
     control: Handle,
     pool: Arc<Pool<Disk>>,
     target: Arc<Target<Disk>>,
@@ -67,7 +69,7 @@ pub(super) struct Domains {
 
 impl Domains {
     /// No domains yet.
-    pub(super) fn new(
+    pub fn new(
         control: Handle,
         pool: Arc<Pool<Disk>>,
         target: Arc<Target<Disk>>,
@@ -87,12 +89,12 @@ impl Domains {
     }
 
     /// Another pool comes: whom its domains have fenced is not known until [`Domains::load`] has read them.
-    pub(super) fn forget(&self) {
+    pub fn forget(&self) {
         self.are_known.store(false, SeqCst);
     }
 
     /// Whether it is known who is fenced. As long as it is not, nothing may be served.
-    pub(super) fn are_known(&self) -> bool {
+    pub fn are_known(&self) -> bool {
         self.are_known.load(SeqCst)
     }
 
@@ -100,7 +102,7 @@ impl Domains {
     ///
     /// # Errors
     /// When one cannot be understood: who is fenced in it is not known then, and nothing may be served.
-    pub(super) async fn load(&self) -> Result<(), Failure> {
+    pub async fn load(&self) -> Result<(), Failure> {
         let mut table = BTreeMap::new();
         for document in self.pool.documents(KIND).await {
             let domain = parse(&document)?;
@@ -127,7 +129,7 @@ impl Domains {
     }
 
     /// Takes up what the domains were doing when the daemon ended. Logins that must be refused are from here on.
-    pub(super) async fn start(self: &Arc<Self>, service: &Arc<Service<Disk>>) {
+    pub async fn start(self: &Arc<Self>, service: &Arc<Service<Disk>>) {
         // The daemon has one service; a second start is after a change of the pool.
         let _ = self.service.set(Arc::clone(service));
         for running in self.all() {
@@ -138,12 +140,12 @@ impl Domains {
     }
 
     /// Whether quorum servers can be asked.
-    pub(super) fn can_ask_servers(&self) -> bool {
+    pub fn can_ask_servers(&self) -> bool {
         self.remote.is_some()
     }
 
     /// Adds a domain, whose document is durable, and starts it.
-    pub(super) fn add(self: &Arc<Self>, running: Arc<Running>) {
+    pub fn add(self: &Arc<Self>, running: Arc<Running>) {
         self.table
             .write()
             .insert(running.uuid, Arc::clone(&running));
@@ -161,7 +163,7 @@ impl Domains {
 
     /// Lets go of a domain: its task has ended, and nobody finds it any more. False when something is under way and not
     /// `force`: then nothing has happened. Not to be called on a reactor.
-    pub(super) fn stop(&self, running: &Arc<Running>, force: bool) -> bool {
+    pub fn stop(&self, running: &Arc<Running>, force: bool) -> bool {
         let stopped = self.rest(running, force);
         if stopped {
             self.table.write().remove(&running.uuid);
@@ -170,7 +172,7 @@ impl Domains {
     }
 
     /// As [`Domains::stop`], but the domain is still there for all who look, until [`Domains::take_up`].
-    pub(super) fn rest(&self, running: &Arc<Running>, force: bool) -> bool {
+    pub fn rest(&self, running: &Arc<Running>, force: bool) -> bool {
         if running.has_ended() {
             return true;
         }
@@ -181,7 +183,7 @@ impl Domains {
 
     /// Takes up a domain whose task has ended, as its document is now. While that cannot be known it is tried again: nothing
     /// could be decided meanwhile.
-    pub(super) async fn take_up(self: &Arc<Self>, ended: &Arc<Running>) -> Result<(), Failure> {
+    pub async fn take_up(self: &Arc<Self>, ended: &Arc<Running>) -> Result<(), Failure> {
         let documents = loop {
             match self.pool.settled_documents(KIND).await {
                 Ok(documents) => break documents,
@@ -209,25 +211,25 @@ impl Domains {
     }
 
     /// All domains, by identity.
-    pub(super) fn all(&self) -> Vec<Arc<Running>> {
+    pub fn all(&self) -> Vec<Arc<Running>> {
         self.table.read().values().cloned().collect()
     }
 
     /// The domain of this name.
-    pub(super) fn named(&self, name: &str) -> Option<Arc<Running>> {
+    pub fn named(&self, name: &str) -> Option<Arc<Running>> {
         let table = self.table.read();
         table.values().find(|d| d.domain().name == name).cloned()
     }
 
     /// All domains as they are durable, by name.
-    pub(super) fn documents(&self) -> Vec<Arc<Domain>> {
+    pub fn documents(&self) -> Vec<Arc<Domain>> {
         let mut domains: Vec<_> = self.all().iter().map(|running| running.domain()).collect();
         domains.sort_by(|a, b| a.name.cmp(&b.name));
         domains
     }
 
     /// The domain that a volume is in or the mailbox of.
-    pub(super) fn of_volume(&self, volume: Uuid) -> Option<Arc<Domain>> {
+    pub fn of_volume(&self, volume: Uuid) -> Option<Arc<Domain>> {
         let mut domains = self.documents().into_iter();
         domains.find(|domain| domain.mailbox == volume || domain.volumes.contains(&volume))
     }
@@ -240,14 +242,14 @@ impl Domains {
     }
 
     /// Whether a logical unit has what the domains and the grants to them say now.
-    pub(super) fn are_followed(&self, volume: &PoolVolume<Disk>) -> bool {
+    pub fn are_followed(&self, volume: &PoolVolume<Disk>) -> bool {
         let (now, wanted) = (self.target.policy(volume.uuid()), self.policy(volume));
         now.grants == wanted.grants && now.windows == wanted.windows
     }
 
     /// Brings a logical unit in line with its grants, the members of the domains and the grants to them. Returns when nobody who
     /// lost access by that has I/O in flight. Who is fenced is not touched: that goes round by itself.
-    pub(super) async fn refresh(&self, volume: &PoolVolume<Disk>) {
+    pub async fn refresh(&self, volume: &PoolVolume<Disk>) {
         let policy = || UnitPolicy {
             fenced: BTreeSet::new(),
             heirs: Vec::new(),
@@ -292,7 +294,7 @@ impl Domains {
     }
 
     /// Brings all logical units in line after a change of a domain's members or volumes.
-    pub(super) async fn follow(&self, before: &Domain, after: &Domain) {
+    pub async fn follow(&self, before: &Domain, after: &Domain) {
         let grantee = policy::grantee_of(&after.name);
         // A volume that joins is closed to those who are fenced before anybody hears that it has joined.
         let new: Vec<Uuid> = after.volumes.difference(&before.volumes).copied().collect();
@@ -328,17 +330,17 @@ impl Domains {
     }
 
     /// Members with a key on a volume of the domain; nobody while that cannot be seen.
-    pub(super) fn registered(&self, domain: &Domain) -> BTreeSet<String> {
+    pub fn registered(&self, domain: &Domain) -> BTreeSet<String> {
         carry_out::registered(self, domain)
     }
 
     /// Whether the domain's mailbox has room for what its directory says.
-    pub(super) fn check_mailbox(&self, domain: &Domain) -> Result<(), String> {
-        mailbox::check(domain, &carry_out::volumes(self, domain))
+    pub fn check_mailbox(&self, domain: &Domain) -> Result<(), String> {
+        mailbox::check(domain, &volumes::volumes(self, domain))
     }
 
     /// Remembers which boot of a member has access; `None`: that is not known any more. Durable at `Ok`.
-    pub(super) async fn remember_boot(
+    pub async fn remember_boot(
         &self,
         running: &Running,
         member: &str,
@@ -348,12 +350,12 @@ impl Domains {
     }
 
     /// Forgets which boots of the members of a domain had access: it is deleted.
-    pub(super) async fn forget_boots(&self, domain: Uuid) -> Result<(), PoolError> {
+    pub async fn forget_boots(&self, domain: Uuid) -> Result<(), PoolError> {
         boots::forget(self, domain).await
     }
 
     /// The member that an initiator is, and whether that is fenced.
-    pub(super) fn member_of(&self, initiator: &str) -> Option<(String, bool)> {
+    pub fn member_of(&self, initiator: &str) -> Option<(String, bool)> {
         self.documents().iter().find_map(|domain| {
             let member = domain.member_of(initiator)?;
             let fenced = domain.is_fenced(member);
@@ -410,7 +412,7 @@ fn parse(document: &DocumentRecord) -> Result<Domain, Failure> {
 ///
 /// # Errors
 /// In words; nothing of it can fail to be written as JSON.
-pub(super) fn document(
+pub fn document(
     domain: &Domain,
     extents: Vec<volume_manager::config::Extent>,
 ) -> Result<DocumentRecord, String> {

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use uuid::Uuid;
 use volume_manager::config::Extent;
 
-use super::draining::Following;
+use super::following::Following;
 use super::policy;
 use super::tell::Askers;
 
@@ -58,7 +58,7 @@ type Asked = (Uuid, Option<String>);
 
 /// A domain and its inbox. The task that empties the inbox is in [`super::task`].
 #[derive(Debug)]
-pub(crate) struct Running {
+pub struct Running {
     pub(super) uuid: Uuid,
     /// What the document holds space with: the region of the quorum device.
     pub(super) extents: Vec<Extent>,
@@ -81,7 +81,8 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    pub(crate) fn new(domain: Domain, extents: Vec<Extent>) -> Arc<Self> {
+    /// A domain that is not started yet. `extents` are those of its document.
+    pub fn new(domain: Domain, extents: Vec<Extent>) -> Arc<Self> {
         Arc::new(Self {
             uuid: domain.uuid,
             extents,
@@ -100,28 +101,28 @@ impl Running {
     }
 
     /// The domain as it is durable.
-    pub(crate) fn domain(&self) -> Arc<Domain> {
+    pub fn domain(&self) -> Arc<Domain> {
         self.domain.lock().clone()
     }
 
     /// What its document holds space with.
-    pub(crate) fn extents(&self) -> &[Extent] {
+    pub fn extents(&self) -> &[Extent] {
         &self.extents
     }
 
     /// The claim `id` is made for `operator`.
-    pub(crate) fn claimed_by(&self, id: Uuid, operator: &Operator) {
+    pub fn claimed_by(&self, id: Uuid, operator: &Operator) {
         self.askers.lock().claims.insert(id, operator.clone());
     }
 
     /// What is now done to `member` is done for `operator`.
-    pub(crate) fn asked_by(&self, member: &str, operator: &Operator) {
+    pub fn asked_by(&self, member: &str, operator: &Operator) {
         let mut askers = self.askers.lock();
         askers.members.insert(member.to_owned(), operator.clone());
     }
 
     /// What was asked for is done, or was done before: what happens to `member` from now on is not for `operator`.
-    pub(crate) fn answered(&self, member: &str, operator: &Operator) {
+    pub fn answered(&self, member: &str, operator: &Operator) {
         let mut askers = self.askers.lock();
         if askers.members.get(member) == Some(operator) {
             askers.members.remove(member);
@@ -133,23 +134,23 @@ impl Running {
     }
 
     /// Why the quorum device cannot be used; `None` when it can, as far as is known.
-    pub(crate) fn quorum_lost(&self) -> Option<String> {
+    pub fn quorum_lost(&self) -> Option<String> {
         self.observed.lock().quorum_lost.clone()
     }
 
     /// Whether the heartbeat of a member on storage has stopped while others go on.
-    pub(crate) fn is_suspect(&self, member: &str) -> bool {
+    pub fn is_suspect(&self, member: &str) -> bool {
         self.observed.lock().suspects.contains(member)
     }
 
     /// Who has lost access, and has I/O in flight that does not end.
-    pub(crate) fn draining(&self) -> Vec<String> {
+    pub fn draining(&self) -> Vec<String> {
         self.observed.lock().draining.iter().cloned().collect()
     }
 
     /// Whether all volumes follow what the domain is, and who lost access by that has no I/O in flight, within `patience`. Not to
     /// be called on a reactor.
-    pub(crate) fn is_followed_within(&self, patience: Duration) -> bool {
+    pub fn is_followed_within(&self, patience: Duration) -> bool {
         self.following.wait(patience)
     }
 
@@ -181,12 +182,7 @@ impl Running {
 
     /// Gives `input`, whose answer has the identity `id`; a claim also says whose it is. The receiver ends without an answer
     /// when the domain is let go of.
-    pub(crate) fn ask(
-        &self,
-        id: Uuid,
-        member: Option<&str>,
-        input: Input,
-    ) -> mpsc::Receiver<Reply> {
+    pub fn ask(&self, id: Uuid, member: Option<&str>, input: Input) -> mpsc::Receiver<Reply> {
         let (answer, receiver) = mpsc::channel();
         let asked = (id, member.map(str::to_owned));
         self.waiting.lock().entry(asked).or_default().push(answer);
@@ -195,7 +191,7 @@ impl Running {
     }
 
     /// Nobody waits for this answer any more.
-    pub(crate) fn forget(&self, id: Uuid) {
+    pub fn forget(&self, id: Uuid) {
         self.waiting.lock().retain(|(other, _), _| *other != id);
         self.askers.lock().claims.remove(&id);
     }

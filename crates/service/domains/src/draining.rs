@@ -2,12 +2,11 @@
 //! told.
 
 use std::pin::pin;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::events::Event;
 use api::events::domain::DomainEvent;
 use futures_lite::future;
-use parking_lot::{Condvar, Mutex};
 use reactor::sleep;
 
 use super::Domains;
@@ -45,38 +44,4 @@ pub(super) async fn watched<T>(
         running.observed.lock().draining.remove(member);
     }
     (done, true)
-}
-
-/// Counts changes of a domain that are durable, and that not all volumes follow yet.
-#[derive(Debug, Default)]
-pub(super) struct Following {
-    count: Mutex<usize>,
-    ended: Condvar,
-}
-
-impl Following {
-    pub(super) fn begin(&self) {
-        *self.count.lock() += 1;
-    }
-
-    pub(super) fn end(&self) {
-        *self.count.lock() -= 1;
-        self.ended.notify_all();
-    }
-
-    pub(super) fn is_under_way(&self) -> bool {
-        *self.count.lock() > 0
-    }
-
-    /// Waits until all volumes follow, `patience` at most; says whether they do. Not to be called on a reactor.
-    pub(super) fn wait(&self, patience: Duration) -> bool {
-        let until = Instant::now() + patience;
-        let mut count = self.count.lock();
-        while *count > 0 {
-            if self.ended.wait_until(&mut count, until).timed_out() {
-                return *count == 0;
-            }
-        }
-        true
-    }
 }

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use volume_manager::Access;
 
 /// The grantee that stands for the members of a domain in the grants of a volume.
-pub(crate) fn grantee_of(domain: &str) -> String {
+pub fn grantee_of(domain: &str) -> String {
     format!("{DOMAIN_PREFIX}{domain}")
 }
 

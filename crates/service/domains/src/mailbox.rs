@@ -25,7 +25,7 @@ use reactor::sleep;
 use uuid::Uuid;
 
 use super::running::{Item, Running};
-use super::{Domains, carry_out};
+use super::{Domains, carry_out, volumes};
 
 /// How often the slots are read.
 const LOOK: Duration = Duration::from_millis(250);
@@ -194,7 +194,7 @@ impl Mailbox {
             return Ok(());
         };
         let registered = carry_out::registered(&self.domains, domain);
-        let volumes = carry_out::volumes(&self.domains, domain);
+        let volumes = volumes::volumes(&self.domains, domain);
         let directory = post::directory(domain, &volumes);
         if self.directory.as_ref() != Some(&directory) {
             let copy = directory.encode(domain.uuid, sequences.directory + 1);

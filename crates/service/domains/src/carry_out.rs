@@ -1,20 +1,18 @@
 //! What a coordinator wants done, done over target, pool and portals.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use disks::disk::Disk;
 use fencing::coordinator::{Action, CommitOutcome, Input, Revoked};
 use fencing::{Domain, Survey};
-use logical_unit::{FenceError, FenceOrder};
+use logical_unit::FenceOrder;
 use uuid::Uuid;
 use volume_manager::{PoolError, PoolErrorKind};
 
 use super::running::Running;
+use super::volumes::{fence_all, volumes};
 use super::{Domains, document, draining, methods, quorum};
-
-type PoolVolume = Arc<volume_manager::Volume<Disk>>;
 
 /// Carries `action` out; gives the input that answers it, where there is one.
 pub(super) async fn action(
@@ -76,16 +74,6 @@ pub(super) async fn action(
         // The task has seen to these.
         Action::Reply { .. } | Action::Event(_) => return None,
     })
-}
-
-/// The volumes of a domain that are in the pool.
-pub(super) fn volumes(domains: &Domains, domain: &Domain) -> Vec<PoolVolume> {
-    let uuids = domain.volumes.iter();
-    let mut volumes: Vec<PoolVolume> = uuids
-        .filter_map(|uuid| domains.pool.volume_with(*uuid))
-        .collect();
-    volumes.sort_by_key(|volume| volume.lun());
-    volumes
 }
 
 /// Who is registered and who holds. A volume that is not served says nothing.
@@ -176,26 +164,6 @@ async fn revoke(domains: &Domains, domain: &Domain, member: &str) -> Result<Revo
     } else {
         Err(failed.join("; "))
     }
-}
-
-/// Carries `order` out on all volumes of a domain at once; the results by name of the volume.
-pub(super) async fn fence_all(
-    domains: &Domains,
-    domain: &Domain,
-    order: &FenceOrder,
-) -> Vec<(String, Result<logical_unit::FenceDone, FenceError>)> {
-    let names: BTreeMap<Uuid, String> = volumes(domains, domain)
-        .iter()
-        .map(|volume| (volume.uuid(), volume.record().name.clone()))
-        .collect();
-    // Those that the pool does not have are among them: they are served to nobody.
-    let all: Vec<Uuid> = domain.volumes.iter().copied().collect();
-    let results = domains.target.fence_all(&all, order).await.into_iter();
-    let named = results.map(|(volume, result)| {
-        let name = names.get(&volume).cloned();
-        (name.unwrap_or_else(|| volume.to_string()), result)
-    });
-    named.collect()
 }
 
 /// Gives a member its access back: what its fence left on the volumes and at the portals ends.

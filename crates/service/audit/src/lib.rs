@@ -1,5 +1,7 @@
 //! From what the target and the sessions tell to the words of the event log.
 
+mod fencers;
+
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -14,7 +16,7 @@ use iscsi_portal::{RefusedLogin, SessionInfo, SessionObserver, Withheld};
 use logical_unit::{EventKind, EventSink};
 use reservation::{Cause, Fact, Key, Nexus};
 
-use super::fencers::Fencers;
+pub use fencers::Fencers;
 
 /// A key in JSON: `0x` and 16 digits.
 pub fn key_text(key: Key) -> String {

@@ -1,0 +1,43 @@
+//! The volumes of a domain, and fencing all of them at once.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use disks::disk::Disk;
+use fencing::Domain;
+use logical_unit::{FenceError, FenceOrder};
+use uuid::Uuid;
+
+use super::Domains;
+
+type PoolVolume = Arc<volume_manager::Volume<Disk>>;
+
+/// The volumes of a domain that are in the pool.
+pub(super) fn volumes(domains: &Domains, domain: &Domain) -> Vec<PoolVolume> {
+    let uuids = domain.volumes.iter();
+    let mut volumes: Vec<PoolVolume> = uuids
+        .filter_map(|uuid| domains.pool.volume_with(*uuid))
+        .collect();
+    volumes.sort_by_key(|volume| volume.lun());
+    volumes
+}
+
+/// Carries `order` out on all volumes of a domain at once; the results by name of the volume.
+pub(super) async fn fence_all(
+    domains: &Domains,
+    domain: &Domain,
+    order: &FenceOrder,
+) -> Vec<(String, Result<logical_unit::FenceDone, FenceError>)> {
+    let names: BTreeMap<Uuid, String> = volumes(domains, domain)
+        .iter()
+        .map(|volume| (volume.uuid(), volume.record().name.clone()))
+        .collect();
+    // Those that the pool does not have are among them: they are served to nobody.
+    let all: Vec<Uuid> = domain.volumes.iter().copied().collect();
+    let results = domains.target.fence_all(&all, order).await.into_iter();
+    let named = results.map(|(volume, result)| {
+        let name = names.get(&volume).cloned();
+        (name.unwrap_or_else(|| volume.to_string()), result)
+    });
+    named.collect()
+}

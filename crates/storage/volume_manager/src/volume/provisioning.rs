@@ -1,0 +1,78 @@
+//! Zeroing ranges of a volume, and asking which ranges are allocated.
+
+use block::{Allocation, BlockDevice};
+
+use super::{Volume, Writer};
+use crate::error::VolumeError;
+
+impl<D: BlockDevice> Volume<D> {
+    /// Makes the range read as zeroes; with `deallocate` gives its space back to the devices where they can. As durable as
+    /// [`Volume::write`].
+    ///
+    /// # Errors
+    /// [`VolumeError`].
+    pub async fn write_zeroes(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+        deallocate: bool,
+    ) -> Result<(), VolumeError> {
+        self.write_zeroes_as(offset_bytes, length_bytes, deallocate, Writer::Patient)
+            .await
+    }
+
+    /// [`Volume::write_zeroes`] for a writer that may withdraw.
+    ///
+    /// # Errors
+    /// [`VolumeError`].
+    pub async fn write_zeroes_as(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+        deallocate: bool,
+        writer: Writer<'_>,
+    ) -> Result<(), VolumeError> {
+        self.zero_data(offset_bytes, length_bytes, deallocate, writer)
+            .await?;
+        self.settle_change().await
+    }
+
+    pub(super) async fn zero_data(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+        deallocate: bool,
+        writer: Writer<'_>,
+    ) -> Result<(), VolumeError> {
+        let layout = self
+            .admit_change(offset_bytes, length_bytes, writer)
+            .await?;
+        if layout.tracker.is_none() {
+            return layout
+                .zero_only(&self.table, offset_bytes, length_bytes, deallocate)
+                .await;
+        }
+        self.mirror_zero(layout, offset_bytes, length_bytes, deallocate, writer)
+            .await
+    }
+
+    /// Whether the range starting at `offset_bytes` is allocated, and for how many bytes (1 to `length_bytes`) that
+    /// holds.
+    ///
+    /// # Errors
+    /// [`VolumeError`]; `length_bytes` 0 is out of bounds.
+    pub async fn allocation(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+    ) -> Result<Allocation, VolumeError> {
+        let layout = self.layout()?;
+        if layout.tracker.is_none() {
+            return layout
+                .allocation(layout.only(), offset_bytes, length_bytes)
+                .await;
+        }
+        self.mirror_allocation(layout, offset_bytes, length_bytes)
+            .await
+    }
+}
