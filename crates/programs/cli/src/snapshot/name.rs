@@ -1,6 +1,6 @@
 //! How snapshots are named on the command line: `VOLUME@NAME`, `VOLUME,VOLUME@NAME` or `domain:DOMAIN@NAME`.
 
-use api::names::object_name;
+use api::names::{DOMAIN_PREFIX, object_name};
 
 /// The snapshots with one name, of one volume or several.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub(super) fn group(text: &str) -> Result<Group, String> {
 }
 
 pub(super) fn subject(text: &str) -> Result<Subject, String> {
-    Ok(match text.trim().strip_prefix("domain:") {
+    Ok(match text.trim().strip_prefix(DOMAIN_PREFIX) {
         Some(domain) => Subject {
             volumes: Vec::new(),
             domain: Some(part("fence domain", domain)?),

@@ -3,7 +3,7 @@
 use api::commands;
 use api::failure::Failure;
 use api::model::{NewSchedule, Schedule, schedule_period};
-use api::names::object_name;
+use api::names::{DOMAIN_PREFIX, object_name};
 use api::time::seconds_text;
 use clap::Args;
 use serde_json::json;
@@ -91,7 +91,7 @@ pub(super) fn remove(
 
 fn subject(schedule: &Schedule) -> String {
     match &schedule.domain {
-        Some(domain) => format!("domain:{domain}"),
+        Some(domain) => format!("{DOMAIN_PREFIX}{domain}"),
         None if schedule.volumes.is_empty() => "(deleted)".to_owned(),
         None => schedule.volumes.join(","),
     }

@@ -59,14 +59,10 @@ impl Operations {
                     "a request can name volumes or a fence domain, but not both",
                 ));
             }
-            self.domain(&domain)?;
-            let document = self
-                .domains
-                .documents()
-                .into_iter()
-                .find(|it| it.name == domain);
-            let members = document.iter().flat_map(|document| document.volumes.iter());
-            volumes = members
+            let document = self.domain(&domain)?.domain();
+            volumes = document
+                .volumes
+                .iter()
                 .filter_map(|uuid| Some(self.pool.volume_with(*uuid)?.record().name.clone()))
                 .collect();
         }

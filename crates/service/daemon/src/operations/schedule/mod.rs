@@ -124,19 +124,16 @@ impl Operations {
     fn new_schedule(&self, new: &NewSchedule) -> Result<(String, Stored), Failure> {
         let (name, every_s) = check(new).map_err(Failure::usage)?;
         let volumes = self.chosen(new.volumes.clone(), new.domain.clone())?;
-        let domain = self
-            .domains
-            .documents()
-            .into_iter()
-            .find(|it| Some(&it.name) == new.domain.as_ref());
+
         let mut uuids = volumes
             .iter()
             .map(|name| Ok(self.volume(name)?.uuid()))
             .collect::<Result<Vec<_>, Failure>>()?;
         uuids.sort();
-        let of = domain.map_or(Subject::Volumes(uuids), |domain| {
-            Subject::Domain(domain.uuid)
-        });
+        let of = match &new.domain {
+            Some(name) => Subject::Domain(self.domain(name)?.domain().uuid),
+            None => Subject::Volumes(uuids),
+        };
         Ok((
             name,
             Stored {
