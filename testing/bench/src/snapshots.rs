@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
@@ -10,7 +11,7 @@ use e2e::targets::{Target, loopback_portals};
 use tools::process::{command, run_within};
 
 use super::load::{self, Subject};
-use super::session::Pattern;
+use super::session::{Pattern, Session};
 use super::table::{Bar, Row};
 use super::volumes::{add_direct_device, create_volume};
 
@@ -53,10 +54,15 @@ pub fn measure(folder: &Path, binary: &Path, rounds: u32, run: Duration) -> Resu
         taken: Cell::new(0),
     };
     let (plain, one) = (world.filled("plain")?, world.filled("one")?);
-    let mut rows = vec![world.send("one")?];
+    let mut rows = vec![
+        world.send("one")?,
+        world.receive()?,
+        world.clone_fill("one")?,
+    ];
     rows.extend(world.first_writes(&plain, &one)?);
     rows.extend(world.saved_chunks(&plain, &one)?);
     rows.push(world.creation()?);
+    rows.push(world.hold()?);
     Ok(rows)
 }
 
@@ -94,11 +100,7 @@ impl World<'_> {
 
     /// It leaves the image as `sent.qcow2`.
     fn send(&self, volume: &str) -> Result<Row> {
-        let (snapshot, image, copy) = (
-            self.take(volume)?,
-            self.folder.join("sent.qcow2"),
-            self.folder.join("copy"),
-        );
+        let (snapshot, image) = (self.take(volume)?, self.folder.join("sent.qcow2"));
         let ours = || {
             // The first round finds none.
             let _ = std::fs::remove_file(&image);
@@ -110,22 +112,122 @@ impl World<'_> {
             ]);
             Ok(VOLUME_MIB as f64 / seconds(|| run_within(&mut send, LIMIT))?)
         };
-        let theirs = || {
-            let time = seconds(|| {
-                self.tool(
-                    "dd",
-                    "if=sent.qcow2 of=copy bs=1M iflag=direct oflag=direct conv=fsync status=none",
-                )
-            })?;
-            std::fs::remove_file(&copy)?;
-            Ok(VOLUME_MIB as f64 / time)
-        };
         Row::in_turn(
             "send to a file, MiB/s (compared with dd)".into(),
             Bar::RatioAtLeast(0.6),
             self.rounds.min(3),
             ours,
-            theirs,
+            || self.dd(),
+        )
+    }
+
+    /// MiB/s of a copy of `sent.qcow2`.
+    fn dd(&self) -> Result<f64> {
+        let time = seconds(|| {
+            self.tool(
+                "dd",
+                "if=sent.qcow2 of=copy bs=1M iflag=direct oflag=direct conv=fsync status=none",
+            )
+        })?;
+        std::fs::remove_file(self.folder.join("copy"))?;
+        Ok(VOLUME_MIB as f64 / time)
+    }
+
+    fn receive(&self) -> Result<Row> {
+        let image = self.folder.join("sent.qcow2");
+        let ours = || {
+            let time = seconds(|| {
+                run_within(
+                    &mut self.daemon.cli(&[
+                        "snapshot",
+                        "receive",
+                        "copy",
+                        &image.to_string_lossy(),
+                    ]),
+                    LIMIT,
+                )
+            })?;
+            self.daemon
+                .cli_ok(&["snapshot", "delete", &format!("copy@s{}", self.taken.get())])?;
+            self.daemon.cli_ok(&["volume", "delete", "copy"])?;
+            Ok(VOLUME_MIB as f64 / time)
+        };
+        Row::in_turn(
+            "receive from a file, MiB/s (compared with dd)".into(),
+            Bar::None,
+            self.rounds.min(3),
+            ours,
+            || self.dd(),
+        )
+    }
+
+    fn clone_fill(&self, volume: &str) -> Result<Row> {
+        let snapshot = format!("{volume}@s{}", self.taken.get());
+        let ours = || {
+            let time = seconds(|| {
+                self.daemon
+                    .cli_ok(&["volume", "create", "copy", "--from", &snapshot])?;
+                run_within(&mut self.daemon.cli(&["job", "wait", "copy"]), LIMIT)
+            })?;
+            self.daemon.cli_ok(&["volume", "delete", "copy"])?;
+            Ok(VOLUME_MIB as f64 / time)
+        };
+        Row::in_turn(
+            "filling a clone, MiB/s (compared with dd)".into(),
+            Bar::RatioAtLeast(0.6),
+            self.rounds.min(3),
+            ours,
+            || self.dd(),
+        )
+    }
+
+    /// The longest write of a guest, while a snapshot of its volume and 99 others is taken. The write that was held then saves
+    /// its chunk, which counts too.
+    fn hold(&self) -> Result<Row> {
+        let names: Vec<String> = (0..100).map(|number| format!("held{number}")).collect();
+        let subjects = names
+            .iter()
+            .map(|name| create_volume(&self.daemon, name, 4, &[]))
+            .collect::<Result<Vec<_>>>()?;
+        self.take(&names.join(","))?;
+        let longest_ms = |volumes: &[String]| {
+            let pattern = Pattern {
+                write: true,
+                ..Pattern::reads(4096)
+            };
+            let mut session = Session::login(
+                subjects[0].portal,
+                &subjects[0].name,
+                subjects[0].lun,
+                1,
+                pattern,
+            )?;
+            let is_done = AtomicBool::new(false);
+            std::thread::scope(|scope| {
+                let writing = scope.spawn(|| {
+                    let (mut longest, mut last) = (Duration::ZERO, Instant::now());
+                    session.start()?;
+                    while !is_done.load(Relaxed) {
+                        session.turn()?;
+                        (longest, last) = (longest.max(last.elapsed()), Instant::now());
+                    }
+                    Ok(longest.as_secs_f64() * 1000.0)
+                });
+                let taken = self.take(&volumes.join(","));
+                is_done.store(true, Relaxed);
+                taken.and(
+                    writing
+                        .join()
+                        .map_err(|_| anyhow::anyhow!("the writer has panicked"))?,
+                )
+            })
+        };
+        Row::in_turn(
+            "longest write during a snapshot of 100 volumes, ms (compared with 1 volume)".into(),
+            Bar::AtMost(50.0),
+            self.rounds,
+            || longest_ms(&names),
+            || longest_ms(&names[..1]),
         )
     }
 

@@ -4,6 +4,7 @@ mod ceph;
 mod cli;
 mod cluster;
 pub mod context;
+mod copies;
 pub mod devices;
 mod domains;
 mod downgrade;

@@ -7,12 +7,14 @@ mod connection;
 mod counter;
 mod damage;
 mod driver;
+mod image;
 mod label;
 mod link;
 mod login;
 mod mailbox;
 mod parameters;
 mod private_region;
+mod stream;
 
 /// It must not panic, hang or want much memory, whatever the bytes.
 pub type Target = fn(&[u8]);
@@ -23,12 +25,14 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("cdb", cdb::run),
     ("connection", connection::run),
     ("counter", counter::run),
+    ("image", image::run),
     ("label", label::run),
     ("link", link::run),
     ("login", login::run),
     ("mailbox", mailbox::run),
     ("parameters", parameters::run),
     ("private_region", private_region::run),
+    ("stream", stream::run),
 ];
 
 #[cfg(test)]

@@ -57,8 +57,9 @@ const ALLOWED: &[(&str, &str)] = &[
     ("standby", "api block credentials daemon_process disks event_log heads host links monitoring reactor volume_manager"),
     ("stonith", "host"),
     // programs
-    ("cli", "api client event_log fencing host node tls volume_manager"),
+    ("cli", "api client event_log fencing host images node tls volume_manager"),
     ("fence_agent", "api client fencing node tls"),
+    ("images", "initiator iscsi iscsi_disk scsi"),
     ("node", "fencing"),
     ("ringfence", "api cli daemon disks fence_agent host initiator iscsi scsi"),
 ];

@@ -1,4 +1,4 @@
-//! A blocking iSCSI initiator for tests, the demo and benchmarks: sockets around [`iscsi::initiator::Connection`].
+//! A blocking iSCSI initiator for imports, tests, the demo and benchmarks: sockets around [`iscsi::initiator::Connection`].
 //!
 //! **I/O model.** A [`Session`] owns a TCP connection and is used by one thread. Calls wait for their answer, at most
 //! as long as the session's timeout; [`Session::submit`] and [`Session::next_completion`] keep several commands

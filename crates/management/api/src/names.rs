@@ -24,9 +24,9 @@ pub fn object_name(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Checks the name of a volume, or of the store of its snapshots: `VOLUME:snapshots`.
+/// Checks the name of a volume, or of one of its stores, such as `VOLUME:snapshots`.
 pub fn volume_or_store_name(text: &str) -> Result<String, String> {
-    let owner = text.strip_suffix(&volume_manager::config::store_name(""));
+    let owner = volume_manager::config::StoreKind::in_name(text).map(|(owner, _)| owner);
     object_name(owner.unwrap_or(text)).map(|_| text.to_owned())
 }
 

@@ -67,6 +67,8 @@ impl HttpClient {
             .max_redirects(0)
             .proxy(None)
             .timeout_connect(Some(limit))
+            // The daemon closes a connection that was idle for 15 s.
+            .max_idle_age(Duration::from_secs(10))
             // ureq applies each limit to the next phase too. This one covers the head of the answer; `timeout_recv_response`
             // would also cut off its body, which may take for ever.
             .timeout_send_body(Some(limit))

@@ -28,6 +28,7 @@ pub mod status;
 mod tests;
 pub mod token;
 pub mod top;
+mod transfer;
 pub mod volume;
 
 use std::ffi::OsString;

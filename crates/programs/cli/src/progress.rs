@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
+use std::time::{Duration, Instant};
 
 use api::failure::Failure;
 use api::model::{Job, JobStatus, Progress};
@@ -68,6 +69,59 @@ impl Meter {
             let mut stderr = io::stderr().lock();
             let _ = write!(stderr, "\r\x1b[K").and_then(|()| stderr.flush());
         }
+    }
+}
+
+/// The progress of a copy that the command line makes itself.
+pub struct Copying {
+    meter: Meter,
+    progress: Progress,
+    begun: Instant,
+    next_report: Duration,
+}
+
+impl Copying {
+    /// The time between two reports.
+    const REPORT: Duration = Duration::from_millis(250);
+
+    /// It begins now.
+    pub fn new(output: Output, volume: &str, job: &str, total_bytes: u64) -> Self {
+        let progress = Progress {
+            volume: volume.to_owned(),
+            job: job.to_owned(),
+            state: JobStatus::Running,
+            done_bytes: 0,
+            total_bytes,
+            rate_bytes_per_second: None,
+            eta_s: None,
+        };
+        Copying {
+            meter: Meter::new(output),
+            progress,
+            begun: Instant::now(),
+            next_report: Self::REPORT,
+        }
+    }
+
+    /// So much is done.
+    pub fn reach(&mut self, done_bytes: u64) -> Result<(), Failure> {
+        let elapsed = self.begun.elapsed();
+        if elapsed < self.next_report {
+            return Ok(());
+        }
+        self.next_report = elapsed + Self::REPORT;
+        let rate = (done_bytes as f64 / elapsed.as_secs_f64()) as u64;
+        let eta_s = self
+            .progress
+            .total_bytes
+            .saturating_sub(done_bytes)
+            .checked_div(rate);
+        self.meter.show(Progress {
+            done_bytes,
+            rate_bytes_per_second: Some(rate),
+            eta_s,
+            ..self.progress.clone()
+        })
     }
 }
 

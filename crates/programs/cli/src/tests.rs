@@ -127,12 +127,12 @@ fn volumes_and_devices() {
         panic!("another command")
     };
     assert_eq!(args.size, Some(20 << 30));
-    assert_eq!(args.on, ["a", "b"]);
-    assert_eq!(args.keys_on, ["c"]);
-    assert_eq!(args.block_size, 4096);
-    assert!(args.persist.is_some());
+    assert_eq!(args.new.on, ["a", "b"]);
+    assert_eq!(args.new.keys_on, ["c"]);
+    assert_eq!(args.block_size, Some(4096));
+    assert!(args.new.persist.is_some());
 
-    assert_eq!(args.writes, Writes::Durable, "unless somebody says so");
+    assert_eq!(args.new.writes, Writes::Durable, "unless somebody says so");
 
     let cli = parse("volume set v --writes cached").unwrap();
     let Command::Volume(VolumeCommand::Set(args)) = cli.command else {

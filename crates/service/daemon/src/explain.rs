@@ -61,12 +61,19 @@ fn code(error: &PoolError) -> Option<Code> {
         E::HeadTooOld { .. } => Code::HeadTooOld,
         E::Snapshot(SnapshotError::NameTaken { .. }) => Code::Exists,
         E::Snapshot(SnapshotError::NoRoom { .. } | SnapshotError::TooMany { .. }) => Code::NoSpace,
-        E::Snapshot(SnapshotError::VolumeHasSnapshots { .. } | SnapshotError::IsSource { .. }) => {
-            Code::InUse
-        }
-        E::Snapshot(SnapshotError::NotNow { .. } | SnapshotError::RollingBack { .. }) => {
-            Code::TryAgain
-        }
+        E::Snapshot(
+            SnapshotError::VolumeHasSnapshots { .. }
+            | SnapshotError::IsSource { .. }
+            | SnapshotError::HasView { .. }
+            | SnapshotError::HasClone { .. },
+        ) => Code::InUse,
+        E::Snapshot(
+            SnapshotError::NotNow { .. }
+            | SnapshotError::RollingBack { .. }
+            | SnapshotError::IsFilling { .. }
+            | SnapshotError::NoTransfer { .. }
+            | SnapshotError::Receiving { .. },
+        ) => Code::TryAgain,
         _ => return None,
     })
 }

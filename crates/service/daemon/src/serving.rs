@@ -427,7 +427,10 @@ mod tests {
                 Writes::Cached => Writes::Durable,
                 Writes::Durable => Writes::Cached,
             });
-            let settings = VolumeSettings { writes };
+            let settings = VolumeSettings {
+                writes,
+                verify_every_s: None,
+            };
             serving.pool.volume_set("v", settings).await
         });
         follow(&serving, || unit().unwrap().is_current());

@@ -71,8 +71,22 @@ pub enum VolumeError {
         /// The volume.
         volume: String,
     },
-    /// The caller gave up a write that was waiting for its old data to be saved. It has changed nothing since it last waited.
-    #[error("the write was withdrawn")]
+    /// Its data is not served until an image has arrived whole.
+    #[error("volume {volume} is being filled from an image")]
+    Incomplete {
+        /// The volume.
+        volume: String,
+    },
+    /// A view, or the unfilled part of a clone, has lost its data for good.
+    #[error("volume {volume} cannot get the data of its snapshot: {reason}")]
+    OriginLost {
+        /// The volume.
+        volume: String,
+        /// Why.
+        reason: String,
+    },
+    /// The caller gave up an operation that was waiting for a snapshot. It has changed nothing since it last waited.
+    #[error("the operation was withdrawn")]
     Withdrawn,
     /// An atomic write that failed may still be carried out there: what is read now may change.
     #[error("volume {volume}: an atomic write that failed at {offset_bytes} is not resolved yet")]

@@ -128,6 +128,7 @@ impl Gfs2 {
 
     /// Ends everything in order and checks the file system.
     fn check(&self, cluster: &mut Cluster) -> Result<()> {
+        let clone = Cloned::take(cluster)?;
         // It is fenced, and cannot unmount in order.
         cluster.guests[LOSER].kill()?;
         for index in (0..NODES).filter(|&index| index != LOSER) {
@@ -148,6 +149,73 @@ impl Gfs2 {
             checked.text
         );
         cluster.say("fsck.gfs2 -n finds the file system clean");
+        clone.check(cluster)
+    }
+}
+
+/// A clone of the file system as it was while two nodes wrote to it.
+struct Cloned {
+    /// The last file that each of them knew to be durable before the snapshot.
+    durable: Vec<(usize, u64)>,
+}
+
+impl Cloned {
+    fn take(cluster: &mut Cluster) -> Result<Self> {
+        let writers = (0..NODES).filter(|&index| index != LOSER);
+        let durable = writers
+            .map(|index| Ok((index, durable_files(cluster, index)?)))
+            .collect::<Result<_>>()?;
+        cluster
+            .storage
+            .serving()?
+            .cli_ok(&["snapshot", "create", &format!("{VOLUME}@busy")])?;
+        Ok(Cloned { durable })
+    }
+
+    /// The journals are replayed on a clone that is not filled yet. The original is not mounted, because both have one name.
+    fn check(&self, cluster: &mut Cluster) -> Result<()> {
+        let daemon = cluster.storage.serving()?;
+        daemon.add_device("dev-clone", "512M")?;
+        // The snapshot's own device has no room to reserve.
+        daemon.cli_ok(&[
+            "volume",
+            "create",
+            "clone",
+            "--from",
+            &format!("{VOLUME}@busy"),
+            "--no-reserve",
+        ])?;
+        daemon.cli_ok(&["job", "pause", "clone"])?;
+        daemon.cli_ok(&["grant", "clone", "*", "rw"])?;
+        let (path, limit) = (cluster.path("clone")?, Duration::from_secs(120));
+        let guest = &mut cluster.guests[0];
+        guest.ok("iscsiadm -m session --rescan")?;
+        guest.wait_for_path(&path)?;
+        let mounted = guest.run_within(
+            &format!("dmesg -C; mount -t gfs2 -o lockproto=lock_nolock {path} /mnt; dmesg"),
+            limit,
+        )?;
+        ensure!(
+            mounted.text.contains("Replayed"),
+            "no journal of the clone was replayed:\n{}",
+            mounted.text
+        );
+        for &(owner, durable) in &self.durable {
+            let last = verify_files(cluster, 0, owner)?;
+            ensure!(
+                last >= durable,
+                "the clone lacks file {durable} of node {}",
+                owner + 1
+            );
+        }
+        let checked =
+            cluster.guests[0].run_within(&format!("umount /mnt && fsck.gfs2 -n {path}"), limit)?;
+        ensure!(
+            checked.code == 0,
+            "fsck.gfs2 -n of the clone:\n{}",
+            checked.text
+        );
+        cluster.say("a clone of a snapshot under load has all durable files, and is clean after its journals are replayed");
         Ok(())
     }
 }

@@ -34,6 +34,7 @@ pub use self::setup::run as run_setup;
 use self::storage::{Kind, Storage};
 pub use self::switched_off::run as run_switched_off;
 use crate::context::Context;
+use crate::copies::Copies;
 use crate::targets::Target;
 use crate::targets::ringfence::Ringfence;
 use random::Random;
@@ -90,9 +91,11 @@ enum Duty {
     Mirror,
     /// A member of a cluster fences another one.
     Fence,
+    /// Its snapshots are cloned, received and rolled back to.
+    Copies,
 }
 
-const DUTIES: [Duty; 3] = [Duty::Fence, Duty::Migration, Duty::Mirror];
+const DUTIES: [Duty; 4] = [Duty::Fence, Duty::Migration, Duty::Mirror, Duty::Copies];
 
 const BLOWS: [Blow; 11] = [
     Blow::RestartInPlace,
@@ -301,6 +304,7 @@ impl Cluster {
                     "volume", "migrate", "v", "--to", &to, "--rate", RATE, "--detach",
                 ])?;
             }
+            Duty::Copies => {}
             Duty::Mirror => {
                 head.cli_ok(&["volume", "remove-mirror", "v"])?;
                 head.cli_ok(&["volume", "add-mirror", "v", "--rate", RATE, "--detach"])?;
@@ -469,8 +473,14 @@ fn run_on(context: &Context, name: &str, kind: Kind, blows: &[Blow]) -> Result<S
                 blows[random.below(blows.len() as u64) as usize]
             }
         };
-        let duty = DUTIES[random.below(DUTIES.len() as u64) as usize];
+        let duty = match round {
+            1 => Duty::Copies,
+            _ => DUTIES[random.below(DUTIES.len() as u64) as usize],
+        };
         let done = cluster.begin(duty).and_then(|fence| {
+            let copies = (duty == Duty::Copies)
+                .then(|| Copies::begin(cluster.head()?, "v"))
+                .transpose()?;
             let moment = Duration::from_millis(random.below(20));
             cluster.strike(blow, || {
                 if let Some(fence) = &fence {
@@ -478,6 +488,9 @@ fn run_on(context: &Context, name: &str, kind: Kind, blows: &[Blow]) -> Result<S
                     std::thread::sleep(moment);
                 }
             })?;
+            if let Some(copies) = copies {
+                copies.finish(cluster.head()?)?;
+            }
             cluster.finish(fence)?;
             guest.check()
         });

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use super::faults::How;
 use super::lab::{Lab, NAMES, Role, Roles, eventually, items};
 use super::round::Trial;
+use crate::copies::Copies;
 
 /// How long a new head waits for the lender of the old one.
 const LENDER_PATIENCE: Duration = Duration::from_secs(2);
@@ -88,6 +89,12 @@ impl Trial {
             );
             self.bring_back(lost, How::PowerLoss)?;
         }
+        let roles = self.lab.wait_until_well()?;
+        let copies = Copies::begin(&self.lab.machines[roles.standby], "shared")?;
+        self.take_down(roles.head, How::PowerLoss)?;
+        self.continues_without(roles.standby, roles.head)?;
+        self.bring_back(roles.head, How::PowerLoss)?;
+        copies.finish(&self.lab.machines[self.lab.wait_until_well()?.head])?;
         self.lab.verify(self.lab.wait_until_well()?.head)?;
         self.lab.machines[roles.head]
             .cli_ok(&["snapshot", "delete", "shared,ledger@before"])

@@ -190,6 +190,7 @@ async fn set_writes(life: &Life) {
     };
     let settings = VolumeSettings {
         writes: Some(writes),
+        verify_every_s: None,
     };
     let _active = life.begin("set writes", number);
     let result = life.pool.volume_set(&name, settings).await;

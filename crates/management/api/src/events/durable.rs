@@ -43,6 +43,7 @@ impl Event {
             | Self::SnapshotCreated { .. }
             | Self::ScheduleMissed { .. }
             | Self::VolumeVerified { .. }
+            | Self::VerifyScheduled { .. }
             | Self::VolumeRenamed { .. }
             | Self::VolumeWritesChanged { .. }
             | Self::VolumeRegistrantsChanged { .. }

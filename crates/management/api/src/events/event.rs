@@ -65,7 +65,7 @@ pub enum Event {
         reason: String,
     },
     /// A volume was created.
-    #[display("{volume}: created as LUN {lun}, {}, by {by}", HumanSize(*size_bytes))]
+    #[display("{volume}: created as LUN {lun}, {},{} by {by}", HumanSize(*size_bytes), after(" from ", from))]
     VolumeCreated {
         /// The volume.
         volume: String,
@@ -73,6 +73,9 @@ pub enum Event {
         lun: u16,
         /// Capacity.
         size_bytes: u64,
+        /// The snapshot that it is a clone or view of; missing for other volumes.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        from: Option<String>,
         /// Who requested it.
         by: Operator,
     },
@@ -103,6 +106,29 @@ pub enum Event {
         volume: String,
         /// The snapshot.
         snapshot: String,
+        /// Who requested it.
+        by: Operator,
+    },
+    /// An image has arrived whole, and the volume is served with its data.
+    #[display(
+        "{volume}: image received{}, by {by}",
+        after(" as snapshot ", snapshot)
+    )]
+    ImageReceived {
+        /// The volume.
+        volume: String,
+        /// The snapshot that was taken of it. Null if none was.
+        snapshot: Option<String>,
+        /// Who requested it.
+        by: Operator,
+    },
+    /// How often the copies of a volume are compared has changed.
+    #[display("{volume}: verification set to {every} by {by}")]
+    VerifyScheduled {
+        /// The volume.
+        volume: String,
+        /// The period, or `never`.
+        every: String,
         /// Who requested it.
         by: Operator,
     },

@@ -68,7 +68,7 @@ pub enum Operator {
         /// Its name.
         head: String,
     },
-    /// A schedule of snapshots.
+    /// A schedule of snapshots, or `verify-every` for scheduled verification.
     Schedule {
         /// Its name.
         schedule: String,

@@ -10,7 +10,7 @@ use crate::schemas;
 /// Background work on a volume. It continues after a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Job {
-    /// The volume. A volume has at most one job.
+    /// The volume. A volume has at most one job, apart from its filling as a clone.
     pub volume: String,
     /// The ID of the job. For a resync, it is the ID of the volume.
     pub id: String,
@@ -116,6 +116,8 @@ words! {
         Repair => "repair",
         /// Copies the writes that a copy has missed.
         Resync => "resync",
+        /// Fills a clone from its snapshot.
+        Clone => "clone",
         /// The daemon no longer knows the kind. This occurs only in the result of a job that has ended.
         Unknown => "job",
     }
@@ -130,6 +132,7 @@ impl From<JobName> for JobKind {
             JobName::Replace => Self::Replace,
             JobName::Repair => Self::Repair,
             JobName::Resync => Self::Resync,
+            JobName::Clone => Self::Clone,
         }
     }
 }

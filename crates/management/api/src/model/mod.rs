@@ -18,6 +18,7 @@ mod schedule;
 mod setting;
 mod snapshot;
 mod token;
+mod transfer;
 mod volume;
 mod words;
 
@@ -43,18 +44,19 @@ pub use machine::{Invitation, Link, Machine, MachineRole, Reachability};
 pub use pool::{MissingDevice, Pool, PoolRecovery, PoolState, Restore};
 pub use registrants::Registrants;
 pub use repair::{Repair, RepairMode, VolumeRepair, VolumeRepairState, repair_after};
-pub use schedule::{NewSchedule, Schedule, schedule_period};
+pub use schedule::{NewSchedule, Schedule, schedule_period, verify_period};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 pub use setting::Writes;
 pub use snapshot::{
-    ChangedRange, Rollback, SNAPSHOT_READ_BYTES, Snapshot, SnapshotChanges, SnapshotData,
+    ChangedRange, Origin, Rollback, SNAPSHOT_READ_BYTES, Snapshot, SnapshotChanges, SnapshotData,
     SnapshotState, VolumeSnapshots,
 };
 pub use token::{Token, TokenRole};
+pub use transfer::{ReceivedSnapshot, TRANSFER_BYTES, TRANSFER_PARTS, Transfer, TransferPart};
 pub use volume::{
     LayoutName, MapEntry, MapRegion, NotVerified, PersistMode, Plex, PlexStatus, Verified,
-    VerifiedAll, Volume, VolumeHealth, VolumeMap, VolumeState,
+    VerifiedAll, VerifySchedule, Volume, VolumeHealth, VolumeMap, VolumeState,
 };
 use words::words;
 

@@ -57,3 +57,16 @@ pub fn schedule_period(text: &str) -> Result<u64, String> {
     let seconds = parse_seconds(text).filter(|seconds| (1..=LONGEST_S).contains(seconds));
     seconds.ok_or_else(|| "the period must be 1s to 365d, like 15m, 1h or 1w".to_owned())
 }
+
+/// Reads how often a volume is verified, in seconds. `never` is `None`.
+///
+/// # Errors
+/// What is expected.
+pub fn verify_period(text: &str) -> Result<Option<u64>, String> {
+    match text.trim().eq_ignore_ascii_case("never") {
+        true => Ok(None),
+        false => schedule_period(text)
+            .map(Some)
+            .map_err(|_| "the period must be 1s to 365d, like 30d, or 'never'".to_owned()),
+    }
+}

@@ -45,6 +45,9 @@ pub struct Snapshot {
     pub saved_bytes: Option<u64>,
     /// The part of that which no other snapshot reads. Deleting the snapshot frees it. Null unless it is good.
     pub own_bytes: Option<u64>,
+    /// The views that read from it, and the clones that are being filled from it. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub used_by: Vec<String>,
 }
 
 /// The snapshots of a volume, and the store that holds their data.
@@ -77,6 +80,17 @@ pub struct Rollback {
     pub done_bytes: u64,
     /// Why it does not continue. Null if it does.
     pub stalled: Option<String>,
+}
+
+/// The snapshot that a view shows, or that a clone is being filled from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Origin {
+    /// The snapshot, as `VOLUME@NAME`. Null if it was deleted by force, and the rest of the clone is being zeroed.
+    pub snapshot: Option<String>,
+    /// Whether the volume is a read-only view.
+    pub view: bool,
+    /// Why the view, or the unfilled part of the clone, cannot be used. Null if it can.
+    pub trouble: Option<String>,
 }
 
 /// A range of a volume.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use volume_manager::pool::jobs::Mismatch;
 
 use super::words::words;
-use super::{Job, Quorum, Registrants, VolumeSnapshots, Writes};
+use super::{Job, Origin, Quorum, Registrants, VolumeSnapshots, Writes};
 use crate::schemas;
 
 /// A volume.
@@ -17,8 +17,11 @@ pub struct Volume {
     pub lun: u16,
     /// UUID.
     pub uuid: String,
-    /// NAA identifier of VPD page 83h, `0x` and 16 digits.
+    /// NAA identifier of VPD page 83h, `0x` and 16 or 32 digits.
     pub naa: String,
+    /// The serial number of VPD page 80h.
+    #[serde(default)]
+    pub serial: String,
     /// Whether the volume is served.
     pub state: VolumeState,
     /// Why the volume is not served or has failed, or why it is degraded if `plexes` does not show the cause.
@@ -32,6 +35,10 @@ pub struct Volume {
     pub keys_lost: bool,
     /// Capacity.
     pub size_bytes: u64,
+    /// How much of one copy takes space on its devices. In a large pool the figure may be minutes old. Omitted until it has been
+    /// measured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allocated_bytes: Option<u64>,
     /// Logical block size, 512 or 4096.
     pub block_size_bytes: u32,
     /// The layout of its data.
@@ -77,7 +84,17 @@ pub struct Volume {
     /// Its snapshots. Omitted if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshots: Option<VolumeSnapshots>,
-    /// The volume whose snapshots it stores. Omitted unless it is such a store, which is not listed and not served.
+    /// The snapshot that it reads from. Omitted unless it is a view, or a clone that is not filled yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
+    /// Its data is not served, because an image is being written to it. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub receiving: bool,
+    /// Its scheduled verification. Omitted if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify: Option<VerifySchedule>,
+    /// The volume whose snapshots, clone map or checksums it stores. Omitted unless it is such a store, which is not listed and
+    /// not served.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store_of: Option<String>,
     /// Risks to the volume, and what to do about them. Only replies about a single volume include them.
@@ -89,6 +106,17 @@ impl Volume {
     fn writes_untold() -> Writes {
         Writes::Cached
     }
+}
+
+/// How often the copies of a volume are compared and repaired.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct VerifySchedule {
+    /// The time from the end of one comparison to the start of the next, in seconds.
+    pub every_s: u64,
+    /// When the last scheduled one ended. Null before the first.
+    pub last: Option<jiff::Timestamp>,
+    /// How much of the data has checksums, because it was not written since it was compared.
+    pub checksummed_bytes: u64,
 }
 
 /// A copy of the data of a volume.
@@ -157,7 +185,7 @@ pub struct Verified {
     pub mismatched_bytes: u64,
     /// The number of those bytes that were repaired.
     pub repaired_bytes: u64,
-    /// The number of differing bytes for which no majority shows which copy is correct. Use `believe` to repair them.
+    /// The number of differing bytes for which no majority or checksum shows which copy is correct. Use `believe` to repair them.
     #[serde(default)]
     pub undecided_bytes: u64,
     /// The first mismatches, sorted by offset.
@@ -167,6 +195,9 @@ pub struct Verified {
     pub keys_stale: Vec<String>,
     /// How many of those were repaired.
     pub keys_repaired: usize,
+    /// Why no checksums were used or stored, although the volume is to have them. Omitted otherwise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_checksums: Option<String>,
 }
 
 /// What the comparison of all volumes found.

@@ -12,7 +12,7 @@ use crate::model::{
     AvailableDisk, CertificateInfo, Device, Domain, DomainMember, Fence, Grant, GrantInForce,
     Grants, Head, Invitation, Job, JobEnd, Keys, KeysRecovery, Load, Machine, Pool, PoolAddress,
     RaceVerdict, Restore, Schedule, Session, Snapshot, SnapshotChanges, SnapshotData, Status,
-    Token, Verified, VerifiedAll, Volume, VolumeMap,
+    Token, Transfer, Verified, VerifiedAll, Volume, VolumeMap,
 };
 
 /// The result of a command, which travels as one kind of [`Answer`].
@@ -84,6 +84,8 @@ answers! {
     SnapshotChanges(SnapshotChanges),
     /// A part of the data of a snapshot.
     SnapshotData(SnapshotData),
+    /// A transfer that has begun.
+    Transfer(Transfer),
     /// One schedule.
     Schedule(Schedule),
     /// Schedules by name.

@@ -172,7 +172,7 @@ pub struct BackupDevice {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeIdentity {
-    /// NAA identifier of VPD page 83h, `0x` and 16 digits.
+    /// NAA identifier of VPD page 83h, `0x` and 16 or 32 digits.
     pub naa: String,
     /// Serial number of VPD page 80h.
     pub serial: String,

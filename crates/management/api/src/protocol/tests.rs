@@ -126,6 +126,7 @@ fn requests_survive_the_wire() {
         Request::DeviceShow(commands::DeviceShow { name: name() }),
         Request::DeviceRemove(commands::DeviceRemove { name: name() }),
         Request::VolumeCreate(VolumeCreate {
+            verify_every: None,
             name: name(),
             size_bytes: u64::MAX,
             on: vec!["a".into(), "b".into()],
@@ -149,6 +150,7 @@ fn requests_survive_the_wire() {
             prefix_grants: [(name(), AccessRight::None)].into(),
         }),
         Request::VolumeSet(commands::VolumeSet {
+            verify_every: None,
             name: name(),
             writes: Some(Writes::Durable),
             registrants: Some(Registrants::Initiator),

@@ -230,6 +230,37 @@ impl Metrics {
                 .iter()
                 .map(|volume| ([("volume", &*volume.name)], volume.size_bytes)),
         )?;
+        families.gauge(
+            name_in(
+                Unit::Bytes,
+                "volume_allocated",
+                "How much of one copy of the volume takes space on its devices.",
+            ),
+            volumes
+                .iter()
+                .filter_map(|it| Some(([("volume", &*it.name)], it.allocated_bytes?))),
+        )?;
+        let verified = || {
+            volumes
+                .iter()
+                .filter_map(|it| Some(([("volume", &*it.name)], it.verify.as_ref()?)))
+        };
+        families.gauge(
+            name_in(
+                Unit::Seconds,
+                "volume_verify_last_timestamp",
+                "When the last scheduled verification of the volume ended.",
+            ),
+            verified().filter_map(|(labels, it)| Some((labels, it.last?.as_second()))),
+        )?;
+        families.gauge(
+            name_in(
+                Unit::Bytes,
+                "volume_checksummed",
+                "How much of the volume has checksums.",
+            ),
+            verified().map(|(labels, it)| (labels, it.checksummed_bytes)),
+        )?;
         self.snapshots(families)?;
         let volumes = self.sample.volumes.values();
         let used: Vec<_> = volumes

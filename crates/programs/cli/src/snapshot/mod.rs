@@ -1,9 +1,9 @@
 //! `ringfence snapshot ...`.
 
-mod name;
-mod qcow2;
+pub(crate) mod name;
+mod receive;
 mod schedule;
-mod send;
+pub(crate) mod send;
 pub(crate) mod text;
 
 use std::time::Duration;
@@ -43,6 +43,8 @@ pub enum SnapshotCommand {
     Changes(ChangesArgs),
     /// Copy a snapshot, or what has changed since an earlier one, to an image file or a pipe
     Send(send::SendArgs),
+    /// Create a volume from an image of 'snapshot send', or bring it up to date with an increment
+    Receive(receive::ReceiveArgs),
     /// Take snapshots regularly and delete the old ones, or list the schedules
     Schedule(schedule::ScheduleArgs),
     /// Remove a schedule. Its snapshots stay
@@ -89,7 +91,8 @@ pub struct DeleteArgs {
     /// VOLUME@NAME, VOLUME,VOLUME@NAME or domain:DOMAIN@NAME
     #[arg(value_name = "SNAPSHOT", value_parser = name::group)]
     pub snapshots: Group,
-    /// Delete it even if a rollback to it has not ended. The volume is left with a mixture of old and new data
+    /// Delete it even if a rollback to it has not ended. The volume is left with a mixture of old and new data.
+    /// Likewise if a clone is being filled from it: the unfilled part of the clone is zeroed
     #[arg(long)]
     pub force: bool,
 }
@@ -189,6 +192,7 @@ pub fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
                 text::changes,
             )
         }
+        SnapshotCommand::Receive(args) => receive::run(context, args),
         SnapshotCommand::Send(args) => send::run(context, args),
         SnapshotCommand::Schedule(args) => schedule::set_or_list(context, args),
         SnapshotCommand::Unschedule(args) => schedule::remove(context, args),

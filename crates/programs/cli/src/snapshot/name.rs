@@ -64,7 +64,7 @@ pub(super) fn subject(text: &str) -> Result<Subject, String> {
     })
 }
 
-pub(super) fn one(text: &str) -> Result<One, String> {
+pub(crate) fn one(text: &str) -> Result<One, String> {
     let Group { volumes, name, .. } = group(text)?;
     let [volume] = volumes
         .try_into()

@@ -3,33 +3,29 @@
 mod base;
 mod target;
 
-use std::io::{self, Write};
+use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::mpsc::sync_channel;
-use std::time::{Duration, Instant};
 
 use api::commands;
 use api::failure::Failure;
-use api::model::{JobStatus, Progress, SNAPSHOT_READ_BYTES, Snapshot, SnapshotChanges};
+use api::model::{SNAPSHOT_READ_BYTES, Snapshot, SnapshotChanges};
 use api::size::HumanSize;
 use clap::{Args, ValueEnum};
 use host::output::Output;
+use images::sent::{BACKING_NAME_BYTES, CLUSTER_BYTES, Image, Label, Run, Writer};
 use serde_json::json;
+use uuid::Uuid;
 
 use self::target::Target;
 use super::name::{self, One};
-use super::qcow2::{BACKING_NAME_BYTES, CLUSTER_BYTES, Image, Run};
 use super::{all_changes, replaced};
 use crate::Context;
-use crate::progress::Meter;
+use crate::progress::Copying;
 
 /// How many parts are read at a time.
 const READERS: usize = 3;
-/// The time between two reports of progress.
-const REPORT: Duration = Duration::from_millis(250);
-/// The last bytes of a complete qcow2 image.
-const END: &[u8; 8] = b"RFNCEND1";
 
 /// The formats of images.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -47,7 +43,7 @@ pub enum Format {
   ringfence snapshot send db@tuesday --since monday /backup     only what has changed; needs db@monday.qcow2 beside it
   ringfence snapshot send db@monday - | ssh vault 'cat > db@monday.qcow2'
 
-qemu-img restores an image, together with those that it builds on:
+'ringfence snapshot receive' brings the images into a pool. qemu-img restores an image too, together with those that it builds on:
   qemu-img convert -n -O raw /backup/db@tuesday.qcow2 iscsi://HOST/TARGET/LUN")]
 pub struct SendArgs {
     /// VOLUME@NAME
@@ -214,11 +210,17 @@ pub(super) fn run(context: &Context, args: SendArgs) -> Result<(), Failure> {
                     name: volume.clone(),
                 })?
                 .block_size_bytes;
-            let label = json!({
-                "volume": volume, "snapshot": name, "uuid": snapshot.uuid, "base_uuid": base_uuid, "time": snapshot.time,
-                "block_size_bytes": block_size_bytes, "data_offset_bytes": image.data_offset_bytes(), "data_clusters": image.data_clusters(),
-            });
-            write_qcow2(&source, &image, &label.to_string(), &mut target)?;
+            let label = Label {
+                volume: volume.clone(),
+                snapshot: name.clone(),
+                uuid: uuid(&snapshot.uuid)?,
+                base_uuid: base_uuid.as_deref().map(uuid).transpose()?,
+                time: snapshot.time,
+                block_size_bytes,
+                data_offset_bytes: image.data_offset_bytes(),
+                data_clusters: image.data_clusters(),
+            };
+            write_qcow2(&source, &image, &label, &mut target)?;
         }
         Format::Raw => write_raw(&source, &mut target)?,
     }
@@ -239,43 +241,23 @@ pub(super) fn run(context: &Context, args: SendArgs) -> Result<(), Failure> {
     })
 }
 
-/// Sums up what is written through it.
-struct Summed<'a>(&'a mut Target, u32);
-
-impl Write for Summed<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.put(bytes)?;
-        self.1 = crc32c::crc32c_append(self.1, bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 fn write_qcow2(
     source: &Source,
     image: &Image,
-    label: &str,
+    label: &Label,
     target: &mut Target,
 ) -> Result<(), Failure> {
-    let mut front = Summed(target, 0);
-    image
-        .write_front(&mut front, label.as_bytes())
-        .map_err(target::not_written)?;
-    let mut sums = front.1.to_be_bytes().to_vec();
-    source.read(|_, mut data| {
-        data.resize(data.len().next_multiple_of(CLUSTER_BYTES as usize), 0);
-        sums.extend(
-            data.chunks(CLUSTER_BYTES as usize)
-                .flat_map(|cluster| crc32c::crc32c(cluster).to_be_bytes()),
-        );
-        target.put(&data)
-    })?;
-    sums.extend(crc32c::crc32c(&sums).to_be_bytes());
-    sums.extend(END);
-    target.put(&sums).map_err(target::not_written)
+    let mut writer = Writer::new(target, image, label).map_err(target::not_written)?;
+    source.read(|_, data| writer.put(data))?;
+    writer.finish().map_err(target::not_written)
+}
+
+fn uuid(text: &str) -> Result<Uuid, Failure> {
+    text.parse().map_err(|_| {
+        Failure::failed(format!(
+            "the daemon's reply has {text:?} in place of a UUID"
+        ))
+    })
 }
 
 fn write_raw(source: &Source, target: &mut Target) -> Result<(), Failure> {
@@ -346,8 +328,10 @@ impl Source<'_> {
                 readers.push(receiver);
             }
             let total_bytes: u64 = parts.iter().map(|(_, length_bytes)| length_bytes).sum();
-            let (mut meter, begun, mut next_report, mut done_bytes) =
-                (Meter::new(self.output), Instant::now(), REPORT, 0);
+            let (mut meter, mut done_bytes) = (
+                Copying::new(self.output, &snapshot.volume, "send", total_bytes),
+                0,
+            );
             for (&(offset_bytes, length_bytes), reader) in parts.iter().zip(readers.iter().cycle())
             {
                 let data = reader
@@ -355,19 +339,7 @@ impl Source<'_> {
                     .map_err(|_| Failure::failed("a reader of the snapshot has ended early"))??;
                 take(offset_bytes, data).map_err(target::not_written)?;
                 done_bytes += length_bytes;
-                if begun.elapsed() >= next_report {
-                    next_report = begun.elapsed() + REPORT;
-                    let rate = (done_bytes as f64 / begun.elapsed().as_secs_f64()) as u64;
-                    meter.show(Progress {
-                        volume: snapshot.volume.clone(),
-                        job: "send".to_owned(),
-                        state: JobStatus::Running,
-                        done_bytes,
-                        total_bytes,
-                        rate_bytes_per_second: Some(rate),
-                        eta_s: (total_bytes - done_bytes).checked_div(rate),
-                    })?;
-                }
+                meter.reach(done_bytes)?;
             }
             Ok(())
         })

@@ -9,7 +9,7 @@ fn size(bytes: Option<u64>) -> String {
     bytes.map_or_else(|| "-".to_owned(), |bytes| HumanSize(bytes).to_string())
 }
 
-pub(super) fn time(time: jiff::Timestamp) -> String {
+pub(crate) fn time(time: jiff::Timestamp) -> String {
     time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
 }
 
@@ -70,6 +70,9 @@ pub(super) fn describe(snapshot: &Snapshot) -> String {
         ("Delete frees", size(snapshot.own_bytes)),
         ("UUID", snapshot.uuid.clone()),
     ];
+    if !snapshot.used_by.is_empty() {
+        rows.push(("Used by", snapshot.used_by.join(", ")));
+    }
     rows.extend(snapshot.group.iter().map(|group| ("Group", group.clone())));
     fields(&rows)
 }

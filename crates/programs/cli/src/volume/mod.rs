@@ -1,21 +1,20 @@
 //! `ringfence volume ...`.
 
+pub mod create;
+mod import;
 pub mod layout;
 pub mod rollback;
 mod set;
 mod text;
 mod verify;
 
-use std::collections::BTreeMap;
-
 use api::commands;
 use api::failure::Failure;
-use api::model::Writes;
 use api::names::{object_name, volume_or_store_name};
-use api::protocol::{Growth, VolumeCreate};
-use api::size::{HumanSize, made, parse_capacity, parse_offset, parse_size};
+use api::protocol::Growth;
+use api::size::{HumanSize, made, parse_capacity, parse_offset};
 use clap::{Args, Subcommand};
-use layout::{AddMirrorArgs, MigrateArgs, RemoveMirrorArgs, ShapeArgs};
+use layout::{AddMirrorArgs, MigrateArgs, RemoveMirrorArgs};
 use rollback::AcceptRollbackArgs;
 use serde_json::json;
 use set::SetArgs;
@@ -28,8 +27,8 @@ use super::confirm::{confirm, is_somebody_there, show_first};
 /// The commands on volumes.
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
-    /// Create a volume. It is served immediately, but no initiator has access until you run 'ringfence grant'
-    Create(CreateArgs),
+    /// Create a volume: empty, from a snapshot, or from an image. It is served immediately, but no initiator has access until you run 'ringfence grant'
+    Create(Box<create::CreateArgs>),
     /// List the volumes with their LUNs
     List,
     /// Show a volume
@@ -38,7 +37,7 @@ pub enum VolumeCommand {
     Delete(DeleteArgs),
     /// Grow a volume and notify its initiators (CAPACITY DATA HAS CHANGED)
     Grow(GrowArgs),
-    /// Change a volume's write mode or registrant mode while it is in use
+    /// Change a volume's write mode, registrant mode or scheduled verification while it is in use
     Set(SetArgs),
     /// Rename a volume; its LUN and identity do not change
     Rename(RenameArgs),
@@ -54,74 +53,6 @@ pub enum VolumeCommand {
     AcceptRollback(AcceptRollbackArgs),
     /// Show where each range of a volume's data and keys is stored: device, offset and length
     Map(MapArgs),
-}
-
-/// `volume create`.
-#[derive(Debug, Args)]
-#[command(override_usage = "ringfence volume create [OPTIONS] --size <SIZE> <NAME>")]
-#[command(after_help = "Examples:
-  ringfence volume create shared --size 20G
-  ringfence volume create db --size 1T --mirrors 2 --layout striped --columns 4
-  ringfence volume create log --size 10G --on disk1,disk2 --keys-on disk1,disk2,disk3 \\
-      --block-size 4096
-  ringfence volume create quorum --size 1G --persist always
-
-A mirrored volume keeps each copy of the data on separate devices. With any layout, the keys have three copies on \
-different devices if the pool has enough devices.")]
-pub struct CreateArgs {
-    /// A name for the volume: letters, digits, '-', '_', '.'
-    #[arg(value_parser = object_name)]
-    pub name: String,
-    /// Capacity, rounded up to a multiple of 4096 bytes (K, M, G, T are powers of 1024; KB, MB, ... are powers of 1000)
-    #[arg(long, value_parser = parse_capacity, required_unless_present = "capacity")]
-    pub size: Option<u64>,
-    /// The size, as an argument instead of --size
-    #[arg(value_name = "SIZE", value_parser = parse_capacity, hide = true, conflicts_with = "size")]
-    pub capacity: Option<u64>,
-    /// How it is laid out.
-    #[command(flatten)]
-    pub shape: ShapeArgs,
-    /// The devices to store it on, in this order [default: any with free space]
-    #[arg(long, value_name = "DEV,...", value_delimiter = ',', value_parser = object_name)]
-    pub on: Vec<String>,
-    /// The devices that each store a copy of its keys. If you name an even number, one more copy is put on another device,
-    /// because two copies have a majority only together [default: three devices, if the pool has them]
-    #[arg(long, value_name = "DEV,...", value_delimiter = ',', value_parser = object_name)]
-    pub keys_on: Vec<String>,
-    /// Logical block size in bytes
-    #[arg(long, value_name = "BYTES", default_value = "512", value_parser = block_size)]
-    pub block_size: u32,
-    /// The LUN, 0 to 16383. Many initiators support only LUNs below 256 [default: an unused one]
-    #[arg(long, value_name = "N", value_parser = lun)]
-    pub lun: Option<u16>,
-    /// Keep reservations across a reboot of this machine, even if they were registered without APTPL
-    #[arg(long, value_name = "WHEN")]
-    pub persist: Option<Persist>,
-    /// When writes are acknowledged
-    #[arg(long, value_name = "WHEN", default_value = "durable")]
-    pub writes: Writes,
-}
-
-/// The values of `--persist`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Persist {
-    /// Across every reboot
-    Always,
-}
-
-fn block_size(text: &str) -> Result<u32, String> {
-    match parse_size(text) {
-        Ok(512) => Ok(512),
-        Ok(4096) => Ok(4096),
-        _ => Err("the block size must be 512 or 4096 bytes".to_owned()),
-    }
-}
-
-fn lun(text: &str) -> Result<u16, String> {
-    match text.parse() {
-        Ok(lun @ 0..=16_383) => Ok(lun),
-        _ => Err("a LUN is a number from 0 to 16383".to_owned()),
-    }
 }
 
 /// A volume by its name.
@@ -220,36 +151,7 @@ fn ask_to_delete(context: &Context, name: &str) -> Result<(), Failure> {
 /// Carries a volume command out.
 pub fn run(context: &Context, command: VolumeCommand) -> Result<(), Failure> {
     match command {
-        VolumeCommand::Create(args) => {
-            let request = VolumeCreate {
-                name: args.name,
-                size_bytes: one_of(args.size, args.capacity)?,
-                on: args.on,
-                keys_on: args.keys_on,
-                block_size_bytes: args.block_size,
-                persist_always: args.persist.is_some(),
-                writes: args.writes,
-                shape: args.shape.shape(),
-                lun: args.lun,
-                identity: None,
-                registrants: None,
-                grants: BTreeMap::new(),
-                prefix_grants: BTreeMap::new(),
-            };
-            let volume = context.ask(request)?;
-            context.output.show(&volume, |volume| {
-                let warnings = volume.warnings.iter();
-                let warnings: Vec<String> = warnings.map(|text| format!("\nwarning: {text}")).collect();
-                format!(
-                    "volume {} created: LUN {}, {}; grant access with: ringfence grant {} INITIATOR rw{}",
-                    volume.name,
-                    volume.lun,
-                    made(volume.size_bytes),
-                    volume.name,
-                    warnings.concat()
-                )
-            })
-        }
+        VolumeCommand::Create(args) => create::run(context, *args),
         VolumeCommand::List => {
             let volumes = context.ask(commands::VolumeList {})?;
             context.output.show(&volumes, |volumes| list(volumes))

@@ -13,7 +13,8 @@ use super::super::Context;
 #[command(after_help = "Examples:
   ringfence volume set db --writes durable         acknowledged writes survive a power failure
   ringfence volume set scratch --writes cached     faster, but guests must flush to keep their data
-  ringfence volume set db --registrants initiator  QEMU guests keep their keys when they migrate")]
+  ringfence volume set db --registrants initiator  QEMU guests keep their keys when they migrate
+  ringfence volume set db --verify-every 30d       finds and repairs a copy that has rotted")]
 pub struct SetArgs {
     /// The volume's name
     #[arg(value_parser = object_name)]
@@ -33,6 +34,9 @@ pub struct Settings {
     /// What counts as one registrant for persistent reservations
     #[arg(long, value_name = "WHO")]
     pub registrants: Option<Registrants>,
+    /// Compare and repair its copies this often, like 30d, or 'never'. A mirror then keeps checksums of its data at rest
+    #[arg(long, value_name = "TIME", value_parser = super::create::period)]
+    pub verify_every: Option<String>,
 }
 
 /// Carries `volume set` out.
@@ -40,20 +44,50 @@ pub fn run(context: &Context, SetArgs { name, settings }: SetArgs) -> Result<(),
     let Settings {
         writes,
         registrants,
+        verify_every,
     } = settings;
+    let has_period = verify_every.is_some();
     let request = commands::VolumeSet {
         name,
         writes,
         registrants,
+        verify_every,
     };
     let volume = context.ask(request)?;
-    context
-        .output
-        .show(&volume, |volume| in_words(volume, writes, registrants))
+    context.output.show(&volume, |volume| {
+        in_words(volume, writes, registrants, has_period)
+    })
 }
 
-fn in_words(volume: &Volume, writes: Option<Writes>, registrants: Option<Registrants>) -> String {
+fn in_words(
+    volume: &Volume,
+    writes: Option<Writes>,
+    registrants: Option<Registrants>,
+    has_period: bool,
+) -> String {
     let mut lines = Vec::new();
+    match volume.verify.as_ref().filter(|_| has_period) {
+        Some(verify) => {
+            let first = if verify.last.is_none() {
+                ", beginning now"
+            } else {
+                ""
+            };
+            lines.push(format!(
+                "volume {} is verified every {}{first}",
+                volume.name,
+                api::time::seconds_text(verify.every_s)
+            ));
+            if volume.mirrors < 2 {
+                lines.push("it has one copy of its data, so only its keys are compared".to_owned());
+            }
+        }
+        None if has_period => lines.push(format!(
+            "volume {} is not verified regularly, and keeps no checksums",
+            volume.name
+        )),
+        None => {}
+    }
     if registrants.is_some() {
         let (name, who) = (&volume.name, volume.registrants);
         lines.push(format!("each {who} is one registrant of volume {name}"));

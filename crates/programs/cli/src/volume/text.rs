@@ -4,6 +4,7 @@ use api::model::{
     LayoutName, PersistMode, Plex, Verified, Volume, VolumeHealth, VolumeMap, Writes,
 };
 use api::size::HumanSize;
+use volume_manager::config::StoreKind;
 
 use super::super::output::{fields, names, table};
 use super::super::{job, snapshot};
@@ -18,6 +19,9 @@ pub(super) fn list(volumes: &[Volume]) -> String {
             volume.name.clone(),
             state(volume),
             HumanSize(volume.size_bytes).to_string(),
+            volume
+                .allocated_bytes
+                .map_or_else(|| "-".to_owned(), |bytes| HumanSize(bytes).to_string()),
             volume.block_size_bytes.to_string(),
             layout(volume),
             names(&volume.devices),
@@ -28,10 +32,10 @@ pub(super) fn list(volumes: &[Volume]) -> String {
     });
     let table = table(
         &[
-            "LUN", "NAME", "STATE", "SIZE", "BLOCK", "LAYOUT", "DEVICES", "KEYS ON", "WRITES",
-            "SESSIONS",
+            "LUN", "NAME", "STATE", "SIZE", "ALLOC", "BLOCK", "LAYOUT", "DEVICES", "KEYS ON",
+            "WRITES", "SESSIONS",
         ],
-        &[0, 3, 4, 9],
+        &[0, 3, 4, 5, 10],
         rows,
     );
     let kinds = [Writes::Durable, Writes::Cached].into_iter();
@@ -67,7 +71,40 @@ pub(super) fn describe(volume: &Volume) -> String {
         ("Sessions", volume.sessions.to_string()),
         ("UUID", volume.uuid.clone()),
         ("NAA", volume.naa.clone()),
+        ("Serial", volume.serial.clone()),
     ]);
+    rows.extend(
+        volume
+            .allocated_bytes
+            .map(|bytes| ("Allocated", HumanSize(bytes).to_string())),
+    );
+    if let Some(origin) = &volume.origin {
+        let snapshot = origin
+            .snapshot
+            .clone()
+            .unwrap_or_else(|| "a snapshot that was deleted; the rest is being zeroed".to_owned());
+        rows.push((if origin.view { "View of" } else { "Clone of" }, snapshot));
+        rows.extend(
+            origin
+                .trouble
+                .iter()
+                .map(|why| ("Cannot be read", why.clone())),
+        );
+    }
+    rows.extend(volume.verify.iter().map(|verify| {
+        let last = verify.last.map_or_else(
+            || "not yet".to_owned(),
+            |last| format!("last {}", snapshot::text::time(last)),
+        );
+        (
+            "Verified",
+            format!(
+                "every {}, {last}; {} have checksums",
+                api::time::seconds_text(verify.every_s),
+                HumanSize(verify.checksummed_bytes)
+            ),
+        )
+    }));
     if let Some(domain) = &volume.domain {
         let what = if volume.mailbox { "mailbox of " } else { "" };
         let fenced = match volume.fenced.as_slice() {
@@ -79,9 +116,23 @@ pub(super) fn describe(volume: &Volume) -> String {
     if let Some(owner) = &volume.store_of {
         // No initiator uses a store, and it is flushed before a write relies on it.
         rows.retain(|(name, _)| {
-            !["LUN", "Persist", "Writes", "Registrants", "Sessions", "NAA"].contains(name)
+            ![
+                "LUN",
+                "Persist",
+                "Writes",
+                "Registrants",
+                "Sessions",
+                "NAA",
+                "Serial",
+            ]
+            .contains(name)
         });
-        rows.push(("Holds", format!("the snapshots of {owner}")));
+        let what = match StoreKind::in_name(&volume.name) {
+            Some((_, StoreKind::Clone)) => "the map of the filled chunks",
+            Some((_, StoreKind::Checksums)) => "the checksums",
+            _ => "the snapshots",
+        };
+        rows.push(("Holds", format!("{what} of {owner}")));
     }
     rows.extend(
         volume
@@ -106,7 +157,21 @@ fn state(volume: &Volume) -> String {
             api::model::Job::percent(rollback.done_bytes, volume.size_bytes)
         );
     }
+    if volume.receiving {
+        return "receiving".to_owned();
+    }
     match (volume.health, &volume.job) {
+        (VolumeHealth::Good, _)
+            if volume
+                .origin
+                .as_ref()
+                .is_some_and(|origin| origin.trouble.is_some()) =>
+        {
+            "unreadable".to_owned()
+        }
+        (VolumeHealth::Good, None) if volume.origin.as_ref().is_some_and(|origin| origin.view) => {
+            "view".to_owned()
+        }
         (VolumeHealth::Good, None) => volume.state.to_string(),
         (VolumeHealth::Good | VolumeHealth::Resync, Some(job)) => progress(job),
         (health, Some(job)) => format!("{health}, {}", progress(job)),
@@ -180,6 +245,12 @@ pub(super) fn verified(found: &Verified) -> String {
             if mismatch.repaired { ", repaired" } else { "" }
         )
     }));
+    lines.extend(
+        found
+            .no_checksums
+            .iter()
+            .map(|why| format!("no checksums: {why}")),
+    );
     if !found.keys_stale.is_empty() {
         lines.push(format!(
             "keys not current on {}, {} repaired",

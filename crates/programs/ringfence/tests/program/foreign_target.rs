@@ -2,7 +2,7 @@
 
 #[allow(dead_code)] // the tests of the disk use the rest
 #[path = "../../../../devices/iscsi_disk/tests/tgt/tgtd.rs"]
-mod tgtd;
+pub(crate) mod tgtd;
 
 use std::time::Duration;
 

@@ -10,13 +10,13 @@ use tools::daemon::TARGET_NAME;
 
 use crate::common::{Daemon, await_events, text, wait_until};
 
-const PORTAL: [&str; 2] = ["--portal", "127.0.0.1:0"];
-const TYPE: ReservationType = ReservationType::WriteExclusiveRegistrantsOnly;
-const MIB: usize = 1 << 20;
+pub(crate) const PORTAL: [&str; 2] = ["--portal", "127.0.0.1:0"];
+pub(crate) const TYPE: ReservationType = ReservationType::WriteExclusiveRegistrantsOnly;
+pub(crate) const MIB: usize = 1 << 20;
 const PIECE: usize = 256 << 10;
 
 /// The volumes `db` and `log`, as LUN 0 and 1.
-fn daemon(device_size: &str, volume_size: &str) -> Daemon {
+pub(crate) fn daemon(device_size: &str, volume_size: &str) -> Daemon {
     let daemon = Daemon::start();
     daemon.add_device("d1", device_size);
     for name in ["db", "log"] {
@@ -26,28 +26,32 @@ fn daemon(device_size: &str, volume_size: &str) -> Daemon {
     daemon
 }
 
-fn lun(number: u16) -> Lun {
+pub(crate) fn lun(number: u16) -> Lun {
     Lun::new(number).unwrap()
 }
 
-fn log_in(daemon: &Daemon, name: &str) -> Session {
+pub(crate) fn connect(daemon: &Daemon, name: &str) -> Session {
     let kind = iscsi::initiator::Session::Normal {
         target_name: TARGET_NAME.to_owned(),
     };
     let config = Config::new(format!("iqn.x:{name}"), [0x80, 0, 0, 0, 0, 1], kind);
-    let mut session = Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap();
+    Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap()
+}
+
+pub(crate) fn log_in(daemon: &Daemon, name: &str) -> Session {
+    let mut session = connect(daemon, name);
     (0..2).for_each(|number| session.clear_unit_attentions(lun(number)).unwrap());
     session
 }
 
-fn log_out(daemon: &Daemon, session: Session) {
+pub(crate) fn log_out(daemon: &Daemon, session: Session) {
     session.logout().unwrap();
     wait_until("the logout", || {
         daemon.json(&["session", "list"]) == json!([])
     });
 }
 
-fn fill(session: &mut Session, number: u16, length: usize, byte: u8) {
+pub(crate) fn fill(session: &mut Session, number: u16, length: usize, byte: u8) {
     for at in (0..length).step_by(PIECE) {
         session
             .write(
@@ -61,7 +65,7 @@ fn fill(session: &mut Session, number: u16, length: usize, byte: u8) {
     }
 }
 
-fn holds(session: &mut Session, number: u16, length: usize, byte: u8) -> bool {
+pub(crate) fn holds(session: &mut Session, number: u16, length: usize, byte: u8) -> bool {
     (0..length).step_by(PIECE).all(|at| {
         session
             .read(lun(number), at as u64 / 512, PIECE as u32 / 512, 512)

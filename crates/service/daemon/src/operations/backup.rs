@@ -8,6 +8,7 @@ use api::protocol::{
     BACKUP_FORMAT, BACKUP_VERSION, Backup, BackupDevice, DomainCreate, LayoutName, NewMember,
     OPTIONS_LEFT_OUT, QuorumLocation, Shape, VolumeCreate, VolumeIdentity,
 };
+use api::time::seconds_text;
 use fencing::mailbox::MAILBOX_BYTES;
 use fencing::{Domain, Method, QuorumPlace};
 use volume_manager::config::DeviceRole;
@@ -29,7 +30,9 @@ impl Operations {
         let shared = self.shared()?;
         let changing_domains = lock(&self.turns.domains);
         let volumes = self.pool.volumes();
-        let records: Vec<_> = volumes.iter().map(|volume| volume.record()).collect();
+        let mut records: Vec<_> = volumes.iter().map(|volume| volume.record()).collect();
+        // A view is nothing without its snapshot, and an import may never be completed.
+        records.retain(|record| !record.is_view() && !record.incomplete);
         // After the records, so that every device that they name is known.
         let infos = self.device_infos()?;
         let new_devices = NewDevices::like(&infos);
@@ -142,6 +145,10 @@ impl Operations {
             writes: record.writes.into(),
             shape,
             lun: Some(record.lun),
+            verify_every: record
+                .verify
+                .as_ref()
+                .map(|verify| seconds_text(verify.every_s)),
             identity: Some(VolumeIdentity {
                 naa: format!("0x{}", record.naa),
                 serial: record.serial.clone(),

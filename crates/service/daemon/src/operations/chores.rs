@@ -102,6 +102,7 @@ impl Operations {
     pub(crate) fn start_chores(self: &Arc<Self>) -> std::io::Result<JoinHandle<()>> {
         self.start_watching_health()?;
         self.start_schedules()?;
+        self.start_verifying()?;
         let operations = Arc::clone(self);
         std::thread::Builder::new()
             .name("chores".to_owned())
@@ -113,6 +114,7 @@ impl Operations {
         self.chores.stop();
         self.stop_watching_health();
         self.noted.scheduler.wakeup.stop();
+        self.noted.verifier.wakeup.stop();
     }
 
     fn do_chores(&self) {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use api::failure::Failure;
 use api::model::{
-    Job, JobKind, JobStatus, LayoutName, Plex, PlexStatus, Quorum, Registrants, Volume,
-    VolumeHealth, VolumeState,
+    Job, JobKind, JobStatus, LayoutName, Origin, Plex, PlexStatus, Quorum, Registrants,
+    VerifySchedule, Volume, VolumeHealth, VolumeState,
 };
 use disks::disk::Disk;
 use iscsi_portal::SessionInfo;
@@ -106,7 +106,8 @@ impl Operations {
         })?;
         let names = states.iter().map(|state| (state.uuid, state.name.clone()));
         let devices = DeviceNames(names.collect());
-        let jobs = self.describe_jobs(jobs).into_iter();
+        // Of a volume's two jobs, the first counts.
+        let jobs = self.describe_jobs(jobs).into_iter().rev();
         Ok(View {
             devices,
             sessions: self.service.sessions(),
@@ -145,6 +146,13 @@ impl Operations {
         };
         // The first plex that is whole tells the layout; all of them have the same.
         let main = settled().next().or(plexes.first());
+        let origin = self.pool.origin_status(volume).map(|status| Origin {
+            snapshot: status
+                .source
+                .map(|(volume, snapshot)| format!("{volume}@{snapshot}")),
+            view: record.is_view(),
+            trouble: status.trouble,
+        });
         let lost = no_whole_copy(settled());
         let granted = |initiator: &str| self.access_of(volume, initiator) != Access::None;
         let domain = self.domains.of_volume(volume.uuid());
@@ -154,6 +162,7 @@ impl Operations {
             lun: record.lun,
             uuid: record.uuid.to_string(),
             naa: format!("0x{}", record.naa),
+            serial: record.serial.clone(),
             state: if fault.is_none() {
                 VolumeState::Online
             } else {
@@ -186,7 +195,8 @@ impl Operations {
             keys_lost: unit
                 .as_ref()
                 .is_some_and(|unit| unit.has_lost_information()),
-            size_bytes: volume.size_bytes(),
+            size_bytes: volume.capacity_bytes(),
+            allocated_bytes: self.noted.allocation.of(record.uuid),
             block_size_bytes: record.block_size.bytes(),
             layout: main.map_or(LayoutName::Linear, |plex| plex.layout),
             columns: main.map_or(1, |plex| plex.columns),
@@ -212,6 +222,15 @@ impl Operations {
             domain: domain.map(|domain| domain.name.clone()),
             plexes,
             snapshots: self.describe_snapshots(volume),
+            origin,
+            receiving: record.incomplete || volume.is_receiving(),
+            verify: record.verify.as_ref().map(|verify| VerifySchedule {
+                every_s: verify.every_s,
+                last: verify
+                    .last_ms
+                    .and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok()),
+                checksummed_bytes: volume.summed_bytes(),
+            }),
             store_of: self
                 .pool
                 .owner_of(volume)

@@ -54,6 +54,21 @@ impl Operations {
         if let Some(domain) = initiator.strip_prefix(DOMAIN_PREFIX) {
             self.domain(domain)?;
         }
+        let record = held.volume().record();
+        if record.is_view() && access == AccessRight::ReadWrite {
+            return Err(Failure::refused(format!(
+                "volume {name} is a read-only view of a snapshot"
+            ))
+            .advise("grant 'ro', or create a clone without --view"));
+        }
+        if record.incomplete && access != AccessRight::None {
+            return Err(explain(
+                &volume_manager::pool::SnapshotError::Receiving {
+                    volume: name.to_owned(),
+                }
+                .into(),
+            ));
+        }
         let _acting = self.audit.acting(name, operator);
         let wanted = self::access(access);
         let pool = Arc::clone(&self.pool);

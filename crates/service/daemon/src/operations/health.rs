@@ -165,6 +165,7 @@ impl Operations {
             let volume = self.pool.volume_at(lun)?;
             (volume.uuid() == uuid).then(|| volume.record().name.clone())
         }));
+        findings.extend(self.verification_findings(Timestamp::now()));
         Ok(Inspection {
             findings,
             well: well(&facts),

@@ -170,8 +170,12 @@ impl Operations {
         let volumes = self.pool.volumes_and_stores();
         for volume in &volumes {
             let is_resync = Some(volume.uuid()) == id;
-            let job = volume.record().job.as_ref().map(|job| job.uuid);
-            if !is_resync && (job.is_none() || job != id) {
+            let record = volume.record();
+            let jobs = [
+                record.job.as_ref().map(|job| job.uuid),
+                record.filling().map(|origin| origin.uuid),
+            ];
+            if !is_resync && (id.is_none() || !jobs.contains(&id)) {
                 continue;
             }
             return match volume.fault() {

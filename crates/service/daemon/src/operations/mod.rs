@@ -1,6 +1,7 @@
 //! What the control socket asks for, carried out.
 
 mod addresses;
+mod allocation;
 mod backup;
 mod certificates;
 mod chores;
@@ -38,9 +39,11 @@ mod snapshot;
 mod stream;
 mod target_name;
 mod telling;
+mod transfer;
 mod unwell_volumes;
 mod users;
 mod verify;
+mod verify_schedule;
 mod volume;
 mod write_back;
 
@@ -165,6 +168,8 @@ pub(super) struct Noted {
     told: Mutex<device_watch::Told>,
     rollbacks: Mutex<rollback::Rollbacks>,
     scheduler: schedule::Scheduler,
+    verifier: verify_schedule::Verifier,
+    allocation: Arc<allocation::Allocation>,
 }
 
 /// The right to change volumes; the pool neither comes nor goes meanwhile.

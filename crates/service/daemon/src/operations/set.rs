@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use api::events::{Event, Operator};
 use api::failure::Failure;
-use api::model::{Registrants, StatusWrites, Volume, Writes};
+use api::model::{Registrants, StatusWrites, Volume, Writes, verify_period};
+use api::time::seconds_text;
 use disks::disk::Disk;
 use volume_manager::{Volume as PoolVolume, VolumeSettings};
 
@@ -12,9 +13,10 @@ use super::Operations;
 use crate::explain::explain;
 
 api::handles! { Operations (self, operator, sink):
-    VolumeSet { name, writes, registrants } => {
+    VolumeSet { name, writes, registrants, verify_every } => {
         let settings = VolumeSettings {
             writes: writes.map(Into::into),
+            verify_every_s: verify_every.as_deref().map(verify_period).transpose().map_err(Failure::usage)?,
         };
         self.volume_set(&name, settings, registrants, operator)
     },
@@ -69,6 +71,14 @@ impl Operations {
                 by: operator.clone(),
             };
             self.audit.log().record(changed);
+        }
+        if let Some(every_s) = settings.verify_every_s {
+            let every = every_s.map_or_else(|| "never".to_owned(), seconds_text);
+            self.audit.log().record(Event::VerifyScheduled {
+                volume: name.to_owned(),
+                every,
+                by: operator.clone(),
+            });
         }
         followed?;
         self.described(&volume)

@@ -12,12 +12,13 @@ use api::model::{
 use api::names::{first_few, object_name};
 use disks::disk::Disk;
 use jiff::Timestamp;
-use volume_manager::config::SnapshotRecord;
-use volume_manager::pool::{NewSnapshot, SnapshotError};
+use volume_manager::config::{Reader, SnapshotRecord};
+use volume_manager::pool::{NewClone, NewSnapshot, SnapshotError};
 use volume_manager::volume::{SnapshotReadError, SnapshotUsage};
 use volume_manager::{Access, Volume};
 
 use super::Operations;
+use super::volume::{Content, with_prefixes};
 use crate::explain::explain;
 
 /// About how many ranges a reply has.
@@ -42,6 +43,14 @@ api::handles! { Operations (self, operator, sink):
         self.snapshot_delete(volumes, name, force, operator)
     },
     SnapshotRollback { name, volumes, domain } => self.snapshot_rollback(self.chosen(volumes, domain)?, name, operator),
+    SnapshotClone { volume, name, new, view, no_reserve } => {
+        let reader = match (view, no_reserve) {
+            (true, _) => Reader::View,
+            (false, true) => Reader::UnreservedClone,
+            (false, false) => Reader::Clone,
+        };
+        self.create_volume(with_prefixes(*new), Content::Clone(NewClone { volume, snapshot: name, reader }), operator).map(|(volume, _)| volume)
+    },
     SnapshotChanges { volume, name, since, from_bytes } => self.snapshot_changes(volume, name, since, from_bytes),
     SnapshotRead { volume, name, offset_bytes, length_bytes } => self.snapshot_read(&volume, &name, offset_bytes, length_bytes),
 }
@@ -97,6 +106,7 @@ impl Operations {
             name: name.clone(),
             reserve,
             time_ms: Timestamp::now().as_millisecond(),
+            uuid: None,
         };
         let (pool, names) = (Arc::clone(&self.pool), volumes.clone());
         self.run(move || async move { pool.snapshot_create(&names, &new).await })?
@@ -158,7 +168,7 @@ impl Operations {
         let mut taken = BTreeSet::new();
         for volume in &volumes {
             let (volume, _) = self.snapshot(volume, &name)?;
-            self.check_nobody_logged_in(&volume)?;
+            self.check_nobody_logged_in(&volume, "be rolled back")?;
             taken.extend(volume.record().snapshots.iter().map(|it| it.name.clone()));
         }
         let names = (1..).map(|number| format!("before-rollback-{number}"));
@@ -170,6 +180,7 @@ impl Operations {
             name: undo.clone(),
             reserve: false,
             time_ms: Timestamp::now().as_millisecond(),
+            uuid: None,
         };
         let (pool, names, snapshot) = (Arc::clone(&self.pool), volumes.clone(), name.clone());
         self.run(move || async move { pool.snapshot_rollback(&names, &snapshot, &new).await })?
@@ -186,7 +197,11 @@ impl Operations {
     }
 
     /// A guest that is logged in may have the newer data in its caches, and would corrupt the older data with it.
-    fn check_nobody_logged_in(&self, volume: &Volume<Disk>) -> Result<(), Failure> {
+    pub(super) fn check_nobody_logged_in(
+        &self,
+        volume: &Volume<Disk>,
+        what: &str,
+    ) -> Result<(), Failure> {
         let sessions = self.service.sessions();
         let users = sessions
             .iter()
@@ -196,7 +211,7 @@ impl Operations {
             return Ok(());
         };
         let name = &volume.record().name;
-        Err(Failure::refused(format!("volume {name} cannot be rolled back while initiators with access to it are logged in: {}", first_few(users.iter().copied())))
+        Err(Failure::refused(format!("volume {name} cannot {what} while initiators with access to it are logged in: {}", first_few(users.iter().copied())))
             .with_code(Code::InUse)
             .advise(format!("unmount it in the guests, then log them out or take their access away: ringfence grant {name} {first} none")))
     }
@@ -313,7 +328,14 @@ impl Operations {
                 .snapshots
                 .iter()
                 .filter(|it| name.is_none_or(|name| it.name == name));
-            wanted.map(|snapshot| describe(&record.name, snapshot, usage))
+            wanted.map(|snapshot| Snapshot {
+                used_by: snapshot
+                    .readers
+                    .keys()
+                    .map(|uuid| self.volume_name(*uuid))
+                    .collect(),
+                ..describe(&record.name, snapshot, usage)
+            })
         });
         Ok(all.collect())
     }
@@ -325,17 +347,21 @@ impl Operations {
         }
         let status = self.pool.snapshot_status(volume);
         let lost = record.snapshots.iter().filter(|it| !it.is_good());
-        let rollback = record.rollback_source().map(|source| {
-            let loss = source
-                .state
-                .loss()
-                .map(|why| format!("the snapshot is lost, because {why}"));
-            Rollback {
-                snapshot: source.name.clone(),
-                done_bytes: status.restored_bytes,
-                stalled: loss.or(status.stall).or(volume.fault()),
-            }
-        });
+        // The record of a transfer says how it would be undone.
+        let rollback = record
+            .rollback_source()
+            .filter(|_| !volume.is_receiving())
+            .map(|source| {
+                let loss = source
+                    .state
+                    .loss()
+                    .map(|why| format!("the snapshot is lost, because {why}"));
+                Rollback {
+                    snapshot: source.name.clone(),
+                    done_bytes: status.restored_bytes,
+                    stalled: loss.or(status.stall).or(volume.fault()),
+                }
+            });
         Some(VolumeSnapshots {
             count: record.snapshots.len(),
             lost: lost.map(|it| it.name.clone()).collect(),
@@ -380,6 +406,7 @@ fn describe(
         size_bytes: snapshot.size_bytes,
         group: snapshot.group.map(|group| group.to_string()),
         reserved: snapshot.reserved,
+        used_by: Vec::new(),
         saved_bytes: usage.and_then(|usage| usage.saved_bytes.get(&snapshot.uuid).copied()),
         own_bytes: usage.and_then(|usage| usage.own_bytes.get(&snapshot.uuid).copied()),
     }

@@ -57,6 +57,20 @@ impl Operations {
         let awake = self.pool.awake_volumes();
         known.luns.extend(awake.iter().map(|volume| volume.lun()));
 
+        // A view or clone is as well as its snapshot.
+        let records: Vec<_> = known
+            .luns
+            .iter()
+            .filter_map(|lun| Some(self.pool.volume_at(*lun)?.record()))
+            .collect();
+        let readers = records
+            .iter()
+            .flat_map(|record| &record.snapshots)
+            .flat_map(|snapshot| snapshot.readers.keys());
+        known
+            .luns
+            .extend(readers.filter_map(|uuid| Some(self.pool.volume_with(*uuid)?.lun())));
+
         let luns = known.luns.iter();
         let volumes: Vec<_> = luns.filter_map(|lun| self.pool.volume_at(*lun)).collect();
         let view = self.view(&volumes)?;

@@ -70,6 +70,7 @@ impl Operations {
                     .volume_at(listed.lun())
                     .filter(|now| now.uuid() == listed.uuid())
             };
+            // A clone cannot be compared until it is filled, and is reported as not verified.
             let Some(volume) = now() else { continue };
             let name = volume.record().name.clone();
             match self.compare(&name, repair, None, operator, sink)? {
@@ -139,6 +140,7 @@ impl Operations {
             repaired_bytes: verified.repaired_bytes,
             undecided_bytes: verified.undecided_bytes,
             mismatches: verified.mismatches,
+            no_checksums: verified.no_checksums,
             keys_repaired: verified.keys.iter().filter(|key| key.repaired).count(),
             keys_stale: verified
                 .keys

@@ -5,19 +5,27 @@ use std::sync::Arc;
 
 use api::events::{Event, Operator};
 use api::failure::{Code, Failure};
-use api::model::{AccessRight, Volume};
+use api::model::{AccessRight, Volume, verify_period};
 use api::names::{grantee, object_name};
 use api::protocol::{Growth, VolumeCreate, VolumeIdentity};
 use api::size::HumanSize;
 use disks::disk::Disk;
 use monitoring::health::keys_shortage;
-use volume_manager::pool::SnapshotError;
+use uuid::Uuid;
+use volume_manager::pool::{NewClone, SnapshotError};
 use volume_manager::{Access, CreateVolume, Persist, Volume as PoolVolume};
 
 use super::Operations;
 use super::grant::access;
 use super::layout::layout_of;
 use crate::explain::explain;
+
+/// Where the data of a new volume comes from.
+pub(super) enum Content {
+    Zeroes,
+    Clone(NewClone),
+    Transfer,
+}
 
 /// A request of a client, whose grants mean what they mean to `grant`. Those of a backup are literal.
 pub(super) fn with_prefixes(mut wanted: VolumeCreate) -> VolumeCreate {
@@ -64,6 +72,13 @@ pub(super) fn new_volume(
         mirrors: wanted.shape.mirrors.unwrap_or(1),
         lun: wanted.lun,
         luns_held,
+        verify_every_s: wanted
+            .verify_every
+            .as_deref()
+            .map(verify_period)
+            .transpose()
+            .map_err(Failure::usage)?
+            .flatten(),
         identity,
     })
 }
@@ -85,7 +100,30 @@ impl Operations {
         wanted: VolumeCreate,
         operator: &Operator,
     ) -> Result<Volume, Failure> {
+        self.create_volume(wanted, Content::Zeroes, operator)
+            .map(|(volume, _)| volume)
+    }
+
+    /// Returns the volume, and the ID of the transfer that is to fill it.
+    pub(super) fn create_volume(
+        &self,
+        wanted: VolumeCreate,
+        content: Content,
+        operator: &Operator,
+    ) -> Result<(Volume, Option<Uuid>), Failure> {
         self.check_writes(Some(wanted.writes))?;
+        let from = match &content {
+            Content::Clone(new) => Some(format!("{}@{}", new.volume, new.snapshot)),
+            Content::Zeroes | Content::Transfer => None,
+        };
+        if matches!(content, Content::Transfer)
+            && !(wanted.grants.is_empty() && wanted.prefix_grants.is_empty())
+        {
+            return Err(
+                Failure::usage("a volume gets no grants until its image has arrived")
+                    .advise("grant it after the transfer"),
+            );
+        }
         let luns_held = self.luns_held();
         if let Some(lun) = wanted.lun.filter(|lun| luns_held.contains(lun)) {
             return Err(Failure::refused(format!(
@@ -105,9 +143,23 @@ impl Operations {
         grants.extend(request.prefix_grants.clone());
         let _changing = self.change_volumes([&*name])?;
         let pool = Arc::clone(&self.pool);
-        let volume = self
-            .run(move || async move { pool.volume_create(request).await })?
-            .map_err(|error| explain(&error))?;
+        let creating = move || async move {
+            match content {
+                Content::Zeroes => pool
+                    .volume_create(request)
+                    .await
+                    .map(|volume| (volume, None)),
+                Content::Clone(new) => pool
+                    .volume_clone(request, &new)
+                    .await
+                    .map(|volume| (volume, None)),
+                Content::Transfer => pool
+                    .transfer_create(request)
+                    .await
+                    .map(|(volume, id)| (volume, Some(id))),
+            }
+        };
+        let (volume, transfer) = self.run(creating)?.map_err(|error| explain(&error))?;
         let served = self.serving.bring_in_line(&volume);
         served.map_err(|failure| {
             Failure::failed(format!(
@@ -118,7 +170,8 @@ impl Operations {
         self.audit.log().record(Event::VolumeCreated {
             volume: name.clone(),
             lun: volume.lun(),
-            size_bytes: volume.size_bytes(),
+            size_bytes: volume.capacity_bytes(),
+            from,
             by: operator.clone(),
         });
         for (initiator, access) in grants {
@@ -132,7 +185,7 @@ impl Operations {
         if let Some(registrants) = registrants {
             self.set_registrants(&name, registrants, operator)?;
         }
-        self.described(&volume)
+        Ok((self.described(&volume)?, transfer))
     }
 
     pub(super) fn described(&self, volume: &Arc<PoolVolume<Disk>>) -> Result<Volume, Failure> {
@@ -151,6 +204,7 @@ impl Operations {
     }
 
     pub(super) fn volume_list(&self) -> Result<Vec<Volume>, Failure> {
+        self.measure_allocation();
         let volumes = self.pool.volumes();
         let view = self.view(&volumes)?;
         let described = volumes.iter().map(|v| self.describe_volume(v, &view));
@@ -159,6 +213,7 @@ impl Operations {
 
     pub(super) fn volume_show(&self, name: &str) -> Result<Volume, Failure> {
         let volume = self.volume_or_store(name)?;
+        self.measure_allocation();
         self.described(&volume)
     }
 
@@ -272,7 +327,7 @@ impl Operations {
     ) -> Result<Volume, Failure> {
         let _changing = self.change_volumes([name])?;
         let volume = self.volume(name)?;
-        let before = volume.size_bytes();
+        let before = volume.capacity_bytes();
         let size_bytes = match growth {
             Growth::To(size_bytes) => size_bytes,
             Growth::By(more_bytes) => before

@@ -433,6 +433,14 @@ impl<'a, D: BlockDevice> Admitted<'a, D> {
         }
     }
 
+    /// What the initiator is told of a read that has failed at `lba`.
+    pub(crate) fn read_failure(&self, error: &VolumeError, lba: u64) -> Failure {
+        match (error, self.recheck()) {
+            (VolumeError::Withdrawn, Err(failure)) => failure,
+            _ => commands::medium_failure(error, lba, false),
+        }
+    }
+
     /// Looks again, between the parts of a long command.
     pub(crate) fn recheck(&self) -> Result<(), Failure> {
         self.judge(self.attached.nexus.gate.word())

@@ -167,7 +167,13 @@ fn what_needs_more_than_a_transfer_takes_the_long_way_with_its_data() {
         drop(ordered);
 
         let writes = Some(Writes::Durable);
-        let set = world.pool.volume_set("v0", VolumeSettings { writes });
+        let set = world.pool.volume_set(
+            "v0",
+            VolumeSettings {
+                writes,
+                verify_every_s: None,
+            },
+        );
         set.await.unwrap();
         assert_eq!(at_once(&batch(both())), [None, GOOD]);
 

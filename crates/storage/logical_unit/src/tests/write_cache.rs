@@ -43,6 +43,7 @@ fn select(write_cache: bool) -> (Cdb, Vec<u8>) {
 async fn set(world: &World, writes: Writes) {
     let settings = VolumeSettings {
         writes: Some(writes),
+        verify_every_s: None,
     };
     world.pool.volume_set("v0", settings).await.unwrap();
     assert!(!world.target.logical_unit(0).unwrap().is_current());

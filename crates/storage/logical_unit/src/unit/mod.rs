@@ -110,7 +110,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
             policy,
             counters: UnitCounters::default(),
             block_shift: block_bytes.trailing_zeros(),
-            capacity_blocks: AtomicU64::new(volume.size_bytes() / block_bytes),
+            capacity_blocks: AtomicU64::new(volume.capacity_bytes() / block_bytes),
             access: Mutex::new(Access::new(snapshot)),
             change: async_lock::Mutex::new(()),
             undecided: Mutex::default(),
@@ -155,7 +155,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
 
     /// Takes over the size of the volume; true when it changed.
     pub(crate) fn refresh_capacity(&self) -> bool {
-        let now = self.volume.size_bytes() >> self.block_shift;
+        let now = self.volume.capacity_bytes() >> self.block_shift;
         self.capacity_blocks.swap(now, SeqCst) != now
     }
 
@@ -168,7 +168,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
         let now = self.volume.record();
         followed.grants == now.grants
             && followed.prefix_grants == now.prefix_grants
-            && self.capacity_blocks() == now.size_bytes >> self.block_shift
+            && self.capacity_blocks() == now.capacity_bytes() >> self.block_shift
             && self.follows_writes()
     }
 

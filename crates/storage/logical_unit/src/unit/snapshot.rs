@@ -61,17 +61,25 @@ impl Snapshot {
     }
 
     /// What the operator granted to an initiator: itself, else the domain it is in, else its longest prefix, else everyone.
-    /// `None` when no grant applies. A fence comes before all of them: it is in the column.
+    /// `None` when no grant applies. A fence comes before all of them: it is in the column. A view is read only for all.
     pub(crate) fn granted(&self, initiator: &str) -> Option<(Granted, Grantee)> {
         let (own, of_domains) = (&self.record.grants, &self.policy.grants);
         let to = |access: Option<&Granted>, grantee| Some((*access?, grantee));
-        to(own.get(initiator), Grantee::Initiator)
+        let (access, grantee) = to(own.get(initiator), Grantee::Initiator)
             .or_else(|| to(of_domains.get(initiator), Grantee::Domain))
             .or_else(|| {
                 let (prefix, access) = self.record.prefix_grant(initiator)?;
                 Some((access, Grantee::Prefix(prefix.len())))
             })
-            .or_else(|| to(own.get("*"), Grantee::Everyone))
+            .or_else(|| to(own.get("*"), Grantee::Everyone))?;
+        Some((
+            if self.record.is_view() {
+                access.min(Granted::Ro)
+            } else {
+                access
+            },
+            grantee,
+        ))
     }
 
     /// May some initiator write less of a mailbox in `next`?

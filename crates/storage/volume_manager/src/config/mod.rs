@@ -1,6 +1,7 @@
 //! The pool's configuration: records, and how they are kept in the pages of a page store.
 
 pub mod envelope;
+mod hidden;
 mod needs;
 mod record;
 mod recover;
@@ -8,6 +9,7 @@ mod repair;
 mod snapshot;
 mod store;
 
+pub use hidden::{STORE_LUNS, StoreKind, StoreRecord, SummedShape, VerifyRecord};
 pub(crate) use needs::NEED_KIND;
 pub use record::{
     Access, BlockSize, Column, DeviceRecord, DeviceRole, DocumentRecord, Extent, Job, JobKind,
@@ -17,5 +19,5 @@ pub use record::{
 pub use recover::{ConfigCopies, ConfigVersion};
 pub use repair::RepairAfter;
 pub(crate) use repair::RepairRecord;
-pub use snapshot::{STORE_LUNS, SnapshotRecord, SnapshotState, StoreRecord, store_name};
+pub use snapshot::{OriginRecord, Reader, SnapshotRecord, SnapshotState, Source};
 pub use store::{Change, Config, ConfigError, ConfigStore};

@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{DocumentRecord, VolumeRecord, Writes};
+use super::{DocumentRecord, StoreKind, VolumeRecord, Writes};
 
 /// The writes of the volume are durable when they are answered.
 const DURABLE_WRITES: &str = "durable-writes";
@@ -27,14 +27,26 @@ const MACHINES: &str = "machines";
 /// The volume has snapshots, or is their store. A reader that ignored this would overwrite their data, or serve the store.
 const SNAPSHOTS: &str = "snapshots";
 
+/// The volume is a view, a clone that is not filled, or the map of one. A reader that ignored this would serve wrong data.
+const CLONES: &str = "clones";
+
+/// The volume is an incomplete import, or has the identity of another maker's disk.
+const IMPORTS: &str = "imports";
+
+/// The volume may have checksums. A reader that ignored them would write without making them void.
+const CHECKSUMS: &str = "checksums";
+
 /// All names that are known.
-const KNOWN: [&str; 6] = [
+const KNOWN: [&str; 9] = [
     DURABLE_WRITES,
     PREFIX_GRANTS,
     ROLLED_BACK,
     POOL_CREDENTIALS,
     MACHINES,
     SNAPSHOTS,
+    CLONES,
+    IMPORTS,
+    CHECKSUMS,
 ];
 
 /// The kind of a document without a body that stands for one need of the pool as a whole. Its name is the need.
@@ -61,8 +73,18 @@ impl VolumeRecord {
         if self.rolled_back.is_some() {
             needs.push(ROLLED_BACK);
         }
-        if !self.snapshots.is_empty() || self.store.is_some() {
+        let kind = StoreKind::of(self.lun);
+        if !self.snapshots.is_empty() || kind == Some(StoreKind::Snapshots) {
             needs.push(SNAPSHOTS);
+        }
+        if self.origin.is_some() || kind == Some(StoreKind::Clone) {
+            needs.push(CLONES);
+        }
+        if self.incomplete || self.has_foreign_identity() {
+            needs.push(IMPORTS);
+        }
+        if self.verify.is_some() || kind == Some(StoreKind::Checksums) {
+            needs.push(CHECKSUMS);
         }
         needs
     }

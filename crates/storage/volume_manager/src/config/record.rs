@@ -6,7 +6,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::snapshot::{SnapshotRecord, StoreRecord};
+use super::hidden::{StoreRecord, VerifyRecord};
+use super::snapshot::{OriginRecord, SnapshotRecord};
 use crate::label::CONFIG_OFFSET_BYTES;
 
 /// What an initiator may do with a volume. Ordered: `None < Ro < Rw`.
@@ -361,9 +362,9 @@ pub struct VolumeRecord {
     pub name: String,
     /// Logical unit number, 0 to 16383, for the life of the volume. A [store](Self::store) has a higher number.
     pub lun: u16,
-    /// NAA designator, locally assigned (NAA=3h, SPC-4 7.8.6.6.4), 8 bytes as 16 hexadecimal digits.
+    /// NAA designator (SPC-4 7.8.6.6) in hexadecimal digits. It is locally assigned (NAA=3h), unless it was kept from other storage.
     pub naa: String,
-    /// Unit serial number, 1 to 32 ASCII characters.
+    /// Unit serial number, 1 to 64 ASCII characters.
     pub serial: String,
     /// Size of the public region in bytes; a multiple of 4096.
     pub size_bytes: u64,
@@ -410,7 +411,16 @@ pub struct VolumeRecord {
     /// The snapshot that it is being rolled back to. Its data is not served meanwhile.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restoring: Option<Uuid>,
-    /// Set if it is the store of another volume's snapshots.
+    /// Set while it is a view, or a clone that is not filled yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<OriginRecord>,
+    /// It was created for an image that has not arrived whole. Its data is not served, and it is deleted if the transfer ends.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub incomplete: bool,
+    /// Set if its copies are compared regularly.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify: Option<VerifyRecord>,
+    /// Set if it is a store of another volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<StoreRecord>,
 }
@@ -472,15 +482,15 @@ impl VolumeRecord {
         patterns.map(|(name, access)| (name.as_str(), *access))
     }
 
-    /// The NAA designator as its eight bytes (big endian), or `None` when the stored text is not 16 hexadecimal digits
-    /// that start with 3.
-    pub fn naa_bytes(&self) -> Option<[u8; 8]> {
-        if self.naa.len() != 16 || !self.naa.starts_with('3') {
-            return None;
-        }
-        u64::from_str_radix(&self.naa, 16)
-            .ok()
-            .map(u64::to_be_bytes)
+    /// The bytes of the NAA designator. `None` if the stored text is not hexadecimal.
+    pub fn naa_bytes(&self) -> Option<Vec<u8>> {
+        let bytes = u128::from_str_radix(&self.naa, 16).ok()?.to_be_bytes();
+        Some(bytes[bytes.len().checked_sub(self.naa.len() / 2)?..].to_vec())
+    }
+
+    /// Whether it has an NAA designator or a serial number that ringfence would not have given it.
+    pub(crate) fn has_foreign_identity(&self) -> bool {
+        !self.naa.starts_with('3') || !self.serial.bytes().all(|byte| byte.is_ascii_alphanumeric())
     }
 }
 

@@ -1,12 +1,11 @@
-//! What a volume's record says of its snapshots, and of the store that has their data.
+//! What a volume's record says of its snapshots, and of the snapshot that it is a clone or a view of.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::VolumeRecord;
-
-/// A store has the number of its owner's LUN plus this. No initiator can address such a number.
-pub const STORE_LUNS: u16 = 16_384;
 
 /// Whether a snapshot can be read, and if not, why. All words have one length, so that a full configuration can record a loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +63,9 @@ pub struct SnapshotRecord {
     pub reserved: bool,
     /// Whether it can be read.
     pub state: SnapshotState,
+    /// The clones and views that read from it, by their UUIDs.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub readers: BTreeMap<Uuid, Reader>,
 }
 
 impl SnapshotRecord {
@@ -73,21 +75,51 @@ impl SnapshotRecord {
     }
 }
 
-/// Marks a volume as the store of another one's snapshots. It is never served.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoreRecord {
-    /// The volume whose old data it holds.
-    pub owner: Uuid,
-    /// The unit in which old data is saved: a power of two, from 4 KiB to 1 MiB.
-    pub chunk_bytes: u32,
-    /// Its content may be older than the owner's, so all snapshots are lost.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub went_back: bool,
+/// A volume that reads from a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Reader {
+    /// A read-only view.
+    View,
+    /// A clone that is not filled yet. The pool keeps room for the snapshot's data meanwhile.
+    Clone,
+    /// The same without that room.
+    UnreservedClone,
 }
 
-/// The name of a volume's store. No volume can be given such a name.
-pub fn store_name(owner: &str) -> String {
-    format!("{owner}:snapshots")
+/// Where a clone or a view gets the data that it does not have itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OriginRecord {
+    /// Identity of the job that fills a clone.
+    pub uuid: Uuid,
+    /// The snapshot. `None` if it was deleted by force: the rest of the clone is filled with zeroes.
+    pub source: Option<Source>,
+    /// The size of a view, or the size that a clone was created with. Beyond the end of the snapshot it has zeroes.
+    pub size_bytes: u64,
+    /// It is a view: it is never filled and takes no writes. [`VolumeRecord::size_bytes`] is the smallest possible.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_view: bool,
+    /// The clone's map of filled chunks has been created.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_map: bool,
+    /// The clone's data may be older than that map.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub went_back: bool,
+    /// An operator paused the job.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
+    /// The job's limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rate_bytes_per_second: Option<u64>,
+}
+
+/// A snapshot of another volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    /// The volume.
+    pub volume: Uuid,
+    /// Its snapshot.
+    pub snapshot: Uuid,
 }
 
 impl VolumeRecord {
@@ -108,13 +140,42 @@ impl VolumeRecord {
             .find(|it| Some(it.uuid) == self.restoring)
     }
 
-    /// Gives up the snapshots that depend on this volume, because it may have gone back to an older state.
-    pub(crate) fn distrust_snapshots(&mut self) {
+    /// The snapshot with this UUID.
+    pub fn snapshot_with(&self, uuid: Uuid) -> Option<&SnapshotRecord> {
+        self.snapshots.iter().find(|it| it.uuid == uuid)
+    }
+
+    /// Whether it is a read-only view of a snapshot.
+    pub fn is_view(&self) -> bool {
+        self.origin.as_ref().is_some_and(|origin| origin.is_view)
+    }
+
+    /// Its origin, if it is a clone that is not filled yet.
+    pub fn filling(&self) -> Option<&OriginRecord> {
+        self.origin.as_ref().filter(|origin| !origin.is_view)
+    }
+
+    /// The size that initiators see.
+    pub fn capacity_bytes(&self) -> u64 {
+        let view = self.origin.as_ref().filter(|origin| origin.is_view);
+        view.map_or(self.size_bytes, |view| view.size_bytes)
+    }
+
+    /// Gives up the snapshots, the map of a clone and the checksums, because this volume may have gone back to an older state.
+    pub(crate) fn distrust_stores(&mut self) {
         for snapshot in self.snapshots.iter_mut().filter(|it| it.is_good()) {
             snapshot.state = SnapshotState::WentBack;
         }
         if let Some(store) = &mut self.store {
             store.went_back = true;
+        }
+        if let Some(origin) = self.origin.as_mut().filter(|origin| origin.has_map) {
+            origin.went_back = true;
+        }
+        // The import may have been completed since, so the volume must not be deleted.
+        self.incomplete = false;
+        if let Some(verify) = &mut self.verify {
+            verify.epoch += 1;
         }
     }
 }

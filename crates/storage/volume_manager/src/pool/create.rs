@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
+use super::change::Edit;
 use super::grants::prefix_grants;
 use super::open::{keys_replicas, map_of};
 use super::placement::{
@@ -21,13 +22,17 @@ use super::space::Reserved;
 use super::volumes::{LUNS, check_size};
 use super::zeroing::zero;
 use super::{
-    CreateVolume, DEFAULT_STRIPE_UNIT_BYTES, Inner, LayoutRequest, Pool, PoolError, VolumeIdentity,
-    check_name,
+    CreateVolume, DEFAULT_STRIPE_UNIT_BYTES, Feature, Inner, LayoutRequest, Pool, PoolError,
+    VolumeIdentity, check_name,
 };
-use crate::config::{Change, DeviceRole, MAX_PLEXES, Plex, StoreRecord, VolumeRecord, store_name};
+use crate::config::{
+    Change, DeviceRole, MAX_PLEXES, OriginRecord, Plex, Reader, StoreKind, StoreRecord,
+    VolumeRecord,
+};
 use crate::fresh_uuid::fresh_uuid;
 use crate::private_region::PrivateRegion;
 use crate::volume::regions::RegionTracker;
+use crate::volume::snapshots::guard::Transfer;
 use crate::volume::{Layout, Volume, region_bytes_for};
 use block::BlockDevice;
 
@@ -57,6 +62,18 @@ pub(super) fn check_request(request: &CreateVolume) -> Result<(), PoolError> {
     Err(PoolError::InvalidLayout { problem })
 }
 
+/// What a new volume is for.
+#[derive(Clone)]
+pub(super) enum Purpose {
+    /// It is empty.
+    Plain,
+    Store(StoreKind, StoreRecord),
+    /// A clone or a view. Its data is not zeroed, because none of it is read before it is filled.
+    Reader(Reader, OriginRecord),
+    /// It is incomplete until this transfer has filled it.
+    Import(Transfer),
+}
+
 /// A volume that is being made.
 struct Draft {
     record: VolumeRecord,
@@ -70,15 +87,15 @@ impl<D: BlockDevice> Pool<D> {
     /// [`PoolError`]; there is no such volume then.
     pub async fn volume_create(&self, request: CreateVolume) -> Result<Arc<Volume<D>>, PoolError> {
         check_request(&request)?;
-        self.with_room(async || self.create(request.clone(), None).await)
+        self.with_room(async || self.create(request.clone(), Purpose::Plain).await)
             .await
     }
 
-    /// Creates a volume, or else the `store` of a volume's snapshots.
+    /// Creates a volume or a store.
     pub(super) async fn create(
         &self,
         request: CreateVolume,
-        store: Option<StoreRecord>,
+        purpose: Purpose,
     ) -> Result<Arc<Volume<D>>, PoolError> {
         let name = request.name.clone();
         let mut inner = self.settled().await?;
@@ -86,16 +103,43 @@ impl<D: BlockDevice> Pool<D> {
         let Draft {
             mut record,
             reserved,
-        } = match (&store, wanted) {
-            (Some(_), Some(lun)) => draft(&mut inner, request, lun)?,
+        } = match (&purpose, wanted) {
+            (Purpose::Store(..), Some(lun)) => {
+                if self.volume_at(lun).is_some() || inner.making.values().any(|other| *other == lun)
+                {
+                    return Err(PoolError::NameTaken {
+                        what: "store",
+                        name,
+                    });
+                }
+                draft(&mut inner, request, lun)?
+            }
             _ => self.draft(&mut inner, request)?,
         };
-        record.store = store;
+        match &purpose {
+            Purpose::Plain => {}
+            Purpose::Store(_, store) => record.store = Some(store.clone()),
+            Purpose::Reader(_, origin) => record.origin = Some(origin.clone()),
+            Purpose::Import(_) => record.incomplete = true,
+        }
         let lun = record.lun;
         let map = map_of(&record)?;
         let replicas = keys_replicas(&inner.devices, &record, &map);
         let devices = inner.devices.clone();
-        let extents = inner.on_devices(reserved.extents().iter().copied());
+        let columns = record
+            .plexes
+            .iter()
+            .flat_map(|plex| &plex.columns)
+            .filter(|_| record.origin.is_some());
+        let unread: Vec<_> = columns.flat_map(|column| &column.extents).collect();
+        let extents = inner.on_devices(match unread.is_empty() {
+            true => reserved.extents().to_vec(),
+            false => record
+                .extents()
+                .filter(|extent| !unread.contains(extent))
+                .copied()
+                .collect(),
+        });
         inner.making.insert(name.clone(), lun);
         drop(inner);
         // Whatever was there before must be gone before the volume exists.
@@ -123,28 +167,76 @@ impl<D: BlockDevice> Pool<D> {
         check_usable(&inner, &record)?;
         // Another one may have been made with it meanwhile.
         check_identity(&inner, given.as_ref())?;
-        if let Some(store) = &record.store {
-            // The owner may have been renamed meanwhile.
-            let owner = inner
-                .config()?
-                .volumes
-                .get(&store.owner)
-                .ok_or(PoolError::NoSuchVolume { name })?;
-            (record.name, record.placement) = (store_name(&owner.name), owner.placement.clone());
-        }
+        let edits = self.edits_beside(&inner, &purpose, &mut record)?;
         let mut pool = inner.config()?.pool.clone();
         if wanted.is_none() {
             pool.next_lun = (lun + 1) % LUNS;
         }
         let changes = vec![Change::Pool(pool), Change::Volume(Box::new(record.clone()))];
-        inner.commit(changes).await?;
+        self.commit(&mut inner, edits, changes).await?;
         reserved.committed();
         let volume = Arc::new(
             Volume::new(record, layout, private_region, self.clock.clone())
                 .with_reports(self.keeper.reports.clone()),
         );
+        volume.guard().change(|state| match purpose {
+            Purpose::Import(transfer) => state.transfer = Some(transfer),
+            Purpose::Reader(..) => state.is_creating_clone = true,
+            Purpose::Plain | Purpose::Store(..) => {}
+        });
         self.update_volumes(|volumes| volumes.insert(lun, volume.clone()));
         Ok(volume)
+    }
+
+    /// What changes in other volumes with the commit that creates `record`.
+    fn edits_beside(
+        &self,
+        inner: &Inner<D>,
+        purpose: &Purpose,
+        record: &mut VolumeRecord,
+    ) -> Result<Vec<Edit<D>>, PoolError> {
+        let find = |uuid| {
+            self.volume_with(uuid)
+                .ok_or_else(|| PoolError::NoSuchVolume {
+                    name: record.name.clone(),
+                })
+        };
+        match purpose {
+            Purpose::Store(kind, store) => {
+                let edit = self.edit(inner, &find(store.owner)?, |owner| {
+                    // The owner may have been renamed meanwhile.
+                    (record.name, record.placement) =
+                        (kind.name(&owner.name), owner.placement.clone());
+                    if let Some(origin) =
+                        owner.origin.as_mut().filter(|_| *kind == StoreKind::Clone)
+                    {
+                        origin.has_map = true;
+                    }
+                    Ok(())
+                });
+                Ok(vec![edit?])
+            }
+            Purpose::Reader(
+                reader,
+                OriginRecord {
+                    source: Some(source),
+                    ..
+                },
+            ) => {
+                let edit = self.edit(inner, &find(source.volume)?, |owner| {
+                    for snapshot in owner
+                        .snapshots
+                        .iter_mut()
+                        .filter(|it| it.uuid == source.snapshot)
+                    {
+                        snapshot.readers.insert(record.uuid, *reader);
+                    }
+                    Ok(())
+                });
+                Ok(vec![edit?])
+            }
+            _ => Ok(Vec::new()),
+        }
     }
 
     /// Whether all these volumes could be made, one after the other. Nothing changes.
@@ -189,11 +281,18 @@ impl<D: BlockDevice> Pool<D> {
         if !request.prefix_grants.is_empty() {
             self.check_prefix_grants()?;
         }
+        if request.verify_every_s.is_some() {
+            self.require(Feature::Checksums, "scheduled verification")?;
+        }
         let lun = match request.lun {
             Some(lun) => self.named_lun(inner, lun)?,
             None => self.free_lun(inner, &request.luns_held)?,
         };
-        draft(inner, request, lun)
+        let draft = draft(inner, request, lun)?;
+        if draft.record.has_foreign_identity() {
+            self.require(Feature::Imports, "identities from other storage")?;
+        }
+        Ok(draft)
     }
 
     /// Refuses a name that a volume has or is about to get.
@@ -316,6 +415,9 @@ fn draft<D: BlockDevice>(
         rolled_back: None,
         snapshots: Vec::new(),
         restoring: None,
+        origin: None,
+        incomplete: false,
+        verify: request.verify_every_s.map(super::checksums::new_verify),
         store: None,
         job: None,
         grants: request.grants,

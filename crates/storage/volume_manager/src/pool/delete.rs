@@ -1,9 +1,12 @@
 //! Deleting volumes.
 
-use super::change::extents_of;
+use std::sync::Arc;
+
+use super::change::{Edit, extents_of};
 use super::zeroing::discard;
-use super::{Pool, PoolError, SnapshotError};
-use crate::config::Change;
+use super::{Inner, Pool, PoolError, SnapshotError};
+use crate::config::{Change, VolumeRecord};
+use crate::volume::Volume;
 use block::BlockDevice;
 use uuid::Uuid;
 
@@ -14,43 +17,78 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError`]. A failure to give space back is not one: it is zeroed before it is used again.
     pub async fn volume_delete(&self, name: &str) -> Result<(), PoolError> {
-        let volume = self.own_volume(name)?;
-        let _snapshots = self.keeper.snapshots_change(volume.uuid()).lock_arc().await;
-        // A commit whose outcome is not known may have added one.
-        drop(self.settled().await?);
-        let count = self.volume(name)?.record().snapshots.len();
-        if count > 0 {
-            return Err(SnapshotError::VolumeHasSnapshots {
-                volume: name.into(),
-                count,
-            }
-            .into());
-        }
-        if let Some(store) = self.store_of(&volume) {
-            self.delete(store.uuid(), &store.record().name).await?;
-        }
-        self.delete(volume.uuid(), name).await
+        let uuid = self.own_volume(name)?.uuid();
+        let _snapshots = self.keeper.snapshots_change(uuid).lock_arc().await;
+        self.delete(uuid, name).await
     }
 
-    /// Deletes a volume or a store.
+    /// The change that frees the snapshot which a clone or a view reads from.
+    pub(super) fn release_source(
+        &self,
+        inner: &Inner<D>,
+        reader: &VolumeRecord,
+    ) -> Result<Option<Edit<D>>, PoolError> {
+        let source = reader
+            .origin
+            .as_ref()
+            .and_then(|origin| self.volume_with(origin.source?.volume));
+        let release = |record: &mut VolumeRecord| {
+            record
+                .snapshots
+                .iter_mut()
+                .for_each(|snapshot| snapshot.readers.retain(|uuid, _| *uuid != reader.uuid));
+            Ok(())
+        };
+        source
+            .map(|source| self.edit(inner, &source, release))
+            .transpose()
+    }
+
+    /// Deletes a store, or a volume with its stores, with one commit.
     pub(super) async fn delete(&self, uuid: Uuid, name: &str) -> Result<(), PoolError> {
         let mut inner = self.settled().await?;
         let volume = self
             .volume_with(uuid)
             .ok_or_else(|| PoolError::NoSuchVolume { name: name.into() })?;
         let record = volume.record();
-        let extents = extents_of(&record);
+        if let count @ 1.. = record.snapshots.len() {
+            return Err(SnapshotError::VolumeHasSnapshots {
+                volume: name.into(),
+                count,
+            }
+            .into());
+        }
+        let edits = Vec::from_iter(self.release_source(&inner, &record)?);
+        let doomed: Vec<Arc<Volume<D>>> = [vec![volume.clone()], self.stores_of(&volume)].concat();
+        let extents: Vec<_> = doomed
+            .iter()
+            .flat_map(|volume| extents_of(&volume.record()))
+            .collect();
         let reserved = inner.space.hold(extents.clone());
-        inner.commit(vec![Change::Remove(record.uuid)]).await?;
-        self.update_volumes(|volumes| volumes.remove(record.lun));
+        self.commit(
+            &mut inner,
+            edits,
+            doomed
+                .iter()
+                .map(|volume| Change::Remove(volume.uuid()))
+                .collect(),
+        )
+        .await?;
+        self.update_volumes(|volumes| {
+            doomed
+                .iter()
+                .for_each(|volume| volumes.remove(volume.lun()))
+        });
         let usable = extents
             .into_iter()
             .filter(|extent| inner.is_usable(extent.device));
         let mut extents = inner.on_devices(usable);
         drop(inner);
-        self.drain_deleted(&volume).await;
-        if let Ok(region) = volume.private_region() {
-            region.close().await;
+        for volume in &doomed {
+            self.drain_deleted(volume).await;
+            if let Ok(region) = volume.private_region() {
+                region.close().await;
+            }
         }
         // A write that was given up meanwhile could land after the discard. No space is taken from its device until it has ended.
         extents.retain(|(device, _)| device.abandoned() == 0);

@@ -25,17 +25,26 @@ pub enum Feature {
     Machines,
     /// Snapshots of volumes, and their stores.
     Snapshots,
+    /// Clones and views of snapshots.
+    Clones,
+    /// Volumes that are filled from an image, and identities that are kept from other storage.
+    Imports,
+    /// Scheduled verification, and the checksums that it keeps.
+    Checksums,
 }
 
 impl Feature {
     /// All that this version understands.
-    pub const ALL: [Feature; 6] = [
+    pub const ALL: [Feature; 9] = [
         Feature::DeviceCounters,
         Feature::PrefixGrants,
         Feature::AutomaticRepair,
         Feature::PoolCredentials,
         Feature::Machines,
         Feature::Snapshots,
+        Feature::Clones,
+        Feature::Imports,
+        Feature::Checksums,
     ];
 
     /// The name under which heads report it to each other.
@@ -47,6 +56,9 @@ impl Feature {
             Feature::PoolCredentials => "pool-credentials",
             Feature::Machines => "machines",
             Feature::Snapshots => "snapshots",
+            Feature::Clones => "clones",
+            Feature::Imports => "imports",
+            Feature::Checksums => "checksums",
         }
     }
 
@@ -76,6 +88,18 @@ impl<D: BlockDevice> Pool<D> {
         match &*self.features.withheld.lock() {
             Some(withheld) => !withheld.contains(&feature),
             None => !self.life.is_head(),
+        }
+    }
+
+    /// Refuses a feature that some head does not understand. `in_words` names it for the operator.
+    pub(super) fn require(
+        &self,
+        feature: Feature,
+        in_words: &'static str,
+    ) -> Result<(), PoolError> {
+        match self.may_write(feature) {
+            true => Ok(()),
+            false => Err(PoolError::HeadTooOld { feature: in_words }),
         }
     }
 

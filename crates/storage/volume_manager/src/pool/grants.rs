@@ -95,11 +95,6 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Refuses while a head would not understand a grant to a prefix.
     pub(super) fn check_prefix_grants(&self) -> Result<(), PoolError> {
-        if self.may_write(Feature::PrefixGrants) {
-            return Ok(());
-        }
-        Err(PoolError::HeadTooOld {
-            feature: "grants to a prefix",
-        })
+        self.require(Feature::PrefixGrants, "grants to a prefix")
     }
 }

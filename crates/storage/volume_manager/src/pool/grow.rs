@@ -25,7 +25,7 @@ use block::BlockDevice;
 /// New extents of every plex of a volume, not committed.
 pub(super) struct Grown {
     pub(super) record: VolumeRecord,
-    reserved: Reserved,
+    pub(super) reserved: Reserved,
     /// What is zeroed of the extents it has: from its size to their end. Held too, so that nobody gets them meanwhile.
     tail: Reserved,
     /// Everything to be zeroed.
@@ -59,7 +59,12 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError`]; the volume is as before then.
     pub async fn volume_grow(&self, name: &str, size_bytes: u64) -> Result<(), PoolError> {
-        self.own_volume(name)?;
+        if self.own_volume(name)?.record().is_view() {
+            return Err(super::SnapshotError::IsView {
+                volume: name.into(),
+            }
+            .into());
+        }
         self.grow(name, size_bytes).await
     }
 

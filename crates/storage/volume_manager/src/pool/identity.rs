@@ -11,9 +11,9 @@ const SERIAL_MAX: usize = 64;
 /// The identifiers by which operating systems and clusters find their disk again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeIdentity {
-    /// The NAA identifier of VPD page 83h: 16 hexadecimal digits, of which the first is 3 (locally assigned).
+    /// The NAA identifier of VPD page 83h: 16 hexadecimal digits that begin with 2, 3 or 5, or 32 that begin with 6.
     pub naa: String,
-    /// The serial number of VPD page 80h: letters and digits.
+    /// The serial number of VPD page 80h: printable ASCII characters, without a space at either end.
     pub serial: String,
 }
 
@@ -29,23 +29,28 @@ impl VolumeIdentity {
     /// Whether it can be one.
     pub(super) fn check(&self) -> Result<(), PoolError> {
         let Self { naa, serial } = self;
-        let is_naa = naa.len() == 16
-            && naa.starts_with('3')
-            && naa
-                .bytes()
-                .all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
+        let is_naa = matches!(
+            (naa.len(), naa.bytes().next()),
+            (16, Some(b'2' | b'3' | b'5')) | (32, Some(b'6'))
+        ) && naa
+            .bytes()
+            .all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
         let is_serial = (1..=SERIAL_MAX).contains(&serial.len())
-            && serial.bytes().all(|byte| byte.is_ascii_alphanumeric());
+            && serial.trim() == serial
+            && serial
+                .bytes()
+                .all(|byte| byte == b' ' || byte.is_ascii_graphic());
         let problem = match (is_naa, is_serial) {
             (true, true) => return Ok(()),
             (false, _) => {
                 format!(
-                    "{naa:?} is not a valid NAA identifier of a volume: it must have 16 digits and begin with 3"
+                    "{naa:?} is not a valid NAA identifier of a volume: it must have 16 hexadecimal digits and begin with 2, 3 or 5, or \
+                     have 32 and begin with 6"
                 )
             }
             (true, false) => {
                 format!(
-                    "{serial:?} is not a valid serial number: it must have 1 to {SERIAL_MAX} letters and digits"
+                    "{serial:?} is not a valid serial number: it must have 1 to {SERIAL_MAX} printable ASCII characters"
                 )
             }
         };
@@ -80,12 +85,20 @@ mod tests {
             naa: naa.into(),
             serial: serial.into(),
         };
+        with(
+            "6001405c3a8f2b1d9e44a7b8c6d5e4f3",
+            "c3a8f2b1-d9e4-4a7b-8c6d-5e4f3a2b1c0d",
+        )
+        .check()
+        .unwrap();
         for bad in [
-            with("5555555555555555", &good.serial),
+            with("6555555555555555", &good.serial),
+            with("55555555555555555555555555555555", &good.serial),
             with("355555555555555", &good.serial),
             with("355555555555555G", &good.serial),
             with(&good.naa, ""),
-            with(&good.naa, "a b"),
+            with(&good.naa, "ab "),
+            with(&good.naa, "a\nb"),
             with(&good.naa, &"1".repeat(65)),
         ] {
             assert!(bad.check().is_err(), "{bad:?}");

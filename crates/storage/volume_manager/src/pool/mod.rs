@@ -6,6 +6,7 @@
 
 mod change;
 mod changed_volumes;
+mod checksums;
 mod consistency;
 mod create;
 mod delete;
@@ -34,6 +35,7 @@ mod recover_pool;
 pub mod repair;
 mod snapshots;
 mod space;
+mod stores;
 mod table;
 mod verdict;
 mod volumes;
@@ -69,7 +71,10 @@ use names::VolumeNames;
 pub use quorum::{QUORUM_LIMIT, QUORUM_MAX_BYTES, QuorumError};
 pub use recover_keys::{KeysCopy, KeysInspection, KeysReplicaStatus, KeysVersion};
 pub use recover_pool::{Recovery, RecoveryInfo, RecoveryVersion, RecoveryVolume};
-pub use snapshots::{MAX_SNAPSHOTS, NewSnapshot, SnapshotError, SnapshotStatus};
+pub use snapshots::{
+    MAX_SNAPSHOTS, NewClone, NewSnapshot, OriginStatus, SnapshotError, SnapshotStatus,
+    TRANSFER_PATIENCE, TransferData,
+};
 use space::{Reserved, Space};
 pub use table::LunTable;
 pub use volumes::VolumeSettings;

@@ -134,4 +134,6 @@ pub struct CreateVolume {
     pub grants: BTreeMap<String, Access>,
     /// Its grants to prefixes, each written with its `*`.
     pub prefix_grants: BTreeMap<String, Access>,
+    /// How often its copies are to be compared, in seconds.
+    pub verify_every_s: Option<u64>,
 }

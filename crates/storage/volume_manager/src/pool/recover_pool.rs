@@ -304,7 +304,7 @@ async fn volumes<D: BlockDevice>(
         let mut record = record.clone();
         record.keys_doubtful = true;
         // The configuration may list snapshots that were deleted, and whose slots were used again.
-        record.distrust_snapshots();
+        record.distrust_stores();
         if let Complete::Here(plexes) | Complete::Away(plexes) = complete {
             believe_only(&mut record, &plexes, LEFT_BEHIND);
         }

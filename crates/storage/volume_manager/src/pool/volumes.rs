@@ -1,7 +1,7 @@
 //! Changes of a volume that touch no extent: its name and its settings.
 
-use super::{Pool, PoolError, check_name};
-use crate::config::{VolumeRecord, Writes, store_name};
+use super::{Feature, Pool, PoolError, check_name};
+use crate::config::{StoreKind, VolumeRecord, Writes};
 use block::BlockDevice;
 
 /// What of a volume is to be set; `None` leaves it as it is.
@@ -9,6 +9,8 @@ use block::BlockDevice;
 pub struct VolumeSettings {
     /// When a write is answered.
     pub writes: Option<Writes>,
+    /// How often its copies are compared, in seconds. The inner `None` is never.
+    pub verify_every_s: Option<Option<u64>>,
 }
 
 /// Volume sizes are multiples of this, in bytes.
@@ -52,9 +54,12 @@ impl<D: BlockDevice> Pool<D> {
             Ok(())
         })?;
         let mut edits = vec![edit];
-        if let Some(store) = self.store_of(&volume) {
+        for kind in StoreKind::ALL {
+            let Some(store) = self.store_of(&volume, kind) else {
+                continue;
+            };
             edits.push(self.edit(&inner, &store, |record| {
-                record.name = store_name(new);
+                record.name = kind.name(new);
                 Ok(())
             })?);
         }
@@ -67,8 +72,16 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError`].
     pub async fn volume_set(&self, name: &str, settings: VolumeSettings) -> Result<(), PoolError> {
+        if let Some(Some(_)) = settings.verify_every_s {
+            self.require(Feature::Checksums, "scheduled verification")?;
+        }
         self.set(name, |record| {
             record.writes = settings.writes.unwrap_or(record.writes);
+            match (settings.verify_every_s, &mut record.verify) {
+                (None, _) => {}
+                (Some(Some(every_s)), Some(verify)) => verify.every_s = every_s,
+                (Some(every_s), verify) => *verify = every_s.map(super::checksums::new_verify),
+            }
             Ok(())
         })
         .await

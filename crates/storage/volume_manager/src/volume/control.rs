@@ -245,7 +245,7 @@ impl<D: BlockDevice> Volume<D> {
         self.bytes_in(&self.unsettled())
     }
 
-    fn bytes_in(&self, regions: &Regions) -> u64 {
+    pub(super) fn bytes_in(&self, regions: &Regions) -> u64 {
         let size_bytes = self.size_bytes();
         match &*self.tracker.load() {
             Some(tracker) => regions

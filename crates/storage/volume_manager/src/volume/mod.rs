@@ -10,6 +10,8 @@
 mod atomic_io;
 pub mod atomic_write;
 mod awaited;
+pub(crate) mod bit_sectors;
+pub(crate) mod checksums;
 mod control;
 mod durability;
 mod io;
@@ -41,6 +43,7 @@ use atomic_write::IntentSlots;
 use awaited::AllAwaited;
 use block::join::boxed;
 use block::{Batched, BlockDevice, Clock, Data};
+use checksums::Checksums;
 use durability::Durability;
 use layout::Generations;
 use mirror_write::Change;
@@ -134,6 +137,8 @@ pub struct Volume<D> {
     awaited: AllAwaited,
     /// Keeps writes from changing what a snapshot still reads.
     guard: Guard<D>,
+    /// Which regions have checksums.
+    checksums: Checksums,
 }
 
 impl<D: BlockDevice> Volume<D> {
@@ -187,6 +192,7 @@ impl<D: BlockDevice> Volume<D> {
             clock,
             durability: Arc::new(Durability::of(&record)),
             guard: Guard::of(&record),
+            checksums: Checksums::of(&record),
             record: ArcSwap::from_pointee(record),
             map: ArcSwap::new(map),
             layout: ArcSwapOption::empty(),
@@ -231,7 +237,7 @@ impl<D: BlockDevice> Volume<D> {
         self.lun
     }
 
-    /// Whether it is the store of another volume's snapshots, which is never served.
+    /// Whether it is a store of another volume, which is never served.
     pub fn is_store(&self) -> bool {
         self.lun >= crate::config::STORE_LUNS
     }
@@ -244,6 +250,11 @@ impl<D: BlockDevice> Volume<D> {
     /// Size of the public region in bytes, now; grow changes it.
     pub fn size_bytes(&self) -> u64 {
         self.record.load().size_bytes
+    }
+
+    /// The size that initiators see. Only for a view is it not [`Volume::size_bytes`].
+    pub fn capacity_bytes(&self) -> u64 {
+        self.record.load().capacity_bytes()
     }
 
     /// What `initiator` is granted, now.
@@ -312,7 +323,7 @@ impl<D: BlockDevice> Volume<D> {
         if self.read_now(offset_bytes, &mut buf) {
             return (Ok(()), buf);
         }
-        self.read_waiting(offset_bytes, buf).await
+        self.read_waiting(offset_bytes, buf, Writer::Patient).await
     }
 
     /// Whether [`Volume::read_now`] and [`Volume::write_now`] are worth a try: `false` where all devices have to be waited for.
@@ -323,7 +334,9 @@ impl<D: BlockDevice> Volume<D> {
     /// Fills `buf` when a device has everything at hand and nothing has to be waited for. Most reads of cached devices end
     /// here: the futures of the long way cost as much as a tenth of them.
     pub fn read_now(&self, offset_bytes: u64, buf: &mut [u8]) -> bool {
-        if self.is_undecided.load(Ordering::Acquire) || self.guard.is_restoring() {
+        if self.is_undecided.load(Ordering::Acquire)
+            || !self.guard.may_read(offset_bytes, buf.len())
+        {
             return false;
         }
         match self.layout() {
@@ -335,7 +348,7 @@ impl<D: BlockDevice> Volume<D> {
         }
     }
 
-    /// As [`Volume::read`], after [`Volume::read_now`] has failed.
+    /// As [`Volume::read`], after [`Volume::read_now`] has failed. A `reader` that waits for a snapshot may withdraw, as a writer may.
     ///
     /// # Errors
     /// Those of [`Volume::read`].
@@ -343,15 +356,16 @@ impl<D: BlockDevice> Volume<D> {
         &self,
         offset_bytes: u64,
         buf: BytesMut,
+        reader: Writer<'_>,
     ) -> (Result<(), VolumeError>, BytesMut) {
-        match self.check_not_restoring() {
-            Ok(()) => self.read_data(offset_bytes, buf).await,
-            Err(error) => (Err(error), buf),
+        match self.guard.may_read(offset_bytes, buf.len()) {
+            true => self.read_data(offset_bytes, buf).await,
+            false => boxed(self.read_guarded(offset_bytes, buf, reader)).await,
         }
     }
 
     /// Reads what the volume has, even during a rollback.
-    async fn read_data(
+    pub(crate) async fn read_data(
         &self,
         offset_bytes: u64,
         buf: BytesMut,
@@ -417,7 +431,7 @@ impl<D: BlockDevice> Volume<D> {
                 && layout.tracker.is_none()
                 && (!self.guard.is_on()
                     || batch.iter().all(|one| match &one.data {
-                        Data::Read(_) => !self.guard.is_restoring(),
+                        Data::Read(buf) => self.guard.may_read(one.offset_bytes, buf.len()),
                         Data::Write(data) => {
                             self.may_change_now(one.offset_bytes, data.len() as u64)
                         }

@@ -1,5 +1,6 @@
-//! Commands on snapshots.
+//! Commands on snapshots, clones, transfers of images and schedules.
 
+use super::VolumeCreate;
 use crate::model;
 use crate::protocol::command::commands;
 
@@ -48,6 +49,7 @@ commands! { $
         #[serde(default, skip_serializing_if = "Option::is_none")]
         domain: Option<String>,
         /// Delete it even if its volume is being rolled back to it. The volume is then served with a mixture of old and new data.
+        /// Likewise if a clone is being filled from it. The unfilled part of that clone is zeroed.
         #[serde(default)]
         force: bool,
     } -> (),
@@ -94,6 +96,78 @@ commands! { $
         length_bytes: u64,
     } -> model::SnapshotData,
     route: POST "/volumes/{volume}/snapshots/{name}/read", role: Operate, runs_on: Serving;
+
+    /// Creates a clone or a read-only view of a snapshot. It can be used at once, and a job fills the clone.
+    SnapshotClone {
+        /// The volume that has the snapshot.
+        volume: String,
+        /// The snapshot.
+        name: String,
+        /// The new volume. A size of 0 stands for the snapshot's. The block size is always that of `volume`.
+        new: Box<VolumeCreate>,
+        /// Create a view, which takes no space and no writes.
+        #[serde(default)]
+        view: bool,
+        /// Keep no room for the snapshot while the clone is filled. If the snapshot is lost meanwhile, so is the clone.
+        #[serde(default)]
+        no_reserve: bool,
+    } -> model::Volume,
+    route: POST "/volumes/{volume}/snapshots/{name}/clone", role: Operate, runs_on: Serving;
+
+    /// Creates a volume that a transfer fills with an image. Its data is not served until the transfer is finished. If the transfer
+    /// gets no request for 30 s, or the daemon stops, the volume is deleted.
+    TransferCreate {
+        /// The new volume.
+        new: Box<VolumeCreate>,
+    } -> model::Transfer,
+    route: POST "/transfers", role: Operate, runs_on: Serving;
+
+    /// Begins a transfer of what has changed since a snapshot. The volume must still have that snapshot's data, which is not served
+    /// until the transfer is finished. If the transfer gets no request for 30 s, or the daemon stops, the volume is rolled back.
+    TransferIncrement {
+        /// The volume.
+        volume: String,
+        /// The UUID of the snapshot that the increment builds on.
+        base_uuid: String,
+        /// The name of the snapshot that the transfer will take.
+        snapshot: String,
+        /// A smaller volume grows to this size. That is not undone.
+        size_bytes: u64,
+    } -> model::Transfer,
+    route: POST "/volumes/{volume}/transfers", role: Operate, runs_on: Serving;
+
+    /// Writes parts of an image. A request without parts keeps the transfer alive. After a failed write the transfer is undone.
+    TransferWrite {
+        /// The volume.
+        volume: String,
+        /// The transfer.
+        id: String,
+        /// At most 1,024 parts, which do not overlap. Their data is at most 4 MiB together.
+        #[serde(default)]
+        parts: Vec<model::TransferPart>,
+    } -> (),
+    route: POST "/volumes/{volume}/transfers/{id}/write", role: Operate, runs_on: Serving;
+
+    /// Makes the data of a transfer durable, and serves it.
+    TransferFinish {
+        /// The volume.
+        volume: String,
+        /// The transfer.
+        id: String,
+        /// A snapshot to take of the result, for the next increment to build on.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        snapshot: Option<model::ReceivedSnapshot>,
+    } -> model::Volume,
+    route: POST "/volumes/{volume}/transfers/{id}/finish", role: Operate, runs_on: Serving;
+
+    /// Undoes a transfer. It waits up to 10 s for that; a longer rollback continues in the background.
+    TransferAbort {
+        /// The volume.
+        volume: String,
+        /// The transfer.
+        id: String,
+    } -> (),
+    route: DELETE "/volumes/{volume}/transfers/{id}", role: Operate, runs_on: Serving;
 
     /// Creates a schedule, or changes the one with this name. A new schedule takes its first snapshot at once.
     ScheduleSet {

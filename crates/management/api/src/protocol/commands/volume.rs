@@ -35,7 +35,7 @@ commands! { $
         /// Its LUN. By default the pool chooses.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         lun: Option<u16>,
-        /// The identifiers that initiators see, if the volume replaces one that was lost.
+        /// The identifiers that initiators see, if the volume replaces one that was lost, or a disk of other storage.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         identity: Option<VolumeIdentity>,
         /// What counts as one registrant. The default is each session.
@@ -47,6 +47,9 @@ commands! { $
         /// Its grants to prefixes, each written as `PREFIX*`.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         prefix_grants: BTreeMap<String, AccessRight>,
+        /// How often its copies are compared and repaired, like `30d`. The default is `never`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        verify_every: Option<String>,
     } -> model::Volume,
     route: POST "/volumes", role: Operate, runs_on: Serving;
 
@@ -90,6 +93,9 @@ commands! { $
         /// What counts as one registrant.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         registrants: Option<Registrants>,
+        /// How often its copies are compared and repaired, like `30d`, or `never`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        verify_every: Option<String>,
     } -> model::Volume,
     route: POST "/volumes/{name}/set", role: Operate, runs_on: Serving;
 
@@ -150,7 +156,7 @@ commands! { $
     VolumeVerify {
         /// The volume.
         name: String,
-        /// Overwrite copies that differ with the data of the majority. Without a majority they are not changed.
+        /// Overwrite copies that differ with the data of the majority, or else of a copy that passes its checksum.
         #[serde(default)]
         repair: bool,
         /// With `repair`: overwrite them with the copy on this device instead.
@@ -161,7 +167,7 @@ commands! { $
 
     /// Compares the copies of all volumes, one after the other. This reports progress.
     VolumeVerifyAll {
-        /// Overwrite copies that differ with the data of the majority. Without a majority they are not changed.
+        /// Overwrite copies that differ with the data of the majority, or else of a copy that passes its checksum.
         #[serde(default)]
         repair: bool,
     } -> model::VerifiedAll,

@@ -1,36 +1,49 @@
-//! Snapshots that are lost or at risk, and rollbacks.
+//! Snapshots that are lost or at risk, rollbacks, and the clones and views that depend on snapshots.
 
 use std::time::Duration;
 
 use api::health::Level;
-use api::model::{Schedule, Volume, VolumeHealth};
+use api::model::{Origin, Schedule, Volume, VolumeHealth};
 use api::names::first_few;
 use api::size::HumanSize;
 use jiff::Timestamp;
+use volume_manager::config::StoreKind;
 
 use super::Finding;
 
 const AT_RISK: &str = "snapshots-at-risk";
+const WITHOUT_ORIGIN: &str = "origin-unavailable";
 /// How long a schedule may be late. It is late for a moment after each start of the daemon.
 const LATE: Duration = Duration::from_secs(30);
 
-/// A store that cannot be used is a risk to snapshots, and none to guests.
+/// A store that cannot be used is a risk to snapshots or checksums, and none to guests. Only a clone needs its map.
 pub(super) fn of_store(store: &Volume, owner: &str) -> Option<Finding> {
     let has_lost_keys = store.keys.is_some_and(|keys| keys.current < keys.needed);
     let is_down =
         has_lost_keys || matches!(store.health, VolumeHealth::NotServed | VolumeHealth::Failed);
-    is_down.then(|| {
-        at_risk(
+    let reason = store.reason.as_deref().unwrap_or("its devices are missing");
+    is_down.then(|| match StoreKind::in_name(&store.name) {
+        Some((_, StoreKind::Clone)) => without_origin(owner, None, reason),
+        Some((_, StoreKind::Checksums)) => Finding::new(
+            "verify",
             owner,
-            store.reason.as_deref().unwrap_or("its devices are missing"),
+            Level::Warning,
+            format!("the checksums of volume {owner} cannot be used ({reason})"),
         )
+        .advise("bring its devices back; the next verification makes them again"),
+        _ => at_risk(owner, reason),
     })
 }
 
 /// A volume and its store may both report the store's failure.
 pub(super) fn once_each(findings: impl Iterator<Item = Finding>) -> impl Iterator<Item = Finding> {
     let mut seen = std::collections::BTreeSet::new();
-    findings.filter(move |it| !it.id.starts_with(AT_RISK) || seen.insert(it.id.clone()))
+    findings.filter(move |it| {
+        ![AT_RISK, WITHOUT_ORIGIN]
+            .iter()
+            .any(|kind| it.id.starts_with(kind))
+            || seen.insert(it.id.clone())
+    })
 }
 
 fn at_risk(owner: &str, reason: &str) -> Finding {
@@ -41,8 +54,30 @@ fn at_risk(owner: &str, reason: &str) -> Finding {
         .advise("bring its devices back ('ringfence device list')")
 }
 
+fn without_origin(name: &str, origin: Option<&Origin>, reason: &str) -> Finding {
+    let what = match origin.is_some_and(|origin| origin.view) {
+        true => format!("view {name} cannot be read ({reason})"),
+        false => {
+            format!("clone {name} cannot be filled, and I/O to its unfilled part fails ({reason})")
+        }
+    };
+    let force = origin
+        .filter(|origin| !origin.view)
+        .and_then(|origin| origin.snapshot.as_ref());
+    let force = force.map_or_else(String::new, |it| {
+        format!(", or keep what it has with 'ringfence snapshot delete {it} --force'")
+    });
+    Finding::new(WITHOUT_ORIGIN, name, Level::Critical, what).advise(format!(
+        "bring missing devices back or make room; if the data is lost, delete the volume{force}"
+    ))
+}
+
 pub(super) fn of_volume(volume: &Volume) -> Vec<Finding> {
-    let (name, mut found) = (&volume.name, Vec::new());
+    let name = &volume.name;
+    let origin = volume.origin.as_ref();
+    let mut found = Vec::from_iter(
+        origin.and_then(|it| Some(without_origin(name, origin, it.trouble.as_deref()?))),
+    );
     let Some(snapshots) = &volume.snapshots else {
         return found;
     };

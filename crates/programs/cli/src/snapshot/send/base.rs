@@ -5,8 +5,8 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use api::failure::Failure;
-
-use crate::snapshot::qcow2::{CLUSTER_BYTES, MAGIC, label_of};
+use images::qcow2::MAGIC;
+use images::sent::{CLUSTER_BYTES, label_of};
 
 /// Refuses a file that is not the image of the snapshot `uuid`. Returns a warning if that cannot be known.
 pub(super) fn check(path: &Path, uuid: Option<&str>) -> Result<Option<String>, Failure> {

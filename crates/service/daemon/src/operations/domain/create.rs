@@ -48,7 +48,7 @@ impl Operations {
         let volumes: Vec<_> = wanted
             .volumes
             .iter()
-            .map(|name| self.volume(name))
+            .map(|name| self.volume_for_domain(name))
             .collect::<Result<_, _>>()?;
         let uuids = volumes.iter().map(|volume| volume.uuid()).collect();
         let mut domain = self.planned(&wanted, uuids)?;

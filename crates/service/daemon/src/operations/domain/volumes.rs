@@ -8,6 +8,9 @@ use api::failure::Failure;
 use api::model::Domain;
 use fencing::coordinator::Change;
 use uuid::Uuid;
+use volume_manager::pool::SnapshotError;
+
+use crate::explain::explain;
 
 use super::super::{Operations, lock};
 use super::check_ended;
@@ -27,7 +30,7 @@ impl Operations {
         let _shared = self.shared()?;
         let _changing = lock(&self.turns.domains);
         let running = self.domain(domain)?;
-        let uuid = self.volume(volume)?.uuid();
+        let uuid = self.volume_for_domain(volume)?.uuid();
         let mut planned = running.domain().as_ref().clone();
         if !planned.volumes.insert(uuid) {
             return Err(Failure::exists(format!(
@@ -44,6 +47,19 @@ impl Operations {
                 by: operator.clone(),
             }));
         Ok(described)
+    }
+
+    /// A domain's members write to its volumes, and its volumes do not disappear by themselves.
+    pub(super) fn volume_for_domain(
+        &self,
+        name: &str,
+    ) -> Result<std::sync::Arc<volume_manager::Volume<disks::disk::Disk>>, Failure> {
+        let (found, volume) = (self.volume(name)?, name.to_owned());
+        match (found.record().is_view(), found.record().incomplete) {
+            (true, _) => Err(explain(&SnapshotError::IsView { volume }.into())),
+            (_, true) => Err(explain(&SnapshotError::Receiving { volume }.into())),
+            _ => Ok(found),
+        }
     }
 
     pub(in crate::operations) fn domain_volume_remove(

@@ -237,6 +237,7 @@ impl Operations {
     pub(super) fn make_durable_for(&self, head: &str) -> Result<(), Failure> {
         let settings = VolumeSettings {
             writes: Some(volume_manager::Writes::Durable),
+            verify_every_s: None,
         };
         let operator = Operator::Head {
             head: head.to_owned(),

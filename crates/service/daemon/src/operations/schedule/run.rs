@@ -161,6 +161,13 @@ impl Operations {
                 keep,
                 record.snapshots.iter().map(|it| (&*it.name, it.is_good())),
             ) {
+                // It is deleted in a later period, when its views and clones no longer need it.
+                if record
+                    .snapshot(snapshot)
+                    .is_some_and(|it| !it.readers.is_empty())
+                {
+                    continue;
+                }
                 old.entry(snapshot.to_owned())
                     .or_default()
                     .push(volume.clone());

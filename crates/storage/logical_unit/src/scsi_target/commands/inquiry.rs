@@ -200,10 +200,14 @@ fn designators<D: BlockDevice>(attached: &Attached<D>) -> Vec<Designator> {
     let of = |association, body| Designator { association, body };
     let mut list = Vec::new();
     if let Some(naa) = record.naa_bytes() {
-        let value = u64::from_be_bytes(naa) & 0x0fff_ffff_ffff_ffff;
+        // Binary, and of the type NAA. The first digit says which kind of NAA it is.
         list.push(of(
             Association::LogicalUnit,
-            DesignatorBody::NaaLocallyAssigned(value),
+            DesignatorBody::Other {
+                code_set: 1,
+                kind: 3,
+                bytes: naa,
+            },
         ));
     }
     list.extend([

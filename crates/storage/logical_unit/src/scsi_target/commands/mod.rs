@@ -136,7 +136,7 @@ pub(crate) fn medium_failure(error: &VolumeError, lba: u64, write: bool) -> Fail
             Sense::not_ready(AdditionalSense::BECOMING_READY)
         }
         // Not BECOMING READY: `qemu-img convert` takes that for success.
-        VolumeError::RollingBack { .. } => {
+        VolumeError::RollingBack { .. } | VolumeError::Incomplete { .. } => {
             Sense::not_ready(AdditionalSense::NOT_READY_OPERATION_IN_PROGRESS)
         }
         _ if write => Sense::write_error(lba),

@@ -69,14 +69,18 @@ pub(crate) async fn read_into<D: BlockDevice>(
 ) -> Result<BytesMut, Failure> {
     let unit = admitted.unit();
     let offset = lba << unit.block_shift;
+    let is_refused = admitted.is_refused();
+    let reader = Writer::Unless(&is_refused);
     if buffer.len() <= CHUNK_BYTES {
         if buffer.is_empty() {
             return Ok(buffer);
         }
-        let (result, buffer) = admitted.io(unit.volume.read_waiting(offset, buffer)).await;
+        let (result, buffer) = admitted
+            .io(unit.volume.read_waiting(offset, buffer, reader))
+            .await;
         return match result {
             Ok(()) => Ok(buffer),
-            Err(error) => Err(medium_failure(&error, lba, false)),
+            Err(error) => Err(admitted.read_failure(&error, lba)),
         };
     }
     let mut rest = buffer.split_off(0);
@@ -87,8 +91,10 @@ pub(crate) async fn read_into<D: BlockDevice>(
         }
         let part = rest.split_to(rest.len().min(CHUNK_BYTES));
         let at = offset + done.len() as u64;
-        let (result, part) = admitted.io(unit.volume.read_waiting(at, part)).await;
-        result.map_err(|error| medium_failure(&error, at >> unit.block_shift, false))?;
+        let (result, part) = admitted
+            .io(unit.volume.read_waiting(at, part, reader))
+            .await;
+        result.map_err(|error| admitted.read_failure(&error, at >> unit.block_shift))?;
         // The parts come from one buffer and join again without copying.
         if done.is_empty() {
             done = part;

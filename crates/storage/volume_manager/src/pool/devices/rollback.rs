@@ -382,7 +382,7 @@ async fn consequences<D: BlockDevice>(
                 let (fate, replicas) = keys_fate(&record, devices, older).await?;
                 record.keys_doubtful |= fate == KeysFate::Doubt && record.store.is_none();
                 if record.rolled_back.is_some() {
-                    record.distrust_snapshots();
+                    record.distrust_stores();
                 }
                 Ok::<_, PoolError>((Some(record).filter(|record| record != *before), replicas))
             })

@@ -18,8 +18,8 @@ use block::BlockDevice;
 const PATIENCE: Duration = Duration::from_secs(20);
 
 impl<D: BlockDevice> Pool<D> {
-    /// Controls the job of a volume, or its resynchronization where it has no job. Returns the job as it is then, or was
-    /// when it was cancelled.
+    /// Controls the job of a volume, or else its resynchronization, or else its filling as a clone. Returns the job as it is
+    /// then, or was when it was cancelled.
     ///
     /// # Errors
     /// [`JobError::NoJob`]; [`JobError::Resync`] for what cannot be cancelled; [`JobError::LastCopy`] when cancelling would
@@ -38,9 +38,9 @@ impl<D: BlockDevice> Pool<D> {
         };
         let snapshot = self.snapshot().await;
         let record = found.record();
-        let info = self
-            .job_info(&snapshot.records, &found, &record)
-            .ok_or_else(no_job)?;
+        let Some(info) = self.job_info(&snapshot.records, &found, &record) else {
+            return self.control_clone(&snapshot.records, &found, control).await;
+        };
         let Some(job) = record.job.clone() else {
             return self.control_resync(&snapshot.records, &found, control);
         };

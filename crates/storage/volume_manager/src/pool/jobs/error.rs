@@ -2,6 +2,7 @@
 
 use thiserror::Error;
 
+use crate::config::StoreKind;
 use crate::pool::PoolErrorKind;
 use crate::pool::devices::{Loss, text_of_losses};
 
@@ -27,6 +28,14 @@ pub enum JobError {
     /// A resync is no job of an operator.
     #[error("volume {volume} is being resynchronized; that can be paused but not cancelled")]
     Resync {
+        /// The volume.
+        volume: String,
+    },
+    /// A clone is not whole without its filling.
+    #[error(
+        "the filling of clone {volume} cannot be cancelled; pause it, or delete the clone: `ringfence volume delete {volume}`"
+    )]
+    Clone {
         /// The volume.
         volume: String,
     },
@@ -262,6 +271,7 @@ impl JobError {
             JobError::SameDevice { .. } | JobError::Nothing { .. } => PoolErrorKind::Usage,
             JobError::Busy { .. }
             | JobError::Resync { .. }
+            | JobError::Clone { .. }
             | JobError::LastCopy { .. }
             | JobError::OnlyOnDead { .. }
             | JobError::TooManyPlexes { .. }
@@ -287,11 +297,17 @@ impl JobError {
     }
 }
 
-/// The store of snapshots is deleted with the last of them.
+/// A store is deleted with what it is for.
 fn how_to_delete(volume: &str) -> String {
-    match volume.strip_suffix(&crate::config::store_name("")) {
-        Some(owner) => {
+    match StoreKind::in_name(volume) {
+        Some((owner, StoreKind::Snapshots)) => {
             format!("delete all snapshots of volume {owner} (`ringfence snapshot list {owner}`)")
+        }
+        Some((owner, StoreKind::Clone)) => how_to_delete(owner),
+        Some((owner, StoreKind::Checksums)) => {
+            format!(
+                "drop the checksums of volume {owner} (`ringfence volume set {owner} --verify-every never`)"
+            )
         }
         None => format!("delete the volume (`ringfence volume delete {volume}`)"),
     }

@@ -18,6 +18,7 @@
 //! keys are as before.
 
 mod cancel;
+mod clone;
 mod dispensable;
 mod error;
 mod evacuate;

@@ -33,6 +33,8 @@ pub enum JobName {
     Resync,
     /// The pool rebuilds a copy whose device has failed or is missing.
     Repair,
+    /// A clone is filled from its snapshot.
+    Clone,
 }
 
 /// A run of a volume, in bytes.
@@ -180,7 +182,7 @@ fn total_bytes(record: &VolumeRecord, job: &Job, region_bytes: u64) -> u64 {
         .sum()
 }
 
-fn devices_by_name<'a>(
+pub(super) fn devices_by_name<'a>(
     devices: &BTreeMap<Uuid, DeviceRecord>,
     plexes: impl IntoIterator<Item = &'a Plex>,
 ) -> Vec<String> {
@@ -195,7 +197,7 @@ fn devices_by_name<'a>(
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// What goes on now: at most one job for each volume, or its resync, by LUN.
+    /// What goes on now, by LUN: at most one job or resync for each volume, and then the filling of a clone.
     pub async fn jobs(&self) -> Vec<JobInfo> {
         self.jobs_of(&self.volumes_and_stores()).await
     }
@@ -206,13 +208,16 @@ impl<D: BlockDevice> Pool<D> {
         volumes
             .iter()
             .filter(|volume| volume.fault().is_none())
-            .filter_map(|volume| {
+            .flat_map(|volume| {
                 let record = volume.record();
                 let ending = self.ending_job(record.uuid).map(|job| JobInfo {
                     volume: record.name.clone(),
                     ..job
                 });
-                ending.or_else(|| self.job_info(&snapshot.records, volume, &record))
+                let moving = ending.or_else(|| self.job_info(&snapshot.records, volume, &record));
+                moving
+                    .into_iter()
+                    .chain(self.clone_job(&snapshot.records, volume))
             })
             .collect()
     }

@@ -11,12 +11,14 @@ use crate::config::Plex;
 use crate::page_store::Finding;
 use crate::pool::keeper::pace::Pacer;
 use crate::pool::keeper::stale_in;
-use crate::pool::{Pool, PoolError};
+use crate::pool::{Pool, PoolError, SnapshotError};
 use crate::volume::regions::compare::Repair;
 use block::BlockDevice;
 
 /// Mismatches that are listed at most; more are counted.
 const LISTED: usize = 1000;
+/// The checksums of so many bytes are stored at a time.
+const SUMMED_TOGETHER_BYTES: u64 = 256 << 20;
 
 /// A run in which copies of a volume differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,18 +48,20 @@ pub struct Verified {
     pub mismatched_bytes: u64,
     /// Bytes that are the same now.
     pub repaired_bytes: u64,
-    /// Bytes in which the copies differ and no majority says which is right.
+    /// Bytes in which the copies differ and no majority or checksum says which is right.
     pub undecided_bytes: u64,
     /// What was wrong with replicas of the keys.
     pub keys: Vec<Finding>,
+    /// Why no checksums were stored, although the volume is to have them.
+    pub no_checksums: Option<String>,
     /// It was stopped before the end.
     pub stopped: bool,
 }
 
 impl<D: BlockDevice> Pool<D> {
     /// Compares all copies of a volume, region by region, while clients go on, and the replicas of its keys. With
-    /// `repair`, what differs is made like the majority of the copies, and left alone where there is none. `progress` is told of
-    /// the bytes that are done and of all, and says `false` to stop.
+    /// `repair`, what differs is made like the majority of the copies, or else like the copy that has the stored checksum. Otherwise it
+    /// is left alone. `progress` is told of the bytes that are done and of all, and says `false` to stop.
     ///
     /// # Errors
     /// [`PoolError`]; what was compared before is not told then.
@@ -105,12 +109,19 @@ impl<D: BlockDevice> Pool<D> {
         mut progress: impl FnMut(u64, u64) -> bool,
     ) -> Result<Verified, PoolError> {
         let volume = self.volume(name)?;
+        // The unfilled part of a clone was never zeroed, so its copies differ.
+        if volume.record().filling().is_some() {
+            return Err(SnapshotError::IsFilling {
+                volume: name.into(),
+            }
+            .into());
+        }
         let mut verified = Verified {
             keys: volume.private_region()?.verify(repair).await?,
             ..Verified::default()
         };
         let size_bytes = volume.size_bytes();
-        if volume.record().plexes.len() <= 1 {
+        if volume.record().plexes.len() <= 1 || volume.record().is_view() {
             // One copy: nothing to compare it with.
             verified.stopped = !progress(size_bytes, size_bytes);
             return Ok(verified);
@@ -120,6 +131,9 @@ impl<D: BlockDevice> Pool<D> {
             move || volume.client_load()
         };
         let pacer = Arc::new(Pacer::new(self.clock.clone(), Box::new(load)));
+        let opened = self.open_checksums(&volume).await;
+        verified.no_checksums = opened.as_ref().err().map(ToString::to_string);
+        let (store, mut summed) = (opened.ok().flatten(), Vec::new());
         let mut region = 0;
         while region < volume.regions() {
             let record = volume.record();
@@ -148,7 +162,27 @@ impl<D: BlockDevice> Pool<D> {
                 Some(plex) => Repair::Believing(plex.uuid),
                 None => Repair::ByMajority,
             };
-            let compared = match volume.compare_region(region - 1, how, &pacer).await {
+            let pin = store.map(|_| volume.checksums().pin(region - 1));
+            let stored =
+                match pin.as_ref().zip(self.fitting_checksums(&volume)) {
+                    Some((pin, store)) => volume
+                        .stored_checksums(&store, pin)
+                        .await
+                        .unwrap_or_else(|error| {
+                            verified.no_checksums = Some(error.to_string());
+                            None
+                        }),
+                    None => None,
+                };
+            let compared = match volume
+                .compare_region(
+                    region - 1,
+                    how,
+                    stored.as_deref().unwrap_or_default(),
+                    &pacer,
+                )
+                .await
+            {
                 Ok(compared) => compared,
                 // The other copies were removed meanwhile: nothing is left to compare with.
                 Err(_) if volume.record().plexes.len() == 1 => break,
@@ -172,10 +206,21 @@ impl<D: BlockDevice> Pool<D> {
                 continue;
             }
             verified.checked_bytes += length_bytes;
+            let sums: Option<Vec<u32>> = compared.sums.into_iter().collect();
+            summed.extend(pin.zip(sums.filter(|sums| Some(sums) != stored.as_ref())));
+            if let Some(store) =
+                store.filter(|_| summed.len() as u64 * record.region_bytes >= SUMMED_TOGETHER_BYTES)
+            {
+                self.keep_checksums(&volume, store, &std::mem::take(&mut summed))
+                    .await?;
+            }
             let at = |plex: &Uuid| crate::pool::keeper::position(&record, *plex);
             for found in compared.mismatches {
                 let plexes = found.plexes.iter().map(at).collect();
                 let what = match (found.is_decided, believe) {
+                    (true, _) if found.by_checksum => {
+                        "it fails its checksum, which another copy passes"
+                    }
                     (true, None) => "it differs from the majority of the copies",
                     (true, Some(_)) => "it differs from the trusted copy",
                     (false, _) => {
@@ -188,6 +233,9 @@ impl<D: BlockDevice> Pool<D> {
             for (plex, range, repaired) in compared.unreadable {
                 verified.add(&range, vec![at(&plex)], repaired, "it could not be read");
             }
+        }
+        if let Some(store) = store {
+            self.keep_checksums(&volume, store, &summed).await?;
         }
         let size_bytes = volume.size_bytes();
         verified.skipped_bytes = size_bytes.saturating_sub(verified.checked_bytes);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::Snapshot;
-use crate::config::{DeviceRecord, STORE_LUNS};
+use crate::config::{DeviceRecord, StoreKind};
 use crate::pool::Pool;
 use crate::pool::volumes::LUNS;
 use crate::volume::Volume;
@@ -88,7 +88,8 @@ impl<D: BlockDevice> Pool<D> {
         let since = std::mem::replace(&mut awake.looked_at, now);
         if awake.devices.as_ref() == Some(&devices) {
             marked.extend(by_the_clock(since..now));
-            let stores = by_the_clock(since..now).map(|lun| lun + STORE_LUNS);
+            let stores = by_the_clock(since..now)
+                .flat_map(|lun| StoreKind::ALL.map(|kind| kind.number(lun)));
             marked.extend(stores.filter(|lun| volumes.get(*lun).is_some()));
         } else {
             marked.extend(volumes.values().map(|volume| volume.lun()));

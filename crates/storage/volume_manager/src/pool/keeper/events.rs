@@ -106,7 +106,7 @@ pub enum PoolEvent {
         /// Identity of the job; nil when it is read from a log.
         #[serde(skip)]
         id: Uuid,
-        /// `add-mirror`, `migrate`, `evacuate`, `replace`, `repair` or `resync`.
+        /// `add-mirror`, `migrate`, `evacuate`, `replace`, `repair`, `resync` or `clone`.
         job: JobName,
         /// The device that is evacuated or replaced; not in the log.
         #[serde(skip)]
@@ -281,6 +281,12 @@ pub enum PoolEvent {
         volume: String,
         /// The snapshot.
         snapshot: String,
+    },
+    /// A volume was deleted, because its image did not arrive whole.
+    #[display("{volume}: deleted, because its image did not arrive whole")]
+    ImportUndone {
+        /// The volume.
+        volume: String,
     },
     /// A device left the pool because another one has taken its place.
     #[display("device {device} replaced by {with}")]

@@ -59,8 +59,12 @@ pub(super) enum Key {
     Save(Uuid),
     /// Rolls a volume back to a snapshot.
     Restore(Uuid),
-    /// Lets the store of a volume's snapshots follow the volume, or deletes it.
+    /// Lets a store of a volume follow the volume, or deletes it; or deletes a volume whose transfer has ended early.
     Store(Uuid),
+    /// Reads the snapshot of a view or clone for its clients, and fills the clone.
+    Fill(Uuid),
+    /// Records the checksums of dirty regions as void.
+    Checksums(Uuid),
 }
 
 impl<D: BlockDevice> Pool<D> {

@@ -15,6 +15,7 @@ use super::pending_free::Release;
 use super::repair::Repairs;
 use crate::config::{JobKind, VolumeRecord};
 use crate::pool::jobs::{ByteRange, JobInfo};
+use crate::pool::space::Reserved;
 
 /// Waits that grow while something goes on failing.
 #[derive(Clone, Copy, Debug, Default)]
@@ -94,6 +95,10 @@ pub(super) struct VolumeKeeper {
     pub(super) snapshots_change: Arc<Mutex<()>>,
     /// When that store may next try to follow the volume.
     pub(super) store: Backoff,
+    /// When the store of its checksums may next be looked after.
+    pub(super) checksums: Backoff,
+    /// Free space that is kept for the store of its snapshots, because clones depend on them, and its bytes for each copy.
+    pub(super) earmark: Option<(Reserved, u64)>,
     /// Devices on which a new replica of the keys could not be made: others come first.
     pub(super) keys_refused: BTreeSet<Uuid>,
     pub(super) trouble: BTreeMap<Uuid, Trouble>,

@@ -12,6 +12,7 @@ use super::state::{DeviceKeeper, Stall, VolumeKeeper};
 use super::{EARLY, Keeper, PoolEvent};
 use crate::config::VolumeRecord;
 use crate::pool::jobs::JobControl;
+use crate::pool::space::Reserved;
 use block::BlockDevice;
 
 /// How the copying in a volume stands.
@@ -89,6 +90,20 @@ impl<D: BlockDevice> Keeper<D> {
     /// The mutex of whoever takes or deletes snapshots of a volume. It is taken before all others.
     pub(in crate::pool) fn snapshots_change(&self, volume: Uuid) -> Arc<async_lock::Mutex<()>> {
         self.volume(volume).snapshots_change.clone()
+    }
+
+    /// Keeps free space for the store of a volume's snapshots, and frees what was kept before.
+    pub(in crate::pool) fn set_earmark(&self, volume: Uuid, earmark: Option<(Reserved, u64)>) {
+        let before = std::mem::replace(&mut self.volume(volume).earmark, earmark);
+        before.into_iter().for_each(|(before, _)| before.freed());
+    }
+
+    /// How much is kept for each copy of that store.
+    pub(in crate::pool) fn earmarked_bytes(&self, volume: Uuid) -> Option<u64> {
+        self.volume(volume)
+            .earmark
+            .as_ref()
+            .map(|(_, bytes)| *bytes)
     }
 
     /// A job begins: what failed before is tried again at once.

@@ -39,6 +39,8 @@ pub struct NewSnapshot {
     pub reserve: bool,
     /// The time now, in milliseconds since 1970.
     pub time_ms: i64,
+    /// The UUID of a snapshot that is received from another volume. Otherwise each gets a new one.
+    pub uuid: Option<Uuid>,
 }
 
 /// A volume of which a snapshot is being taken. When it is dropped, the volume goes by its record alone.
@@ -108,7 +110,7 @@ impl<D: BlockDevice> Subject<D> {
         );
         let generation = highest.checked_add(1).filter(|next| *next < u32::MAX);
         Ok(SnapshotRecord {
-            uuid: fresh_uuid(),
+            uuid: new.uuid.unwrap_or_else(fresh_uuid),
             name: new.name.clone(),
             generation: generation.ok_or_else(|| SnapshotError::TooMany {
                 volume: record.name.clone(),
@@ -118,6 +120,7 @@ impl<D: BlockDevice> Subject<D> {
             group,
             reserved: new.reserve,
             state: SnapshotState::Good,
+            readers: Default::default(),
         })
     }
 }
@@ -134,8 +137,12 @@ impl<D: BlockDevice> Pool<D> {
         new: &NewSnapshot,
     ) -> Result<(), PoolError> {
         let change = self.change_snapshots(volumes).await?;
+        change.check_no_transfer()?;
         for record in change.volumes.iter().map(|volume| volume.record()) {
             let volume = record.name.clone();
+            if record.incomplete {
+                return Err(SnapshotError::Receiving { volume }.into());
+            }
             if record.restoring.is_some() {
                 return Err(SnapshotError::RollingBack { volume }.into());
             }
@@ -160,11 +167,7 @@ impl<D: BlockDevice> Pool<D> {
         new: &NewSnapshot,
     ) -> Result<Vec<Subject<D>>, PoolError> {
         check_name("snapshot", &new.name)?;
-        if !self.may_write(Feature::Snapshots) {
-            return Err(PoolError::HeadTooOld {
-                feature: "snapshots",
-            });
-        }
+        self.require(Feature::Snapshots, "snapshots")?;
         for volume in &change.volumes {
             let record = volume.record();
             if let Some(reason) = volume.fault() {
@@ -174,10 +177,22 @@ impl<D: BlockDevice> Pool<D> {
                 }
                 .into());
             }
-            if record.snapshot(&new.name).is_some() {
+            if let Some(origin) = &record.origin {
+                let volume = record.name.clone();
+                return Err(if origin.is_view {
+                    SnapshotError::IsView { volume }
+                } else {
+                    SnapshotError::IsFilling { volume }
+                }
+                .into());
+            }
+            if let Some(same) = record
+                .snapshot(&new.name)
+                .or_else(|| record.snapshot_with(new.uuid?))
+            {
                 return Err(SnapshotError::NameTaken {
                     volume: record.name.clone(),
-                    name: new.name.clone(),
+                    name: same.name.clone(),
                 }
                 .into());
             }
@@ -190,7 +205,7 @@ impl<D: BlockDevice> Pool<D> {
             };
             self.delete_unused_store(volume).await?;
             if volume.record().good_snapshots().next().is_none() {
-                self.create_store(volume).await?;
+                self.create_snapshot_store(volume).await?;
             }
             let sanitizers = volume.guard().change(|state| {
                 state.is_creating = true;
@@ -251,7 +266,7 @@ impl<D: BlockDevice> Pool<D> {
                     return Err(subject.not_now("has lost snapshots meanwhile"));
                 }
                 record.snapshots.push(snapshot.clone());
-                record.restoring = subject.rollback_to;
+                (record.restoring, record.incomplete) = (subject.rollback_to, false);
                 Ok(())
             })
         });
@@ -275,7 +290,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Returns when no volume has a write in flight, and all hold new ones.
-    async fn hold_writes(&self, subjects: &[Subject<D>]) -> Result<(), PoolError> {
+    pub(super) async fn hold_writes(&self, subjects: &[Subject<D>]) -> Result<(), PoolError> {
         let mut holds = 1..HOLDS;
         loop {
             let inner = self.inner.lock().await;

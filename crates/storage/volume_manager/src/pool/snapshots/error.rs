@@ -49,7 +49,7 @@ pub enum SnapshotError {
     },
     /// The name is that of a store.
     #[error(
-        "{name} holds the snapshots of a volume, and follows that volume; use the commands of `ringfence snapshot`"
+        "{name} is a hidden store that belongs to a volume, and follows that volume; name the volume instead"
     )]
     IsStore {
         /// The name.
@@ -80,6 +80,91 @@ pub enum SnapshotError {
     IsSource {
         /// The volume.
         volume: String,
+    },
+    /// A view cannot be changed.
+    #[error(
+        "volume {volume} is a read-only view of a snapshot; create a clone instead, without --view"
+    )]
+    IsView {
+        /// The volume.
+        volume: String,
+    },
+    /// A clone has no snapshots or checksums until it is filled.
+    #[error(
+        "volume {volume} is a clone that is not filled yet; wait for that with `ringfence job wait {volume}`"
+    )]
+    IsFilling {
+        /// The volume.
+        volume: String,
+    },
+    /// A view reads from the snapshot.
+    #[error(
+        "volume {view} is a view of snapshot {snapshot}; delete the view first: `ringfence volume delete {view}`"
+    )]
+    HasView {
+        /// The snapshot, with its volume.
+        snapshot: String,
+        /// The view.
+        view: String,
+    },
+    /// A clone is being filled from the snapshot.
+    #[error(
+        "clone {clone} is still being filled from snapshot {snapshot}; wait with `ringfence job wait {clone}`, or delete the \
+         clone, or use --force to leave its unfilled part zeroed"
+    )]
+    HasClone {
+        /// The snapshot, with its volume.
+        snapshot: String,
+        /// The clone.
+        clone: String,
+    },
+    /// A clone cannot be smaller than its snapshot.
+    #[error(
+        "a clone of snapshot {snapshot} must have at least {least}, and a view has exactly that; leave out the size"
+    )]
+    WrongSize {
+        /// The snapshot, with its volume.
+        snapshot: String,
+        /// Its size.
+        least: HumanSize,
+    },
+    /// An image is being written to the volume.
+    #[error(
+        "volume {volume} is receiving an image; wait until that has ended. If its sender is gone, it is undone within a minute"
+    )]
+    Receiving {
+        /// The volume.
+        volume: String,
+    },
+    /// The transfer is not known.
+    #[error(
+        "the transfer to volume {volume} has ended, because it was silent for too long, or the daemon was restarted or failed \
+         over; repeat the command"
+    )]
+    NoTransfer {
+        /// The volume.
+        volume: String,
+    },
+    /// The volume lacks the snapshot that an increment builds on.
+    #[error(
+        "volume {volume} does not have the snapshot that this increment builds on (UUID {base}); receive the earlier images first"
+    )]
+    NoBase {
+        /// The volume.
+        volume: String,
+        /// The snapshot.
+        base: uuid::Uuid,
+    },
+    /// The volume differs from the snapshot that an increment builds on.
+    #[error(
+        "volume {volume} was changed after snapshot {base}, which this increment builds on; to discard those changes, run \
+         `ringfence snapshot rollback {volume}@{base}`"
+    )]
+    BaseChanged {
+        /// The volume.
+        volume: String,
+        /// The snapshot.
+        base: String,
     },
     /// The volume is in no state for a snapshot now.
     #[error("no snapshot was taken, because volume {volume} {why}; try again later")]
@@ -118,7 +203,7 @@ impl SnapshotError {
                 source: SnapshotReadError::Deleted,
                 ..
             } => PoolErrorKind::NotFound,
-            Self::NoVolumes => PoolErrorKind::Usage,
+            Self::NoVolumes | Self::WrongSize { .. } => PoolErrorKind::Usage,
             Self::NameTaken { .. }
             | Self::TooMany { .. }
             | Self::TooLarge { .. }
@@ -126,13 +211,20 @@ impl SnapshotError {
             | Self::VolumeHasSnapshots { .. }
             | Self::RollingBack { .. }
             | Self::IsSource { .. }
+            | Self::IsView { .. }
+            | Self::IsFilling { .. }
+            | Self::HasView { .. }
+            | Self::HasClone { .. }
+            | Self::Receiving { .. }
+            | Self::NoBase { .. }
+            | Self::BaseChanged { .. }
             | Self::NotNow { .. }
             | Self::NoRoom { .. }
             | Self::Unreadable {
                 source: SnapshotReadError::Lost(_),
                 ..
             } => PoolErrorKind::Refused,
-            Self::Unreadable { .. } => PoolErrorKind::Failed,
+            Self::Unreadable { .. } | Self::NoTransfer { .. } => PoolErrorKind::Failed,
         }
     }
 }

@@ -1,12 +1,14 @@
-//! Taking and deleting snapshots, and rolling volumes back.
+//! Taking and deleting snapshots, rolling volumes back, creating clones and views, and receiving images.
 //!
 //! These changes of a volume take turns. The keeper does the rest: it saves old data, grows the stores, gives up snapshots that
 //! cannot be kept, and writes old data back ([`super::keeper`]).
 
+mod clone;
 mod create;
 mod error;
 mod rollback;
 mod store;
+mod transfer;
 
 use std::sync::Arc;
 
@@ -17,16 +19,33 @@ use super::{Pool, PoolError};
 use crate::config::{SnapshotRecord, VolumeRecord};
 use crate::volume::Volume;
 
+pub use clone::{NewClone, OriginStatus};
 pub use create::{MAX_SNAPSHOTS, NewSnapshot};
 pub use error::SnapshotError;
 pub use store::SnapshotStatus;
 pub(super) use store::StoreSizes;
+pub use transfer::{TRANSFER_PATIENCE, TransferData};
 
 /// The right to change which snapshots some volumes have.
 struct SnapshotsChange<D> {
     /// Each once.
     volumes: Vec<Arc<Volume<D>>>,
     _turns: Vec<MutexGuardArc<()>>,
+}
+
+impl<D: BlockDevice> SnapshotsChange<D> {
+    fn check_no_transfer(&self) -> Result<(), SnapshotError> {
+        match self
+            .volumes
+            .iter()
+            .find(|volume| volume.guard().look(|state| state.transfer.is_some()))
+        {
+            Some(volume) => Err(SnapshotError::Receiving {
+                volume: volume.record().name.clone(),
+            }),
+            None => Ok(()),
+        }
+    }
 }
 
 fn named<'a>(record: &'a VolumeRecord, name: &str) -> Result<&'a SnapshotRecord, SnapshotError> {
@@ -93,7 +112,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Deletes the snapshot `name` of each volume, with one commit. The keeper frees their data afterwards, and deletes a store
     /// with its last snapshot. The source of a rollback is deleted only by `force`. That ends the rollback, with the data as it
-    /// is.
+    /// is. So is the source of a clone, whose unfilled part is zeroed then. The source of a view is never deleted.
     ///
     /// # Errors
     /// [`PoolError`]. No snapshot is deleted then.
@@ -105,6 +124,49 @@ impl<D: BlockDevice> Pool<D> {
     ) -> Result<(), PoolError> {
         let change = self.change_snapshots(volumes).await?;
         let mut inner = self.settled().await?;
+        let mut orphans = Vec::new();
+        for volume in &change.volumes {
+            let record = volume.record();
+            let snapshot = named(&record, name)?;
+            if record.restoring == Some(snapshot.uuid)
+                && volume.guard().look(|state| state.transfer.is_some())
+            {
+                return Err(SnapshotError::Receiving {
+                    volume: record.name.clone(),
+                }
+                .into());
+            }
+            for reader in snapshot
+                .readers
+                .keys()
+                .filter_map(|uuid| self.volume_with(*uuid))
+            {
+                let (snapshot, own) = (format!("{}@{name}", record.name), reader.record());
+                match (own.is_view(), force) {
+                    (true, _) => {
+                        return Err(SnapshotError::HasView {
+                            snapshot,
+                            view: own.name.clone(),
+                        }
+                        .into());
+                    }
+                    (false, false) => {
+                        return Err(SnapshotError::HasClone {
+                            snapshot,
+                            clone: own.name.clone(),
+                        }
+                        .into());
+                    }
+                    (false, true) => orphans.push(self.edit(&inner, &reader, |record| {
+                        record
+                            .origin
+                            .iter_mut()
+                            .for_each(|origin| (origin.source, origin.paused) = (None, false));
+                        Ok(())
+                    })),
+                }
+            }
+        }
         let edits = change.volumes.iter().map(|volume| {
             self.edit(&inner, volume, |record| {
                 let snapshot = named(record, name)?.clone();
@@ -123,7 +185,7 @@ impl<D: BlockDevice> Pool<D> {
                 Ok(())
             })
         });
-        let edits = edits.collect::<Result<_, _>>()?;
+        let edits = edits.chain(orphans).collect::<Result<_, _>>()?;
         self.commit(&mut inner, edits, Vec::new()).await?;
         drop(inner);
         for volume in &change.volumes {

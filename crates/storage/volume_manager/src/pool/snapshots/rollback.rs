@@ -24,6 +24,7 @@ impl<D: BlockDevice> Pool<D> {
         undo: &NewSnapshot,
     ) -> Result<(), PoolError> {
         let change = self.change_snapshots(volumes).await?;
+        change.check_no_transfer()?;
         let mut sources = Vec::new();
         for volume in &change.volumes {
             let record = volume.record();

@@ -1,7 +1,5 @@
 //! The life of a store: it is created for a volume's first snapshot, grows, and is deleted with the last one.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use block::BlockDevice;
@@ -9,9 +7,9 @@ use uuid::Uuid;
 
 use super::SnapshotError;
 use crate::allocator::DATA_UNIT_BYTES;
-use crate::config::{Plex, STORE_LUNS, StoreRecord, VolumeRecord, store_name};
+use crate::config::{Plex, StoreKind};
 use crate::pool::places::take;
-use crate::pool::{CreateVolume, Pool, PoolError};
+use crate::pool::{Pool, PoolError};
 use crate::volume::Volume;
 use crate::volume::snapshots::store::Store;
 
@@ -56,40 +54,7 @@ pub struct SnapshotStatus {
     pub stall: Option<String>,
 }
 
-/// The copies that a volume has when its job is done.
-fn lasting_plexes(record: &VolumeRecord) -> impl Iterator<Item = &Plex> {
-    let stays = |plex: &&Plex| {
-        record
-            .job
-            .as_ref()
-            .is_none_or(|job| !job.retire.contains(&plex.uuid))
-    };
-    record.plexes.iter().filter(stays)
-}
-
 impl<D: BlockDevice> Pool<D> {
-    /// The store of a volume's snapshots.
-    pub fn store_of(&self, volume: &Volume<D>) -> Option<Arc<Volume<D>>> {
-        let store = self.volume_at(volume.lun().checked_add(STORE_LUNS)?)?;
-        store
-            .record()
-            .store
-            .as_ref()
-            .is_some_and(|it| it.owner == volume.uuid())
-            .then_some(store)
-    }
-
-    /// The volume whose snapshots a store holds.
-    pub fn owner_of(&self, store: &Volume<D>) -> Option<Arc<Volume<D>>> {
-        let owner = self.volume_at(store.lun().checked_sub(STORE_LUNS)?)?;
-        store
-            .record()
-            .store
-            .as_ref()
-            .is_some_and(|it| it.owner == owner.uuid())
-            .then_some(owner)
-    }
-
     /// How the snapshots of a volume are doing. It waits for nothing.
     pub fn snapshot_status(&self, volume: &Volume<D>) -> SnapshotStatus {
         let (loaded, mut status) = volume.guard().look(|state| {
@@ -102,7 +67,9 @@ impl<D: BlockDevice> Pool<D> {
             };
             (state.store.clone(), status)
         });
-        status.store_bytes = self.store_of(volume).map_or(0, |store| store.size_bytes());
+        status.store_bytes = self
+            .store_of(volume, StoreKind::Snapshots)
+            .map_or(0, |store| store.size_bytes());
         if let Some(store) = loaded {
             let (free, owed) = store.free_and_owed();
             status.free_bytes = Some(free * store.chunk_bytes);
@@ -111,77 +78,43 @@ impl<D: BlockDevice> Pool<D> {
         status
     }
 
-    /// Creates a store with as many copies as the volume has in use. It lies on the volume's devices if it can, so that no other
-    /// disk can take the snapshots with it.
-    pub(super) async fn create_store(&self, owner: &Volume<D>) -> Result<(), PoolError> {
-        let (record, sizes) = (owner.record(), *self.store_sizes.lock());
-        let attached: Vec<&Plex> = lasting_plexes(&record)
-            .filter(|plex| plex.is_attached())
-            .collect();
-        let own: Vec<Uuid> = attached
-            .iter()
-            .flat_map(|plex| plex.extents())
-            .map(|extent| extent.device)
-            .collect();
-        let (own, allowed, keys_on) = {
-            let inner = self.inner.lock().await;
-            let config = inner.config()?;
-            let names = |devices: Vec<Uuid>| -> Vec<String> {
-                let names: BTreeSet<_> = devices
-                    .iter()
-                    .filter_map(|uuid| config.devices.get(uuid))
-                    .map(|it| it.name.clone())
-                    .collect();
-                names.into_iter().collect()
-            };
-            let keys_on = names(record.keys_placement.clone());
-            let keys_on = if inner.named(&keys_on, None).is_ok() {
-                keys_on
-            } else {
-                Vec::new()
-            };
-            (
-                names(inner.data_devices(&own)?),
-                names(inner.data_devices(&record.placement)?),
-                keys_on,
-            )
-        };
-        let whole_bytes = (record.size_bytes + 1).next_multiple_of(DATA_UNIT_BYTES);
-        let mut refusal = "none of the devices that it may use takes new data".to_owned();
-        for size_bytes in [sizes.step_bytes.min(whole_bytes), DATA_UNIT_BYTES] {
-            for on in [&own, &allowed].into_iter().filter(|on| !on.is_empty()) {
-                let request = CreateVolume {
-                    name: store_name(&record.name),
-                    lun: Some(owner.lun() + STORE_LUNS),
-                    size_bytes,
-                    mirrors: attached.len(),
-                    on: on.clone(),
-                    keys_on: keys_on.clone(),
-                    ..CreateVolume::default()
-                };
-                let store = StoreRecord {
-                    owner: owner.uuid(),
-                    chunk_bytes: sizes.chunk_bytes,
-                    went_back: false,
-                };
-                match self
-                    .with_room(async || self.create(request.clone(), Some(store.clone())).await)
-                    .await
-                {
-                    Ok(_) => return Ok(()),
-                    Err(error @ (PoolError::NoSpace { .. } | PoolError::TooFewDevices { .. })) => {
-                        refusal = error.to_string()
-                    }
-                    Err(error) => return Err(error),
+    /// Creates the store for a volume's first snapshot.
+    pub(super) async fn create_snapshot_store(&self, owner: &Volume<D>) -> Result<(), PoolError> {
+        let sizes = *self.store_sizes.lock();
+        let whole_bytes = (owner.size_bytes() + 1).next_multiple_of(DATA_UNIT_BYTES);
+        let sizes_bytes = [sizes.step_bytes.min(whole_bytes), DATA_UNIT_BYTES];
+        self.create_store(owner, StoreKind::Snapshots, sizes.chunk_bytes, &sizes_bytes)
+            .await
+            .map(drop)
+    }
+
+    /// Keeps the free space that a store needs to grow to `size_bytes` from everybody else, in place of what was kept before. The
+    /// space is not zeroed and not recorded, so this is quick, and a store that never needs it does not grow. If not all of it is
+    /// there, most of what is there is kept, and the error says what is missing.
+    pub(in crate::pool) async fn earmark(
+        &self,
+        owner: Uuid,
+        store: &Volume<D>,
+        size_bytes: u64,
+    ) -> Result<(), PoolError> {
+        let inner = self.settled().await?;
+        self.keeper.set_earmark(owner, None);
+        let (record, mut refusal) = (store.record(), None);
+        let mut more_bytes = size_bytes
+            .saturating_sub(record.size_bytes)
+            .next_multiple_of(DATA_UNIT_BYTES);
+        while more_bytes > 0 {
+            match crate::pool::grow::grow(&inner, &record, record.size_bytes + more_bytes) {
+                Ok(grown) => {
+                    self.keeper
+                        .set_earmark(owner, Some((grown.reserved, more_bytes)));
+                    break;
                 }
+                Err(error) => refusal = refusal.or(Some(error)),
             }
+            more_bytes = more_bytes / 4 * 3 / DATA_UNIT_BYTES * DATA_UNIT_BYTES;
         }
-        Err(SnapshotError::NoRoom {
-            volume: record.name.clone(),
-            what: "the snapshots",
-            reason: refusal,
-        }
-        .into())
+        refusal.map_or(Ok(()), Err)
     }
 
     /// Deletes the store of a volume that has no good snapshot. The caller has the right to change the volume's snapshots.
@@ -192,7 +125,7 @@ impl<D: BlockDevice> Pool<D> {
         let unused = {
             let inner = self.settled().await?;
             let record = inner.config()?.volumes.get(&owner.uuid());
-            self.store_of(owner)
+            self.store_of(owner, StoreKind::Snapshots)
                 .filter(|_| record.is_none_or(|it| it.good_snapshots().next().is_none()))
         };
         match unused {
@@ -287,6 +220,22 @@ impl<D: BlockDevice> Pool<D> {
     ) -> Result<(), PoolError> {
         loop {
             let record = store.volume.record();
+            if let Some((owner, kept_bytes)) = record
+                .store
+                .as_ref()
+                .and_then(|it| Some((it.owner, self.keeper.earmarked_bytes(it.owner)?)))
+            {
+                // It grows into a part of what was kept for it. The saver reports it if the rest cannot be kept.
+                let _ = self
+                    .earmark(
+                        owner,
+                        &store.volume,
+                        record.size_bytes
+                            + kept_bytes
+                                .saturating_sub(wanted_bytes.next_multiple_of(DATA_UNIT_BYTES)),
+                    )
+                    .await;
+            }
             let size_bytes = record.size_bytes + wanted_bytes.next_multiple_of(DATA_UNIT_BYTES);
             match self.grow(&record.name, size_bytes).await {
                 Err(PoolError::Growing { .. }) => self.clock.sleep(GROWING).await,

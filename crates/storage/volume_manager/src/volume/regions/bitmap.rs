@@ -118,6 +118,11 @@ impl Regions {
         self.words.iter().map(|word| word.count_ones()).sum()
     }
 
+    /// The bits of the 64 regions from `64 * number` on.
+    pub(crate) fn word(&self, number: usize) -> u64 {
+        self.words.get(number).copied().unwrap_or(0)
+    }
+
     /// Whether no region is in it.
     pub fn is_empty(&self) -> bool {
         self.words.iter().all(|word| *word == 0)

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use bytes::Bytes;
 use uuid::Uuid;
 
 use super::RegionTracker;
@@ -19,7 +20,8 @@ use block::BlockDevice;
 pub(crate) enum Repair {
     /// Nothing.
     No,
-    /// They are made like more than half of those that can be read. Without such a majority nothing is written.
+    /// They are made like more than half of those that can be read, or else like one that has the stored checksum. Without
+    /// either nothing is written.
     ByMajority,
     /// They are made like this plex; by majority where it has no valid data or cannot be read.
     Believing(Uuid),
@@ -32,11 +34,16 @@ pub(crate) struct Mismatch {
     pub(crate) range: Range<u64>,
     /// The plexes that differ from the one that is believed; if none is, from the first.
     pub(crate) plexes: Vec<Uuid>,
-    /// A majority, or the operator, says what is right.
+    /// A majority, a checksum or the operator says what is right.
     pub(crate) is_decided: bool,
+    /// It is a checksum.
+    pub(crate) by_checksum: bool,
     /// They were made the same.
     pub(crate) repaired: bool,
 }
+
+/// The index of the plex that is right, and whether only its checksum says so.
+type Believed = Option<(usize, bool)>;
 
 /// What a comparison found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,10 +54,13 @@ pub(crate) struct Compared {
     pub(crate) unreadable: Vec<(Uuid, Range<u64>, bool)>,
     /// The pace said stop.
     pub(crate) stopped: bool,
+    /// For each chunk, the checksum of what all copies have now. `None` where they still differ.
+    pub(crate) sums: Vec<Option<u32>>,
 }
 
 impl<D: BlockDevice> Volume<D> {
-    /// Compares all plexes that have valid data in a region, block by block, and repairs as `repair` says.
+    /// Compares all plexes that have valid data in a region, block by block, and repairs as `repair` says. `stored`
+    /// has the checksums of the region's chunks, or is empty. The caller keeps the region from becoming clean meanwhile.
     ///
     /// # Errors
     /// [`SyncError`].
@@ -58,6 +68,7 @@ impl<D: BlockDevice> Volume<D> {
         &self,
         region: u32,
         repair: Repair,
+        stored: &[u32],
         pace: &P,
     ) -> Result<Compared, SyncError> {
         self.settle_region(region, pace).await?;
@@ -81,21 +92,42 @@ impl<D: BlockDevice> Volume<D> {
                 compared.stopped = true;
                 return Ok(compared);
             }
-            self.compare_chunk(layout, tracker, region, &chunk, repair, &mut compared)
+            let sum = stored
+                .get(compared.sums.len())
+                .copied()
+                .filter(|_| !tracker.is_dirty(region..region + 1));
+            self.compare_chunk(layout, tracker, &chunk, repair, sum, &mut compared)
                 .await?;
             at = Some(chunk.end);
         }
+    }
+
+    /// What each copy has of a range within one region. It is for data that has failed its own checksum.
+    pub(crate) async fn read_copies(&self, offset_bytes: u64, length_bytes: u64) -> Vec<Bytes> {
+        let (Ok(tracked), range) = (self.tracked(), offset_bytes..offset_bytes + length_bytes)
+        else {
+            return Vec::new();
+        };
+        let layout = tracked.layout();
+        let readable = layout.readable(tracked.tracker().regions_of(&range).start);
+        let mut copies = Vec::new();
+        for index in (0..layout.plexes.len()).filter(|index| readable >> index & 1 == 1) {
+            let found = self.read_any(layout, 1 << index, &range).await;
+            copies.extend(found.unreadable.is_empty().then_some(found.data));
+        }
+        copies
     }
 
     async fn compare_chunk(
         &self,
         layout: &Layout<D>,
         tracker: &RegionTracker<D>,
-        region: u32,
         chunk: &Range<u64>,
         repair: Repair,
+        stored: Option<u32>,
         compared: &mut Compared,
     ) -> Result<(), SyncError> {
+        let region = tracker.regions_of(chunk).start;
         let readable = layout.readable(region);
         let order = (0..layout.plexes.len()).filter(|index| readable >> index & 1 == 1);
         let mut contents: Vec<(usize, Found)> = Vec::new();
@@ -109,9 +141,18 @@ impl<D: BlockDevice> Volume<D> {
                 .iter()
                 .any(|range| range.start < block.end && block.start < range.end)
         };
+        let whole = || {
+            contents
+                .iter()
+                .filter(|(_, found)| found.unreadable.is_empty())
+        };
+        let proven = stored
+            .and_then(|sum| whole().find(|(_, found)| crc32c::crc32c(&found.data) == sum))
+            .map(|(index, _)| *index);
+        let mut sum = Some(0);
         let mut at = chunk.start;
         // By block, then joined: (range, plexes that differ by bit, plexes that cannot read it by bit, the believed one).
-        let mut places: Vec<(Range<u64>, u8, u8, Option<usize>)> = Vec::new();
+        let mut places: Vec<(Range<u64>, u8, u8, Believed)> = Vec::new();
         while at < chunk.end {
             let block = at..(at + BLOCK_BYTES).min(chunk.end);
             let within = (block.start - chunk.start) as usize..(block.end - chunk.start) as usize;
@@ -119,7 +160,9 @@ impl<D: BlockDevice> Volume<D> {
             let copies: Vec<(usize, &[u8])> = copies
                 .map(|(index, found)| (*index, &found.data[within.clone()]))
                 .collect();
-            let believed = believed(layout, &copies, &block, repair);
+            let voted = believed(layout, &copies, &block, repair);
+            let believed =
+                voted.or_else(|| copies.iter().find(|(index, _)| Some(*index) == proven));
             let (mut differ, mut bad) = (0u8, 0u8);
             for (index, found) in &contents {
                 if is_bad(found, &block) {
@@ -130,8 +173,12 @@ impl<D: BlockDevice> Volume<D> {
                     differ |= 1 << index;
                 }
             }
+            let settled = believed.filter(|_| differ == 0 || repair != Repair::No);
+            sum = sum
+                .zip(settled)
+                .map(|(sum, (_, data))| crc32c::crc32c_append(sum, data));
             if differ | bad != 0 {
-                let source = believed.map(|(index, _)| *index);
+                let source = believed.map(|(index, _)| (*index, voted.is_none()));
                 match places.last_mut() {
                     Some((range, d, b, s))
                         if range.end == block.start && (*d, *b, *s) == (differ, bad, source) =>
@@ -143,11 +190,12 @@ impl<D: BlockDevice> Volume<D> {
             }
             at = block.end;
         }
+        compared.sums.push(sum);
         let mut written = 0u8;
         for (range, differ, bad, source) in places {
             let mut repaired = false;
             if repair != Repair::No
-                && let Some(source) = source
+                && let Some((source, _)) = source
                 && let Some((_, right)) = contents.iter().find(|(index, _)| *index == source)
             {
                 let data = right.data.slice(
@@ -180,6 +228,7 @@ impl<D: BlockDevice> Volume<D> {
                     range,
                     plexes: names(differ),
                     is_decided: source.is_some(),
+                    by_checksum: source.is_some_and(|(_, by_checksum)| by_checksum),
                     repaired,
                 });
             }

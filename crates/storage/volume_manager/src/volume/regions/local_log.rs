@@ -7,7 +7,8 @@
 //!   ([`RegionTracker::join`]). A plex that replaces it and keeps some of its extents is stale everywhere.
 //!
 //! With a third plex this would not hold: two others could differ in a region that only the missing log has. Stale bits always go
-//! to all logs, because a plex that is found alone must know what it has missed.
+//! to all logs, because a plex that is found alone must know what it has missed. So does the dirty bit of a region with
+//! [checksums](crate::volume::checksums), which it makes void.
 
 use std::future::pending;
 use std::ops::Range;
@@ -69,12 +70,14 @@ impl<D: BlockDevice> Volume<D> {
         regions: Range<u32>,
         sequence: u64,
     ) -> Result<(), VolumeError> {
+        let local = layout
+            .local_of_two()
+            .filter(|_| !self.checksums.may_cover(regions.clone()));
         let in_all_logs = async {
             self.logs(layout, tracker, regions, sequence)
                 .for_client()
                 .await
         };
-        let local = layout.local_of_two();
         let Some(local) = local.filter(|local| tracker.is_local_log_enough(*local, 0)) else {
             return in_all_logs.await;
         };

@@ -7,6 +7,8 @@
 //! while it was under way. The sweep looks at touched and clears dirty while it holds the table still. So a write either
 //! is seen, or ended before the flush began, or finds its region clean and makes it dirty again.
 //!
+//! A region that has [checksums](crate::volume::checksums) stays dirty until they are recorded as void.
+//!
 //! The bits are durable later, with the next change: what the log has too much of costs time after a crash, no more. What
 //! detached plexes miss is in their stale sets, which are not touched here.
 
@@ -92,7 +94,10 @@ impl<D: BlockDevice> Volume<D> {
         if !self.is_present(tracker) {
             return Ok(());
         }
-        if let Some(sequence) = tracker.clear_dirty(&self.table, idle) {
+        let cleared = self
+            .checksums
+            .with_clearable(idle, |idle| tracker.clear_dirty(&self.table, idle));
+        if let Some(sequence) = cleared {
             self.logs(layout, tracker, 0..0, sequence)
                 .for_keeper()
                 .await

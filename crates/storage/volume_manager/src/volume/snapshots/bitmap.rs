@@ -11,15 +11,15 @@ const PAGE_CHUNKS: u32 = PAGE_WORDS as u32 * 64;
 /// The chunks that have a durable entry of `generation` or a later one. Bits are set, and never cleared.
 pub(crate) struct SavedChunks {
     pub(super) generation: u32,
-    chunk_bytes: u64,
+    pub(crate) chunk_bytes: u64,
     /// How many chunks the snapshot has. What the volume has beyond them needs no saving.
-    chunks: u32,
+    pub(crate) chunks: u32,
     count: AtomicU64,
     pages: Vec<OnceLock<Box<[AtomicU64]>>>,
 }
 
 impl SavedChunks {
-    pub(super) fn new(generation: u32, chunk_bytes: u64, chunks: u32) -> Self {
+    pub(crate) fn new(generation: u32, chunk_bytes: u64, chunks: u32) -> Self {
         SavedChunks {
             generation,
             chunk_bytes,
@@ -31,7 +31,7 @@ impl SavedChunks {
         }
     }
 
-    pub(super) fn has(&self, chunk: u32) -> bool {
+    pub(crate) fn has(&self, chunk: u32) -> bool {
         let page = self
             .pages
             .get((chunk / PAGE_CHUNKS) as usize)
@@ -41,7 +41,7 @@ impl SavedChunks {
         })
     }
 
-    pub(super) fn set(&self, chunk: u32) {
+    pub(crate) fn set(&self, chunk: u32) {
         if chunk >= self.chunks {
             return;
         }
@@ -53,7 +53,7 @@ impl SavedChunks {
     }
 
     /// The chunks in a range of bytes that must be saved before it is changed.
-    pub(super) fn missing(&self, bytes: Range<u64>) -> impl Iterator<Item = u32> {
+    pub(crate) fn missing(&self, bytes: Range<u64>) -> impl Iterator<Item = u32> {
         let shift = self.chunk_bytes.trailing_zeros();
         let within = |chunk: u64| chunk.min(self.chunks.into()) as u32;
         let chunks = match bytes.is_empty() {
@@ -63,8 +63,14 @@ impl SavedChunks {
         chunks.filter(|chunk| !self.has(*chunk))
     }
 
+    /// The bits of the 64 chunks from `64 * number` on.
+    pub(crate) fn word(&self, number: usize) -> u64 {
+        let page = self.pages.get(number / PAGE_WORDS).and_then(OnceLock::get);
+        page.map_or(0, |page| page[number % PAGE_WORDS].load(SeqCst))
+    }
+
     /// How many chunks are not saved yet.
-    pub(super) fn missing_count(&self) -> u64 {
+    pub(crate) fn missing_count(&self) -> u64 {
         u64::from(self.chunks) - self.count.load(SeqCst)
     }
 }

@@ -1,16 +1,23 @@
 //! What the writers of a volume and its saver share.
 //!
+//! A clone that is not filled yet has no snapshots, and uses the guard in the same way: its *filler* takes the place of the saver,
+//! and a chunk counts as saved when it is filled.
+//!
 //! A writer takes the volume's layout first, and asks the guard then. Whoever closes the guard replaces the layout afterwards,
 //! and waits until the old one is not in use. So a write is either waited for, or finds the guard closed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use async_lock::OnceCell;
+use bytes::Bytes;
 use event_listener::{Event, EventListener};
 use parking_lot::Mutex;
+use uuid::Uuid;
 
 use super::bitmap::SavedChunks;
 use super::index::Point;
@@ -20,11 +27,57 @@ use crate::config::VolumeRecord;
 /// How many chunks one write asks for at a time, so that a long one does not keep the others waiting.
 const ASKED_AT_ONCE: usize = 64;
 
+/// Why the saver or the filler cannot do what was asked.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Refusal {
+    pub(crate) reason: String,
+    /// Asking again will not help.
+    pub(crate) is_final: bool,
+}
+
+impl Refusal {
+    pub(crate) fn for_now(reason: impl ToString) -> Self {
+        Refusal {
+            reason: reason.to_string(),
+            is_final: false,
+        }
+    }
+
+    pub(crate) fn for_good(reason: impl ToString) -> Self {
+        Refusal {
+            reason: reason.to_string(),
+            is_final: true,
+        }
+    }
+}
+
+/// A read of a view or clone that the keeper does from the snapshot.
+pub(crate) struct OriginRead {
+    pub(crate) bytes: Range<u64>,
+    pub(crate) result: OnceCell<Result<Bytes, Refusal>>,
+}
+
+/// A transfer lives only in memory, so that a crash or a failover ends it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Transfer {
+    pub(crate) id: Uuid,
+    /// When its client was last heard from.
+    pub(crate) seen_at: Duration,
+    /// How many of its requests are running.
+    pub(crate) running: usize,
+    /// It takes no further request.
+    pub(crate) is_ending: bool,
+    /// One of its writes has failed, so it cannot be completed.
+    pub(crate) has_failed: bool,
+}
+
 /// The guard of one volume.
 pub(crate) struct Guard<D> {
     /// False while the volume has nothing to do with snapshots. Every write looks at it.
     is_on: AtomicBool,
-    /// The volume is being rolled back. Every read looks at it.
+    /// False while reads go straight to the volume's own data. Every read looks at it.
+    do_reads_ask: AtomicBool,
+    /// The volume is being rolled back, or is filled from an image. Its data is not served.
     is_restoring: AtomicBool,
     /// `None` while all writes wait.
     saved: ArcSwapOption<SavedChunks>,
@@ -40,6 +93,14 @@ pub(crate) struct State<D> {
     /// The good snapshots of the record.
     recorded: Vec<Point>,
     is_recorded_as_restoring: bool,
+    /// It is a view, or a clone that is not filled.
+    has_origin: bool,
+    /// The command that creates the clone has not ended, and may still delete it.
+    pub(crate) is_creating_clone: bool,
+    /// The reads that wait for the snapshot of a view or clone.
+    reads: VecDeque<Weak<OriginRead>>,
+    /// The transfer that writes an image to the volume.
+    pub(crate) transfer: Option<Transfer>,
     /// A snapshot is being taken, so the store is needed even without any.
     pub(crate) is_creating: bool,
     /// All writes wait for the instant of a snapshot.
@@ -56,16 +117,16 @@ pub(crate) struct State<D> {
     pub(crate) damaged: BTreeSet<u32>,
     /// Why the store cannot grow as it should.
     pub(crate) shortage: Option<String>,
-    /// Why a rollback does not continue.
+    /// Why a rollback, or the filling of a clone, does not continue.
     pub(crate) stall: Option<String>,
     /// The part of a rollback that is done, in bytes of the volume.
     pub(crate) restored_bytes: u64,
-    pub(super) saved: Option<Arc<SavedChunks>>,
+    pub(crate) saved: Option<Arc<SavedChunks>>,
     /// The chunks that writers have asked for, in the order of their asking, and as a set.
     asked: (Vec<u32>, BTreeSet<u32>),
     waiting: usize,
     /// How often the waiting writes were refused, and the last reason.
-    refusals: (u64, String),
+    refusals: (u64, Refusal),
     /// How many SANITIZE commands are about to begin.
     pub(crate) sanitizers: usize,
 }
@@ -94,7 +155,7 @@ impl<D> State<D> {
     }
 
     /// Makes the writes that are waiting now fail.
-    pub(crate) fn refuse_waiters(&mut self, reason: String) {
+    pub(crate) fn refuse_waiters(&mut self, reason: Refusal) {
         self.refusals = (self.refusals.0 + 1, reason);
     }
 }
@@ -103,11 +164,16 @@ impl<D> Guard<D> {
     pub(in crate::volume) fn of(record: &VolumeRecord) -> Self {
         let guard = Guard {
             is_on: AtomicBool::new(false),
+            do_reads_ask: AtomicBool::new(false),
             is_restoring: AtomicBool::new(false),
             saved: ArcSwapOption::empty(),
             state: Mutex::new(State {
                 recorded: Vec::new(),
                 is_recorded_as_restoring: false,
+                has_origin: false,
+                is_creating_clone: false,
+                reads: VecDeque::new(),
+                transfer: None,
                 is_creating: false,
                 is_held: false,
                 pending: None,
@@ -135,7 +201,8 @@ impl<D> Guard<D> {
     pub(in crate::volume) fn follow(&self, record: &VolumeRecord) {
         self.change(|state| {
             state.recorded = record.good_snapshots().map(Point::from).collect();
-            state.is_recorded_as_restoring = record.restoring.is_some();
+            state.is_recorded_as_restoring = record.restoring.is_some() || record.incomplete;
+            state.has_origin = record.origin.is_some();
         });
     }
 
@@ -158,17 +225,19 @@ impl<D> Guard<D> {
                 .retain(|generation| points.iter().any(|point| point.generation == *generation));
         }
         // What is saved for a snapshot is saved for all older ones too.
-        let newest = state.newest();
-        state.saved = state
-            .saved
-            .take()
-            .filter(|saved| newest.is_some_and(|it| saved.generation >= it.generation));
+        let (newest, has_origin) = (state.newest(), state.has_origin);
+        state.saved = state.saved.take().filter(|saved| {
+            has_origin || newest.is_some_and(|it| saved.generation >= it.generation)
+        });
         let is_restoring = state.is_recorded_as_restoring || state.is_pending_rollback;
         self.is_restoring.store(is_restoring, SeqCst);
         self.saved
             .store(state.saved.clone().filter(|_| !state.is_held));
-        self.is_on
-            .store(state.is_held || is_restoring || newest.is_some(), SeqCst);
+        self.is_on.store(
+            state.is_held || is_restoring || has_origin || newest.is_some(),
+            SeqCst,
+        );
+        self.do_reads_ask.store(is_restoring || has_origin, SeqCst);
         drop(state);
         self.wake_writers();
         self.wake_saver();
@@ -180,7 +249,45 @@ impl<D> Guard<D> {
         self.is_on.load(SeqCst)
     }
 
-    /// Whether the volume is being rolled back.
+    /// Whether reads have to ask.
+    pub(crate) fn do_reads_ask(&self) -> bool {
+        self.do_reads_ask.load(SeqCst)
+    }
+
+    /// Whether a client may read a range from the volume's own data.
+    pub(crate) fn may_read(&self, offset_bytes: u64, length_bytes: usize) -> bool {
+        !self.do_reads_ask()
+            || self.is_saved(offset_bytes..offset_bytes.saturating_add(length_bytes as u64))
+                && !self.is_restoring()
+    }
+
+    /// Asks the keeper for a range of the snapshot of a view or clone. It is not read if the result is dropped before its turn.
+    pub(super) fn ask_to_read(&self, bytes: Range<u64>) -> Arc<OriginRead> {
+        let read = Arc::new(OriginRead {
+            bytes,
+            result: OnceCell::new(),
+        });
+        let mut state = self.state.lock();
+        while state
+            .reads
+            .back()
+            .is_some_and(|last| last.strong_count() == 0)
+        {
+            state.reads.pop_back();
+        }
+        state.reads.push_back(Arc::downgrade(&read));
+        drop(state);
+        self.wake_saver();
+        read
+    }
+
+    /// The read that has waited longest.
+    pub(crate) fn take_read(&self) -> Option<Arc<OriginRead>> {
+        let mut state = self.state.lock();
+        std::iter::from_fn(|| state.reads.pop_front()).find_map(|read| read.upgrade())
+    }
+
+    /// Whether the volume is being rolled back, or is filled from an image.
     pub(crate) fn is_restoring(&self) -> bool {
         self.is_restoring.load(SeqCst)
     }
@@ -231,7 +338,7 @@ impl<D> Guard<D> {
     /// See [`Volume::sanitize_turn`](crate::Volume::sanitize_turn).
     pub(super) fn sanitize_turn(&self) -> Option<SanitizeTurn<'_, D>> {
         let mut state = self.state.lock();
-        if state.needs_store() {
+        if state.needs_store() || state.has_origin || state.is_recorded_as_restoring {
             return None;
         }
         state.sanitizers += 1;
@@ -250,7 +357,7 @@ impl<D> Waiting<'_, D> {
     ///
     /// # Errors
     /// The reason why the write is refused.
-    pub(super) fn ask(&self, bytes: Range<u64>) -> Result<(), String> {
+    pub(super) fn ask(&self, bytes: Range<u64>) -> Result<(), Refusal> {
         let mut state = self.guard.state.lock();
         if state.refusals.0 != self.refusals {
             return Err(state.refusals.1.clone());

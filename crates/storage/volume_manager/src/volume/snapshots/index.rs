@@ -5,22 +5,48 @@ use std::collections::BTreeMap;
 use smallvec::SmallVec;
 
 use super::sector::Entry;
-use crate::config::SnapshotRecord;
+use crate::config::{Reader, SnapshotRecord};
 
 /// What a store has to know of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Point {
     pub(crate) generation: u32,
     pub(crate) size_bytes: u64,
-    pub(crate) is_reserved: bool,
+    pub(crate) worth: Worth,
+}
+
+/// The order in which snapshots are given up when their store is full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Worth {
+    Ordinary,
+    /// A clone is being filled from it.
+    Cloned,
+    /// The same, and the pool keeps room for the store to grow into.
+    Protected,
+    /// The store has room for all of its data.
+    Reserved,
+}
+
+impl Point {
+    pub(crate) fn is_reserved(&self) -> bool {
+        self.worth == Worth::Reserved
+    }
 }
 
 impl From<&SnapshotRecord> for Point {
     fn from(snapshot: &SnapshotRecord) -> Self {
+        let worths = snapshot.readers.values().map(|reader| match reader {
+            Reader::View => Worth::Ordinary,
+            Reader::UnreservedClone => Worth::Cloned,
+            Reader::Clone => Worth::Protected,
+        });
         Point {
             generation: snapshot.generation,
             size_bytes: snapshot.size_bytes,
-            is_reserved: snapshot.reserved,
+            worth: worths
+                .chain(snapshot.reserved.then_some(Worth::Reserved))
+                .max()
+                .unwrap_or(Worth::Ordinary),
         }
     }
 }
@@ -36,52 +62,107 @@ pub(super) struct Place {
 /// The entries of one chunk with their generations, oldest first.
 pub(super) type Versions = SmallVec<[(u32, Place); 4]>;
 
-/// The entries by chunk and generation.
+/// An entry in 16 bytes. The page that it is in has the rest of its chunk's number.
+#[derive(Clone, Copy)]
+struct Packed {
+    /// The low byte of the chunk's number, and the piece in the other three. They suffice for 2^32 slots of 64 KiB.
+    chunk_and_piece: u32,
+    generation: u32,
+    slot: u32,
+    crc: u32,
+}
+
+impl Packed {
+    fn key(&self) -> (u8, u32) {
+        (self.chunk_and_piece as u8, self.generation)
+    }
+
+    fn place(&self) -> Place {
+        Place {
+            slot: self.slot,
+            crc: self.crc,
+            piece: self.chunk_and_piece >> 8,
+        }
+    }
+}
+
+/// The entries by chunk and generation, in sorted pages of 256 chunks.
 #[derive(Default)]
-pub(super) struct Index(BTreeMap<(u32, u32), Place>);
+pub(super) struct Index(BTreeMap<u32, Vec<Packed>>);
 
 impl Index {
-    /// Adds an entry. Returns false if there was one of this chunk and generation.
+    /// The entries of a chunk, oldest first.
+    fn of(&self, chunk: u32) -> &[Packed] {
+        let page = self.0.get(&(chunk >> 8)).map_or(&[][..], Vec::as_slice);
+        let rest = &page[page.partition_point(|it| it.key().0 < chunk as u8)..];
+        &rest[..rest.partition_point(|it| it.key().0 == chunk as u8)]
+    }
+
+    /// Adds an entry. Returns false, and changes nothing, if there is one of this chunk and generation.
     pub(super) fn insert(&mut self, entry: Entry, piece: u32) -> bool {
-        let place = Place {
+        let new = Packed {
+            chunk_and_piece: piece << 8 | entry.chunk & 0xff,
+            generation: entry.generation,
             slot: entry.slot,
             crc: entry.crc,
-            piece,
         };
-        self.0
-            .insert((entry.chunk, entry.generation), place)
-            .is_none()
+        let page = self.0.entry(entry.chunk >> 8).or_default();
+        let Err(at) = page.binary_search_by_key(&new.key(), Packed::key) else {
+            return false;
+        };
+        if page.len() == page.capacity() {
+            page.reserve_exact(page.len() / 16 + 1);
+        }
+        page.insert(at, new);
+        true
     }
 
     pub(super) fn remove(&mut self, chunk: u32, generation: u32) {
-        self.0.remove(&(chunk, generation));
+        let Some(page) = self.0.get_mut(&(chunk >> 8)) else {
+            return;
+        };
+        if let Ok(at) = page.binary_search_by_key(&(chunk as u8, generation), Packed::key) {
+            page.remove(at);
+        }
+        if page.is_empty() {
+            self.0.remove(&(chunk >> 8));
+        } else if page.capacity() > page.len() + page.len() / 8 + 1 {
+            page.shrink_to_fit();
+        }
     }
 
     pub(super) fn contains(&self, entry: &Entry) -> bool {
-        self.0.contains_key(&(entry.chunk, entry.generation))
+        self.of(entry.chunk)
+            .iter()
+            .any(|it| it.generation == entry.generation)
     }
 
     /// The entry that a snapshot reads: the oldest one that is not older than the snapshot. Without one it reads the volume.
     pub(super) fn find(&self, chunk: u32, generation: u32) -> Option<Place> {
-        let mut later = self.0.range((chunk, generation)..=(chunk, u32::MAX));
-        later.next().map(|(_, place)| *place)
+        self.of(chunk)
+            .iter()
+            .find(|it| it.generation >= generation)
+            .map(Packed::place)
     }
 
     /// The generation of the newest entry of a chunk, or 0.
     pub(super) fn newest(&self, chunk: u32) -> u32 {
-        let mut all = self.0.range((chunk, 0)..=(chunk, u32::MAX));
-        all.next_back()
-            .map_or(0, |((_, generation), _)| *generation)
+        self.of(chunk).last().map_or(0, |it| it.generation)
     }
 
     /// The chunks from `first` on that have entries: whole chunks, with about `entries` entries in all.
     pub(super) fn chunks_from(&self, first: u32, entries: usize) -> Vec<(u32, Versions)> {
+        let all = self.0.range(first >> 8..).flat_map(|(high, page)| {
+            page.iter()
+                .map(move |it| (high << 8 | u32::from(it.key().0), it))
+        });
         let mut chunks: Vec<(u32, Versions)> = Vec::new();
-        for (seen, (&(chunk, generation), place)) in self.0.range((first, 0)..).enumerate() {
+        for (seen, (chunk, entry)) in all.skip_while(|(chunk, _)| *chunk < first).enumerate() {
+            let version = (entry.generation, entry.place());
             match chunks.last_mut() {
-                Some((last, versions)) if *last == chunk => versions.push((generation, *place)),
+                Some((last, versions)) if *last == chunk => versions.push(version),
                 _ if seen >= entries => break,
-                _ => chunks.push((chunk, smallvec::smallvec![(generation, *place)])),
+                _ => chunks.push((chunk, smallvec::smallvec![version])),
             }
         }
         chunks
@@ -121,7 +202,7 @@ mod tests {
             for (&(chunk, generation), slot) in entries.iter().zip(1..) {
                 index.insert(Entry { chunk, generation, slot, crc: 0 }, 0);
             }
-            let point = |&generation| Point { generation, size_bytes: 0, is_reserved: false };
+            let point = |&generation| Point { generation, size_bytes: 0, worth: Worth::Ordinary };
             let points: Vec<Point> = generations.iter().map(point).collect();
             let (mut first, mut told) = (0, BTreeSet::new());
             while let chunks @ [.., (last, _)] = &index.chunks_from(first, step)[..] {
@@ -134,5 +215,39 @@ mod tests {
             let found = reads.filter_map(|(chunk, generation)| Some((generation, index.find(chunk, generation)?.slot)));
             prop_assert_eq!(told, found.collect());
         }
+    }
+
+    #[test]
+    fn an_entry_takes_at_most_17_bytes_and_comes_back_whole() {
+        let (mut index, count) = (Index::default(), 1 << 14);
+        let chunk_of = |number: u32| u32::MAX - 1 - number * 7919 % count;
+        for number in 0..count {
+            assert!(index.insert(
+                Entry {
+                    chunk: chunk_of(number),
+                    generation: 3,
+                    slot: number,
+                    crc: !number
+                },
+                0xff_ffff - number
+            ));
+        }
+        let pages = index
+            .0
+            .values()
+            .map(|page| page.capacity() * size_of::<Packed>() + size_of::<(u32, Vec<Packed>)>());
+        assert!(pages.sum::<usize>() <= 17 * count as usize);
+        for number in 0..count {
+            assert_eq!(
+                index.find(chunk_of(number), 2),
+                Some(Place {
+                    slot: number,
+                    crc: !number,
+                    piece: 0xff_ffff - number
+                })
+            );
+            index.remove(chunk_of(number), 3);
+        }
+        assert!(index.0.is_empty());
     }
 }

@@ -68,9 +68,7 @@ impl<D: BlockDevice> Volume<D> {
     fn good_snapshot(&self, uuid: Uuid) -> Result<SnapshotRecord, SnapshotReadError> {
         let record = self.record();
         let snapshot = record
-            .snapshots
-            .iter()
-            .find(|it| it.uuid == uuid)
+            .snapshot_with(uuid)
             .ok_or(SnapshotReadError::Deleted)?;
         snapshot.state.loss().map_or_else(
             || Ok(snapshot.clone()),
@@ -229,6 +227,20 @@ impl<D: BlockDevice> Volume<D> {
                         return Ok(());
                     }
                 }
+                let copies = store
+                    .volume
+                    .read_copies(store.offset_of(place.slot), store.chunk_bytes)
+                    .await;
+                if let Some(content) = copies.iter().find(|copy| crc32c::crc32c(copy) == place.crc)
+                {
+                    tracing::warn!(
+                        store = store.volume.record().name,
+                        slot = place.slot,
+                        "one copy of a saved chunk fails its checksum"
+                    );
+                    part.copy_from_slice(&content[..part.len()]);
+                    return Ok(());
+                }
                 self.report_damage(store, chunk, generation);
                 Err(SnapshotReadError::Damaged {
                     offset_bytes: store.offset_of(chunk),
@@ -327,11 +339,23 @@ impl<D: BlockDevice> Volume<D> {
         from_bytes: u64,
         most: usize,
     ) -> Result<(Vec<Range<u64>>, Option<u64>), SnapshotReadError> {
+        self.snapshot_allocation_within(snapshot, from_bytes..u64::MAX, most)
+            .await
+    }
+
+    /// [`Volume::snapshot_allocation`] for a part of the snapshot.
+    pub(crate) async fn snapshot_allocation_within(
+        &self,
+        snapshot: Uuid,
+        bytes: Range<u64>,
+        most: usize,
+    ) -> Result<(Vec<Range<u64>>, Option<u64>), SnapshotReadError> {
         let SnapshotRecord {
             generation,
             size_bytes,
             ..
         } = self.good_snapshot(snapshot)?;
+        let (from_bytes, size_bytes) = (bytes.start, size_bytes.min(bytes.end));
         self.with_store(&[snapshot], async |store| {
             // The volume first: what becomes a hole meanwhile is in the index by then.
             let (mut ranges, mut end) = (Vec::new(), from_bytes);

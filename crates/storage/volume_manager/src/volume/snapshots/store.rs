@@ -197,7 +197,7 @@ impl<D: BlockDevice> Store<D> {
         let mut table = self.table.lock();
         table.generation = point.generation;
         table.followed.push(point);
-        if point.is_reserved {
+        if point.is_reserved() {
             let chunks = self.chunks_in(point.size_bytes);
             table.reserve = Some(Reserve {
                 generation: point.generation,
@@ -227,14 +227,17 @@ impl<D: BlockDevice> Store<D> {
             (points, table.generation)
         };
         let saved = points.last().map(|newest| self.bitmap_for(*newest));
-        let mut reserve = points.iter().rfind(|point| point.is_reserved).map(|point| {
-            let chunks = self.chunks_in(point.size_bytes);
-            Reserve {
-                generation: point.generation,
-                chunks,
-                missing: chunks.into(),
-            }
-        });
+        let mut reserve = points
+            .iter()
+            .rfind(|point| point.is_reserved())
+            .map(|point| {
+                let chunks = self.chunks_in(point.size_bytes);
+                Reserve {
+                    generation: point.generation,
+                    chunks,
+                    missing: chunks.into(),
+                }
+            });
         self.walk(0, |table, chunk, versions| {
             for (generation, place, readers) in readers(versions, &points) {
                 if readers.is_empty() {

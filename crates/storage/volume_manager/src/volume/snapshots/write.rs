@@ -10,12 +10,12 @@ use bytes::Bytes;
 use futures_lite::future::or;
 
 use super::SanitizeTurn;
-use super::guard::Guard;
+use super::guard::{Guard, Refusal};
 use crate::error::VolumeError;
 use crate::volume::{LayoutGuard, Volume};
 
 /// How often a waiting write asks whether its caller has withdrawn it. A fence waits for it at most this long.
-const WITHDRAWAL_CHECK: Duration = Duration::from_millis(5);
+pub(super) const WITHDRAWAL_CHECK: Duration = Duration::from_millis(5);
 
 /// Who changes the data of a volume.
 #[derive(Clone, Copy)]
@@ -24,8 +24,16 @@ pub enum Writer<'a> {
     Patient,
     /// A client whose write fails with [`VolumeError::Withdrawn`] if it has to wait for a snapshot while this returns true.
     Unless(&'a dyn Fn() -> bool),
-    /// The rollback of the volume, during which clients are refused.
+    /// The rollback of the volume or the transfer of an increment, during which clients are refused.
     Rollback,
+    /// The filler of a clone or the transfer into a new volume. It writes what no client may write yet.
+    Filler,
+}
+
+impl Writer<'_> {
+    pub(super) fn is_withdrawn(self) -> bool {
+        matches!(self, Writer::Unless(is_withdrawn) if is_withdrawn())
+    }
 }
 
 impl<D: BlockDevice> Volume<D> {
@@ -37,8 +45,14 @@ impl<D: BlockDevice> Volume<D> {
         writer: Writer<'_>,
     ) -> Result<LayoutGuard<D>, VolumeError> {
         let layout = self.writable()?;
-        if self.may_change_now(offset_bytes, length_bytes) {
+        if self.may_change_now(offset_bytes, length_bytes) || matches!(writer, Writer::Filler) {
             return Ok(layout);
+        }
+        if self.record().is_view() {
+            return Err(VolumeError::WritesRefused {
+                volume: self.record().name.clone(),
+                reason: "it is a read-only view".into(),
+            });
         }
         let bytes = self.bounds(&layout, offset_bytes, length_bytes)?;
         drop(layout);
@@ -70,38 +84,49 @@ impl<D: BlockDevice> Volume<D> {
                 return Ok(layout);
             }
             drop(layout);
-            if matches!(writer, Writer::Unless(is_withdrawn) if is_withdrawn()) {
+            if writer.is_withdrawn() {
                 return Err(VolumeError::Withdrawn);
             }
             waiting
                 .ask(bytes.clone())
-                .map_err(|reason| self.not_served_because(reason))?;
+                .map_err(|refusal| self.refused(refusal))?;
             or(progress, self.clock.sleep(WITHDRAWAL_CHECK)).await;
         }
     }
 
     pub(in crate::volume) fn check_not_restoring(&self) -> Result<(), VolumeError> {
-        match self.guard.is_restoring() {
-            true => Err(VolumeError::RollingBack {
-                volume: self.record().name.clone(),
-            }),
-            false => Ok(()),
+        if !self.guard.is_restoring() {
+            return Ok(());
+        }
+        let record = self.record();
+        let volume = record.name.clone();
+        Err(if record.incomplete {
+            VolumeError::Incomplete { volume }
+        } else {
+            VolumeError::RollingBack { volume }
+        })
+    }
+
+    pub(super) fn refused(&self, Refusal { reason, is_final }: Refusal) -> VolumeError {
+        let volume = self.record().name.clone();
+        if is_final {
+            VolumeError::OriginLost { volume, reason }
+        } else {
+            VolumeError::NotServed { volume, reason }
         }
     }
 
-    fn not_served_because(&self, reason: String) -> VolumeError {
-        VolumeError::NotServed {
-            volume: self.record().name.clone(),
-            reason,
-        }
-    }
-
-    /// Whether its data is not served, because it is being rolled back to a snapshot.
+    /// Whether its data is not served, because it is being rolled back to a snapshot or filled from an image.
     pub fn is_restoring(&self) -> bool {
         self.guard.is_restoring()
     }
 
-    /// Keeps snapshots from being taken until a SANITIZE is recorded in the private region. `None` if snapshots keep old data of
+    /// Whether an image is being written to it.
+    pub fn is_receiving(&self) -> bool {
+        self.guard.look(|state| state.transfer.is_some())
+    }
+
+    /// Keeps snapshots from being taken until a SANITIZE is recorded in the private region. `None` if a snapshot keeps data of
     /// the volume, which SANITIZE would not erase.
     pub fn sanitize_turn(&self) -> Option<SanitizeTurn<'_, D>> {
         self.guard.sanitize_turn()
@@ -118,28 +143,39 @@ impl<D: BlockDevice> Volume<D> {
         self.layout.compare_and_swap(&old, Some(Arc::new(renewed)));
     }
 
-    /// Writes old data back, for a rollback. It is durable after a flush.
-    pub(crate) async fn write_back(
+    /// Writes data that is copied from a snapshot or an image. Zeroes take no space. It is durable after a flush.
+    pub(crate) async fn write_copy(
         &self,
         offset_bytes: u64,
         data: Bytes,
+        writer: Writer<'_>,
     ) -> Result<(), VolumeError> {
-        match block::is_zero(&data) {
-            true => self.zero_back(offset_bytes, data.len() as u64).await,
-            false => {
-                self.write_waiting(offset_bytes, data, Writer::Rollback)
-                    .await
+        // A whole number of blocks on any device.
+        const UNIT: usize = 64 << 10;
+        let zeroes: Vec<bool> = data.chunks(UNIT).map(block::is_zero).collect();
+        let mut start = 0;
+        for run in zeroes.chunk_by(|one, next| one == next) {
+            let (at, part) = (
+                offset_bytes + start as u64,
+                data.slice(start..data.len().min(start + run.len() * UNIT)),
+            );
+            start += part.len();
+            match run[0] {
+                true => self.write_hole(at, part.len() as u64, writer).await?,
+                false => self.write_waiting(at, part, writer).await?,
             }
         }
+        Ok(())
     }
 
-    /// Writes zeroes back, for a rollback.
-    pub(crate) async fn zero_back(
+    /// [`Volume::write_copy`] of zeroes.
+    pub(crate) async fn write_hole(
         &self,
         offset_bytes: u64,
         length_bytes: u64,
+        writer: Writer<'_>,
     ) -> Result<(), VolumeError> {
-        self.zero_data(offset_bytes, length_bytes, true, Writer::Rollback)
+        self.zero_data(offset_bytes, length_bytes, true, writer)
             .await
     }
 }

@@ -289,7 +289,7 @@ fn history(seed: u64, rounds: u32) -> (u32, u32) {
         mend(&lab, &volume, &devices).await;
         assert!(volume.unsettled().is_empty());
         let compared = volume
-            .compare_region(0, Repair::No, &Unpaced)
+            .compare_region(0, Repair::No, &[], &Unpaced)
             .await
             .unwrap();
         assert_eq!(compared, Default::default());

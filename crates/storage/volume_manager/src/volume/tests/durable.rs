@@ -66,7 +66,10 @@ fn lost(mirrors: usize, writes: Writes, set: Option<Writes>) -> (usize, usize) {
         let volume = pool.volume("v").unwrap();
         if set.is_some() {
             change(&volume, 100, &mut states[0]).await;
-            let settings = VolumeSettings { writes: set };
+            let settings = VolumeSettings {
+                writes: set,
+                verify_every_s: None,
+            };
             pool.volume_set("v", settings).await.unwrap();
             volume.flush().await.unwrap();
         }
@@ -136,6 +139,7 @@ fn who_wants_durable_writes_does_not_take_them_from_others() {
         let set = async |writes| {
             let settings = VolumeSettings {
                 writes: Some(writes),
+                verify_every_s: None,
             };
             pool.volume_set("v", settings).await.unwrap();
         };

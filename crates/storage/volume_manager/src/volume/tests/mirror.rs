@@ -404,8 +404,9 @@ fn comparing_finds_what_rotted_and_repairs_it() {
         fill(&volume, 0, 2 << 20, 9).await;
         assert_eq!(
             volume
-                .compare_region(0, Repair::No, &Unpaced)
+                .compare_region(0, Repair::No, &[], &Unpaced)
                 .await
+                .map(|found| (found.mismatches, found.unreadable))
                 .unwrap(),
             Default::default()
         );
@@ -414,23 +415,33 @@ fn comparing_finds_what_rotted_and_repairs_it() {
             range: 4096..8192,
             plexes: vec![plex_uuid(1)],
             is_decided: repaired,
+            by_checksum: false,
             repaired,
         };
         let found = volume
-            .compare_region(0, Repair::No, &Unpaced)
+            .compare_region(0, Repair::No, &[], &Unpaced)
             .await
             .unwrap();
         assert_eq!(found.mismatches, [mismatch(false)]);
         let believed = Repair::Believing(plex_uuid(0));
-        let found = volume.compare_region(0, believed, &Unpaced).await.unwrap();
+        let found = volume
+            .compare_region(0, believed, &[], &Unpaced)
+            .await
+            .unwrap();
         assert_eq!(found.mismatches, [mismatch(true)]);
-        let found = volume.compare_region(0, believed, &Unpaced).await.unwrap();
+        let found = volume
+            .compare_region(0, believed, &[], &Unpaced)
+            .await
+            .unwrap();
         assert_eq!(found, Default::default());
         assert!(lab.content(0) == lab.content(1));
         // What cannot be read is written again from the other.
         let bad = Fault::new(Effect::Error).on(Operations::READS);
         lab.world.inject(0, bad.range(MIB..MIB + 4096));
-        let found = volume.compare_region(1, believed, &Unpaced).await.unwrap();
+        let found = volume
+            .compare_region(1, believed, &[], &Unpaced)
+            .await
+            .unwrap();
         assert_eq!(found.unreadable, [(plex_uuid(0), MIB..MIB + 4096, true)]);
     });
 }

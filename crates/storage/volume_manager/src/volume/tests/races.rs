@@ -149,7 +149,10 @@ fn nothing_old_lands_after_a_write_to_the_only_plex_that_is_left() {
                 match what {
                     1 => {
                         let believed = Repair::Believing(plex_uuid(0));
-                        let found = there.compare_region(0, believed, &Unpaced).await.unwrap();
+                        let found = there
+                            .compare_region(0, believed, &[], &Unpaced)
+                            .await
+                            .unwrap();
                         assert!(found.mismatches[0].repaired);
                     }
                     2 => {

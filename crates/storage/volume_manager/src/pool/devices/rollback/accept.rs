@@ -46,7 +46,7 @@ impl<D: BlockDevice> Pool<D> {
             let what = format!("volume {name} has no older data that waits to be accepted");
             return Err(JobError::Nothing { what }.into());
         };
-        record.distrust_snapshots();
+        record.distrust_stores();
         let mut usable = inner.devices.clone();
         usable.retain(|device, _| inner.is_usable(*device));
         let chosen = match believe {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use block::BlockDevice;
 
-use crate::config::{Plex, VolumeRecord};
+use crate::config::{Plex, StoreKind, VolumeRecord};
 use crate::pool::jobs::{Migrate, WhichPlex};
 use crate::pool::{Pool, PoolError};
 use crate::volume::Volume;
@@ -13,8 +13,10 @@ use crate::volume::Volume;
 /// What is to be done with a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// No snapshot needs it.
+    /// Nothing needs it.
     Delete,
+    /// The volume itself is to go, with its stores.
+    DeleteIncomplete,
     /// It lies on a device that the volume may not use.
     Migrate,
     /// It may use other devices than the volume.
@@ -91,7 +93,7 @@ impl<D: BlockDevice> Pool<D> {
         match done {
             Ok(()) => known.store.worked(),
             Err(error) => {
-                tracing::warn!(store = store.record().name, ?step, %error, "a store of snapshots cannot follow its volume yet");
+                tracing::warn!(store = store.record().name, ?step, %error, "a store cannot follow its volume yet");
                 known.store.failed(self.clock.now());
             }
         }
@@ -107,8 +109,12 @@ impl<D: BlockDevice> Pool<D> {
         match step {
             Step::Delete => {
                 let _turn = self.keeper.snapshots_change(owner.uuid()).lock_arc().await;
-                self.delete_unused_store(owner).await
+                match StoreKind::of(store.lun()) {
+                    Some(StoreKind::Snapshots) => self.delete_unused_store(owner).await,
+                    _ => self.delete(store.uuid(), &record.name).await,
+                }
             }
+            Step::DeleteIncomplete => self.delete_incomplete(owner).await,
             Step::Migrate => {
                 let devices = self.snapshot().await;
                 let names =

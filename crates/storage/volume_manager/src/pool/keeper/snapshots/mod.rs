@@ -1,6 +1,8 @@
-//! What the keeper does for snapshots: it runs a [`saver`] for each volume that has some, writes old data back for a rollback
-//! ([`restore`]), and keeps each store on the devices of its volume ([`follow`]).
+//! What the keeper does for the stores of a volume. It runs a [`saver`] for each volume that has snapshots, and a [`filler`] for
+//! each view and clone. It writes old data back for a rollback ([`restore`]), undoes transfers that have ended early, keeps each
+//! store on the devices of its volume ([`follow`]), and records checksums as void.
 
+mod filler;
 mod follow;
 mod restore;
 mod saver;
@@ -12,11 +14,13 @@ use block::BlockDevice;
 
 use super::scan::Key;
 use super::tasks::Tasks;
+use crate::config::StoreKind;
 use crate::pool::Pool;
 use crate::volume::Volume;
 
 impl<D: BlockDevice> Pool<D> {
-    /// Starts what the snapshots of a volume or a store need. True if they need no further look until one of the two changes.
+    /// Starts what the stores of a volume need. `volume` may be one of them. True if they need no further look until it or they
+    /// change.
     pub(super) fn scan_snapshots<'a>(
         &'a self,
         tasks: &mut Tasks<'a, Key>,
@@ -32,32 +36,54 @@ impl<D: BlockDevice> Pool<D> {
             }
             None => volume.clone(),
         };
-        let uuid = owner.uuid();
+        let (uuid, is_open) = (owner.uuid(), !owner.is_closed());
+        // Before the record is read: a transfer that is completed changes the record first.
+        let is_receiving = self.watch_transfer(&owner, now);
+        let record = owner.record();
         let needs_store = owner.guard().look(|state| state.needs_store());
-        if needs_store && !owner.is_closed() {
+        if needs_store && is_open {
             tasks.start(Key::Save(uuid), self.run_saver(owner.clone()));
         }
-        if owner
-            .record()
-            .rollback_source()
-            .is_some_and(|it| it.is_good())
-            && !owner.is_closed()
-        {
+        if record.origin.is_some() && is_open {
+            tasks.start(Key::Fill(uuid), self.run_filler(owner.clone()));
+        }
+        if record.rollback_source().is_some_and(|it| it.is_good()) && is_open && !is_receiving {
             tasks.start(Key::Restore(uuid), self.restore(owner.clone()));
         }
-        let Some(store) = self.store_of(&owner) else {
-            return true;
+        let checksums_rest = !is_open || !self.do_checksums_need_care(&owner);
+        if !checksums_rest && self.keeper.volume(uuid).checksums.is_over(now) {
+            tasks.start(Key::Checksums(uuid), self.care_for_checksums(owner.clone()));
+        }
+        let step_of = |kind, is_needed| {
+            let store = self.store_of(&owner, kind)?;
+            let step = if is_needed {
+                follow::next_step(&owner, &store)?
+            } else {
+                follow::Step::Delete
+            };
+            Some((store, step))
         };
-        let step = match needs_store {
-            true => follow::next_step(&owner, &store),
-            false => Some(follow::Step::Delete),
-        };
-        let Some(step) = step else {
-            return true;
+        let undoing = (record.incomplete && !is_receiving)
+            .then(|| (owner.clone(), follow::Step::DeleteIncomplete));
+        let step = undoing
+            .or_else(|| step_of(StoreKind::Snapshots, needs_store))
+            .or_else(|| step_of(StoreKind::Clone, record.origin.is_some()));
+        let Some((store, step)) = step else {
+            return checksums_rest && !is_receiving && record.filling().is_none();
         };
         if self.keeper.volume(uuid).store.is_over(now) {
             tasks.start(Key::Store(uuid), self.adjust_store(owner, store, step));
         }
         false
+    }
+
+    async fn care_for_checksums(&self, volume: Arc<Volume<D>>) {
+        let done = self.look_after_checksums(&volume).await;
+        let mut known = self.keeper.volume(volume.uuid());
+        // Also after a success, so that the regions of many writes share one update.
+        if done.is_ok() {
+            known.checksums.worked();
+        }
+        known.checksums.failed(self.clock.now());
     }
 }

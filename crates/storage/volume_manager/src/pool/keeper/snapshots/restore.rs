@@ -9,7 +9,7 @@ use block::join::{boxed, join_all};
 use crate::config::SnapshotRecord;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::{Pool, PoolError, SnapshotError};
-use crate::volume::{SnapshotReadError, Volume};
+use crate::volume::{SnapshotReadError, Volume, Writer};
 
 /// The most that is read and written as one.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -29,6 +29,7 @@ impl<D: BlockDevice> Pool<D> {
             .filter(|it| it.is_good())
             .cloned()
             && !volume.is_closed()
+            && volume.guard().look(|state| state.transfer.is_none())
             && !self.keeper.state.lock().closing
         {
             let restored = self.restore_once(&volume, &source).await;
@@ -119,10 +120,14 @@ async fn write_back<D: BlockDevice>(
         let old = volume
             .read_snapshot(source.uuid, start, (middle - start) as usize)
             .await?;
-        volume.write_back(start, old.freeze()).await?;
+        volume
+            .write_copy(start, old.freeze(), Writer::Rollback)
+            .await?;
     }
     if middle < end {
-        volume.zero_back(middle, end - middle).await?;
+        volume
+            .write_hole(middle, end - middle, Writer::Rollback)
+            .await?;
     }
     Ok(())
 }

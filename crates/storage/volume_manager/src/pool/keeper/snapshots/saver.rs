@@ -10,10 +10,12 @@ use block::BlockDevice;
 use futures_lite::future::{or, yield_now, zip};
 
 use crate::allocator::DATA_UNIT_BYTES;
-use crate::config::SnapshotState;
+use crate::config::{SnapshotState, StoreKind};
 use crate::error::VolumeError;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::{Pool, PoolError};
+use crate::volume::snapshots::guard::Refusal;
+use crate::volume::snapshots::index::Point;
 use crate::volume::snapshots::store::{OpenPiece, Outcome, Store, StoreError};
 use crate::volume::{HANG_LIMIT, Volume};
 
@@ -27,6 +29,17 @@ const HANG_PATIENCE: Duration = Duration::from_secs(20);
 /// The time between two tries while a write waits, and while none does.
 const RETRY: Duration = Duration::from_millis(100);
 const IDLE_RETRY: Duration = Duration::from_secs(5);
+
+/// The room that was last kept for clones.
+#[derive(Default)]
+struct Earmark {
+    /// The snapshots for which the store may have to grow to `size_bytes`.
+    points: Vec<Point>,
+    size_bytes: u64,
+    store_bytes: u64,
+    renew_at: Duration,
+    lack: Option<String>,
+}
 
 struct Saver<'a, D> {
     pool: &'a Pool<D>,
@@ -58,6 +71,7 @@ impl<D: BlockDevice> Pool<D> {
             zip(saver.grow(&has_ended), saver.watch_for_hang(&has_ended)),
         )
         .await;
+        self.keeper.set_earmark(saver.owner.uuid(), None);
         // The volume may need a saver again by now, or have been opened again.
         saver.owner.mark_changed();
     }
@@ -149,7 +163,7 @@ impl<D: BlockDevice> Saver<'_, D> {
         });
         let volume = self
             .pool
-            .store_of(&self.owner)
+            .store_of(&self.owner, StoreKind::Snapshots)
             .ok_or_else(|| StoreError::Damaged("it does not exist".into()))?;
         let record = volume.record();
         if record.store.as_ref().is_some_and(|it| it.went_back) {
@@ -183,7 +197,7 @@ impl<D: BlockDevice> Saver<'_, D> {
         is_patient
     }
 
-    /// Gives the store time to grow, and then gives up the oldest snapshot that is not reserved.
+    /// Gives the store time to grow, and then gives up the oldest snapshot that is not reserved and that no clone needs.
     async fn make_room(&self) {
         if !self.has_waiters() || self.is_patient().await {
             return;
@@ -193,9 +207,8 @@ impl<D: BlockDevice> Saver<'_, D> {
             return self.refuse("its snapshots have no room".into());
         }
         let points = self.owner.guard().look(|state| state.points());
-        let oldest = points.iter().find(|point| !point.is_reserved);
-        // What is left then is reserved, and the file system below a sparse file has not kept its promise.
-        match oldest.or(points.first()) {
+        // If the least is reserved, the file system below a sparse file has not kept its promise.
+        match points.iter().min_by_key(|point| point.worth) {
             Some(oldest) => {
                 let shortage = self.owner.guard().look(|state| state.shortage.clone());
                 let detail =
@@ -259,9 +272,9 @@ impl<D: BlockDevice> Saver<'_, D> {
     fn refuse(&self, reason: String) {
         self.stalled_since.set(None);
         self.owner.guard().change(|state| {
-            state.refuse_waiters(format!(
+            state.refuse_waiters(Refusal::for_now(format!(
                 "old data cannot be saved for its snapshots: {reason}"
-            ))
+            )))
         });
     }
 
@@ -314,7 +327,7 @@ impl<D: BlockDevice> Saver<'_, D> {
     /// Keeps the store ahead of the writes, and its space allocated while a snapshot is reserved.
     async fn grow(&self, has_ended: &Cell<bool>) {
         let (pool, guard) = (self.pool, self.owner.guard());
-
+        let mut earmark = Earmark::default();
         loop {
             let progress = guard.next_progress();
             if has_ended.get() {
@@ -336,7 +349,8 @@ impl<D: BlockDevice> Saver<'_, D> {
                 (false, 0) => Ok(()),
                 (false, _) => pool.grow_store(&store, wanted_bytes, DATA_UNIT_BYTES).await,
             };
-            let shortage = done.as_ref().err().map(ToString::to_string);
+            let lack = self.keep_earmark(&store, &mut earmark).await;
+            let shortage = done.as_ref().err().map(ToString::to_string).or(lack);
             if guard.look(|state| state.shortage != shortage) {
                 guard.change(|state| state.shortage = shortage);
                 self.owner.mark_changed();
@@ -346,9 +360,44 @@ impl<D: BlockDevice> Saver<'_, D> {
                 pool.clock.sleep(RETRY).await;
                 or(progress, pool.clock.sleep(IDLE_RETRY)).await;
             } else if !must_allocate && wanted_bytes == 0 {
-                progress.await;
+                match earmark.size_bytes {
+                    0 => progress.await,
+                    _ => or(progress, pool.clock.sleep(IDLE_RETRY)).await,
+                }
             }
         }
+    }
+
+    /// Keeps room in the pool for the snapshots that clones depend on. Returns why it cannot.
+    async fn keep_earmark(&self, store: &Store<D>, earmark: &mut Earmark) -> Option<String> {
+        let (points, now) = (
+            self.owner.guard().look(|state| state.points()),
+            self.pool.clock.now(),
+        );
+        let before = (earmark.size_bytes, earmark.store_bytes);
+        if points != earmark.points {
+            (earmark.size_bytes, earmark.points) = (store.size_for_clones(&points).await, points);
+        }
+        earmark.store_bytes = store.volume.size_bytes();
+        // From time to time too, so that it follows the store to other devices.
+        let is_due = earmark.size_bytes > 0
+            && (before != (earmark.size_bytes, earmark.store_bytes) || now >= earmark.renew_at);
+        if is_due {
+            earmark.renew_at = now + IDLE_RETRY;
+            let kept = self
+                .pool
+                .earmark(self.owner.uuid(), &store.volume, earmark.size_bytes)
+                .await;
+            earmark.lack = kept.err().map(|error| {
+                format!(
+                    "not enough room is kept for the snapshots that clones are filled from: {error}"
+                )
+            });
+        } else if earmark.size_bytes == 0 {
+            self.pool.keeper.set_earmark(self.owner.uuid(), None);
+            earmark.lack = None;
+        }
+        earmark.lack.clone()
     }
 
     /// Gives all snapshots up if writes wait for a store that hangs on a device which the volume does not need.
@@ -382,7 +431,7 @@ impl<D: BlockDevice> Saver<'_, D> {
 
     /// Whether the volume answers, and its store does not. Reading a large table takes long too, but is no hang.
     async fn store_hangs_alone(&self) -> bool {
-        let Some(store) = self.pool.store_of(&self.owner) else {
+        let Some(store) = self.pool.store_of(&self.owner, StoreKind::Snapshots) else {
             return false;
         };
         let (own, theirs) = (self.owner.map(), store.map());

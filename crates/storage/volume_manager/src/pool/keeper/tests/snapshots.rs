@@ -11,8 +11,12 @@ use crate::pool::{NewSnapshot, SnapshotError};
 use crate::volume::SnapshotReadError;
 use crate::{VolumeError, Writer};
 
+mod checksums;
+mod clones;
+mod copies;
 mod histories;
 mod oracle;
+mod transfers;
 
 type TestVolume = Arc<Volume<SimDevice>>;
 
@@ -140,7 +144,9 @@ impl Case {
     }
 
     fn store(&self) -> TestVolume {
-        self.pool.store_of(&self.v).unwrap()
+        self.pool
+            .store_of(&self.v, crate::config::StoreKind::Snapshots)
+            .unwrap()
     }
 
     /// Takes all space of a device, with volumes.

@@ -510,16 +510,22 @@ fn every_snapshot_shows_one_instant_and_keeps_it_through_crashes() {
     );
 }
 
-/// Runs at least one history, and further ones until enough crash points are checked.
+/// Runs at least one history of each kind, and further ones until enough crash points are checked. `RINGFENCE_ONLY_COPIES` leaves
+/// out those of this module.
 #[test]
 #[ignore = "takes minutes: cargo xtask sim --snapshots"]
 fn many_crash_points() {
     let number = |name: &str| std::env::var(name).ok().map_or(0, |it| it.parse().unwrap());
     let counts = Rc::<RefCell<Counts>>::default();
+    let copies = Rc::<RefCell<copies::Counts>>::default();
+    let total = || counts.borrow().crash_points + copies.borrow().crash_points;
     for seed in number("RINGFENCE_SEED").. {
-        let before = counts.borrow().crash_points;
-        run(seed, 20, &counts);
-        let done = counts.borrow().crash_points;
+        let before = total();
+        if std::env::var_os("RINGFENCE_ONLY_COPIES").is_none() {
+            run(seed, 20, &counts);
+        }
+        copies::run(seed, 5, &copies);
+        let done = total();
         if done >= number("RINGFENCE_CRASH_POINTS") {
             break;
         }
@@ -527,5 +533,5 @@ fn many_crash_points() {
             println!("...... {done} crash points");
         }
     }
-    println!("{:#?}", counts.borrow());
+    println!("{:#?}\n{:#?}", counts.borrow(), copies.borrow());
 }

@@ -6,39 +6,29 @@
 use std::io::{self, Write};
 use std::ops::Range;
 
-/// The size of a cluster.
-pub(super) const CLUSTER_BYTES: u64 = 64 << 10;
-/// How many entries a cluster of the L1 table, an L2 table or the refcount table has.
-const ENTRIES: u64 = CLUSTER_BYTES / 8;
-/// How many reference counts of 16 bits a refcount block has.
-const COUNTS: u64 = CLUSTER_BYTES / 2;
-/// In an entry: the cluster has exactly one reference.
-const COPIED: u64 = 1 << 63;
-/// An L2 entry for a cluster that reads as zeroes, whatever the backing file has.
-const ZEROES: u64 = 1;
-/// The first bytes of every image.
-pub(super) const MAGIC: &[u8] = b"QFI\xfb";
-const HEADER_BYTES: u32 = 104;
-const BACKING_FORMAT_EXTENSION: u32 = 0xe279_2aca;
-/// Other programs ignore this header extension.
-const OWN_EXTENSION: u32 = u32::from_be_bytes(*b"RFNC");
-/// The longest name of a backing file.
-pub(super) const BACKING_NAME_BYTES: usize = 1023;
+use super::{
+    BACKING_FORMAT_EXTENSION, CLUSTER_BYTES, COPIED, COUNTS, END, ENTRIES, HEADER_BYTES,
+    OWN_EXTENSION, ZEROES,
+};
+use crate::qcow2::MAGIC;
 
 /// Clusters of the image that have data, or that hide the data of the backing file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Run {
-    pub(super) clusters: Range<u64>,
-    pub(super) has_data: bool,
+pub struct Run {
+    /// Their numbers.
+    pub clusters: Range<u64>,
+    /// False if they are zero.
+    pub has_data: bool,
 }
 
 /// What an image is to hold.
-pub(super) struct Image<'a> {
-    pub(super) size_bytes: u64,
+pub struct Image<'a> {
+    /// The size of the disk.
+    pub size_bytes: u64,
     /// Sorted, and without overlaps.
-    pub(super) runs: &'a [Run],
+    pub runs: &'a [Run],
     /// The name of a qcow2 file.
-    pub(super) backing: Option<&'a str>,
+    pub backing: Option<&'a str>,
 }
 
 /// The first cluster of each part of the file.
@@ -50,23 +40,6 @@ struct Places {
     end: u64,
 }
 
-/// The label in the first cluster of a qcow2 image, if ringfence has written one.
-pub(super) fn label_of(header: &[u8]) -> Option<&[u8]> {
-    let number = |at: usize| Some(u32::from_be_bytes(*header.get(at..)?.first_chunk()?));
-    let mut at = number(HEADER_BYTES as usize - 4)? as usize;
-    loop {
-        let (kind, length) = (
-            number(at).filter(|kind| *kind != 0)?,
-            number(at + 4)? as usize,
-        );
-        let content = header.get(at + 8..)?.get(..length)?;
-        if kind == OWN_EXTENSION {
-            return Some(content);
-        }
-        at += 8 + length.next_multiple_of(8);
-    }
-}
-
 /// Writes entries, and fills the last cluster with zeroes.
 fn write_table(out: &mut impl Write, entries: impl Iterator<Item = u64>) -> io::Result<()> {
     let mut bytes: Vec<u8> = entries.flat_map(u64::to_be_bytes).collect();
@@ -75,7 +48,8 @@ fn write_table(out: &mut impl Write, entries: impl Iterator<Item = u64>) -> io::
 }
 
 impl Image<'_> {
-    pub(super) fn data_clusters(&self) -> u64 {
+    /// How many clusters have data.
+    pub fn data_clusters(&self) -> u64 {
         self.runs
             .iter()
             .filter(|run| run.has_data)
@@ -84,7 +58,7 @@ impl Image<'_> {
     }
 
     /// Where the data begins in the file.
-    pub(super) fn data_offset_bytes(&self) -> u64 {
+    pub fn data_offset_bytes(&self) -> u64 {
         self.places().data * CLUSTER_BYTES
     }
 
@@ -173,7 +147,7 @@ impl Image<'_> {
     }
 
     /// Writes everything before the data. `label` goes into the header, and must be short.
-    pub(super) fn write_front(&self, out: &mut impl Write, label: &[u8]) -> io::Result<()> {
+    fn write_front(&self, out: &mut impl Write, label: &[u8]) -> io::Result<()> {
         let (places, tables) = (self.places(), self.l2_tables());
         out.write_all(&self.header(&places, label))?;
         let l2_table = |entry| {
@@ -214,11 +188,71 @@ impl Image<'_> {
     }
 }
 
+/// Sums up what is written through it.
+struct Summed<W>(W, u32);
+
+impl<W: Write> Write for Summed<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write_all(bytes)?;
+        self.1 = crc32c::crc32c_append(self.1, bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+/// Writes an image front to back.
+pub struct Writer<W> {
+    out: W,
+    sums: Vec<u8>,
+}
+
+impl<W: Write> Writer<W> {
+    /// Writes everything before the data.
+    ///
+    /// # Errors
+    /// Those of `out`.
+    pub fn new(out: W, image: &Image, label: &super::Label) -> io::Result<Self> {
+        let mut front = Summed(out, 0);
+        image.write_front(&mut front, &serde_json::to_vec(label)?)?;
+        Ok(Writer {
+            out: front.0,
+            sums: front.1.to_be_bytes().to_vec(),
+        })
+    }
+
+    /// Writes the next clusters that have data. Only the last one of the disk may be short.
+    ///
+    /// # Errors
+    /// Those of `out`.
+    pub fn put(&mut self, mut data: Vec<u8>) -> io::Result<()> {
+        data.resize(data.len().next_multiple_of(CLUSTER_BYTES as usize), 0);
+        self.sums.extend(
+            data.chunks(CLUSTER_BYTES as usize)
+                .flat_map(|cluster| crc32c::crc32c(cluster).to_be_bytes()),
+        );
+        self.out.write_all(&data)
+    }
+
+    /// Writes the checksums.
+    ///
+    /// # Errors
+    /// Those of `out`.
+    pub fn finish(mut self) -> io::Result<()> {
+        self.sums.extend(crc32c::crc32c(&self.sums).to_be_bytes());
+        self.sums.extend(END);
+        self.out.write_all(&self.sums)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::process::Command;
 
     use super::*;
+    use crate::sent::label_of;
 
     #[test]
     fn the_label_is_found_and_no_damage_panics() {

@@ -1,0 +1,276 @@
+//! `ringfence volume create`.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use api::commands;
+use api::failure::Failure;
+use api::model::{Volume, Writes, verify_period};
+use api::names::{iscsi_name, object_name};
+use api::protocol::{VolumeCreate, VolumeIdentity};
+use api::size::{made, parse_capacity, parse_size};
+use clap::Args;
+
+use super::import;
+use super::layout::ShapeArgs;
+use crate::Context;
+use crate::snapshot::name::{self, One};
+use crate::snapshot::send::Format;
+
+/// `volume create`.
+#[derive(Debug, Args)]
+#[command(
+    override_usage = "ringfence volume create [OPTIONS] --size <SIZE> <NAME>
+       ringfence volume create [OPTIONS] --from <VOLUME@NAME> <NAME>
+       ringfence volume create [OPTIONS] --from-file <SOURCE> <NAME>"
+)]
+#[command(after_help = "Examples:
+  ringfence volume create shared --size 20G
+  ringfence volume create db --size 1T --mirrors 2 --layout striped --columns 4
+  ringfence volume create log --size 10G --on disk1,disk2 --keys-on disk1,disk2,disk3 \\
+      --block-size 4096
+  ringfence volume create quorum --size 1G --persist always
+  ringfence volume create test --from db@monday
+  ringfence volume create vm1 --from-file disk.qcow2 --format qcow2
+  ringfence volume create db --from-file iscsi://nas/iqn.2005-10.org.freenas.ctl:db/0 --keep-identity
+
+A mirrored volume keeps each copy of the data on separate devices. With any layout, the keys have three copies on \
+different devices if the pool has enough devices.")]
+pub struct CreateArgs {
+    /// A name for the volume: letters, digits, '-', '_', '.'
+    #[arg(value_parser = object_name)]
+    pub name: String,
+    /// Capacity, rounded up to a multiple of 4096 bytes (K, M, G, T are powers of 1024; KB, MB, ... are powers of 1000). With --from
+    /// or --from-file, the default is the size of the source
+    #[arg(long, value_parser = parse_capacity, required_unless_present_any = ["capacity", "from", "from_file"])]
+    pub size: Option<u64>,
+    /// The size, as an argument instead of --size
+    #[arg(value_name = "SIZE", value_parser = parse_capacity, hide = true, conflicts_with = "size")]
+    pub capacity: Option<u64>,
+    /// Its other settings.
+    #[command(flatten)]
+    pub new: NewVolumeArgs,
+    /// Logical block size in bytes [default: 512, or that of the source]
+    #[arg(long, value_name = "BYTES", value_parser = block_size, conflicts_with = "from")]
+    pub block_size: Option<u32>,
+    /// Clone this snapshot. The clone can be used at once, and a job fills it
+    #[arg(long, value_name = "VOLUME@NAME", value_parser = name::one, conflicts_with = "from_file", help_heading = SNAPSHOT)]
+    pub from: Option<One>,
+    /// Create a read-only view of the snapshot instead of a clone. It takes no space
+    #[arg(long, requires = "from", conflicts_with_all = ["size", "capacity", "verify_every", "from_file"], help_heading = SNAPSHOT)]
+    pub view: bool,
+    /// Keep no room for the snapshot while the clone is filled. If the pool fills up meanwhile, the clone may be lost
+    #[arg(long, requires = "from", conflicts_with_all = ["view", "from_file"], help_heading = SNAPSHOT)]
+    pub no_reserve: bool,
+    /// What is to be copied.
+    #[command(flatten)]
+    pub import: ImportArgs,
+    /// The NAA identifier that initiators see, to keep that of another disk. A WWID of multipath works too
+    #[arg(long, value_name = "HEX", value_parser = naa, requires = "serial", conflicts_with_all = ["from", "keep_identity"], help_heading = STORAGE)]
+    pub naa: Option<String>,
+    /// The serial number that initiators see
+    #[arg(long, value_name = "TEXT", requires = "naa", help_heading = STORAGE)]
+    pub serial: Option<String>,
+}
+
+const SNAPSHOT: &str = "From a snapshot";
+const STORAGE: &str = "From other storage";
+
+/// The options of `--from-file`.
+#[derive(Debug, Args)]
+pub struct ImportArgs {
+    /// Copy an image file, a block device, or a LUN at iscsi://[USER@]HOST[:PORT]/TARGET/LUN. This command reads it, not the daemon
+    #[arg(long, value_name = "SOURCE", help_heading = STORAGE)]
+    pub from_file: Option<PathBuf>,
+    /// The format of an image file. It is never guessed. A device or LUN is raw by default
+    #[arg(long, value_enum, hide_possible_values = true, value_name = "raw|qcow2", requires = "from_file", help_heading = STORAGE)]
+    pub format: Option<Format>,
+    /// Keep the serial number and NAA identifier of the LUN or SCSI disk, so that a cluster recognizes it
+    #[arg(long, requires = "from_file", help_heading = STORAGE)]
+    pub keep_identity: bool,
+    /// The initiator name for an iscsi:// source [default: iqn.2026-11.dev.ringfence:import]
+    #[arg(long, value_name = "NAME", value_parser = iscsi_name, requires = "from_file", help_heading = STORAGE)]
+    pub initiator: Option<String>,
+    /// File with the secret (one line) for USER in an iscsi://USER@... address
+    #[arg(long, value_name = "FILE", requires = "from_file", help_heading = STORAGE)]
+    pub secret_file: Option<PathBuf>,
+}
+
+/// The settings that any new volume can be given.
+#[derive(Debug, Args)]
+pub struct NewVolumeArgs {
+    /// How it is laid out.
+    #[command(flatten)]
+    pub shape: ShapeArgs,
+    /// The devices to store it on, in this order [default: any with free space]
+    #[arg(long, value_name = "DEV,...", value_delimiter = ',', value_parser = object_name)]
+    pub on: Vec<String>,
+    /// The devices that each store a copy of its keys. If you name an even number, one more copy is put on another device,
+    /// because two copies have a majority only together [default: three devices, if the pool has them]
+    #[arg(long, value_name = "DEV,...", value_delimiter = ',', value_parser = object_name)]
+    pub keys_on: Vec<String>,
+    /// The LUN, 0 to 16383. Many initiators support only LUNs below 256 [default: an unused one]
+    #[arg(long, value_name = "N", value_parser = lun)]
+    pub lun: Option<u16>,
+    /// Keep reservations across a reboot of this machine, even if they were registered without APTPL
+    #[arg(long, value_name = "WHEN")]
+    pub persist: Option<Persist>,
+    /// When writes are acknowledged
+    #[arg(long, value_name = "WHEN", default_value = "durable")]
+    pub writes: Writes,
+    /// Compare and repair its copies this often, like 30d. A mirror then keeps checksums of its data at rest [default: never]
+    #[arg(long, value_name = "TIME", value_parser = period)]
+    pub verify_every: Option<String>,
+}
+
+impl NewVolumeArgs {
+    /// The request for a volume with these settings.
+    pub fn request(self, name: String, size_bytes: u64, block_size_bytes: u32) -> VolumeCreate {
+        VolumeCreate {
+            name,
+            size_bytes,
+            on: self.on,
+            keys_on: self.keys_on,
+            block_size_bytes,
+            persist_always: self.persist.is_some(),
+            writes: self.writes,
+            shape: self.shape.shape(),
+            lun: self.lun,
+            identity: None,
+            registrants: None,
+            grants: BTreeMap::new(),
+            prefix_grants: BTreeMap::new(),
+            verify_every: self.verify_every,
+        }
+    }
+}
+
+/// The values of `--persist`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Persist {
+    /// Across every reboot
+    Always,
+}
+
+fn block_size(text: &str) -> Result<u32, String> {
+    match parse_size(text) {
+        Ok(512) => Ok(512),
+        Ok(4096) => Ok(4096),
+        _ => Err("the block size must be 512 or 4096 bytes".to_owned()),
+    }
+}
+
+fn lun(text: &str) -> Result<u16, String> {
+    match text.parse() {
+        Ok(lun @ 0..=16_383) => Ok(lun),
+        _ => Err("a LUN is a number from 0 to 16383".to_owned()),
+    }
+}
+
+pub(super) fn period(text: &str) -> Result<String, String> {
+    verify_period(text).map(|_| text.to_owned())
+}
+
+/// As `lsblk`, udev, multipath, targetcli and TrueNAS print it.
+fn naa(text: &str) -> Result<String, String> {
+    let text = text.trim().to_ascii_lowercase();
+    let digits = ["wwn-", "scsi-", "naa.", "0x"]
+        .iter()
+        .fold(&*text, |rest, prefix| {
+            rest.strip_prefix(prefix).unwrap_or(rest)
+        });
+    let digits = digits
+        .strip_prefix('3')
+        .filter(|rest| matches!(rest.len(), 16 | 32))
+        .unwrap_or(digits);
+    match matches!(digits.len(), 16 | 32) && digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        true => Ok(digits.to_owned()),
+        false => Err("an NAA identifier has 16 or 32 hexadecimal digits; 'lsblk -o NAME,WWN,SERIAL' shows it in a guest".to_owned()),
+    }
+}
+
+fn in_words(volume: &Volume) -> String {
+    let (name, is_view) = (
+        &volume.name,
+        volume.origin.as_ref().is_some_and(|origin| origin.view),
+    );
+    let filling = match volume.origin.is_some() && !is_view {
+        true => format!(
+            "\nit can be used at once; 'ringfence job wait {name}' waits until it is filled"
+        ),
+        false => String::new(),
+    };
+    let warnings: String = volume
+        .warnings
+        .iter()
+        .map(|text| format!("\nwarning: {text}"))
+        .collect();
+    let access = if is_view { "ro" } else { "rw" };
+    format!(
+        "volume {name} created: LUN {}, {}; grant access with: ringfence grant {name} INITIATOR {access}{filling}{warnings}",
+        volume.lun,
+        made(volume.size_bytes)
+    )
+}
+
+pub(super) fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
+    let mut request = args.new.request(
+        args.name,
+        args.size.or(args.capacity).unwrap_or(0),
+        args.block_size.unwrap_or(512),
+    );
+    request.identity = args
+        .naa
+        .zip(args.serial)
+        .map(|(naa, serial)| VolumeIdentity { naa, serial });
+    let ImportArgs {
+        from_file,
+        format,
+        keep_identity,
+        initiator,
+        secret_file,
+    } = &args.import;
+    // The parser does not insist on an option that conflicts with one that is given.
+    if from_file.is_none()
+        && (format.is_some() || *keep_identity || initiator.is_some() || secret_file.is_some())
+    {
+        return Err(Failure::usage(
+            "--format, --keep-identity, --initiator and --secret-file need --from-file",
+        ));
+    }
+    let volume = match (args.from, from_file) {
+        (Some(One { volume, name }), _) => context.ask(commands::SnapshotClone {
+            volume,
+            name,
+            new: Box::new(request),
+            view: args.view,
+            no_reserve: args.no_reserve,
+        })?,
+        (None, Some(path)) => {
+            let volume = import::run(context, path, &args.import, request, args.block_size)?;
+            // One line, because it follows the lines of progress.
+            return context.output.line(&volume, || in_words(&volume));
+        }
+        (None, None) => context.ask(request)?,
+    };
+    context.output.show(&volume, in_words)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_naa_is_read_as_other_programs_print_it() {
+        let digits = "6001405c3a8f2b1d9e44a7b8c6d5e4f3";
+        for prefix in ["", "0x", "naa.", "3", "wwn-0x", "scsi-3"] {
+            assert_eq!(
+                super::naa(&format!(" {prefix}{}\n", digits.to_uppercase())).as_deref(),
+                Ok(digits)
+            );
+        }
+        assert_eq!(
+            super::naa("3000000100000001").as_deref(),
+            Ok("3000000100000001")
+        );
+        assert!(super::naa(&digits[1..]).is_err());
+    }
+}

@@ -1,0 +1,78 @@
+//! What initiators know a disk by.
+
+use std::io;
+
+use scsi::vpd::{Association, parse_identification, parse_unit_serial_number};
+
+use crate::invalid;
+
+/// The identifiers of a disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// The NAA designator, in hexadecimal digits.
+    pub naa: String,
+    /// The unit serial number.
+    pub serial: String,
+}
+
+impl Identity {
+    /// From the VPD pages 80h and 83h. Of several NAA designators it takes the highest kind, as udev and multipath do.
+    pub(crate) fn of_pages(serial: &[u8], identification: &[u8]) -> io::Result<Identity> {
+        const NAA: u8 = 3;
+        let unreadable = |error| invalid(format!("its identity cannot be read: {error}"));
+        let designators = parse_identification(identification).map_err(unreadable)?;
+        let own = designators
+            .iter()
+            .filter(|it| it.association == Association::LogicalUnit)
+            .map(|it| it.parts());
+        let rank = |bytes: &Vec<u8>| {
+            [3, 2, 5, 6]
+                .iter()
+                .position(|kind| Some(*kind) == bytes.first().map(|first| first >> 4))
+        };
+        let naa = own
+            .filter(|(_, kind, _)| *kind == NAA)
+            .map(|(.., bytes)| bytes)
+            .rev()
+            .max_by_key(rank);
+        let naa = naa.ok_or_else(|| invalid("it has no NAA identifier"))?;
+        let serial = parse_unit_serial_number(serial).map_err(unreadable)?;
+        Ok(Identity {
+            naa: naa.iter().map(|byte| format!("{byte:02x}")).collect(),
+            serial: serial.trim_matches([' ', '\0']).to_owned(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_registered_designator_of_the_unit_is_chosen() {
+        let designator = |association: u8, bytes: &[u8]| {
+            [&[1, association << 4 | 3, 0, bytes.len() as u8], bytes].concat()
+        };
+        let list = [
+            designator(1, &[0x61; 16]),
+            designator(0, &[0x30; 8]),
+            designator(0, &[0x60; 16]),
+        ]
+        .concat();
+        let page = |list: &[u8]| [&[0, 0x83, 0, list.len() as u8], list].concat();
+        let serial = b"\0\x80\0\x08  ab-c\0\0";
+        assert_eq!(
+            Identity::of_pages(serial, &page(&list)).unwrap(),
+            Identity {
+                naa: "60".repeat(16),
+                serial: "ab-c".into()
+            }
+        );
+        assert!(
+            Identity::of_pages(serial, &page(&list[..20]))
+                .unwrap_err()
+                .to_string()
+                .contains("no NAA")
+        );
+    }
+}

@@ -1,0 +1,97 @@
+//! Disk images and other makers' disks, as the command line reads and writes them. The daemon never parses an image, and no file
+//! that an image names is ever opened.
+//!
+//! | module | reads |
+//! | --- | --- |
+//! | [`sent`] | the qcow2 images of `snapshot send`, front to back and with their checksums. It writes them too |
+//! | [`qcow2`] | any other qcow2 image |
+//! | [`raw`] | a raw image or a block device |
+//! | [`lun`] | a LUN of another iSCSI target |
+//!
+//! All errors are [`io::Error`]s whose text is for the operator.
+#![forbid(unsafe_code)]
+
+mod identity;
+pub mod lun;
+pub mod qcow2;
+pub mod raw;
+pub mod sent;
+
+use std::io;
+
+pub use identity::Identity;
+
+/// The most data in one [`Part`].
+pub const PART_BYTES: u64 = 1 << 20;
+/// Parts begin and end at multiples of this, except at the end of the disk. So no two share a block of a volume.
+pub const ALIGNMENT_BYTES: u64 = 4096;
+/// Images must be smaller than this, as volumes with snapshots must.
+pub const LIMIT_BYTES: u64 = 256 << 40;
+
+/// A part of an image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Part {
+    /// Its first byte.
+    pub offset_bytes: u64,
+    /// Its length.
+    pub length_bytes: u64,
+    /// `None` for zeroes that replace the data of an earlier image.
+    pub data: Option<Vec<u8>>,
+}
+
+impl Part {
+    fn of(offset_bytes: u64, data: Vec<u8>) -> Part {
+        Part {
+            offset_bytes,
+            length_bytes: data.len() as u64,
+            data: Some(data),
+        }
+    }
+}
+
+/// Something that is read from its first byte to its last.
+pub trait Source {
+    /// The size of the disk.
+    fn size_bytes(&self) -> u64;
+
+    /// Its logical block size, if it has one.
+    fn block_bytes(&self) -> Option<u32> {
+        None
+    }
+
+    /// How much data its parts have together, if that is known.
+    fn data_bytes(&self) -> Option<u64> {
+        None
+    }
+
+    /// The next part. Parts lie within the disk, are sorted, and do not overlap. What no part has is zero, or else is as in the
+    /// image that this one builds on. **No part may be trusted until this has returned `None`.**
+    ///
+    /// # Errors
+    /// It cannot be read, or is damaged.
+    fn next_part(&mut self) -> io::Result<Option<Part>>;
+}
+
+fn invalid(problem: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, problem.into())
+}
+
+fn check_size(size_bytes: u64) -> io::Result<u64> {
+    match size_bytes {
+        0 => Err(invalid("it is empty")),
+        1..LIMIT_BYTES => Ok(size_bytes),
+        _ => Err(invalid(format!(
+            "its size is {size_bytes} bytes, and the limit is 256 TiB"
+        ))),
+    }
+}
+
+/// A big-endian number of `N` bytes, or 0 beyond the end.
+fn number<const N: usize>(bytes: &[u8], at: usize) -> u64 {
+    let field = bytes.get(at..).and_then(<[u8]>::first_chunk::<N>);
+    field.map_or(0, |field| {
+        field
+            .iter()
+            .fold(0, |number, byte| number << 8 | u64::from(*byte))
+    })
+}

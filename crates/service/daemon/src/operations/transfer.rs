@@ -1,0 +1,166 @@
+//! Transfers of images into volumes. The client parses the image, and sends only offsets and data.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::events::{Event, Operator};
+use api::failure::Failure;
+use api::model::{
+    ReceivedSnapshot, TRANSFER_BYTES, TRANSFER_PARTS, Transfer, TransferPart, Volume,
+};
+use block::join::{boxed, join_all};
+use uuid::Uuid;
+use volume_manager::pool::{NewSnapshot, TransferData};
+
+use super::Operations;
+use super::volume::{Content, with_prefixes};
+use crate::explain::explain;
+
+/// How long the request that aborts a transfer waits until it is undone.
+const UNDO_PATIENCE: Duration = Duration::from_secs(10);
+
+api::handles! { Operations (self, operator, sink):
+    TransferCreate { new } => {
+        let (volume, id) = self.create_volume(with_prefixes(*new), Content::Transfer, operator)?;
+        Ok(Transfer { volume: volume.name, id: id.unwrap_or_default().to_string() })
+    },
+    TransferIncrement { volume, base_uuid, snapshot, size_bytes } => self.transfer_increment(volume, uuid(&base_uuid)?, snapshot, size_bytes, operator),
+    TransferWrite { volume, id, parts } => self.transfer_write(volume, uuid(&id)?, &parts),
+    TransferFinish { volume, id, snapshot } => self.transfer_finish(volume, uuid(&id)?, snapshot, operator),
+    TransferAbort { volume, id } => self.transfer_abort(&volume, uuid(&id)?),
+}
+
+fn uuid(text: &str) -> Result<Uuid, Failure> {
+    text.parse()
+        .map_err(|_| Failure::usage(format!("{text:?} is not a UUID")))
+}
+
+fn decode(part: &TransferPart) -> Result<(u64, TransferData), Failure> {
+    // Two writes into one block of a device could undo each other.
+    if !(part.offset_bytes | part.length_bytes).is_multiple_of(4096) {
+        return Err(Failure::usage(format!(
+            "the part at byte {} does not begin and end at multiples of 4096",
+            part.offset_bytes
+        )));
+    }
+    if part.base64.is_none() {
+        return Ok((part.offset_bytes, TransferData::Zeroes(part.length_bytes)));
+    }
+    let mut data = block::aligned_buffer(part.length_bytes as usize);
+    match part.decode_into(&mut data) {
+        true => Ok((part.offset_bytes, TransferData::Data(data.freeze()))),
+        false => Err(Failure::usage(format!(
+            "the part at byte {} does not have its length in Base64",
+            part.offset_bytes
+        ))),
+    }
+}
+
+impl Operations {
+    fn transfer_increment(
+        &self,
+        volume: String,
+        base: Uuid,
+        snapshot: String,
+        size_bytes: u64,
+        operator: &Operator,
+    ) -> Result<Transfer, Failure> {
+        let _changing = self.change_volumes([&*volume])?;
+        let found = self.volume(&volume)?;
+        self.check_nobody_logged_in(&found, "receive an image")?;
+        let (pool, name, before) = (Arc::clone(&self.pool), volume.clone(), found.size_bytes());
+        let begun = self.run(move || async move {
+            pool.transfer_increment(&name, base, &snapshot, size_bytes)
+                .await
+        })?;
+        if found.size_bytes() != before {
+            self.audit.log().record(Event::VolumeGrown {
+                volume: volume.clone(),
+                size_bytes: found.size_bytes(),
+                by: operator.clone(),
+            });
+            self.serving.bring_in_line(&found)?;
+        }
+        Ok(Transfer {
+            volume,
+            id: begun.map_err(|error| explain(&error))?.to_string(),
+        })
+    }
+
+    fn transfer_write(
+        &self,
+        volume: String,
+        id: Uuid,
+        parts: &[TransferPart],
+    ) -> Result<(), Failure> {
+        let data_bytes = parts
+            .iter()
+            .filter(|part| part.base64.is_some())
+            .fold(0, |sum: u64, part| sum.saturating_add(part.length_bytes));
+        if parts.len() > TRANSFER_PARTS || data_bytes > TRANSFER_BYTES {
+            return Err(Failure::usage(format!(
+                "a request can have at most {TRANSFER_PARTS} parts, with {TRANSFER_BYTES} bytes of data together"
+            )));
+        }
+        let mut writes = parts.iter().map(decode).collect::<Result<Vec<_>, _>>()?;
+        if writes.is_empty() {
+            writes.push((0, TransferData::Zeroes(0)));
+        }
+        let (_shared, pool) = (self.shared()?, Arc::clone(&self.pool));
+        let written = self.run(move || async move {
+            let writes = writes.into_iter().map(|(offset_bytes, data)| {
+                boxed(pool.transfer_write(&volume, id, offset_bytes, data))
+            });
+            join_all(writes)
+                .await
+                .into_iter()
+                .collect::<Result<(), _>>()
+        })?;
+        written.map_err(|error| explain(&error))
+    }
+
+    fn transfer_finish(
+        &self,
+        volume: String,
+        id: Uuid,
+        snapshot: Option<ReceivedSnapshot>,
+        operator: &Operator,
+    ) -> Result<Volume, Failure> {
+        let _changing = self.change_volumes([&*volume])?;
+        let new = match &snapshot {
+            Some(it) => Some(NewSnapshot {
+                name: it.name.clone(),
+                reserve: false,
+                time_ms: it.time.as_millisecond(),
+                uuid: Some(uuid(&it.uuid)?),
+            }),
+            None => None,
+        };
+        let (pool, name) = (Arc::clone(&self.pool), volume.clone());
+        self.run(move || async move { pool.transfer_finish(&name, id, new.as_ref()).await })?
+            .map_err(|error| explain(&error))?;
+        self.audit.log().record(Event::ImageReceived {
+            volume: volume.clone(),
+            snapshot: snapshot.map(|it| it.name),
+            by: operator.clone(),
+        });
+        self.described(&self.volume(&volume)?)
+    }
+
+    fn transfer_abort(&self, volume: &str, id: Uuid) -> Result<(), Failure> {
+        let (_changing, found) = (self.change_volumes([volume])?, self.volume(volume)?);
+        self.pool
+            .transfer_abort(volume, id)
+            .map_err(|error| explain(&error))?;
+        let deadline = Instant::now() + UNDO_PATIENCE;
+        while self
+            .pool
+            .volume_with(found.uuid())
+            .is_some_and(|now| now.is_restoring())
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        self.serving.bring_in_line(&found).map(drop)
+    }
+}

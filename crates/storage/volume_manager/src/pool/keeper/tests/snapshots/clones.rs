@@ -1,0 +1,253 @@
+//! Clones and views: single cases. [`super::copies`] has random histories with crashes.
+
+use futures_lite::future::zip;
+
+use super::*;
+use crate::config::{Reader, StoreKind};
+use crate::pool::NewClone;
+use crate::pool::jobs::{JobControl, JobState};
+
+impl Case {
+    async fn try_clone(&self, reader: Reader, on: &[&str]) -> Result<TestVolume, PoolError> {
+        let new = NewClone {
+            volume: "v".into(),
+            snapshot: "s".into(),
+            reader,
+        };
+        self.pool
+            .volume_clone(
+                CreateVolume {
+                    keys_on: names(&on[..1]),
+                    ..request("c", 0, on.len(), on)
+                },
+                &new,
+            )
+            .await
+    }
+
+    /// The clone `c` of `v@s`, whose job has filled little or nothing.
+    async fn paused_clone(&self, reader: Reader, on: &[&str]) -> TestVolume {
+        let clone = self.try_clone(reader, on).await.unwrap();
+        self.pool.job_control("c", JobControl::Pause).await.unwrap();
+        self.world.clock().sleep(Duration::from_secs(1)).await;
+        assert!(
+            self.pool.origin_status(&clone).unwrap().filled_bytes < clone.size_bytes() / 2,
+            "the case needs unfilled chunks"
+        );
+        clone
+    }
+
+    async fn until_filled(&self) {
+        until(
+            &self.world,
+            60,
+            "the clone is filled and its map is gone",
+            || {
+                self.pool.volume("c").unwrap().record().origin.is_none()
+                    && self.pool.volume("c:clone").is_err()
+            },
+        )
+        .await;
+    }
+}
+
+async fn last_sector(volume: &TestVolume) -> Result<u64, VolumeError> {
+    let (read, data) = volume
+        .read(
+            volume.capacity_bytes() - BLOCK,
+            aligned_buffer(BLOCK as usize),
+        )
+        .await;
+    read.map(|()| number_of(&data))
+}
+
+#[test]
+fn a_view_takes_no_space_and_no_writes_and_keeps_its_snapshot() {
+    case(&[48], 16, &["d0"], async |case| {
+        case.take("s").await;
+        let free_bytes = case.pool.info().await.unwrap().free_bytes;
+        let view = case.try_clone(Reader::View, &["d0"]).await.unwrap();
+        assert!(free_bytes - case.pool.info().await.unwrap().free_bytes < 6 * MIB);
+        case.v
+            .write(16 * MIB - BLOCK, numbered(2, BLOCK))
+            .await
+            .unwrap();
+        assert_eq!(
+            (view.capacity_bytes(), last_sector(&view).await.unwrap()),
+            (16 * MIB, 1)
+        );
+        assert!(matches!(
+            view.write(0, numbered(3, BLOCK)).await,
+            Err(VolumeError::WritesRefused { .. })
+        ));
+        assert!(!view.write_now(0, &numbered(3, BLOCK)) && view.sanitize_turn().is_none());
+        assert!(matches!(
+            case.pool.snapshot_delete(&names(&["v"]), "s", true).await,
+            Err(PoolError::Snapshot(SnapshotError::HasView { .. }))
+        ));
+        assert!(case.pool.volume_grow("c", 32 * MIB).await.is_err());
+        assert!(
+            case.pool
+                .snapshot_create(&names(&["c"]), &new("t"))
+                .await
+                .is_err()
+        );
+        case.pool.volume_delete("c").await.unwrap();
+        case.delete("s").await.unwrap();
+    });
+}
+
+#[test]
+fn the_room_that_is_kept_for_a_clone_outlasts_a_full_pool_and_is_given_back() {
+    case(&[72, 72], 16, &["d0"], async |case| {
+        case.take("s").await;
+        let clone = case.paused_clone(Reader::Clone, &["d1"]).await;
+        assert!(
+            case.store().size_bytes() <= 2 * MIB,
+            "the store has grown without need"
+        );
+        case.take("newer").await;
+        case.fill_device("d0").await;
+        overwrite(&case.v, 2).await;
+        assert!(live(&clone).await.unwrap().iter().all(|it| *it == 1));
+        assert!(matches!(
+            case.delete("s").await,
+            Err(PoolError::Snapshot(SnapshotError::HasClone { .. }))
+        ));
+        case.pool
+            .job_control("c", JobControl::Resume)
+            .await
+            .unwrap();
+        case.until_filled().await;
+        case.delete("s").await.unwrap();
+        assert!(live(&clone).await.unwrap().iter().all(|it| *it == 1));
+    });
+    case(&[72, 72], 16, &["d0"], async |case| {
+        case.take("s").await;
+        let free_bytes = async || case.pool.info().await.unwrap().free_bytes;
+        let before = free_bytes().await;
+        case.paused_clone(Reader::Clone, &["d1"]).await;
+        assert!(before - free_bytes().await > 30 * MIB);
+        case.pool.volume_delete("c").await.unwrap();
+        case.world.clock().sleep(Duration::from_secs(1)).await;
+        assert_eq!(free_bytes().await, before);
+    });
+}
+
+#[test]
+fn a_clone_without_room_is_refused_or_loses_only_its_unfilled_part() {
+    case(&[48, 72], 16, &["d0"], async |case| {
+        case.take("s").await;
+        case.fill_device("d0").await;
+        assert!(matches!(
+            case.try_clone(Reader::Clone, &["d1"]).await,
+            Err(PoolError::Snapshot(SnapshotError::NoRoom { .. }))
+        ));
+        assert!(case.pool.volume("c").is_err() && case.v.record().snapshots[0].readers.is_empty());
+        let clone = case.paused_clone(Reader::UnreservedClone, &["d1"]).await;
+        clone.write(12 * MIB, numbered(7, BLOCK)).await.unwrap();
+        overwrite(&case.v, 2).await;
+        assert_eq!(case.states(), [SnapshotState::NoRoom]);
+        assert!(matches!(
+            last_sector(&clone).await,
+            Err(VolumeError::OriginLost { .. })
+        ));
+        assert!(matches!(
+            clone.write(15 * MIB, numbered(7, BLOCK)).await,
+            Err(VolumeError::OriginLost { .. })
+        ));
+        assert!(matches!(
+            case.pool.jobs().await[0].state,
+            JobState::Stalled { .. }
+        ));
+        case.pool
+            .snapshot_delete(&names(&["v"]), "s", true)
+            .await
+            .unwrap();
+        case.until_filled().await;
+        let found = live(&clone).await.unwrap();
+        assert_eq!(
+            (&found[(12 * MIB / BLOCK) as usize..][..2], found.last()),
+            (&[7, 1][..], Some(&0))
+        );
+    });
+}
+
+#[test]
+fn reads_and_writes_that_wait_for_a_hanging_source_can_be_withdrawn() {
+    case(&[72, 72, 48], 16, &["d0"], async |case| {
+        case.take("s").await;
+        let (clone, clock) = (
+            case.paused_clone(Reader::Clone, &["d1"]).await,
+            case.world.clock(),
+        );
+        case.world.hang(0);
+        let fence_at = clock.now() + Duration::from_millis(100);
+        let is_fenced = || clock.now() >= fence_at;
+        let reading = clone.read_waiting(
+            15 * MIB,
+            aligned_buffer(BLOCK as usize),
+            Writer::Unless(&is_fenced),
+        );
+        let ((read, _), written) = zip(
+            reading,
+            clone.write_waiting(14 * MIB, numbered(7, BLOCK), Writer::Unless(&is_fenced)),
+        )
+        .await;
+        assert!(matches!(
+            (read, written),
+            (Err(VolumeError::Withdrawn), Err(VolumeError::Withdrawn))
+        ));
+        assert!(clock.now() < fence_at + Duration::from_millis(20));
+        case.world.resume(0);
+        assert!(live(&clone).await.unwrap().iter().all(|it| *it == 1));
+    });
+}
+
+#[test]
+fn a_damaged_map_is_read_from_its_other_copy_or_stops_the_clone() {
+    for (rotten, is_lost) in [(0..1, false), (1..2, false), (0..2, true)] {
+        case(&[96, 72], 16, &["d0"], async |case| {
+            case.take("s").await;
+            let clone = case.paused_clone(Reader::Clone, &["d0", "d1"]).await;
+            clone
+                .write(16 * MIB - BLOCK, numbered(7, BLOCK))
+                .await
+                .unwrap();
+            let map = case.pool.store_of(&clone, StoreKind::Clone).unwrap();
+            until(&case.world, 20, "the map is clean", || {
+                map.dirty().is_empty()
+            })
+            .await;
+            for plex in rotten.clone() {
+                case.world.rot(
+                    plex,
+                    map.map().translate(Area::Public { plex }, 31, 1).unwrap()[0]
+                        .device_offset_bytes,
+                    7,
+                );
+            }
+            case.after_restart(async |case| {
+                let found = last_sector(&case.pool.volume("c").unwrap()).await;
+                assert!(
+                    if is_lost {
+                        matches!(found, Err(VolumeError::OriginLost { .. }))
+                    } else {
+                        matches!(found, Ok(7))
+                    },
+                    "{found:?}"
+                );
+                case.pool
+                    .snapshot_delete(&names(&["v"]), "s", true)
+                    .await
+                    .unwrap();
+                case.until_filled().await;
+                assert_eq!(
+                    last_sector(&case.pool.volume("c").unwrap()).await.unwrap(),
+                    7
+                );
+            })
+            .await;
+        });
+    }
+}

@@ -1,0 +1,114 @@
+//! Transfers of images: single cases. [`super::copies`] has random histories with crashes.
+
+use super::*;
+use crate::pool::{TRANSFER_PATIENCE, TransferData};
+
+impl Case {
+    async fn increment(&self) -> Result<Uuid, PoolError> {
+        self.pool
+            .transfer_increment("v", self.v.record().snapshots[0].uuid, "next", 0)
+            .await
+    }
+
+    async fn until_restored(&self) {
+        until(&self.world, 60, "the transfer is undone", || {
+            !self.v.is_restoring()
+        })
+        .await;
+        assert!(live(&self.v).await.unwrap().iter().all(|it| *it == 1));
+    }
+}
+
+#[test]
+fn a_silent_client_loses_its_transfer() {
+    case(&[48], 2, &["d0"], async |case| {
+        case.take("s").await;
+        let (new, created) = case
+            .pool
+            .transfer_create(request("new", 1, 1, &[]))
+            .await
+            .unwrap();
+        let id = case.increment().await.unwrap();
+        for _ in 0..3 {
+            case.world.clock().sleep(TRANSFER_PATIENCE / 2).await;
+            case.pool
+                .transfer_write("v", id, 0, TransferData::Data(numbered(2, CHUNK)))
+                .await
+                .unwrap();
+            case.pool
+                .transfer_write("new", created, 0, TransferData::Zeroes(0))
+                .await
+                .unwrap();
+        }
+        assert!(matches!(
+            (live(&case.v).await, live(&new).await),
+            (
+                Err(VolumeError::RollingBack { .. }),
+                Err(VolumeError::Incomplete { .. })
+            )
+        ));
+        assert!(
+            case.pool
+                .snapshot_delete(&names(&["v"]), "s", true)
+                .await
+                .is_err()
+        );
+        assert!(
+            case.pool
+                .snapshot_rollback(&names(&["v"]), "s", &super::new("undo"))
+                .await
+                .is_err()
+        );
+        case.until_restored().await;
+        until(&case.world, 5, "the new volume is gone", || {
+            case.pool.volume("new").is_err()
+        })
+        .await;
+        assert!(matches!(
+            case.pool.transfer_finish("v", id, None).await,
+            Err(PoolError::Snapshot(SnapshotError::NoTransfer { .. }))
+        ));
+    });
+}
+
+#[test]
+fn a_transfer_with_a_failed_write_cannot_be_finished_and_can_be_repeated() {
+    case(&[48], 2, &["d0"], async |case| {
+        case.take("s").await;
+        let id = case.increment().await.unwrap();
+        case.pool
+            .transfer_write("v", id, 0, TransferData::Zeroes(MIB))
+            .await
+            .unwrap();
+        case.pool
+            .transfer_write("v", id, 2 * MIB, TransferData::Zeroes(MIB))
+            .await
+            .unwrap_err();
+        case.pool.transfer_finish("v", id, None).await.unwrap_err();
+        case.until_restored().await;
+        case.increment().await.unwrap();
+    });
+}
+
+#[test]
+fn an_increment_needs_the_data_of_its_base() {
+    case(&[48], 2, &["d0"], async |case| {
+        case.take("s").await;
+        case.pool.volume_grow("v", 3 * MIB).await.unwrap();
+        assert!(matches!(
+            case.pool
+                .transfer_increment("v", Uuid::nil(), "next", 0)
+                .await,
+            Err(PoolError::Snapshot(SnapshotError::NoBase { .. }))
+        ));
+        for (at, before) in [(MIB + BLOCK, 1), (3 * MIB - BLOCK, 0)] {
+            case.v.write(at, numbered(2, BLOCK)).await.unwrap();
+            assert!(matches!(
+                case.increment().await,
+                Err(PoolError::Snapshot(SnapshotError::BaseChanged { .. }))
+            ));
+            case.v.write(at, numbered(before, BLOCK)).await.unwrap();
+        }
+        case.increment().await.unwrap();
+    });
+}

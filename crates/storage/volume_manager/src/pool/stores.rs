@@ -1,0 +1,144 @@
+//! Stores: the hidden volumes that hold a volume's snapshots, its map as a clone, or its checksums.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use block::BlockDevice;
+use uuid::Uuid;
+
+use super::create::Purpose;
+use super::{CreateVolume, Pool, PoolError, SnapshotError};
+use crate::config::{Plex, STORE_LUNS, StoreKind, StoreRecord, VolumeRecord};
+use crate::volume::Volume;
+
+/// The copies that a volume has when its job is done.
+fn lasting_plexes(record: &VolumeRecord) -> impl Iterator<Item = &Plex> {
+    let stays = |plex: &&Plex| {
+        record
+            .job
+            .as_ref()
+            .is_none_or(|job| !job.retire.contains(&plex.uuid))
+    };
+    record.plexes.iter().filter(stays)
+}
+
+impl<D: BlockDevice> Pool<D> {
+    /// A store of a volume.
+    pub fn store_of(&self, volume: &Volume<D>, kind: StoreKind) -> Option<Arc<Volume<D>>> {
+        let store = self.volume_at(kind.number(volume.lun()))?;
+        store
+            .record()
+            .store
+            .as_ref()
+            .is_some_and(|it| it.owner == volume.uuid())
+            .then_some(store)
+    }
+
+    /// All stores of a volume.
+    pub fn stores_of(&self, volume: &Volume<D>) -> Vec<Arc<Volume<D>>> {
+        StoreKind::ALL
+            .into_iter()
+            .filter_map(|kind| self.store_of(volume, kind))
+            .collect()
+    }
+
+    /// The volume that a store belongs to.
+    pub fn owner_of(&self, store: &Volume<D>) -> Option<Arc<Volume<D>>> {
+        let owner = self.volume_at(store.lun() % STORE_LUNS)?;
+        store
+            .record()
+            .store
+            .as_ref()
+            .is_some_and(|it| it.owner == owner.uuid())
+            .then_some(owner)
+    }
+
+    /// Creates a store with as many copies as the volume has in use. It lies on the volume's devices if it can, so that no other
+    /// disk can take its content with it. It gets the first of `sizes_bytes` that fits.
+    pub(super) async fn create_store(
+        &self,
+        owner: &Volume<D>,
+        kind: StoreKind,
+        chunk_bytes: u32,
+        sizes_bytes: &[u64],
+    ) -> Result<Arc<Volume<D>>, PoolError> {
+        let record = owner.record();
+        let attached: Vec<&Plex> = lasting_plexes(&record)
+            .filter(|plex| plex.is_attached())
+            .collect();
+        let own: Vec<Uuid> = attached
+            .iter()
+            .flat_map(|plex| plex.extents())
+            .map(|extent| extent.device)
+            .collect();
+        let (own, allowed, keys_on) = {
+            let inner = self.inner.lock().await;
+            let config = inner.config()?;
+            let names = |devices: Vec<Uuid>| -> Vec<String> {
+                let names: BTreeSet<_> = devices
+                    .iter()
+                    .filter_map(|uuid| config.devices.get(uuid))
+                    .map(|it| it.name.clone())
+                    .collect();
+                names.into_iter().collect()
+            };
+            let keys_on = names(record.keys_placement.clone());
+            let keys_on = if inner.named(&keys_on, None).is_ok() {
+                keys_on
+            } else {
+                Vec::new()
+            };
+            (
+                names(inner.data_devices(&own)?),
+                names(inner.data_devices(&record.placement)?),
+                keys_on,
+            )
+        };
+
+        let mut refusal = "none of the devices that it may use takes new data".to_owned();
+        for &size_bytes in sizes_bytes {
+            for on in [&own, &allowed].into_iter().filter(|on| !on.is_empty()) {
+                let request = CreateVolume {
+                    name: kind.name(&record.name),
+                    lun: Some(kind.number(owner.lun())),
+                    size_bytes,
+                    mirrors: attached.len(),
+                    on: on.clone(),
+                    keys_on: keys_on.clone(),
+                    ..CreateVolume::default()
+                };
+                let store = StoreRecord {
+                    owner: owner.uuid(),
+                    chunk_bytes,
+                    went_back: false,
+                    summed: record
+                        .summed_shape()
+                        .filter(|_| kind == StoreKind::Checksums),
+                };
+                match self
+                    .with_room(async || {
+                        self.create(request.clone(), Purpose::Store(kind, store.clone()))
+                            .await
+                    })
+                    .await
+                {
+                    Ok(store) => return Ok(store),
+                    Err(error @ (PoolError::NoSpace { .. } | PoolError::TooFewDevices { .. })) => {
+                        refusal = error.to_string()
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Err(SnapshotError::NoRoom {
+            volume: record.name.clone(),
+            what: match kind {
+                StoreKind::Snapshots => "the snapshots",
+                StoreKind::Clone => "the map",
+                StoreKind::Checksums => "the checksums",
+            },
+            reason: refusal,
+        }
+        .into())
+    }
+}
