@@ -16,6 +16,7 @@ pub mod job;
 pub mod keys;
 pub mod machine;
 pub mod manual;
+mod new_volume;
 pub mod node;
 pub mod output;
 pub mod pool;

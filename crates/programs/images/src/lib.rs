@@ -21,6 +21,9 @@ use std::io;
 
 pub use identity::Identity;
 
+/// The first bytes of every qcow2 image.
+pub const MAGIC: &[u8] = b"QFI\xfb";
+const CONVERT: &str = "convert it first with 'qemu-img convert -O raw'";
 /// The most data in one [`Part`].
 pub const PART_BYTES: u64 = 1 << 20;
 /// Parts begin and end at multiples of this, except at the end of the disk. So no two share a block of a volume.

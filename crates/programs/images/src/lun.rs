@@ -102,7 +102,14 @@ impl Lun {
             .clone()
             .zip(secret)
             .map(|(name, secret)| Chap::new(name, secret));
-        let (mut session, facts) = connect(&address, &config)?;
+        let (mut session, facts) = match (connect(&address, &config), &mut config.chap) {
+            // Every target has MD5. tgt chooses SHA-256 if it is offered, and then expects SHA-1.
+            (Err(_), Some(chap)) => {
+                chap.algorithms = "5".into();
+                connect(&address, &config)?
+            }
+            (connected, _) => connected?,
+        };
         if ![512, 4096].contains(&facts.block_bytes) {
             return Err(invalid(format!(
                 "its blocks have {} bytes, and those of a volume have 512 or 4096",

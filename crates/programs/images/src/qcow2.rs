@@ -1,6 +1,7 @@
 //! A qcow2 image of another program. The crate `imago` reads it.
 //!
-//! That crate takes what lies beyond the end of a file for zeroes. So this module checks that every table and cluster is in the file.
+//! That crate takes what lies beyond the end of a file for zeroes. So this module checks that every table and cluster is in the
+//! file.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -11,17 +12,16 @@ use imago::qcow2::Qcow2;
 use imago::{DenyImplicitOpenGate, FormatAccess, FormatDriverBuilder, Mapping};
 use miniz_oxide::inflate::decompress_to_vec_with_limit;
 
-use crate::{ALIGNMENT_BYTES, PART_BYTES, Part, Source, check_size, invalid, number, sent};
+use crate::{
+    ALIGNMENT_BYTES, CONVERT, MAGIC, PART_BYTES, Part, Source, check_size, invalid, number, sent,
+};
 
-/// The first bytes of every image.
-pub const MAGIC: &[u8] = b"QFI\xfb";
 /// The bits of a table's entry that are an offset in the file.
 const OFFSET_BITS: u64 = 0x00ff_ffff_ffff_fe00;
 /// In an entry of an L2 table: the cluster is compressed.
 const COMPRESSED: u64 = 1 << 62;
 /// QEMU has the same limit.
 const L1_LIMIT_BYTES: u64 = 32 << 20;
-pub(crate) const CONVERT: &str = "convert it first with 'qemu-img convert -O raw'";
 
 fn truncated() -> io::Error {
     invalid("it is truncated or damaged: a part of it lies beyond the end of the file")

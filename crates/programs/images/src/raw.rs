@@ -5,9 +5,10 @@ use std::io::{self, Seek};
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc::{F_UNLCK, F_WRLCK, SEEK_SET, flock};
 use rustix::fs::{OFlags, SeekFrom, major, minor};
 use rustix::io::Errno;
-use rustix::process::{Flock, FlockOffsetType, FlockType, fcntl_getlk};
 
 use crate::{ALIGNMENT_BYTES, Identity, PART_BYTES, Part, Source, check_size, invalid};
 
@@ -42,18 +43,20 @@ pub fn open(path: &Path) -> io::Result<File> {
             _ => error,
         })?;
     // QEMU locks this byte of every disk that it may write to. A file system without locks cannot tell.
-    let writer = Flock {
-        start: 101,
-        length: 1,
-        pid: None,
-        typ: FlockType::WriteLock,
-        offset_type: FlockOffsetType::Set,
+    let mut lock = flock {
+        l_type: F_WRLCK as _,
+        l_whence: SEEK_SET as _,
+        l_start: 101,
+        l_len: 1,
+        l_pid: 0,
     };
-    match fcntl_getlk(&opened, &writer) {
-        Ok(Some(_)) => Err(invalid(
+    match fcntl(&opened, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok()
+        && i32::from(lock.l_type) != F_UNLCK
+    {
+        true => Err(invalid(
             "a running guest or another program has it open for writing: stop that first",
         )),
-        Ok(None) | Err(_) => Ok(opened),
+        false => Ok(opened),
     }
 }
 

@@ -163,7 +163,7 @@ pub enum Fatal {
     #[error("the target could not be authenticated")]
     Authentication,
     /// The login was refused.
-    #[error("the target refused the login: {0:?}")]
+    #[error("the target refused the login: {0}")]
     LoginRefused(LoginStatus),
     /// Bytes after the connection was closed.
     #[error("the connection is closed")]

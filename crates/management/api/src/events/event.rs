@@ -9,7 +9,9 @@ use super::device::DeviceEvent;
 use super::domain::DomainEvent;
 use super::head::HeadEvent;
 use super::service::{Crash, ServiceEvent};
-use super::text::{after, before_it, by_other, differences, holder_name, lost_until, when};
+use super::text::{
+    after, before_it, by_other, differences, holder_name, is_zero, lost_until, when,
+};
 use super::{Actor, FencingEvent, Operator, Party};
 use crate::model::{LostUntil, Registrants, Writes};
 use crate::size::HumanSize;
@@ -594,8 +596,4 @@ pub enum Event {
     /// Events of heads that share the pool.
     #[serde(untagged)]
     Head(HeadEvent),
-}
-
-fn is_zero(number: &u64) -> bool {
-    *number == 0
 }

@@ -123,6 +123,11 @@ pub(super) fn lost_until(until: Option<LostUntil>) -> &'static str {
     }
 }
 
+/// Such a number is left out of the log.
+pub(super) fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -245,7 +245,8 @@ words! {
         /// The volume has fewer good copies of its data or keys than it should, or its resync is paused or stalled, or it
         /// does not accept writes at the moment.
         Degraded => "degraded",
-        /// No copy of the data is complete. Data that is in no copy cannot be read.
+        /// No copy of the data is complete. Data that is in no copy cannot be read. A view or an unfilled clone has failed
+        /// when its snapshot cannot be read.
         Failed => "failed",
         /// The volume is not served.
         NotServed => "not-served",

@@ -363,6 +363,8 @@ fn volume(volume: &Volume) -> Option<Finding> {
             one("volume-not-served", Level::Critical, format!("volume {name} is not served{}", reason()))
                 .advise(format!("'ringfence volume show {name}' and 'ringfence keys {name}' show details")),
         ),
+        // Its snapshot is the problem, which is reported with its own advice.
+        VolumeHealth::Failed if volume.origin.as_ref().is_some_and(|origin| origin.trouble == volume.reason) => None,
         VolumeHealth::Failed => Some(
             one("volume-failed", Level::Critical, format!("volume {name} has no complete copy of its data{}", reason()))
                 .advise("bring back the device that has a complete copy ('ringfence device list')"),

@@ -15,8 +15,8 @@ use images::sent::Reader;
 use serde_json::json;
 
 use crate::Context;
+use crate::new_volume::NewVolumeArgs;
 use crate::transfer::{Copy, unreadable};
-use crate::volume::create::NewVolumeArgs;
 
 /// `snapshot receive`.
 #[derive(Debug, Args)]

@@ -1,19 +1,18 @@
 //! `ringfence volume create`.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use api::commands;
 use api::failure::Failure;
-use api::model::{Volume, Writes, verify_period};
+use api::model::Volume;
 use api::names::{iscsi_name, object_name};
-use api::protocol::{VolumeCreate, VolumeIdentity};
+use api::protocol::VolumeIdentity;
 use api::size::{made, parse_capacity, parse_size};
 use clap::Args;
 
 use super::import;
-use super::layout::ShapeArgs;
 use crate::Context;
+use crate::new_volume::NewVolumeArgs;
 use crate::snapshot::name::{self, One};
 use crate::snapshot::send::Format;
 
@@ -40,8 +39,8 @@ pub struct CreateArgs {
     /// A name for the volume: letters, digits, '-', '_', '.'
     #[arg(value_parser = object_name)]
     pub name: String,
-    /// Capacity, rounded up to a multiple of 4096 bytes (K, M, G, T are powers of 1024; KB, MB, ... are powers of 1000). With --from
-    /// or --from-file, the default is the size of the source
+    /// Capacity, rounded up to a multiple of 4096 bytes (K, M, G, T are powers of 1024; KB, MB, ... are powers of 1000). With
+    /// --from or --from-file, the default is the size of the source
     #[arg(long, value_parser = parse_capacity, required_unless_present_any = ["capacity", "from", "from_file"])]
     pub size: Option<u64>,
     /// The size, as an argument instead of --size
@@ -79,7 +78,8 @@ const STORAGE: &str = "From other storage";
 /// The options of `--from-file`.
 #[derive(Debug, Args)]
 pub struct ImportArgs {
-    /// Copy an image file, a block device, or a LUN at iscsi://[USER@]HOST[:PORT]/TARGET/LUN. This command reads it, not the daemon
+    /// Copy an image file, a block device, or a LUN at iscsi://[USER@]HOST[:PORT]/TARGET/LUN. This command reads it, not the
+    /// daemon
     #[arg(long, value_name = "SOURCE", help_heading = STORAGE)]
     pub from_file: Option<PathBuf>,
     /// The format of an image file. It is never guessed. A device or LUN is raw by default
@@ -96,79 +96,12 @@ pub struct ImportArgs {
     pub secret_file: Option<PathBuf>,
 }
 
-/// The settings that any new volume can be given.
-#[derive(Debug, Args)]
-pub struct NewVolumeArgs {
-    /// How it is laid out.
-    #[command(flatten)]
-    pub shape: ShapeArgs,
-    /// The devices to store it on, in this order [default: any with free space]
-    #[arg(long, value_name = "DEV,...", value_delimiter = ',', value_parser = object_name)]
-    pub on: Vec<String>,
-    /// The devices that each store a copy of its keys. If you name an even number, one more copy is put on another device,
-    /// because two copies have a majority only together [default: three devices, if the pool has them]
-    #[arg(long, value_name = "DEV,...", value_delimiter = ',', value_parser = object_name)]
-    pub keys_on: Vec<String>,
-    /// The LUN, 0 to 16383. Many initiators support only LUNs below 256 [default: an unused one]
-    #[arg(long, value_name = "N", value_parser = lun)]
-    pub lun: Option<u16>,
-    /// Keep reservations across a reboot of this machine, even if they were registered without APTPL
-    #[arg(long, value_name = "WHEN")]
-    pub persist: Option<Persist>,
-    /// When writes are acknowledged
-    #[arg(long, value_name = "WHEN", default_value = "durable")]
-    pub writes: Writes,
-    /// Compare and repair its copies this often, like 30d. A mirror then keeps checksums of its data at rest [default: never]
-    #[arg(long, value_name = "TIME", value_parser = period)]
-    pub verify_every: Option<String>,
-}
-
-impl NewVolumeArgs {
-    /// The request for a volume with these settings.
-    pub fn request(self, name: String, size_bytes: u64, block_size_bytes: u32) -> VolumeCreate {
-        VolumeCreate {
-            name,
-            size_bytes,
-            on: self.on,
-            keys_on: self.keys_on,
-            block_size_bytes,
-            persist_always: self.persist.is_some(),
-            writes: self.writes,
-            shape: self.shape.shape(),
-            lun: self.lun,
-            identity: None,
-            registrants: None,
-            grants: BTreeMap::new(),
-            prefix_grants: BTreeMap::new(),
-            verify_every: self.verify_every,
-        }
-    }
-}
-
-/// The values of `--persist`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Persist {
-    /// Across every reboot
-    Always,
-}
-
 fn block_size(text: &str) -> Result<u32, String> {
     match parse_size(text) {
         Ok(512) => Ok(512),
         Ok(4096) => Ok(4096),
         _ => Err("the block size must be 512 or 4096 bytes".to_owned()),
     }
-}
-
-fn lun(text: &str) -> Result<u16, String> {
-    match text.parse() {
-        Ok(lun @ 0..=16_383) => Ok(lun),
-        _ => Err("a LUN is a number from 0 to 16383".to_owned()),
-    }
-}
-
-pub(super) fn period(text: &str) -> Result<String, String> {
-    verify_period(text).map(|_| text.to_owned())
 }
 
 /// As `lsblk`, udev, multipath, targetcli and TrueNAS print it.

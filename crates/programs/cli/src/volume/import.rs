@@ -71,7 +71,7 @@ fn open_file(path: &Path, name: &str, args: &ImportArgs) -> Result<Opened, Failu
     let unreadable = |error| unreadable(name, &error);
     let file = raw::open(path).map_err(unreadable)?;
     let mut magic = [0; 4];
-    let looks_like_qcow2 = file.read_exact_at(&mut magic, 0).is_ok() && magic == qcow2::MAGIC;
+    let looks_like_qcow2 = file.read_exact_at(&mut magic, 0).is_ok() && magic == images::MAGIC;
     let format = args
         .format
         .or((raw::is_device(path) && !looks_like_qcow2).then_some(Format::Raw));

@@ -3,65 +3,12 @@
 use api::commands;
 use api::failure::Failure;
 use api::names::object_name;
-use api::protocol::{JobAction, LayoutName, Shape};
-use api::size::parse_size_not_zero;
+use api::protocol::JobAction;
 use clap::Args;
 
 use super::super::Context;
 use super::super::job::{self, StartArgs};
-
-/// The layout, as `volume create` and `volume migrate` take it.
-#[derive(Clone, Debug, Default, Args)]
-pub struct ShapeArgs {
-    /// Fill one device after another, or stripe over several [default for a new volume: linear]
-    #[arg(long, value_name = "LAYOUT")]
-    pub layout: Option<LayoutName>,
-    /// Stripe over this many devices [default: as many as can be used]
-    #[arg(long, value_name = "N", value_parser = columns)]
-    pub columns: Option<usize>,
-    /// Bytes stored on one device before the stripe moves to the next: a power of two, 4K to 16M [default for a new volume: 64K]
-    #[arg(long, value_name = "SIZE", value_parser = stripe_unit)]
-    pub stripe_unit: Option<u64>,
-    /// Number of copies of the data, each on separate devices [default for a new volume: 1, or 2 if two servers have disks]
-    #[arg(long, value_name = "N", value_parser = mirrors)]
-    pub mirrors: Option<usize>,
-}
-
-impl ShapeArgs {
-    /// As the daemon takes it.
-    pub fn shape(&self) -> Shape {
-        let striped = self.columns.is_some() || self.stripe_unit.is_some();
-        Shape {
-            layout: self.layout.or(striped.then_some(LayoutName::Striped)),
-            columns: self.columns,
-            stripe_unit_bytes: self.stripe_unit,
-            mirrors: self.mirrors,
-        }
-    }
-}
-
-fn columns(text: &str) -> Result<usize, String> {
-    match text.parse() {
-        Ok(columns @ 2..=64) => Ok(columns),
-        _ => Err("stripes have 2 to 64 columns".to_owned()),
-    }
-}
-
-fn mirrors(text: &str) -> Result<usize, String> {
-    match text.parse() {
-        Ok(mirrors @ 1..=4) => Ok(mirrors),
-        _ => Err("a volume has 1 to 4 copies of its data".to_owned()),
-    }
-}
-
-fn stripe_unit(text: &str) -> Result<u64, String> {
-    let bytes = parse_size_not_zero(text)?;
-    if bytes.is_power_of_two() && (4096..=16 << 20).contains(&bytes) {
-        Ok(bytes)
-    } else {
-        Err("a stripe unit is a power of two from 4K to 16M".to_owned())
-    }
-}
+use crate::new_volume::ShapeArgs;
 
 /// `volume add-mirror`.
 #[derive(Debug, Args)]

@@ -27,7 +27,8 @@ use super::confirm::{confirm, is_somebody_there, show_first};
 /// The commands on volumes.
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
-    /// Create a volume: empty, from a snapshot, or from an image. It is served immediately, but no initiator has access until you run 'ringfence grant'
+    /// Create a volume: empty, from a snapshot, or from an image. It is served immediately, but no initiator has access until you
+    /// run 'ringfence grant'
     Create(Box<create::CreateArgs>),
     /// List the volumes with their LUNs
     List,

@@ -84,12 +84,6 @@ pub(super) fn describe(volume: &Volume) -> String {
             .clone()
             .unwrap_or_else(|| "a snapshot that was deleted; the rest is being zeroed".to_owned());
         rows.push((if origin.view { "View of" } else { "Clone of" }, snapshot));
-        rows.extend(
-            origin
-                .trouble
-                .iter()
-                .map(|why| ("Cannot be read", why.clone())),
-        );
     }
     rows.extend(volume.verify.iter().map(|verify| {
         let last = verify.last.map_or_else(
@@ -161,14 +155,6 @@ fn state(volume: &Volume) -> String {
         return "receiving".to_owned();
     }
     match (volume.health, &volume.job) {
-        (VolumeHealth::Good, _)
-            if volume
-                .origin
-                .as_ref()
-                .is_some_and(|origin| origin.trouble.is_some()) =>
-        {
-            "unreadable".to_owned()
-        }
         (VolumeHealth::Good, None) if volume.origin.as_ref().is_some_and(|origin| origin.view) => {
             "view".to_owned()
         }

@@ -1,5 +1,5 @@
-//! The images of `snapshot send`: qcow2 that is written and read front to back, with a label in its header and checksums behind its
-//! data. `docs/on-disk-format.md` describes them.
+//! The images of `snapshot send`: qcow2 that is written and read front to back, with a label in its header and checksums behind
+//! its data. `docs/on-disk-format.md` describes them.
 
 mod read;
 mod write;

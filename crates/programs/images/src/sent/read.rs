@@ -1,12 +1,12 @@
-//! Reads an image of `snapshot send` from a file or a pipe. Its memory follows the bytes that have arrived, and not what the header
-//! claims.
+//! Reads an image of `snapshot send` from a file or a pipe. Its memory follows the bytes that have arrived, and not what the
+//! header claims.
 
 use std::collections::VecDeque;
 use std::io::{self, Read};
 
 use super::{CLUSTER_BYTES, COPIED, END, ENTRIES, Label, Run, ZEROES, label_of};
-use crate::qcow2::{CONVERT, MAGIC};
-use crate::{PART_BYTES, Part, Source, check_size, invalid, number};
+
+use crate::{CONVERT, MAGIC, PART_BYTES, Part, Source, check_size, invalid, number};
 
 fn damaged(what: &str) -> io::Error {
     invalid(format!(

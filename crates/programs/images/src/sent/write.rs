@@ -10,7 +10,7 @@ use super::{
     BACKING_FORMAT_EXTENSION, CLUSTER_BYTES, COPIED, COUNTS, END, ENTRIES, HEADER_BYTES,
     OWN_EXTENSION, ZEROES,
 };
-use crate::qcow2::MAGIC;
+use crate::MAGIC;
 
 /// Clusters of the image that have data, or that hide the data of the backing file.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -153,7 +153,7 @@ impl Operations {
             view: record.is_view(),
             trouble: status.trouble,
         });
-        let lost = no_whole_copy(settled());
+        let lost = no_whole_copy(settled()).or_else(|| origin.as_ref()?.trouble.clone());
         let granted = |initiator: &str| self.access_of(volume, initiator) != Access::None;
         let domain = self.domains.of_volume(volume.uuid());
         let sessions = view.sessions.iter();

@@ -362,7 +362,8 @@ pub struct VolumeRecord {
     pub name: String,
     /// Logical unit number, 0 to 16383, for the life of the volume. A [store](Self::store) has a higher number.
     pub lun: u16,
-    /// NAA designator (SPC-4 7.8.6.6) in hexadecimal digits. It is locally assigned (NAA=3h), unless it was kept from other storage.
+    /// NAA designator (SPC-4 7.8.6.6) in hexadecimal digits. It is locally assigned (NAA=3h), unless it was kept from other
+    /// storage.
     pub naa: String,
     /// Unit serial number, 1 to 64 ASCII characters.
     pub serial: String,

@@ -1,7 +1,7 @@
 //! A set of bits in a store: the filled chunks of a clone, or the regions that have checksums.
 //!
-//! Each sector stands alone, so a crash leaves it old or new. It has 63 words of bits, four zero bytes and a checksum. A sector of
-//! zeroes has no bit set, so a new store needs no formatting.
+//! Each sector stands alone, so a crash leaves it old or new. It has 63 words of bits, four zero bytes and a checksum. A sector
+//! of zeroes has no bit set, so a new store needs no formatting.
 
 use std::ops::Range;
 

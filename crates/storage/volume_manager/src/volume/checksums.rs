@@ -1,8 +1,8 @@
 //! The checksums of a mirror's regions at rest. They tell which of two copies is right.
 //!
 //! The store has one bit for each region, and then a CRC32C for each MiB. **The checksums of a region count while its bit is set
-//! and the region is not dirty.** So a write makes them void with the log entry that it needs anyway. The sweep leaves such a region
-//! dirty until the keeper has cleared its bit, durably. No write ever waits for the store.
+//! and the region is not dirty.** So a write makes them void with the log entry that it needs anyway. The sweep leaves such a
+//! region dirty until the keeper has cleared its bit, durably. No write ever waits for the store.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -348,7 +348,8 @@ impl<D: BlockDevice> Volume<D> {
         }
     }
 
-    /// As [`Volume::read`], after [`Volume::read_now`] has failed. A `reader` that waits for a snapshot may withdraw, as a writer may.
+    /// As [`Volume::read`], after [`Volume::read_now`] has failed. A `reader` that waits for a snapshot may withdraw, as a writer
+    /// may.
     ///
     /// # Errors
     /// Those of [`Volume::read`].

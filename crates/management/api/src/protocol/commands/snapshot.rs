@@ -114,16 +114,17 @@ commands! { $
     } -> model::Volume,
     route: POST "/volumes/{volume}/snapshots/{name}/clone", role: Operate, runs_on: Serving;
 
-    /// Creates a volume that a transfer fills with an image. Its data is not served until the transfer is finished. If the transfer
-    /// gets no request for 30 s, or the daemon stops, the volume is deleted.
+    /// Creates a volume that a transfer fills with an image. Its data is not served until the transfer is finished. If the
+    /// transfer gets no request for 30 s, or the daemon stops, the volume is deleted.
     TransferCreate {
         /// The new volume.
         new: Box<VolumeCreate>,
     } -> model::Transfer,
     route: POST "/transfers", role: Operate, runs_on: Serving;
 
-    /// Begins a transfer of what has changed since a snapshot. The volume must still have that snapshot's data, which is not served
-    /// until the transfer is finished. If the transfer gets no request for 30 s, or the daemon stops, the volume is rolled back.
+    /// Begins a transfer of what has changed since a snapshot. The volume must still have that snapshot's data, which is not
+    /// served until the transfer is finished. If the transfer gets no request for 30 s, or the daemon stops, the volume is rolled
+    /// back.
     TransferIncrement {
         /// The volume.
         volume: String,

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use api::failure::Failure;
-use images::qcow2::MAGIC;
+use images::MAGIC;
 use images::sent::{CLUSTER_BYTES, label_of};
 
 /// Refuses a file that is not the image of the snapshot `uuid`. Returns a warning if that cannot be known.

@@ -60,8 +60,8 @@ pub struct Verified {
 
 impl<D: BlockDevice> Pool<D> {
     /// Compares all copies of a volume, region by region, while clients go on, and the replicas of its keys. With
-    /// `repair`, what differs is made like the majority of the copies, or else like the copy that has the stored checksum. Otherwise it
-    /// is left alone. `progress` is told of the bytes that are done and of all, and says `false` to stop.
+    /// `repair`, what differs is made like the majority of the copies, or else like the copy that has the stored checksum.
+    /// Otherwise it is left alone. `progress` is told of the bytes that are done and of all, and says `false` to stop.
     ///
     /// # Errors
     /// [`PoolError`]; what was compared before is not told then.

@@ -1,7 +1,7 @@
 //! What the writers of a volume and its saver share.
 //!
-//! A clone that is not filled yet has no snapshots, and uses the guard in the same way: its *filler* takes the place of the saver,
-//! and a chunk counts as saved when it is filled.
+//! A clone that is not filled yet has no snapshots, and uses the guard in the same way: its *filler* takes the place of the
+//! saver, and a chunk counts as saved when it is filled.
 //!
 //! A writer takes the volume's layout first, and asks the guard then. Whoever closes the guard replaces the layout afterwards,
 //! and waits until the old one is not in use. So a write is either waited for, or finds the guard closed.

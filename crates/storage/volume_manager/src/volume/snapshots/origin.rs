@@ -1,7 +1,8 @@
 //! How a view or a clone reads what it does not have itself.
 //!
-//! The reader asks the keeper, and waits. So it has no I/O in flight on the snapshot's devices, and a fence can withdraw it at any
-//! moment. A chunk that is filled and overwritten meanwhile may be returned as it was, because the read began before that write.
+//! The reader asks the keeper, and waits. So it has no I/O in flight on the snapshot's devices, and a fence can withdraw it at
+//! any moment. A chunk that is filled and overwritten meanwhile may be returned as it was, because the read began before that
+//! write.
 
 use std::ops::Range;
 

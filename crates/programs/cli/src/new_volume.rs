@@ -1,0 +1,129 @@
+//! The options that several commands give to a new volume.
+
+use std::collections::BTreeMap;
+
+use api::model::{Writes, verify_period};
+use api::names::object_name;
+use api::protocol::{LayoutName, Shape, VolumeCreate};
+use api::size::parse_size_not_zero;
+use clap::Args;
+
+/// The layout, as `volume create` and `volume migrate` take it.
+#[derive(Clone, Debug, Default, Args)]
+pub struct ShapeArgs {
+    /// Fill one device after another, or stripe over several [default for a new volume: linear]
+    #[arg(long, value_name = "LAYOUT")]
+    pub layout: Option<LayoutName>,
+    /// Stripe over this many devices [default: as many as can be used]
+    #[arg(long, value_name = "N", value_parser = columns)]
+    pub columns: Option<usize>,
+    /// Bytes stored on one device before the stripe moves to the next: a power of two, 4K to 16M [default for a new volume: 64K]
+    #[arg(long, value_name = "SIZE", value_parser = stripe_unit)]
+    pub stripe_unit: Option<u64>,
+    /// Number of copies of the data, each on separate devices [default for a new volume: 1, or 2 if two servers have disks]
+    #[arg(long, value_name = "N", value_parser = mirrors)]
+    pub mirrors: Option<usize>,
+}
+
+impl ShapeArgs {
+    /// As the daemon takes it.
+    pub fn shape(&self) -> Shape {
+        let striped = self.columns.is_some() || self.stripe_unit.is_some();
+        Shape {
+            layout: self.layout.or(striped.then_some(LayoutName::Striped)),
+            columns: self.columns,
+            stripe_unit_bytes: self.stripe_unit,
+            mirrors: self.mirrors,
+        }
+    }
+}
+
+fn columns(text: &str) -> Result<usize, String> {
+    match text.parse() {
+        Ok(columns @ 2..=64) => Ok(columns),
+        _ => Err("stripes have 2 to 64 columns".to_owned()),
+    }
+}
+
+fn mirrors(text: &str) -> Result<usize, String> {
+    match text.parse() {
+        Ok(mirrors @ 1..=4) => Ok(mirrors),
+        _ => Err("a volume has 1 to 4 copies of its data".to_owned()),
+    }
+}
+
+fn stripe_unit(text: &str) -> Result<u64, String> {
+    let bytes = parse_size_not_zero(text)?;
+    if bytes.is_power_of_two() && (4096..=16 << 20).contains(&bytes) {
+        Ok(bytes)
+    } else {
+        Err("a stripe unit is a power of two from 4K to 16M".to_owned())
+    }
+}
+
+/// The settings that any new volume can be given.
+#[derive(Debug, Args)]
+pub struct NewVolumeArgs {
+    /// How it is laid out.
+    #[command(flatten)]
+    pub shape: ShapeArgs,
+    /// The devices to store it on, in this order [default: any with free space]
+    #[arg(long, value_name = "DEV,...", value_delimiter = ',', value_parser = object_name)]
+    pub on: Vec<String>,
+    /// The devices that each store a copy of its keys. If you name an even number, one more copy is put on another device,
+    /// because two copies have a majority only together [default: three devices, if the pool has them]
+    #[arg(long, value_name = "DEV,...", value_delimiter = ',', value_parser = object_name)]
+    pub keys_on: Vec<String>,
+    /// The LUN, 0 to 16383. Many initiators support only LUNs below 256 [default: an unused one]
+    #[arg(long, value_name = "N", value_parser = lun)]
+    pub lun: Option<u16>,
+    /// Keep reservations across a reboot of this machine, even if they were registered without APTPL
+    #[arg(long, value_name = "WHEN")]
+    pub persist: Option<Persist>,
+    /// When writes are acknowledged
+    #[arg(long, value_name = "WHEN", default_value = "durable")]
+    pub writes: Writes,
+    /// Compare and repair its copies this often, like 30d. A mirror then keeps checksums of its data at rest [default: never]
+    #[arg(long, value_name = "TIME", value_parser = period)]
+    pub verify_every: Option<String>,
+}
+
+impl NewVolumeArgs {
+    /// The request for a volume with these settings.
+    pub fn request(self, name: String, size_bytes: u64, block_size_bytes: u32) -> VolumeCreate {
+        VolumeCreate {
+            name,
+            size_bytes,
+            on: self.on,
+            keys_on: self.keys_on,
+            block_size_bytes,
+            persist_always: self.persist.is_some(),
+            writes: self.writes,
+            shape: self.shape.shape(),
+            lun: self.lun,
+            identity: None,
+            registrants: None,
+            grants: BTreeMap::new(),
+            prefix_grants: BTreeMap::new(),
+            verify_every: self.verify_every,
+        }
+    }
+}
+
+/// The values of `--persist`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Persist {
+    /// Across every reboot
+    Always,
+}
+
+fn lun(text: &str) -> Result<u16, String> {
+    match text.parse() {
+        Ok(lun @ 0..=16_383) => Ok(lun),
+        _ => Err("a LUN is a number from 0 to 16383".to_owned()),
+    }
+}
+
+pub(crate) fn period(text: &str) -> Result<String, String> {
+    verify_period(text).map(|_| text.to_owned())
+}
