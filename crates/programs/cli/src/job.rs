@@ -235,15 +235,10 @@ fn not_done(end: &JobEnd) -> Option<Failure> {
     let JobEnd { volume, job, .. } = end;
     match end.outcome {
         JobOutcome::Done => None,
-        JobOutcome::Stalled => Some(
-            Failure::failed(format!(
-                "{job} of {volume} is stalled: {}",
-                end.reason.as_deref().unwrap_or("the reason is not known")
-            ))
-            .advise(format!(
-                "the job continues automatically once that is fixed ('ringfence device online NAME' brings a device back). To cancel it: ringfence job cancel {volume}"
-            )),
-        ),
+        JobOutcome::Stalled => Some(Failure::failed(format!("{job} of {volume} is stalled: {}", end.reason.as_deref().unwrap_or("the reason is not known"))).advise(match job {
+            api::model::JobKind::Clone => "'ringfence status' says what to do".to_owned(),
+            _ => format!("the job continues automatically once that is fixed ('ringfence device online NAME' brings a device back). To cancel it: ringfence job cancel {volume}"),
+        })),
         JobOutcome::Failed => Some(
             Failure::failed(format!(
                 "{job} of {volume} failed: {}",

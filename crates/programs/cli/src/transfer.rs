@@ -39,6 +39,8 @@ pub(crate) struct Copy<'a> {
     /// The source as the operator has named it.
     pub(crate) name: &'a str,
     pub(crate) transfer: Transfer,
+    /// What its progress is called.
+    pub(crate) job: &'a str,
     /// The volume is new, so zeroes need not be written.
     pub(crate) is_new: bool,
 }
@@ -248,7 +250,7 @@ impl Copy<'_> {
         let mut progress = Copying::new(
             context.output,
             &self.transfer.volume,
-            "receive",
+            self.job,
             known_bytes.unwrap_or(self.source.size_bytes()),
         );
         let (mut batch, mut batch_bytes, mut data_bytes) = (Vec::new(), 0, 0);

@@ -171,12 +171,26 @@ pub fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
                 },
             force,
         }) => {
+            let clones = if force {
+                unfilled_clones(context, &name)?
+            } else {
+                Vec::new()
+            };
             context.ask(commands::SnapshotDelete {
                 name: name.clone(),
                 volumes,
                 domain,
                 force,
             })?;
+            for (clone, snapshot, left_bytes) in clones
+                .into_iter()
+                .filter(|(_, snapshot, _)| is_gone(context, snapshot))
+            {
+                eprintln!(
+                    "warning: up to {} of clone {clone} were not filled from {snapshot} yet, and are zeroed",
+                    api::size::HumanSize(left_bytes)
+                );
+            }
             context.output.show(&json!({ "deleted": name }), |_| {
                 format!("snapshot {name} deleted")
             })
@@ -197,6 +211,36 @@ pub fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
         SnapshotCommand::Schedule(args) => schedule::set_or_list(context, args),
         SnapshotCommand::Unschedule(args) => schedule::remove(context, args),
     }
+}
+
+/// The clones that are being filled from a snapshot with this name: each with its snapshot, and with what it lacks.
+fn unfilled_clones(context: &Context, name: &str) -> Result<Vec<(String, String, u64)>, Failure> {
+    let volumes = context.ask(commands::VolumeList {})?;
+    let clones = volumes.into_iter().filter_map(|volume| {
+        let snapshot = volume
+            .origin?
+            .snapshot
+            .filter(|it| it.ends_with(&format!("@{name}")))?;
+        let job = volume
+            .job
+            .filter(|job| job.job == api::model::JobKind::Clone);
+        Some((
+            volume.name,
+            snapshot,
+            job.map_or(volume.size_bytes, |job| {
+                job.total_bytes.saturating_sub(job.done_bytes)
+            }),
+        ))
+    });
+    Ok(clones.collect())
+}
+
+fn is_gone(context: &Context, snapshot: &str) -> bool {
+    name::one(snapshot).is_ok_and(|One { volume, name }| {
+        context
+            .ask(commands::SnapshotShow { volume, name })
+            .is_err()
+    })
 }
 
 fn all_changes(

@@ -158,6 +158,7 @@ pub(super) fn run(
         name: &name,
         transfer,
         is_new,
+        job: "receive",
     }
     .run(context, Some(snapshot.clone()))?;
     let received = json!({ "received": { "volume": volume, "snapshot": snapshot.name, "uuid": snapshot.uuid, "created": is_new } });

@@ -67,7 +67,7 @@ pub struct CreateArgs {
     /// The NAA identifier that initiators see, to keep that of another disk. A WWID of multipath works too
     #[arg(long, value_name = "HEX", value_parser = naa, requires = "serial", conflicts_with_all = ["from", "keep_identity"], help_heading = STORAGE)]
     pub naa: Option<String>,
-    /// The serial number that initiators see
+    /// The serial number that initiators see. Give it together with --naa
     #[arg(long, value_name = "TEXT", requires = "naa", help_heading = STORAGE)]
     pub serial: Option<String>,
 }

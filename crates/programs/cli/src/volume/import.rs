@@ -139,6 +139,7 @@ pub(super) fn run(
         name: &name,
         transfer,
         is_new: true,
+        job: "import",
     }
     .run(context, None)
 }

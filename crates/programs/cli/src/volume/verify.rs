@@ -102,7 +102,7 @@ fn verdict(found: &Verified, repair: bool) -> Result<(), Failure> {
     let name = &found.volume;
     let advice = if found.undecided_bytes > 0 {
         format!(
-            "there is no majority to decide which copy is correct, so these blocks were not changed. Find the faulty device ('ringfence device \
+            "there is no majority or checksum to decide which copy is correct, so these blocks were not changed. Find the faulty device ('ringfence device \
              list', SMART), then name a good one: ringfence volume verify {name} --repair --believe DEVICE"
         )
     } else if repair {

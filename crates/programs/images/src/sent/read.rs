@@ -10,7 +10,7 @@ use crate::{CONVERT, MAGIC, PART_BYTES, Part, Source, check_size, invalid, numbe
 
 fn damaged(what: &str) -> io::Error {
     invalid(format!(
-        "{what}: it is damaged. If a guest has changed it on purpose, {CONVERT}"
+        "{what}: it is damaged, so send it again. Only if a guest has changed it on purpose, {CONVERT}"
     ))
 }
 

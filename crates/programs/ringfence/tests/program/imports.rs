@@ -418,7 +418,7 @@ fn a_lun_of_tgt_keeps_its_identity_also_through_a_backup() {
 
     let (backup, restored) = (daemon.path("backup.json"), empty_daemon());
     succeeds(&daemon, &["pool", "backup", text(&backup)]);
-    succeeds(&restored, &["pool", "restore", text(&backup)]);
+    succeeds(&restored, &["pool", "restore", text(&backup), "--yes"]);
     let volume = restored.json(&["volume", "show", "db"]);
     assert_eq!(
         (&volume["naa"], &volume["serial"]),

@@ -175,6 +175,7 @@ impl Operations {
 
     /// Everything that there is, and how that is.
     pub(super) fn look(&self) -> Result<(Facts, Health), Failure> {
+        self.measure_allocation(None);
         let facts = self.facts(self.device_list()?, self.volume_list()?)?;
         Ok((facts, self.health()?))
     }

@@ -117,6 +117,17 @@ impl Operations {
     }
 
     fn verify_next(&self) {
+        // A mirror waits until its copies are complete. Health warns of that by itself.
+        let is_whole = |lun: u16| {
+            self.pool.volume_at(lun).is_some_and(|volume| {
+                let record = volume.record();
+                record
+                    .plexes
+                    .iter()
+                    .enumerate()
+                    .all(|(at, plex)| plex.is_attached() && volume.stale_bytes(at) == 0)
+            })
+        };
         let next = lock(&self.noted.verifier.planned)
             .iter()
             .map(|(lun, it)| {
@@ -125,8 +136,9 @@ impl Operations {
                     *lun,
                 )
             })
+            .filter(|(time, lun)| *time <= Timestamp::now() && is_whole(*lun))
             .min();
-        let Some((_, lun)) = next.filter(|(time, _)| *time <= Timestamp::now()) else {
+        let Some((_, lun)) = next else {
             return;
         };
         let result = self.verify_on_schedule(lun);
@@ -217,11 +229,11 @@ impl Operations {
                     planned.due
                 ),
                 (_, Some(reason)) => {
-                    format!("volume {name} was verified without checksums: {reason}")
+                    format!("volume {name} has no checksums until its next verification: {reason}")
                 }
                 _ => return None,
             };
-            Some(Finding::new("verify", name, Level::Warning, what).advise(format!("remove the cause, and the daemon tries again; or run 'ringfence volume set {name} --verify-every never'")))
+            Some(Finding::new("verify", name, Level::Warning, what).advise(format!("remove the cause, and the daemon tries again within 10 minutes; or run 'ringfence volume set {name} --verify-every never'")))
         };
         planned.iter().filter_map(finding).collect()
     }

@@ -88,7 +88,10 @@ api::handles! { Operations (self, operator, sink):
         let wanted = with_prefixes(wanted);
         self.volume_create(wanted, operator)
     },
-    VolumeList {} => self.volume_list(),
+    VolumeList {} => {
+        self.measure_allocation(None);
+        self.volume_list()
+    },
     VolumeShow { name } => self.volume_show(&name),
     VolumeDelete { name, force } => self.volume_delete(&name, force, operator),
     VolumeGrow { name, growth } => self.volume_grow(&name, growth, operator),
@@ -189,6 +192,7 @@ impl Operations {
     }
 
     pub(super) fn described(&self, volume: &Arc<PoolVolume<Disk>>) -> Result<Volume, Failure> {
+        self.measure_allocation(Some(volume));
         let view = self.view(std::slice::from_ref(volume))?;
         let (pool, one) = (Arc::clone(&self.pool), Arc::clone(volume));
         let shortage = self.run(move || async move { pool.keys_shortage_of(&one).await })?;
@@ -204,7 +208,6 @@ impl Operations {
     }
 
     pub(super) fn volume_list(&self) -> Result<Vec<Volume>, Failure> {
-        self.measure_allocation();
         let volumes = self.pool.volumes();
         let view = self.view(&volumes)?;
         let described = volumes.iter().map(|v| self.describe_volume(v, &view));
@@ -213,7 +216,6 @@ impl Operations {
 
     pub(super) fn volume_show(&self, name: &str) -> Result<Volume, Failure> {
         let volume = self.volume_or_store(name)?;
-        self.measure_allocation();
         self.described(&volume)
     }
 

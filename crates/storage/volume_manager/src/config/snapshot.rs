@@ -99,7 +99,7 @@ pub struct OriginRecord {
     /// It is a view: it is never filled and takes no writes. [`VolumeRecord::size_bytes`] is the smallest possible.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_view: bool,
-    /// The clone's map of filled chunks has been created.
+    /// The clone's map of filled chunks has been created and formatted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_map: bool,
     /// The clone's data may be older than that map.
@@ -169,7 +169,7 @@ impl VolumeRecord {
         if let Some(store) = &mut self.store {
             store.went_back = true;
         }
-        if let Some(origin) = self.origin.as_mut().filter(|origin| origin.has_map) {
+        if let Some(origin) = self.origin.as_mut().filter(|origin| !origin.is_view) {
             origin.went_back = true;
         }
         // The import may have been completed since, so the volume must not be deleted.

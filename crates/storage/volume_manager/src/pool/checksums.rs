@@ -12,6 +12,7 @@ use crate::config::{StoreKind, VerifyRecord};
 use crate::fresh_uuid::fresh_uuid;
 use crate::volume::Volume;
 use crate::volume::checksums::{Pin, store_bytes};
+use crate::volume::regions::MAX_REGIONS;
 use crate::volume::regions::copy::CHUNK_BYTES;
 
 /// How long the keeper waits for a comparison that is writing checksums, before it looks again.
@@ -108,13 +109,16 @@ impl<D: BlockDevice> Pool<D> {
         if let Some(store) = self.update_checksums(volume, &[]).await? {
             return Ok(Some(store.uuid()));
         }
-        self.create_store(
-            volume,
-            StoreKind::Checksums,
-            CHUNK_BYTES as u32,
-            &[store_bytes(volume.size_bytes())],
-        )
-        .await?;
+        let store = self
+            .create_store(
+                volume,
+                StoreKind::Checksums,
+                CHUNK_BYTES as u32,
+                &[store_bytes(volume.size_bytes())],
+            )
+            .await?;
+        // If this fails, or a crash comes first, the store cannot be read and is deleted.
+        store.format_bits(MAX_REGIONS).await?;
         Ok(self
             .update_checksums(volume, &[])
             .await?

@@ -207,11 +207,7 @@ impl<D: BlockDevice> Pool<D> {
                     // The owner may have been renamed meanwhile.
                     (record.name, record.placement) =
                         (kind.name(&owner.name), owner.placement.clone());
-                    if let Some(origin) =
-                        owner.origin.as_mut().filter(|_| *kind == StoreKind::Clone)
-                    {
-                        origin.has_map = true;
-                    }
+
                     Ok(())
                 });
                 Ok(vec![edit?])
@@ -302,6 +298,15 @@ impl<D: BlockDevice> Pool<D> {
         name: &str,
     ) -> Result<(), PoolError> {
         if inner.making.contains_key(name) || inner.is_volume_name(name)? {
+            if self
+                .volume(name)
+                .is_ok_and(|volume| volume.record().incomplete)
+            {
+                return Err(super::SnapshotError::Receiving {
+                    volume: name.into(),
+                }
+                .into());
+            }
             return Err(PoolError::NameTaken {
                 what: "volume",
                 name: name.into(),

@@ -59,7 +59,14 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError`]; the volume is as before then.
     pub async fn volume_grow(&self, name: &str, size_bytes: u64) -> Result<(), PoolError> {
-        if self.own_volume(name)?.record().is_view() {
+        let volume = self.own_volume(name)?;
+        if volume.is_receiving() {
+            return Err(super::SnapshotError::Receiving {
+                volume: name.into(),
+            }
+            .into());
+        }
+        if volume.record().is_view() {
             return Err(super::SnapshotError::IsView {
                 volume: name.into(),
             }

@@ -4,6 +4,7 @@
 //! commit (zeroes under a new volume, its private region, a label) is made and durable first; what follows from it
 //! (space given back, a label erased) comes after and may be lost by a crash without harm.
 
+mod allocated;
 mod change;
 mod changed_volumes;
 mod checksums;

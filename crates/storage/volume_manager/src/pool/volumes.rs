@@ -1,6 +1,6 @@
 //! Changes of a volume that touch no extent: its name and its settings.
 
-use super::{Feature, Pool, PoolError, check_name};
+use super::{Feature, Pool, PoolError, SnapshotError, check_name};
 use crate::config::{StoreKind, VolumeRecord, Writes};
 use block::BlockDevice;
 
@@ -49,6 +49,9 @@ impl<D: BlockDevice> Pool<D> {
             return Ok(());
         }
         self.check_volume_name(&mut inner, new)?;
+        if volume.is_receiving() {
+            return Err(SnapshotError::Receiving { volume: old.into() }.into());
+        }
         let edit = self.edit(&inner, &volume, |record| {
             new.clone_into(&mut record.name);
             Ok(())
@@ -76,6 +79,12 @@ impl<D: BlockDevice> Pool<D> {
             self.require(Feature::Checksums, "scheduled verification")?;
         }
         self.set(name, |record| {
+            if record.is_view() && settings.verify_every_s.flatten().is_some() {
+                return Err(SnapshotError::IsView {
+                    volume: name.into(),
+                }
+                .into());
+            }
             record.writes = settings.writes.unwrap_or(record.writes);
             match (settings.verify_every_s, &mut record.verify) {
                 (None, _) => {}

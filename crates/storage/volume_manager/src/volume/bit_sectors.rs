@@ -1,7 +1,7 @@
 //! A set of bits in a store: the filled chunks of a clone, or the regions that have checksums.
 //!
-//! Each sector stands alone, so a crash leaves it old or new. It has 63 words of bits, four zero bytes and a checksum. A sector
-//! of zeroes has no bit set, so a new store needs no formatting.
+//! Each sector stands alone, so a crash leaves it old or new. It has 63 words of bits, four zero bytes and a checksum. All
+//! sectors are written before the store is used, so a sector that a device has lost is noticed.
 
 use std::ops::Range;
 
@@ -18,8 +18,9 @@ const OFFSET_CRC32C: usize = SECTOR_BYTES - 4;
 const PAGE_BYTES: u64 = IO_ALIGNMENT_BYTES as u64;
 const SECTOR_BITS: u32 = SECTOR_WORDS as u32 * 64;
 const PAGE_BITS: u32 = (IO_ALIGNMENT_BYTES / SECTOR_BYTES) as u32 * SECTOR_BITS;
-/// How many pages are read at a time.
+/// How many pages are read at a time, and how many are formatted.
 const READ_PAGES: u32 = 16;
+const FORMAT_PAGES: u32 = 256;
 
 /// Why the bits cannot be read.
 #[derive(Debug, Error)]
@@ -62,7 +63,7 @@ fn decode(
     bits: u32,
     set: &mut impl FnMut(u32),
 ) -> Result<(), BitsError> {
-    if !block::is_zero(sector) && sector[OFFSET_CRC32C..] != checksum(store, number, sector) {
+    if sector[OFFSET_CRC32C..] != checksum(store, number, sector) {
         return Err(BitsError::Damaged(number));
     }
     for (at, bytes) in (number * SECTOR_WORDS as u64..).zip(&sector.as_chunks().0[..SECTOR_WORDS]) {
@@ -95,12 +96,14 @@ impl<D: BlockDevice> Volume<D> {
                 (start / SECTOR_BYTES as u64..).zip(data.chunks_exact(SECTOR_BYTES))
             {
                 if let Err(damaged) = decode(self.uuid, number, sector, bits, &mut set) {
-                    // Another copy may have it whole. Zeroes do not count, because that copy may be the damaged one.
+                    // Another copy may have it whole.
                     let copies = self
                         .read_copies(number * SECTOR_BYTES as u64, SECTOR_BYTES as u64)
                         .await;
-                    let mut copies = copies.iter().filter(|copy| !block::is_zero(copy));
-                    if copies.all(|copy| decode(self.uuid, number, copy, bits, &mut set).is_err()) {
+                    if copies
+                        .iter()
+                        .all(|copy| decode(self.uuid, number, copy, bits, &mut set).is_err())
+                    {
                         salvage.then_some(()).ok_or(damaged)?;
                         let first = number as u32 * SECTOR_BITS;
                         (first..bits.min(first.saturating_add(SECTOR_BITS))).for_each(&mut set);
@@ -111,6 +114,17 @@ impl<D: BlockDevice> Volume<D> {
         }
         // A daemon that was killed may have left them in a cache.
         Ok(self.flush().await?)
+    }
+
+    /// Makes the first `bits` bits of a store clear, durably.
+    pub(crate) async fn format_bits(&self, bits: u32) -> Result<(), VolumeError> {
+        let pages = bits.div_ceil(PAGE_BITS);
+        for first in (0..pages).step_by(FORMAT_PAGES as usize) {
+            self.write_bits(first..pages.min(first + FORMAT_PAGES), |_| 0)
+                .await?;
+            futures_lite::future::yield_now().await;
+        }
+        self.flush().await
     }
 
     /// Writes some pages of a store's bits. `word` gives 64 bits by their number. They are durable after a flush.
@@ -148,6 +162,7 @@ mod tests {
             prop_assert_eq!(found, own.filter(|bit| word(*bit as usize / 64) >> (bit % 64) & 1 == 1).collect::<Vec<_>>());
             prop_assert!(decode(store, number + 1, &sector, 5000, &mut drop).is_err());
             prop_assert!(decode(Uuid::nil(), number, &sector, 5000, &mut drop).is_err());
+            prop_assert!(decode(store, number, &[0; SECTOR_BYTES], 5000, &mut drop).is_err());
             sector[at] ^= flip;
             prop_assert!(decode(store, number, &sector, 5000, &mut drop).is_err());
         }

@@ -357,9 +357,7 @@ impl<D: BlockDevice> Volume<D> {
                 .allocation(layout.only(), offset_bytes, length_bytes)
                 .await;
         };
-        let _locked = self.table.take(range.clone(), Use::Read).await;
-        let regions = tracker.regions_of(&range);
-        let Some(first) = regions.clone().next() else {
+        let Some(first) = tracker.regions_of(&range).next() else {
             return layout
                 .allocation(layout.only(), offset_bytes, length_bytes)
                 .await;
@@ -368,6 +366,7 @@ impl<D: BlockDevice> Volume<D> {
             .bytes_of(first, layout.map.size_bytes())
             .end
             .min(range.end);
+        let _locked = self.table.take(range.start..end, Use::Read).await;
         let length_bytes = end - range.start;
         let plexes = layout.readable(first);
         let index = plexes.trailing_zeros() as usize;

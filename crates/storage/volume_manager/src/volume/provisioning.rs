@@ -56,26 +56,6 @@ impl<D: BlockDevice> Volume<D> {
             .await
     }
 
-    /// How many bytes of one copy take space on its devices. It asks them about every run, which can take long.
-    ///
-    /// # Errors
-    /// [`VolumeError`].
-    pub async fn allocated_bytes(&self) -> Result<u64, VolumeError> {
-        let (mut at, mut bytes) = (0, 0);
-        let size_bytes = if self.record().is_view() {
-            0
-        } else {
-            self.size_bytes()
-        };
-        while at < size_bytes {
-            let run = self.own_allocation(at, size_bytes - at).await?;
-            bytes += if run.allocated { run.length_bytes } else { 0 };
-            at += run.length_bytes;
-            futures_lite::future::yield_now().await;
-        }
-        Ok(bytes)
-    }
-
     /// Whether the range starting at `offset_bytes` is allocated, and for how many bytes (1 to `length_bytes`) that
     /// holds.
     ///
@@ -86,20 +66,12 @@ impl<D: BlockDevice> Volume<D> {
         offset_bytes: u64,
         length_bytes: u64,
     ) -> Result<Allocation, VolumeError> {
-        match self.bytes_of_origin(offset_bytes, length_bytes) {
-            0 => self.own_allocation(offset_bytes, length_bytes).await,
-            length_bytes => Ok(Allocation {
+        if let length_bytes @ 1.. = self.bytes_of_origin(offset_bytes, length_bytes) {
+            return Ok(Allocation {
                 allocated: true,
                 length_bytes,
-            }),
+            });
         }
-    }
-
-    async fn own_allocation(
-        &self,
-        offset_bytes: u64,
-        length_bytes: u64,
-    ) -> Result<Allocation, VolumeError> {
         let layout = self.layout()?;
         if layout.tracker.is_none() {
             return layout

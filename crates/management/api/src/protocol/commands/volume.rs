@@ -156,7 +156,7 @@ commands! { $
     VolumeVerify {
         /// The volume.
         name: String,
-        /// Overwrite copies that differ with the data of the majority, or else of a copy that passes its checksum.
+        /// Overwrite copies that differ with a copy that passes its checksum, or else with the data of the majority.
         #[serde(default)]
         repair: bool,
         /// With `repair`: overwrite them with the copy on this device instead.
@@ -167,7 +167,7 @@ commands! { $
 
     /// Compares the copies of all volumes, one after the other. This reports progress.
     VolumeVerifyAll {
-        /// Overwrite copies that differ with the data of the majority, or else of a copy that passes its checksum.
+        /// Overwrite copies that differ with a copy that passes its checksum, or else with the data of the majority.
         #[serde(default)]
         repair: bool,
     } -> model::VerifiedAll,

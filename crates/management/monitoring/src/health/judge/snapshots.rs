@@ -65,7 +65,7 @@ fn without_origin(name: &str, origin: Option<&Origin>, reason: &str) -> Finding 
         .filter(|origin| !origin.view)
         .and_then(|origin| origin.snapshot.as_ref());
     let force = force.map_or_else(String::new, |it| {
-        format!(", or keep what it has with 'ringfence snapshot delete {it} --force'")
+        format!(", or keep what it has: delete the snapshot's views, and run 'ringfence snapshot delete {it} --force'")
     });
     Finding::new(WITHOUT_ORIGIN, name, Level::Critical, what).advise(format!(
         "bring missing devices back or make room; if the data is lost, delete the volume{force}"

@@ -173,7 +173,11 @@ impl<D: BlockDevice> Pool<D> {
             }
             self.detach_soon(&volume, device).await;
             let record = volume.record();
-            if !attached_on(&volume, device).is_empty() && !kept.contains(&record.name) {
+            let is_deleted = self.volume_with(volume.uuid()).is_none();
+            if !is_deleted
+                && !attached_on(&volume, device).is_empty()
+                && !kept.contains(&record.name)
+            {
                 return Err(JobError::NotDetached {
                     volume: record.name.clone(),
                     device: name.into(),
@@ -197,6 +201,7 @@ impl<D: BlockDevice> Pool<D> {
         while self.clock.now() < until
             && !attached_on(volume, device).is_empty()
             && !self.keeper.is_hopeless(volume.uuid())
+            && self.volume_with(volume.uuid()).is_some()
         {
             self.clock.sleep(LOOK_AGAIN).await;
         }

@@ -60,7 +60,7 @@ pub struct Verified {
 
 impl<D: BlockDevice> Pool<D> {
     /// Compares all copies of a volume, region by region, while clients go on, and the replicas of its keys. With
-    /// `repair`, what differs is made like the majority of the copies, or else like the copy that has the stored checksum.
+    /// `repair`, what differs is made like the copy that passes the stored checksum, or else like the majority.
     /// Otherwise it is left alone. `progress` is told of the bytes that are done and of all, and says `false` to stop.
     ///
     /// # Errors
@@ -134,6 +134,10 @@ impl<D: BlockDevice> Pool<D> {
         let opened = self.open_checksums(&volume).await;
         verified.no_checksums = opened.as_ref().err().map(ToString::to_string);
         let (store, mut summed) = (opened.ok().flatten(), Vec::new());
+        if store.is_some() {
+            // Regions that were written a moment ago get checksums too. A plex that fails is reported by the comparison.
+            let _ = volume.close_clean().await;
+        }
         let mut region = 0;
         while region < volume.regions() {
             let record = volume.record();
@@ -229,6 +233,11 @@ impl<D: BlockDevice> Pool<D> {
                     }
                 };
                 verified.add(&found.range, plexes, found.repaired, what);
+            }
+            for range in compared.corrupt {
+                verified.undecided_bytes += range.end - range.start;
+                let plexes = complete.iter().map(|plex| at(&plex.uuid)).collect();
+                verified.add(&range, plexes, false, "every copy fails its checksum; restore it from a backup, or accept it as it is");
             }
             for (plex, range, repaired) in compared.unreadable {
                 verified.add(&range, vec![at(&plex)], repaired, "it could not be read");

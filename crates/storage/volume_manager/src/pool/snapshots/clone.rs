@@ -6,7 +6,7 @@ use block::BlockDevice;
 
 use super::{SnapshotError, named};
 use crate::HumanSize;
-use crate::config::{OriginRecord, Reader, Source, StoreKind};
+use crate::config::{OriginRecord, Plex, Reader, Source, StoreKind};
 use crate::fresh_uuid::fresh_uuid;
 use crate::pool::create::{Purpose, check_request};
 use crate::pool::jobs::JobName;
@@ -114,7 +114,8 @@ impl<D: BlockDevice> Pool<D> {
                         volume: new.volume.clone(),
                         what: "the snapshot",
                         reason: format!(
-                            "until the clone is filled, the store of snapshots must be able to grow to {}; add a device, or use \
+                            "until the clone is filled, the store of snapshots must be able to grow to {} on the devices that the volume \
+                             may use; make room there, or use \
                              --no-reserve and risk the clone if the pool fills up meanwhile",
                             HumanSize(needed_bytes)
                         ),
@@ -149,28 +150,69 @@ impl<D: BlockDevice> Pool<D> {
         Ok(volume)
     }
 
-    /// Creates the map of a clone, unless it has one. A crash may have come between the two.
-    pub(in crate::pool) async fn create_map(&self, clone: &Volume<D>) -> Result<(), PoolError> {
+    /// Creates and formats the map of a clone, unless it has one. A crash may have come at any step.
+    pub(in crate::pool) async fn create_map(
+        &self,
+        clone: &Arc<Volume<D>>,
+    ) -> Result<(), PoolError> {
         let _turn = self.keeper.snapshots_change(clone.uuid()).lock_arc().await;
-        drop(self.settled().await?);
-        let Some(size_bytes) = clone
-            .record()
-            .filling()
+        let record = self
+            .settled()
+            .await?
+            .config()?
+            .volumes
+            .get(&clone.uuid())
+            .cloned();
+        let Some(origin) = record
+            .as_ref()
+            .and_then(|record| record.filling())
             .filter(|origin| !origin.has_map)
-            .map(|origin| origin.size_bytes)
         else {
             return Ok(());
         };
+        if let Some(unformatted) = self.store_of(clone, StoreKind::Clone) {
+            self.delete(unformatted.uuid(), &unformatted.record().name)
+                .await?;
+        }
         let chunk_bytes = self.store_sizes.lock().chunk_bytes;
-        let chunks = u32::try_from(size_bytes.div_ceil(chunk_bytes.into())).unwrap_or(u32::MAX);
-        self.create_store(
-            clone,
-            StoreKind::Clone,
-            chunk_bytes,
-            &[bit_sectors::bytes_for(chunks)],
-        )
+        let chunks =
+            u32::try_from(origin.size_bytes.div_ceil(chunk_bytes.into())).unwrap_or(u32::MAX);
+        let map = self
+            .create_store(
+                clone,
+                StoreKind::Clone,
+                chunk_bytes,
+                &[bit_sectors::bytes_for(chunks)],
+            )
+            .await?;
+        map.format_bits(chunks).await?;
+        self.change_settings(clone, |record| {
+            record
+                .origin
+                .iter_mut()
+                .for_each(|origin| origin.has_map = true);
+            Ok(())
+        })
         .await
-        .map(drop)
+    }
+
+    /// Why a volume cannot be read, if no copy of it has all of its devices.
+    fn outage(&self, volume: &Volume<D>) -> Option<String> {
+        let record = volume.record();
+        let is_online = |plex: &Plex| {
+            plex.extents().all(|extent| {
+                self.handle_of(extent.device)
+                    .is_some_and(|device| device.is_online())
+            })
+        };
+        let has_copy = record
+            .plexes
+            .iter()
+            .any(|plex| plex.is_attached() && is_online(plex));
+        let why = volume.fault().or_else(|| {
+            (!has_copy).then(|| "a device of its last copy is out of use".to_owned())
+        })?;
+        Some(format!("volume {} cannot be read: {why}", record.name))
     }
 
     /// How a view, or a clone that is not filled, is doing. `None` for any other volume. It waits for nothing.
@@ -196,9 +238,9 @@ impl<D: BlockDevice> Pool<D> {
             let loss = snapshot
                 .and_then(|it| it.state.loss())
                 .map(|why| SnapshotReadError::Lost(why).to_string());
-            let fault = owner
-                .fault()
-                .map(|fault| format!("volume {} is not served: {fault}", record.name));
+            let fault = self
+                .outage(&owner)
+                .or_else(|| self.outage(&*self.store_of(&owner, StoreKind::Snapshots)?));
             let trouble = owner
                 .guard()
                 .look(|state| state.trouble.clone())

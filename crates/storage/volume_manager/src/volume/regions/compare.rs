@@ -20,10 +20,11 @@ use block::BlockDevice;
 pub(crate) enum Repair {
     /// Nothing.
     No,
-    /// They are made like more than half of those that can be read, or else like one that has the stored checksum. Without
+    /// They are made like one that passes the stored checksum, or else like more than half of those that can be read. Without
     /// either nothing is written.
     ByMajority,
-    /// They are made like this plex; by majority where it has no valid data or cannot be read.
+    /// The same, but this plex comes before the majority where it has valid data and can be read. It counts even if no copy
+    /// passes the checksum.
     Believing(Uuid),
 }
 
@@ -42,7 +43,7 @@ pub(crate) struct Mismatch {
     pub(crate) repaired: bool,
 }
 
-/// The index of the plex that is right, and whether only its checksum says so.
+/// The index of the plex that is right, and whether its checksum says so.
 type Believed = Option<(usize, bool)>;
 
 /// What a comparison found.
@@ -52,6 +53,8 @@ pub(crate) struct Compared {
     pub(crate) mismatches: Vec<Mismatch>,
     /// What a plex could not read, and whether it was written again from another one.
     pub(crate) unreadable: Vec<(Uuid, Range<u64>, bool)>,
+    /// The chunks that fail their checksum in every copy. They are left alone.
+    pub(crate) corrupt: Vec<Range<u64>>,
     /// The pace said stop.
     pub(crate) stopped: bool,
     /// For each chunk, the checksum of what all copies have now. `None` where they still differ.
@@ -160,9 +163,10 @@ impl<D: BlockDevice> Volume<D> {
             let copies: Vec<(usize, &[u8])> = copies
                 .map(|(index, found)| (*index, &found.data[within.clone()]))
                 .collect();
-            let voted = believed(layout, &copies, &block, repair);
-            let believed =
-                voted.or_else(|| copies.iter().find(|(index, _)| Some(*index) == proven));
+            let believed = copies
+                .iter()
+                .find(|(index, _)| Some(*index) == proven)
+                .or_else(|| believed(layout, &copies, &block, repair));
             let (mut differ, mut bad) = (0u8, 0u8);
             for (index, found) in &contents {
                 if is_bad(found, &block) {
@@ -173,12 +177,11 @@ impl<D: BlockDevice> Volume<D> {
                     differ |= 1 << index;
                 }
             }
-            let settled = believed.filter(|_| differ == 0 || repair != Repair::No);
             sum = sum
-                .zip(settled)
+                .zip(believed)
                 .map(|(sum, (_, data))| crc32c::crc32c_append(sum, data));
             if differ | bad != 0 {
-                let source = believed.map(|(index, _)| (*index, voted.is_none()));
+                let source = believed.map(|(index, _)| (*index, proven.is_some()));
                 match places.last_mut() {
                     Some((range, d, b, s))
                         if range.end == block.start && (*d, *b, *s) == (differ, bad, source) =>
@@ -190,7 +193,17 @@ impl<D: BlockDevice> Volume<D> {
             }
             at = block.end;
         }
-        compared.sums.push(sum);
+        let is_accepted = matches!(repair, Repair::Believing(_));
+        if stored.is_some() && sum != stored && whole().count() == contents.len() && !is_accepted {
+            compared.corrupt.push(chunk.clone());
+            compared.sums.push(stored);
+            return Ok(());
+        }
+        compared.sums.push(
+            sum.filter(|_| {
+                repair != Repair::No || places.iter().all(|(_, differ, ..)| *differ == 0)
+            }),
+        );
         let mut written = 0u8;
         for (range, differ, bad, source) in places {
             let mut repaired = false;

@@ -95,6 +95,8 @@ pub(crate) struct State<D> {
     is_recorded_as_restoring: bool,
     /// It is a view, or a clone that is not filled.
     has_origin: bool,
+    /// Its snapshot was deleted by force.
+    is_forced: bool,
     /// The command that creates the clone has not ended, and may still delete it.
     pub(crate) is_creating_clone: bool,
     /// The reads that wait for the snapshot of a view or clone.
@@ -171,6 +173,7 @@ impl<D> Guard<D> {
                 recorded: Vec::new(),
                 is_recorded_as_restoring: false,
                 has_origin: false,
+                is_forced: false,
                 is_creating_clone: false,
                 reads: VecDeque::new(),
                 transfer: None,
@@ -202,7 +205,15 @@ impl<D> Guard<D> {
         self.change(|state| {
             state.recorded = record.good_snapshots().map(Point::from).collect();
             state.is_recorded_as_restoring = record.restoring.is_some() || record.incomplete;
-            state.has_origin = record.origin.is_some();
+            let is_forced = record
+                .origin
+                .as_ref()
+                .is_some_and(|origin| origin.source.is_none());
+            if is_forced && !state.is_forced {
+                // The snapshot that it was waiting for is gone.
+                state.stall = None;
+            }
+            (state.has_origin, state.is_forced) = (record.origin.is_some(), is_forced);
         });
     }
 

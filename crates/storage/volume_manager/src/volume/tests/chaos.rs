@@ -292,7 +292,10 @@ fn history(seed: u64, rounds: u32) -> (u32, u32) {
             .compare_region(0, Repair::No, &[], &Unpaced)
             .await
             .unwrap();
-        assert_eq!(compared, Default::default());
+        assert_eq!(
+            (compared.mismatches, compared.unreadable, compared.stopped),
+            Default::default()
+        );
         clients
             .read(&volume, 0..VOLUME_BYTES / SECTOR as u64, "filled")
             .await;

@@ -433,7 +433,7 @@ fn comparing_finds_what_rotted_and_repairs_it() {
             .compare_region(0, believed, &[], &Unpaced)
             .await
             .unwrap();
-        assert_eq!(found, Default::default());
+        assert_eq!((found.mismatches, found.unreadable), Default::default());
         assert!(lab.content(0) == lab.content(1));
         // What cannot be read is written again from the other.
         let bad = Fault::new(Effect::Error).on(Operations::READS);

@@ -12,6 +12,7 @@ const WORK = {
   replace: (job) => `Moving ${job.volume} off ${job.device}`,
   repair: (job) => `Rebuilding the copy of ${job.volume} that was on ${job.device}`,
   resync: (job) => `Resyncing ${job.volume}`,
+  clone: (job) => `Filling the clone ${job.volume}`,
 };
 const steer = (job, action) => act("POST", path`/jobs/${job.volume}`, { action });
 

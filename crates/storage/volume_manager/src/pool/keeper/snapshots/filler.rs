@@ -429,6 +429,20 @@ impl<D: BlockDevice> Filler<'_, D> {
     /// After the operator has deleted the snapshot by force, the map counts as far as it can be read. Where it cannot, the clone
     /// stays as it is, because guests may have written there.
     async fn load(&self, origin: &OriginRecord) -> Result<(), Refusal> {
+        let went_back = || {
+            Refusal::for_good(
+                "the clone or the map of its filled chunks may have gone back to an older state",
+            )
+        };
+        let is_forced = origin.source.is_none();
+        // The configuration may be from before the clone was used.
+        if !origin.has_map && origin.went_back {
+            return if is_forced {
+                self.finish(origin).await.map_err(Refusal::for_now)
+            } else {
+                Err(went_back())
+            };
+        }
         if !origin.has_map {
             self.pool
                 .create_map(&self.volume)
@@ -436,14 +450,12 @@ impl<D: BlockDevice> Filler<'_, D> {
                 .map_err(Refusal::for_now)?;
         }
         let map = self.map()?;
-        let (store, is_forced) = (map.record().store.clone(), origin.source.is_none());
-        let went_back = origin.went_back || store.as_ref().is_some_and(|store| store.went_back);
-        let store = store.filter(|_| is_forced || !went_back);
-        let store = store.ok_or_else(|| {
-            Refusal::for_good(
-                "the clone or the map of its filled chunks may have gone back to an older state",
-            )
-        })?;
+        let store = map
+            .record()
+            .store
+            .clone()
+            .filter(|store| is_forced || !(store.went_back || origin.went_back))
+            .ok_or_else(went_back)?;
         let chunk_bytes = u64::from(store.chunk_bytes);
         let chunks = u32::try_from(origin.size_bytes.div_ceil(chunk_bytes.max(1))).ok();
         let chunks = chunks.filter(|_| {
@@ -462,10 +474,6 @@ impl<D: BlockDevice> Filler<'_, D> {
                 }
                 BitsError::Store(error) => Refusal::for_now(error),
             })?;
-        if went_back && filled.missing_count() == u64::from(filled.chunks) {
-            // The configuration is from before the clone was filled, and its map was discarded since.
-            (0..filled.chunks).for_each(|chunk| filled.set(chunk));
-        }
         self.volume
             .guard()
             .change(|state| state.saved = Some(Arc::new(filled)));

@@ -33,7 +33,6 @@ impl Case {
 
     async fn sum(&self) {
         verify_regularly(&self.pool, "v", Some(60)).await;
-        self.until_clean().await;
         self.repair().await;
         assert_eq!(self.v.summed_bytes(), self.v.size_bytes());
     }
@@ -159,4 +158,41 @@ fn a_saved_chunk_is_read_from_the_copy_of_the_store_that_passes() {
             case.assert_holds("s", 1).await;
         });
     }
+}
+
+#[test]
+fn a_checksum_comes_before_the_operator_and_before_copies_that_agree() {
+    case(&[48, 48], 3, &["d0", "d1"], async |case| {
+        case.sum().await;
+        case.world.rot(0, case.in_copy(0, 100), 1);
+        for plex in 0..2 {
+            case.world.rot(plex, case.in_copy(plex, MIB + 100), 1);
+            case.world
+                .rot(plex, case.in_copy(plex, 2 * MIB + 8192 * plex as u64), 1);
+        }
+        for _ in 0..2 {
+            let found = case
+                .pool
+                .volume_verify("v", false, |_, _| true)
+                .await
+                .unwrap();
+            assert_eq!(
+                (found.mismatched_bytes, found.undecided_bytes),
+                (2 * MIB + 4096, 2 * MIB)
+            );
+        }
+        let found = case
+            .pool
+            .volume_repair_believing("v", "d0", |_, _| true)
+            .await
+            .unwrap();
+        assert_eq!(
+            (
+                found.mismatches[0].offset_bytes,
+                &found.mismatches[0].plexes[..]
+            ),
+            (0, &[0][..])
+        );
+        assert!(case.repair().await.mismatches.is_empty());
+    });
 }

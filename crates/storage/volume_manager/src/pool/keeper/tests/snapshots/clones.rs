@@ -206,7 +206,12 @@ fn reads_and_writes_that_wait_for_a_hanging_source_can_be_withdrawn() {
 
 #[test]
 fn a_damaged_map_is_read_from_its_other_copy_or_stops_the_clone() {
-    for (rotten, is_lost) in [(0..1, false), (1..2, false), (0..2, true)] {
+    for (rotten, is_lost, byte) in [
+        (0..1, false, 0),
+        (1..2, false, 9),
+        (0..2, true, 0),
+        (0..2, true, 9),
+    ] {
         case(&[96, 72], 16, &["d0"], async |case| {
             case.take("s").await;
             let clone = case.paused_clone(Reader::Clone, &["d0", "d1"]).await;
@@ -220,12 +225,9 @@ fn a_damaged_map_is_read_from_its_other_copy_or_stops_the_clone() {
             })
             .await;
             for plex in rotten.clone() {
-                case.world.rot(
-                    plex,
-                    map.map().translate(Area::Public { plex }, 31, 1).unwrap()[0]
-                        .device_offset_bytes,
-                    7,
-                );
+                let at = map.map().translate(Area::Public { plex }, 0, 1).unwrap()[0]
+                    .device_offset_bytes;
+                case.world.overwrite(plex, at, &[byte; 512]);
             }
             case.after_restart(async |case| {
                 let found = last_sector(&case.pool.volume("c").unwrap()).await;
