@@ -21,7 +21,7 @@ const NAMED: usize = 8;
   ringfence volume verify db --repair --believe disk2  two copies: trust the one on disk2
 
 The command reads and compares all copies of the data and of the keys. Without --repair, it writes nothing. If copies of \
-the data differ and there is no majority, it changes them only with --believe.
+the data differ and no checksum or majority decides, it changes them only with --believe.
 
 Exit code 1 means that a difference remains, or that a volume could not be compared. Ctrl-C stops the comparison.")]
 pub struct VerifyArgs {
@@ -108,7 +108,7 @@ fn verdict(found: &Verified, repair: bool) -> Result<(), Failure> {
     } else if repair {
         "some differences could not be repaired. Find the device with errors ('ringfence device list') and replace it".to_owned()
     } else {
-        format!("repair them from the majority: ringfence volume verify {name} --repair")
+        format!("repair them: ringfence volume verify {name} --repair")
     };
     Err(Failure::failed(format!("the copies of volume {name} differ")).advise(advice))
 }

@@ -196,3 +196,16 @@ fn a_checksum_comes_before_the_operator_and_before_copies_that_agree() {
         assert!(case.repair().await.mismatches.is_empty());
     });
 }
+
+#[test]
+fn a_written_region_stays_dirty_until_its_checksums_are_void() {
+    case(&[48, 48], 3, &["d0", "d1"], async |case| {
+        case.sum().await;
+        let turn = case.v.checksums().turn.lock().await;
+        case.v.write(MIB, numbered(2, BLOCK)).await.unwrap();
+        case.world.clock().sleep(Duration::from_secs(30)).await;
+        assert_eq!(Vec::from_iter(case.v.dirty().iter()), [1]);
+        drop(turn);
+        case.until_clean().await;
+    });
+}
