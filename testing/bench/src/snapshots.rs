@@ -290,23 +290,31 @@ impl World<'_> {
 
     fn saved_chunks(&self, plain: &Subject, one: &Subject) -> Result<Vec<Row>> {
         load::fill(one, 256 << 10, 8, VOLUME_MIB << 20)?;
-        let row = |(name, pattern): (&str, Pattern)| {
-            let measure = format!("{name}, depth 32, IOPS (compared with no snapshot)");
+        let measure = |name| format!("{name}, depth 32, IOPS (compared with no snapshot)");
+        // The same volume on both sides, because the place of a volume on the disk decides how fast it is read.
+        let reads_with_snapshot = || {
+            let snapshot = self.take("plain")?;
+            let rate = self.rate(plain, READS)?;
+            self.daemon
+                .cli_ok(&["snapshot", "delete", &snapshot])
+                .map(|_| rate)
+        };
+        Ok(vec![
             Row::in_turn(
-                measure,
+                measure("4 KiB writes to saved chunks"),
                 Bar::RatioAtLeast(0.95),
                 self.rounds,
-                || self.rate(one, pattern),
-                || self.rate(plain, pattern),
-            )
-        };
-        [
-            ("4 KiB writes to saved chunks", WRITES),
-            ("4 KiB reads", READS),
-        ]
-        .into_iter()
-        .map(row)
-        .collect()
+                || self.rate(one, WRITES),
+                || self.rate(plain, WRITES),
+            )?,
+            Row::in_turn(
+                measure("4 KiB reads"),
+                Bar::RatioAtLeast(0.95),
+                self.rounds,
+                reads_with_snapshot,
+                || self.rate(plain, READS),
+            )?,
+        ])
     }
 
     fn creation(&self) -> Result<Row> {
