@@ -128,15 +128,10 @@ impl Gfs2 {
 
     /// Ends everything in order and checks the file system.
     fn check(&self, cluster: &mut Cluster) -> Result<()> {
-        let clone = Cloned::take(cluster)?;
         // It is fenced, and cannot unmount in order.
         cluster.guests[LOSER].kill()?;
         for index in (0..NODES).filter(|&index| index != LOSER) {
-            let ended = cluster.guests[index].run_within(
-                "pkill -f rf-files; while pgrep -f rf-files >/dev/null; do sleep 0.2; done; umount /mnt",
-                Duration::from_secs(60),
-            )?;
-            ensure!(ended.code == 0, "umount: {}", ended.text);
+            unmount(cluster, index)?;
         }
         let checked = cluster.guests[0].run_within(
             &format!("fsck.gfs2 -n {}", self.path),
@@ -149,11 +144,41 @@ impl Gfs2 {
             checked.text
         );
         cluster.say("fsck.gfs2 -n finds the file system clean");
-        clone.check(cluster)
+        Ok(())
     }
 }
 
-/// A clone of the file system as it was while two nodes wrote to it.
+fn unmount(cluster: &mut Cluster, index: usize) -> Result<()> {
+    let ended = cluster.guests[index].run_within(
+        "pkill -f rf-files; while pgrep -f rf-files >/dev/null; do sleep 0.2; done; umount /mnt",
+        Duration::from_secs(60),
+    )?;
+    ensure!(ended.code == 0, "umount: {}", ended.text);
+    Ok(())
+}
+
+/// A snapshot is taken while all nodes write to the file system.
+///
+/// # Errors
+/// Its clone lacks a file that was durable, or is not clean after its journals are replayed.
+pub fn run_clone(cluster: &mut Cluster) -> Result<()> {
+    cluster.record_volume("first")?;
+    let path = cluster.volume(VOLUME, VOLUME_MIB)?;
+    let software = Gfs2 {
+        pacemaker: Pacemaker::new(cluster, Agent::Scsi),
+        path,
+    };
+    for index in 0..NODES {
+        cluster.login(index)?;
+        software.start(cluster, index)?;
+    }
+    software.wait_whole(cluster)?;
+    let clone = Cloned::take(cluster)?;
+    (0..NODES).try_for_each(|index| unmount(cluster, index))?;
+    clone.check(cluster)
+}
+
+/// A clone of the file system as it was while the nodes wrote to it.
 struct Cloned {
     /// The last file that each of them knew to be durable before the snapshot.
     durable: Vec<(usize, u64)>,
@@ -161,8 +186,7 @@ struct Cloned {
 
 impl Cloned {
     fn take(cluster: &mut Cluster) -> Result<Self> {
-        let writers = (0..NODES).filter(|&index| index != LOSER);
-        let durable = writers
+        let durable = (0..NODES)
             .map(|index| Ok((index, durable_files(cluster, index)?)))
             .collect::<Result<_>>()?;
         cluster

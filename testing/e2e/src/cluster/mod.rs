@@ -51,6 +51,11 @@ const SCENARIOS: &[Scenario] = &[
         gfs2::run,
     ),
     (
+        "gfs2-clone",
+        "a snapshot of GFS2 under load: its clone has every durable file, and is clean after journal replay",
+        gfs2::run_clone,
+    ),
+    (
         "node",
         "ringfence node alone: a node cut off, one killed, one paused",
         node::run,

@@ -115,7 +115,7 @@ impl fmt::Display for Fault {
             Fault::Switch => f.write_str("head switch"),
             Fault::SwitchWithoutWitness => f.write_str("head switch without the witness"),
             Fault::CommandsOnStandby => f.write_str("commands on the standby"),
-            Fault::Snapshot => f.write_str("a snapshot through two failovers"),
+            Fault::Snapshot => f.write_str("snapshots and their copies through three failovers"),
             Fault::Rollback => f.write_str("rollback of the standby"),
             Fault::RollbackWhileAllDown => f.write_str("rollback of a stopped pool's standby"),
             Fault::Swap(role, Swap::Blank) => write!(f, "swap for blank disks ({role})"),
@@ -170,7 +170,9 @@ impl Trial {
             Fault::Switch => self.switch(roles, false).map(Some),
             Fault::SwitchWithoutWitness => self.switch(roles, true).map(Some),
             Fault::CommandsOnStandby => self.commands_on_standby(roles).map(|()| Some(head)),
-            Fault::Snapshot => self.snapshot_through_failovers(roles).map(|()| Some(head)),
+            Fault::Snapshot => self
+                .snapshot_through_failovers(roles)
+                .map(|()| Some(roles.standby)),
             Fault::Rollback => self.roll_back(roles, false).map(Some),
             Fault::RollbackWhileAllDown => self.roll_back(roles, true).map(Some),
             Fault::Swap(role, swap) => self.swap(roles, role, swap).map(Some),
