@@ -7,6 +7,7 @@ use anyhow::{Result, bail, ensure};
 
 use super::lab::{Cluster, NODES};
 use super::pacemaker::{Agent, Pacemaker};
+use super::records;
 use super::story::{self, Fate, Software};
 
 const FILES: &str = include_str!("../../vm/cluster/rf-files");
@@ -170,6 +171,7 @@ pub fn run_clone(cluster: &mut Cluster) -> Result<()> {
     };
     for index in 0..NODES {
         cluster.login(index)?;
+        records::start_witness(cluster, index)?;
         software.start(cluster, index)?;
     }
     software.wait_whole(cluster)?;
