@@ -78,9 +78,14 @@ const STORAGE: &str = "From other storage";
 /// The options of `--from-file`.
 #[derive(Debug, Args)]
 pub struct ImportArgs {
-    /// Copy an image file, a block device, or a LUN at iscsi://[USER@]HOST[:PORT]/TARGET/LUN. This command reads it, not the
-    /// daemon
-    #[arg(long, value_name = "SOURCE", help_heading = STORAGE)]
+    /// What is copied. The help is no doc comment, because rustdoc takes its brackets for links.
+    #[arg(
+        long,
+        value_name = "SOURCE",
+        help_heading = STORAGE,
+        help = "Copy an image file, a block device, or a LUN at iscsi://[USER@]HOST[:PORT]/TARGET/LUN. This command reads it, \
+                not the daemon"
+    )]
     pub from_file: Option<PathBuf>,
     /// The format of an image file. It is never guessed. A device or LUN is raw by default
     #[arg(long, value_enum, hide_possible_values = true, value_name = "raw|qcow2", requires = "from_file", help_heading = STORAGE)]
