@@ -14,6 +14,7 @@ mod fio;
 mod load;
 mod memory;
 mod network;
+mod nvme;
 mod pinned;
 mod process_cost;
 mod reservations;
@@ -73,6 +74,12 @@ struct Arguments {
     /// Also compare with SPDK's program `iscsi_tgt` at this path. Requires two processors
     #[arg(long, value_name = "PATH")]
     spdk: Option<PathBuf>,
+    /// Compare NVMe/TCP with SPDK's program `nvmf_tgt` at this path. Requires two processors
+    #[arg(long, value_name = "PATH", requires = "nvme_perf")]
+    nvmf_tgt: Option<PathBuf>,
+    /// The path of SPDK's program `spdk_nvme_perf`, which is the client of both targets
+    #[arg(long, value_name = "PATH", requires = "nvmf_tgt")]
+    nvme_perf: Option<PathBuf>,
     /// Run ringfence alone, for profiling
     #[arg(long)]
     alone: bool,
@@ -88,6 +95,8 @@ enum Part {
     Targets,
     /// Reads and writes on one processor, compared with SPDK (--spdk) or another build (--baseline)
     Spdk,
+    /// NVMe/TCP on one processor, compared with SPDK (--nvmf-tgt, --nvme-perf) and with iSCSI
+    Nvme,
     /// The cost of digests, many sessions, many volumes and a large volume. Requires two processors
     Conditions,
     /// The effect of earlier writes on a cached file on a disk
@@ -154,6 +163,10 @@ fn run(arguments: &Arguments) -> Result<()> {
             || arguments.spdk.is_some()
             || arguments.baseline.is_some(),
         "--part spdk requires --spdk or --baseline"
+    );
+    ensure!(
+        !arguments.part.contains(&Part::Nvme) || arguments.nvmf_tgt.is_some(),
+        "--part nvme requires --nvmf-tgt and --nvme-perf"
     );
     packages::ensure_installed()?;
     if arguments.write {
@@ -265,6 +278,25 @@ fn measure(arguments: &Arguments, place: &Path, binary: &Path) -> Result<Vec<Mea
             let rows = spdk::measure(folder, place, binary, other, only, rounds, run)?;
             done(topic, rows);
         }
+    }
+    if let Some((target, client)) = arguments
+        .nvmf_tgt
+        .as_deref()
+        .zip(arguments.nvme_perf.as_deref())
+        && wanted(Part::Nvme)
+    {
+        let programs = nvme::Programs { target, client };
+        done(
+            topics::NVME,
+            nvme::measure(
+                &memory.path().join("nvme"),
+                binary,
+                programs,
+                only,
+                rounds,
+                run,
+            )?,
+        );
     }
     if wanted(Part::Conditions) {
         let volumes = if arguments.quick { 1000 } else { 10_000 };

@@ -78,6 +78,10 @@ pub fn ringfence(
 ) -> Result<(Ringfence, Subject)> {
     let target = Ringfence::new(binary, folder, loopback_portals(1)?)?;
     let mut target = target.with_arguments(&["--reactors", &processors.to_string()]);
+    // A released build, as a baseline, does not know the option.
+    if run_command(&mut target.cli(&["serve", "--help"]))?.contains("--nvme") {
+        target = target.with_arguments(&["--nvme", "127.0.0.1:0"]);
+    }
     target.start()?;
     let pid = target.pid().context("the target runs")?;
     let list = format!("{TARGETS}-{}", TARGETS + processors - 1);

@@ -252,6 +252,20 @@ fn start_ringfence(folder: &Path, binary: &Path, place: Place) -> Result<Running
 }
 
 /// SPDK's target with one disk, on `file`.
+/// Starts one of SPDK's targets on the targets' processor.
+///
+/// # Errors
+/// When it cannot be run.
+pub fn launch(folder: &Path, program: &Path, config: &serde_json::Value) -> Result<Background> {
+    let path = folder.join("spdk.json");
+    std::fs::write(&path, config.to_string())?;
+    let processors = format!("{:#x}", 1 << TARGETS);
+    let mut serve = command(&program.to_string_lossy(), ["-m", &processors]);
+    serve.args(["--no-huge", "-s", "1024", "--no-pci", "-r"]);
+    serve.arg(folder.join("spdk.rpc")).arg("-c").arg(&path);
+    Background::start(&serve, &folder.join("spdk.log"))
+}
+
 fn start_spdk(folder: &Path, program: &Path, file: &Path) -> Result<Running> {
     let portal = loopback_portals(1)?[0];
     let call = |method: &str, params| json!({"method": method, "params": params});
@@ -279,13 +293,7 @@ fn start_spdk(folder: &Path, program: &Path, file: &Path) -> Result<Running> {
             })),
         ]},
     ]});
-    let path = folder.join("spdk.json");
-    std::fs::write(&path, config.to_string())?;
-    let processors = format!("{:#x}", 1 << TARGETS);
-    let mut serve = command(&program.to_string_lossy(), ["-m", &processors]);
-    serve.args(["--no-huge", "-s", "1024", "--no-pci", "-r"]);
-    serve.arg(folder.join("spdk.rpc")).arg("-c").arg(&path);
-    let mut process = Background::start(&serve, &folder.join("spdk.log"))?;
+    let mut process = launch(folder, program, &config)?;
     wait_for("SPDK", START_LIMIT, || {
         if let Err(error) = process.check_running() {
             return Some(Err(error));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use initiator::{Config, ReservationType, Session};
+use initiator::{Config, ReservationType, Session, nvme_host};
 use scsi::Lun;
 use serde_json::{Value, json};
 use tools::checkout;
@@ -24,6 +24,7 @@ const RELEASED: &str = "181f6d8";
 const BINARY_VARIABLE: &str = "RINGFENCE_RELEASED_BINARY";
 
 const VM: &str = "iqn.2026-11.com.example:vm1";
+const HOST: &str = "nqn.2026-11.com.example:VM2";
 const KEY: u64 = 0x1234;
 const LIMIT: Duration = Duration::from_secs(120);
 /// Each version writes its own blocks of each volume, this far apart: more than a region of a mirror's log.
@@ -74,12 +75,21 @@ pub fn run(context: &Context) -> Result<String> {
             .run(context.ringfence()?, &released)
             .with_context(|| format!("{devices} devices, stopped with kill -9: {is_killed}"))?;
     }
+    let story = Story {
+        folder: context.folder("downgrade-nvme")?,
+        addresses: loopback_portals(3)?,
+        devices: 1,
+        is_killed: false,
+    };
+    story
+        .with_nvme(context.ringfence()?, &released)
+        .context("a pool with NVMe hosts")?;
     Ok(format!("{RELEASED} serves pools of 1, 2 and 3 devices"))
 }
 
 struct Story {
     folder: PathBuf,
-    /// The portal, and HTTP.
+    /// The portal, HTTP, and NVMe if it is used.
     addresses: Vec<SocketAddr>,
     devices: usize,
     is_killed: bool,
@@ -157,6 +167,50 @@ impl Story {
         cli(&empty, &format!("pool restore {} --yes", backup.display()))
             .context("the released version restores the present version's backup")?;
         empty.terminate().map(drop)
+    }
+
+    /// The released version refuses the volume on which a host is registered, and no other. It leaves that key alone.
+    fn with_nvme(&self, present: &Path, released: &Path) -> Result<()> {
+        let daemon = Ringfence::new(present, &self.folder, self.addresses[..1].to_vec())?;
+        let mut daemon = daemon.with_arguments(&["--nvme", &self.addresses[2].to_string()]);
+        daemon.start()?;
+        daemon.add_device("d1", "128M")?;
+        let status = daemon.cli_json(&["status"])?;
+        let subsystem = status["nvme"]["nqn"].as_str().context("an NQN")?;
+        let mut host = nvme_host::Host::connect(&nvme_host::Config::new(
+            self.addresses[2],
+            subsystem,
+            HOST,
+            [7; 16],
+        ))?;
+        for (name, keys) in [
+            ("registered", &[KEY][..]),
+            ("unregistered", &[KEY, 0]),
+            ("granted", &[]),
+        ] {
+            let lun = daemon.cli_json(&["volume", "create", name, "--size", "4M"])?["lun"].as_u64();
+            let namespace = u32::try_from(lun.context("a LUN")?)? + 1;
+            cli(&daemon, &format!("grant {name} {HOST} rw"))?;
+            for key in keys {
+                host.with_keys(nvme_host::commands::register_anyway(namespace), 0, *key)?;
+            }
+        }
+        daemon.terminate()?;
+
+        let mut daemon = self.start(released)?;
+        for (name, is_served) in [
+            ("registered", false),
+            ("unregistered", true),
+            ("granted", true),
+        ] {
+            let shown = daemon.cli_json(&["volume", "show", name])?;
+            ensure!((shown["state"] == "online") == is_served, "{shown}");
+        }
+        daemon.terminate()?;
+        let mut daemon = self.start(present)?;
+        let keys = daemon.cli_json(&["keys", "registered"])?;
+        ensure!(keys["registrations"][0]["initiator"] == HOST, "{keys}");
+        daemon.terminate().map(drop)
     }
 
     fn start(&self, binary: &Path) -> Result<Ringfence> {

@@ -83,6 +83,7 @@ pub const STEPS: &[(&str, Step)] = &[
     ("servers-installed", servers::run_installed),
     ("heads-kernel", heads::run_machines),
     ("heads-linux", heads::run_linux),
+    ("heads-nvme", heads::run_nvme),
     ("installed", |context| {
         installed::run(context).map(|()| "the packages are sound".to_owned())
     }),

@@ -12,6 +12,7 @@ mod label;
 mod link;
 mod login;
 mod mailbox;
+mod nvme_queue;
 mod parameters;
 mod private_region;
 mod stream;
@@ -30,6 +31,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("link", link::run),
     ("login", login::run),
     ("mailbox", mailbox::run),
+    ("nvme", nvme_queue::run),
     ("parameters", parameters::run),
     ("private_region", private_region::run),
     ("stream", stream::run),

@@ -89,6 +89,7 @@ fn registrant(recipe: &[u8]) {
         initiator: InitiatorPort {
             name: Arc::from("iqn.2026-11.com.example:vm1"),
             isid: [0x80, 0, 0, 0, 0, 1],
+            host: None,
         },
         target_port: 1,
     };

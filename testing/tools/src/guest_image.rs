@@ -16,8 +16,8 @@ const INIT: &str = include_str!("../../e2e/vm/init");
 const SERVICE: &str = include_str!("../../e2e/vm/rf.service");
 const MULTIPATH: &str = include_str!("../../e2e/vm/multipath.conf");
 /// Counted up when this file changes what it builds.
-const RECIPE_VERSION: u32 = 4;
-const SIZE_MIB: u32 = 1400;
+const RECIPE_VERSION: u32 = 5;
+const SIZE_MIB: u32 = 1800;
 const LIMIT: Duration = Duration::from_secs(1500);
 /// Drivers of the kernel package that no guest can meet; they would be half of the image.
 const UNUSED_DRIVERS: &[&str] = &[
@@ -59,6 +59,14 @@ impl Image {
     #[must_use]
     pub fn with_systemd(mut self) -> Self {
         self.init = "init=/lib/systemd/systemd systemd.unit=rf.service";
+        self
+    }
+
+    /// The same with the newest kernel that the release offers. Debian 12's own cannot authenticate to an NVMe subsystem.
+    #[must_use]
+    pub fn with_newest_kernel(mut self) -> Self {
+        self.kernel.set_extension("newest");
+        self.initrd.set_extension("newest");
         self
     }
 
@@ -179,14 +187,11 @@ fn build(work: &Path, sources: &[Source]) -> Result<()> {
     prepare_apt(&root, sources)?;
     install_packages(&root)?;
     install_init(&root)?;
-    fs::copy(
-        newest(&root.join("boot"), "vmlinuz-")?,
-        work.join("vmlinuz"),
-    )?;
-    fs::copy(
-        newest(&root.join("boot"), "initrd.img-")?,
-        work.join("initrd"),
-    )?;
+    for (prefix, name) in [("vmlinuz-", "vmlinuz"), ("initrd.img-", "initrd")] {
+        let [oldest, newest] = oldest_and_newest(&root.join("boot"), prefix)?;
+        fs::copy(oldest, work.join(name))?;
+        fs::copy(newest, work.join(name).with_extension("newest"))?;
+    }
     run_within(
         command("mke2fs", ["-q", "-F", "-t", "ext4", "-d"])
             .arg(&root)
@@ -263,7 +268,7 @@ fn install_init(root: &Path) -> Result<()> {
     Ok(())
 }
 
-fn newest(folder: &Path, prefix: &str) -> Result<PathBuf> {
+fn oldest_and_newest(folder: &Path, prefix: &str) -> Result<[PathBuf; 2]> {
     let mut found: Vec<PathBuf> = fs::read_dir(folder)?
         .filter_map(|entry| entry.ok().map(|entry| entry.path()))
         .filter(|path| {
@@ -272,8 +277,8 @@ fn newest(folder: &Path, prefix: &str) -> Result<PathBuf> {
         })
         .collect();
     found.sort();
-    match found.pop() {
-        Some(path) => Ok(path),
+    match found.first().zip(found.last()) {
+        Some((oldest, newest)) => Ok([oldest.clone(), newest.clone()]),
         None => bail!("no {prefix}* in {}", folder.display()),
     }
 }

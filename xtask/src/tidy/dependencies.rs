@@ -21,11 +21,12 @@ const ALLOWED: &[(&str, &str)] = &[
     ("figures", ""),
     ("iscsi", "buffers iscsi_name scsi"),
     ("iscsi_name", ""),
+    ("nvme", "buffers iscsi_name reservation scsi"),
     ("reservation", ""),
     ("scsi", "iscsi_name"),
     // devices
     ("block", "buffers random"),
-    ("initiator", "iscsi reservation scsi"),
+    ("initiator", "iscsi nvme reservation scsi"),
     ("iscsi_disk", "block iscsi iscsi_name reactor scsi scsi_client"),
     ("rbd_disk", "block reactor"),
     ("reactor", "block"),
@@ -34,7 +35,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("logical_unit", "block buffers figures reservation scsi volume_manager"),
     ("volume_manager", "block figures iscsi_name reservation"),
     // management
-    ("api", "fencing iscsi_name reservation volume_manager"),
+    ("api", "fencing iscsi_name nvme reservation volume_manager"),
     ("client", "api host tls"),
     ("event_log", "api"),
     ("host", "api iscsi iscsi_name"),
@@ -42,16 +43,16 @@ const ALLOWED: &[(&str, &str)] = &[
     ("server", "api host tls"),
     ("tls", "api host"),
     // service
-    ("audit", "api event_log host iscsi_portal logical_unit reservation"),
+    ("audit", "api event_log host portals logical_unit reservation"),
     ("credentials", "api heads host iscsi monitoring"),
     ("daemon", "api audit block client credentials daemon_process disks domains event_log fencing heads host iscsi \
-        iscsi_name iscsi_portal links logical_unit machines monitoring reactor reservation server standby stonith \
+        iscsi_name portals links logical_unit machines monitoring reactor reservation server standby stonith \
         tls volume_manager"),
     ("daemon_process", "api reactor"),
     ("disks", "api block daemon_process host iscsi_disk iscsi_name links rbd_disk reactor scsi scsi_client volume_manager"),
-    ("domains", "api audit block client disks fencing iscsi_portal logical_unit reactor stonith volume_manager"),
+    ("domains", "api audit block client disks fencing portals logical_unit reactor stonith volume_manager"),
     ("heads", "api disks fencing host iscsi_name links reactor stonith volume_manager"),
-    ("iscsi_portal", "api block host iscsi iscsi_name logical_unit reactor reservation scsi volume_manager"),
+    ("portals", "api block buffers host iscsi iscsi_name logical_unit nvme reactor reservation scsi volume_manager"),
     ("links", "api block host reactor"),
     ("machines", "api daemon_process disks event_log heads host links volume_manager"),
     ("standby", "api block credentials daemon_process disks event_log heads host links monitoring reactor volume_manager"),
@@ -61,7 +62,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("fence_agent", "api client fencing node tls"),
     ("images", "initiator iscsi iscsi_disk scsi"),
     ("node", "fencing"),
-    ("ringfence", "api cli daemon disks fence_agent host initiator iscsi scsi"),
+    ("ringfence", "api cli daemon disks fence_agent host initiator iscsi nvme scsi"),
 ];
 
 /// Programs that only talk to a daemon.

@@ -6,9 +6,13 @@
 //! RFC 3722 allows only letters, digits, `-`, `.` and `:`. Initiators in use take more: QEMU makes its name from that of the
 //! virtual machine, blanks and underscores included. So everything is a name that stays one word of plain text wherever it
 //! is shown.
+//!
+//! An NVMe host has an NQN instead. [`initiator`] accepts both kinds of name, for grants, fence domains and keys.
 
+mod nqn;
 mod text;
 
+pub use nqn::{fold, initiator, is_nqn, subsystem_nqn};
 pub use text::{disturbs, is_invisible};
 
 /// The longest name, in bytes (RFC 7143 4.2.7.1).
@@ -23,14 +27,19 @@ pub enum NameError {
     /// It has no type, or nothing behind it.
     #[error("an iSCSI name begins with iqn., eui. or naa., like iqn.2026-11.com.example:vm1")]
     NoType,
+    /// It is neither an iSCSI name nor an NQN.
+    #[error(
+        "an iSCSI name begins with iqn., eui. or naa., like iqn.2026-11.com.example:vm1, and the name of an NVMe host with nqn."
+    )]
+    NoInitiator,
     /// It is longer than [`MAX_BYTES`].
-    #[error("an iSCSI name has at most {MAX_BYTES} bytes")]
+    #[error("an iSCSI name or NQN has at most {MAX_BYTES} bytes")]
     TooLong,
     /// It has a character that shows as nothing, breaks the line or changes how the text around it is shown.
-    #[error("an iSCSI name cannot contain {0:?}")]
+    #[error("an iSCSI name or NQN cannot contain {0:?}")]
     Character(char),
     /// It ends with a blank, which nobody would see.
-    #[error("an iSCSI name cannot end with a blank")]
+    #[error("an iSCSI name or NQN cannot end with a blank")]
     LastBlank,
 }
 
@@ -46,6 +55,11 @@ pub fn normal(text: &str) -> Result<String, NameError> {
     {
         return Err(NameError::NoType);
     }
+    check_text(name)
+}
+
+/// The rules that iSCSI names and NQNs have in common.
+fn check_text(name: String) -> Result<String, NameError> {
     if name.len() > MAX_BYTES {
         return Err(NameError::TooLong);
     }

@@ -224,6 +224,8 @@ impl Command {
         match self {
             Self::Request(request) => Rights::of(request.action),
             Self::Move(_) => Rights::MOVE,
+            Self::RegisterHost(_) => Rights::of(Action::Register),
+            Self::Persist(_) => Rights::of_registrant(b"AA"),
             Self::Reserve => Rights::SCSI2_RESERVE,
             Self::Release => Rights::SCSI2_RELEASE,
         }

@@ -13,6 +13,10 @@ pub enum Command {
     Request(Request),
     /// The holder gives the reservation away: REGISTER AND MOVE (SPC-4 6.16.4).
     Move(Move),
+    /// Reservation Register of an NVMe host.
+    RegisterHost(HostRegistration),
+    /// An NVMe host sets whether the state is kept through power loss (the feature Reservation Persistence).
+    Persist(bool),
     /// RESERVE of SCSI-2, not third-party (SPC-2 7.21, 7.22; SPC-4 5.13.3).
     Reserve,
     /// RELEASE of SCSI-2, not third-party (SPC-2 7.16, 7.17; SPC-4 5.13.3).
@@ -85,6 +89,30 @@ impl Request {
     pub(crate) fn wanted(&self) -> Result<ReservationType, Reject> {
         self.kind.map_err(Reject::Invalid)
     }
+}
+
+/// What Reservation Register does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostAction {
+    /// Registers the new key. A host that has another key gets a conflict.
+    Register,
+    /// Ends the registration.
+    Unregister,
+    /// Changes the key. A new key of zero ends the registration.
+    Replace,
+}
+
+/// Reservation Register, as it was sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HostRegistration {
+    /// What to do.
+    pub action: HostAction,
+    /// The key that the host says it has; `None` with IEKEY.
+    pub current_key: Option<u64>,
+    /// The key that it wants.
+    pub new_key: u64,
+    /// Whether to keep the state through power loss; `None` leaves that as it is.
+    pub aptpl: Option<bool>,
 }
 
 /// REGISTER AND MOVE, as it was sent.

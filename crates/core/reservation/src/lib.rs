@@ -7,8 +7,8 @@
 //! - [`report`]: who is registered and who holds what, as plain data.
 //!
 //! It knows no transport: what a command, a refusal or a notice is on the wire is said where a transport meets the machine,
-//! for SCSI in `logical_unit::reservations`. Durability is the `volume_manager` crate's, and carrying out the effects
-//! (publishing the columns, draining, aborting, telling) is the `logical_unit` crate's job.
+//! for SCSI in `logical_unit::reservations` and for NVMe in `nvme::reservations`. Durability is the `volume_manager` crate's, and
+//! carrying out the effects (publishing the columns, draining, aborting, telling) is the `logical_unit` crate's job.
 #![forbid(unsafe_code)]
 
 pub mod access;
@@ -20,11 +20,11 @@ pub mod report;
 pub mod state;
 
 pub use access::{Column, Rights};
-pub use command::{Action, Command, Event, Move, Request, Topology};
+pub use command::{Action, Command, Event, HostAction, HostRegistration, Move, Request, Topology};
 pub use effects::{Cause, Effects, Fact, Narrowed, Notice};
 pub use machine::{LuReservations, Step};
 pub use reject::{Field, Reject};
 pub use state::{
-    Identity, InitiatorPort, Key, Lost, LostUntil, Nexus, Registrant, Reservation, ReservationType,
-    State, StateError,
+    HostId, Identity, InitiatorPort, Key, Lost, LostUntil, Nexus, Registrant, Reservation,
+    ReservationType, State, StateError,
 };

@@ -7,6 +7,7 @@
 
 mod fence;
 mod handover;
+mod host;
 mod identify;
 mod lost;
 mod preempt;
@@ -73,6 +74,8 @@ pub fn step(
             Action::ReplaceLostReservation => lost::replace(&mut transition, nexus, out)?,
         },
         Command::Move(out) => register::register_and_move(&mut transition, nexus, topology, out)?,
+        Command::RegisterHost(out) => host::register(&mut transition, nexus, topology, out)?,
+        Command::Persist(aptpl) => transition.set_aptpl(*aptpl),
         Command::Reserve => scsi2_reserve(&mut transition, nexus)?,
         Command::Release => scsi2_release(&mut transition, nexus)?,
     }

@@ -134,6 +134,7 @@ mod tests {
         InitiatorPort {
             name: name.into(),
             isid: [0; 6],
+            host: None,
         }
     }
 

@@ -10,13 +10,18 @@ use std::sync::Arc;
 pub use identity::Identity;
 pub use unit::LuReservations;
 
-/// An initiator port: in iSCSI the initiator name and the ISID (RFC 7143 9.1.1, SPC-4 7.6.4.6).
+/// The identifier of an NVMe host. The host chooses it, so it proves nothing without the host's NQN.
+pub type HostId = [u8; 16];
+
+/// An initiator port: in iSCSI the initiator name and the ISID (RFC 7143 9.1.1, SPC-4 7.6.4.6), in NVMe one queue of a host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InitiatorPort {
-    /// iSCSI name, 1 to 223 bytes, as normalized at login.
+    /// iSCSI name or host NQN, 1 to 223 bytes, as normalized at login.
     pub name: Arc<str>,
-    /// Initiator session identifier.
+    /// Initiator session identifier. For an NVMe host, it tells the host's queues apart.
     pub isid: [u8; 6],
+    /// The identifier of an NVMe host. All queues with the same name and identifier are one registrant.
+    pub host: Option<HostId>,
 }
 
 /// A nexus: one initiator port seen through one target port. It is the identity of a registrant and outlives
@@ -336,6 +341,7 @@ mod tests {
             initiator: InitiatorPort {
                 name: name.into(),
                 isid: [0; 6],
+                host: None,
             },
             target_port: 1,
         }

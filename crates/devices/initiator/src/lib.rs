@@ -15,6 +15,7 @@ mod commands;
 mod discover;
 mod error;
 mod failover;
+pub mod nvme_host;
 mod reservations;
 mod session;
 mod socket;

@@ -9,6 +9,12 @@ pub const SOCKET_NAME: &str = "control.sock";
 /// The port of a portal that names none (RFC 7143, IANA).
 pub const DEFAULT_PORT: u16 = 3260;
 
+/// The port of an NVMe/TCP portal that names none. Discovery is there too.
+pub const DEFAULT_NVME_PORT: u16 = 4420;
+
+/// The most NVMe portals of one machine. The pool's addresses can have as many more.
+pub const NVME_PORTALS_MAX: u16 = 16;
+
 /// The port where none is named.
 pub const DEFAULT_API_PORT: u16 = 3262;
 

@@ -1,5 +1,6 @@
 //! Rules for the names of devices, volumes, domains and members, and of initiators.
 
+pub use ::iscsi_name::{fold, is_nqn};
 use rustls_pki_types::ServerName;
 
 use crate::defaults::DEFAULT_API_PORT;
@@ -36,7 +37,12 @@ pub fn iscsi_name(text: &str) -> Result<String, String> {
     ::iscsi_name::normal(pasted_initiator(text)).map_err(|error| error.to_string())
 }
 
-/// Several iSCSI names, separated by commas; `,,` is a comma in a name, as in options of QEMU.
+/// As [`iscsi_name()`], for the name of an iSCSI initiator or the NQN of an NVMe host.
+pub fn initiator_name(text: &str) -> Result<String, String> {
+    ::iscsi_name::initiator(pasted_initiator(text)).map_err(|error| error.to_string())
+}
+
+/// Several iSCSI names or NQNs, separated by commas; `,,` is a comma in a name, as in options of QEMU.
 pub fn iscsi_names(text: &str) -> Result<Vec<String>, String> {
     if text.contains('\0') {
         return Err(::iscsi_name::NameError::Character('\0').to_string());
@@ -44,14 +50,14 @@ pub fn iscsi_names(text: &str) -> Result<Vec<String>, String> {
     pasted_initiator(text)
         .replace(",,", "\0")
         .split(',')
-        .map(|name| iscsi_name(&name.replace('\0', ",")))
+        .map(|name| initiator_name(&name.replace('\0', ",")))
         .collect()
 }
 
 /// What a grant to all members of a fence domain begins with; no iSCSI name does.
 pub const DOMAIN_PREFIX: &str = "domain:";
 
-/// Whom to grant to: an iSCSI name, `domain:NAME` for the members of a fence domain, `PREFIX*`, or `*` for everyone.
+/// Whom to grant to: an iSCSI name, a host NQN, `domain:NAME` for the members of a fence domain, `PREFIX*`, or `*` for everyone.
 pub fn grantee(text: &str) -> Result<String, String> {
     if text == "*" {
         return Ok(text.to_owned());
@@ -60,7 +66,7 @@ pub fn grantee(text: &str) -> Result<String, String> {
         object_name(domain)?;
         return Ok(text.to_owned());
     }
-    iscsi_name(text).map_err(|error| {
+    initiator_name(text).map_err(|error| {
         format!("{error}; or domain:NAME for the members of a fence domain, or '*' (quoted) for everyone")
     })
 }

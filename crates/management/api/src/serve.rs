@@ -17,6 +17,7 @@ use crate::web_address::WebAddress;
 #[command(after_help = "Examples:
   ringfence serve                                                  127.0.0.1:3260, for a trial
   ringfence serve --portal 10.0.1.5 --portal 10.0.2.5:3260         two paths for multipath
+  ringfence serve --portal 10.0.1.5 --nvme 10.0.1.5                the same volumes over NVMe/TCP too
   ringfence serve --portal '[::1]:3260' --chap-file /etc/ringfence/chap
   ringfence serve --portal 0.0.0.0 --advertise 203.0.113.5:13260   behind a mapped port
   ringfence serve --state /tmp/rf --portal 127.0.0.1:0             pick a free port and print it
@@ -36,6 +37,9 @@ pub struct ServeArgs {
     /// Address to listen on, repeatable: ADDR, ADDR:PORT or [V6]:PORT [default: 127.0.0.1:3260]
     #[arg(long = "portal", value_name = "ADDR:PORT", value_parser = portal)]
     pub portals: Vec<SocketAddr>,
+    /// Also serve NVMe/TCP at this address, repeatable: ADDR or ADDR:PORT [default port: 4420]. Discovery is at the same address
+    #[arg(long, value_name = "ADDR:PORT", value_parser = nvme)]
+    pub nvme: Vec<SocketAddr>,
     /// Address that discovery reports for a portal behind NAT or a mapped port, repeatable. Without PORTAL= it is for the first
     /// portal
     #[arg(long, value_name = "[PORTAL=]HOST:PORT")]
@@ -123,6 +127,13 @@ fn portal(text: &str) -> Result<SocketAddr, String> {
     listen_address(text, DEFAULT_PORT).ok_or_else(|| {
         "a portal is an IP address of this machine with an optional port: 10.0.0.5, 10.0.0.5:3260, [::1]:3260"
             .to_owned()
+    })
+}
+
+/// Parses the address of an NVMe portal.
+fn nvme(text: &str) -> Result<SocketAddr, String> {
+    listen_address(text, crate::defaults::DEFAULT_NVME_PORT).ok_or_else(|| {
+        "an NVMe portal is an IP address of this machine with an optional port: 10.0.0.5, 10.0.0.5:4420, [::1]:4420".to_owned()
     })
 }
 

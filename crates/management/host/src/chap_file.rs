@@ -4,6 +4,8 @@
 //! comment at the start of a line. `user` and `secret` are what initiators authenticate with; with
 //! `initiator=NAME` only that initiator may use the line. The mutual pair is what the target answers with when an
 //! initiator wants it to authenticate too; the target has one identity, so all lines that name it agree.
+//!
+//! A line whose user is an NQN is for that NVMe host. Its secrets have the form `DHHC-1:...:`, and its mutual secret is its own.
 
 mod line;
 
@@ -17,8 +19,17 @@ use iscsi::target::{ChapAccount, ChapConfig};
 
 use super::secret;
 
+/// The accounts of both protocols. While there is any, all initiators and hosts must authenticate.
+#[derive(Clone, Debug, Default)]
+pub struct Accounts {
+    /// Those of iSCSI initiators.
+    pub iscsi: ChapConfig,
+    /// Those of NVMe hosts, each with another user.
+    pub hosts: Vec<PoolAccount>,
+}
+
 /// Reads `path`. It must belong to root or to the user of the daemon and must not be open to others.
-pub fn load(path: &Path) -> Result<ChapConfig, Failure> {
+pub fn load(path: &Path) -> Result<Accounts, Failure> {
     let bytes = secret::read(path, "the CHAP file")?;
     parse(&bytes).map_err(|(line, why)| {
         Failure::usage(format!("{}, line {line}: {why}", path.display()))
@@ -33,7 +44,8 @@ pub fn load_secret(path: &Path) -> Result<String, Failure> {
 }
 
 /// The accounts of a CHAP file.
-pub fn accounts(file: &ChapConfig) -> Vec<PoolAccount> {
+pub fn accounts(all: &Accounts) -> Vec<PoolAccount> {
+    let file = &all.iscsi;
     // The file was text.
     let text = |secret: &Vec<u8>| String::from_utf8_lossy(secret).into_owned();
     let accounts = file.initiators.iter().map(|(user, account)| PoolAccount {
@@ -43,16 +55,17 @@ pub fn accounts(file: &ChapConfig) -> Vec<PoolAccount> {
         mutual: (file.target.as_ref()).map(|(user, secret)| (user.clone(), text(secret))),
         added: None,
     });
-    let mut accounts: Vec<PoolAccount> = accounts.collect();
+    let mut accounts: Vec<PoolAccount> = accounts.chain(all.hosts.clone()).collect();
     accounts.sort();
     accounts
 }
 
 /// Parses the content; an error comes with the number of its line.
-fn parse(bytes: &[u8]) -> Result<ChapConfig, (usize, String)> {
+fn parse(bytes: &[u8]) -> Result<Accounts, (usize, String)> {
     let lines = crate::saved_text::lines(bytes)?;
     let mut initiators: HashMap<String, ChapAccount> = HashMap::new();
     let mut literal = Vec::new();
+    let mut hosts: Vec<PoolAccount> = Vec::new();
     let mut target: Option<(String, Vec<u8>)> = None;
     for (index, line) in lines.iter().enumerate() {
         let at = |why: &str| (index + 1, why.to_owned());
@@ -62,6 +75,21 @@ fn parse(bytes: &[u8]) -> Result<ChapConfig, (usize, String)> {
         let Some(fields) = line::parse(line).map_err(|why| at(&why))? else {
             continue;
         };
+        if iscsi_name::is_nqn(&fields.user) {
+            let account = PoolAccount {
+                user: fields.user,
+                secrets: vec![fields.secret],
+                initiator: fields.initiator,
+                mutual: fields.mutual,
+                added: None,
+            };
+            account.check(&[]).map_err(|failure| at(&failure.message))?;
+            if hosts.iter().any(|other| other.user == account.user) {
+                return Err(at("the user is named twice"));
+            }
+            hosts.push(account);
+            continue;
+        }
         let initiator_name = fields.initiator.as_deref().map(iscsi_name).transpose();
         let initiator_name = initiator_name.map_err(|why| at(&why))?;
         let long_enough = |secret: &str| secret.len() >= SECRET_MIN_BYTES;
@@ -114,18 +142,19 @@ fn parse(bytes: &[u8]) -> Result<ChapConfig, (usize, String)> {
             return Err(at("the user is named twice"));
         }
     }
-    if initiators.is_empty() {
+    if initiators.is_empty() && hosts.is_empty() {
         let last = lines.len().saturating_sub(1).max(1);
         return Err((last, "no user is named, so nobody could log in".to_owned()));
     }
     for (user, account) in literal {
         initiators.entry(user).or_insert(account);
     }
-    Ok(ChapConfig {
+    let iscsi = ChapConfig {
         initiators,
         target,
         discovery: true,
-    })
+    };
+    Ok(Accounts { iscsi, hosts })
 }
 
 /// User and secret of a line with every character that stands there.
@@ -153,15 +182,15 @@ mod tests {
              vm2\tsecret-of-vm2-0  head secret-of-head initiator=iqn.2026-11.com.Example:vm2\n",
         )
         .unwrap();
-        assert_eq!(config.initiators.len(), 2);
-        assert_eq!(config.initiators["vm1"].secrets, [b"secret-of-vm1-0"]);
-        assert_eq!(config.initiators["vm1"].initiator_name, None);
+        assert_eq!(config.iscsi.initiators.len(), 2);
+        assert_eq!(config.iscsi.initiators["vm1"].secrets, [b"secret-of-vm1-0"]);
+        assert_eq!(config.iscsi.initiators["vm1"].initiator_name, None);
         assert_eq!(
-            config.initiators["vm2"].initiator_name.as_deref(),
+            config.iscsi.initiators["vm2"].initiator_name.as_deref(),
             Some("iqn.2026-11.com.example:vm2")
         );
         assert_eq!(
-            config.target,
+            config.iscsi.target,
             Some(("head".to_owned(), b"secret-of-head".to_vec()))
         );
     }
@@ -171,17 +200,17 @@ mod tests {
         let config =
             parse(b"\xef\xbb\xbfuser=vm1 \"secret-of-vm1-0\"\r\nvm2 'secret-of-vm2-0'\r\n");
         let config = config.unwrap();
-        assert_eq!(config.initiators["vm1"].secrets, [b"secret-of-vm1-0"]);
+        assert_eq!(config.iscsi.initiators["vm1"].secrets, [b"secret-of-vm1-0"]);
         // As it was read before.
         assert_eq!(
-            config.initiators["user=vm1"].secrets,
+            config.iscsi.initiators["user=vm1"].secrets,
             [b"\"secret-of-vm1-0\""]
         );
         assert_eq!(
-            config.initiators["vm2"].secrets,
+            config.iscsi.initiators["vm2"].secrets,
             [&b"secret-of-vm2-0"[..], b"'secret-of-vm2-0'"]
         );
-        assert_eq!(config.initiators.len(), 3);
+        assert_eq!(config.iscsi.initiators.len(), 3);
     }
 
     #[test]

@@ -31,11 +31,13 @@ pub enum ChapCommand {
 #[command(after_help = "Examples:
   ringfence chap add vm1 --secret-file /root/vm1.secret --initiator iqn.2026-11.com.example:vm1
   ringfence chap add vm1 --secret-file /root/new.secret --replace
+  ringfence chap add nqn.2026-11.com.example:vm2 --secret-file /root/vm2.key
 
 The account is stored in the pool, so it works on every head. A secret file has one line of 12 to 255 characters, and must \
-be readable only by its owner. The file is not needed afterwards.")]
+be readable only by its owner. The file is not needed afterwards. The secret of an NVMe host is what \
+'nvme gen-dhchap-key' prints.")]
 pub struct AddArgs {
-    /// The name that the initiator logs in with
+    /// The name that the initiator logs in with, or the NQN of an NVMe host
     pub user: String,
     /// The file with its secret
     #[arg(long, value_name = "FILE")]
@@ -46,8 +48,8 @@ pub struct AddArgs {
     /// For mutual CHAP: the name of the target
     #[arg(long, value_name = "USER", requires = "mutual_secret_file")]
     pub mutual_user: Option<String>,
-    /// For mutual CHAP: the file with the secret of the target
-    #[arg(long, value_name = "FILE", requires = "mutual_user")]
+    /// For mutual CHAP: the file with the secret of the target. It requires --mutual-user, except for an NVMe host
+    #[arg(long, value_name = "FILE")]
     pub mutual_secret_file: Option<PathBuf>,
     /// Replace the account if it exists
     #[arg(long)]
@@ -78,12 +80,20 @@ pub struct RemoveArgs {
 pub fn run(context: &Context, command: ChapCommand) -> Result<(), Failure> {
     let users = match command {
         ChapCommand::Add(args) => {
+            let mutual_user = args
+                .mutual_user
+                .or_else(|| api::names::is_nqn(&args.user).then(|| "subsystem".to_owned()));
+            if mutual_user.is_none() && args.mutual_secret_file.is_some() {
+                return Err(Failure::usage(
+                    "--mutual-secret-file requires --mutual-user",
+                ));
+            }
             let mutual_secret = args.mutual_secret_file.as_deref().map(chap::load_secret);
             let account = ChapAccount {
                 user: args.user,
                 secrets: vec![chap::load_secret(&args.secret_file)?],
                 initiator: args.initiator,
-                mutual: args.mutual_user.zip(mutual_secret.transpose()?),
+                mutual: mutual_user.zip(mutual_secret.transpose()?),
                 added: None,
             };
             context.ask(commands::ChapAdd {

@@ -27,12 +27,12 @@ An initiator's access is decided by the first of these that matches: a fence, it
 When you take access away, the command returns only after the initiator's in-flight I/O has ended. After that, none of its \
 writes reach the volume.
 
-An initiator's name is in its /etc/iscsi/initiatorname.iscsi.")]
+An initiator's name is in its /etc/iscsi/initiatorname.iscsi, and that of an NVMe host in its /etc/nvme/hostnqn.")]
 pub struct GrantArgs {
     /// The volume's name
     #[arg(value_parser = object_name)]
     pub volume: String,
-    /// The initiator's iSCSI name, domain:NAME for the members of a fence domain, 'PREFIX*' for all names with that prefix, or
+    /// An iSCSI name or a host NQN, domain:NAME for the members of a fence domain, 'PREFIX*' for all names with that prefix, or
     /// '*' for all other initiators (by default, no initiator has access)
     #[arg(value_parser = grantee)]
     pub initiator: String,
@@ -68,7 +68,7 @@ pub struct GrantsArgs {
 This is the same as running 'ringfence grant VOLUME INITIATOR none' for each volume that 'ringfence grants --initiator' \
 lists. The guarantee is the same: after the command returns, no write from the initiator reaches a volume.")]
 pub struct RevokeArgs {
-    /// The initiator's iSCSI name, or 'PREFIX*' for all names with that prefix. domain:NAME or '*' revokes what is granted to
+    /// An iSCSI name or a host NQN, or 'PREFIX*' for all names with that prefix. domain:NAME or '*' revokes what is granted to
     /// that domain or to '*'
     #[arg(value_parser = grantee)]
     pub initiator: String,

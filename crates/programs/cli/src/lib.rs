@@ -47,8 +47,9 @@ pub use program::{Program, Recovery};
 
 /// Shared virtual disks for clusters of virtual machines, with I/O fencing that can be trusted.
 ///
-/// ringfence exports volumes over iSCSI. Volumes are stored on files or block devices (the pool). Each volume keeps its SCSI-3
-/// persistent reservations in a private region beside the data, so a fenced machine stays fenced after a crash or restart.
+/// ringfence exports volumes over iSCSI and NVMe/TCP. Volumes are stored on files or block devices (the pool). Each volume keeps
+/// its SCSI-3 persistent reservations in a private region beside the data, so a fenced machine stays fenced after a crash or
+/// restart.
 #[derive(Debug, Parser)]
 #[command(
     name = "ringfence",
@@ -144,7 +145,7 @@ pub struct GlobalArgs {
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run the daemon: serve all volumes of the pool over iSCSI
+    /// Run the daemon: serve all volumes of the pool over iSCSI and NVMe/TCP
     Serve(Box<serve::ServeArgs>),
     /// Show what the running daemon serves, and on which addresses
     Status,
@@ -193,7 +194,7 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
     Revoke(grant::RevokeArgs),
     /// Show or remove a volume's registrations and reservation
     Keys(keys::KeysArgs),
-    /// Manage iSCSI sessions
+    /// Manage the sessions of iSCSI initiators and NVMe hosts
     #[command(subcommand)]
     Session(session::SessionCommand),
     /// Show live I/O rates and latency by volume, initiator and device

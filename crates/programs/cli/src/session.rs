@@ -55,7 +55,10 @@ fn list(sessions: &[Session]) -> String {
         vec![
             session.id.to_string(),
             session.initiator.clone(),
-            session.isid.clone(),
+            session
+                .host_id
+                .clone()
+                .unwrap_or_else(|| session.isid.clone()),
             session.target_port.to_string(),
             session.address.clone(),
             session.auth.to_string(),
@@ -72,7 +75,11 @@ fn list(sessions: &[Session]) -> String {
         &[
             "ID",
             "INITIATOR",
-            "ISID",
+            if sessions.iter().any(|session| session.host_id.is_some()) {
+                "ISID OR HOST ID"
+            } else {
+                "ISID"
+            },
             "PORT",
             "FROM",
             "AUTH",

@@ -13,6 +13,27 @@ pub fn run(context: &Context) -> Result<(), Failure> {
     context.output.show(&status, describe)
 }
 
+/// The subsystem, and the command that connects a Linux host to it.
+fn nvme_fields(nvme: &api::model::NvmeStatus) -> String {
+    let portals: Vec<String> = nvme.portals.iter().map(ToString::to_string).collect();
+    let mut rows = vec![
+        ("NVMe subsystem", nvme.nqn.clone()),
+        ("NVMe portals", portals.join(", ")),
+    ];
+    rows.extend(nvme.portals.first().map(|portal| {
+        let address = match portal.ip() {
+            ip if ip.is_unspecified() => "ADDRESS".to_owned(),
+            ip => ip.to_string(),
+        };
+        let command = format!(
+            "nvme connect-all -t tcp -a {address} -s {} --reconnect-delay 1 --ctrl-loss-tmo -1",
+            portal.port()
+        );
+        ("In a Linux host", command)
+    }));
+    fields(&rows)
+}
+
 /// How many volumes answer when, with what that means.
 fn writes(writes: StatusWrites) -> String {
     let kinds = [
@@ -73,6 +94,9 @@ fn describe(status: &Status) -> String {
         "{head}\n\n{}",
         table(&["TARGET PORT", "PORTAL"], &[0], portals)
     );
+    if let Some(nvme) = &status.nvme {
+        text += &format!("\n\n{}", nvme_fields(nvme));
+    }
     text.push_str(&tables);
     if !status.domains.is_empty() {
         let domains = status.domains.iter().map(|domain| {

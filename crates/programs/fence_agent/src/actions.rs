@@ -159,8 +159,8 @@ fn told(failure: &Failure) -> String {
 /// The machine that the agent runs on.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Machine {
-    /// The name of its iSCSI initiator.
-    pub(super) initiator: Option<String>,
+    /// The name of its iSCSI initiator, and its host NQN.
+    pub(super) initiators: Vec<String>,
     /// What the kernel calls this boot.
     pub(super) boot: Option<Uuid>,
 }
@@ -169,18 +169,22 @@ impl Machine {
     /// This one. What it does not tell is not known, which the head warns of; nobody stays unfenced for it.
     pub(super) fn this() -> Self {
         Self {
-            initiator: node::own_initiator_name(),
+            initiators: node::own_names(),
             boot: node::boot_id().ok(),
         }
     }
 
     /// Its boot, if it is the machine of `plug`: a cluster manager may let another node ask.
     fn boot_of(&self, plug: &str, heads: &[Vec<DomainMember>]) -> Option<Uuid> {
-        let own = self.initiator.as_ref()?;
+        let own: Vec<String> = self
+            .initiators
+            .iter()
+            .map(|name| api::names::fold(name))
+            .collect();
         let mut members = heads.iter().flatten().filter(|one| one.member == plug);
         let is_it = members.any(|one| {
             let mut initiators = one.initiators.iter();
-            initiators.any(|initiator| initiator.eq_ignore_ascii_case(own))
+            initiators.any(|initiator| own.contains(initiator))
         });
         self.boot.filter(|_| is_it)
     }

@@ -264,7 +264,11 @@ fn a_machine_names_its_boot_when_it_asks_for_itself() {
         (Some("iqn.x:a"), true, None),
     ] {
         let machine = Machine {
-            initiator: initiator.map(str::to_owned),
+            initiators: ["nqn.x:other"]
+                .into_iter()
+                .chain(initiator)
+                .map(str::to_owned)
+                .collect(),
             boot,
         };
         let head = Fake {

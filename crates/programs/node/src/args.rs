@@ -29,7 +29,7 @@ pub struct NodeArgs {
     /// The domain's mailbox disk. Use a stable name, such as /dev/disk/by-id/wwn-0x...
     #[arg(long, value_name = "DISK", required = true)]
     pub domain_disk: Option<PathBuf>,
-    /// This member's name, if its initiator name (/etc/iscsi/initiatorname.iscsi) does not identify it
+    /// This member's name, if neither /etc/iscsi/initiatorname.iscsi nor /etc/nvme/hostnqn identifies it
     #[arg(long, value_name = "NAME")]
     pub member: Option<String>,
     /// Address to receive heartbeats on (UDP), which the other members must be able to reach. Repeat the option for another

@@ -11,9 +11,10 @@ use uuid::Uuid;
 use crate::error::NodeError;
 
 const INITIATOR_NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
+const HOST_NQN_FILE: &str = "/etc/nvme/hostnqn";
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
-/// The slot of the member that this machine is: as named, else by the name of its iSCSI initiator.
+/// The slot of the member that this machine is: as named, else by the name of its iSCSI initiator or by its host NQN.
 ///
 /// # Errors
 /// [`NodeError::NoMember`], or [`NodeError::Member`] when nothing tells who it is.
@@ -31,13 +32,15 @@ pub fn slot(named: Option<&str>, head: &HeadArea, directory: &Directory) -> Resu
             ))
         });
     }
-    let initiator = own_initiator_name().ok_or_else(|| {
-        NodeError::Member(format!(
-            "{INITIATOR_NAME_FILE} does not show which member this is: give --member, one of {}",
+    let own = own_names();
+    if own.is_empty() {
+        return Err(NodeError::Member(format!(
+            "neither {INITIATOR_NAME_FILE} nor {HOST_NQN_FILE} shows which member this is: give --member, one of {}",
             names()
-        ))
-    })?;
-    directory.slot_of_initiator(&initiator).ok_or_else(|| {
+        )));
+    }
+    own.iter().find_map(|name| directory.slot_of_initiator(name)).ok_or_else(|| {
+        let initiator = own.join(",");
         NodeError::NoMember(format!(
             "the initiator {initiator} is not a member of {}: add it with `ringfence domain member add {} NAME --initiator {initiator}`, \
              or give --member, one of {}",
@@ -47,8 +50,25 @@ pub fn slot(named: Option<&str>, head: &HeadArea, directory: &Directory) -> Resu
 }
 
 /// The name of this machine's iSCSI initiator, where it has one.
-pub fn own_initiator_name() -> Option<String> {
+fn own_initiator_name() -> Option<String> {
     initiator_name(Path::new(INITIATOR_NAME_FILE))
+}
+
+/// The names that this machine has: that of its iSCSI initiator, and its host NQN.
+pub fn own_names() -> Vec<String> {
+    own_initiator_name()
+        .into_iter()
+        .chain(own_host_nqn())
+        .collect()
+}
+
+/// The NQN of this machine as an NVMe host, where it has one.
+fn own_host_nqn() -> Option<String> {
+    let text = fs::read_to_string(HOST_NQN_FILE).ok()?;
+    text.lines()
+        .map(str::trim)
+        .find(|line| line.starts_with("nqn."))
+        .map(str::to_owned)
 }
 
 fn initiator_name(file: &Path) -> Option<String> {

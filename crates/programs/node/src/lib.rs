@@ -27,7 +27,7 @@ mod watchdog;
 
 pub use args::{Cli, NodeArgs, NodeCommand};
 pub use error::NodeError;
-pub use identity::{boot_id, own_initiator_name};
+pub use identity::{boot_id, own_names};
 pub use run::run;
 pub use status::{StatusReport, print_status};
 

@@ -30,11 +30,35 @@ impl Paths {
     pub fn of(&self, naa: &str) -> Option<Vec<PathBuf>> {
         let map = self.by_id.join(format!("dm-uuid-mpath-3{naa}"));
         if map.exists() {
-            return Some(self.below(&map));
+            return Some([self.below(&map), self.namespaces(naa)].concat());
         }
         let names = [format!("wwn-0x{naa}"), format!("scsi-3{naa}")];
         let mut disks = names.iter().map(|name| self.by_id.join(name));
-        disks.find(|disk| disk.exists()).map(|disk| vec![disk])
+        let scsi = disks.find(|disk| disk.exists());
+        // A member that has the disk over both protocols is two registrants.
+        let all: Vec<PathBuf> = scsi.into_iter().chain(self.namespaces(naa)).collect();
+        (!all.is_empty()).then_some(all)
+    }
+
+    /// The NVMe namespaces of a volume. Their NGUID is its NAA identifier, padded with zeroes.
+    fn namespaces(&self, naa: &str) -> Vec<PathBuf> {
+        let wanted = format!("{naa:0<32}");
+        let is_wanted = |disk: &Path| {
+            std::fs::read_to_string(disk.join("nguid"))
+                .is_ok_and(|guid| guid.trim().replace('-', "") == wanted)
+        };
+        let disks = std::fs::read_dir(&self.block)
+            .into_iter()
+            .flatten()
+            .flatten();
+        let mut found: Vec<PathBuf> = disks
+            .filter(|disk| is_wanted(&disk.path()))
+            .map(|disk| self.dev.join(disk.file_name()))
+            .collect();
+        // The paths below the kernel's own multipath device have no device file.
+        found.retain(|disk| disk.exists());
+        found.sort();
+        found
     }
 
     /// The working paths of a multipath device.
@@ -57,5 +81,35 @@ impl Paths {
             .collect();
         paths.sort();
         paths
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_namespace_is_found_by_its_nguid() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = folder.path();
+        let guid = "3abcdef0-1234-5678-0000-000000000000\n";
+        for (name, guid, has_file) in [
+            ("nvme0n1", guid, true),
+            ("nvme0c0n1", guid, false),
+            ("nvme0n2", &guid.replace('3', "6"), true),
+        ] {
+            std::fs::create_dir_all(at.join("block").join(name)).unwrap();
+            std::fs::write(at.join("block").join(name).join("nguid"), guid).unwrap();
+            if has_file {
+                std::fs::write(at.join(name), "").unwrap();
+            }
+        }
+        let paths = Paths {
+            by_id: at.join("by-id"),
+            block: at.join("block"),
+            dev: at.into(),
+        };
+        assert_eq!(paths.of("3abcdef012345678"), Some(vec![at.join("nvme0n1")]));
+        assert_eq!(paths.of("3abcdef012345679"), None);
     }
 }

@@ -52,8 +52,12 @@ unsafe impl Ioctl for Registration {
 /// Of open(2) and the ioctl; `PermissionDenied` for a reservation conflict: this member is fenced.
 pub fn register(disk: &Path, key: u64) -> io::Result<()> {
     let file = OpenOptions::new().read(true).write(true).open(disk)?;
+    // With an old key, Linux sends NVMe's Replace, which is the one that ignores what was registered before.
+    let is_nvme = disk
+        .file_name()
+        .is_some_and(|name| name.as_encoded_bytes().starts_with(b"nvme"));
     let registration = Registration {
-        old_key: 0,
+        old_key: is_nvme.into(),
         new_key: key,
         flags: IGNORE_KEY,
         pad: 0,

@@ -12,8 +12,8 @@ use event_log::refusals::Refusals;
 use event_log::repeats::Repeats;
 use event_log::writer::EventLog;
 use host::random_bytes::hexadecimal;
-use iscsi_portal::{RefusedLogin, SessionInfo, SessionObserver, Withheld};
 use logical_unit::{EventKind, EventSink};
+use portals::{RefusedLogin, SessionInfo, SessionObserver, Withheld};
 use reservation::{Cause, Fact, Key, Nexus};
 
 pub use fencers::Fencers;
@@ -26,6 +26,11 @@ pub fn key_text(key: Key) -> String {
 /// An ISID in JSON: `0x` and 12 digits.
 pub fn isid_text(isid: [u8; 6]) -> String {
     format!("0x{}", hexadecimal(&isid))
+}
+
+/// The identifier of an NVMe host in JSON, as `/etc/nvme/hostid` has it.
+pub fn host_id_text(id: reservation::HostId) -> String {
+    uuid::Uuid::from_bytes(id).to_string()
 }
 
 fn cause_name(cause: Cause) -> &'static str {
@@ -122,7 +127,10 @@ impl Audit {
     }
 
     fn party(&self, nexus: &Nexus, key: Option<Key>) -> Party {
+        // Which queue of an NVMe host it was is of no interest.
+        let nexus = &*reservation::Identity::Session.registrant_of(nexus);
         Party {
+            host_id: nexus.initiator.host.map(host_id_text),
             initiator: nexus.initiator.name.to_string(),
             isid: isid_text(nexus.initiator.isid),
             target_port: nexus.target_port,
@@ -242,8 +250,13 @@ fn nexus_of(session: &SessionInfo) -> Option<Nexus> {
         initiator: reservation::InitiatorPort {
             name: session.initiator.as_str().into(),
             isid: session.isid,
+            host: session.nvme.map(|nvme| nvme.host_id),
         },
-        target_port: session.target_port,
+        target_port: if session.nvme.is_some() {
+            0
+        } else {
+            session.target_port
+        },
     })
 }
 
@@ -252,6 +265,7 @@ pub fn party_of(session: &SessionInfo) -> Party {
     Party {
         initiator: session.initiator.clone(),
         isid: isid_text(session.isid),
+        host_id: session.nvme.map(|nvme| host_id_text(nvme.host_id)),
         target_port: session.target_port,
         address: Some(session.peer.to_string()),
         key: None,
@@ -344,6 +358,7 @@ mod tests {
             initiator: InitiatorPort {
                 name: format!("iqn.x:{name}").into(),
                 isid: [0, 2, 0x3d, 0, 0, 1],
+                host: None,
             },
             target_port: 1,
         }
@@ -351,6 +366,7 @@ mod tests {
 
     fn session(name: &str, id: u64, port: u16) -> SessionInfo {
         SessionInfo {
+            nvme: None,
             id,
             initiator: format!("iqn.x:{name}"),
             isid: nexus(name).initiator.isid,

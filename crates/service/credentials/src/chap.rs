@@ -1,18 +1,28 @@
 //! How the CHAP accounts of the pool combine with those of `--chap-file`.
 
 use api::credentials::ChapAccount;
-use iscsi::target::ChapConfig;
+use host::chap_file::Accounts;
 
 /// The accounts in force. Of two with the same user, that of the file counts, and otherwise the newer one.
 pub(super) fn combine<'a>(
-    file: Option<&ChapConfig>,
+    file: Option<&Accounts>,
     pool: impl Iterator<Item = &'a ChapAccount>,
-) -> ChapConfig {
-    let mut config = file.cloned().unwrap_or_default();
+) -> Accounts {
+    let Accounts {
+        iscsi: mut config,
+        mut hosts,
+    } = file.cloned().unwrap_or_default();
     config.discovery = true;
     let mut pool: Vec<&ChapAccount> = pool.collect();
     pool.sort_by_key(|account| std::cmp::Reverse(account.added));
     for account in pool {
+        // An older version may have stored an iSCSI account whose user looks like an NQN.
+        if account.of_host().is_some_and(|secrets| secrets.is_ok()) {
+            if hosts.iter().all(|host| host.user != account.user) {
+                hosts.push(account.clone());
+            }
+            continue;
+        }
         let secrets = account
             .secrets
             .iter()
@@ -29,5 +39,8 @@ pub(super) fn combine<'a>(
         config.target =
             (config.target).or(mutual.map(|(user, secret)| (user, secret.into_bytes())));
     }
-    config
+    Accounts {
+        iscsi: config,
+        hosts,
+    }
 }

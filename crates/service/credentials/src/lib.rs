@@ -19,9 +19,9 @@ use api::credentials::Digests;
 use api::failure::Failure;
 pub use document::Document;
 use files::Cache;
+use host::chap_file::Accounts;
 use host::state_file;
 use host::token::Tokens;
-use iscsi::target::ChapConfig;
 use jiff::Timestamp;
 use monitoring::alert::Alerts;
 use monitoring::health::{CredentialFacts as Facts, Damaged};
@@ -39,7 +39,7 @@ pub enum Sharing {
     Withheld,
 }
 
-type ChapObserver = Box<dyn Fn(Option<ChapConfig>) + Send + Sync>;
+type ChapObserver = Box<dyn Fn(Option<Accounts>) + Send + Sync>;
 
 /// The credentials of a daemon.
 pub struct Credentials {
@@ -57,7 +57,7 @@ struct State {
     cache: Cache,
     /// Of the document in `cache`.
     digests: Digests,
-    chap_file: Option<ChapConfig>,
+    chap_file: Option<Accounts>,
     chap_observer: Option<ChapObserver>,
     standby: Option<standby::Standby>,
     damaged: Vec<Damaged>,
@@ -175,21 +175,21 @@ impl Credentials {
     }
 
     /// Sets the accounts of `--chap-file`.
-    pub fn set_chap_file(&self, accounts: ChapConfig) {
+    pub fn set_chap_file(&self, accounts: Accounts) {
         let mut state = self.state.lock();
         state.chap_file = Some(accounts);
         state.announce_chap();
     }
 
     /// Calls `observer` with the CHAP settings now and after each change; with `None` if CHAP is not required.
-    pub fn observe_chap(&self, observer: impl Fn(Option<ChapConfig>) + Send + Sync + 'static) {
+    pub fn observe_chap(&self, observer: impl Fn(Option<Accounts>) + Send + Sync + 'static) {
         let mut state = self.state.lock();
         state.chap_observer = Some(Box::new(observer));
         state.announce_chap();
     }
 
     /// The CHAP settings in force; `None` if CHAP is not required.
-    pub fn chap(&self) -> Option<ChapConfig> {
+    pub fn chap(&self) -> Option<Accounts> {
         self.state.lock().chap()
     }
 
@@ -252,7 +252,7 @@ impl Credentials {
 }
 
 impl State {
-    fn chap(&self) -> Option<ChapConfig> {
+    fn chap(&self) -> Option<Accounts> {
         let accounts = &self.cache.document.chap;
         let is_required =
             self.chap_file.is_some() || !accounts.is_empty() || self.unreadable.is_some();

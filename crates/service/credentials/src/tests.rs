@@ -219,6 +219,7 @@ fn a_document_of_a_newer_version_lets_nobody_in() {
     let newer = br#"{"tenants":{}}"#;
     head.credentials.serve(Some(POOL), Some(newer)).unwrap_err();
     assert!(!head.accepts(&token));
-    assert!(head.credentials.chap().unwrap().initiators.is_empty());
+    let accounts = head.credentials.chap().unwrap();
+    assert!(accounts.iscsi.initiators.is_empty() && accounts.hosts.is_empty());
     assert!(head.credentials.facts().unreadable.is_some());
 }

@@ -11,9 +11,9 @@ use disks::on_reactor::on_reactor;
 use heads::addresses::Addresses;
 use heads::notice::KnownHead;
 use heads::record::Record;
-use iscsi_portal::{PortalInfo, Service, ServiceConfig, open_files};
 use logical_unit::{Target, TargetConfig};
 use monitoring::job_endings::Endings;
+use portals::{PortalInfo, Service, ServiceConfig, open_files};
 use volume_manager::Pool;
 
 use super::certificates::Certificates;
@@ -58,6 +58,15 @@ pub fn all(
     };
     let listening = Arc::new(Listening::new(control.clone(), machine.data.reactors()));
     let portals = bind_portals(&listening, args, &record)?;
+    let heads_of = Arc::clone(&pool);
+    let nvme = portals::NvmeConfig {
+        portals: listening.bind_own_nvme(&args.nvme, &record.addresses)?,
+        // More queues than reactors would only share them. A host with a few processors still gets a queue for each.
+        queues_max: u16::try_from(machine.data.handles().len())
+            .unwrap_or(u16::MAX)
+            .clamp(8, 64),
+        is_understood: Box::new(move || heads_of.may_write(volume_manager::Feature::Nvme)),
+    };
     let addresses = Addresses::new(pool.lease()).map_err(|error| {
         Failure::failed(format!(
             "cannot start a thread for the pool addresses: {error}"
@@ -76,6 +85,7 @@ pub fn all(
         sessions_max: open_files::for_sessions(open_files::raise()),
         observer: Arc::clone(&units.audit) as Arc<_>,
         lease: pool.lease(),
+        nvme,
     });
 
     // Fences that were under way go on, and logins that must be refused are, before any portal serves.

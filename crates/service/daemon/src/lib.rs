@@ -40,8 +40,8 @@ use daemon_process::{logging, restart, signals, state_dir};
 use event_log::Limits;
 use event_log::writer::EventLog;
 use host::output::Output;
-use iscsi_portal::open_files;
 use machine::Machine;
+use portals::open_files;
 use running::Running;
 use server::control::Server;
 

@@ -5,13 +5,20 @@ use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
 use std::time::Instant;
 
-use api::defaults::DEFAULT_PORT;
+use api::defaults::{DEFAULT_PORT, NVME_PORTALS_MAX};
 use api::failure::Failure;
+use api::model::PoolAddress;
 use async_lock::OnceCell;
 use daemon_process::patience;
 use disks::disk::Disk;
-use iscsi_portal::{PortalInfo, Service};
+use portals::{NvmePortal, PortalInfo, Service};
 use reactor::{Handle, Reactors, TcpListener};
+
+#[derive(Clone, Copy)]
+enum Protocol {
+    Iscsi,
+    Nvme,
+}
 
 /// Binds portals, which listen at once and serve when there is a service.
 pub struct Listening {
@@ -32,12 +39,55 @@ impl Listening {
 
     /// Binds a portal; gives where it listens. Until there is a service, the caller has to let it know.
     pub fn bind(&self, address: SocketAddr, target_port: u16) -> Result<PortalInfo, Failure> {
+        let address = self.bind_any(address, Protocol::Iscsi, target_port)?;
+        Ok(PortalInfo {
+            address,
+            target_port,
+        })
+    }
+
+    /// The same for an NVMe portal.
+    pub fn bind_nvme(&self, address: SocketAddr, id: u16) -> Result<NvmePortal, Failure> {
+        let address = self.bind_any(address, Protocol::Nvme, id)?;
+        Ok(NvmePortal { address, id })
+    }
+
+    /// Binds the portals of `--nvme`. An address that belongs to the pool is none of this machine's.
+    pub fn bind_own_nvme(
+        &self,
+        wanted: &[SocketAddr],
+        of_pool: &[PoolAddress],
+    ) -> Result<Vec<NvmePortal>, Failure> {
+        if wanted.len() > NVME_PORTALS_MAX.into() {
+            return Err(Failure::usage(format!(
+                "--nvme can be given at most {NVME_PORTALS_MAX} times"
+            )));
+        }
+        let own = wanted
+            .iter()
+            .zip(1..)
+            .filter(|(address, _)| of_pool.iter().all(|it| it.nvme_portal() != Some(**address)));
+        own.map(|(address, id)| self.bind_nvme(*address, id))
+            .collect()
+    }
+
+    fn bind_any(
+        &self,
+        address: SocketAddr,
+        protocol: Protocol,
+        number: u16,
+    ) -> Result<SocketAddr, Failure> {
         let deadline = Instant::now() + patience::PATIENCE;
-        patience::until(deadline, || self.listen(address, target_port))
+        patience::until(deadline, || self.listen(address, protocol, number))
     }
 
     /// Starts the task of one portal.
-    fn listen(&self, address: SocketAddr, target_port: u16) -> Result<PortalInfo, Failure> {
+    fn listen(
+        &self,
+        address: SocketAddr,
+        protocol: Protocol,
+        number: u16,
+    ) -> Result<SocketAddr, Failure> {
         let (bound, result) = mpsc::sync_channel(1);
         let (service, reactors) = (Arc::clone(&self.service), self.reactors.clone());
         // The task lives as long as its reactor.
@@ -50,26 +100,36 @@ impl Listening {
                     return;
                 }
             };
-            let portal = PortalInfo {
-                address: listener.local_addr(),
-                target_port,
-            };
+            let address = listener.local_addr();
+            let (iscsi, nvme) = (
+                PortalInfo {
+                    address,
+                    target_port: number,
+                },
+                NvmePortal {
+                    address,
+                    id: number,
+                },
+            );
             // It has to know the portal before that is run: one that it does not know has been closed.
-            if let Some(service) = service.get() {
-                service.open_portal(portal);
+            match (service.get(), protocol) {
+                (Some(service), Protocol::Iscsi) => service.open_portal(iscsi),
+                (Some(service), Protocol::Nvme) => service.open_nvme_portal(nvme),
+                (None, _) => {}
             }
-            let _ = bound.send(Ok(portal));
+            let _ = bound.send(Ok(address));
             let service = Arc::clone(service.wait().await);
-            service.run_portal(listener, portal, reactors).await;
+            match protocol {
+                Protocol::Iscsi => service.run_portal(listener, iscsi, reactors).await,
+                Protocol::Nvme => service.run_nvme_portal(listener, nvme, reactors).await,
+            }
         }));
-        result
-            .recv()
-            .map_err(|_| {
-                Failure::failed(format!(
-                    "the portal {address} cannot be opened: the reactor ended"
-                ))
-            })?
-            .map_err(|error| cannot_bind(address, &error))
+        let result = result.recv().map_err(|_| {
+            Failure::failed(format!(
+                "the portal {address} cannot be opened: the reactor ended"
+            ))
+        })?;
+        result.map_err(|error| cannot_bind(address, protocol, &error))
     }
 
     /// Lets the portals serve, also those that are bound later.
@@ -95,12 +155,13 @@ pub fn numbered(wanted: &[SocketAddr], of_pool: &[(SocketAddr, u16)]) -> Vec<(So
         .collect()
 }
 
-fn cannot_bind(address: SocketAddr, error: &std::io::Error) -> Failure {
+fn cannot_bind(address: SocketAddr, protocol: Protocol, error: &std::io::Error) -> Failure {
     let message = format!("the portal {address} cannot be opened: {error}");
     match error.kind() {
-        std::io::ErrorKind::AddrInUse => Failure::busy(message).advise(
-            "another program (another ringfence, or tgt?) is listening there; choose another address or port with --portal ADDR:PORT",
-        ),
+        std::io::ErrorKind::AddrInUse => Failure::busy(message).advise(match protocol {
+            Protocol::Iscsi => "another program (another ringfence, or tgt?) is listening there; choose another address or port with --portal ADDR:PORT",
+            Protocol::Nvme => "another portal or program (the kernel's nvmet?) is listening there; choose another address or port for --nvme",
+        }),
         std::io::ErrorKind::AddrNotAvailable => Failure::failed(message)
             .advise("the address must belong to this machine: see 'ip address'"),
         std::io::ErrorKind::PermissionDenied => Failure::failed(message)

@@ -115,6 +115,12 @@ impl<'a> Running<'a> {
                 )
             })?;
         }
+        let nqn = self.operations.service.nqn();
+        for portal in self.operations.service.nvme_portals() {
+            output.line(&json!({ "nvme": portal.address, "nqn": nqn }), || {
+                format!("nvme {} {nqn}", portal.address)
+            })?;
+        }
         if let Some(api) = &self.api {
             let address = api.address();
             output.line(&json!({ "api": address }), || format!("api {address}"))?;

@@ -175,8 +175,7 @@ impl Serving {
                 match serving.follow(&volume).await {
                     Ok(done) => serving.tell(&volume, done),
                     Err(failure) => {
-                        tracing::warn!(volume = volume.record().name, %failure, "a change to the volume could not be applied to the iSCSI \
-                             target");
+                        tracing::warn!(volume = volume.record().name, %failure, "a change to the volume could not be applied to the target");
                     }
                 }
             }));
@@ -262,6 +261,7 @@ impl Serving {
         self.withdraw(lun).await?;
         let now = self.pool.volume_at(lun);
         let Some(now) = now.filter(|now| now.uuid() == uuid && !now.is_store()) else {
+            self.target.forget_withdrawn(lun);
             // Nobody can use it: there is nothing to wait for.
             let _ = self.target.forget_policy(uuid).await;
             return Ok(if was_served {
@@ -468,6 +468,41 @@ mod tests {
         });
         load_domains(&serving).unwrap();
         assert_eq!(serving.bring_in_line(&volume), Ok(Done::Served));
+        runtime.shutdown();
+    }
+
+    /// Linux removes a disk as soon as its namespace is not listed.
+    #[test]
+    fn a_volume_stays_listed_while_it_is_reopened() {
+        let dir = tempfile::tempdir().unwrap();
+        let runtime = start_reactor();
+        let serving = serving(dir.path(), &runtime.handles()[0]);
+        load_domains(&serving).unwrap();
+        make_volume(&serving);
+        silently(&serving, |serving| async move {
+            serving
+                .pool
+                .grant("v", "nqn.x:a", Access::Rw)
+                .await
+                .map(drop)
+        });
+        let held = serving.hold(serving.pool.volume_at(LUN).unwrap());
+        let listed = |name: &str| {
+            serving
+                .target
+                .described_luns(&reservation::Nexus::whole_initiator(name.into()))
+        };
+        for _ in 0..2 {
+            held.bring_in_line().unwrap();
+            held.withdraw().unwrap();
+            assert_eq!((listed("nqn.x:a"), listed("nqn.x:b")), (vec![LUN], vec![]));
+        }
+        silently(&serving, |serving| async move {
+            serving.pool.close().await?;
+            serving.pool.export().await
+        });
+        held.bring_in_line().unwrap();
+        assert!(listed("nqn.x:a").is_empty());
         runtime.shutdown();
     }
 

@@ -151,6 +151,7 @@ pub fn status_without_pool(state: &Path, health: Health) -> Status {
         state: state.to_owned(),
         target_name: String::new(),
         portals: Vec::new(),
+        nvme: None,
         io: String::new(),
         reactors: 0,
         domains: Vec::new(),

@@ -26,7 +26,7 @@ const PROGRAM: [&str; 16] = [
     "event_log",
     "heads",
     "host",
-    "iscsi_portal",
+    "portals",
     "links",
     "machines",
     "monitoring",

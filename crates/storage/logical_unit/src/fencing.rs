@@ -197,6 +197,9 @@ impl<D: BlockDevice> Target<D> {
             let visible = |grant| grant != Grant::None;
             visible(refreshed.before.grant(nexus)) != visible(refreshed.after.grant(nexus))
         });
+        self.tell_hosts(unit.lun, |nexus| {
+            refreshed.before.grant(nexus) != refreshed.after.grant(nexus)
+        });
         refreshed.fenced
     }
 

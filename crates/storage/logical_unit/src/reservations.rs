@@ -93,6 +93,7 @@ fn initiator_port(
     Ok(InitiatorPort {
         name: id.name.as_str().into(),
         isid,
+        host: None,
     })
 }
 
@@ -137,6 +138,16 @@ pub(crate) const fn attention(notice: Notice) -> UnitAttention {
         Notice::ReservationsPreempted => UnitAttention::ReservationsPreempted,
         Notice::ReservationsReleased => UnitAttention::ReservationsReleased,
         Notice::RegistrationsPreempted => UnitAttention::RegistrationsPreempted,
+    }
+}
+
+/// The notice that a unit attention condition stands for, if it is about reservations.
+pub(crate) const fn notice(attention: UnitAttention) -> Option<Notice> {
+    match attention {
+        UnitAttention::ReservationsPreempted => Some(Notice::ReservationsPreempted),
+        UnitAttention::ReservationsReleased => Some(Notice::ReservationsReleased),
+        UnitAttention::RegistrationsPreempted => Some(Notice::RegistrationsPreempted),
+        _ => None,
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
+use crate::hosts::HostNotices;
 use crate::runtime::{EventSink, Runtime};
 
 /// What the target is called and how it behaves.
@@ -27,6 +28,7 @@ pub(crate) struct Shared {
     pub(crate) ports: ArcSwap<Vec<u16>>,
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) events: Arc<dyn EventSink>,
+    pub(crate) hosts: OnceLock<Arc<dyn HostNotices>>,
     /// See [`Target::take_failed`](crate::Target::take_failed).
     pub(crate) failed: Mutex<BTreeSet<u16>>,
 }

@@ -144,7 +144,7 @@ impl TaskSet {
         self.slots.iter().any(|slot| {
             let word = slot.word.load(SeqCst);
             word & IN_USE != 0
-                && slot.begun.load(Relaxed) != 0
+                && slot.begun.load(SeqCst) != 0
                 && lun.is_none_or(|lun| (word >> LUN_SHIFT) as u16 == lun)
         })
     }

@@ -19,6 +19,7 @@ pub const RESERVATIONS: Topic = topic("reservations", "tgt");
 pub const FENCE: Topic = topic("fence", "loop on tgt");
 pub const SPDK_MEMORY: Topic = topic("spdk-memory", "SPDK");
 pub const SPDK_DISK: Topic = topic("spdk-disk", "SPDK");
+pub const NVME: Topic = topic("nvme", "comparison");
 pub const CONDITIONS: Topic = topic("conditions", "without the condition");
 pub const CACHE: Topic = topic("cache", "comparison");
 pub const CORES: Topic = topic("cores", "on one processor");
@@ -32,13 +33,14 @@ pub const MANY: Topic = topic("many", "-");
 pub const METRICS: Topic = topic("metrics", "without metrics");
 
 /// In the order of the page.
-pub const ALL: [Topic; 17] = [
+pub const ALL: [Topic; 18] = [
     ISCSI,
     DURABLE,
     RESERVATIONS,
     FENCE,
     SPDK_MEMORY,
     SPDK_DISK,
+    NVME,
     CONDITIONS,
     CACHE,
     CORES,

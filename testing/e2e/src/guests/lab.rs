@@ -16,7 +16,7 @@ use tools::guest_image::Image;
 
 /// The guests, the target and what lies between. The fields are dropped in this order: processes before the network.
 pub struct Lab {
-    /// The two guests.
+    /// The two guests. The first has the newest kernel, and is the NVMe host.
     pub guests: [Guest; 2],
     /// What they connect to.
     pub target: LabTarget,
@@ -85,11 +85,19 @@ impl Lab {
         let folder = context.folder("guests")?;
         let accelerator = accelerator::choose(&image, &folder);
         let network = Network::create()?;
-        let start = |number| {
+        let start = |image: &Image, number| {
             let seat = network.seat(number)?;
-            Guest::start(&image, accelerator, &network, &seat, number, &folder, &[])
+            Guest::start(image, accelerator, &network, &seat, number, &folder, &[])
         };
-        let mut guests = [start(1)?, start(2)?];
+        let mut guests = [
+            start(&image.clone().with_newest_kernel(), 1)?,
+            start(&image, 2)?,
+        ];
+        let nvme = network
+            .portals()
+            .into_iter()
+            .map(|portal| format!("--nvme={}", portal.ip()));
+        let nvme: Vec<String> = nvme.collect();
         let target_folder = folder.join("target");
         let binary = match context.target_kind {
             TargetKind::Ringfence => Some(context.ringfence()?.to_owned()),
@@ -98,6 +106,7 @@ impl Lab {
         let mut target = match &binary {
             Some(binary) => LabTarget::Ringfence(
                 Ringfence::new(binary, &target_folder, network.portals())?
+                    .with_arguments(&nvme.iter().map(String::as_str).collect::<Vec<_>>())
                     .in_namespace(network.name()),
             ),
             None => LabTarget::Tgt(
@@ -133,7 +142,7 @@ impl Lab {
     pub fn reset(&mut self) -> Result<()> {
         for guest in &mut self.guests {
             guest.run(
-                "umount /mnt; multipathd shutdown; multipath -F; killall -q fio dd; \
+                "umount /mnt; multipathd shutdown; multipath -F; killall -q fio dd python3 ringfence-node; nvme disconnect-all; \
                  iscsiadm -m node --logoutall=all; iscsiadm -m node -o delete; rm -f /etc/multipath/prkeys; true",
             )?;
         }

@@ -1,4 +1,4 @@
-//! The Linux kernel as a client: two guests with open-iscsi share volumes through two portals.
+//! The Linux kernel as a client: two guests with open-iscsi and nvme-cli share volumes through two portals.
 
 mod commands;
 mod crash;
@@ -8,6 +8,7 @@ mod lab;
 mod login;
 mod migration;
 pub mod multipath;
+pub mod nvme;
 mod persist;
 
 use std::time::Instant;
@@ -64,10 +65,35 @@ const SCENARIOS: &[Scenario] = &[
         "kill -9 of the daemon during I/O",
         crash::kill_during_io,
     ),
+    (
+        "nvme",
+        "two paths with digests, growth, grants, and fences between NVMe and iSCSI",
+        nvme::paths_and_fences,
+    ),
+    (
+        "nvme-tools",
+        "nvme-cli's commands, ext4 and fio",
+        nvme::tools,
+    ),
+    (
+        "nvme-auth",
+        "DH-HMAC-CHAP, one-way and mutual",
+        nvme::authentication,
+    ),
+    (
+        "nvme-crash",
+        "kill -9 of the daemon during NVMe I/O",
+        nvme::kill_during_io,
+    ),
+    (
+        "nvme-node",
+        "ringfence-node in a guest that has only NVMe",
+        nvme::node,
+    ),
 ];
 
 /// Those of each run of the tests: what a Linux initiator needs first. The others take four times as long.
-pub const SHORT: &[&str] = &["login", "chap", "actions", "fence"];
+pub const SHORT: &[&str] = &["login", "chap", "actions", "fence", "nvme"];
 
 /// The names of the scenarios.
 pub fn names() -> impl Iterator<Item = &'static str> {
@@ -90,6 +116,9 @@ pub fn run(context: &Context, only: &[impl AsRef<str>]) -> Result<String> {
     let mut done = 0_usize;
     for (name, about, scenario) in SCENARIOS {
         if !only.is_empty() && !only.iter().any(|wanted| wanted.as_ref() == *name) {
+            continue;
+        }
+        if name.starts_with("nvme") && lab.target.ringfence().is_none() {
             continue;
         }
         let start = Instant::now();

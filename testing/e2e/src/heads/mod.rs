@@ -24,7 +24,7 @@ use rustix::process::Signal;
 
 use self::fence::Fence;
 use self::guest::Guest;
-pub use self::linux::{NAME as LINUX, run as run_linux, writing_guest};
+pub use self::linux::{NAME as LINUX, run as run_linux, run_nvme, writing_guest};
 pub use self::lio::run as run_on_lio;
 pub use self::machines::{NAME, run as run_machines};
 pub use self::many::run as run_many;

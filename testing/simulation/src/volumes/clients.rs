@@ -278,6 +278,7 @@ pub fn nexus(number: u64) -> Nexus {
         initiator: InitiatorPort {
             name: format!("iqn.2026-11.test:host{number}").into(),
             isid: [number as u8; 6],
+            host: None,
         },
         target_port: 1 + (number % 2) as u16,
     }

@@ -93,6 +93,12 @@ pub enum DomainError {
          choose reservation or fabric"
     )]
     ReserveRelease(String),
+    /// `reserve-release` in a domain with NVMe hosts.
+    #[error(
+        "the method reserve-release of member {0} does not work in a domain with NVMe hosts, which cannot release a SCSI-2 reservation; \
+         choose reservation or fabric"
+    )]
+    ReserveReleaseOverNvme(String),
     /// No volumes, or too many.
     #[error("a domain needs 1 to {MAX_VOLUMES} volumes")]
     VolumeCount,
@@ -258,7 +264,7 @@ impl Domain {
             initiators: initiators
                 .iter()
                 .map(|initiator| {
-                    iscsi_name::normal(initiator).unwrap_or_else(|_| initiator.clone())
+                    iscsi_name::initiator(initiator).unwrap_or_else(|_| initiator.clone())
                 })
                 .collect(),
             votes,
@@ -303,7 +309,7 @@ impl Domain {
     /// Checks a list of methods for a member, also one of a request.
     ///
     /// # Errors
-    /// [`DomainError::Methods`], [`DomainError::ReserveRelease`].
+    /// [`DomainError::Methods`], [`DomainError::ReserveRelease`], [`DomainError::ReserveReleaseOverNvme`].
     pub fn check_methods(&self, name: &str, methods: &[Method]) -> Result<(), DomainError> {
         let different: BTreeSet<&Method> = methods.iter().collect();
         if methods.is_empty() || methods.len() > MAX_METHODS || different.len() < methods.len() {
@@ -311,6 +317,12 @@ impl Domain {
         }
         if methods.contains(&Method::ReserveRelease) && self.members.len() > 2 {
             return Err(DomainError::ReserveRelease(name.to_owned()));
+        }
+        let mut initiators = self.members.values().flat_map(|member| &member.initiators);
+        if methods.contains(&Method::ReserveRelease)
+            && initiators.any(|name| iscsi_name::is_nqn(name))
+        {
+            return Err(DomainError::ReserveReleaseOverNvme(name.to_owned()));
         }
         Ok(())
     }
@@ -378,7 +390,7 @@ fn check_name(what: &'static str, name: &str, longest: usize) -> Result<(), Doma
 
 /// A name in its normal form, as it is kept.
 fn check_initiator(initiator: &str) -> Result<(), DomainError> {
-    match iscsi_name::normal(initiator) {
+    match iscsi_name::initiator(initiator) {
         Ok(normal) if normal == initiator => Ok(()),
         _ => Err(DomainError::Initiator(initiator.to_owned())),
     }

@@ -70,7 +70,7 @@ impl Directory {
         members
             .find(|(_, member)| {
                 let mut names = member.initiators.iter();
-                names.any(|name| iscsi_name::same(name, initiator))
+                names.any(|name| iscsi_name::fold(name) == iscsi_name::fold(initiator))
             })
             .map(|(slot, _)| *slot)
     }

@@ -14,6 +14,7 @@ use crate::state::{Key, Nexus, State};
 pub(super) fn changes_nothing(state: &State, sender: &Nexus, out: &Request) -> bool {
     let key = Key(out.action_key);
     let applies = state.identity == Identity::Initiator
+        && !sender.is_host()
         && state.lost.is_none()
         && out.specified_initiator_ports.is_none()
         && state.key_of(sender) == Some(key);

@@ -36,7 +36,8 @@ pub fn identify(before: &LuReservations, identity: Identity) -> Result<Step, Amb
         if state.lost.is_some() {
             return Err(Ambiguous::Lost);
         }
-        let mut named = state.registrants.keys().chain(&before.scsi2);
+        let named = state.registrants.keys().chain(&before.scsi2);
+        let mut named = named.filter(|nexus| !nexus.is_host());
         if identity == Identity::Session
             && let Some(one) = named.next()
         {
@@ -62,7 +63,7 @@ pub fn identify(before: &LuReservations, identity: Identity) -> Result<Step, Amb
         holder.into_iter().for_each(whole);
         after.persistent.identity = identity;
         after.persistent.registrants = merged;
-        if !state.registrants.is_empty() {
+        if state.registrants.keys().any(|nexus| !nexus.is_host()) {
             transition.count_generation();
         }
     }

@@ -61,6 +61,7 @@ pub fn initiator(index: u8) -> InitiatorPort {
     InitiatorPort {
         name: name.into(),
         isid: [0, 2, 61, 0, 0, isid],
+        host: None,
     }
 }
 
@@ -507,6 +508,7 @@ impl World {
             initiator: InitiatorPort {
                 name: "iqn.z".into(),
                 isid: [0; 6],
+                host: None,
             },
             target_port: 99,
         };

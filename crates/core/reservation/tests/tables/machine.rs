@@ -27,6 +27,7 @@ fn initiator(name: &str) -> InitiatorPort {
     InitiatorPort {
         name: name.into(),
         isid: [0; 6],
+        host: None,
     }
 }
 

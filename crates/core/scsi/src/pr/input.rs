@@ -227,7 +227,8 @@ pub fn parse_full_status(data: &[u8]) -> Result<(u32, Vec<FullStatus>), ParseErr
             break;
         };
         let id_at = 8 + at + 24;
-        let (transport_id, used) = TransportId::parse(id, 0).map_err(|_| list.invalid(id_at))?;
+        let (transport_id, used) =
+            TransportId::parse_reported(id).map_err(|_| list.invalid(id_at))?;
         if used != length {
             return Err(list.invalid(8 + at + 20));
         }

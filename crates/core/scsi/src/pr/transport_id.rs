@@ -49,6 +49,19 @@ impl TransportId {
     /// ADDITIONAL LENGTH below 20 or not a multiple of four, no terminating NUL, something behind it, what is not an iSCSI
     /// name, or an ISID that is not 1 to 12 hexadecimal digits.
     pub fn parse(data: &[u8], offset: usize) -> Result<(TransportId, usize), ParameterListError> {
+        Self::parse_with(data, offset, iscsi_name::normal)
+    }
+
+    /// As [`TransportId::parse`], for READ FULL STATUS data. There the name can also be the NQN of an NVMe host.
+    pub(crate) fn parse_reported(data: &[u8]) -> Result<(TransportId, usize), ParameterListError> {
+        Self::parse_with(data, 0, iscsi_name::initiator)
+    }
+
+    fn parse_with(
+        data: &[u8],
+        offset: usize,
+        normal: fn(&str) -> Result<String, iscsi_name::NameError>,
+    ) -> Result<(TransportId, usize), ParameterListError> {
         let at = |byte: usize, bit| ParameterListError::field(offset.saturating_add(byte), bit);
         let [first, reserved, high, low, rest @ ..] = data else {
             return Err(ParameterListError::Length);
@@ -93,7 +106,10 @@ impl TransportId {
         } else {
             (text, None)
         };
-        let name = parse_name(name).ok_or(at(4, None))?;
+        let name = std::str::from_utf8(name)
+            .ok()
+            .and_then(|name| normal(name).ok())
+            .ok_or(at(4, None))?;
         Ok((TransportId { name, isid }, 4 + length))
     }
 
@@ -121,10 +137,6 @@ fn parse_isid(digits: &[u8]) -> Option<[u8; 6]> {
     let value = u64::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()?;
     let [_, _, isid @ ..] = value.to_be_bytes();
     Some(isid)
-}
-
-fn parse_name(name: &[u8]) -> Option<String> {
-    iscsi_name::normal(std::str::from_utf8(name).ok()?).ok()
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ const FIELD_MAX_BYTES: usize = 255;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ChapAccount {
-    /// The name that the initiator logs in with.
+    /// The name that the initiator logs in with, or the NQN of an NVMe host.
     pub user: String,
     /// Its secret, in each form that is accepted.
     pub secrets: Vec<String>,
@@ -69,12 +69,28 @@ impl ChapAccount {
         if self.secrets.is_empty() || secrets.any(|secret| !lengths.contains(&secret.len())) {
             return wrong("a secret must have 12 to 255 characters");
         }
+        if let Some(of_host) = self.of_host() {
+            return match of_host {
+                Err(error) => wrong(&error.to_string()),
+                Ok(_) if self.initiator.is_some() => wrong(
+                    "the account of an NVMe host is for that host only, and takes no initiator",
+                ),
+                Ok(account) if account.controller.as_ref() == Some(&account.host) => {
+                    wrong("the two directions need different secrets")
+                }
+                Ok(_) => Ok(()),
+            };
+        }
         if let Some(name) = &self.initiator
             && iscsi_name(name).as_ref() != Ok(name)
         {
             return wrong("its initiator is not an iSCSI name in normal form");
         }
-        for other in others.iter().chain([self]) {
+        for other in others
+            .iter()
+            .filter(|other| other.of_host().is_none())
+            .chain([self])
+        {
             if mutual
                 .zip(other.mutual.as_ref())
                 .is_some_and(|(a, b)| a != b)
@@ -91,6 +107,20 @@ impl ChapAccount {
             }
         }
         Ok(())
+    }
+
+    /// The secrets for DH-HMAC-CHAP, if the user is the NQN of an NVMe host. Each host has its own mutual secret.
+    pub fn of_host(&self) -> Option<Result<nvme::auth::Account, nvme::auth::SecretError>> {
+        ::iscsi_name::is_nqn(&self.user).then(|| {
+            Ok(nvme::auth::Account {
+                host: self.secrets.first().map_or("", String::as_str).parse()?,
+                controller: self
+                    .mutual
+                    .as_ref()
+                    .map(|(_, secret)| secret.parse())
+                    .transpose()?,
+            })
+        })
     }
 
     /// The account without its secrets. `source` says where it is stored.

@@ -203,7 +203,7 @@ pub enum Event {
     GrantChanged {
         /// The volume.
         volume: String,
-        /// iSCSI name, `PREFIX*`, or `*`.
+        /// iSCSI name, host NQN, `PREFIX*`, or `*`.
         initiator: String,
         /// `rw`, `ro` or `none`.
         access: String,

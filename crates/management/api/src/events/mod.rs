@@ -79,10 +79,13 @@ pub enum Operator {
 /// nexuses of an initiator: its ISID and port are zero.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Party {
-    /// iSCSI name.
+    /// iSCSI name, or NQN of an NVMe host.
     pub initiator: String,
     /// `0x` and 12 digits.
     pub isid: String,
+    /// The identifier of an NVMe host, in the form of a UUID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_id: Option<String>,
     /// Relative target port identifier.
     pub target_port: u16,
     /// The address that the nexus is, or was last, logged in from; null when it is not logged in.
@@ -120,6 +123,7 @@ mod tests {
         let party = |name: &str, key: &str| Party {
             initiator: name.to_owned(),
             isid: "0x00023d000001".to_owned(),
+            host_id: None,
             target_port: 1,
             address: Some("127.0.0.1:40000".to_owned()),
             key: Some(key.to_owned()),

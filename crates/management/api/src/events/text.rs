@@ -28,9 +28,10 @@ impl fmt::Display for Party {
         if let Some(key) = &self.key {
             write!(f, "key {key}, ")?;
         }
-        match self.target_port {
-            0 => f.write_str("all sessions")?,
-            port => write!(f, "isid {}, port {port}", self.isid)?,
+        match (&self.host_id, self.target_port) {
+            (Some(host_id), _) => write!(f, "host ID {host_id}")?,
+            (None, 0) => f.write_str("all sessions")?,
+            (None, port) => write!(f, "isid {}, port {port}", self.isid)?,
         }
         if let Some(address) = &self.address {
             write!(f, ", from {address}")?;
@@ -91,7 +92,9 @@ pub(super) fn by_other(by: &Option<Actor>, party: Option<&Party>) -> String {
 
 fn same(a: &Party, b: &Party) -> bool {
     let is_whole = a.target_port == 0 || b.target_port == 0;
-    a.initiator == b.initiator && (is_whole || (&a.isid, a.target_port) == (&b.isid, b.target_port))
+    a.initiator == b.initiator
+        && a.host_id == b.host_id
+        && (is_whole || (&a.isid, a.target_port) == (&b.isid, b.target_port))
 }
 
 pub(super) fn holder_name(holder: &Option<Party>) -> String {

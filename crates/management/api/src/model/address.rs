@@ -18,11 +18,29 @@ pub struct PoolAddress {
     pub tcp_port: u16,
     /// Relative target port identifier and target portal group tag.
     pub target_port: u16,
+    /// The NVMe portal, if the address has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nvme: Option<NvmeAddress>,
+}
+
+/// The NVMe portal at an address of the pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct NvmeAddress {
+    /// The TCP port that hosts connect to.
+    pub tcp_port: u16,
+    /// The NVMe port identifier. It also selects the range of controller identifiers.
+    pub port_id: u16,
 }
 
 impl PoolAddress {
     /// The address and port that initiators connect to.
     pub fn portal(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.tcp_port)
+    }
+
+    /// The address and port that NVMe hosts connect to.
+    pub fn nvme_portal(&self) -> Option<SocketAddr> {
+        self.nvme
+            .map(|nvme| SocketAddr::new(self.address, nvme.tcp_port))
     }
 }

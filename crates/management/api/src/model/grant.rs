@@ -10,7 +10,8 @@ use super::AccessRight;
 pub struct Grant {
     /// The volume.
     pub volume: String,
-    /// An iSCSI name, `domain:NAME` for the members of a fence domain, `PREFIX*` for all names with that prefix, or `*`.
+    /// An iSCSI name, a host NQN, `domain:NAME` for the members of a fence domain, `PREFIX*` for all names with that prefix, or
+    /// `*`.
     pub initiator: String,
     /// The access right.
     pub access: AccessRight,
@@ -33,7 +34,7 @@ pub struct Grant {
 pub struct KeyLeft {
     /// The key, as `0x` and 16 hexadecimal digits.
     pub key: String,
-    /// The iSCSI name of the initiator.
+    /// The iSCSI name of the initiator, or the NQN of the NVMe host.
     pub initiator: String,
     /// Whether it holds the reservation.
     pub holder: bool,

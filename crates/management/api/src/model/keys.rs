@@ -58,10 +58,13 @@ pub struct KeysReservation {
 pub struct KeysRegistration {
     /// The key, as `0x` and 16 hexadecimal digits.
     pub key: String,
-    /// The iSCSI name of the initiator.
+    /// The iSCSI name of the initiator, or the NQN of the NVMe host.
     pub initiator: String,
     /// The ISID, as `0x` and 12 hexadecimal digits. Zero if the registration covers all sessions of the initiator.
     pub isid: String,
+    /// The identifier of an NVMe host, in the form of a UUID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_id: Option<String>,
     /// The relative target port identifier. Zero if the registration covers all sessions of the initiator.
     pub target_port: u16,
     /// Whether it survives a power loss (one flag for the logical unit, SPC-4 5.12.5).

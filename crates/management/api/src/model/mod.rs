@@ -24,7 +24,7 @@ mod words;
 
 use std::path::PathBuf;
 
-pub use address::PoolAddress;
+pub use address::{NvmeAddress, PoolAddress};
 pub use available::AvailableDisk;
 pub use device::{Device, DeviceRole, DeviceStatus};
 pub use domain::{
@@ -91,6 +91,9 @@ pub struct Status {
     pub target_name: String,
     /// The portals that the daemon listens on, sorted by relative target port.
     pub portals: Vec<Portal>,
+    /// The NVMe subsystem, if the daemon has an NVMe portal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nvme: Option<NvmeStatus>,
     /// The I/O engine of the reactors.
     pub io: String,
     /// Number of reactors.
@@ -166,20 +169,35 @@ pub struct Portal {
     pub target_port: u16,
 }
 
-/// An iSCSI session.
+/// How NVMe hosts reach the volumes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct NvmeStatus {
+    /// The NQN of the subsystem.
+    pub nqn: String,
+    /// The bound addresses, `ADDR:PORT`. Those that move with the pool come first.
+    pub portals: Vec<std::net::SocketAddr>,
+}
+
+/// An iSCSI session, or an NVMe controller with all its queues.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Session {
     /// The ID for `session drop`. It is not reused while the daemon runs.
     pub id: u64,
-    /// iSCSI name of the initiator.
+    /// iSCSI name of the initiator, or NQN of the NVMe host.
     pub initiator: String,
-    /// The ISID, as `0x` and 12 hexadecimal digits.
+    /// The ISID, as `0x` and 12 hexadecimal digits. Zero for an NVMe host.
     pub isid: String,
+    /// The identifier of an NVMe host, in the form of a UUID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_id: Option<String>,
+    /// The identifier of an NVMe controller.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub controller: Option<u16>,
     /// Target session identifying handle.
     pub tsih: u16,
     /// The type of the session.
     pub kind: SessionKind,
-    /// Relative target port identifier.
+    /// Relative target port identifier, or the identifier of an NVMe port.
     pub target_port: u16,
     /// The portal's address.
     pub portal: String,

@@ -88,6 +88,7 @@ fn requests_survive_the_wire() {
         }),
         Request::PoolLeave(commands::PoolLeave {}),
         Request::PoolAddressAdd(commands::PoolAddressAdd {
+            nvme_port: None,
             address: "10.0.0.5".parse().unwrap(),
             prefix: None,
             interface: Some("eth0".into()),

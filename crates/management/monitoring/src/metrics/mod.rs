@@ -124,7 +124,7 @@ impl Metrics {
             }),
         )?;
         families.gauge(
-            name("sessions", "iSCSI sessions."),
+            name("sessions", "iSCSI sessions and NVMe controllers."),
             [(NO_LABELS, self.sessions as u64)],
         )?;
         families.counter(

@@ -48,7 +48,7 @@ pub struct AddArgs {
     /// A name for the member. 'ringfence node' in the virtual machine uses the same name
     #[arg(value_parser = object_name)]
     pub member: String,
-    /// An iSCSI name of the virtual machine. Repeat the option for more names. Write a comma in a name as two commas
+    /// An iSCSI name or host NQN of the virtual machine. Repeat the option for more names. Write a comma in a name as two commas
     #[arg(long = "initiator", required = true, value_name = "NAME", value_parser = iscsi_names)]
     pub initiators: Vec<Vec<String>>,
     /// The member's number of votes

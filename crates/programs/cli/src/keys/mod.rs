@@ -144,7 +144,14 @@ fn registrations(registrations: &[KeysRegistration], lost: Option<LostUntil>) ->
             "new"
         };
         let (isid, port) = match registration.target_port {
-            0 => ("all sessions".to_owned(), "all".to_owned()),
+            0 => (
+                registration
+                    .host_id
+                    .as_deref()
+                    .unwrap_or("all sessions")
+                    .to_owned(),
+                "all".to_owned(),
+            ),
             port => (registration.isid.clone(), port.to_string()),
         };
         let mut row = vec![
@@ -158,7 +165,17 @@ fn registrations(registrations: &[KeysRegistration], lost: Option<LostUntil>) ->
         row.extend(lost.map(|_| since.to_owned()));
         row
     });
-    let mut head = vec!["KEY", "INITIATOR", "ISID", "PORT", "APTPL", "HOLDER"];
+    let has_hosts = registrations
+        .iter()
+        .any(|registration| registration.host_id.is_some());
+    let mut head = vec![
+        "KEY",
+        "INITIATOR",
+        if has_hosts { "ISID OR HOST ID" } else { "ISID" },
+        "PORT",
+        "APTPL",
+        "HOLDER",
+    ];
     head.extend(lost.map(|_| "SINCE THE LOSS"));
     table(&head, &[3], rows)
 }

@@ -290,6 +290,7 @@ mod tests {
                 key: key.to_owned(),
                 initiator: "iqn.x:a".to_owned(),
                 isid: "0x00023d000001".to_owned(),
+                host_id: None,
                 target_port: 1,
                 aptpl: true,
                 holder: true,

@@ -25,7 +25,7 @@ pub struct RemoveArgs {
     /// The volume's name
     #[arg(value_parser = object_name)]
     pub volume: String,
-    /// The key, as 'ringfence keys VOLUME' shows it, or the iSCSI name of its owner
+    /// The key, as 'ringfence keys VOLUME' shows it, or the iSCSI name or NQN of its owner
     #[arg(value_name = "KEY|INITIATOR", value_parser = which)]
     pub which: WhichKeys,
     /// What is asked before.
@@ -64,11 +64,11 @@ pub struct AskArgs {
 fn which(text: &str) -> Result<WhichKeys, String> {
     match registration_key(text) {
         Ok(key) => Ok(WhichKeys::Key(format!("{key:#018x}"))),
-        Err(_) if text.contains('.') => Ok(WhichKeys::Initiator(
-            api::pasted::pasted_initiator(text).to_lowercase(),
-        )),
+        Err(_) if text.contains('.') => Ok(WhichKeys::Initiator(api::names::fold(
+            api::pasted::pasted_initiator(text),
+        ))),
         Err(error) => Err(format!(
-            "{error}; you can also give the iSCSI name of its owner"
+            "{error}; you can also give the iSCSI name or NQN of its owner"
         )),
     }
 }
@@ -178,6 +178,7 @@ mod tests {
             key: key.to_owned(),
             initiator: name.to_owned(),
             isid: "0x00023d000001".to_owned(),
+            host_id: None,
             target_port: 1,
             aptpl: true,
             holder,

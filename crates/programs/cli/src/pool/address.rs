@@ -26,6 +26,7 @@ pub enum AddressCommand {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   ringfence pool address add 10.0.1.100
+  ringfence pool address add 10.0.1.100 --nvme                  for NVMe hosts too
   ringfence pool address add 10.0.2.100/24 --interface eth1     a second path for multipath
 
 The daemon holds the address while it serves the pool, and releases it otherwise. Do not put the address in any head's own \
@@ -44,6 +45,9 @@ pub struct AddArgs {
     /// The relative target port identifier, which must be unique among the addresses [default: an unused one]
     #[arg(long, value_name = "NUMBER")]
     pub target_port: Option<u16>,
+    /// Also serve NVMe/TCP at the address, on port 4420 or with --nvme=PORT. This also works for an address that the pool has
+    #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true, default_missing_value = "4420")]
+    pub nvme: Option<u16>,
     /// Add the address even if another host responds for it, as a router with proxy ARP does
     #[arg(long)]
     pub force: bool,
@@ -74,6 +78,7 @@ fn network(text: &str) -> Result<(IpAddr, Option<u8>), String> {
 
 /// Carries an address command out.
 pub fn run(context: &Context, command: AddressCommand) -> Result<(), Failure> {
+    let wants_nvme = matches!(&command, AddressCommand::Add(args) if args.nvme.is_some());
     let addresses = match command {
         AddressCommand::Add(args) => context.ask(commands::PoolAddressAdd {
             address: args.address.0,
@@ -81,6 +86,7 @@ pub fn run(context: &Context, command: AddressCommand) -> Result<(), Failure> {
             interface: args.interface,
             tcp_port: args.tcp_port,
             target_port: args.target_port,
+            nvme_port: args.nvme,
             force: args.force,
         })?,
         AddressCommand::List => context.ask(commands::PoolAddressList {})?,
@@ -88,6 +94,12 @@ pub fn run(context: &Context, command: AddressCommand) -> Result<(), Failure> {
             address: args.address,
         })?,
     };
+    if wants_nvme && addresses.iter().any(|address| address.nvme.is_none()) {
+        return Err(Failure::refused(
+            "the address was added without NVMe, which the serving head does not support",
+        )
+        .advise("upgrade all heads, and run the command again"));
+    }
     context.output.show(&addresses, |addresses| list(addresses))
 }
 
@@ -96,19 +108,23 @@ fn list(addresses: &[PoolAddress]) -> String {
         return "the pool has no address of its own; add one with: ringfence pool address add ADDRESS"
             .to_owned();
     }
+    let has_nvme = addresses.iter().any(|address| address.nvme.is_some());
     let rows = addresses.iter().map(|address| {
-        vec![
+        let nvme = address
+            .nvme_portal()
+            .map_or_else(|| "-".to_owned(), |portal| portal.to_string());
+        let mut row = vec![
             address.target_port.to_string(),
             address.portal().to_string(),
             address.prefix.to_string(),
             address.interface.clone().unwrap_or_else(|| "-".to_owned()),
-        ]
+        ];
+        row.extend(has_nvme.then_some(nvme));
+        row
     });
-    table(
-        &["TARGET PORT", "ADDRESS", "PREFIX", "INTERFACE"],
-        &[0, 2],
-        rows,
-    )
+    let mut head = vec!["TARGET PORT", "ADDRESS", "PREFIX", "INTERFACE"];
+    head.extend(has_nvme.then_some("NVME"));
+    table(&head, &[0, 2], rows)
 }
 
 #[cfg(test)]

@@ -2,11 +2,14 @@
 //!
 //! A real daemon (this binary as a child process) serves a volume on two file-backed devices; three initiators log
 //! in over real iSCSI, register, write, are split, and one is fenced; the daemon is killed and the keys are found
-//! again. Nothing is faked: a step that does not come out as told fails the demo.
+//! again. Then an NVMe host fences one of them.
+//!
+//! Nothing is faked: a step that does not come out as told fails the demo.
 
 mod daemon;
 mod failover;
 mod narrator;
+mod protocols;
 mod stage;
 mod story;
 mod vm;

@@ -38,6 +38,8 @@ pub fn tell(narrator: &Narrator, stage: &Stage) -> Result<(), Failure> {
     show_trail(narrator, &daemon)?;
     let daemon = crash(narrator, stage, daemon, portal)?;
     after(narrator, &daemon, vms, lun)?;
+    let vm2 = Vm::log_in(daemon.portal(), 1, KEYS[1], lun)?;
+    super::protocols::tell(narrator, &daemon, (VOLUME, lun), vm2, KEYS[1])?;
     daemon.stop()
 }
 

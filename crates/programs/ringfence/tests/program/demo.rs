@@ -31,6 +31,7 @@ fn it_ends_well_and_leaves_nothing_behind() {
         "RESERVATION CONFLICT",
         "kill -9",
         "The same keys",
+        "Preempt and Abort",
     ] {
         assert!(told.contains(word), "nothing of {word}:\n{told}");
     }

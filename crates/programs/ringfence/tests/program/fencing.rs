@@ -1,5 +1,5 @@
 //! Promise 1 over TCP: several initiators on several reactors write what they can while they are fenced. What has
-//! landed is looked up in the file that backs the volume.
+//! landed is looked up in the file that backs the volume. The same test runs for each pair of transports.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -9,8 +9,11 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
+use initiator::nvme_host::commands::{self, Acquire};
+use initiator::nvme_host::{self, Host};
 use initiator::{Config, Error, ReservationType, Session};
 use iscsi::initiator::Command;
+use nvme::command::opcode;
 use scsi::Lun;
 use scsi::cdb::{Cdb, Transfer, TransferSize};
 use tools::daemon::TARGET_NAME;
@@ -45,10 +48,6 @@ fn lun() -> Lun {
     Lun::new(0).unwrap()
 }
 
-fn name(index: usize) -> String {
-    format!("iqn.2026-11.com.example:vm{index}")
-}
-
 fn connect(daemon: &Daemon, name: String) -> Session {
     let kind = iscsi::initiator::Session::Normal {
         target_name: TARGET_NAME.to_owned(),
@@ -63,56 +62,170 @@ fn log_in(daemon: &Daemon, name: String) -> Session {
     session
 }
 
-/// A write of one of several sizes, with content that was never written before.
-fn write(victim: usize, count: usize) -> Command {
-    let length = [512, 4096, AREA_BYTES, 8192, 512][count % 5];
-    let slots = AREA_BYTES / length;
-    let offset = victim * AREA_BYTES + count % slots * length;
-    let transfer = Transfer {
-        size: TransferSize::Sixteen,
-        lba: offset as u64 / 512,
-        length_blocks: length as u32 / 512,
-        dpo: false,
-        fua: count.is_multiple_of(7),
-    };
-    let data: Vec<u8> = (count as u64).to_le_bytes().repeat(length / 8);
-    Command {
-        lun: lun().encode(),
-        cdb: Bytes::from(Cdb::Write(transfer).encode().to_vec()),
-        data_out: Bytes::from(data),
-        attribute: 1,
-        ..Command::default()
+/// What the test needs of a transport.
+trait Client: Send + Sized {
+    fn name(index: usize) -> String;
+    fn connect(daemon: &Daemon, index: usize) -> Self;
+    fn register(&mut self, key: u64);
+    fn reserve(&mut self);
+    fn preempt(&mut self, abort: bool);
+    fn outstanding(&self) -> usize;
+    /// Sends a write; false if the connection is gone.
+    fn submit(&mut self, lba: u32, data: Vec<u8>, fua: bool) -> bool;
+    /// Whether a write has succeeded within a short time; `None` if the connection is gone.
+    fn next(&mut self) -> Option<bool>;
+}
+
+/// What a fence ended may get no response. The writer then looks whether it is to stop.
+const SHORT: Duration = Duration::from_millis(100);
+
+impl Client for Session {
+    fn name(index: usize) -> String {
+        format!("iqn.2026-11.com.example:vm{index}")
     }
+
+    fn connect(daemon: &Daemon, index: usize) -> Self {
+        connect(daemon, Self::name(index))
+    }
+
+    fn register(&mut self, key: u64) {
+        self.clear_unit_attentions(lun()).unwrap();
+        self.register_and_ignore(lun(), key, false).unwrap();
+    }
+
+    fn reserve(&mut self) {
+        Session::reserve(self, lun(), 1, TYPE).unwrap();
+    }
+
+    fn preempt(&mut self, abort: bool) {
+        self.clear_unit_attentions(lun()).unwrap();
+        let preempt = if abort {
+            Session::preempt_and_abort
+        } else {
+            Session::preempt
+        };
+        preempt(self, lun(), 1, KEY, TYPE).unwrap();
+    }
+
+    fn outstanding(&self) -> usize {
+        Session::outstanding(self)
+    }
+
+    fn submit(&mut self, lba: u32, data: Vec<u8>, fua: bool) -> bool {
+        let transfer = Transfer {
+            size: TransferSize::Sixteen,
+            lba: lba.into(),
+            length_blocks: data.len() as u32 / 512,
+            dpo: false,
+            fua,
+        };
+        let command = Command {
+            lun: lun().encode(),
+            cdb: Bytes::from(Cdb::Write(transfer).encode().to_vec()),
+            data_out: Bytes::from(data),
+            attribute: 1,
+            ..Command::default()
+        };
+        Session::submit(self, command).is_ok()
+    }
+
+    fn next(&mut self) -> Option<bool> {
+        self.set_timeout(SHORT);
+        match self.next_completion() {
+            Ok(completion) => Some(completion.status == 0),
+            Err(error) => matches!(error, Error::Timeout).then_some(false),
+        }
+    }
+}
+
+impl Client for Host {
+    fn name(index: usize) -> String {
+        format!("nqn.2026-11.com.example:vm{index}")
+    }
+
+    fn connect(daemon: &Daemon, index: usize) -> Self {
+        // The session may be dropped between the two queues.
+        crate::common::wait_for("a controller", || {
+            Host::connect(&daemon.nvme_host(&Self::name(index))).ok()
+        })
+    }
+
+    fn register(&mut self, key: u64) {
+        self.with_keys(commands::register_anyway(1), 0, key)
+            .unwrap();
+    }
+
+    fn reserve(&mut self) {
+        self.with_keys(commands::acquire(1, Acquire::Acquire), 1, 0)
+            .unwrap();
+    }
+
+    fn preempt(&mut self, abort: bool) {
+        let action = if abort {
+            Acquire::PreemptAndAbort
+        } else {
+            Acquire::Preempt
+        };
+        self.with_keys(commands::acquire(1, action), 1, KEY)
+            .unwrap();
+    }
+
+    fn outstanding(&self) -> usize {
+        self.io.outstanding()
+    }
+
+    fn submit(&mut self, lba: u32, data: Vec<u8>, fua: bool) -> bool {
+        let write = commands::blocks(opcode::WRITE, 1, lba, data.len() as u32 / 512);
+        self.io
+            .submit(
+                write.with_dword(12, write.dword(12) | u32::from(fua) << 30),
+                &data,
+            )
+            .is_ok()
+    }
+
+    fn next(&mut self) -> Option<bool> {
+        self.io.set_timeout(SHORT).ok()?;
+        match self.io.next_completion() {
+            Ok((_, completion)) => Some(completion.status == nvme::Status::SUCCESS),
+            Err(error) => matches!(error, nvme_host::Error::Timeout).then_some(false),
+        }
+    }
+}
+
+/// Sends a write of one of several sizes, with content that was never written before.
+fn write(client: &mut impl Client, victim: usize, count: usize) -> bool {
+    let length = [512, 4096, AREA_BYTES, 8192, 512][count % 5];
+    let offset = victim * AREA_BYTES + count % (AREA_BYTES / length) * length;
+    client.submit(
+        offset as u32 / 512,
+        (count as u64).to_le_bytes().repeat(length / 8),
+        count.is_multiple_of(7),
+    )
 }
 
 /// Keeps writes in flight until `stop`, or until the target has nothing more to say; the connection is cut then. One
 /// that `comes_and_goes` cuts it every now and then, in the middle of its writes, and logs in again.
-fn writer(
+fn writer<C: Client>(
     daemon: &Daemon,
-    mut session: Session,
+    mut client: C,
     (victim, comes_and_goes): (usize, bool),
     count: &AtomicUsize,
     good: &AtomicUsize,
     stop: &AtomicBool,
 ) {
-    // What the fence ended is not answered: then it looks whether it is to stop.
-    session.set_timeout(Duration::from_millis(100));
     while !stop.load(SeqCst) {
-        while session.outstanding() < QUEUE {
-            let next = count.fetch_add(1, SeqCst);
-            if session.submit(write(victim, next)).is_err() {
+        while client.outstanding() < QUEUE {
+            if !write(&mut client, victim, count.fetch_add(1, SeqCst)) {
                 return;
             }
         }
-        match session.next_completion() {
-            Ok(completion) => good.fetch_add(usize::from(completion.status == 0), SeqCst),
-            Err(Error::Timeout) => continue,
-            Err(_) => return,
-        };
+        let Some(is_good) = client.next() else { return };
+        good.fetch_add(usize::from(is_good), SeqCst);
         if comes_and_goes && count.load(SeqCst).is_multiple_of(16) {
-            drop(session);
+            drop(client);
             // A fence may abort any command. So its writes, which may fail, are what clears the unit attentions.
-            session = connect(daemon, name(victim));
+            client = C::connect(daemon, victim);
         }
     }
 }
@@ -123,25 +236,25 @@ fn content(file: &File, offset: u64) -> Vec<u8> {
     content
 }
 
-fn take(daemon: &Daemon, by: &mut Session, fence: Fence) {
+fn take<By: Client, Victim: Client>(daemon: &Daemon, by: &mut By, fence: Fence) {
     match fence {
-        Fence::Preempt => by.preempt(lun(), 1, KEY, TYPE).unwrap(),
-        Fence::PreemptAndAbort => by.preempt_and_abort(lun(), 1, KEY, TYPE).unwrap(),
+        Fence::Preempt => by.preempt(false),
+        Fence::PreemptAndAbort => by.preempt(true),
         Fence::KeysRemoved => {
             let key = format!("{KEY:#x}");
             daemon.json(&["keys", "remove", "v1", &key, "--yes"]);
         }
         Fence::ReadOnly => {
             for victim in 0..VICTIMS {
-                daemon.json(&["grant", "v1", &name(victim), "ro"]);
+                daemon.json(&["grant", "v1", &Victim::name(victim), "ro"]);
             }
         }
         Fence::Dropped => {
             // First by the reservation, so that they do not come back.
-            by.preempt(lun(), 1, KEY, TYPE).unwrap();
+            by.preempt(false);
             let sessions = daemon.json(&["session", "list"]);
             for session in sessions.as_array().unwrap() {
-                if session["initiator"] != name(VICTIMS) {
+                if session["initiator"] != By::name(VICTIMS) {
                     // One that comes and goes may have gone.
                     daemon.run(&["session", "drop", &session["id"].to_string()]);
                 }
@@ -152,26 +265,52 @@ fn take(daemon: &Daemon, by: &mut Session, fence: Fence) {
 
 #[test]
 fn after_the_answer_nothing_of_the_fenced_lands_in_the_file() {
+    fence::<Session, Session>();
+}
+
+#[test]
+fn an_iscsi_initiator_fences_nvme_hosts() {
+    fence::<Session, Host>();
+}
+
+#[test]
+fn an_nvme_host_fences_iscsi_initiators() {
+    fence::<Host, Session>();
+}
+
+#[test]
+fn an_nvme_host_fences_nvme_hosts() {
+    fence::<Host, Host>();
+}
+
+fn fence<By: Client, Victim: Client>() {
     let mut daemon = Daemon::without_process();
-    daemon.restart(&["--portal", "127.0.0.1:0", "--reactors", "3"]);
+    daemon.restart(&[
+        "--portal",
+        "127.0.0.1:0",
+        "--nvme",
+        "127.0.0.1:0",
+        "--reactors",
+        "3",
+    ]);
     daemon.add_device("d1", "64M");
     daemon.json(&["volume", "create", "v1", "--size", "16M"]);
     daemon.json(&["grant", "v1", "*", "rw"]);
     let map = daemon.json(&["volume", "map", "v1", "0"]);
     let offset = map["extents"][0]["device_offset_bytes"].as_u64().unwrap();
     let file = File::open(daemon.path("d1.img")).unwrap();
-    let mut by = log_in(&daemon, name(VICTIMS));
-    by.register(lun(), 0, 1, false).unwrap();
-    by.reserve(lun(), 1, TYPE).unwrap();
+    let mut by = By::connect(&daemon, VICTIMS);
+    by.register(1);
+    by.reserve();
     let count = AtomicUsize::new(1);
     let mut before = content(&file, offset);
     for round in 0..15 {
         let fence = FENCES[round % FENCES.len()];
-        let sessions: Vec<Session> = (0..VICTIMS)
+        let sessions: Vec<Victim> = (0..VICTIMS)
             .map(|victim| {
-                daemon.json(&["grant", "v1", &name(victim), "rw"]);
-                let mut session = log_in(&daemon, name(victim));
-                session.register_and_ignore(lun(), KEY, false).unwrap();
+                daemon.json(&["grant", "v1", &Victim::name(victim), "rw"]);
+                let mut session = Victim::connect(&daemon, victim);
+                session.register(KEY);
                 session
             })
             .collect();
@@ -186,7 +325,7 @@ fn after_the_answer_nothing_of_the_fenced_lands_in_the_file() {
             while good.iter().any(|good| good.load(SeqCst) < 3 + round) {
                 thread::yield_now();
             }
-            take(&daemon, &mut by, fence);
+            take::<By, Victim>(&daemon, &mut by, fence);
             let at_answer = content(&file, offset);
             thread::sleep(Duration::from_millis(20));
             stop.store(true, SeqCst);
@@ -196,7 +335,6 @@ fn after_the_answer_nothing_of_the_fenced_lands_in_the_file() {
         assert!(at_answer == at_end, "round {round}, {fence:?}");
         assert!(at_answer != before, "they have been writing");
         before = at_end;
-        by.clear_unit_attentions(lun()).unwrap();
     }
 }
 
@@ -206,11 +344,11 @@ fn the_case_of_a_name_opens_no_way_round_a_grant() {
     daemon.add_device("d1", "64M");
     daemon.json(&["volume", "create", "v1", "--size", "16M"]);
     daemon.json(&["grant", "v1", "*", "rw"]);
-    daemon.json(&["grant", "v1", &name(1), "ro"]);
-    let mut shouting = log_in(&daemon, name(1).replace("example", "EXAMPLE"));
+    daemon.json(&["grant", "v1", &Session::name(1), "ro"]);
+    let mut shouting = log_in(&daemon, Session::name(1).replace("example", "EXAMPLE"));
     let block = Bytes::from(vec![1; 512]);
     let refused = shouting.write(lun(), 0, block, 512, false).unwrap_err();
     assert!(refused.sense().is_some(), "{refused}");
     let sessions = daemon.json(&["session", "list"]);
-    assert_eq!(sessions[0]["initiator"], name(1));
+    assert_eq!(sessions[0]["initiator"], Session::name(1));
 }

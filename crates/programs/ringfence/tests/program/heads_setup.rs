@@ -160,6 +160,10 @@ fn a_feature_is_used_only_when_every_head_understands_it() {
     let grant = ["grant", "v", "iqn.2026-11.com.example:vm*", "rw"];
     ask_as(&storage, Vec::new(), Ask::Join).unwrap();
     assert!(!a.daemon.run(&grant).status.success());
+    let nvme = a
+        .daemon
+        .fails(6, &["pool", "address", "add", "127.0.0.9", "--nvme"]);
+    assert!(nvme.contains("NVMe"), "{nvme}");
     let listed = String::from_utf8(a.daemon.run(&["head", "list"]).stdout).unwrap();
     assert!(
         listed.contains("Withheld until old is upgraded"),

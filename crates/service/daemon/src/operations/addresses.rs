@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 
+use api::defaults::NVME_PORTALS_MAX;
 use api::failure::{Code, Failure};
-use api::model::PoolAddress;
+use api::model::{NvmeAddress, PoolAddress};
 use heads::addresses;
 use heads::addresses::prefix_for;
 use heads::notice::Connection;
-use iscsi_portal::PortalInfo;
+use portals::PortalInfo;
 
 use super::{Operations, lock};
 
@@ -22,16 +23,18 @@ pub(super) struct Wanted {
     pub(super) interface: Option<String>,
     pub(super) tcp_port: u16,
     pub(super) target_port: Option<u16>,
+    pub(super) nvme_port: Option<u16>,
 }
 
 api::handles! { Operations (self, operator, sink):
-    PoolAddressAdd { address, prefix, interface, tcp_port, target_port, force } => {
+    PoolAddressAdd { address, prefix, interface, tcp_port, target_port, nvme_port, force } => {
         let wanted = Wanted {
             address,
             prefix,
             interface,
             tcp_port,
             target_port,
+            nvme_port,
         };
         self.address_add(wanted, force)
     },
@@ -64,7 +67,17 @@ impl Operations {
             )));
         }
         let record = lock(&self.heads.record).clone();
-        if record.addresses.iter().any(|known| known.address == ip) {
+        let nvme = wanted
+            .nvme_port
+            .map(|port| self.nvme_address(port, &record.addresses))
+            .transpose()?;
+        if let Some(known) = record.addresses.iter().find(|known| known.address == ip) {
+            if nvme.is_some() && known.nvme.is_none() {
+                return self.add_nvme(PoolAddress {
+                    nvme,
+                    ..known.clone()
+                });
+            }
             return Err(Failure::exists(format!("{ip} already belongs to the pool"))
                 .advise("'ringfence pool address list' shows its addresses"));
         }
@@ -100,6 +113,7 @@ impl Operations {
             interface: wanted.interface,
             tcp_port: wanted.tcp_port,
             target_port,
+            nvme,
         };
         if as_before.is_none() {
             self.check_unused(&address, force)?;
@@ -108,15 +122,73 @@ impl Operations {
             self.service.close_portal(before.target_port);
         }
         self.open_address(&address)?;
-        let added = self.change_record(|record| {
-            record.addresses.retain(|known| known.address != ip);
-            record.addresses.push(address.clone());
+        let added = self.open_nvme(&address).and_then(|()| {
+            self.change_record(|record| {
+                record.addresses.retain(|known| known.address != ip);
+                record.addresses.push(address.clone());
+            })
         });
         if let Err(failure) = added {
             self.close_address(&address);
             return Err(failure);
         }
         Ok(vec![address])
+    }
+
+    /// A new NVMe portal with a free port identifier.
+    fn nvme_address(&self, tcp_port: u16, known: &[PoolAddress]) -> Result<NvmeAddress, Failure> {
+        self.require_nvme()?;
+        if tcp_port == 0 {
+            return Err(Failure::usage("NVMe hosts cannot connect to port 0"));
+        }
+        let is_free = |id: &u16| {
+            known
+                .iter()
+                .all(|address| address.nvme.is_none_or(|nvme| nvme.port_id != *id))
+        };
+        let port_id = (NVME_PORTALS_MAX + 1..=2 * NVME_PORTALS_MAX).find(is_free);
+        let port_id = port_id.ok_or_else(|| {
+            Failure::refused(format!(
+                "at most {NVME_PORTALS_MAX} addresses of the pool can serve NVMe"
+            ))
+        })?;
+        Ok(NvmeAddress { tcp_port, port_id })
+    }
+
+    /// Adds NVMe to an address that the pool has. Its iSCSI sessions go on.
+    fn add_nvme(&self, address: PoolAddress) -> Result<Vec<PoolAddress>, Failure> {
+        self.open_nvme(&address)?;
+        let changed = self.change_record(|record| {
+            let known = record
+                .addresses
+                .iter_mut()
+                .filter(|known| known.address == address.address);
+            known.for_each(|known| known.nvme = address.nvme);
+        });
+        changed.inspect_err(|_| self.close_nvme(&address))?;
+        Ok(vec![address])
+    }
+
+    fn open_nvme(&self, address: &PoolAddress) -> Result<(), Failure> {
+        let Some((nvme, portal)) = address.nvme.zip(address.nvme_portal()) else {
+            return Ok(());
+        };
+        let open = self.service.nvme_portals();
+        if open.iter().all(|open| open.id != nvme.port_id) {
+            // What was a portal of this machine moves with the pool now.
+            open.iter()
+                .filter(|own| own.address == portal)
+                .for_each(|own| self.service.close_nvme_portal(own.id));
+            self.service
+                .open_nvme_portal(self.heads.listening.bind_nvme(portal, nvme.port_id)?);
+        }
+        Ok(())
+    }
+
+    fn close_nvme(&self, address: &PoolAddress) {
+        if let Some(nvme) = address.nvme {
+            self.service.close_nvme_portal(nvme.port_id);
+        }
     }
 
     /// Refuses an address of a head, and one that another machine answers for.
@@ -190,6 +262,7 @@ impl Operations {
 
     fn close_address(&self, address: &PoolAddress) {
         self.service.close_portal(address.target_port);
+        self.close_nvme(address);
         self.heads.addresses.give_up(address.address);
     }
 
@@ -201,7 +274,12 @@ impl Operations {
             let is_open = portals
                 .iter()
                 .any(|portal| portal.target_port == address.target_port);
-            if !is_open && let Err(failure) = self.open_address(&address) {
+            let opened = if is_open {
+                Ok(())
+            } else {
+                self.open_address(&address)
+            };
+            if let Err(failure) = opened.and_then(|()| self.open_nvme(&address)) {
                 tracing::warn!(address = %address.address, %failure, "a pool address could not be renewed");
                 problems.push(failure.to_string());
             }
@@ -218,11 +296,13 @@ impl Operations {
             .into_iter()
             .filter(|session| !session.discovery);
         let connections = sessions.filter_map(|session| {
-            let address = addresses
-                .iter()
-                .find(|it| it.target_port == session.target_port)?;
+            // Of an NVMe association this is the admin queue. The host gives up the other queues with it.
+            let portal = addresses.iter().find_map(|it| match session.nvme {
+                Some(_) => it.nvme_portal().filter(|portal| *portal == session.portal),
+                None => (it.target_port == session.target_port).then(|| it.portal()),
+            })?;
             Some(Connection {
-                portal: address.portal(),
+                portal,
                 initiator: session.peer,
             })
         });

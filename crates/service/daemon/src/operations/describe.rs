@@ -9,8 +9,8 @@ use api::model::{
     VerifySchedule, Volume, VolumeHealth, VolumeState,
 };
 use disks::disk::Disk;
-use iscsi_portal::SessionInfo;
 use monitoring::health::WRITES_REFUSED;
+use portals::SessionInfo;
 use uuid::Uuid;
 use volume_manager::config::{PlexLayout, PlexState, VolumeRecord};
 use volume_manager::page_store::{ReplicaHealth, ReplicaInfo};

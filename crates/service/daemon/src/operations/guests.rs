@@ -50,7 +50,7 @@ impl Operations {
         let mut found: BTreeMap<(String, String), Registration> = BTreeMap::new();
         for session in self.target.sessions() {
             let (nexus, is_qemu) = (session.nexus(), is_qemu(&session));
-            if !is_qemu && !is_libiscsi_isid(nexus.initiator.isid) {
+            if nexus.is_host() || (!is_qemu && !is_libiscsi_isid(nexus.initiator.isid)) {
                 continue;
             }
             for unit in session.logical_units() {

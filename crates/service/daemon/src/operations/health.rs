@@ -166,6 +166,7 @@ impl Operations {
             (volume.uuid() == uuid).then(|| volume.record().name.clone())
         }));
         findings.extend(self.verification_findings(Timestamp::now()));
+        findings.extend(self.nvme_findings(&facts.domains));
         Ok(Inspection {
             findings,
             well: well(&facts),

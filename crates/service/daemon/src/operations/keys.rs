@@ -95,6 +95,7 @@ pub(super) fn registrations(state: &State) -> Vec<KeysRegistration> {
             key: key_text(registrant.key),
             initiator: nexus.initiator.name.to_string(),
             isid: isid_text(nexus.initiator.isid),
+            host_id: nexus.initiator.host.map(audit::host_id_text),
             target_port: nexus.target_port,
             aptpl: state.aptpl,
             holder: holds(state, nexus),
@@ -134,6 +135,7 @@ mod tests {
             initiator: InitiatorPort {
                 name: name.into(),
                 isid: [0, 2, 0x3d, 0, 0, 1],
+                host: None,
             },
             target_port: 1,
         }

@@ -29,7 +29,7 @@ impl Operations {
                 Removal::Key(Key(registration_key(key).map_err(Failure::usage)?))
             }
             WhichKeys::Initiator(name) => {
-                Removal::Initiator(api::pasted::pasted_initiator(name).to_lowercase())
+                Removal::Initiator(api::names::fold(api::pasted::pasted_initiator(name)))
             }
             WhichKeys::All => Removal::All,
         };

@@ -25,6 +25,7 @@ mod layout;
 mod load;
 mod map;
 mod metrics;
+mod nvme;
 mod pool;
 mod quorum;
 mod recover;
@@ -65,13 +66,13 @@ use disks::disk::Disk;
 use disks::opener::Opener;
 pub(crate) use heads::Heads;
 pub(crate) use health::Watch;
-use iscsi_portal::Service;
 use links::Links;
 use logical_unit::Target;
 use machines::probe::Probes;
 use monitoring::alert::Alerts;
 use monitoring::job_endings::Endings;
 use monitoring::job_rates::Rates;
+use portals::Service;
 use reactor::Handle;
 pub(crate) use stream::stream_events;
 use volume_manager::{Pool, Volume};
@@ -285,6 +286,7 @@ impl Operations {
                     target_port: portal.target_port,
                 })
                 .collect(),
+            nvme: self.nvme_status(),
             io: self.io.clone(),
             reactors: self.reactors,
             domains: self.status_domains(),

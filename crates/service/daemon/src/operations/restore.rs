@@ -267,13 +267,16 @@ fn address_left_out(address: &PoolAddress) -> String {
         interface,
         tcp_port,
         target_port,
+        nvme,
     } = address;
     let interface = interface
         .as_ref()
         .map(|name| format!(" --interface {name}"));
     format!(
         "pool address {address} is not restored, so that no running guest reconnects to an empty disk. When the guests are off: \
-         ringfence pool address add {address}/{prefix}{} --tcp-port {tcp_port} --target-port {target_port}",
-        interface.unwrap_or_default()
+         ringfence pool address add {address}/{prefix}{} --tcp-port {tcp_port} --target-port {target_port}{}",
+        interface.unwrap_or_default(),
+        nvme.map(|nvme| format!(" --nvme={}", nvme.tcp_port))
+            .unwrap_or_default()
     )
 }

@@ -1,4 +1,4 @@
-//! iSCSI sessions.
+//! iSCSI sessions and NVMe associations.
 
 use std::time::{Duration, Instant};
 
@@ -29,6 +29,8 @@ impl Operations {
                 member: member.map(|(member, _)| member),
                 id: session.id,
                 isid: isid_text(session.isid),
+                host_id: session.nvme.map(|nvme| audit::host_id_text(nvme.host_id)),
+                controller: session.nvme.map(|nvme| nvme.controller),
                 tsih: session.tsih,
                 kind: if session.discovery {
                     SessionKind::Discovery

@@ -288,6 +288,7 @@ mod tests {
 
     pub(super) fn pool(address: &str, interface: Option<&str>) -> PoolAddress {
         PoolAddress {
+            nvme: None,
             address: address.parse().unwrap(),
             prefix: 24,
             interface: interface.map(Into::into),

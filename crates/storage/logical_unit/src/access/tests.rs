@@ -163,6 +163,7 @@ fn nexus(name: &str) -> Nexus {
         initiator: InitiatorPort {
             name: name.into(),
             isid: [0; 6],
+            host: None,
         },
         target_port: 1,
     }

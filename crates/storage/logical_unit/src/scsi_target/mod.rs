@@ -8,7 +8,7 @@ pub(crate) mod commands;
 pub(crate) mod session;
 pub(crate) mod task;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
@@ -23,11 +23,13 @@ use volume_manager::pool::LunTable;
 use volume_manager::{Volume, VolumeError};
 
 use crate::gate::Grant;
+use crate::hosts::HostNotices;
 use crate::policy::Policies;
 use crate::runtime::{Event, EventKind, EventSink, Runtime};
 use crate::scsi_target::session::NexusSession;
 use crate::shared::{Shared, TargetConfig};
 use crate::unit::identity::IdentifyError;
+use crate::unit::outline::{Description, Outline};
 use crate::unit::{EndLostError, LogicalUnit, Removal, RemovalError, RemoveError};
 
 /// Why a logical unit cannot be added.
@@ -78,6 +80,8 @@ pub struct Target<D: BlockDevice> {
     pub(crate) sessions: Mutex<Sessions<D>>,
     /// What the domains want, by volume.
     pub(crate) policies: Mutex<Policies>,
+    /// By LUN. An entry is made before its unit leaves `units`, and is removed after the next one has come.
+    withdrawn: Mutex<BTreeMap<u16, Outline>>,
     next_session_id: AtomicU64,
     /// Serialises changes of `units`.
     pub(crate) changing: async_lock::Mutex<()>,
@@ -96,6 +100,7 @@ impl<D: BlockDevice> Target<D> {
                 config,
                 runtime,
                 events,
+                hosts: std::sync::OnceLock::new(),
                 failed: Mutex::default(),
             }),
             units: ArcSwap::default(),
@@ -104,6 +109,7 @@ impl<D: BlockDevice> Target<D> {
                 refused: BTreeMap::new(),
             }),
             policies: Mutex::default(),
+            withdrawn: Mutex::default(),
             next_session_id: AtomicU64::new(1),
             changing: async_lock::Mutex::new(()),
         })
@@ -117,6 +123,11 @@ impl<D: BlockDevice> Target<D> {
     /// From now on the target has these ports, as in [`TargetConfig::ports`].
     pub fn set_ports(&self, ports: Vec<u16>) {
         self.shared.ports.store(Arc::new(ports));
+    }
+
+    /// Says who informs NVMe hosts. The first one stays.
+    pub fn notify_hosts(&self, notices: Arc<dyn HostNotices>) {
+        let _ = self.shared.hosts.set(notices);
     }
 
     /// Serves a volume under its LUN, and tells those who may use it (REPORTED LUNS DATA HAS CHANGED).
@@ -142,6 +153,13 @@ impl<D: BlockDevice> Target<D> {
             unit.refresh().await;
         }
         self.tell_visibility(|nexus| unit.grant(nexus) != Grant::None);
+        let before = self.withdrawn.lock().remove(&lun);
+        self.tell_hosts(lun, |nexus| {
+            unit.grant(nexus) != Grant::None
+                || before
+                    .as_ref()
+                    .is_some_and(|before| before.snapshot.grant(nexus) != Grant::None)
+        });
         Ok(unit)
     }
 
@@ -170,11 +188,43 @@ impl<D: BlockDevice> Target<D> {
         };
         units.remove(lun);
         let change = unit.quiet().await?;
+        self.withdrawn.lock().insert(lun, unit.outline());
         self.units.store(Arc::new(units));
         change.close().await;
         self.policies.lock().forget(unit.uuid);
         self.tell_visibility(|nexus| unit.grant(nexus) != Grant::None);
         Ok(true)
+    }
+
+    /// Says that the volume of a removed logical unit will not be served again. Until then, NVMe hosts see it as not ready.
+    pub fn forget_withdrawn(&self, lun: u16) {
+        let gone = self.withdrawn.lock().remove(&lun);
+        if let Some(gone) = gone {
+            self.tell_hosts(lun, |nexus| gone.snapshot.grant(nexus) != Grant::None);
+        }
+    }
+
+    /// The volume that a nexus may see under a LUN, whether it is served or withdrawn.
+    pub fn describe(&self, nexus: &Nexus, lun: u16) -> Option<Description> {
+        let withdrawn = self.withdrawn.lock();
+        let found = match self.logical_unit(lun) {
+            Some(unit) => unit.outline().describe(unit.grant(nexus)),
+            None => withdrawn
+                .get(&lun)
+                .map(|outline| outline.describe(outline.snapshot.grant(nexus)))?,
+        };
+        (found.grant != Grant::None).then_some(found)
+    }
+
+    /// The LUNs that [`Target::describe`] knows for a nexus, in order.
+    pub fn described_luns(&self, nexus: &Nexus) -> Vec<u16> {
+        let withdrawn = self.withdrawn.lock();
+        let mut luns: BTreeSet<u16> = withdrawn.keys().copied().collect();
+        luns.extend(self.units.load().values().map(|unit| unit.lun));
+        drop(withdrawn);
+        luns.into_iter()
+            .filter(|lun| self.describe(nexus, *lun).is_some())
+            .collect()
     }
 
     /// Takes over the size of a volume that has grown.
@@ -183,6 +233,7 @@ impl<D: BlockDevice> Target<D> {
             && unit.refresh_capacity()
         {
             unit.attention_all(UnitAttention::CapacityDataChanged, None);
+            self.tell_hosts(lun, |nexus| unit.grant(nexus) != Grant::None);
         }
     }
 
@@ -347,6 +398,13 @@ impl<D: BlockDevice> Target<D> {
             if changed(session.nexus()) {
                 session.attention(UnitAttention::ReportedLunsDataChanged);
             }
+        }
+    }
+
+    /// Tells the NVMe hosts that `concerns` selects that a namespace has changed.
+    pub(crate) fn tell_hosts(&self, lun: u16, concerns: impl Fn(&Nexus) -> bool) {
+        if let Some(hosts) = self.shared.hosts.get() {
+            hosts.namespace_changed(lun, &concerns);
         }
     }
 

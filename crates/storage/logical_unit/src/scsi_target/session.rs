@@ -221,6 +221,13 @@ impl<D: BlockDevice> NexusSession<D> {
         })
     }
 
+    /// The block size of a logical unit that the initiator may see. The session is one of its [users](LogicalUnit::users)
+    /// afterwards.
+    pub fn block_bytes(&self, lun: u16) -> Option<u64> {
+        self.visible(lun)
+            .map(|attached| attached.unit.block_bytes())
+    }
+
     /// The logical unit, if the initiator may see it.
     pub(crate) fn visible(&self, lun: u16) -> Option<Arc<Attached<D>>> {
         self.lookup(lun)

@@ -60,6 +60,8 @@ pub struct Task<D: BlockDevice> {
     pub(crate) plan: Plan,
     /// What the initiator expects to be sent.
     pub(crate) data_in_bytes: u64,
+    /// See [`Task::with_change`].
+    pub(crate) change: Option<Box<reservation::Command>>,
 }
 
 /// The place in the task set, given back when dropped.
@@ -125,7 +127,31 @@ impl<D: BlockDevice> Task<D> {
             tag: request.tag,
             plan,
             data_in_bytes: request.data_in_bytes,
+            change: None,
         })
+    }
+
+    /// Makes a PERSISTENT RESERVE OUT carry out `command` instead of a parameter list. This is for transports with reservation
+    /// commands of their own.
+    #[must_use]
+    pub fn with_change(mut self, command: reservation::Command) -> Self {
+        self.change = Some(Box::new(command));
+        self
+    }
+
+    /// Ends a PERSISTENT RESERVE IN with the state itself instead of parameter data.
+    ///
+    /// # Errors
+    /// The outcome of a task that is refused.
+    pub fn into_reservations(self) -> Result<reservation::State, Outcome> {
+        let unit = &self.attached().unit;
+        let known = self
+            .allowed()
+            .and_then(|()| unit.reservations().ok_or_else(|| unit.not_known()));
+        match known {
+            Ok(reservations) => Ok(reservations.persistent),
+            Err(failure) => Err(self.conclude(Err(failure), Duration::ZERO)),
+        }
     }
 
     /// Bytes that the command wants from the initiator; 0: it can be executed at once. When the initiator announced
@@ -185,7 +211,7 @@ impl<D: BlockDevice> Task<D> {
     }
 
     /// Waits until the task is aborted.
-    pub(crate) async fn until_aborted(&self) {
+    pub async fn until_aborted(&self) {
         let place = &self.place;
         place.attached.nexus.tasks.until_aborted(&place.slot).await;
     }

@@ -229,6 +229,7 @@ pub fn nexus(name: &str) -> Nexus {
         initiator: InitiatorPort {
             name: format!("iqn.2026-11.test:{name}").into(),
             isid: [0, 2, 3, 0, 0, 1],
+            host: None,
         },
         target_port: 1,
     }

@@ -13,7 +13,7 @@ use scsi::unit_attention::UnitAttention;
 use super::LogicalUnit;
 use super::nexus_unit::NexusUnit;
 use super::snapshot::Snapshot;
-use crate::reservations::attention;
+use crate::reservations::{attention, notice};
 use crate::runtime::EventKind;
 use crate::task_set::AbortedBy;
 
@@ -164,9 +164,17 @@ impl<D: BlockDevice> Changing<'_, D> {
     /// Establishes unit attention conditions. Not before the change is published: who is told of a release may use what it
     /// gives.
     pub(super) fn tell(&self, attentions: &[(Nexus, UnitAttention)]) {
+        let (of_hosts, of_scsi): (Vec<_>, Vec<_>) =
+            attentions.iter().partition(|(nexus, _)| nexus.is_host());
         let mut access = self.access.lock();
-        for (nexus, attention) in attentions {
+        for (nexus, attention) in of_scsi {
             access.attention(nexus, *attention);
+        }
+        drop(access);
+        for (host, attention) in of_hosts {
+            if let Some((hosts, notice)) = self.shared.hosts.get().zip(notice(*attention)) {
+                hosts.reservation_changed(host, self.lun, notice);
+            }
         }
     }
 

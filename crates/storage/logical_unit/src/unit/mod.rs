@@ -7,6 +7,7 @@ pub(crate) mod identity;
 mod keys;
 pub(crate) mod mode;
 pub(crate) mod nexus_unit;
+pub(crate) mod outline;
 mod patience;
 mod policy;
 mod removal;
@@ -281,6 +282,21 @@ impl<D: BlockDevice> LogicalUnit<D> {
             peer: by.map(|unit| unit.peer.to_string()),
             kind,
         });
+    }
+
+    /// The events for the nexuses that were fenced, each with whether its commands were aborted.
+    /// An NVMe host is named once for all of its queues.
+    pub(crate) fn fenced_events(fenced: impl Iterator<Item = (Nexus, bool)>) -> Vec<EventKind> {
+        let mut events = Vec::new();
+        for (nexus, aborted) in fenced {
+            let is_host = nexus.is_host();
+            let nexus = if is_host { nexus.whole() } else { nexus };
+            let event = EventKind::Fenced { nexus, aborted };
+            if !is_host || !events.contains(&event) {
+                events.push(event);
+            }
+        }
+        events
     }
 
     /// What initiators do with it since it is served, by their names in lower case; `None` stands for all that have left and are

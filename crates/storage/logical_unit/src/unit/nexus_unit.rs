@@ -46,6 +46,11 @@ impl NexusUnit {
         word: GateWord,
         attentions: AttentionSet,
     ) -> Self {
+        let attentions = if nexus.is_host() {
+            AttentionSet::default()
+        } else {
+            attentions
+        };
         let word = word.with(GateWord::ATTENTION, !attentions.is_empty());
         Self {
             nexus,
@@ -64,8 +69,11 @@ impl NexusUnit {
         self.gate.word().has(GateWord::GONE)
     }
 
-    /// Establishes a unit attention condition.
+    /// Establishes a unit attention condition. An NVMe host has none.
     pub(crate) fn attention(&self, attention: UnitAttention) {
+        if self.nexus.is_host() {
+            return;
+        }
         self.attentions.push(attention);
         self.gate.set(GateWord::ATTENTION, true);
     }

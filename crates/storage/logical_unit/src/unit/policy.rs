@@ -109,12 +109,12 @@ impl<D: BlockDevice> LogicalUnit<D> {
             change.finish();
         }
         change.tell(&regranted);
+        let aborted = draining
+            .fenced
+            .iter()
+            .filter(|nexus| consequences.abort.contains(nexus));
         let mut done = FenceDone {
-            sessions: draining
-                .fenced
-                .iter()
-                .filter(|nexus| consequences.abort.contains(nexus))
-                .count(),
+            sessions: Self::fenced_events(aborted.map(|nexus| (nexus.clone(), true))).len(),
             ..FenceDone::default()
         };
         // Else when the private region is readable again.
@@ -126,9 +126,12 @@ impl<D: BlockDevice> LogicalUnit<D> {
             }
             done.ownership = change.restore_owner().await;
         }
-        for nexus in draining.fenced {
-            let aborted = consequences.abort.contains(&nexus);
-            self.record(None, EventKind::Fenced { nexus, aborted });
+        let lost = draining
+            .fenced
+            .iter()
+            .map(|nexus| (nexus.clone(), consequences.abort.contains(nexus)));
+        for event in Self::fenced_events(lost) {
+            self.record(None, event);
         }
         let fenced = match (failed, self.volume.writes_refused()) {
             (Some(reason), _) => Err(FenceError::NotServed(reason)),

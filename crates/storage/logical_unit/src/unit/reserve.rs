@@ -110,12 +110,9 @@ impl<D: BlockDevice> LogicalUnit<D> {
             // Who heard of lost information had nothing that could be taken away.
             let loses = (aborted || effects.narrowed.includes(&registrant))
                 && column(before, nexus).refusal() != Some(Reject::ReservationInformationLost);
-            loses.then(|| EventKind::Fenced {
-                nexus: nexus.clone(),
-                aborted,
-            })
+            loses.then(|| (nexus.clone(), aborted))
         });
-        facts.chain(fenced).collect()
+        facts.chain(Self::fenced_events(fenced)).collect()
     }
 
     /// An answer that somebody is fenced must stay true when intents of atomic writes are replayed, by a restart or by the

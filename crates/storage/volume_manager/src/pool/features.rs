@@ -31,11 +31,13 @@ pub enum Feature {
     Imports,
     /// Scheduled verification, and the checksums that it keeps.
     Checksums,
+    /// NVMe hosts as registrants, members and accounts, and pool addresses that serve NVMe.
+    Nvme,
 }
 
 impl Feature {
     /// All that this version understands.
-    pub const ALL: [Feature; 9] = [
+    pub const ALL: [Feature; 10] = [
         Feature::DeviceCounters,
         Feature::PrefixGrants,
         Feature::AutomaticRepair,
@@ -45,6 +47,7 @@ impl Feature {
         Feature::Clones,
         Feature::Imports,
         Feature::Checksums,
+        Feature::Nvme,
     ];
 
     /// The name under which heads report it to each other.
@@ -59,6 +62,7 @@ impl Feature {
             Feature::Clones => "clones",
             Feature::Imports => "imports",
             Feature::Checksums => "checksums",
+            Feature::Nvme => "nvme",
         }
     }
 
@@ -92,11 +96,10 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Refuses a feature that some head does not understand. `in_words` names it for the operator.
-    pub(super) fn require(
-        &self,
-        feature: Feature,
-        in_words: &'static str,
-    ) -> Result<(), PoolError> {
+    ///
+    /// # Errors
+    /// [`PoolError::HeadTooOld`].
+    pub fn require(&self, feature: Feature, in_words: &'static str) -> Result<(), PoolError> {
         match self.may_write(feature) {
             true => Ok(()),
             false => Err(PoolError::HeadTooOld { feature: in_words }),

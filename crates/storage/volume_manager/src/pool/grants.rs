@@ -9,12 +9,12 @@ use super::{Feature, Pool, PoolError};
 use crate::config::Access;
 use block::BlockDevice;
 
-/// The stored form of a grantee. Names of initiators are compared without case, names of domains with case.
+/// The stored form of a grantee. iSCSI names are compared without case, NQNs and names of domains with case.
 fn normal(grantee: &str) -> Result<String, PoolError> {
     if grantee == "*" || grantee.starts_with("domain:") {
         return Ok(grantee.to_owned());
     }
-    iscsi_name::normal(grantee).map_err(|reason| PoolError::InvalidInitiator {
+    iscsi_name::initiator(grantee).map_err(|reason| PoolError::InvalidInitiator {
         name: grantee.into(),
         reason,
     })

@@ -81,6 +81,7 @@ fn state(generation: u32) -> State {
         initiator: InitiatorPort {
             name: "iqn.2026-11.test:a".into(),
             isid: [1; 6],
+            host: None,
         },
         target_port: 1,
     };

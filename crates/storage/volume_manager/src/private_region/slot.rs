@@ -16,6 +16,8 @@ const MAGIC: [u8; 4] = *b"RFSL";
 const VERSION: u16 = 1;
 const FLAG_ALL_TARGET_PORTS: u8 = 1;
 const FLAG_RECOVERED: u8 = 2;
+/// The registrant is an NVMe host. Versions without NVMe do not know the flag, and refuse the volume.
+const FLAG_HOST: u8 = 4;
 
 pub(crate) const OFFSET_VERSION: usize = 4;
 pub(crate) const OFFSET_FLAGS: usize = 6;
@@ -27,6 +29,7 @@ pub(crate) const OFFSET_SLOT: usize = 24;
 pub(crate) const OFFSET_CRC32C: usize = 28;
 pub(crate) const OFFSET_VOLUME: usize = 32;
 pub(crate) const OFFSET_NAME: usize = 48;
+pub(crate) const OFFSET_HOST_ID: usize = 272;
 
 /// What a slot holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,6 +61,7 @@ pub fn encode(out: &mut [u8], volume: Uuid, slot: u16, registration: &Registrati
     for (set, flag) in [
         (registrant.all_target_ports, FLAG_ALL_TARGET_PORTS),
         (*recovered, FLAG_RECOVERED),
+        (nexus.is_host(), FLAG_HOST),
     ] {
         flags |= if set { flag } else { 0 };
     }
@@ -68,6 +72,7 @@ pub fn encode(out: &mut [u8], volume: Uuid, slot: u16, registration: &Registrati
     put(OFFSET_SLOT, &u32::from(slot).to_le_bytes());
     put(OFFSET_VOLUME, volume.as_bytes());
     put(OFFSET_NAME, name);
+    put(OFFSET_HOST_ID, &nexus.initiator.host.unwrap_or_default());
     let crc = crc32c::crc32c(&out[..SLOT_BYTES]);
     out[OFFSET_CRC32C..OFFSET_CRC32C + 4].copy_from_slice(&crc.to_le_bytes());
 }
@@ -97,7 +102,7 @@ pub fn decode(bytes: &[u8], volume: Uuid, slot: u16) -> Result<Registration, &'s
         return Err("belongs elsewhere");
     }
     let flags = bytes[OFFSET_FLAGS];
-    if flags & !(FLAG_ALL_TARGET_PORTS | FLAG_RECOVERED) != 0 {
+    if flags & !(FLAG_ALL_TARGET_PORTS | FLAG_RECOVERED | FLAG_HOST) != 0 {
         return Err("unknown flag");
     }
     let length = usize::from(bytes[OFFSET_NAME_LENGTH]);
@@ -116,11 +121,16 @@ pub fn decode(bytes: &[u8], volume: Uuid, slot: u16) -> Result<Registration, &'s
     if target_port == 0 && isid != [0; 6] {
         return Err("the target port is zero");
     }
+    let host = (flags & FLAG_HOST != 0).then(|| std::array::from_fn(|i| bytes[OFFSET_HOST_ID + i]));
+    if host.is_some() && target_port != 0 {
+        return Err("an NVMe host has a target port");
+    }
     Ok(Registration {
         nexus: Nexus {
             initiator: InitiatorPort {
                 name: Arc::from(name),
                 isid,
+                host,
             },
             target_port,
         },
@@ -143,14 +153,12 @@ mod tests {
     prop_compose! {
         fn registration()(
             name in "[a-z0-9.:-]{1,223}", isid: [u8; 6], target_port in 1u16.., key in 1u64..,
-            all_target_ports: bool, recovered: bool, whole: bool,
+            all_target_ports: bool, recovered: bool, whole: bool, host: Option<[u8; 16]>,
         ) -> Registration {
-            let initiator = InitiatorPort { name: name.into(), isid };
+            let initiator = InitiatorPort { name: name.into(), isid, host };
+            let nexus = Nexus { initiator, target_port };
             Registration {
-                nexus: match whole {
-                    true => Nexus::whole_initiator(initiator.name),
-                    false => Nexus { initiator, target_port },
-                },
+                nexus: if whole || host.is_some() { nexus.whole() } else { nexus },
                 registrant: Registrant { key: Key(key), all_target_ports },
                 recovered,
             }

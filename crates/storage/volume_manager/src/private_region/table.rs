@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use reservation::{Identity, Lost, LostUntil, Nexus, Registrant, Reservation, State, StateError};
+use reservation::{Lost, LostUntil, Nexus, Registrant, Reservation, State, StateError};
 use uuid::Uuid;
 
 use super::commit_record::CommitRecord;
@@ -55,7 +55,7 @@ impl Table {
             if length_bytes == 0 || length_bytes > MAX_NAME_BYTES {
                 return Err(PrivateRegionError::Name { length_bytes });
             }
-            if nexus.is_whole_initiator() != (state.identity == Identity::Initiator) {
+            if !state.identity.allows(nexus) {
                 return Err(inconsistent(StateError::Identity.to_string()));
             }
             match self.slots.get(nexus) {

@@ -46,6 +46,7 @@ fn nexus(number: u64) -> Nexus {
         initiator: InitiatorPort {
             name: format!("iqn.2026-11.test:{number}").into(),
             isid: [0x80, 0, 0, 0, 0, number as u8],
+            host: None,
         },
         target_port: (number % 2 + 1) as u16,
     }
@@ -223,6 +224,7 @@ fn long_nexus(number: u64) -> Nexus {
         initiator: InitiatorPort {
             name: format!("{number:0>223}").into(),
             isid: [1; 6],
+            host: None,
         },
         target_port: u16::MAX,
     }

@@ -391,6 +391,7 @@ fn a_fence_takes_marks_with_it() {
         initiator: InitiatorPort {
             name: name.into(),
             isid: [0; 6],
+            host: None,
         },
         target_port: 1,
     };

@@ -18,6 +18,7 @@ fn nexus(number: u16, target_port: u16) -> Nexus {
         initiator: InitiatorPort {
             name: "iqn.2026-11.dev.ringfence:vm".into(),
             isid: [0, 0, 0, 0, high, low],
+            host: None,
         },
         target_port,
     }

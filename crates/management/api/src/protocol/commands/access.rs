@@ -9,8 +9,8 @@ commands! { $
     Grant {
         /// The volume.
         volume: String,
-        /// An iSCSI name, `domain:NAME`, `PREFIX*`, or `*` for everyone else. The first of these that matches an initiator
-        /// applies.
+        /// An iSCSI name, a host NQN, `domain:NAME`, `PREFIX*`, or `*` for everyone else. The first of these that matches an
+        /// initiator applies.
         initiator: String,
         /// The access right.
         access: AccessRight,
@@ -97,7 +97,7 @@ commands! { $
     } -> model::Keys,
     route: POST "/volumes/{volume}/keys/remove", role: Operate, runs_on: Serving;
 
-    /// Lists the iSCSI sessions.
+    /// Lists the iSCSI sessions and NVMe controllers.
     SessionList {} -> Vec<model::Session>,
     route: GET "/sessions", role: Read, runs_on: Serving;
 

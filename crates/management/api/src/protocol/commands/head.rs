@@ -70,6 +70,9 @@ commands! { $
         /// Relative target port identifier; by default a free one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         target_port: Option<u16>,
+        /// Also serve NVMe/TCP, at this TCP port. This can be added to an address that the pool has already.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        nvme_port: Option<u16>,
         /// Add the address even if another machine on the network responds to it.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         force: bool,

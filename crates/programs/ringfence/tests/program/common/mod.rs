@@ -16,6 +16,8 @@ pub struct Daemon {
     _directory: tempfile::TempDir,
     /// Where it listens, by position.
     pub portals: Vec<String>,
+    /// Where NVMe hosts connect, with `--nvme`.
+    pub nvme: Vec<std::net::SocketAddr>,
     /// Where its API listens, with `--api`.
     pub api: String,
     /// Where it answers HTTP, with `--http`.
@@ -37,6 +39,7 @@ impl Daemon {
             daemon: tools::daemon::Daemon::new(Path::new(BINARY), directory.path()).among_many(),
             _directory: directory,
             portals: Vec::new(),
+            nvme: Vec::new(),
             api: String::new(),
             http: String::new(),
         }
@@ -63,6 +66,9 @@ impl Daemon {
                 .filter_map(move |line| line.get::<&str>(name)?.as_str())
         };
         self.portals = all("portal").map(str::to_owned).collect();
+        self.nvme = all("nvme")
+            .map(|address| address.parse().unwrap())
+            .collect();
         self.api = all("api").next_back().unwrap_or_default().to_owned();
         self.http = all("http").next_back().unwrap_or_default().to_owned();
     }
@@ -86,6 +92,12 @@ impl Daemon {
             }
         }
         command
+    }
+
+    /// How a host of this name connects to the first NVMe portal.
+    pub fn nvme_host(&self, name: &str) -> initiator::nvme_host::Config {
+        let subsystem = TARGET_NAME.replace("iqn.", "nqn.");
+        initiator::nvme_host::Config::new(self.nvme[0], &subsystem, name, [1; 16])
     }
 
     /// The state directory.

@@ -4,7 +4,7 @@ use api::events::domain::DomainEvent;
 use api::events::{Event, Operator};
 use api::failure::Failure;
 use api::model::{Domain, DomainMember};
-use api::names::{iscsi_name, object_name};
+use api::names::{initiator_name, object_name};
 use api::protocol::MemberAdd;
 use fencing::Method;
 use fencing::coordinator::Change;
@@ -29,7 +29,7 @@ impl Operations {
         let initiators: Vec<String> = joining
             .initiators
             .iter()
-            .map(|name| iscsi_name(name))
+            .map(|name| initiator_name(name))
             .collect::<Result<_, _>>()
             .map_err(Failure::usage)?;
         let methods = match joining.methods {
@@ -37,6 +37,9 @@ impl Operations {
             methods => methods,
         };
         check_methods(&methods)?;
+        if initiators.iter().any(|name| api::names::is_nqn(name)) {
+            self.require_nvme()?;
+        }
         let _shared = self.shared()?;
         let _changing = lock(&self.turns.domains);
         let running = self.domain(domain)?;

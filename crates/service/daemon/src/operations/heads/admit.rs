@@ -51,7 +51,9 @@ impl Operations {
     /// The features that a head must understand to serve the pool as it is now.
     pub(super) fn features_in_use(&self) -> Result<BTreeSet<Feature>, Failure> {
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.features_in_use().await })
+        let mut features = self.run(move || async move { pool.features_in_use().await })?;
+        features.extend(self.uses_nvme().then_some(Feature::Nvme));
+        Ok(features)
     }
 
     /// Says so if a target could mistake this head for another one, on a LUN whose reservations are to keep them apart.

@@ -17,7 +17,7 @@ use api::failure::Failure;
 use api::head_line::{LINE_MAX_BYTES, OPENING, VALID};
 use heads::addresses;
 use heads::proof::Checked;
-use iscsi_portal::HeadRequests;
+use portals::HeadRequests;
 
 use super::{Operations, lock};
 

@@ -13,10 +13,10 @@ use daemon_process::restart;
 use disks::device_list::Entry;
 use disks::disk::{Address, address, lent};
 use heads::call::{Join, Joined};
-use iscsi_portal::HeadRequests;
 use links::{Peer, Roster, WITNESS_PATH};
 use machines::invitation::MOST_LINKS;
 use machines::service::ServingHead;
+use portals::HeadRequests;
 use volume_manager::{DeviceSource, Feature};
 
 use crate::explain::explain;

@@ -9,7 +9,7 @@ use daemon_process::signals::Order;
 use heads::notice::KnownHead;
 use heads::talk;
 use heads::talk::{Ask, Now, Reply, Request};
-use iscsi_portal::HeadRequests;
+use portals::HeadRequests;
 
 use super::{Heard, Operations, SILENT, lock, methods_of};
 

@@ -19,6 +19,9 @@ pub(crate) async fn reserve_out<D: BlockDevice>(
     cdb: &PersistentReserveOut,
     list: Bytes,
 ) -> Result<Reply, Failure> {
+    if let Some(command) = &task.change {
+        return change(task, command).await;
+    }
     let list = task.data(list)?;
     let parameters = OutParameters::parse(cdb.action, &list)?;
     let identity = task.attached().unit.identity();

@@ -478,6 +478,7 @@ pub(super) fn keys(generation: u32) -> Keys {
         initiator: InitiatorPort {
             name: "iqn.2026-11.test:a".into(),
             isid: [1; 6],
+            host: None,
         },
         target_port: 1,
     };

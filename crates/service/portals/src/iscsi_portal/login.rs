@@ -12,9 +12,9 @@ use jiff::Timestamp;
 use logical_unit::{AttachError, NexusSession};
 use reservation::{InitiatorPort, Nexus};
 
-use super::registry::Entry;
-use super::{PortalInfo, Service, SessionInfo};
+use crate::registry::Entry;
 use crate::registry::challenge::Predecessor;
+use crate::{PortalInfo, Service, SessionInfo};
 
 /// How long a login waits for the I/O of the session that it takes the place of.
 const REINSTATEMENT_LIMIT: Duration = Duration::from_secs(12);
@@ -70,6 +70,7 @@ pub(super) async fn admit<D: BlockDevice>(
             initiator: InitiatorPort {
                 name: initiator.as_str().into(),
                 isid: request.isid,
+                host: None,
             },
             target_port: portal.target_port,
         };
@@ -92,6 +93,7 @@ pub(super) async fn admit<D: BlockDevice>(
             Some(_) => SessionAuth::Chap,
         },
         since: Timestamp::now(),
+        nvme: None,
     };
     let entry = service.registry.enter(info, asked.unwrap_or_default());
     let admitted = entry.and_then(|entry| {
@@ -164,7 +166,7 @@ async fn challenge_older<D: BlockDevice>(
     service: &Service<D>,
     nexus: &Nexus,
 ) -> Result<Vec<Arc<Predecessor<D>>>, Refused> {
-    let InitiatorPort { name, isid } = &nexus.initiator;
+    let InitiatorPort { name, isid, .. } = &nexus.initiator;
     let older = service
         .registry
         .possibly_replaced(name, *isid, nexus.target_port);

@@ -9,7 +9,8 @@ use logical_unit::DetachReason;
 use reactor::spawn_local;
 
 use super::{Connection, End, Session};
-use crate::{RefusedLogin, login};
+use crate::RefusedLogin;
+use crate::iscsi_portal::login;
 
 impl<D: BlockDevice> Connection<D> {
     /// Records a login that the protocol machine refused by itself; [`login`](Self::login) records the others.

@@ -23,7 +23,7 @@ use crate::registry::challenge::Challenges;
 pub struct SessionInfo {
     /// Identity; never used twice while the daemon runs.
     pub id: u64,
-    /// iSCSI name of the initiator.
+    /// iSCSI name of the initiator, or NQN of the host.
     pub initiator: String,
     /// The initiator's part of the session identifier.
     pub isid: [u8; 6],
@@ -41,6 +41,17 @@ pub struct SessionInfo {
     pub auth: SessionAuth,
     /// When it logged in.
     pub since: Timestamp,
+    /// What an NVMe association has instead of an ISID. Its `target_port` is the identifier of its NVMe port.
+    pub nvme: Option<NvmeSession>,
+}
+
+/// The parties of an NVMe association.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NvmeSession {
+    /// The host identifier.
+    pub host_id: reservation::HostId,
+    /// The controller identifier.
+    pub controller: u16,
 }
 
 /// One session; shared by the registry and its connection.
@@ -58,6 +69,8 @@ struct Sessions {
     last_id: u64,
     last_tsih: u16,
     by_id: BTreeMap<u64, Arc<Entry>>,
+    /// The I/O queues of NVMe associations. Each has a connection, and so counts as a session.
+    queues: usize,
 }
 
 /// All sessions.
@@ -100,7 +113,7 @@ impl Registry {
     /// too many.
     pub(super) fn enter(&self, mut info: SessionInfo, asked: Arc<Asked>) -> Option<Arc<Entry>> {
         let mut sessions = self.sessions.lock();
-        if sessions.by_id.len() >= self.most {
+        if sessions.by_id.len() + sessions.queues >= self.most {
             return None;
         }
         info.tsih = (1..=u16::MAX)
@@ -117,6 +130,18 @@ impl Registry {
         });
         sessions.by_id.insert(entry.info.id, entry.clone());
         Some(entry)
+    }
+
+    /// Counts an NVMe I/O queue; false when there is no room for it.
+    pub(super) fn enter_queue(&self) -> bool {
+        let mut sessions = self.sessions.lock();
+        let has_room = sessions.by_id.len() + sessions.queues < self.most;
+        sessions.queues += usize::from(has_room);
+        has_room
+    }
+
+    pub(super) fn leave_queue(&self) {
+        self.sessions.lock().queues -= 1;
     }
 
     /// Takes a session out.
@@ -232,6 +257,7 @@ mod tests {
             peer: address,
             auth: SessionAuth::None,
             since: Timestamp::UNIX_EPOCH,
+            nvme: None,
         }
     }
 

@@ -11,7 +11,8 @@ use reactor::{begin_detached, spawn_detached};
 use scsi::sam::TaskManagementResponse;
 
 use super::Connection;
-use crate::{convert, withheld};
+use crate::iscsi_portal::convert;
+use crate::withheld;
 
 impl<D: BlockDevice> Connection<D> {
     /// Starts a command, or asks for its data.

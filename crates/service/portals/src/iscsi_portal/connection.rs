@@ -6,10 +6,8 @@ mod session;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashSet, VecDeque};
-use std::future::Future;
 use std::io;
-use std::net::Shutdown;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,13 +20,16 @@ use iscsi::target::{
     AsyncEvent, ByTag, CloseReason, Connection as Machine, Event, Fatal, Reception, SILENCE_LIMIT,
 };
 use logical_unit::{Ask, Batch, DetachReason, NexusSession, Task};
-use reactor::{Accepted, JoinHandle, TcpStream, spawn_local};
+use reactor::{Accepted, spawn_local};
 
-use super::registry::Entry;
-use super::signal::Signal;
-use super::withheld::Withheld;
-use super::{Place, PortalInfo, Service, heads, login};
+use super::{heads, login};
+use crate::leased::LeasedStream;
+use crate::registry::Entry;
 use crate::registry::challenge::Predecessor;
+use crate::signal::Signal;
+use crate::tasks::{Beside, Sending, any};
+use crate::withheld::Withheld;
+use crate::{Place, PortalInfo, Service};
 
 /// Room for one reception, in bytes.
 const RECEIVE_BYTES: usize = 64 * 1024;
@@ -104,7 +105,7 @@ struct Session<D: BlockDevice> {
 struct Connection<D: BlockDevice> {
     service: Arc<Service<D>>,
     portal: PortalInfo,
-    stream: TcpStream,
+    stream: LeasedStream,
     machine: RefCell<Machine>,
     session: RefCell<Option<Rc<Session<D>>>>,
     /// Its place among those who have not logged in.
@@ -146,7 +147,7 @@ struct Connection<D: BlockDevice> {
 }
 
 /// Serves a connection until it is over and its session is detached.
-pub(super) async fn serve<D: BlockDevice>(
+pub(crate) async fn serve<D: BlockDevice>(
     service: Arc<Service<D>>,
     accepted: Accepted,
     portal: PortalInfo,
@@ -163,7 +164,7 @@ pub(super) async fn serve<D: BlockDevice>(
         Ok(stream)
     });
     let stream = match stream {
-        Ok(stream) => stream,
+        Ok(stream) => LeasedStream::new(stream, service.lease.clone()),
         Err(error) => {
             tracing::debug!(%error, %peer, "the connection was lost immediately");
             return;
@@ -456,10 +457,8 @@ impl<D: BlockDevice> Connection<D> {
             if moved == 0 {
                 return Ok(());
             }
-            // What was read may be old when another head serves the pool by now.
-            self.service.lease.in_force(reactor::now).await;
             self.send_began.set(Instant::now());
-            let (sent, emptied) = self.stream.send_vectored(Vec::from(chunks)).await;
+            let (sent, emptied) = self.stream.send(Vec::from(chunks)).await;
             sent?;
             chunks = VecDeque::from(emptied);
             self.room.call();
@@ -473,53 +472,8 @@ impl<D: BlockDevice> Connection<D> {
         ) {
             let _ = reactor::timeout(LAST_WORDS, self.flush()).await;
         }
-        let _ = self.stream.shutdown(Shutdown::Both);
+        self.stream.close();
         self.end_session(DetachReason::NexusLoss, &end.to_string())
             .await;
     }
-}
-
-/// A task of a connection beside the one that reads, so that what wakes one of them often does not make all look.
-struct Beside(JoinHandle<End>);
-
-impl Beside {
-    /// Waits until it ends the connection.
-    async fn ended(&mut self) -> End {
-        let ended = (&mut self.0).await;
-        ended.unwrap_or_else(|error| End::Socket(io::Error::other(error)))
-    }
-
-    /// Returns when it does nothing any more.
-    async fn stop(mut self) {
-        self.0.abort();
-        let _ = (&mut self.0).await;
-    }
-}
-
-impl Drop for Beside {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
-/// Holds the `sending` flag.
-struct Sending<'a>(&'a Cell<bool>);
-
-impl Drop for Sending<'_> {
-    fn drop(&mut self) {
-        self.0.set(false);
-    }
-}
-
-/// Waits for any of the listeners; for ever when there is none.
-async fn any(listeners: &mut [EventListener]) {
-    std::future::poll_fn(|context| {
-        for listener in listeners.iter_mut() {
-            if Pin::new(listener).poll(context).is_ready() {
-                return std::task::Poll::Ready(());
-            }
-        }
-        std::task::Poll::Pending
-    })
-    .await;
 }

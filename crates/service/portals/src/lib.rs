@@ -1,19 +1,17 @@
-//! iSCSI portals: the daemon's connections between the protocol ([`iscsi`]), the target ([`logical_unit`]) and the
+//! The portals: the daemon's connections between the protocols ([`iscsi`], [`nvme`]), the target ([`logical_unit`]) and the
 //! reactors ([`::reactor`]).
 //!
-//! A connection lives on one reactor and is served by one task there ([`connection`]): a reader that feeds the
-//! protocol machine and starts commands, a writer that sends what is queued, and a watcher for timers and for
-//! those who want the session to end. Commands run to their end even when the connection is gone; only then is the
-//! nexus detached.
+//! A connection lives on one reactor. Its commands run to their end even when the connection is gone; only then is the nexus
+//! detached. Both protocols share the list of sessions, the places for connections that have not logged in, and the lease.
 
-mod connection;
-mod convert;
-mod heads;
-mod login;
+mod iscsi_portal;
+mod leased;
+mod nvme_portal;
 pub mod open_files;
 mod pending_logins;
 mod registry;
 mod signal;
+mod tasks;
 mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,13 +24,16 @@ use api::advertised::Advertised;
 use block::BlockDevice;
 use event_listener::Event;
 use futures_lite::future;
-use iscsi::target::{ChapConfig, Config};
+use host::chap_file::Accounts;
+use iscsi::target::Config;
+use iscsi_portal::{connection, heads};
 use logical_unit::{Ask, Target};
+pub use nvme_portal::{NvmeConfig, NvmePortal};
 use parking_lot::Mutex;
 use pending_logins::{PendingLogins, Place};
-use reactor::{Accepted, Handle, Reactors, TcpListener};
+use reactor::{Accepted, Reactors, TcpListener};
 use registry::Registry;
-pub use registry::SessionInfo;
+pub use registry::{NvmeSession, SessionInfo};
 use volume_manager::Lease;
 pub use withheld::Withheld;
 
@@ -95,7 +96,7 @@ pub struct ServiceConfig<D: BlockDevice> {
     /// What discovery reports in the place of some of them.
     pub advertised: Vec<Advertised>,
     /// CHAP; `None` lets every initiator in.
-    pub chap: Option<ChapConfig>,
+    pub chap: Option<Accounts>,
     /// Silence after which an initiator is pinged; `None` never pings.
     pub ping_interval: Option<Duration>,
     /// How long an initiator may leave a ping unanswered.
@@ -108,9 +109,11 @@ pub struct ServiceConfig<D: BlockDevice> {
     pub observer: Arc<dyn SessionObserver>,
     /// How long initiators may be answered.
     pub lease: Arc<Lease>,
+    /// The settings of NVMe.
+    pub nvme: NvmeConfig,
 }
 
-/// The iSCSI service of a daemon.
+/// The iSCSI and NVMe service of a daemon.
 pub struct Service<D: BlockDevice> {
     target: Arc<Target<D>>,
     /// By relative target port: the portals, with the protocol settings for connections that come.
@@ -122,6 +125,7 @@ pub struct Service<D: BlockDevice> {
     config: Mutex<Config>,
     observer: Arc<dyn SessionObserver>,
     registry: Registry,
+    subsystem: Arc<nvme_portal::Subsystem<D>>,
     pending_logins: Arc<PendingLogins>,
     lease: Arc<Lease>,
     heads: OnceLock<Arc<dyn HeadRequests>>,
@@ -134,9 +138,11 @@ pub struct Service<D: BlockDevice> {
 impl<D: BlockDevice> Service<D> {
     /// A service that nobody is connected to yet.
     pub fn new(config: ServiceConfig<D>) -> Arc<Self> {
+        let subsystem = nvme_portal::Subsystem::new(&config.target, config.nvme);
+        subsystem.set_accounts(config.chap.as_ref());
         let common = Config {
             target_names: vec![config.target.config().name.clone()],
-            chap: config.chap,
+            chap: config.chap.map(|accounts| accounts.iscsi),
             ping_interval: config.ping_interval,
             ping_timeout: config.ping_timeout,
             ..Config::default()
@@ -149,6 +155,7 @@ impl<D: BlockDevice> Service<D> {
             config: Mutex::new(common),
             observer: config.observer,
             registry: Registry::new(config.sessions_max),
+            subsystem,
             pending_logins: PendingLogins::new(config.open_files_max),
             lease: config.lease,
             heads: OnceLock::new(),
@@ -174,6 +181,10 @@ impl<D: BlockDevice> Service<D> {
         let is_used = |advertised: &Advertised| {
             let mut portals = portals.iter().enumerate();
             portals.any(|(at, portal)| advertised.applies_to(portal.address, at == 0))
+                || self
+                    .nvme_portals()
+                    .iter()
+                    .any(|portal| advertised.applies_to(portal.address, false))
         };
         let unused = self.advertised.iter().filter(|one| !is_used(one));
         unused.map(ToString::to_string).collect()
@@ -212,7 +223,7 @@ impl<D: BlockDevice> Service<D> {
         self.target.set_ports(ports);
         self.stop.notify(usize::MAX);
         for session in self.sessions() {
-            if session.target_port == target_port {
+            if session.nvme.is_none() && session.target_port == target_port {
                 self.drop_session(session.id);
             }
         }
@@ -231,37 +242,52 @@ impl<D: BlockDevice> Service<D> {
         portal: PortalInfo,
         reactors: Reactors,
     ) {
+        while let Some((accepted, place)) = self
+            .accept(&listener, || self.config(portal).is_some())
+            .await
+        {
+            let service = self.clone();
+            drop(
+                reactors
+                    .pick()
+                    .spawn(move || connection::serve(service, accepted, portal, place)),
+            );
+        }
+    }
+
+    /// The next connection of a portal, with its place among those that have not logged in; `None` when the portal is closed.
+    async fn accept(
+        &self,
+        listener: &TcpListener,
+        is_open: impl Fn() -> bool,
+    ) -> Option<(Accepted, Place)> {
         loop {
             let stopped = self.stop.listen();
-            if self.is_stopping() || self.config(portal).is_none() {
-                return;
+            if self.is_stopping() || !is_open() {
+                return None;
             }
             let accepted = future::or(async { Some(listener.accept().await) }, async {
                 stopped.await;
                 None
-            })
-            .await;
-            match accepted {
+            });
+            match accepted.await {
                 None => {}
                 Some(Ok(accepted)) => {
-                    self.start(accepted, portal, reactors.pick());
+                    let place = self.pending_logins.enter(accepted.peer_addr().ip());
+                    return Some((accepted, place));
                 }
                 Some(Err(error)) => {
-                    tracing::warn!(%error, portal = %portal.address, "cannot accept a connection");
+                    tracing::warn!(%error, portal = %listener.local_addr(), "cannot accept a connection");
                     reactor::sleep(ACCEPT_PAUSE).await;
                 }
             }
         }
     }
 
-    fn start(self: &Arc<Self>, accepted: Accepted, portal: PortalInfo, reactor: &Handle) {
-        let place = self.pending_logins.enter(accepted.peer_addr().ip());
-        let service = self.clone();
-        drop(reactor.spawn(move || connection::serve(service, accepted, portal, place)));
-    }
-
     /// Lets in by these accounts from now on, or without CHAP. Who is in stays.
-    pub fn set_chap(&self, chap: Option<ChapConfig>) {
+    pub fn set_chap(&self, chap: Option<Accounts>) {
+        self.subsystem.set_accounts(chap.as_ref());
+        let chap = chap.map(|accounts| accounts.iscsi);
         self.config.lock().chap = chap.clone();
         for (_, config) in self.portals.lock().values_mut() {
             *config = Arc::new(Config {

@@ -1,0 +1,115 @@
+//! Identify (NVMe Base 2.1, 5.1.13).
+
+use sha2::{Digest, Sha256};
+
+use super::events::{NAMESPACE_NOTICES, REQUESTS_MAX};
+use super::{Controller, Namespace, Subsystem, VERSION};
+use crate::command::{Command, Completion};
+use crate::fabrics::DISCOVERY_NQN;
+use crate::io::COMPARE_AND_WRITE_MAX_BLOCKS;
+use crate::status::Status;
+use crate::wire::{put, put_text};
+
+const DATA_BYTES: usize = 4096;
+
+pub(super) const FIRMWARE: &str = env!("CARGO_PKG_VERSION");
+
+impl Controller {
+    pub(super) fn identify(
+        &self,
+        command: &Command,
+        subsystem: &dyn Subsystem,
+    ) -> Result<Completion, Status> {
+        command.check_data(DATA_BYTES)?;
+        let lun = crate::lun_of(command.namespace()).ok_or(Status::INVALID_NAMESPACE);
+        let mut data = vec![0; DATA_BYTES];
+        match command.dword(10) & 0xff {
+            1 => self.describe(&mut data, subsystem.nqn()),
+            _ if self.settings.is_discovery => return Err(Status::INVALID_FIELD),
+            // An inactive namespace has only zeroes.
+            0 => subsystem
+                .namespace(lun?)
+                .iter()
+                .for_each(|found| describe_namespace(&mut data, found)),
+            2 if command.namespace() >= u32::MAX - 1 => return Err(Status::INVALID_NAMESPACE),
+            2 => {
+                let all = subsystem.luns().into_iter().map(|lun| u32::from(lun) + 1);
+                let later = all.filter(|namespace| *namespace > command.namespace());
+                for (entry, namespace) in data.chunks_exact_mut(4).zip(later) {
+                    put(entry, 0, namespace.to_le_bytes());
+                }
+            }
+            3 => {
+                let found = subsystem.namespace(lun?).ok_or(Status::INVALID_NAMESPACE)?;
+                put(
+                    &mut data,
+                    0,
+                    [&[2, 16, 0, 0], &found.guid[..], &[3, 16, 0, 0], &found.uuid].concat(),
+                );
+            }
+            _ => return Err(Status::INVALID_FIELD),
+        }
+        Ok(Completion::data(data))
+    }
+
+    fn describe(&self, data: &mut [u8], nqn: &str) {
+        // It follows from the name, so it is the same on every head.
+        let serial: String = Sha256::digest(nqn)
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        put_text(&mut data[4..24], &serial);
+        put_text(&mut data[24..64], "ringfence");
+        put_text(&mut data[64..72], FIRMWARE);
+        data[77] = (crate::TRANSFER_MAX_BYTES / 4096).ilog2() as u8; // MDTS
+        put(data, 78, self.settings.id.to_le_bytes());
+        put(data, 80, VERSION.to_le_bytes());
+        data[259] = REQUESTS_MAX - 1; // AERL
+        data[261] = 0x04; // LPA: offsets and long pages
+        put(data, 320, 1_u16.to_le_bytes()); // KAS: 100 ms
+        put(data, 514, crate::QUEUE_ENTRIES_MAX.to_le_bytes()); // MAXCMD
+        put(data, 536, 0x30_0001_u32.to_le_bytes()); // SGLS
+        if self.settings.is_discovery {
+            data[111] = 2; // CNTRLTYPE
+            return put(data, 768, DISCOVERY_NQN);
+        }
+        data[76] = 0x02; // CMIC: several controllers
+        put(data, 92, NAMESPACE_NOTICES.to_le_bytes()); // OAES
+        data[96] = 0x01; // CTRATT: host identifiers of 128 bits
+        data[111] = 1; // CNTRLTYPE
+        put(
+            data,
+            128,
+            crate::retry::DELAYS_100_MS.map(u16::to_le_bytes).concat(),
+        );
+        data[258] = 3; // ACL
+        data[260] = 0x03; // FRMW: one slot, read-only
+        data[261] |= 0x02; // LPA: the log of effects
+        put(data, 512, [0x66, 0x44]); // SQES, CQES
+        put(data, 516, crate::NAMESPACES_MAX.to_le_bytes());
+        data[520] = 0x2d; // ONCS: Compare, Dataset Management, Write Zeroes, reservations
+        data[522] = 0x01; // FUSES
+        data[525] = 0x05; // VWC: there is a cache, and Flush must name a namespace
+        data[532] = COMPARE_AND_WRITE_MAX_BLOCKS - 1; // ACWU
+        put(data, 768, nqn);
+        put(
+            data,
+            1792,
+            ((64 + crate::IO_CAPSULE_DATA_BYTES) as u32 / 16).to_le_bytes(),
+        ); // IOCCSZ
+        data[1796] = 1; // IORCSZ
+        data[1803] = 1; // MSDBD
+    }
+}
+
+fn describe_namespace(data: &mut [u8], namespace: &Namespace) {
+    for at in [0, 8, 16] {
+        put(data, at, namespace.blocks.to_le_bytes()); // NSZE, NCAP, NUSE
+    }
+    data[30] = 0x01; // NMIC: shared
+    data[31] = 0xff; // RESCAP
+    data[33] = 0x09; // DLFEAT: deallocated blocks read as zeroes, and Write Zeroes can deallocate
+    data[99] = namespace.is_read_only.into(); // NSATTR
+    put(data, 104, namespace.guid);
+    data[130] = namespace.block_bytes.trailing_zeros() as u8; // LBADS of the only format
+}

@@ -1,0 +1,115 @@
+//! Get Log Page (NVMe Base 2.1, 5.1.12).
+
+use sha2::{Digest, Sha256};
+
+use super::identify::FIRMWARE;
+use super::{Controller, Subsystem};
+use crate::command::{Command, Completion, opcode};
+use crate::fabrics::ANY_CONTROLLER;
+use crate::status::Status;
+use crate::wire::{put, put_text};
+
+const ENTRY_BYTES: usize = 1024;
+
+impl Controller {
+    pub(super) fn log_page(
+        &mut self,
+        command: &Command,
+        subsystem: &dyn Subsystem,
+    ) -> Result<Completion, Status> {
+        let dwords = (command.dword(10) >> 16 | command.dword(11) << 16) as usize;
+        let length_bytes = dwords.saturating_add(1).saturating_mul(4);
+        command.check_data(length_bytes)?;
+        let offset = usize::try_from(command.qword(12))
+            .ok()
+            .filter(|offset| offset.is_multiple_of(4));
+        let offset = offset.ok_or(Status::INVALID_FIELD)?;
+        let retains = command.dword(10) & 1 << 15 != 0;
+        let log = match (command.dword(10) & 0xff, self.settings.is_discovery) {
+            (0x70, true) => discovery(subsystem),
+            // Error Information: no errors are kept.
+            (0x01, false) => vec![0; 64],
+            (0x02, false) => health(),
+            (0x03, false) => firmware(),
+            // Reading these two consumes them, so they cannot be read in parts.
+            (0x04 | 0x80, false) if offset > 0 => return Err(Status::INVALID_FIELD),
+            (0x04, false) => self.events.take_changed(retains),
+            (0x05, false) => effects(),
+            (0x80, false) => self.events.take_notice(retains),
+            _ => return Err(Status::INVALID_LOG_PAGE),
+        };
+        let mut data = log.get(offset..).ok_or(Status::INVALID_FIELD)?.to_vec();
+        data.resize(length_bytes, 0);
+        Ok(Completion::data(data))
+    }
+}
+
+/// A volume has no temperature and does not wear. `ringfence health` reports on its devices.
+fn health() -> Vec<u8> {
+    let mut log = vec![0; 512];
+    log[3] = 100; // available spare
+    log
+}
+
+fn firmware() -> Vec<u8> {
+    let mut log = vec![0; 512];
+    log[0] = 1;
+    put_text(&mut log[8..16], FIRMWARE);
+    log
+}
+
+/// Commands Supported and Effects.
+fn effects() -> Vec<u8> {
+    use opcode::*;
+    const SUPPORTED: u8 = 1;
+    const CHANGES_BLOCKS: u8 = 2;
+    let mut log = vec![0; 4096];
+    for admin in [
+        GET_LOG_PAGE,
+        IDENTIFY,
+        ABORT,
+        SET_FEATURES,
+        GET_FEATURES,
+        EVENT_REQUEST,
+        KEEP_ALIVE,
+    ] {
+        log[4 * usize::from(admin)] = SUPPORTED;
+    }
+    for io in [
+        FLUSH,
+        READ,
+        COMPARE,
+        RESERVATION_REGISTER,
+        RESERVATION_REPORT,
+        RESERVATION_ACQUIRE,
+        RESERVATION_RELEASE,
+    ] {
+        log[1024 + 4 * usize::from(io)] = SUPPORTED;
+    }
+    for io in [WRITE, WRITE_ZEROES, DATASET_MANAGEMENT] {
+        log[1024 + 4 * usize::from(io)] = SUPPORTED | CHANGES_BLOCKS;
+    }
+    log
+}
+
+fn discovery(subsystem: &dyn Subsystem) -> Vec<u8> {
+    let ports = subsystem.ports();
+    let mut log = vec![0; ENTRY_BYTES * (1 + ports.len())];
+    for (entry, port) in log.chunks_exact_mut(ENTRY_BYTES).skip(1).zip(&ports) {
+        let family = if port.host.contains(':') { 2 } else { 1 };
+        // TCP; an NVM subsystem; flow control may be turned off. The need for TLS is "not specified", because libnvme 1.3 turns
+        // TLS on if it is "not required".
+        put(entry, 0, [3, family, 2, 0x04]);
+        put(entry, 4, port.id.to_le_bytes());
+        put(entry, 6, ANY_CONTROLLER.to_le_bytes());
+        put(entry, 8, crate::QUEUE_ENTRIES_MAX.to_le_bytes());
+        put_text(&mut entry[32..64], &port.tcp_port.to_string());
+        put(entry, 256, subsystem.nqn());
+        put_text(&mut entry[512..768], &port.host);
+    }
+    // A host that reads the log in parts compares the generation before and after. A hash changes whenever the entries do.
+    let generation = Sha256::digest(&log);
+    put(&mut log, 0, &generation[..4]);
+    put(&mut log, 8, (ports.len() as u64).to_le_bytes());
+    log
+}

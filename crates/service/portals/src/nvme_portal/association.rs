@@ -1,0 +1,187 @@
+//! A controller with its queues. Losing any connection ends all of them, and so does the keep-alive time: the host then sends
+//! its commands again elsewhere, and none of the old ones may begin.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+use block::BlockDevice;
+use event_listener::Event;
+use logical_unit::NexusSession;
+use nvme::controller::{Controller, Settings};
+use nvme::fabrics::Connect;
+use parking_lot::Mutex;
+use reservation::{InitiatorPort, Nexus};
+
+use super::Subsystem;
+
+/// How long a controller may be idle while it has no keep-alive time (NVMe Base 2.1, 3.5.2 and 3.1.3.3).
+const IDLE_LIMIT: Duration = Duration::from_secs(120);
+/// The epoch of an association that has ended.
+const ENDED: u32 = u32::MAX;
+
+struct Queues<D: BlockDevice> {
+    /// The I/O queues of this epoch.
+    current: BTreeMap<u16, Arc<NexusSession<D>>>,
+    /// The I/O queues of any epoch that are not detached yet.
+    attached: usize,
+    /// Why the association has ended.
+    end: Option<String>,
+}
+
+pub(super) struct Association<D: BlockDevice> {
+    /// The controller identifier.
+    pub(super) id: u16,
+    /// The identifier of its portal.
+    pub(super) port: u16,
+    /// The registrant that the host is.
+    pub(super) host: Nexus,
+    pub(super) is_discovery: bool,
+    pub(super) controller: Mutex<Controller>,
+    /// The controller's setting, for the I/O queues.
+    pub(super) takes_delays: AtomicBool,
+    /// The admin queue should look for events, or for the end.
+    pub(super) changed: Event,
+    /// It is raised when the I/O queues end. Those of an earlier epoch begin no command.
+    epoch: AtomicU32,
+    /// When the keep-alive time runs out, in microseconds of [`reactor::now`].
+    deadline_us: AtomicU64,
+    queues: Mutex<Queues<D>>,
+}
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// The registrant that the sender of a Connect is.
+pub(super) fn host_of(connect: &Connect) -> Nexus {
+    Nexus {
+        initiator: InitiatorPort {
+            name: connect.host.as_str().into(),
+            isid: [0; 6],
+            host: Some(connect.host_id),
+        },
+        target_port: 0,
+    }
+}
+
+impl<D: BlockDevice> Association<D> {
+    pub(super) fn new(host: Nexus, port: u16, settings: Settings) -> Self {
+        Self {
+            id: settings.id,
+            port,
+            host,
+            is_discovery: settings.is_discovery,
+            controller: Mutex::new(Controller::new(settings)),
+            takes_delays: AtomicBool::new(false),
+            changed: Event::new(),
+            epoch: AtomicU32::new(0),
+            deadline_us: AtomicU64::new(micros(reactor::now() + IDLE_LIMIT)),
+            queues: Mutex::new(Queues {
+                current: BTreeMap::new(),
+                attached: 0,
+                end: None,
+            }),
+        }
+    }
+
+    /// The nexus of one of its queues.
+    pub(super) fn nexus(&self, epoch: u32, queue: u16) -> Nexus {
+        let mut nexus = self.host.clone();
+        let ([_, _, a, b], [c, d], [e, f]) = (
+            epoch.to_be_bytes(),
+            self.id.to_be_bytes(),
+            queue.to_be_bytes(),
+        );
+        nexus.initiator.isid = [a, b, c, d, e, f];
+        nexus.target_port = self.port;
+        nexus
+    }
+
+    /// The epoch that a new I/O queue belongs to; `None` after the end.
+    pub(super) fn epoch(&self) -> Option<u32> {
+        Some(self.epoch.load(SeqCst)).filter(|epoch| *epoch != ENDED)
+    }
+
+    /// Starts the keep-alive time again.
+    pub(super) fn keep_alive(&self) {
+        let time = self.controller.lock().keep_alive_ms();
+        // The granularity is 100 ms.
+        let time = time.map_or(IDLE_LIMIT, |ms| {
+            Duration::from_millis(u64::from(ms).next_multiple_of(100))
+        });
+        self.deadline_us
+            .store(micros(reactor::now() + time), SeqCst);
+    }
+
+    /// What is left of the keep-alive time.
+    pub(super) fn time_left(&self) -> Duration {
+        Duration::from_micros(self.deadline_us.load(SeqCst)).saturating_sub(reactor::now())
+    }
+
+    pub(super) fn has_queue(&self, queue: u16) -> bool {
+        self.queues.lock().current.contains_key(&queue)
+    }
+
+    /// Adds an I/O queue; false if its epoch is over or its number is taken.
+    pub(super) fn add_queue(&self, epoch: u32, queue: u16, session: &Arc<NexusSession<D>>) -> bool {
+        let mut queues = self.queues.lock();
+        if self.epoch() != Some(epoch) || queues.current.contains_key(&queue) {
+            return false;
+        }
+        queues.current.insert(queue, session.clone());
+        queues.attached += 1;
+        true
+    }
+
+    /// Ends the I/O queues after a reset or a shutdown of the controller.
+    pub(super) fn end_queues(&self, subsystem: &Subsystem<D>) {
+        let mut queues = self.queues.lock();
+        if let Some(epoch) = self.epoch() {
+            self.retire(&mut queues, epoch + 1, subsystem);
+        }
+    }
+
+    /// Ends the association. If `epoch` is given and is over, the queue that calls was expected to end, and nothing happens.
+    pub(super) fn end(&self, epoch: Option<u32>, why: String, subsystem: &Subsystem<D>) {
+        let mut queues = self.queues.lock();
+        if self
+            .epoch()
+            .is_some_and(|current| epoch.is_none_or(|epoch| epoch == current))
+        {
+            queues.end = Some(why);
+            self.retire(&mut queues, ENDED, subsystem);
+            self.changed.notify(usize::MAX);
+        }
+    }
+
+    /// A command is counted as running before its queue looks at the epoch, and the epoch changes before the queues are retired.
+    /// So either a later command of the host sees the old one and waits, or the old one sees the new epoch and does not run.
+    fn retire(&self, queues: &mut Queues<D>, next_epoch: u32, subsystem: &Subsystem<D>) {
+        self.epoch.store(next_epoch, SeqCst);
+        let ended = std::mem::take(&mut queues.current);
+        subsystem.retire(ended.values().cloned());
+        ended.values().for_each(|queue| queue.request_drop());
+    }
+
+    /// The I/O of a queue has ended.
+    pub(super) fn queue_detached(&self) {
+        self.queues.lock().attached -= 1;
+        self.changed.notify(usize::MAX);
+    }
+
+    /// After the end: waits until the I/O of all queues has ended, and says why the association did.
+    pub(super) async fn drained(&self) -> String {
+        loop {
+            let changed = self.changed.listen();
+            {
+                let queues = self.queues.lock();
+                if queues.attached == 0 {
+                    return queues.end.clone().unwrap_or_default();
+                }
+            }
+            changed.await;
+        }
+    }
+}

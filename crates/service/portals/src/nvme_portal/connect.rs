@@ -1,0 +1,349 @@
+//! Who is let in: Connect, authentication, and the sessions that come of them.
+//!
+//! Linux deletes a disk for good when Connect fails with Do Not Retry. So a refusal that can pass closes the connection instead,
+//! or leaves that bit out.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use api::model::SessionAuth;
+use block::BlockDevice;
+use jiff::Timestamp;
+use logical_unit::{DetachReason, NexusSession};
+use nvme::auth::{Authentication, RANDOM_BYTES};
+use nvme::controller::Settings;
+use nvme::fabrics::{Connect, DISCOVERY_NQN, Field};
+use nvme::{Command, Completion, Status};
+
+use super::association::{Association, host_of};
+use super::connection::{Connection, End, IoQueue, Member};
+use crate::{NvmeSession, RefusedLogin, SessionInfo};
+
+/// Discovery is not authenticated. While authentication is required, it cannot take more of the sessions than this.
+const UNPROVEN_DISCOVERIES_MAX: usize = 256;
+
+/// A Connect that was accepted. The queue joins its association only when the host has authenticated, so that a stranger can
+/// neither use nor end it.
+pub(super) struct Login<D: BlockDevice> {
+    connect: Connect,
+    association: Arc<Association<D>>,
+    epoch: u32,
+    authentication: Authentication,
+}
+
+/// Why Connect fails: with a completion, or by closing the connection.
+struct Refusal(Option<Completion>, String);
+
+impl Refusal {
+    fn passing(why: impl Into<String>) -> Self {
+        Self(None, why.into())
+    }
+
+    /// A wrong field that may be right when the host tries again.
+    fn for_now(field: Field, why: &str) -> Self {
+        let mut completion = Completion::from(field);
+        completion.status = Status(completion.status.code());
+        Self(Some(completion), why.to_owned())
+    }
+}
+
+fn random<const N: usize>() -> Result<[u8; N], End> {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).map_err(std::io::Error::other)?;
+    Ok(bytes)
+}
+
+impl<D: BlockDevice> Connection<D> {
+    pub(super) fn connect(self: &Rc<Self>, command: &Command, data: &[u8]) -> Result<(), End> {
+        if self.login.borrow().is_some() {
+            self.respond(command.id(), Status::SEQUENCE_ERROR);
+            return Ok(());
+        }
+        let connect = match Connect::parse(command, data) {
+            Ok(connect) => connect,
+            Err((completion, why)) => {
+                self.respond(command.id(), completion);
+                self.refused(None, why);
+                return Ok(());
+            }
+        };
+        let (association, epoch) =
+            match self.association_for(&connect, u16::from_le_bytes(random()?)) {
+                Ok(found) => found,
+                Err(Refusal(completion, why)) => {
+                    self.refused(Some(&connect), &why);
+                    self.respond(command.id(), completion.ok_or(End::Stopped)?);
+                    return Ok(());
+                }
+            };
+        self.queue
+            .borrow_mut()
+            .connected(connect.queue, connect.entries, connect.has_flow_control);
+        // Linux sends no secret to the well-known discovery subsystem.
+        let must_authenticate =
+            !association.is_discovery && self.service.subsystem.requires_authentication();
+        let controller = association.id;
+        self.login.replace(Some(Login {
+            authentication: Authentication::new(connect.host.clone(), connect.subsystem.clone()),
+            connect,
+            association,
+            epoch,
+        }));
+        if !must_authenticate {
+            self.join(SessionAuth::None)?;
+        }
+        self.respond(
+            command.id(),
+            Connect::accepted(controller, must_authenticate),
+        );
+        Ok(())
+    }
+
+    /// The association that a Connect creates or names, and its epoch.
+    fn association_for(
+        &self,
+        connect: &Connect,
+        random: u16,
+    ) -> Result<(Arc<Association<D>>, u32), Refusal> {
+        let (subsystem, host) = (&self.service.subsystem, host_of(connect));
+        let is_discovery = connect.subsystem == DISCOVERY_NQN;
+        if self.service.is_stopping() {
+            return Err(Refusal::passing("the daemon is stopping"));
+        }
+        if let Some(why) = self.service.target.refusal(&connect.host) {
+            return Err(Refusal::passing(why));
+        }
+        if !is_discovery && connect.subsystem != subsystem.nqn {
+            return Err(Refusal::for_now(
+                Field::Subsystem,
+                &format!("the subsystem is named {}", subsystem.nqn),
+            ));
+        }
+        // Linux does not reconnect after a failed authentication. Another head may have the account, or the operator may add it.
+        if subsystem.requires_authentication() && subsystem.account(&connect.host).is_none() {
+            return Err(Refusal::passing(
+                "authentication is required, and the host has no account ('ringfence chap add')",
+            ));
+        }
+        if connect.queue != 0 {
+            let found = subsystem
+                .association(connect.controller)
+                .filter(|found| found.host == host && found.port == self.portal.id);
+            let found = found
+                .filter(|found| !is_discovery && !found.is_discovery)
+                .and_then(|found| Some((found.epoch()?, found)));
+            let (epoch, found) = found.ok_or_else(|| {
+                Refusal::for_now(Field::Controller, "the host has no such controller")
+            })?;
+            let accepted = match found.has_queue(connect.queue) {
+                true => Err(Status::SEQUENCE_ERROR.into()),
+                false => found.controller.lock().accept_queue(connect.queue),
+            };
+            accepted.map_err(|completion| {
+                Refusal(
+                    Some(completion),
+                    format!("the controller cannot have queue {} now", connect.queue),
+                )
+            })?;
+            return Ok((found, epoch));
+        }
+        if !is_discovery && connect.keep_alive_ms == 0 {
+            let why = "the host has turned keep-alive off; without it, a delayed write could overwrite a newer one";
+            return Err(Refusal(
+                Some(Status::KEEP_ALIVE_INVALID.into()),
+                why.to_owned(),
+            ));
+        }
+        if !is_discovery && !(subsystem.is_understood)() {
+            return Err(Refusal::passing(
+                "a head of the pool runs a version without NVMe; upgrade it",
+            ));
+        }
+        if is_discovery
+            && subsystem.requires_authentication()
+            && subsystem.discoveries() >= UNPROVEN_DISCOVERIES_MAX
+        {
+            return Err(Refusal::passing("there are too many discovery controllers"));
+        }
+        let new = subsystem.associate(self.portal, random, |id| {
+            let settings = Settings {
+                id,
+                host_id: connect.host_id,
+                is_discovery,
+                keep_alive_ms: connect.keep_alive_ms,
+                queues_max: subsystem.queues_max,
+            };
+            Association::new(host, self.portal.id, settings)
+        });
+        Ok((
+            new.ok_or_else(|| Refusal::passing("the portal has too many controllers"))?,
+            0,
+        ))
+    }
+
+    /// Authentication Send and Receive. A host may repeat them on a queue that it uses; a failure then ends the association.
+    pub(super) fn authenticate(
+        self: &Rc<Self>,
+        command: &Command,
+        message: &[u8],
+    ) -> Result<(), End> {
+        let (completion, verdict) =
+            match (self.login.borrow_mut().as_mut(), nvme::auth::check(command)) {
+                (None, _) => (Status::SEQUENCE_ERROR.into(), None),
+                (_, Err(status)) => (status.into(), None),
+                (Some(login), Ok(())) if command.sends_data() => {
+                    let account = self.service.subsystem.account(&login.connect.host);
+                    (
+                        Status::SUCCESS.into(),
+                        login.authentication.take(message, account.as_ref()),
+                    )
+                }
+                (Some(login), Ok(())) => login
+                    .authentication
+                    .give(command.data_bytes(), &random::<RANDOM_BYTES>()?),
+            };
+        if let (Some(Ok(is_mutual)), None) = (verdict, self.member.get()) {
+            self.join(if is_mutual {
+                SessionAuth::MutualChap
+            } else {
+                SessionAuth::Chap
+            })?;
+        }
+        self.respond(command.id(), completion);
+        match verdict {
+            Some(Err(refusal)) => Err(End::Refused(refusal.to_string())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes the queue a member of its association.
+    fn join(&self, auth: SessionAuth) -> Result<(), End> {
+        let login = self.login.borrow();
+        let Some(Login {
+            connect,
+            association,
+            epoch,
+            ..
+        }) = &*login
+        else {
+            return Ok(());
+        };
+        let attach = || {
+            self.service.target.attach(
+                association.nexus(*epoch, connect.queue),
+                self.stream.peer_addr().to_string(),
+            )
+        };
+        let session = (connect.subsystem != DISCOVERY_NQN)
+            .then(attach)
+            .transpose();
+        let session = session.map_err(|error| End::Refused(error.to_string()))?;
+        let joined = match session.clone().filter(|_| connect.queue != 0) {
+            Some(session) => self.join_io(connect.queue, association.clone(), *epoch, session),
+            None => self.join_admin(connect, association.clone(), session.clone(), auth),
+        };
+        match joined {
+            Ok(member) => {
+                self.place.take();
+                self.watched.call();
+                // A queue connects once.
+                let _ = self.member.set(member);
+                Ok(())
+            }
+            Err(why) => {
+                if let Some(session) = session {
+                    // It holds the controller identifier, which is part of the nexus.
+                    let association = association.clone();
+                    reactor::spawn_detached(async move {
+                        session.detach(DetachReason::NexusLoss).await;
+                        drop(association);
+                    });
+                }
+                Err(End::Refused(why))
+            }
+        }
+    }
+
+    fn join_io(
+        &self,
+        queue: u16,
+        association: Arc<Association<D>>,
+        epoch: u32,
+        session: Arc<NexusSession<D>>,
+    ) -> Result<Member<D>, String> {
+        let registry = &self.service.registry;
+        if !registry.enter_queue() {
+            return Err(registry.why_full());
+        }
+        if !association.add_queue(epoch, queue, &session) {
+            registry.leave_queue();
+            return Err("the controller was reset or has ended".to_owned());
+        }
+        Ok(Member::Io(IoQueue {
+            association,
+            epoch,
+            session,
+        }))
+    }
+
+    fn join_admin(
+        &self,
+        connect: &Connect,
+        association: Arc<Association<D>>,
+        session: Option<Arc<NexusSession<D>>>,
+        auth: SessionAuth,
+    ) -> Result<Member<D>, String> {
+        let info = SessionInfo {
+            id: 0,
+            initiator: connect.host.clone(),
+            isid: [0; 6],
+            tsih: 0,
+            discovery: session.is_none(),
+            target_port: self.portal.id,
+            portal: self.portal.address,
+            peer: self.stream.peer_addr(),
+            auth,
+            since: Timestamp::now(),
+            nvme: Some(NvmeSession {
+                host_id: connect.host_id,
+                controller: association.id,
+            }),
+        };
+        let (registry, asked) = (
+            &self.service.registry,
+            session.as_ref().map(|session| session.asked().clone()),
+        );
+        let entry = registry
+            .enter(info, asked.unwrap_or_default())
+            .ok_or_else(|| registry.why_full())?;
+        // A fence first refuses the host, and then looks at the sessions. So it sees this one, or this one sees the refusal.
+        if let Some(why) = self.service.target.refusal(&connect.host) {
+            registry.leave(entry.info.id);
+            return Err(why);
+        }
+        self.service.observer.session_started(&entry.info);
+        Ok(Member::Admin {
+            association,
+            entry,
+            session,
+        })
+    }
+
+    /// Records why a connection that has not joined an association was closed.
+    pub(super) fn record_refusal(&self, reason: &str) {
+        self.refused(
+            self.login.borrow().as_ref().map(|login| &login.connect),
+            reason,
+        );
+    }
+
+    fn refused(&self, connect: Option<&Connect>, reason: &str) {
+        self.service.observer.login_refused(&RefusedLogin {
+            initiator: connect.map(|connect| connect.host.as_str()),
+            target: connect.map(|connect| connect.subsystem.as_str()),
+            peer: self.stream.peer_addr(),
+            portal: self.portal.address,
+            reason,
+        });
+    }
+}

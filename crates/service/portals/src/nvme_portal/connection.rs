@@ -1,0 +1,494 @@
+//! One connection, from accept to close: it receives, sends, and watches the clock.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::HashMap;
+use std::io;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use block::BlockDevice;
+use bytes::{Bytes, BytesMut};
+use futures_lite::future;
+use logical_unit::{Ask, Asked, Batch, DetachReason, NexusSession};
+use nvme::command::fabrics_type;
+use nvme::fused::Fuser;
+use nvme::queue::{Capsule, Event, Queue};
+use nvme::{Command, Completion, Status};
+use reactor::{Accepted, spawn_local};
+
+use super::NvmePortal;
+use super::association::Association;
+use super::connect::Login;
+use super::io::Pending;
+use crate::leased::LeasedStream;
+use crate::registry::Entry;
+use crate::signal::Signal;
+use crate::tasks::{Beside, Sending, any};
+use crate::{Place, Service};
+
+/// Room for one reception.
+const RECEIVE_BYTES: usize = 160 * 1024;
+/// Data of this length or more is received where it belongs, instead of being copied there.
+const OWN_RECEPTION_BYTES: usize = 16 * 1024;
+/// After data of this length, more of the kind is expected, and only a few headers are received at once.
+const LONG_DATA_BYTES: usize = 48 * 1024;
+const HEADERS_BYTES: usize = 1024;
+/// Output of this length is sent before the next command is looked at.
+const SEND_BYTES: usize = 128 * 1024;
+/// While running commands and the output hold this much data, nothing more is received.
+const BUSY_LIMIT_BYTES: usize = 16 << 20;
+/// How long Connect and authentication may take.
+const LOGIN_LIMIT: Duration = Duration::from_secs(15);
+/// How long the first half of a fused pair waits for the second.
+const FUSED_LIMIT: Duration = Duration::from_secs(2);
+/// How long a closing connection tries to send what is queued.
+const LAST_SEND: Duration = Duration::from_secs(2);
+/// How long the admin queue outlives a lost I/O queue, for properties only. A host that disconnects closes its I/O queues first,
+/// and then waits for the shutdown of the controller.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
+
+/// Why a connection is over.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum End {
+    #[error("closed by the host")]
+    PeerClosed,
+    #[error("{0}")]
+    Socket(#[from] io::Error),
+    #[error("protocol error: {0}")]
+    Protocol(#[from] nvme::pdu::Fatal),
+    #[error("{0}")]
+    Refused(String),
+    #[error("it had not connected, and newer connections needed its place")]
+    MadeRoom,
+    #[error("Connect took too long")]
+    LoginTimeout,
+    #[error("the keep-alive time ran out")]
+    KeepAlive,
+    #[error("another queue of the controller has ended")]
+    WithOthers,
+    #[error("dropped by the operator")]
+    Dropped,
+    #[error("the host was cut off, the target was reset, or the daemon is stopping")]
+    Stopped,
+}
+
+/// What a queue is after its Connect and authentication.
+pub(super) enum Member<D: BlockDevice> {
+    Admin {
+        association: Arc<Association<D>>,
+        entry: Arc<Entry>,
+        /// `None` for discovery.
+        session: Option<Arc<NexusSession<D>>>,
+    },
+    Io(IoQueue<D>),
+}
+
+pub(super) struct IoQueue<D: BlockDevice> {
+    pub(super) association: Arc<Association<D>>,
+    pub(super) epoch: u32,
+    pub(super) session: Arc<NexusSession<D>>,
+}
+
+impl<D: BlockDevice> Member<D> {
+    fn association(&self) -> &Association<D> {
+        match self {
+            Self::Admin { association, .. } | Self::Io(IoQueue { association, .. }) => association,
+        }
+    }
+
+    fn asked(&self) -> &Asked {
+        match self {
+            Self::Admin { entry, .. } => &entry.asked,
+            Self::Io(queue) => queue.session.asked(),
+        }
+    }
+}
+
+/// A command whose data has not come yet.
+pub(super) enum Waiting<D: BlockDevice> {
+    /// A fabrics or admin command.
+    Control(Command),
+    Io(Pending<D>),
+}
+
+pub(super) struct Connection<D: BlockDevice> {
+    pub(super) service: Arc<Service<D>>,
+    pub(super) portal: NvmePortal,
+    pub(super) stream: LeasedStream,
+    pub(super) queue: RefCell<Queue>,
+    /// Its place among the connections that have not logged in.
+    pub(super) place: RefCell<Option<Place>>,
+    pub(super) login: RefCell<Option<Login<D>>>,
+    pub(super) member: OnceCell<Member<D>>,
+    pub(super) waiting: RefCell<HashMap<u16, Waiting<D>>>,
+    pub(super) fuser: RefCell<Fuser>,
+    /// When the first half in `fuser` fails.
+    pub(super) fused_until: Cell<Option<Instant>>,
+    /// Commands that are about to run. Empty whenever anything is waited for.
+    pub(super) batch: RefCell<Batch<D>>,
+    /// The data of the commands that run and have not ended at once.
+    pub(super) running_bytes: Cell<usize>,
+    /// The reader is starting a command, and sends its response if that is ready at once.
+    pub(super) starting: Cell<bool>,
+    /// Since when what is being looked at waits for nobody but this target.
+    pub(super) received: Cell<Instant>,
+    backoff: RefCell<nvme::retry::Backoff>,
+    sending: Cell<bool>,
+    chunks: Cell<Vec<Bytes>>,
+    /// There is something to send.
+    pub(super) output: Signal,
+    /// Output has been sent, or a command has ended.
+    pub(super) room: Signal,
+    /// The watcher should look again at what it waits for.
+    pub(super) watched: Signal,
+}
+
+/// Serves a connection until it is over and its I/O has ended.
+pub(super) async fn serve<D: BlockDevice>(
+    service: Arc<Service<D>>,
+    accepted: Accepted,
+    portal: NvmePortal,
+    place: Place,
+) {
+    let peer = accepted.peer_addr();
+    let stream = match accepted
+        .into_stream()
+        .and_then(|stream| stream.set_nodelay(true).map(|()| stream))
+    {
+        Ok(stream) => LeasedStream::new(stream, service.lease.clone()),
+        Err(error) => return tracing::debug!(%error, %peer, "the connection was lost immediately"),
+    };
+    let connection = Rc::new(Connection {
+        service,
+        portal,
+        stream,
+        queue: RefCell::default(),
+        place: RefCell::new(Some(place)),
+        login: RefCell::new(None),
+        member: OnceCell::new(),
+        waiting: RefCell::default(),
+        fuser: RefCell::default(),
+        fused_until: Cell::new(None),
+        batch: RefCell::default(),
+        running_bytes: Cell::new(0),
+        starting: Cell::new(false),
+        received: Cell::new(Instant::now()),
+        backoff: RefCell::default(),
+        sending: Cell::new(false),
+        chunks: Cell::default(),
+        output: Signal::default(),
+        room: Signal::default(),
+        watched: Signal::default(),
+    });
+    let (writing, watching) = (connection.clone(), connection.clone());
+    let mut writer = Beside(spawn_local(async move { writing.write().await }));
+    let mut watcher = Beside(spawn_local(async move { watching.watch().await }));
+    let end = {
+        let reader = pin!(async {
+            let Err(end) = connection.read().await;
+            end
+        });
+        future::or(reader, future::or(writer.ended(), watcher.ended())).await
+    };
+    writer.stop().await;
+    watcher.stop().await;
+    tracing::debug!(%end, %peer, "connection over");
+    connection.close(end).await;
+}
+
+impl<D: BlockDevice> Connection<D> {
+    async fn read(self: &Rc<Self>) -> Result<std::convert::Infallible, End> {
+        let mut buf = BytesMut::with_capacity(RECEIVE_BYTES);
+        let mut after_long_data = false;
+        loop {
+            buf.clear();
+            let own = self.queue.borrow_mut().lend_buffer(OWN_RECEPTION_BYTES);
+            let received;
+            if let Some((mut data, missing_bytes)) = own {
+                after_long_data |= missing_bytes >= LONG_DATA_BYTES;
+                (received, data) = self.stream.recv_at_most(data, missing_bytes).await;
+                self.queue.borrow_mut().return_buffer(data);
+            } else {
+                let limit_bytes = if std::mem::take(&mut after_long_data) {
+                    HEADERS_BYTES
+                } else {
+                    RECEIVE_BYTES
+                };
+                (received, buf) = self.stream.recv_at_most(buf, limit_bytes).await;
+            }
+            if received? == 0 {
+                return Err(End::PeerClosed);
+            }
+            let dispatched = self.dispatch(&buf).await;
+            self.run_batch();
+            dispatched?;
+            if self.fused_until.get().is_some() {
+                self.watched.call();
+            }
+            self.flush().await?;
+        }
+    }
+
+    /// Looks at the clock after a wait. What a daemon that was stopped finds in its sockets may have been given up long ago.
+    fn wake(&self) -> Result<(), End> {
+        self.received.set(Instant::now());
+        match self.member.get() {
+            Some(member) if member.association().time_left().is_zero() => Err(End::KeepAlive),
+            _ => Ok(()),
+        }
+    }
+
+    /// Acts on everything in `input`.
+    async fn dispatch(self: &Rc<Self>, mut input: &[u8]) -> Result<(), End> {
+        self.wake()?;
+        loop {
+            let event = self.queue.borrow_mut().receive(&mut input)?;
+            match event {
+                None => return Ok(()),
+                Some(Event::Command(capsule)) => self.command(capsule)?,
+                Some(Event::Data(id, data)) => self.data(id, data)?,
+            }
+            let output_bytes = || self.queue.borrow().output_bytes();
+            let is_busy = || self.running_bytes.get() + output_bytes() > BUSY_LIMIT_BYTES;
+            if output_bytes() >= SEND_BYTES || is_busy() {
+                self.run_batch();
+                self.flush().await?;
+                while is_busy() {
+                    self.room.wait().await;
+                }
+                self.wake()?;
+            }
+        }
+    }
+
+    fn command(self: &Rc<Self>, capsule: Capsule) -> Result<(), End> {
+        let command = capsule.command;
+        let check = match (command.fabrics_type(), self.member.get()) {
+            (None, Some(Member::Io(queue))) => {
+                self.io_command(queue, capsule);
+                return Ok(());
+            }
+            (Some(fabrics_type::CONNECT), _) => {
+                command.check_data(nvme::fabrics::CONNECT_DATA_BYTES)
+            }
+            (Some(fabrics_type::AUTHENTICATION_SEND), _) => nvme::auth::check(&command),
+            _ if nvme::controller::Controller::needs_data(&command) => Ok(()),
+            _ => return self.control(&command, &[]),
+        };
+        match check {
+            Ok(()) => self.fetch(capsule, Waiting::Control(command)),
+            Err(status) => {
+                self.respond(command.id(), status);
+                Ok(())
+            }
+        }
+    }
+
+    fn fetch(self: &Rc<Self>, capsule: Capsule, waiting: Waiting<D>) -> Result<(), End> {
+        let id = capsule.command.id();
+        self.waiting.borrow_mut().insert(id, waiting);
+        let here = self.queue.borrow_mut().fetch(capsule);
+        here.map_or(Ok(()), |data| self.data(id, data))
+    }
+
+    fn data(self: &Rc<Self>, id: u16, data: Result<BytesMut, Status>) -> Result<(), End> {
+        let waiting = self.waiting.borrow_mut().remove(&id);
+        match (waiting, data, self.member.get()) {
+            (Some(Waiting::Io(pending)), data, Some(Member::Io(queue))) => {
+                self.io_data(queue, pending, data)
+            }
+            (Some(Waiting::Control(command)), Ok(data), _) => return self.control(&command, &data),
+            (_, data, _) => self.respond(id, data.err().unwrap_or(Status::INTERNAL_ERROR)),
+        }
+        Ok(())
+    }
+
+    /// Carries out a fabrics or admin command.
+    fn control(self: &Rc<Self>, command: &Command, data: &[u8]) -> Result<(), End> {
+        let status = match (command.fabrics_type(), self.member.get()) {
+            (Some(fabrics_type::CONNECT), _) => return self.connect(command, data),
+            (Some(fabrics_type::AUTHENTICATION_SEND | fabrics_type::AUTHENTICATION_RECEIVE), _) => {
+                return self.authenticate(command, data);
+            }
+            (
+                _,
+                Some(Member::Admin {
+                    association,
+                    entry,
+                    session,
+                }),
+            ) => {
+                return self.admin_command(association, entry, session.as_deref(), command, data);
+            }
+            (_, Some(Member::Io(_))) => Status::INVALID_OPCODE,
+            (_, None) if self.login.borrow().is_some() => Status::AUTHENTICATION_REQUIRED,
+            (_, None) => Status::SEQUENCE_ERROR,
+        };
+        self.respond(command.id(), status);
+        Ok(())
+    }
+
+    pub(super) fn respond(&self, id: u16, completion: impl Into<Completion>) {
+        let mut completion: Completion = completion.into();
+        let takes_delays = |member: &Member<D>| member.association().takes_delays.load(Relaxed);
+        if completion.status == Status::NOT_READY && self.member.get().is_some_and(takes_delays) {
+            let delay = self.backoff.borrow_mut().next(reactor::now());
+            completion.status = completion.status.with_delay(delay);
+        }
+        self.queue.borrow_mut().respond(id, completion);
+    }
+
+    /// Sends what commands and events add to the output while the reader waits for bytes.
+    async fn write(&self) -> End {
+        loop {
+            self.output.wait().await;
+            if let Err(error) = self.flush().await {
+                return End::Socket(error);
+            }
+        }
+    }
+
+    /// Sends what is queued. Returns at once if another task is sending, because that one sends this too.
+    async fn flush(&self) -> io::Result<()> {
+        if self.sending.replace(true) {
+            return Ok(());
+        }
+        let _sending = Sending(&self.sending);
+        let mut chunks = self.chunks.take();
+        while self
+            .queue
+            .borrow_mut()
+            .poll_transmit(&mut chunks, nvme::TRANSFER_MAX_BYTES)
+            > 0
+        {
+            let sent;
+            (sent, chunks) = self.stream.send(chunks).await;
+            sent?;
+            self.room.call();
+        }
+        self.chunks.set(chunks);
+        Ok(())
+    }
+
+    /// Watches the clock, and those who want the connection to end.
+    async fn watch(&self) -> End {
+        let (login_until, mut grace_until) = (Instant::now() + LOGIN_LIMIT, None);
+        loop {
+            // Listeners first, then a look, so that no call is missed.
+            let mut calls = Vec::new();
+            let now = Instant::now();
+            let deadline = if let Some(member) = self.member.get() {
+                calls.push(member.asked().listen());
+                if matches!(member, Member::Admin { .. }) {
+                    calls.push(member.association().changed.listen());
+                }
+                match self.look_at(member, now, &mut grace_until) {
+                    Ok(deadline) => deadline,
+                    Err(end) => return end,
+                }
+            } else {
+                let place = self.place.borrow();
+                calls.extend(place.as_ref().map(Place::listen));
+                match place.as_ref().is_some_and(Place::is_needed) {
+                    true => return End::MadeRoom,
+                    false if now >= login_until => return End::LoginTimeout,
+                    false => Some(login_until),
+                }
+            };
+            let timer = async {
+                match deadline {
+                    Some(deadline) => reactor::sleep_until(deadline).await,
+                    None => future::pending().await,
+                }
+            };
+            future::or(timer, future::or(any(&mut calls), self.watched.wait())).await;
+        }
+    }
+
+    /// Does what is due for a connected queue. Returns when to look again.
+    fn look_at(
+        &self,
+        member: &Member<D>,
+        now: Instant,
+        grace_until: &mut Option<Instant>,
+    ) -> Result<Option<Instant>, End> {
+        match member.asked().take() {
+            Some(Ask::Drop) => return Err(End::Dropped),
+            // NVMe has no request to log out.
+            Some(Ask::Stop | Ask::Logout { .. }) => return Err(End::Stopped),
+            None => {}
+        }
+        let Member::Admin { association, .. } = member else {
+            if self.fused_until.get().is_some_and(|until| now >= until) {
+                self.give_up_fused();
+                self.output.call();
+            }
+            return Ok(self.fused_until.get());
+        };
+        self.send_events(association);
+        let left = association.time_left();
+        if left.is_zero() {
+            return Err(End::KeepAlive);
+        }
+        if association.epoch().is_none() && now >= *grace_until.get_or_insert(now + SHUTDOWN_GRACE)
+        {
+            return Err(End::WithOthers);
+        }
+        Ok(Some(
+            grace_until.map_or(now + left, |until| until.min(now + left)),
+        ))
+    }
+
+    /// The deadline for a first half that has just come.
+    pub(super) fn fused_deadline(&self) -> Instant {
+        self.received.get() + FUSED_LIMIT
+    }
+
+    async fn close(self: Rc<Self>, end: End) {
+        let subsystem = &self.service.subsystem;
+        self.waiting.take();
+        match self.member.get() {
+            Some(Member::Admin { association, .. }) => {
+                association.end(None, end.to_string(), subsystem)
+            }
+            Some(Member::Io(queue)) => {
+                queue
+                    .association
+                    .end(Some(queue.epoch), end.to_string(), subsystem)
+            }
+            None => {}
+        }
+        // Only these two have something to tell the host.
+        if matches!(end, End::Protocol(_) | End::Refused(_)) {
+            let _ = reactor::timeout(LAST_SEND, self.flush()).await;
+        }
+        self.stream.close();
+        match self.member.get() {
+            Some(Member::Admin {
+                association,
+                entry,
+                session,
+            }) => {
+                if let Some(session) = session {
+                    session.detach(DetachReason::NexusLoss).await;
+                }
+                let why = association.drained().await;
+                self.service.registry.leave(entry.info.id);
+                self.service.observer.session_ended(&entry.info, &why);
+            }
+            Some(Member::Io(queue)) => {
+                queue.session.detach(DetachReason::NexusLoss).await;
+                subsystem.forget(&queue.session);
+                self.service.registry.leave_queue();
+                queue.association.queue_detached();
+            }
+            None if matches!(end, End::Refused(_) | End::MadeRoom | End::Protocol(_)) => {
+                self.record_refusal(&end.to_string())
+            }
+            None => {}
+        }
+    }
+}

@@ -1,0 +1,318 @@
+//! The commands of an I/O queue, from their arrival to their completion.
+//!
+//! A command becomes a task when its capsule arrives, so that Preempt and Abort reaches it. It passes the gate only when all its
+//! data is here, so that no fence waits for its victim.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{Ordering::SeqCst, fence};
+
+use block::BlockDevice;
+use bytes::BytesMut;
+use logical_unit::{NexusSession, Outcome, Request, Response, Task, Tried};
+use nvme::fused::Paired;
+use nvme::io::{Payload, Translation};
+use nvme::queue::Capsule;
+use nvme::{Command, Completion, Status};
+use scsi::cdb::Cdb;
+use scsi::lun::Lun;
+use scsi::sam::TaskAttribute;
+
+use super::connection::{Connection, IoQueue, Waiting};
+
+/// A task that waits for data from the host.
+pub(super) enum Pending<D: BlockDevice> {
+    Single(Command, Payload, Task<D>),
+    /// The first (0) or second (1) half of a fused pair.
+    Half(usize, Rc<RefCell<Pair<D>>>),
+}
+
+pub(super) struct Pair<D: BlockDevice> {
+    task: Task<D>,
+    data: [Result<BytesMut, Status>; 2],
+}
+
+/// The tag of a task has the identifiers of both halves of a fused pair. For an ordinary command, they are the same.
+fn tag_of(first: u16, second: u16) -> u32 {
+    u32::from(first) | u32::from(first ^ second) << 16
+}
+
+fn ids_of(tag: u32) -> (u16, u16) {
+    // The two halves of the tag.
+    let (first, difference) = (tag as u16, (tag >> 16) as u16);
+    (first, first ^ difference)
+}
+
+fn status_of(response: &Response) -> Status {
+    Status::of_scsi(response.status, &response.sense)
+}
+
+/// Unlike a SCSI task, a command that was aborted gets a response.
+pub(super) fn completion_of(outcome: Outcome) -> Completion {
+    match outcome {
+        Outcome::Aborted => Status::PREEMPTED.into(),
+        Outcome::Response(response) => match status_of(&response) {
+            Status::SUCCESS => Completion::data(response.data_in),
+            status => status.into(),
+        },
+    }
+}
+
+/// Makes a task of one CDB of a translation.
+pub(super) fn submit<D: BlockDevice>(
+    session: &NexusSession<D>,
+    tag: u32,
+    lun: u16,
+    cdb: &Cdb,
+    of: &Translation,
+) -> Result<Task<D>, Status> {
+    let request = Request {
+        tag,
+        lun: Lun::new(lun).ok_or(Status::INVALID_NAMESPACE)?.encode(),
+        cdb: &cdb.encode(),
+        attribute: TaskAttribute::Simple,
+        data_out_bytes: of.data_out_bytes as u64,
+        data_in_bytes: of.data_in_bytes as u64,
+    };
+    session
+        .submit(request)
+        .map_err(|response| status_of(&response))
+}
+
+impl<D: BlockDevice> Connection<D> {
+    pub(super) fn io_command(self: &Rc<Self>, queue: &IoQueue<D>, capsule: Capsule) {
+        let (alone, paired) = self.fuser.borrow_mut().push(capsule);
+        self.fused_until
+            .set(matches!(paired, Paired::Held).then(|| self.fused_deadline()));
+        if let Some(id) = alone {
+            self.respond(id, Status::MISSING_FUSED);
+        }
+        let (tag, submitted) = match paired {
+            Paired::Held => return,
+            Paired::Failed(id, status) => (id.into(), Err(status)),
+            Paired::Single(capsule) => (capsule.command.id().into(), self.single(queue, capsule)),
+            Paired::Pair(compare, write) => {
+                let tag = tag_of(compare.command.id(), write.command.id());
+                (tag, self.pair(queue, tag, [compare, write]))
+            }
+        };
+        if let Err(status) = submitted {
+            self.complete(tag, status.into());
+        }
+    }
+
+    /// The LUN and the block size of the namespace that a command names.
+    fn namespace_of(
+        &self,
+        session: &NexusSession<D>,
+        command: &Command,
+    ) -> Result<(u16, usize), Status> {
+        let lun = nvme::lun_of(command.namespace()).ok_or(Status::INVALID_NAMESPACE)?;
+        match session.block_bytes(lun) {
+            Some(bytes) => Ok((lun, bytes as usize)),
+            None if self.service.target.describe(session.nexus(), lun).is_some() => {
+                Err(Status::NOT_READY)
+            }
+            None => Err(Status::INVALID_NAMESPACE),
+        }
+    }
+
+    /// Fails a first half whose second one has not come.
+    pub(super) fn give_up_fused(&self) {
+        self.fused_until.set(None);
+        if let Some(id) = self.fuser.borrow_mut().give_up() {
+            self.respond(id, Status::MISSING_FUSED);
+        }
+    }
+
+    fn single(self: &Rc<Self>, queue: &IoQueue<D>, capsule: Capsule) -> Result<(), Status> {
+        let command = capsule.command;
+        let (lun, block_bytes) = self.namespace_of(&queue.session, &command)?;
+        let translation = nvme::io::translate(&command, block_bytes)?;
+        let submit = |cdb| submit(&queue.session, command.id().into(), lun, cdb, &translation);
+        let task = submit(&translation.cdb)?;
+        match translation.payload {
+            Payload::None => {
+                let then = translation
+                    .then
+                    .iter()
+                    .map(submit)
+                    .collect::<Result<_, _>>()?;
+                self.run(queue, task, BytesMut::new(), then);
+            }
+            Payload::Report => {
+                let report = |state| {
+                    Completion::data(nvme::reservations::report(&state, command.data_bytes()))
+                };
+                self.respond(
+                    command.id(),
+                    task.into_reservations().map_or_else(completion_of, report),
+                );
+            }
+            payload => self.fetch_for(queue, capsule, Pending::Single(command, payload, task)),
+        }
+        Ok(())
+    }
+
+    fn pair(
+        self: &Rc<Self>,
+        queue: &IoQueue<D>,
+        tag: u32,
+        halves: [Capsule; 2],
+    ) -> Result<(), Status> {
+        let [compare, write] = halves.each_ref().map(|half| &half.command);
+        let (lun, block_bytes) = self.namespace_of(&queue.session, compare)?;
+        let translation = nvme::io::translate_fused(compare, write, block_bytes)?;
+        let pair = Rc::new(RefCell::new(Pair {
+            task: submit(&queue.session, tag, lun, &translation.cdb, &translation)?,
+            data: [const { Err(Status::MISSING_FUSED) }; 2],
+        }));
+        let [compare, write] = halves;
+        self.fetch_for(queue, compare, Pending::Half(0, pair.clone()));
+        self.fetch_for(queue, write, Pending::Half(1, pair));
+        Ok(())
+    }
+
+    fn fetch_for(self: &Rc<Self>, queue: &IoQueue<D>, capsule: Capsule, pending: Pending<D>) {
+        let id = capsule.command.id();
+        let here = self.queue.borrow_mut().fetch(capsule);
+        match here {
+            Some(data) => self.io_data(queue, pending, data),
+            None => drop(self.waiting.borrow_mut().insert(id, Waiting::Io(pending))),
+        }
+    }
+
+    /// Continues with a command whose data is all here.
+    pub(super) fn io_data(
+        self: &Rc<Self>,
+        queue: &IoQueue<D>,
+        pending: Pending<D>,
+        data: Result<BytesMut, Status>,
+    ) {
+        let (task, data) = match pending {
+            Pending::Single(command, Payload::Ranges, task) => {
+                (task, data.map(|data| nvme::io::unmap_list(&command, &data)))
+            }
+            Pending::Single(command, Payload::Keys, task) => {
+                return match data.and_then(|keys| nvme::reservations::change(&command, &keys)) {
+                    Ok(change) => {
+                        self.run(queue, task.with_change(change), BytesMut::new(), Vec::new())
+                    }
+                    Err(status) => self.respond(command.id(), status),
+                };
+            }
+            Pending::Single(_, _, task) => (task, data),
+            Pending::Half(half, pair) => {
+                pair.borrow_mut().data[half] = data;
+                // The other half still waits for its data.
+                let Some(pair) = Rc::into_inner(pair) else {
+                    return;
+                };
+                let Pair {
+                    task,
+                    data: [compare, write],
+                } = pair.into_inner();
+                (
+                    task,
+                    compare.and_then(|compare| Ok(joined(&compare, &write?))),
+                )
+            }
+        };
+        match data {
+            Ok(data) => self.run(queue, task, data, Vec::new()),
+            Err(status) => self.complete(task.tag(), status.into()),
+        }
+    }
+
+    /// Runs a task and then those of `then`, with [`Connection::run_batch`] at the latest.
+    fn run(self: &Rc<Self>, queue: &IoQueue<D>, task: Task<D>, data: BytesMut, then: Vec<Task<D>>) {
+        let since = self.received.get();
+        task.begin(since);
+        then.iter().for_each(|later| later.begin(since));
+        // See `Association::retire`. The connection is about to be closed.
+        fence(SeqCst);
+        if queue.association.epoch() != Some(queue.epoch) {
+            return;
+        }
+        let predecessors = self
+            .service
+            .subsystem
+            .predecessors(&queue.association.host, task.lun());
+        match predecessors.is_empty() && then.is_empty() {
+            true => self
+                .batch
+                .borrow_mut()
+                .add(task, data, since, |tried| self.tried(tried)),
+            false => self.start(task, data, then, predecessors),
+        }
+    }
+
+    /// Runs the commands that have come together.
+    pub(super) fn run_batch(self: &Rc<Self>) {
+        self.batch
+            .borrow_mut()
+            .execute(self.received.get(), |tried| self.tried(tried));
+    }
+
+    fn tried(self: &Rc<Self>, tried: Tried<D>) {
+        match tried {
+            Tried::Ended(tag, outcome) => self.complete(tag, completion_of(outcome)),
+            Tried::Waits(task, data) => self.start(task, data, Vec::new(), Vec::new()),
+        }
+    }
+
+    /// Runs a command that has to wait. It goes on whatever becomes of the connection.
+    pub(super) fn start(
+        self: &Rc<Self>,
+        task: Task<D>,
+        data: BytesMut,
+        then: Vec<Task<D>>,
+        predecessors: Vec<Arc<NexusSession<D>>>,
+    ) {
+        let (this, tag, since) = (self.clone(), task.tag(), self.received.get());
+        // At most two transfers.
+        let bytes = task.data_in_bytes() as usize + data.len();
+        self.running_bytes.set(self.running_bytes.get() + bytes);
+        self.starting.set(true);
+        reactor::begin_detached(async move {
+            for predecessor in predecessors {
+                futures_lite::future::or(
+                    predecessor.finished_running(task.lun()),
+                    task.until_aborted(),
+                )
+                .await;
+            }
+            let mut completion = completion_of(task.execute(data, since).await);
+            for later in then {
+                if completion.status == Status::SUCCESS {
+                    completion =
+                        completion_of(Box::pin(later.execute(BytesMut::new(), since)).await);
+                }
+            }
+            this.running_bytes.set(this.running_bytes.get() - bytes);
+            this.complete(tag, completion);
+            if !this.starting.get() {
+                this.output.call();
+                this.room.call();
+            }
+        });
+        self.starting.set(false);
+    }
+
+    fn complete(&self, tag: u32, completion: Completion) {
+        let ((first, second), status) = (ids_of(tag), completion.status);
+        self.respond(first, completion);
+        if second != first {
+            self.respond(second, nvme::io::second_half(status));
+        }
+    }
+}
+
+/// The data of COMPARE AND WRITE.
+fn joined(compare: &[u8], write: &[u8]) -> BytesMut {
+    let mut both = buffers::with_capacity(compare.len() + write.len());
+    both.extend_from_slice(compare);
+    both.extend_from_slice(write);
+    both
+}

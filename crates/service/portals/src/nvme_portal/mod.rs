@@ -1,0 +1,93 @@
+//! NVMe/TCP portals.
+//!
+//! Each connection is one queue ([`connection`]). An admin queue and its I/O queues are an [`association`], which is one session
+//! to the operator. To the logical units, each queue is a nexus of its own, and all queues of a host are one registrant.
+
+mod admin;
+mod association;
+mod connect;
+mod connection;
+mod io;
+mod subsystem;
+mod view;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use block::BlockDevice;
+use reactor::{Reactors, TcpListener};
+pub(crate) use subsystem::Subsystem;
+
+use crate::Service;
+
+/// An address at which NVMe hosts connect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NvmePortal {
+    /// The bound address, with its real port.
+    pub address: SocketAddr,
+    /// The port identifier. Those up to [`api::defaults::NVME_PORTALS_MAX`] belong to this machine, and as many more to the pool.
+    pub id: u16,
+}
+
+impl NvmePortal {
+    /// Whether the address moves with the pool.
+    pub fn is_of_pool(&self) -> bool {
+        self.id > api::defaults::NVME_PORTALS_MAX
+    }
+}
+
+/// The settings of NVMe.
+pub struct NvmeConfig {
+    /// The portals that are bound already.
+    pub portals: Vec<NvmePortal>,
+    /// The most I/O queues of one controller.
+    pub queues_max: u16,
+    /// Whether every head of the pool can read the registration of an NVMe host. Until then, no host can connect.
+    pub is_understood: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+impl<D: BlockDevice> Service<D> {
+    /// The NQN of the subsystem.
+    pub fn nqn(&self) -> &str {
+        &self.subsystem.nqn
+    }
+
+    /// The NVMe portals, by port identifier.
+    pub fn nvme_portals(&self) -> Vec<NvmePortal> {
+        self.subsystem.portals.lock().values().copied().collect()
+    }
+
+    /// Adds an NVMe portal. Its connections come through [`Service::run_nvme_portal`].
+    pub fn open_nvme_portal(&self, portal: NvmePortal) {
+        self.subsystem.portals.lock().insert(portal.id, portal);
+    }
+
+    /// Removes an NVMe portal, and ends its associations.
+    pub fn close_nvme_portal(&self, id: u16) {
+        self.subsystem.portals.lock().remove(&id);
+        self.stop.notify(usize::MAX);
+        for session in self.sessions() {
+            if session.nvme.is_some() && session.target_port == id {
+                self.drop_session(session.id);
+            }
+        }
+    }
+
+    /// As [`Service::run_portal`], for an NVMe portal.
+    pub async fn run_nvme_portal(
+        self: Arc<Self>,
+        listener: TcpListener,
+        portal: NvmePortal,
+        reactors: Reactors,
+    ) {
+        let is_open = || self.subsystem.portals.lock().get(&portal.id) == Some(&portal);
+        while let Some((accepted, place)) = self.accept(&listener, is_open).await {
+            let service = self.clone();
+            drop(
+                reactors
+                    .pick()
+                    .spawn(move || connection::serve(service, accepted, portal, place)),
+            );
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! What NVMe hosts are told about a logical unit, also while it is being reopened.
+
+use std::sync::Arc;
+
+use block::BlockDevice;
+use volume_manager::config::VolumeRecord;
+
+use super::{LogicalUnit, snapshot::Snapshot};
+use crate::gate::Grant;
+
+/// What a host may know of a volume.
+#[derive(Clone, Debug)]
+pub struct Description {
+    /// Its record.
+    pub record: Arc<VolumeRecord>,
+    /// Its capacity.
+    pub blocks: u64,
+    /// The size of a block.
+    pub block_bytes: u64,
+    /// What the host may do.
+    pub grant: Grant,
+}
+
+/// A logical unit as it was at one moment. It stands in for a unit that was removed, until its volume is served again or is gone.
+/// Linux removes a disk as soon as its namespace is not listed.
+pub(crate) struct Outline {
+    pub(crate) snapshot: Arc<Snapshot>,
+    pub(crate) blocks: u64,
+    pub(crate) block_bytes: u64,
+}
+
+impl Outline {
+    pub(crate) fn describe(&self, grant: Grant) -> Description {
+        Description {
+            record: self.snapshot.record.clone(),
+            blocks: self.blocks,
+            block_bytes: self.block_bytes,
+            grant,
+        }
+    }
+}
+
+impl<D: BlockDevice> LogicalUnit<D> {
+    pub(crate) fn outline(&self) -> Outline {
+        let snapshot = self.access.lock().current.clone();
+        Outline {
+            snapshot,
+            blocks: self.capacity_blocks(),
+            block_bytes: self.block_bytes(),
+        }
+    }
+}
