@@ -46,7 +46,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("audit", "api event_log host portals logical_unit reservation"),
     ("credentials", "api heads host iscsi monitoring"),
     ("daemon", "api audit block client credentials daemon_process disks domains event_log fencing heads host iscsi \
-        iscsi_name portals links logical_unit machines monitoring reactor reservation server standby stonith \
+        iscsi_name portals links logical_unit machines monitoring reactor receipts reservation server standby stonith \
         tls volume_manager"),
     ("daemon_process", "api reactor"),
     ("disks", "api block daemon_process host iscsi_disk iscsi_name links rbd_disk reactor scsi scsi_client volume_manager"),
@@ -56,6 +56,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("links", "api block host reactor"),
     ("machines", "api daemon_process disks event_log heads host links volume_manager"),
     ("standby", "api block credentials daemon_process disks event_log heads host links monitoring reactor volume_manager"),
+    ("receipts", "api host"),
     ("stonith", "host"),
     // programs
     ("cli", "api client event_log fencing host images node tls volume_manager"),

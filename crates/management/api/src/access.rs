@@ -50,6 +50,7 @@ impl Caller {
     /// # Errors
     /// It may not. The failure says who may.
     pub fn may(&self, request: &Request) -> Result<(), Failure> {
+        let request = request.without_key();
         match &self.rights {
             Rights::Local => Ok(()),
             Rights::Anonymous | Rights::Token { .. } => self.may_over_http(request),
@@ -79,21 +80,39 @@ impl Caller {
             (Role::Certificate, None) => Err(denied(
                 "quorum votes can be requested only over 'serve --api'",
             )),
-            (Role::Operate, None) => self.may_operate(),
-            (Role::Read, None) => Ok(()),
+            (role, None) => self.may_change(role),
         }
     }
 
-    /// Whether the caller may send commands of the role `operate`. HTTP checks this before it parses their arguments.
+    /// Refuses the roles `volumes` and `operate` to a caller that lacks them. HTTP checks this before it parses the arguments.
     ///
     /// # Errors
-    /// It may not. The failure says who may.
-    pub fn may_operate(&self) -> Result<(), Failure> {
-        match self.rights {
-            Rights::Local | Rights::Token { role: TokenRole::Operate, .. } => Ok(()),
-            _ => Err(denied("this request requires a token with the role operate")
-                .advise("make one on the storage machine with 'ringfence token add NAME --role operate'")),
-        }
+    /// The failure says who may.
+    pub fn may_change(&self, role: Role) -> Result<(), Failure> {
+        let needed = match (role, &self.rights) {
+            (
+                _,
+                Rights::Local
+                | Rights::Token {
+                    role: TokenRole::Operate,
+                    ..
+                },
+            )
+            | (
+                Role::Volumes,
+                Rights::Token {
+                    role: TokenRole::Volumes,
+                    ..
+                },
+            )
+            | (Role::Read | Role::Local(_) | Role::Certificate, _) => return Ok(()),
+            (Role::Volumes, _) => "operate or volumes",
+            (Role::Operate, _) => "operate",
+        };
+        Err(denied(format!(
+            "this request requires a token with the role {needed}"
+        ))
+        .advise("make one on the storage machine with 'ringfence token add NAME --role operate'"))
     }
 }
 
@@ -190,6 +209,53 @@ mod tests {
     }
 
     #[test]
+    fn the_role_volumes_changes_only_volumes_and_snapshots() {
+        let caller = token(TokenRole::Volumes);
+        let changes = commands::ALL
+            .iter()
+            .filter(|command| matches!(command.role, Role::Volumes | Role::Operate));
+        let allowed: Vec<String> = changes
+            .filter(|command| caller.may_change(command.role).is_ok())
+            .map(|command| command.op())
+            .collect();
+        let (of_snapshots, mut others): (Vec<_>, Vec<_>) = allowed.iter().partition(|op| {
+            ["snapshot-", "transfer-", "schedule-"]
+                .iter()
+                .any(|kind| op.starts_with(kind))
+        });
+        others.sort();
+        assert_eq!(of_snapshots.len(), 12);
+        assert_eq!(
+            others,
+            [
+                "grant",
+                "grant-remove",
+                "keyed",
+                "volume-create",
+                "volume-delete",
+                "volume-grow",
+                "volume-rename",
+                "volume-set"
+            ]
+        );
+        let keyed = |request: Value| {
+            serde_json::from_value(json!({"op": "keyed", "key": "k", "request": request})).unwrap()
+        };
+        assert_eq!(
+            caller.may(&keyed(json!({"op": "volume-delete", "name": "v"}))),
+            Ok(())
+        );
+        let hidden = json!({"op": "token-add", "name": "a", "role": "operate"});
+        for request in [
+            json!({"op": "device-fail", "name": "d"}),
+            hidden.clone(),
+            json!({"op": "keyed", "key": "k", "request": hidden}),
+        ] {
+            assert!(caller.may(&keyed(request)).is_err());
+        }
+    }
+
+    #[test]
     fn every_path_is_looked_at() {
         for request in [
             json!({"op": "device-add", "name": "d", "path": "/dev/sdb"}),
@@ -203,7 +269,7 @@ mod tests {
 
     #[test]
     fn a_reader_changes_nothing() {
-        let list = commands::VolumeList {}.into();
+        let list = commands::VolumeList::default().into();
         let delete = commands::VolumeDelete {
             name: "v".into(),
             force: false,
@@ -232,7 +298,7 @@ mod tests {
         .into();
         let others = [
             commands::Status {}.into(),
-            commands::VolumeList {}.into(),
+            commands::VolumeList::default().into(),
             commands::DomainList {}.into(),
         ];
         for (role, domain, may_fence, may_vote) in [

@@ -69,6 +69,10 @@ pub enum Code {
     Standby,
     /// A head of the pool runs a version without this feature.
     HeadTooOld,
+    /// The first request with this idempotency key did not finish, and is not repeated. Look at the object, and use a new key.
+    Interrupted,
+    /// The first request with this idempotency key has succeeded, but its answer is no longer stored.
+    AlreadyDone,
     /// No other code applies. `kind` and `message` say more.
     #[default]
     #[serde(other)]

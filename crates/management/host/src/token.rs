@@ -31,6 +31,9 @@ pub struct Stored {
     pub role: TokenRole,
     /// When it was made.
     pub added: Timestamp,
+    /// When it stops working.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires: Option<Timestamp>,
     /// Its hash.
     pub sha256: String,
 }
@@ -100,7 +103,12 @@ impl Tokens {
     ///
     /// # Errors
     /// The name is taken, or the file cannot be written.
-    pub fn add(&self, name: String, role: TokenRole) -> Result<Token, Failure> {
+    pub fn add(
+        &self,
+        name: String,
+        role: TokenRole,
+        expires: Option<Timestamp>,
+    ) -> Result<Token, Failure> {
         let mut tokens = self.tokens.lock();
         if tokens.iter().any(|token| token.name == name) {
             return Err(Failure::exists(format!("token {name} already exists"))
@@ -112,6 +120,7 @@ impl Tokens {
             name,
             role,
             added: Timestamp::now(),
+            expires,
             sha256: hash(&token),
         };
         let shown = stored.show(Some(token));
@@ -138,7 +147,7 @@ impl Tokens {
         self.suspended.store(suspended, Ordering::SeqCst);
     }
 
-    /// Whose token this is. Hashes are compared, so the time it takes reveals nothing about a token.
+    /// Whose token this is, even if it has expired. Hashes are compared, so the time it takes reveals nothing about a token.
     pub fn find(&self, token: &str) -> Option<Token> {
         if self.suspended.load(Ordering::SeqCst) {
             return None;
@@ -149,18 +158,25 @@ impl Tokens {
         Some(found.show(None))
     }
 
-    fn write(&self, tokens: Vec<Stored>) -> Result<(), Failure> {
+    fn write(&self, mut tokens: Vec<Stored>) -> Result<(), Failure> {
+        tokens.retain(Stored::is_for_older_versions);
         let version = VERSION;
         state_file::write_json(&self.path, &Content { version, tokens })
     }
 }
 
 impl Stored {
+    /// Whether [`FILE`] has it. An older version does not start if that file has a role or a field that it does not know.
+    pub fn is_for_older_versions(&self) -> bool {
+        self.role != TokenRole::Volumes && self.expires.is_none()
+    }
+
     fn show(&self, token: Option<String>) -> Token {
         Token {
             name: self.name.clone(),
             role: self.role,
             added: self.added,
+            expires: self.expires,
             token,
         }
     }
@@ -180,11 +196,13 @@ mod tests {
     fn a_token_is_known_over_restarts_and_kept_nowhere() {
         let state = tempfile::tempdir().unwrap();
         let tokens = Tokens::load(state.path()).unwrap();
-        let added = tokens.add("pager".into(), TokenRole::Read).unwrap();
+        let added = tokens.add("pager".into(), TokenRole::Read, None).unwrap();
         let token = added.token.unwrap();
-        let other = tokens.add("desk".into(), TokenRole::Operate).unwrap();
+        let other = tokens.add("desk".into(), TokenRole::Operate, None).unwrap();
         assert_ne!(other.token, Some(token.clone()));
-        let taken = tokens.add("desk".into(), TokenRole::Read).unwrap_err();
+        let taken = tokens
+            .add("desk".into(), TokenRole::Read, None)
+            .unwrap_err();
         assert_eq!(taken.kind, FailureKind::Refused);
 
         let file = std::fs::read_to_string(state.path().join(FILE)).unwrap();

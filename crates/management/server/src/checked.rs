@@ -4,7 +4,7 @@ use std::io;
 
 use api::access::{Caller, Rights};
 use api::alert::Destination;
-use api::commands::DeviceAvailable;
+use api::commands::{DeviceAvailable, Keyed};
 use api::failure::{Code, Failure};
 use api::model::AvailableDisk;
 use api::protocol::{Answer, Frame, Handler, Reply, Request, Sink};
@@ -20,10 +20,32 @@ pub fn carry_out(
     if caller.rights == Rights::Local {
         return handler.handle(request, &caller.operator, sink);
     }
-    only_unused_disks(handler, caller, &request)?;
-    handler
-        .handle(request, &caller.operator, sink)
-        .map(without_secrets)
+    let answer = match (
+        only_unused_disks(handler, caller, request.without_key()),
+        request,
+    ) {
+        (Ok(()), request) => handler.handle(request, &caller.operator, sink),
+        // The first request with this key may have taken the disk. A request that names disks is never repeated.
+        (Err(refusal), Request::Keyed(keyed)) => handler
+            .handle(
+                Keyed {
+                    only_if_known: true,
+                    ..keyed
+                }
+                .into(),
+                &caller.operator,
+                sink,
+            )
+            .map_err(|failure| {
+                if failure.code == Code::NotFound {
+                    refusal
+                } else {
+                    failure
+                }
+            }),
+        (Err(refusal), _) => Err(refusal),
+    };
+    answer.map(without_secrets)
 }
 
 /// For requests that send nothing before their answer.

@@ -42,6 +42,9 @@ pub struct GrantArgs {
     /// Remove the grant, so that the more general ones apply
     #[arg(long, conflicts_with = "access")]
     pub remove: bool,
+    /// Refuse while any other initiator has access to the volume
+    #[arg(long, conflicts_with = "remove")]
+    pub only: bool,
 }
 
 /// `grants`.
@@ -80,6 +83,7 @@ pub fn run(context: &Context, args: GrantArgs) -> Result<(), Failure> {
         volume,
         initiator,
         access,
+        only,
         ..
     } = args;
     let Some(access) = access else {
@@ -87,7 +91,7 @@ pub fn run(context: &Context, args: GrantArgs) -> Result<(), Failure> {
         let grants = context.ask(request)?;
         return context.output.show(&grants, of_one);
     };
-    let grant = set(context, volume, initiator, access)?;
+    let grant = set(context, volume, initiator, access, only)?;
     context.output.show(&grant, granted)
 }
 
@@ -96,11 +100,13 @@ fn set(
     volume: String,
     initiator: String,
     access: AccessRight,
+    only: bool,
 ) -> Result<Grant, Failure> {
     let request = commands::Grant {
         volume,
         initiator,
         access,
+        only,
     };
     context.ask(request)
 }
@@ -147,7 +153,7 @@ pub fn list(context: &Context, args: GrantsArgs) -> Result<(), Failure> {
             context.output.show(&grants, of_one)
         }
         GrantsArgs { .. } => {
-            let all = context.ask(commands::GrantsOfAll {})?;
+            let all = context.ask(commands::GrantsOfAll::default())?;
             context.output.show(&all, |all| of_all(all))
         }
     }
@@ -168,6 +174,7 @@ pub fn revoke(context: &Context, args: RevokeArgs) -> Result<(), Failure> {
             grant.volume.clone(),
             grant.initiator,
             AccessRight::None,
+            false,
         ) {
             Ok(grant) => grants.push(grant),
             Err(failure) => failed.push((grant.volume, failure)),

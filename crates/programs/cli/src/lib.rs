@@ -402,9 +402,10 @@ fn carry_out(context: &Context, command: Command) -> Result<(), Failure> {
         Command::Certificate(command) => certificate::run(context, command),
         Command::Demo(args) => demo::run(context, &args),
         Command::Manual(args) => manual::run(context, &args),
-        Command::Volumes { command } => {
-            volume::run(context, command.unwrap_or(volume::VolumeCommand::List))
-        }
+        Command::Volumes { command } => volume::run(
+            context,
+            command.unwrap_or(volume::VolumeCommand::List(volume::ListArgs::default())),
+        ),
         Command::Devices { command } => {
             device::run(context, command.unwrap_or(device::DeviceCommand::List))
         }

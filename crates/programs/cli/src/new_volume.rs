@@ -86,6 +86,9 @@ pub struct NewVolumeArgs {
     /// Compare and repair its copies this often, like 30d. A mirror then keeps checksums of its data at rest [default: never]
     #[arg(long, value_name = "TIME", value_parser = period)]
     pub verify_every: Option<String>,
+    /// A label, which programs can find the volume by. Repeat the option for more
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = api::labels::pair)]
+    pub labels: Vec<(String, String)>,
 }
 
 impl NewVolumeArgs {
@@ -106,6 +109,8 @@ impl NewVolumeArgs {
             grants: BTreeMap::new(),
             prefix_grants: BTreeMap::new(),
             verify_every: self.verify_every,
+            labels: self.labels.into_iter().collect(),
+            uuid: None,
         }
     }
 }

@@ -114,7 +114,10 @@ fn global_options_go_anywhere() {
         let cli = parse(line).unwrap();
         assert!(cli.global.json, "{line}");
         assert_eq!(cli.global.state.to_str(), Some("/x"), "{line}");
-        assert!(matches!(cli.command, Command::Volume(VolumeCommand::List)));
+        assert!(matches!(
+            cli.command,
+            Command::Volume(VolumeCommand::List(_))
+        ));
     }
 }
 
@@ -157,11 +160,11 @@ fn volumes_and_devices() {
 fn what_people_type_is_understood() {
     let volume = |line: &str| match parse(line).unwrap().command {
         Command::Volume(command) => command,
-        Command::Volumes { command } => command.unwrap_or(VolumeCommand::List),
+        Command::Volumes { command } => command.unwrap_or(VolumeCommand::List(Default::default())),
         other => panic!("{line}: {other:?}"),
     };
     for line in ["volumes", "ls", "volume ls", "vol ls", "volumes list"] {
-        assert!(matches!(volume(line), VolumeCommand::List), "{line}");
+        assert!(matches!(volume(line), VolumeCommand::List(_)), "{line}");
     }
     for line in ["volume rm v", "volume remove v", "volume del v --yes"] {
         assert!(matches!(volume(line), VolumeCommand::Delete(_)), "{line}");

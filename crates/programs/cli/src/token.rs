@@ -26,6 +26,7 @@ pub enum TokenCommand {
 #[command(after_help = "Examples:
   ringfence token add alice --role operate
   ringfence token add grafana --role read
+  ringfence token add proxmox --role volumes --expires 365d
 
 Use the token under 'Sign in' in the web UI, in a program's 'Authorization: Bearer TOKEN' header, or in RINGFENCE_TOKEN \
 for 'ringfence --host'. Only a hash of the token is stored. The hash is in the pool, so the token works on every head.")]
@@ -36,6 +37,14 @@ pub struct AddArgs {
     /// The token's role
     #[arg(long)]
     pub role: TokenRole,
+    /// Make the token stop working after this time, like 12h or 90d [default: never]
+    #[arg(long, value_name = "TIME", value_parser = lifetime)]
+    pub expires: Option<u64>,
+}
+
+fn lifetime(text: &str) -> Result<u64, String> {
+    let seconds = api::time::parse_seconds(text.trim()).filter(|seconds| *seconds > 0);
+    seconds.ok_or_else(|| "a time is a number with the unit s, m, h, d or w, like 90d".to_owned())
 }
 
 /// `token remove`.
@@ -49,8 +58,16 @@ pub struct RemoveArgs {
 /// Carries a token command out.
 pub fn run(context: &Context, command: TokenCommand) -> Result<(), Failure> {
     match command {
-        TokenCommand::Add(AddArgs { name, role }) => {
-            let request = commands::TokenAdd { name, role };
+        TokenCommand::Add(AddArgs {
+            name,
+            role,
+            expires,
+        }) => {
+            let request = commands::TokenAdd {
+                name,
+                role,
+                lifetime_s: expires,
+            };
             let added = context.ask(request)?;
             context
                 .output
@@ -78,7 +95,12 @@ fn list(tokens: &[Token]) -> String {
             token.name.clone(),
             token.role.to_string(),
             format!("{:.0}", token.added),
+            match token.expires {
+                Some(end) if end <= jiff::Timestamp::now() => "expired".to_owned(),
+                Some(end) => format!("{end:.0}"),
+                None => "never".to_owned(),
+            },
         ]
     });
-    table(&["TOKEN", "ROLE", "SINCE"], &[], rows)
+    table(&["TOKEN", "ROLE", "SINCE", "EXPIRES"], &[], rows)
 }

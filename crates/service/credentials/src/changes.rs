@@ -12,7 +12,7 @@ use super::document::{MAX_BYTES, id_of, token_id};
 use super::{Credentials, Document, State};
 
 /// A token needs less room in the document than this.
-const TOKEN_BYTES: usize = 256;
+const TOKEN_BYTES: usize = 300;
 
 impl State {
     /// Refuses to grow the document beyond its limit. A removal always fits, because an id is shorter than its entry.
@@ -36,11 +36,16 @@ impl State {
 
 impl Credentials {
     /// Makes a token. Only the result contains it.
-    pub fn add_token(&self, name: &str, role: TokenRole) -> Result<Token, Failure> {
+    pub fn add_token(
+        &self,
+        name: &str,
+        role: TokenRole,
+        expires: Option<jiff::Timestamp>,
+    ) -> Result<Token, Failure> {
         let name = object_name(name).map_err(Failure::usage)?;
         let mut state = self.state.lock();
         state.check_room(TOKEN_BYTES)?;
-        let added = self.tokens.add(name, role)?;
+        let added = self.tokens.add(name, role, expires)?;
         let tokens = self.tokens.stored().into_iter();
         let change = Document {
             tokens: tokens.map(|token| (token_id(&token), token)).collect(),

@@ -2,7 +2,7 @@
 //!
 //! `tokens.json` and `alerts.json` have the form that older versions read and change. `credentials.json` is this head's copy of
 //! the pool's document, plus its command alerts. It is written only after the other two. So an entry that it has and they lack
-//! was removed, and one that only they have was added.
+//! was removed, and one that only they have was added. Tokens that older versions cannot read are only in the copy.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -118,11 +118,10 @@ fn follow_tokens(document: &mut Document, file: &[Stored]) {
     };
     // A file with a removed token is an old copy. What it lacks was not removed.
     if !change.ids().any(|id| document.removed.contains(id)) {
-        let gone = document
-            .tokens
-            .keys()
-            .filter(|id| !change.tokens.contains_key(*id));
-        change.removed = gone.cloned().collect();
+        let gone = document.tokens.iter().filter(|(id, token)| {
+            token.is_for_older_versions() && !change.tokens.contains_key(*id)
+        });
+        change.removed = gone.map(|(id, _)| id.clone()).collect();
     }
     document.merge(&change);
 }

@@ -36,7 +36,7 @@ impl Head {
     }
 
     fn add_token(&self, name: &str) -> String {
-        let added = self.credentials.add_token(name, TokenRole::Read);
+        let added = self.credentials.add_token(name, TokenRole::Read, None);
         added.unwrap().token.unwrap()
     }
 
@@ -72,6 +72,7 @@ fn in_any_order_of_merges_all_agree_and_nothing_removed_returns() {
     let token = host::token::Stored {
         name: "t".into(),
         role: TokenRole::Read,
+        expires: None,
         added: Timestamp::UNIX_EPOCH,
         sha256: String::new(),
     };

@@ -100,12 +100,14 @@ api::handles! { Commands<'_> (self, operator, sink):
         self.finish(is_published)
     },
     TokenList {} => Ok(self.credentials.tokens.list()),
-    TokenAdd { name, role } => {
+    TokenAdd { name, role, lifetime_s } => {
+        let end = |seconds| jiff::Timestamp::now().checked_add(std::time::Duration::from_secs(seconds));
+        let expires = lifetime_s.map(end).transpose().map_err(|_| Failure::usage("a token cannot last that long"))?;
         // A standby's own token would work on no other head, and its name may be taken.
         if self.role == Role::Standby && (self.share)()? != Sharing::Stored {
             return Err(older_head());
         }
-        let added = self.credentials.add_token(&name, role)?;
+        let added = self.credentials.add_token(&name, role, expires)?;
         if let Err(failure) = (self.share)()
             && self.role != Role::Alone
         {

@@ -81,6 +81,9 @@ pub async fn remove_device(pool: &Pool<Disk>, device: &str, served: &str) -> Res
     }
     if is_last {
         crate::credentials::remove_document(pool).await?;
+        for document in pool.documents(receipts::KIND).await {
+            pool.remove_document(document.uuid).await?;
+        }
         pool.set_needed(Feature::PoolCredentials, false).await?;
     }
     let removed = pool.device_remove(device).await;

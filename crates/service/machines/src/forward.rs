@@ -22,7 +22,7 @@ pub fn send(
     is_serving: impl Fn() -> bool,
 ) -> Result<Answer, Failure> {
     // A path is one of the machine at which it was typed.
-    let named = match &mut request {
+    let named = match request.without_key_mut() {
         Request::DeviceAdd(add) => Some(&mut add.head),
         Request::DeviceAvailable(available) => Some(&mut available.head),
         _ => None,

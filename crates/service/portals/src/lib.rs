@@ -213,6 +213,35 @@ impl<D: BlockDevice> Service<D> {
         self.of_pool.lock().contains(&target_port)
     }
 
+    /// The addresses that a client should store, for iSCSI and for NVMe: those of the pool if it has any, as they are advertised.
+    pub fn lasting_addresses(&self) -> (Vec<String>, Vec<String>) {
+        let lasting = |all: Vec<(SocketAddr, bool, bool)>| -> Vec<String> {
+            let has_pool = all.iter().any(|(_, of_pool, _)| *of_pool);
+            let chosen = all
+                .into_iter()
+                .filter(|(_, of_pool, _)| *of_pool == has_pool);
+            chosen
+                .map(|(address, _, is_first)| {
+                    let outside = self
+                        .advertised
+                        .iter()
+                        .find(|one| one.applies_to(address, is_first));
+                    outside.map_or_else(|| address.to_string(), |one| one.address().to_owned())
+                })
+                .collect()
+        };
+        let iscsi = self
+            .portals()
+            .into_iter()
+            .enumerate()
+            .map(|(at, portal)| (portal.address, self.is_of_pool(portal.target_port), at == 0));
+        let nvme = self
+            .nvme_portals()
+            .into_iter()
+            .map(|portal| (portal.address, portal.is_of_pool(), false));
+        (lasting(iscsi.collect()), lasting(nvme.collect()))
+    }
+
     /// Has a portal no more: nobody is accepted there, and who is logged in there is asked to go.
     pub fn close_portal(&self, target_port: u16) {
         let mut portals = self.portals.lock();

@@ -89,12 +89,22 @@ pub enum ServiceEvent {
         /// Who requested it.
         by: Operator,
     },
+    /// Labels of a volume were set or removed.
+    #[display("{volume}: labels {keys} changed by {by}")]
+    VolumeLabelsChanged {
+        /// The volume.
+        volume: String,
+        /// The keys of those labels, separated by commas.
+        keys: String,
+        /// Who requested it.
+        by: Operator,
+    },
     /// A token for the HTTP API was created.
     #[display("token {token} created by {by} with the role {role}")]
     TokenAdded {
         /// The name of the token.
         token: String,
-        /// Its role: `read` or `operate`.
+        /// Its role: `read`, `volumes` or `operate`.
         role: TokenRole,
         /// Who requested it.
         by: Operator,

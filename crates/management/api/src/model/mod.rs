@@ -3,6 +3,7 @@
 
 mod address;
 mod available;
+mod connection;
 mod device;
 mod domain;
 pub mod grant;
@@ -26,6 +27,7 @@ use std::path::PathBuf;
 
 pub use address::{NvmeAddress, PoolAddress};
 pub use available::AvailableDisk;
+pub use connection::{Connection, IscsiConnection, NvmeConnection};
 pub use device::{Device, DeviceRole, DeviceStatus};
 pub use domain::{
     Domain, DomainMember, DomainQuorum, DomainState, DomainVerdict, DomainVolume, Fence,

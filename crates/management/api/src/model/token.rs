@@ -12,6 +12,8 @@ words! {
     pub enum TokenRole {
         /// View everything
         Read => "read",
+        /// Also create, change, grant and delete volumes and snapshots
+        Volumes => "volumes",
         /// Also change everything except tokens, CHAP accounts, and alerts and fence methods that run programs
         Operate => "operate",
     }
@@ -26,6 +28,9 @@ pub struct Token {
     pub role: TokenRole,
     /// When the token was created.
     pub added: Timestamp,
+    /// When the token stops working. Omitted if it does not expire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires: Option<Timestamp>,
     /// The token itself. It appears only in the reply to the request that creates it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,

@@ -81,6 +81,9 @@ pub struct Volume {
     /// The members of that domain that have no access, by name.
     #[serde(default)]
     pub fenced: Vec<String>,
+    /// Its labels. Omitted if it has none.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub labels: crate::labels::Labels,
     /// Its snapshots. Omitted if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshots: Option<VolumeSnapshots>,

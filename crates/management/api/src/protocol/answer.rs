@@ -90,6 +90,8 @@ answers! {
     Schedule(Schedule),
     /// Schedules by name.
     Schedules(Vec<Schedule>),
+    /// How a volume is reached.
+    Connection(crate::model::Connection),
     /// Where a volume lies.
     Map(VolumeMap),
     /// The grant as it is now.
@@ -148,6 +150,16 @@ answers! {
     Certificates(Vec<CertificateInfo>),
     /// A fence that is proven.
     Fence(Fence),
+}
+
+impl Reply for Answer {
+    fn into_answer(self) -> Answer {
+        self
+    }
+
+    fn from_answer(answer: Answer) -> Result<Self, Failure> {
+        Ok(answer)
+    }
 }
 
 impl Reply for () {

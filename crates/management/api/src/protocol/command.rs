@@ -99,6 +99,8 @@ pub enum HttpMethod {
 pub enum Role {
     /// Any token, or a local program without one.
     Read,
+    /// A token with the role `volumes` or `operate`.
+    Volumes,
     /// A token with the role `operate`.
     Operate,
     /// Nobody. The text says what is possible only on the storage machine.

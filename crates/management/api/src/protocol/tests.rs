@@ -114,6 +114,7 @@ fn requests_survive_the_wire() {
         Request::TokenAdd(commands::TokenAdd {
             name: name(),
             role: TokenRole::Operate,
+            lifetime_s: None,
         }),
         Request::TokenList(commands::TokenList {}),
         Request::ChapList(commands::ChapList {}),
@@ -128,6 +129,8 @@ fn requests_survive_the_wire() {
         Request::DeviceRemove(commands::DeviceRemove { name: name() }),
         Request::VolumeCreate(VolumeCreate {
             verify_every: None,
+            labels: Default::default(),
+            uuid: None,
             name: name(),
             size_bytes: u64::MAX,
             on: vec!["a".into(), "b".into()],
@@ -151,6 +154,7 @@ fn requests_survive_the_wire() {
             prefix_grants: [(name(), AccessRight::None)].into(),
         }),
         Request::VolumeSet(commands::VolumeSet {
+            labels: Default::default(),
             verify_every: None,
             name: name(),
             writes: Some(Writes::Durable),
@@ -216,7 +220,7 @@ fn requests_survive_the_wire() {
             until: LostUntil::Replaced,
         }),
         Request::KeysClearLost(commands::KeysClearLost { volume: name() }),
-        Request::VolumeList(commands::VolumeList {}),
+        Request::VolumeList(commands::VolumeList::default()),
         Request::VolumeShow(commands::VolumeShow { name: name() }),
         Request::VolumeDelete(commands::VolumeDelete {
             name: name(),
@@ -231,6 +235,7 @@ fn requests_survive_the_wire() {
             offset_bytes: Some(0),
         }),
         Request::Grant(commands::Grant {
+            only: false,
             volume: name(),
             initiator: "*".into(),
             access: AccessRight::ReadOnly,
@@ -240,7 +245,7 @@ fn requests_survive_the_wire() {
             volume: name(),
             initiator: name(),
         }),
-        Request::GrantsOfAll(commands::GrantsOfAll {}),
+        Request::GrantsOfAll(commands::GrantsOfAll::default()),
         Request::GrantsTo(commands::GrantsTo { initiator: name() }),
         Request::Keys(commands::Keys { volume: name() }),
         Request::KeysRemove(commands::KeysRemove {
@@ -347,6 +352,7 @@ fn requests_survive_the_wire() {
 fn the_wire_form_is_as_documented() {
     assert_eq!(
         round_trip(Request::Grant(commands::Grant {
+            only: false,
             volume: "v".into(),
             initiator: "iqn.x:y".into(),
             access: AccessRight::ReadWrite

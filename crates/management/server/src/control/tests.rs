@@ -32,7 +32,7 @@ impl Handler for Fake {
     ) -> Result<Answer, Failure> {
         match request {
             Request::DeviceList(commands::DeviceList {}) => Ok(Answer::Devices(Vec::new())),
-            Request::VolumeList(commands::VolumeList {}) => {
+            Request::VolumeList(commands::VolumeList { .. }) => {
                 for done_bytes in 1..=3 {
                     sink.send(&Frame::Progress(Progress {
                         volume: "v".to_owned(),
@@ -75,12 +75,15 @@ fn requests_answers_streams_and_failures() {
     let mut client = Client::connect(state.path()).unwrap();
     assert_eq!(client.ask(commands::DeviceList {}), Ok(Vec::new()));
     let mut done = Vec::new();
-    let answer = client.request(Request::VolumeList(commands::VolumeList {}), &mut |frame| {
-        if let Frame::Progress(progress) = frame {
-            done.push(progress.done_bytes);
-        }
-        true
-    });
+    let answer = client.request(
+        Request::VolumeList(commands::VolumeList::default()),
+        &mut |frame| {
+            if let Frame::Progress(progress) = frame {
+                done.push(progress.done_bytes);
+            }
+            true
+        },
+    );
     assert_eq!((answer, done), (Ok(Answer::Done), vec![1, 2, 3]));
     let failure = client.ask(commands::Status {}).unwrap_err();
     assert_eq!(failure.kind, FailureKind::Refused);

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use api::access::{Caller, Rights};
 use api::events::Operator;
 use api::failure::{Code, Failure};
-use api::model::TokenRole;
+use api::model::{Token, TokenRole};
 use axum::extract::{Request as HttpRequest, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use host::token::Tokens;
+use jiff::Timestamp;
 
 use super::answer::Refusal;
 use super::proxy::may_be_proxied;
@@ -83,6 +84,14 @@ fn caller(
             .then_some(token.trim())
     });
     match token.and_then(|token| tokens.find(token)) {
+        Some(Token {
+            name,
+            expires: Some(expires),
+            ..
+        }) if expires <= Timestamp::now() => Err(Failure::refused(format!(
+            "token {name} expired at {expires:.0}"
+        ))
+        .advise("make a new one on the storage machine with 'ringfence token add'")),
         Some(token) => Ok(Caller {
             operator: operator(&token.name),
             rights: Rights::Token {
@@ -120,7 +129,7 @@ mod tests {
     fn who_comes_without_a_token_looks_and_only_from_here() {
         let state = tempfile::tempdir().unwrap();
         let tokens = Tokens::load(state.path()).unwrap();
-        let added = tokens.add("desk".into(), TokenRole::Operate).unwrap();
+        let added = tokens.add("desk".into(), TokenRole::Operate, None).unwrap();
         let token = added.token.unwrap();
         let role = |peer: &str, headers: &[(&'static str, &str)]| {
             let mut request = HttpRequest::new(axum::body::Body::empty());

@@ -1,10 +1,11 @@
 //! Asking the daemon, which may block, from tasks that may not.
 
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::access::Caller;
+use api::access::{Caller, Rights};
 use api::commands;
 use api::failure::Failure;
 use api::protocol::command::Role;
@@ -19,6 +20,8 @@ use crate::checked::carry_out;
 
 /// How often something is read of the daemon at most, all clients together: who floods it waits, and guests do not.
 const PAUSE: Duration = Duration::from_millis(10);
+/// The time between two changes of one token.
+const CHANGE_PAUSE: Duration = Duration::from_millis(5);
 /// For each second that the daemon looks something up, it has so many for others.
 const REST: u32 = 3;
 /// What takes longer waits for a disk, and keeps nobody else.
@@ -38,6 +41,8 @@ pub struct Daemon {
     handler: Arc<dyn Handler>,
     /// When it is time to read something again.
     next: Arc<Mutex<Instant>>,
+    /// When each token may change something again, by its name.
+    next_change: Arc<Mutex<HashMap<String, Instant>>>,
     readers: Arc<Semaphore>,
     followers: Arc<Semaphore>,
 }
@@ -62,6 +67,7 @@ impl Daemon {
         Self {
             handler,
             next: Arc::new(Mutex::new(Instant::now())),
+            next_change: Arc::default(),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             followers: Arc::new(Semaphore::new(FOLLOWERS_MAX)),
         }
@@ -101,6 +107,17 @@ impl Daemon {
         // Who may fence does not stand in line behind those who look.
         if is_read {
             self.turn().await;
+        } else if let Rights::Token { name, .. } = &caller.rights
+            && !is_urgent(&request)
+        {
+            let start = book(
+                self.next_change
+                    .lock()
+                    .entry(name.clone())
+                    .or_insert_with(Instant::now),
+                CHANGE_PAUSE,
+            );
+            tokio::time::sleep_until(start).await;
         }
         // These mostly wait.
         let is_work = !matches!(
@@ -152,14 +169,30 @@ impl Daemon {
     }
 
     async fn turn(&self) {
-        let start = {
-            let mut next = self.next.lock();
-            let now = Instant::now();
-            let earliest = now.checked_sub(BURST).unwrap_or(now);
-            let start = (*next).max(earliest);
-            *next = start + PAUSE;
-            start
-        };
+        let start = book(&mut self.next.lock(), PAUSE);
         tokio::time::sleep_until(start).await;
+    }
+}
+
+/// Takes the next free time, and keeps `pause` after it free.
+fn book(next: &mut Instant, pause: Duration) -> Instant {
+    let now = Instant::now();
+    let start = (*next).max(now.checked_sub(BURST).unwrap_or(now));
+    *next = start + pause;
+    start
+}
+
+/// Whether a change never waits for its turn: it may take access away, or it carries data.
+fn is_urgent(request: &Request) -> bool {
+    match request.without_key() {
+        Request::Grant(grant) => grant.access != api::model::AccessRight::ReadWrite,
+        Request::Fence(_)
+        | Request::DomainRace(_)
+        | Request::GrantRemove(_)
+        | Request::KeysRemove(_)
+        | Request::SessionDrop(_)
+        | Request::SnapshotRead(_)
+        | Request::TransferWrite(_) => true,
+        _ => false,
     }
 }

@@ -151,7 +151,11 @@ pub fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
             })
         }
         SnapshotCommand::List(ListArgs { volume }) => {
-            let snapshots = context.ask(commands::SnapshotList { volume })?;
+            let snapshots = context.ask(commands::SnapshotList {
+                volume,
+                after: None,
+                limit: None,
+            })?;
             context
                 .output
                 .show(&snapshots, |snapshots| text::list(snapshots))
@@ -215,7 +219,7 @@ pub fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
 
 /// The clones that are being filled from a snapshot with this name: each with its snapshot, and with what it lacks.
 fn unfilled_clones(context: &Context, name: &str) -> Result<Vec<(String, String, u64)>, Failure> {
-    let volumes = context.ask(commands::VolumeList {})?;
+    let volumes = context.ask(commands::VolumeList::default())?;
     let clones = volumes.into_iter().filter_map(|volume| {
         let snapshot = volume
             .origin?

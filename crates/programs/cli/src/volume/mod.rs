@@ -31,14 +31,16 @@ pub enum VolumeCommand {
     /// run 'ringfence grant'
     Create(Box<create::CreateArgs>),
     /// List the volumes with their LUNs
-    List,
+    List(ListArgs),
     /// Show a volume
     Show(NameArgs),
+    /// Show how a guest reaches a volume: target, portals, LUN and device name
+    Connection(NameArgs),
     /// Delete a volume with its data and its keys
     Delete(DeleteArgs),
     /// Grow a volume and notify its initiators (CAPACITY DATA HAS CHANGED)
     Grow(GrowArgs),
-    /// Change a volume's write mode, registrant mode or scheduled verification while it is in use
+    /// Change a volume's write mode, registrant mode, scheduled verification or labels while it is in use
     Set(SetArgs),
     /// Rename a volume; its LUN and identity do not change
     Rename(RenameArgs),
@@ -54,6 +56,17 @@ pub enum VolumeCommand {
     AcceptRollback(AcceptRollbackArgs),
     /// Show where each range of a volume's data and keys is stored: device, offset and length
     Map(MapArgs),
+}
+
+/// `volume list`.
+#[derive(Debug, Default, Args)]
+pub struct ListArgs {
+    /// Only the volumes with this label, or with any label that has this key
+    #[arg(long, value_name = "KEY[=VALUE]")]
+    pub label: Option<String>,
+    /// Only the volume with this UUID
+    #[arg(long)]
+    pub uuid: Option<uuid::Uuid>,
 }
 
 /// A volume by its name.
@@ -153,9 +166,34 @@ fn ask_to_delete(context: &Context, name: &str) -> Result<(), Failure> {
 pub fn run(context: &Context, command: VolumeCommand) -> Result<(), Failure> {
     match command {
         VolumeCommand::Create(args) => create::run(context, *args),
-        VolumeCommand::List => {
-            let volumes = context.ask(commands::VolumeList {})?;
-            context.output.show(&volumes, |volumes| list(volumes))
+        VolumeCommand::List(ListArgs { label, uuid }) => {
+            let request = commands::VolumeList {
+                label,
+                uuid: uuid.map(|uuid| uuid.to_string()),
+                ..Default::default()
+            };
+            let mut volumes = context.ask(request.clone())?;
+            // An older daemon ignores the choice.
+            volumes.retain(|volume| {
+                request
+                    .uuid
+                    .as_ref()
+                    .is_none_or(|uuid| *uuid == volume.uuid)
+                    && request
+                        .label
+                        .as_ref()
+                        .is_none_or(|label| api::labels::matches(&volume.labels, label))
+            });
+            context.output.show(&volumes, |volumes| {
+                match volumes.is_empty() && request != commands::VolumeList::default() {
+                    true => "no volume matches".to_owned(),
+                    false => list(volumes),
+                }
+            })
+        }
+        VolumeCommand::Connection(NameArgs { name }) => {
+            let connection = context.ask(commands::VolumeConnection { name })?;
+            context.output.show(&connection, text::connection)
         }
         VolumeCommand::Show(NameArgs { name }) => {
             let volume = context.ask(commands::VolumeShow { name })?;

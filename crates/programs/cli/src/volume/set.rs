@@ -37,6 +37,12 @@ pub struct Settings {
     /// Compare and repair its copies this often, like 30d, or 'never'. A mirror then keeps checksums of its data at rest
     #[arg(long, value_name = "TIME", value_parser = crate::new_volume::period)]
     pub verify_every: Option<String>,
+    /// Set a label. Repeat the option for more
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = api::labels::pair)]
+    pub labels: Vec<(String, String)>,
+    /// Remove the label with this key
+    #[arg(long, value_name = "KEY", value_parser = api::labels::key)]
+    pub remove_label: Vec<String>,
 }
 
 /// Carries `volume set` out.
@@ -45,17 +51,25 @@ pub fn run(context: &Context, SetArgs { name, settings }: SetArgs) -> Result<(),
         writes,
         registrants,
         verify_every,
+        labels,
+        remove_label,
     } = settings;
+    let removed = remove_label.into_iter().map(|key| (key, None));
+    let labels: std::collections::BTreeMap<_, _> = removed
+        .chain(labels.into_iter().map(|(key, value)| (key, Some(value))))
+        .collect();
+    let has_labels = !labels.is_empty();
     let has_period = verify_every.is_some();
     let request = commands::VolumeSet {
         name,
         writes,
         registrants,
         verify_every,
+        labels,
     };
     let volume = context.ask(request)?;
     context.output.show(&volume, |volume| {
-        in_words(volume, writes, registrants, has_period)
+        in_words(volume, writes, registrants, has_period, has_labels)
     })
 }
 
@@ -64,8 +78,16 @@ fn in_words(
     writes: Option<Writes>,
     registrants: Option<Registrants>,
     has_period: bool,
+    has_labels: bool,
 ) -> String {
     let mut lines = Vec::new();
+    if has_labels {
+        lines.push(format!(
+            "labels of volume {}: {}",
+            volume.name,
+            super::text::labels(volume).unwrap_or_else(|| "none".to_owned())
+        ));
+    }
     match volume.verify.as_ref().filter(|_| has_period) {
         Some(verify) => {
             let first = if verify.last.is_none() {

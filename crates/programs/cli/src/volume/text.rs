@@ -134,6 +134,7 @@ pub(super) fn describe(volume: &Volume) -> String {
             .iter()
             .flat_map(|snapshots| snapshot::text::of_volume(volume, snapshots)),
     );
+    rows.extend(labels(volume).map(|labels| ("Labels", labels)));
     rows.extend(volume.job.iter().map(|job| ("Job", job::in_words(job))));
     format!("{}\n\n{}", fields(&rows), plexes(&volume.plexes))
 }
@@ -272,4 +273,43 @@ pub(super) fn extents(map: &VolumeMap) -> String {
         &[1, 2, 3, 4, 6],
         rows,
     )
+}
+
+/// The labels of a volume, if it has any.
+pub fn labels(volume: &Volume) -> Option<String> {
+    let pairs: Vec<String> = volume
+        .labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    (!pairs.is_empty()).then(|| api::plain::plain(&pairs.join(", ")).into_owned())
+}
+
+/// How a volume is reached.
+pub fn connection(connection: &api::model::Connection) -> String {
+    let iscsi = &connection.iscsi;
+    let mut rows = vec![
+        (
+            "Authentication",
+            if connection.authentication {
+                "required"
+            } else {
+                "none"
+            }
+            .to_owned(),
+        ),
+        ("iSCSI target", iscsi.target.clone()),
+        ("iSCSI portals", iscsi.portals.join(", ")),
+        ("LUN", iscsi.lun.to_string()),
+        ("SCSI device", iscsi.device.clone()),
+    ];
+    if let Some(nvme) = &connection.nvme {
+        rows.extend([
+            ("NVMe subsystem", nvme.nqn.clone()),
+            ("NVMe portals", nvme.portals.join(", ")),
+            ("Namespace", nvme.namespace.to_string()),
+            ("NVMe device", nvme.device.clone()),
+        ]);
+    }
+    fields(&rows)
 }

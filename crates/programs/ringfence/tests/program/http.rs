@@ -8,29 +8,40 @@ use serde_json::{Value, json};
 
 use crate::common::{BINARY, Daemon, events, text};
 
-const HTTP: [&str; 4] = ["--portal", "127.0.0.1:0", "--http", "127.0.0.1:0"];
+pub const HTTP: [&str; 4] = ["--portal", "127.0.0.1:0", "--http", "127.0.0.1:0"];
 
-fn start() -> Daemon {
+pub fn start() -> Daemon {
     let mut daemon = Daemon::without_process();
     daemon.restart(&HTTP);
     daemon
 }
 
 /// Status and body of an answer, whatever the status; null without a body.
-fn ask(
+pub fn ask(
     daemon: &Daemon,
     method: &str,
     path: &str,
     headers: &[(&str, &str)],
     body: &Value,
 ) -> (u16, Value) {
+    try_to_ask(&daemon.http, method, path, headers, body).unwrap()
+}
+
+/// The same for a daemon that may be down.
+pub fn try_to_ask(
+    address: &str,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &Value,
+) -> Result<(u16, Value), ureq::Error> {
     let agent = ureq::Agent::config_builder()
         .http_status_as_error(false)
         .build()
         .new_agent();
     let mut request = ureq::http::Request::builder()
         .method(method)
-        .uri(format!("http://{}/api/v1{path}", daemon.http));
+        .uri(format!("http://{address}/api/v1{path}"));
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
@@ -38,17 +49,17 @@ fn ask(
         Value::Null => String::new(),
         body => body.to_string(),
     };
-    let mut answer = agent.run(request.body(body).unwrap()).unwrap();
-    let body = answer.body_mut().read_to_string().unwrap();
+    let mut answer = agent.run(request.body(body).unwrap())?;
+    let body = answer.body_mut().read_to_string()?;
     let body = serde_json::from_str(&body).unwrap_or(Value::Null);
-    (answer.status().as_u16(), body)
+    Ok((answer.status().as_u16(), body))
 }
 
-fn get(daemon: &Daemon, path: &str, headers: &[(&str, &str)]) -> (u16, Value) {
+pub fn get(daemon: &Daemon, path: &str, headers: &[(&str, &str)]) -> (u16, Value) {
     ask(daemon, "GET", path, headers, &Value::Null)
 }
 
-fn token(daemon: &Daemon, name: &str, role: &str) -> String {
+pub fn token(daemon: &Daemon, name: &str, role: &str) -> String {
     let added = daemon.json(&["token", "add", name, "--role", role]);
     added["token"].as_str().unwrap().to_owned()
 }

@@ -23,6 +23,7 @@ mod heads;
 mod heads_setup;
 mod health;
 mod http;
+mod http_programs;
 mod imports;
 mod initiators;
 mod jobs;

@@ -145,6 +145,8 @@ impl Operations {
             writes: record.writes.into(),
             shape,
             lun: Some(record.lun),
+            labels: record.labels.clone(),
+            uuid: None,
             verify_every: record
                 .verify
                 .as_ref()

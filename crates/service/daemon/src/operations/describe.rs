@@ -222,6 +222,7 @@ impl Operations {
             domain: domain.map(|domain| domain.name.clone()),
             plexes,
             snapshots: self.describe_snapshots(volume),
+            labels: record.labels.clone(),
             origin,
             receiving: record.incomplete || volume.is_receiving(),
             verify: record.verify.as_ref().map(|verify| VerifySchedule {

@@ -14,7 +14,9 @@ impl Handler for Operations {
         sink: &mut dyn Sink,
     ) -> Result<Answer, Failure> {
         let needs_lease = request.needs_lease();
-        let answer = request.dispatch(self, Call { operator, sink });
+        let answer = self
+            .take_topic(&request, None)
+            .and_then(|_turn| request.dispatch(self, Call { operator, sink }));
         if needs_lease {
             self.still_serves()?;
         }

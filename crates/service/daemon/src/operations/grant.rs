@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api::events::{Event, Operator};
-use api::failure::Failure;
+use api::failure::{Code, Failure};
 use api::model::{AccessRight, Grant, GrantInForce, Grants, KeyLeft};
 use api::names::{DOMAIN_PREFIX, grantee};
 use disks::disk::Disk;
@@ -32,10 +32,10 @@ pub(super) fn access(right: AccessRight) -> Access {
 }
 
 api::handles! { Operations (self, operator, sink):
-    Grant { volume, initiator, access } => self.grant(&volume, &initiator, access, operator),
+    Grant { volume, initiator, access, only } => self.grant(&volume, &initiator, access, only, operator),
     GrantRemove { volume, initiator } => self.grant_remove(&volume, &initiator, operator),
     Grants { volume } => self.grants(&volume),
-    GrantsOfAll {} => self.grants_of_all(),
+    GrantsOfAll { after, limit } => api::page::page(self.grants_of_all()?, |of| of.volume.clone(), after.as_deref(), limit),
     GrantsTo { initiator } => self.grants_to(&initiator),
 }
 
@@ -46,6 +46,7 @@ impl Operations {
         name: &str,
         initiator: &str,
         access: AccessRight,
+        is_exclusive: bool,
         operator: &Operator,
     ) -> Result<Grant, Failure> {
         let initiator = grantee(initiator).map_err(Failure::usage)?;
@@ -68,6 +69,18 @@ impl Operations {
                 }
                 .into(),
             ));
+        }
+        if is_exclusive {
+            check_alone(held.volume(), &initiator, access)?;
+            // An earlier command may have taken access away, and failed before the I/O had ended.
+            held.bring_in_line()?;
+            if let Some(reason) = self.volume(name)?.writes_refused() {
+                return Err(
+                    Failure::refused(FenceError::WriteMayLand(reason).to_string())
+                        .with_code(Code::TryAgain)
+                        .advise("fix the devices of the volume, then run the same command again"),
+                );
+            }
         }
         let _acting = self.audit.acting(name, operator);
         let wanted = self::access(access);
@@ -257,6 +270,34 @@ impl Operations {
         let volume = self.volume(name)?;
         Ok(grants_of(&volume))
     }
+}
+
+/// Refuses an exclusive grant while another grant gives access. That of a name which the new prefix covers counts too.
+fn check_alone(
+    volume: &PoolVolume<Disk>,
+    initiator: &str,
+    access: AccessRight,
+) -> Result<(), Failure> {
+    if access == AccessRight::None || initiator == "*" {
+        return Err(Failure::usage(
+            "an exclusive grant gives 'rw' or 'ro' to an initiator, a prefix or a fence domain",
+        ));
+    }
+    let Grants { volume, mut grants } = grants_of(volume);
+    grants.retain(|grant| {
+        grant.access != AccessRight::None && (grant.initiator != initiator || grant.literal)
+    });
+    if grants.is_empty() {
+        return Ok(());
+    }
+    let others = api::names::first_few(grants.iter().map(|grant| grant.initiator.as_str()));
+    Err(
+        Failure::refused(format!("volume {volume} is also granted to {others}"))
+            .with_code(Code::InUse)
+            .advise(format!(
+                "remove those grants first: ringfence grant {volume} INITIATOR --remove"
+            )),
+    )
 }
 
 /// Fails while a write of somebody who has lost access could still land.

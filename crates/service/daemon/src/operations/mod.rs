@@ -5,6 +5,7 @@ mod allocation;
 mod backup;
 mod certificates;
 mod chores;
+mod connection;
 mod credentials;
 mod describe;
 mod device;
@@ -18,6 +19,7 @@ mod guests;
 mod heads;
 mod health;
 mod held_luns;
+mod idempotency;
 mod jobs;
 mod keys;
 mod keys_remove;
@@ -153,6 +155,8 @@ pub(super) struct Turns {
     quorum: Mutex<()>,
     /// One restore at a time: the pool holds the space of one plan.
     restore: Mutex<()>,
+    /// Idempotency keys, topics and the documents of receipts, taken in this order.
+    receipts: [Locks<String>; 3],
     /// Machines are invited, admitted and removed one at a time.
     machines: Mutex<()>,
 }

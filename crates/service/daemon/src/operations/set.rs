@@ -1,5 +1,6 @@
 //! Settings of volumes that change while guests use them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::events::{Event, Operator};
@@ -13,12 +14,19 @@ use super::Operations;
 use crate::explain::explain;
 
 api::handles! { Operations (self, operator, sink):
-    VolumeSet { name, writes, registrants, verify_every } => {
+    VolumeSet { name, writes, registrants, verify_every, labels } => {
         let settings = VolumeSettings {
             writes: writes.map(Into::into),
             verify_every_s: verify_every.as_deref().map(verify_period).transpose().map_err(Failure::usage)?,
         };
-        self.volume_set(&name, settings, registrants, operator)
+        if labels.is_empty() {
+            return self.volume_set(&name, settings, registrants, operator);
+        }
+        self.volume_label(&name, labels, operator)?;
+        match settings == VolumeSettings::default() && registrants.is_none() {
+            true => self.described(&self.volume(&name)?),
+            false => self.volume_set(&name, settings, registrants, operator),
+        }
     },
 }
 
@@ -33,6 +41,40 @@ impl Operations {
             durable,
             cached: volumes.len() - durable,
         }
+    }
+
+    fn volume_label(
+        &self,
+        name: &str,
+        changes: BTreeMap<String, Option<String>>,
+        operator: &Operator,
+    ) -> Result<(), Failure> {
+        let _changing = self.change_volumes([name])?;
+        let mut labels = self.volume(name)?.record().labels.clone();
+        let keys = changes
+            .keys()
+            .map(|key| api::labels::key(key))
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(Failure::usage)?
+            .join(",");
+        for (key, value) in changes {
+            match value {
+                Some(value) => labels.insert(key, value),
+                None => labels.remove(&key),
+            };
+        }
+        api::labels::check(&labels).map_err(Failure::usage)?;
+        let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
+        self.run(move || async move { pool.volume_label(&owned, labels).await })?
+            .map_err(|error| explain(&error))?;
+        self.audit
+            .log()
+            .record(api::events::ServiceEvent::VolumeLabelsChanged {
+                volume: name.to_owned(),
+                keys,
+                by: operator.clone(),
+            });
+        self.serving.bring_in_line(&self.volume(name)?).map(drop)
     }
 
     pub(super) fn volume_set(

@@ -28,9 +28,13 @@ api::handles! { Operations (self, operator, sink):
     SnapshotCreate { name, volumes, domain, reserve } => {
         self.snapshot_create(self.chosen(volumes, domain)?, name, reserve, operator)
     },
-    SnapshotList { volume } => match volume {
-        Some(volume) => self.snapshots_of(vec![self.volume(&volume)?], None),
-        None => self.snapshots_of(self.pool.volumes(), None),
+    SnapshotList { volume, after, limit } => {
+        let volumes = match volume {
+            Some(volume) => vec![self.volume(&volume)?],
+            None => self.pool.volumes(),
+        };
+        let all = self.snapshots_of(volumes, None)?;
+        api::page::page(all, |snapshot| format!("{}@{}", snapshot.volume, snapshot.name), after.as_deref(), limit)
     },
     SnapshotShow { volume, name } => self.snapshot_show(&volume, &name),
     SnapshotDelete { name, volumes, domain, force } => {
@@ -121,7 +125,7 @@ impl Operations {
         self.named_snapshots(&volumes, &name)
     }
 
-    fn snapshot_show(&self, volume: &str, name: &str) -> Result<Snapshot, Failure> {
+    pub(super) fn snapshot_show(&self, volume: &str, name: &str) -> Result<Snapshot, Failure> {
         let found = self
             .snapshots_of(vec![self.volume(volume)?], Some(name))?
             .pop();

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use api::commands::VolumeList;
 use api::events::{Event, Operator};
 use api::failure::{Code, Failure};
 use api::model::{AccessRight, Volume, verify_period};
@@ -44,6 +45,7 @@ pub(super) fn new_volume(
     luns_held: BTreeSet<u16>,
 ) -> Result<CreateVolume, Failure> {
     object_name(&wanted.name).map_err(Failure::usage)?;
+    api::labels::check(&wanted.labels).map_err(Failure::usage)?;
     let checked = |grants: &BTreeMap<String, AccessRight>| {
         let grants = grants.iter();
         let grants = grants.map(|(initiator, right)| Ok((grantee(initiator)?, access(*right))));
@@ -59,6 +61,8 @@ pub(super) fn new_volume(
         grants: checked(&wanted.grants)?,
         prefix_grants: checked(&wanted.prefix_grants)?,
         name: wanted.name,
+        labels: wanted.labels,
+        uuid: wanted.uuid,
         size_bytes: wanted.size_bytes,
         on: wanted.on,
         keys_on: wanted.keys_on,
@@ -88,9 +92,9 @@ api::handles! { Operations (self, operator, sink):
         let wanted = with_prefixes(wanted);
         self.volume_create(wanted, operator)
     },
-    VolumeList {} => {
+    VolumeList(wanted) => {
         self.measure_allocation(None);
-        self.volume_list()
+        self.describe_all(&self.volumes_chosen(wanted)?)
     },
     VolumeShow { name } => self.volume_show(&name),
     VolumeDelete { name, force } => self.volume_delete(&name, force, operator),
@@ -207,9 +211,36 @@ impl Operations {
         })
     }
 
+    fn volumes_chosen(&self, wanted: VolumeList) -> Result<Vec<Arc<PoolVolume<Disk>>>, Failure> {
+        let uuid = wanted
+            .uuid
+            .as_deref()
+            .map(|text| Uuid::parse_str(text.trim()))
+            .transpose();
+        let uuid =
+            uuid.map_err(|error| Failure::usage(format!("the UUID is not valid: {error}")))?;
+        let mut volumes = self.pool.volumes();
+        volumes.retain(|volume| {
+            uuid.is_none_or(|uuid| uuid == volume.uuid())
+                && wanted
+                    .label
+                    .as_ref()
+                    .is_none_or(|label| api::labels::matches(&volume.record().labels, label))
+        });
+        api::page::page(
+            volumes,
+            |volume| volume.record().name.clone(),
+            wanted.after.as_deref(),
+            wanted.limit,
+        )
+    }
+
     pub(super) fn volume_list(&self) -> Result<Vec<Volume>, Failure> {
-        let volumes = self.pool.volumes();
-        let view = self.view(&volumes)?;
+        self.describe_all(&self.pool.volumes())
+    }
+
+    fn describe_all(&self, volumes: &[Arc<PoolVolume<Disk>>]) -> Result<Vec<Volume>, Failure> {
+        let view = self.view(volumes)?;
         let described = volumes.iter().map(|v| self.describe_volume(v, &view));
         Ok(described.collect())
     }

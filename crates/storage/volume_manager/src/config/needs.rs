@@ -36,8 +36,12 @@ const IMPORTS: &str = "imports";
 /// The volume may have checksums. A reader that ignored them would write without making them void.
 const CHECKSUMS: &str = "checksums";
 
+/// The volume has labels. A reader that dropped them would hide the volume from the program that owns it.
+const LABELS: &str = "labels";
+
 /// All names that are known.
-const KNOWN: [&str; 9] = [
+const KNOWN: [&str; 10] = [
+    LABELS,
     DURABLE_WRITES,
     PREFIX_GRANTS,
     ROLLED_BACK,
@@ -85,6 +89,9 @@ impl VolumeRecord {
         }
         if self.verify.is_some() || kind == Some(StoreKind::Checksums) {
             needs.push(CHECKSUMS);
+        }
+        if !self.labels.is_empty() {
+            needs.push(LABELS);
         }
         needs
     }

@@ -406,6 +406,9 @@ pub struct VolumeRecord {
     /// Grants to all initiators whose names begin with a prefix, by that prefix without its `*`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub prefix_grants: BTreeMap<String, Access>,
+    /// What programs have noted about it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     /// Its snapshots, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snapshots: Vec<SnapshotRecord>,

@@ -277,6 +277,9 @@ impl<D: BlockDevice> Pool<D> {
         if !request.prefix_grants.is_empty() {
             self.check_prefix_grants()?;
         }
+        if !request.labels.is_empty() {
+            self.require(Feature::Labels, "labels")?;
+        }
         if request.verify_every_s.is_some() {
             self.require(Feature::Checksums, "scheduled verification")?;
         }
@@ -397,7 +400,7 @@ fn draft<D: BlockDevice>(
         Some(placed) => placed,
         None => place(inner, &request, &placement, &keys_placement)?,
     };
-    let uuid = fresh_uuid();
+    let uuid = request.uuid.unwrap_or_else(fresh_uuid);
     let identity = request.identity;
     let identity = identity.unwrap_or_else(|| VolumeIdentity::of(uuid));
     let record = VolumeRecord {
@@ -426,6 +429,7 @@ fn draft<D: BlockDevice>(
         store: None,
         job: None,
         grants: request.grants,
+        labels: request.labels,
         prefix_grants: prefix_grants(&request.prefix_grants)?,
     };
     Ok(Draft {

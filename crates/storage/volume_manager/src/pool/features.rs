@@ -33,11 +33,13 @@ pub enum Feature {
     Checksums,
     /// NVMe hosts as registrants, members and accounts, and pool addresses that serve NVMe.
     Nvme,
+    /// Labels of volumes.
+    Labels,
 }
 
 impl Feature {
     /// All that this version understands.
-    pub const ALL: [Feature; 10] = [
+    pub const ALL: [Feature; 11] = [
         Feature::DeviceCounters,
         Feature::PrefixGrants,
         Feature::AutomaticRepair,
@@ -48,6 +50,7 @@ impl Feature {
         Feature::Imports,
         Feature::Checksums,
         Feature::Nvme,
+        Feature::Labels,
     ];
 
     /// The name under which heads report it to each other.
@@ -63,6 +66,7 @@ impl Feature {
             Feature::Imports => "imports",
             Feature::Checksums => "checksums",
             Feature::Nvme => "nvme",
+            Feature::Labels => "labels",
         }
     }
 

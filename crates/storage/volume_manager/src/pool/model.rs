@@ -136,4 +136,8 @@ pub struct CreateVolume {
     pub prefix_grants: BTreeMap<String, Access>,
     /// How often its copies are to be compared, in seconds.
     pub verify_every_s: Option<u64>,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
+    /// Its UUID, which nothing in the pool has ever had; `None` for a random one.
+    pub uuid: Option<uuid::Uuid>,
 }

@@ -96,6 +96,25 @@ impl<D: BlockDevice> Pool<D> {
         .await
     }
 
+    /// Replaces the labels of a volume.
+    ///
+    /// # Errors
+    /// [`PoolError`].
+    pub async fn volume_label(
+        &self,
+        name: &str,
+        labels: std::collections::BTreeMap<String, String>,
+    ) -> Result<(), PoolError> {
+        if !labels.is_empty() {
+            self.require(Feature::Labels, "labels")?;
+        }
+        self.set(name, |record| {
+            record.labels = labels;
+            Ok(())
+        })
+        .await
+    }
+
     /// Changes the record of a volume by `change`.
     pub(super) async fn set(
         &self,

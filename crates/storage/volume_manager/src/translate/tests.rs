@@ -31,6 +31,7 @@ fn record(size_bytes: u64, plexes: Vec<Plex>) -> VolumeRecord {
         keys_placement: Vec::new(),
         keys_doubtful: false,
         rolled_back: None,
+        labels: Default::default(),
         snapshots: Vec::new(),
         restoring: None,
         origin: None,

@@ -14,8 +14,11 @@ commands! { $
         initiator: String,
         /// The access right.
         access: AccessRight,
+        /// Refuse while any other initiator has access to the volume, or could still write to it.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        only: bool,
     } -> model::Grant,
-    route: PUT "/volumes/{volume}/grants/{initiator}", role: Operate, runs_on: Serving;
+    route: PUT "/volumes/{volume}/grants/{initiator}", role: Volumes, runs_on: Serving;
 
     /// Removes a grant, so that the more general ones apply. The reply comes when I/O that is no longer allowed has drained.
     GrantRemove {
@@ -24,7 +27,7 @@ commands! { $
         /// The initiator, domain or prefix whose grant is removed.
         initiator: String,
     } -> model::Grants,
-    route: DELETE "/volumes/{volume}/grants/{initiator}", role: Operate, runs_on: Serving;
+    route: DELETE "/volumes/{volume}/grants/{initiator}", role: Volumes, runs_on: Serving;
 
     /// Lists the grants of a volume.
     Grants {
@@ -34,7 +37,15 @@ commands! { $
     route: GET "/volumes/{volume}/grants", role: Read, runs_on: Serving;
 
     /// Lists the grants of all volumes.
-    GrantsOfAll {} -> Vec<model::Grants>,
+    #[derive(Default)]
+    GrantsOfAll {
+        /// Return only what comes after this name of a volume. With this or `limit`, the list is sorted by it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        after: Option<String>,
+        /// Return at most this many.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        limit: Option<usize>,
+    } -> Vec<model::Grants>,
     route: GET "/grants", role: Read, runs_on: Serving;
 
     /// Lists what an initiator, the members of a fence domain or everyone may use.

@@ -66,6 +66,9 @@ commands! { $
         name: String,
         /// What the holder of the token may do.
         role: TokenRole,
+        /// After how many seconds the token stops working. By default it never does.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        lifetime_s: Option<u64>,
     } -> model::Token,
     role: Local("tokens can be managed"), runs_on: AnyHead;
 

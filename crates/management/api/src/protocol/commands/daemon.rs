@@ -40,4 +40,35 @@ commands! { $
         selection: Selection,
     } -> (),
     role: Read, runs_on: ThisHead;
+
+    /// Carries a change out at most once, however often it is sent with this key. Over HTTP, the key is a header.
+    Keyed {
+        /// The idempotency key.
+        key: String,
+        /// The change.
+        #[schemars(with = "serde_json::Value")]
+        request: Box<super::Request>,
+        /// Only answer a retry. If the key is new, fail with `not-found`.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        only_if_known: bool,
+    } -> crate::protocol::Answer,
+    role: Volumes, runs_on: Serving;
+}
+
+impl super::Request {
+    /// The request itself, if it has an idempotency key or not.
+    pub fn without_key(&self) -> &Self {
+        match self {
+            Self::Keyed(keyed) => keyed.request.without_key(),
+            other => other,
+        }
+    }
+
+    /// The same, to change it.
+    pub fn without_key_mut(&mut self) -> &mut Self {
+        match self {
+            Self::Keyed(keyed) => keyed.request.without_key_mut(),
+            other => other,
+        }
+    }
 }

@@ -19,13 +19,19 @@ commands! { $
         #[serde(default)]
         reserve: bool,
     } -> Vec<model::Snapshot>,
-    route: POST "/snapshots", role: Operate, runs_on: Serving;
+    route: POST "/snapshots", role: Volumes, runs_on: Serving;
 
     /// Lists snapshots.
     SnapshotList {
         /// Only those of this volume.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         volume: Option<String>,
+        /// Return only what comes after this `VOLUME@NAME`. With this or `limit`, the list is sorted by it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        after: Option<String>,
+        /// Return at most this many.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        limit: Option<usize>,
     } -> Vec<model::Snapshot>,
     route: GET "/snapshots", role: Read, runs_on: Serving;
 
@@ -53,7 +59,7 @@ commands! { $
         #[serde(default)]
         force: bool,
     } -> (),
-    route: POST "/snapshots/{name}/delete", role: Operate, runs_on: Serving;
+    route: POST "/snapshots/{name}/delete", role: Volumes, runs_on: Serving;
 
     /// Begins to roll each volume back to its snapshot. The reply lists the new snapshots that undo this. The rollback continues
     /// in the background, and each volume shows it under `snapshots`.
@@ -67,7 +73,7 @@ commands! { $
         #[serde(default, skip_serializing_if = "Option::is_none")]
         domain: Option<String>,
     } -> Vec<model::Snapshot>,
-    route: POST "/snapshots/{name}/rollback", role: Operate, runs_on: Serving;
+    route: POST "/snapshots/{name}/rollback", role: Volumes, runs_on: Serving;
 
     /// Lists the ranges that were written between two snapshots of a volume, some thousands at a time.
     SnapshotChanges {
@@ -95,7 +101,7 @@ commands! { $
         /// How many bytes, at most 4 MiB.
         length_bytes: u64,
     } -> model::SnapshotData,
-    route: POST "/volumes/{volume}/snapshots/{name}/read", role: Operate, runs_on: Serving;
+    route: POST "/volumes/{volume}/snapshots/{name}/read", role: Volumes, runs_on: Serving;
 
     /// Creates a clone or a read-only view of a snapshot. It can be used at once, and a job fills the clone.
     SnapshotClone {
@@ -112,7 +118,7 @@ commands! { $
         #[serde(default)]
         no_reserve: bool,
     } -> model::Volume,
-    route: POST "/volumes/{volume}/snapshots/{name}/clone", role: Operate, runs_on: Serving;
+    route: POST "/volumes/{volume}/snapshots/{name}/clone", role: Volumes, runs_on: Serving;
 
     /// Creates a volume that a transfer fills with an image. Its data is not served until the transfer is finished. If the
     /// transfer gets no request for 30 s, or the daemon stops, the volume is deleted.
@@ -120,7 +126,7 @@ commands! { $
         /// The new volume.
         new: Box<VolumeCreate>,
     } -> model::Transfer,
-    route: POST "/transfers", role: Operate, runs_on: Serving;
+    route: POST "/transfers", role: Volumes, runs_on: Serving;
 
     /// Begins a transfer of what has changed since a snapshot. The volume must still have that snapshot's data, which is not
     /// served until the transfer is finished. If the transfer gets no request for 30 s, or the daemon stops, the volume is rolled
@@ -135,7 +141,7 @@ commands! { $
         /// A smaller volume grows to this size. That is not undone.
         size_bytes: u64,
     } -> model::Transfer,
-    route: POST "/volumes/{volume}/transfers", role: Operate, runs_on: Serving;
+    route: POST "/volumes/{volume}/transfers", role: Volumes, runs_on: Serving;
 
     /// Writes parts of an image. A request without parts keeps the transfer alive. After a failed write the transfer is undone.
     TransferWrite {
@@ -147,7 +153,7 @@ commands! { $
         #[serde(default)]
         parts: Vec<model::TransferPart>,
     } -> (),
-    route: POST "/volumes/{volume}/transfers/{id}/write", role: Operate, runs_on: Serving;
+    route: POST "/volumes/{volume}/transfers/{id}/write", role: Volumes, runs_on: Serving;
 
     /// Makes the data of a transfer durable, and serves it.
     TransferFinish {
@@ -159,7 +165,7 @@ commands! { $
         #[serde(default, skip_serializing_if = "Option::is_none")]
         snapshot: Option<model::ReceivedSnapshot>,
     } -> model::Volume,
-    route: POST "/volumes/{volume}/transfers/{id}/finish", role: Operate, runs_on: Serving;
+    route: POST "/volumes/{volume}/transfers/{id}/finish", role: Volumes, runs_on: Serving;
 
     /// Undoes a transfer. It waits up to 10 s for that; a longer rollback continues in the background.
     TransferAbort {
@@ -168,14 +174,14 @@ commands! { $
         /// The transfer.
         id: String,
     } -> (),
-    route: DELETE "/volumes/{volume}/transfers/{id}", role: Operate, runs_on: Serving;
+    route: DELETE "/volumes/{volume}/transfers/{id}", role: Volumes, runs_on: Serving;
 
     /// Creates a schedule, or changes the one with this name. A new schedule takes its first snapshot at once.
     ScheduleSet {
         /// The schedule.
         schedule: model::NewSchedule,
     } -> model::Schedule,
-    route: POST "/schedules", role: Operate, runs_on: Serving;
+    route: POST "/schedules", role: Volumes, runs_on: Serving;
 
     /// Lists the schedules.
     ScheduleList {} -> Vec<model::Schedule>,
@@ -186,5 +192,5 @@ commands! { $
         /// The schedule.
         name: String,
     } -> (),
-    route: DELETE "/schedules/{name}", role: Operate, runs_on: Serving;
+    route: DELETE "/schedules/{name}", role: Volumes, runs_on: Serving;
 }

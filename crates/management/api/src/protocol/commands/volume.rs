@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::labels::Labels;
 use crate::model::{self, AccessRight, Registrants, Writes};
 use crate::protocol::VolumeIdentity;
 use crate::protocol::arguments::{Growth, Shape, usual};
@@ -50,11 +51,31 @@ commands! { $
         /// How often its copies are compared and repaired, like `30d`. The default is `never`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         verify_every: Option<String>,
+        /// Its labels.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        labels: Labels,
+        /// Its UUID, if the daemon has chosen it in advance. No client can send it.
+        #[serde(skip)]
+        uuid: Option<uuid::Uuid>,
     } -> model::Volume,
-    route: POST "/volumes", role: Operate, runs_on: Serving;
+    route: POST "/volumes", role: Volumes, runs_on: Serving;
 
     /// Lists the volumes.
-    VolumeList {} -> Vec<model::Volume>,
+    #[derive(Default)]
+    VolumeList {
+        /// Only the volume with this UUID.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        uuid: Option<String>,
+        /// Only volumes with the label `KEY=VALUE`, or with any label that has the key `KEY`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        label: Option<String>,
+        /// Return only what comes after this name. With this or `limit`, the list is sorted by it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        after: Option<String>,
+        /// Return at most this many.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        limit: Option<usize>,
+    } -> Vec<model::Volume>,
     route: GET "/volumes", role: Read, runs_on: Serving;
 
     /// Shows one volume.
@@ -64,6 +85,13 @@ commands! { $
     } -> model::Volume,
     route: GET "/volumes/{name}", role: Read, runs_on: Serving;
 
+    /// Shows how an initiator or an NVMe host reaches a volume.
+    VolumeConnection {
+        /// Its name.
+        name: String,
+    } -> model::Connection,
+    route: GET "/volumes/{name}/connection", role: Read, runs_on: Serving;
+
     /// Deletes a volume.
     VolumeDelete {
         /// Its name.
@@ -72,7 +100,7 @@ commands! { $
         #[serde(default)]
         force: bool,
     } -> (),
-    route: DELETE "/volumes/{name}", role: Operate, runs_on: Serving;
+    route: DELETE "/volumes/{name}", role: Volumes, runs_on: Serving;
 
     /// Makes a volume larger.
     VolumeGrow {
@@ -81,7 +109,7 @@ commands! { $
         /// The new size, or the amount to add.
         growth: Growth,
     } -> model::Volume,
-    route: POST "/volumes/{name}/grow", role: Operate, runs_on: Serving;
+    route: POST "/volumes/{name}/grow", role: Volumes, runs_on: Serving;
 
     /// Changes the settings of a volume. Settings that are left out do not change.
     VolumeSet {
@@ -96,8 +124,11 @@ commands! { $
         /// How often its copies are compared and repaired, like `30d`, or `never`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         verify_every: Option<String>,
+        /// The labels to set. Null removes a label. Other labels stay.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        labels: BTreeMap<String, Option<String>>,
     } -> model::Volume,
-    route: POST "/volumes/{name}/set", role: Operate, runs_on: Serving;
+    route: POST "/volumes/{name}/set", role: Volumes, runs_on: Serving;
 
     /// Renames a volume.
     VolumeRename {
@@ -106,7 +137,7 @@ commands! { $
         /// The new name.
         new_name: String,
     } -> model::Volume,
-    route: POST "/volumes/{name}/rename", role: Operate, runs_on: Serving;
+    route: POST "/volumes/{name}/rename", role: Volumes, runs_on: Serving;
 
     /// Adds a copy of the data. The reply lists the jobs, which continue in the background.
     VolumeAddMirror {

@@ -198,6 +198,15 @@ fn describe(operation: &Operation) -> Value {
             "schema": schema,
         }));
     }
+    if operation.role != api::protocol::command::Role::Read {
+        parameters.push(json!({
+            "name": "Idempotency-Key",
+            "in": "header",
+            "required": false,
+            "description": "Makes the request safe to send again: a retry with the same key gets the first answer.",
+            "schema": { "type": "string", "minLength": 1, "maxLength": 255 },
+        }));
+    }
     let done = match &TYPES.replies[&operation.op] {
         reply if reply["type"] == "null" => json!({ "204": { "description": "Done." } }),
         reply => json!({

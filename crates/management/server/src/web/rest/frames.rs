@@ -7,7 +7,7 @@ use api::access::Caller;
 use api::commands;
 use api::failure::Failure;
 use api::protocol::Frame;
-use api::protocol::command::{Definition, Role};
+
 use axum::body::{Body, Bytes};
 use axum::extract::{Extension, State};
 use axum::http::{HeaderName, header};
@@ -34,10 +34,9 @@ pub async fn control(
         .map_err(|error| Failure::usage(format!("the body is not JSON: {error}")))?;
     // Whoever may not make a change is told that, and not what is wrong with its arguments.
     let op = &envelope["request"]["op"];
-    let is_change = |command: &Definition| command.role == Role::Operate && *op == command.op();
-    if commands::ALL.iter().any(is_change) {
+    if let Some(command) = commands::ALL.iter().find(|command| *op == command.op()) {
         caller
-            .may_operate()
+            .may_change(command.role)
             .map_err(|failure| refusal(&caller, failure))?;
     }
     let frames = daemon.frames(understand(envelope)?, &caller).await?;

@@ -18,7 +18,7 @@ use api::protocol::command::{HttpMethod, Role};
 use axum::body::{Body, to_bytes};
 use axum::extract::rejection::RawPathParamsRejection;
 use axum::extract::{Extension, RawPathParams, RawQuery, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, get, on, post};
 use axum::{Json, Router};
@@ -57,15 +57,15 @@ pub fn routes() -> Router<Daemon> {
                                   Extension(caller): Extension<Caller>,
                                   path: Result<RawPathParams, RawPathParamsRejection>,
                                   RawQuery(query): RawQuery,
+                                  headers: HeaderMap,
                                   body: Body| {
-            if operation.role == Role::Operate {
-                caller
-                    .may_operate()
-                    .map_err(|failure| refusal(&caller, failure))?;
-            }
+            caller
+                .may_change(operation.role)
+                .map_err(|failure| refusal(&caller, failure))?;
+            let key = idempotency_key(&headers).filter(|_| operation.role != Role::Read);
             let path = path.map_err(|wrong| Failure::usage(wrong.body_text()))?;
             let query = query.unwrap_or_default();
-            carry_out(operation, &daemon, &caller, &path, &query, body).await
+            carry_out(operation, &daemon, &caller, &path, &query, key, body).await
         };
         router = router.route(operation.route.path, on(filter, handler));
     }
@@ -107,10 +107,20 @@ async fn carry_out(
     caller: &Caller,
     path: &RawPathParams,
     query: &str,
+    key: Option<String>,
     body: Body,
 ) -> Result<Response, Refusal> {
     let body = whole(body, caller).await?;
     let request = request::read(operation, path.iter(), query, &body)?;
+    let request = match key {
+        Some(key) => api::commands::Keyed {
+            key,
+            request: Box::new(request),
+            only_if_known: false,
+        }
+        .into(),
+        None => request,
+    };
     let answer = daemon.ask(request, caller).await?;
     match (operation.route.body)(answer)? {
         Value::Null => Ok(StatusCode::NO_CONTENT.into_response()),
@@ -118,9 +128,18 @@ async fn carry_out(
     }
 }
 
+/// The value of the header `Idempotency-Key`, with or without quotes. The daemon checks it.
+fn idempotency_key(headers: &HeaderMap) -> Option<String> {
+    let text = String::from_utf8_lossy(headers.get("idempotency-key")?.as_bytes());
+    let quoted = text
+        .strip_prefix('"')
+        .and_then(|rest| rest.strip_suffix('"'));
+    Some(quoted.unwrap_or(&text).to_owned())
+}
+
 /// The body of a request, if it comes in time and is not too long.
 async fn whole(body: Body, caller: &Caller) -> Result<Vec<u8>, Failure> {
-    let most = match caller.may_operate() {
+    let most = match caller.may_change(Role::Volumes) {
         Ok(()) => LARGE_BODY_MAX_BYTES,
         Err(_) => BODY_MAX_BYTES,
     };

@@ -140,7 +140,7 @@ fn path_query_and_body_make_a_request() {
     );
     assert_eq!(
         request("volume-list", &[], "", &Value::Null),
-        Some(Request::VolumeList(commands::VolumeList {}))
+        Some(Request::VolumeList(commands::VolumeList::default()))
     );
     assert_eq!(request("volume-list", &[], "name=v", &Value::Null), None);
     let delete =

@@ -153,6 +153,7 @@ mod tests {
             keys_placement: Vec::new(),
             keys_doubtful: false,
             rolled_back: None,
+            labels: Default::default(),
             snapshots: Vec::new(),
             restoring: None,
             origin: None,

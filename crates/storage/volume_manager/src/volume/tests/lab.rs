@@ -111,6 +111,7 @@ pub(super) fn record(plexes: Vec<Plex>, bytes: u64) -> VolumeRecord {
         keys_placement: Vec::new(),
         keys_doubtful: false,
         rolled_back: None,
+        labels: Default::default(),
         snapshots: Vec::new(),
         restoring: None,
         origin: None,

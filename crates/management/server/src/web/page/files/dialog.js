@@ -93,7 +93,7 @@ export function signIn(then) {
         else token.forget();
         throw error;
       }
-      if (then && visitor.role !== "operate") return "This token is read-only.";
+      if (then && visitor.role !== "operate") return visitor.role === "read" ? "This token is read-only." : "This action requires the role operate.";
       // When this dialog has closed.
       if (then) setTimeout(then);
     },

@@ -1,0 +1,47 @@
+//! How a volume is reached.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// All that an initiator or an NVMe host needs to reach a volume, apart from a grant.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Connection {
+    /// The name of the volume.
+    pub volume: String,
+    /// Its UUID.
+    pub uuid: String,
+    /// Its NAA identifier. Compare it before you use a LUN, because LUNs are used again.
+    pub naa: String,
+    /// Whether initiators and hosts must authenticate.
+    pub authentication: bool,
+    /// The way over iSCSI.
+    pub iscsi: IscsiConnection,
+    /// The way over NVMe/TCP. Null if the daemon has no NVMe portal.
+    pub nvme: Option<NvmeConnection>,
+}
+
+/// The way to a volume over iSCSI.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct IscsiConnection {
+    /// The name of the target.
+    pub target: String,
+    /// The portals, as `HOST:PORT`. If the pool has addresses, only those. `0.0.0.0` and `[::]` mean any address of the machine.
+    pub portals: Vec<String>,
+    /// The LUN.
+    pub lun: u16,
+    /// The stable name of the disk in Linux.
+    pub device: String,
+}
+
+/// The way to a volume over NVMe/TCP.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct NvmeConnection {
+    /// The NQN of the subsystem.
+    pub nqn: String,
+    /// The portals, as for iSCSI.
+    pub portals: Vec<String>,
+    /// The namespace identifier.
+    pub namespace: u32,
+    /// The stable name of the disk in Linux.
+    pub device: String,
+}

@@ -1,0 +1,35 @@
+//! How a volume is reached.
+
+use api::failure::Failure;
+use api::model::{Connection, IscsiConnection, NvmeConnection};
+
+use super::Operations;
+
+api::handles! { Operations (self, operator, sink):
+    VolumeConnection { name } => self.connection(name),
+}
+
+impl Operations {
+    fn connection(&self, name: String) -> Result<Connection, Failure> {
+        let record = self.volume(&name)?.record();
+        let (iscsi, nvme) = self.service.lasting_addresses();
+        Ok(Connection {
+            volume: name,
+            uuid: record.uuid.to_string(),
+            naa: format!("0x{}", record.naa),
+            authentication: self.credentials.chap().is_some(),
+            iscsi: IscsiConnection {
+                target: self.target_name.clone(),
+                portals: iscsi,
+                lun: record.lun,
+                device: format!("/dev/disk/by-id/wwn-0x{}", record.naa),
+            },
+            nvme: (!nvme.is_empty()).then(|| NvmeConnection {
+                nqn: self.service.nqn().to_owned(),
+                portals: nvme,
+                namespace: u32::from(record.lun) + 1,
+                device: format!("/dev/disk/by-id/nvme-uuid.{}", record.uuid),
+            }),
+        })
+    }
+}

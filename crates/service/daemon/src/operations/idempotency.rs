@@ -1,0 +1,228 @@
+//! Requests with an idempotency key. [`receipts`] has the rules; this file stores the receipts and looks at the volumes.
+
+use std::sync::Arc;
+
+use api::commands::Keyed;
+use api::events::Operator;
+use api::failure::{Code, Failure};
+use api::protocol::{Answer, Call, Reply, Request};
+use async_lock::MutexGuardArc;
+use jiff::Timestamp;
+use receipts::{Before, Found, Identity, KIND, Ledger, Subject, topic_of};
+use uuid::Uuid;
+
+use super::Operations;
+use crate::explain::explain;
+
+const KEYS: usize = 0;
+const TOPICS: usize = 1;
+const DOCUMENTS: usize = 2;
+
+api::handles! { Operations (self, operator, sink):
+    Keyed(keyed) => self.once(keyed, Call { operator, sink }),
+}
+
+impl Operations {
+    /// Waits for other requests on the same topic. Then it makes sure that no unfinished one, other than `own`, is ever repeated.
+    pub(super) fn take_topic(
+        &self,
+        request: &Request,
+        own: Option<&Identity>,
+    ) -> Result<Option<MutexGuardArc<()>>, Failure> {
+        let Some(topic) = topic_of(request) else {
+            return Ok(None);
+        };
+        drop(self.shared()?);
+        let turn = self.turns.receipts[TOPICS].take(topic.clone());
+        let pool = Arc::clone(&self.pool);
+        for document in self.run(move || async move { pool.documents(KIND).await })? {
+            if Ledger::mentions(&document.body, &topic) {
+                self.change_ledger(&document.name, |ledger| {
+                    ledger.supersede(&topic, own);
+                    Ok(())
+                })?;
+            }
+        }
+        Ok(Some(turn))
+    }
+
+    fn once(
+        &self,
+        Keyed {
+            key,
+            request,
+            only_if_known,
+        }: Keyed,
+        call: Call<'_>,
+    ) -> Result<Answer, Failure> {
+        let (mut request, identity) =
+            Identity::of(call.operator, &key, &request).map(|identity| (*request, identity))?;
+        let _one = self.turns.receipts[KEYS].take(identity.key().to_owned());
+        let look_up = || {
+            self.ledger(&identity.document())?
+                .look_up(&identity, Timestamp::now())
+        };
+        match look_up()? {
+            Some(Found::Answer(answer)) => return Ok(*answer),
+            None if only_if_known => {
+                return Err(Failure::not_found("the idempotency key is not known"));
+            }
+            Some(Found::Unfinished(_)) | None => {}
+        }
+        let _turn = self.take_topic(&request, Some(&identity))?;
+        // Another request on the topic may have come first.
+        let earlier = match look_up()? {
+            Some(Found::Answer(answer)) => return Ok(*answer),
+            Some(Found::Unfinished(before)) => Some(before),
+            None => None,
+        };
+        let result = match earlier
+            .as_ref()
+            .map(|before| self.finished(&request, before, call.operator))
+            .transpose()?
+            .flatten()
+        {
+            Some(answer) => Ok(answer),
+            None => {
+                let mut before = earlier.clone().unwrap_or_else(|| self.observe(&request));
+                if let Some(new) = receipts::new_volume(&mut request) {
+                    before.volume = Some(Uuid::new_v4());
+                    new.uuid = before.volume;
+                }
+                self.change_ledger(&identity.document(), |ledger| {
+                    ledger.begin(&identity, &request, before, Timestamp::now())
+                })?;
+                let result = request.clone().dispatch(self, call);
+                match earlier {
+                    Some(before) => {
+                        result.or_else(|failure| self.excused(&request, &before, failure))
+                    }
+                    None => result,
+                }
+            }
+        };
+        let stored = self.change_ledger(&identity.document(), |ledger| {
+            ledger.finish(&identity, &result, Timestamp::now());
+            Ok(())
+        });
+        if let Err(failure) = stored {
+            // The receipt stays unfinished, as after a crash.
+            tracing::warn!(%failure, "the answer to a request with an idempotency key was not stored");
+        }
+        result
+    }
+
+    fn ledger(&self, name: &str) -> Result<Ledger, Failure> {
+        let pool = Arc::clone(&self.pool);
+        let all = self
+            .run(move || async move { pool.settled_documents(KIND).await })?
+            .map_err(|error| explain(&error))?;
+        let found = all.into_iter().find(|document| document.name == name);
+        found.map_or_else(
+            || Ok(Ledger::default()),
+            |document| Ledger::decode(&document.body),
+        )
+    }
+
+    fn change_ledger(
+        &self,
+        name: &str,
+        change: impl FnOnce(&mut Ledger) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let _one = self.turns.receipts[DOCUMENTS].take(name.to_owned());
+        let mut ledger = self.ledger(name)?;
+        change(&mut ledger)?;
+        let (pool, name, body) = (Arc::clone(&self.pool), name.to_owned(), ledger.encode());
+        self.run(move || async move { pool.keep_document(KIND, &name, body).await })?
+            .map_err(|error| {
+                explain(&error).about("the idempotency key cannot be stored in the pool")
+            })
+    }
+
+    /// What the request is about, as it is now.
+    fn observe(&self, request: &Request) -> Before {
+        let subject = Subject::of(request);
+        let volume = subject.and_then(|subject| self.volume(subject.volume()?).ok());
+        let exists = match subject {
+            Some(Subject::Grant { volume, initiator }) => {
+                let (initiator, grants) = (
+                    api::names::grantee(initiator).unwrap_or_default(),
+                    self.grants(volume),
+                );
+                grants.is_ok_and(|of| of.grants.iter().any(|grant| grant.initiator == initiator))
+            }
+            Some(Subject::Snapshot { volumes, name }) => volumes
+                .iter()
+                .any(|volume| self.pool.volume_snapshot(volume, name).is_ok()),
+            _ => volume.is_some(),
+        };
+        Before {
+            volume: volume.as_ref().map(|volume| volume.uuid()),
+            size_bytes: volume.map_or(0, |volume| volume.capacity_bytes()),
+            exists,
+        }
+    }
+
+    /// The answer, if the interrupted request has done what must not be done twice.
+    fn finished(
+        &self,
+        request: &Request,
+        before: &Before,
+        operator: &Operator,
+    ) -> Result<Option<Answer>, Failure> {
+        let volume = before.volume.and_then(|uuid| self.pool.volume_with(uuid));
+        let registrants = match (receipts::new_volume(&mut request.clone()), &volume) {
+            (Some(_), None) => return Ok(None),
+            (Some(new), Some(_)) => new.registrants,
+            (None, _) => {
+                let now = self.observe(request);
+                if now.volume.is_some() && now.volume != before.volume {
+                    return Err(receipts::interrupted("its volume was replaced"));
+                }
+                if !matches!(request, Request::VolumeGrow(_)) || now.size_bytes <= before.size_bytes
+                {
+                    return Ok(None);
+                }
+                None
+            }
+        };
+        let Some(volume) = volume else {
+            return Ok(None);
+        };
+        let name = volume.record().name.clone();
+        let _changing = self.change_volumes([&*name])?;
+        self.serving.bring_in_line(&volume)?;
+        if let Some(registrants) = registrants {
+            self.set_registrants(&name, registrants, operator)?;
+        }
+        Ok(Some(self.described(&volume)?.into_answer()))
+    }
+
+    /// The answer, if a repeated request has failed only because its first try had worked.
+    fn excused(
+        &self,
+        request: &Request,
+        before: &Before,
+        failure: Failure,
+    ) -> Result<Answer, Failure> {
+        match (request, failure.code, before.exists) {
+            (Request::VolumeDelete(_), Code::NotFound, true) => Ok(Answer::Done),
+            (Request::SnapshotDelete(_), Code::NotFound, true) if !self.observe(request).exists => {
+                Ok(Answer::Done)
+            }
+            (Request::GrantRemove(remove), Code::NotFound, true) => {
+                self.grants(&remove.volume).map(Reply::into_answer)
+            }
+            (Request::SnapshotCreate(new), Code::Exists, false) => {
+                let all = new
+                    .volumes
+                    .iter()
+                    .map(|volume| self.snapshot_show(volume, &new.name));
+                all.collect::<Result<Vec<_>, _>>()
+                    .map(Reply::into_answer)
+                    .map_err(|_| failure)
+            }
+            _ => Err(failure),
+        }
+    }
+}

@@ -1,0 +1,383 @@
+//! The receipts of one document.
+
+use std::collections::BTreeMap;
+
+use api::failure::{Code, Failure, FailureKind};
+use api::protocol::{Answer, Request};
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use uuid::Uuid;
+
+use crate::{Identity, Subject, interrupted, topic_of};
+
+/// How long a key is kept, in seconds.
+const KEPT_S: i64 = 24 * 3600;
+/// How long a key is kept when its document is full.
+const KEPT_AT_LEAST_S: i64 = 3600;
+const DOCUMENT_MAX_BYTES: usize = 32 << 10;
+const ANSWER_MAX_BYTES: usize = 16 << 10;
+
+/// The subject of a request before its first try.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Before {
+    /// The UUID of its volume, or the UUID that the new volume gets.
+    pub volume: Option<Uuid>,
+    /// The size of that volume.
+    pub size_bytes: u64,
+    /// Whether the volume, the grant or the snapshot existed.
+    pub exists: bool,
+}
+
+/// What a retry finds, other than a failure.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Found {
+    /// The answer to the first request.
+    Answer(Box<Answer>),
+    /// The first request did not finish, and may be repeated.
+    Unfinished(Before),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum State {
+    /// It has begun, and can be repeated.
+    Open { topic: String, before: Before },
+    /// It has begun, and is never repeated.
+    Begun,
+    /// It did not finish, and another request on its topic has come since.
+    Superseded,
+    /// An [`Answer`]. One that a newer version has written must not make the other receipts unreadable.
+    Answered(Value),
+    /// A [`Failure`].
+    Failed(Value),
+    /// Its answer was dropped to make room.
+    Succeeded,
+    /// Its failure was dropped to make room.
+    NotSucceeded,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Receipt {
+    request: String,
+    /// When it last changed, in seconds since 1970.
+    at: i64,
+    state: State,
+}
+
+impl Receipt {
+    fn has_result(&self) -> bool {
+        matches!(self.state, State::Answered(_) | State::Failed(_))
+    }
+
+    fn drop_result(&mut self) {
+        self.state = match self.state {
+            State::Answered(_) => State::Succeeded,
+            _ => State::NotSucceeded,
+        };
+    }
+}
+
+/// Receipts by the hash of their sender and key.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Ledger(BTreeMap<String, Receipt>);
+
+fn json(value: &impl Serialize) -> Option<Value> {
+    serde_json::to_value(value)
+        .ok()
+        .filter(|value| value.to_string().len() <= ANSWER_MAX_BYTES)
+}
+
+fn already_done() -> Failure {
+    Failure::refused("the first request with this idempotency key has succeeded, but its answer is no longer stored").with_code(Code::AlreadyDone).advise("look at the object")
+}
+
+impl Ledger {
+    /// Reads the body of a document.
+    ///
+    /// # Errors
+    /// A newer version has written it.
+    pub fn decode(body: &[u8]) -> Result<Self, Failure> {
+        serde_json::from_slice(body).map_err(|error| {
+            Failure::failed(format!(
+                "the pool's idempotency keys cannot be read: {error}"
+            ))
+            .advise("use the version of ringfence that wrote them")
+        })
+    }
+
+    /// The body of its document.
+    pub fn encode(&self) -> Vec<u8> {
+        // All keys are strings, so this cannot fail.
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    /// Whether a body may have a receipt that [`Ledger::supersede`] would change. This is faster than reading it.
+    pub fn mentions(body: &[u8], topic: &str) -> bool {
+        String::from_utf8_lossy(body).contains(topic)
+    }
+
+    /// What is known of a key; `None` if it is new.
+    ///
+    /// # Errors
+    /// What the retry is to be told.
+    pub fn look_up(&self, identity: &Identity, now: Timestamp) -> Result<Option<Found>, Failure> {
+        let Some(receipt) = self
+            .0
+            .get(&identity.key)
+            .filter(|receipt| now.as_second() - receipt.at < KEPT_S)
+        else {
+            return Ok(None);
+        };
+        if receipt.request != identity.request {
+            return Err(
+                Failure::usage("this idempotency key was used for another request")
+                    .advise("use a new key for each change"),
+            );
+        }
+        let has_failed = || {
+            Failure::refused("the first request with this idempotency key has failed")
+                .advise("send the request with a new key")
+        };
+        match &receipt.state {
+            State::Open { before, .. } => Ok(Some(Found::Unfinished(before.clone()))),
+            State::Begun => Err(interrupted("it is not safe to repeat")),
+            State::Superseded => Err(interrupted("a later request has changed the same object")),
+            State::Answered(answer) => Answer::deserialize(answer)
+                .map(|answer| Some(Found::Answer(Box::new(answer))))
+                .map_err(|_| already_done()),
+            State::Failed(failure) => {
+                Err(Failure::deserialize(failure).unwrap_or_else(|_| has_failed()))
+            }
+            State::Succeeded => Err(already_done()),
+            State::NotSucceeded => Err(has_failed()),
+        }
+    }
+
+    /// Notes that a request is about to run.
+    ///
+    /// # Errors
+    /// There is no room. The ledger must not be stored then.
+    pub fn begin(
+        &mut self,
+        identity: &Identity,
+        request: &Request,
+        before: Before,
+        now: Timestamp,
+    ) -> Result<(), Failure> {
+        let state = match Subject::of(request).and(topic_of(request)) {
+            Some(topic) => State::Open { topic, before },
+            None => State::Begun,
+        };
+        match self.put(identity, state, now) {
+            true => Ok(()),
+            false => Err(
+                Failure::refused("too many idempotency keys were used in the last hour")
+                    .with_code(Code::TryAgain)
+                    .advise("try again later, or send the request without a key"),
+            ),
+        }
+    }
+
+    /// Notes the result. A failure that may pass leaves a request unfinished, if it can be repeated.
+    pub fn finish(
+        &mut self,
+        identity: &Identity,
+        result: &Result<Answer, Failure>,
+        now: Timestamp,
+    ) {
+        let is_open = self
+            .0
+            .get(&identity.key)
+            .is_some_and(|receipt| matches!(receipt.state, State::Open { .. }));
+        let may_pass = |failure: &Failure| {
+            failure.code == Code::TryAgain
+                || matches!(
+                    failure.kind,
+                    FailureKind::Failed | FailureKind::Unreachable | FailureKind::Busy
+                )
+        };
+        let state = match result {
+            Ok(answer) => json(answer).map_or(State::Succeeded, State::Answered),
+            Err(failure) if is_open && may_pass(failure) => return,
+            Err(failure) => json(failure).map_or(State::NotSucceeded, State::Failed),
+        };
+        // Without its result, a receipt is only a few bytes longer than it was.
+        self.put(identity, state, now);
+    }
+
+    /// Keeps the unfinished requests on a topic, other than `own`, from being repeated.
+    pub fn supersede(&mut self, topic: &str, own: Option<&Identity>) {
+        for (key, receipt) in &mut self.0 {
+            if matches!(&receipt.state, State::Open { topic: its, .. } if its == topic)
+                && own.is_none_or(|own| own.key != *key)
+            {
+                receipt.state = State::Superseded;
+            }
+        }
+    }
+
+    /// Stores a receipt, and returns whether the document is within its limit. To make room it drops the results that are older
+    /// than an hour, then those keys, and then newer results.
+    fn put(&mut self, identity: &Identity, state: State, now: Timestamp) -> bool {
+        let now = now.as_second();
+        self.0.retain(|_, receipt| now - receipt.at < KEPT_S);
+        self.0.insert(
+            identity.key.clone(),
+            Receipt {
+                request: identity.request.clone(),
+                at: now,
+                state,
+            },
+        );
+        while self.encode().len() > DOCUMENT_MAX_BYTES {
+            let is_old = |receipt: &Receipt| now - receipt.at >= KEPT_AT_LEAST_S;
+            let candidates = self
+                .0
+                .iter_mut()
+                .filter(|(_, receipt)| is_old(receipt) || receipt.has_result());
+            let next = candidates.min_by_key(|(key, receipt)| {
+                (
+                    !is_old(receipt),
+                    !receipt.has_result(),
+                    receipt.at,
+                    **key == identity.key,
+                )
+            });
+            match next {
+                None => return false,
+                Some((_, receipt)) if receipt.has_result() => receipt.drop_result(),
+                Some((key, _)) => {
+                    let key = key.clone();
+                    self.0.remove(&key);
+                }
+            }
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::events::Operator;
+    use serde_json::json;
+
+    use super::*;
+
+    fn request(value: Value) -> Request {
+        serde_json::from_value(value).unwrap()
+    }
+
+    fn grant(volume: &str, access: &str) -> Request {
+        request(json!({"op": "grant", "volume": volume, "initiator": "iqn.x:a", "access": access}))
+    }
+
+    fn identity(token: &str, key: &str, request: &Request) -> Identity {
+        Identity::of(
+            &Operator::Token {
+                token: token.into(),
+                peer: key.into(),
+            },
+            key,
+            request,
+        )
+        .unwrap()
+    }
+
+    fn at(seconds: i64) -> Timestamp {
+        Timestamp::from_second(seconds).unwrap()
+    }
+
+    fn code(ledger: &Ledger, identity: &Identity, seconds: i64) -> Result<Option<Found>, Code> {
+        Ledger::decode(&ledger.encode())
+            .unwrap()
+            .look_up(identity, at(seconds))
+            .map_err(|failure| failure.code)
+    }
+
+    #[test]
+    fn an_unfinished_request_is_repeated_only_until_another_one_changes_its_object() {
+        let (mut ledger, wanted) = (Ledger::default(), grant("v", "rw"));
+        let first = identity("t", "k", &wanted);
+        ledger
+            .begin(&first, &wanted, Before::default(), at(0))
+            .unwrap();
+        ledger.finish(&first, &Err(Failure::failed("a device hangs")), at(1));
+        let revoke = topic_of(&request(
+            json!({"op": "grant-remove", "volume": "v", "initiator": "iqn.x:*"}),
+        ))
+        .unwrap();
+        ledger.supersede(&topic_of(&grant("w", "none")).unwrap(), None);
+        ledger.supersede(&revoke, Some(&first));
+        assert_eq!(
+            code(&ledger, &first, 2),
+            Ok(Some(Found::Unfinished(Before::default())))
+        );
+        assert_eq!(code(&ledger, &identity("other", "k", &wanted), 2), Ok(None));
+        assert_eq!(
+            code(&ledger, &identity("t", "k", &grant("v", "ro")), 2),
+            Err(Code::Invalid)
+        );
+        assert!(Ledger::mentions(&ledger.encode(), &revoke));
+        ledger.supersede(&revoke, None);
+        assert_eq!(code(&ledger, &first, KEPT_S - 1), Err(Code::Interrupted));
+        assert_eq!(code(&ledger, &first, KEPT_S), Ok(None));
+    }
+
+    #[test]
+    fn an_unfence_is_never_repeated() {
+        let (mut ledger, wanted) = (
+            Ledger::default(),
+            request(json!({"op": "unfence", "domain": "d", "member": "m"})),
+        );
+        let first = identity("t", "k", &wanted);
+        ledger
+            .begin(&first, &wanted, Before::default(), at(0))
+            .unwrap();
+        assert_eq!(code(&ledger, &first, 1), Err(Code::Interrupted));
+        ledger.finish(
+            &first,
+            &Err(Failure::refused("busy").with_code(Code::TryAgain)),
+            at(1),
+        );
+        assert_eq!(code(&ledger, &first, 2), Err(Code::TryAgain));
+    }
+
+    #[test]
+    fn a_full_document_drops_answers_but_no_key_of_the_last_hour() {
+        let (mut ledger, wanted) = (Ledger::default(), grant("v", "rw"));
+        let answer = Answer::Metrics("x".repeat(1000));
+        let mut send = |number: usize, seconds| {
+            let (identity, mut next) =
+                (identity("t", &number.to_string(), &wanted), ledger.clone());
+            next.begin(&identity, &wanted, Before::default(), at(seconds))
+                .ok()?;
+            next.finish(&identity, &Ok(answer.clone()), at(seconds));
+            ledger = next;
+            assert!(ledger.encode().len() <= DOCUMENT_MAX_BYTES);
+            Some(ledger.clone())
+        };
+        let mut all: Vec<Ledger> = (0..)
+            .map_while(|number| send(number, 1_800_000_000))
+            .collect();
+        let (count, full) = (all.len(), all.pop().unwrap());
+        assert!(count >= 300, "{count}");
+        assert!((0..count).all(|number| full.look_up(
+            &identity("t", &number.to_string(), &wanted),
+            at(1_800_000_001)
+        ) != Ok(None)));
+        assert_eq!(
+            code(&full, &identity("t", "0", &wanted), 1_800_000_001),
+            Err(Code::AlreadyDone)
+        );
+        let later = send(count, 1_800_000_000 + KEPT_AT_LEAST_S).unwrap();
+        assert_eq!(
+            code(
+                &later,
+                &identity("t", &count.to_string(), &wanted),
+                1_800_003_601
+            ),
+            Ok(Some(Found::Answer(Box::new(answer))))
+        );
+    }
+}

@@ -1,0 +1,96 @@
+//! Idempotency keys, without I/O and without a clock.
+//!
+//! The pool stores a receipt before a request with a key runs, and the result afterwards. A retry gets that result. A receipt
+//! without a result belongs to a request that was interrupted. It is repeated only if it has a [`Subject`], and no other request
+//! on its [topic](topic_of) has come since. So a late retry never undoes a later change.
+
+#![forbid(unsafe_code)]
+
+mod ledger;
+mod subject;
+
+use api::events::Operator;
+use api::failure::{Code, Failure};
+use api::protocol::Request;
+use api::protocol::command::Role;
+pub use ledger::{Before, Found, Ledger};
+use sha2::{Digest, Sha256};
+pub use subject::{Subject, new_volume, topic_of};
+
+/// The kind of the pool's documents that hold receipts.
+pub const KIND: &str = "receipts";
+/// Receipts are spread over this many documents, so that a commit writes few of them.
+const DOCUMENTS: u8 = 32;
+const KEY_MAX_BYTES: usize = 255;
+
+fn digest(parts: &[&str]) -> String {
+    let hash = parts.iter().fold(Sha256::new(), |hash, part| {
+        hash.chain_update(part).chain_update([0])
+    });
+    host::random_bytes::hexadecimal(&hash.finalize()[..12])
+}
+
+/// The failure for a retry of a request that did not finish, and why it is not repeated.
+pub fn interrupted(why: &str) -> Failure {
+    Failure::refused(format!("the first request with this idempotency key did not finish, and {why}"))
+        .with_code(Code::Interrupted)
+        .advise("it may have been carried out: look at the object, and send the request with a new key if it is still needed")
+}
+
+/// A key of one sender, and the request that it came with.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identity {
+    key: String,
+    request: String,
+}
+
+impl Identity {
+    /// Each token has its own keys.
+    ///
+    /// # Errors
+    /// The key is not valid, or the request takes none.
+    pub fn of(sender: &Operator, key: &str, request: &Request) -> Result<Self, Failure> {
+        if !(1..=KEY_MAX_BYTES).contains(&key.len())
+            || !key.bytes().all(|byte| matches!(byte, b' '..=b'~'))
+        {
+            return Err(Failure::usage(format!(
+                "an idempotency key has 1 to {KEY_MAX_BYTES} printable ASCII characters"
+            )));
+        }
+        let is_excluded = matches!(
+            request,
+            Request::Keyed(_)
+                | Request::PoolImport(_)
+                | Request::PoolExport(_)
+                | Request::SnapshotRead(_)
+                | Request::TransferWrite(_)
+        );
+        if is_excluded || !matches!(request.definition().role, Role::Volumes | Role::Operate) {
+            return Err(Failure::usage(format!(
+                "{} takes no idempotency key",
+                request.definition().op()
+            ))
+            .advise("send it without one"));
+        }
+        let text =
+            serde_json::to_string(request).map_err(|error| Failure::usage(error.to_string()))?;
+        let sender = match sender {
+            Operator::Token { token, .. } => token,
+            _ => "",
+        };
+        Ok(Self {
+            key: digest(&[sender, key]),
+            request: digest(&[&text]),
+        })
+    }
+
+    /// A hash of the sender and the key.
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// The name of the document that has its receipt.
+    pub fn document(&self) -> String {
+        (u8::from_str_radix(&self.key[..2], 16).unwrap_or_default() % DOCUMENTS).to_string()
+    }
+}
