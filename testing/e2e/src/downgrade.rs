@@ -172,7 +172,11 @@ impl Story {
     /// The released version refuses the volume on which a host is registered, and no other. It leaves that key alone.
     fn with_nvme(&self, present: &Path, released: &Path) -> Result<()> {
         let daemon = Ringfence::new(present, &self.folder, self.addresses[..1].to_vec())?;
-        let mut daemon = daemon.with_arguments(&["--nvme", &self.addresses[2].to_string()]);
+        let mut daemon = daemon.with_arguments(&[
+            "--nvme-keep-alive-max=3600",
+            "--nvme",
+            &self.addresses[2].to_string(),
+        ]);
         daemon.start()?;
         daemon.add_device("d1", "128M")?;
         let status = daemon.cli_json(&["status"])?;

@@ -101,6 +101,7 @@ pub fn run(data: &[u8]) {
         host_id: [1; 16],
         is_discovery: options & 8 != 0,
         keep_alive_ms: 1,
+        keep_alive_max_ms: 25_000,
         queues_max: 4,
     };
     let mut parsers = Parsers {

@@ -41,7 +41,7 @@ statuses! {
     ATOMIC_UNIT_EXCEEDED = 0x14 | DO_NOT_RETRY, "Atomic Write Unit Exceeded";
     SGL_OFFSET_INVALID = 0x16 | DO_NOT_RETRY, "SGL Offset Invalid";
     HOST_IDENTIFIER_FORMAT = 0x18 | DO_NOT_RETRY, "Host Identifier Inconsistent Format";
-    KEEP_ALIVE_INVALID = 0x1a | DO_NOT_RETRY, "Keep Alive Timeout Invalid";
+    KEEP_ALIVE_INVALID = 0x1a, "Keep Alive Timeout Invalid";
     PREEMPTED = 0x1b, "Command Aborted due to Preempt and Abort";
     WRITE_PROTECTED = 0x20 | DO_NOT_RETRY, "Namespace is Write Protected";
     TRANSIENT_TRANSPORT_ERROR = 0x22, "Transient Transport Error";
@@ -54,6 +54,7 @@ statuses! {
     NOT_SAVEABLE = 0x10d | DO_NOT_RETRY, "Feature Identifier Not Saveable";
     NOT_CHANGEABLE = 0x10e | DO_NOT_RETRY, "Feature Not Changeable";
     CONNECT_FORMAT = 0x180 | DO_NOT_RETRY, "Connect Incompatible Format";
+    CONNECT_BUSY = 0x181, "Connect Controller Busy";
     CONNECT_PARAMETERS = 0x182 | DO_NOT_RETRY, "Connect Invalid Parameters";
     AUTHENTICATION_REQUIRED = 0x191 | DO_NOT_RETRY, "Authentication Required";
     WRITE_FAULT = 0x280, "Write Fault";

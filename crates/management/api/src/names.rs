@@ -39,7 +39,14 @@ pub fn iscsi_name(text: &str) -> Result<String, String> {
 
 /// As [`iscsi_name()`], for the name of an iSCSI initiator or the NQN of an NVMe host.
 pub fn initiator_name(text: &str) -> Result<String, String> {
-    ::iscsi_name::initiator(pasted_initiator(text)).map_err(|error| error.to_string())
+    let name =
+        ::iscsi_name::initiator(pasted_initiator(text)).map_err(|error| error.to_string())?;
+    // A name may have spaces and commas. Released versions took anything after the start of an iSCSI name.
+    let mut later = name.split([' ', ',', ';']).skip(1).map(str::to_lowercase);
+    match later.any(|part| is_nqn(&part) || (is_nqn(&name) && part.starts_with("iqn."))) {
+        true => Err("these are several names; give each one separately".to_owned()),
+        false => Ok(name),
+    }
 }
 
 /// Several iSCSI names or NQNs, separated by commas; `,,` is a comma in a name, as in options of QEMU.

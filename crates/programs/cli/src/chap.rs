@@ -42,7 +42,7 @@ pub struct AddArgs {
     /// The file with its secret
     #[arg(long, value_name = "FILE")]
     pub secret_file: PathBuf,
-    /// Let only this initiator use the account
+    /// Let only this iSCSI initiator use the account. For an NVMe host, give its NQN as the user instead
     #[arg(long, value_name = "NAME", value_parser = iscsi_name)]
     pub initiator: Option<String>,
     /// For mutual CHAP: the name of the target
@@ -124,7 +124,14 @@ fn list(users: &[ChapUser]) -> String {
     let rows = users.iter().map(|user| {
         vec![
             user.user.clone(),
-            user.initiator.as_deref().unwrap_or("any").to_owned(),
+            user.initiator
+                .as_deref()
+                .unwrap_or(if api::names::is_nqn(&user.user) {
+                    "that NVMe host"
+                } else {
+                    "any"
+                })
+                .to_owned(),
             user.mutual_user.as_deref().unwrap_or("-").to_owned(),
             user.source.to_string(),
         ]

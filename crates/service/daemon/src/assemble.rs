@@ -65,6 +65,7 @@ pub fn all(
         queues_max: u16::try_from(machine.data.handles().len())
             .unwrap_or(u16::MAX)
             .clamp(8, 64),
+        keep_alive_max_ms: args.nvme_keep_alive_max * 1000,
         is_understood: Box::new(move || heads_of.may_write(volume_manager::Feature::Nvme)),
     };
     let addresses = Addresses::new(pool.lease()).map_err(|error| {

@@ -97,7 +97,9 @@ impl Lab {
             .portals()
             .into_iter()
             .map(|portal| format!("--nvme={}", portal.ip()));
-        let nvme: Vec<String> = nvme.collect();
+        let nvme: Vec<String> = nvme
+            .chain(["--nvme-keep-alive-max=60".to_owned()])
+            .collect();
         let target_folder = folder.join("target");
         let binary = match context.target_kind {
             TargetKind::Ringfence => Some(context.ringfence()?.to_owned()),

@@ -289,7 +289,26 @@ pub(super) fn kill_during_io(lab: &mut Lab) -> Result<()> {
     }
     let after = lab.guests[0].ok(&report)?;
     ensure!(before == after, "keys before\n{before}\nand after\n{after}");
-    Ok(())
+
+    // Linux keeps the disk while its Connect is refused, and does not wait for a timeout.
+    let cli = |line: &str| daemon(lab)?.cli_ok(&line.split(' ').collect::<Vec<_>>());
+    fence_at_the_portal(&cli)?;
+    lab.guests[0].ok(&format!("dd if={path} of=/dev/null count=1 iflag=direct && ! dmesg | grep 'Fabrics Cmd.*timeout'")).map(drop)
+}
+
+fn fence_at_the_portal(cli: &dyn Fn(&str) -> Result<String>) -> Result<()> {
+    cli("volume create fenced --size 1M")?;
+    cli("domain create cut --volumes fenced")?;
+    cli(&format!("domain member add cut one --initiator {NQN}"))?;
+    cli("domain member add cut two --initiator iqn.2026-11.dev.ringfence.test:absent")?;
+    cli("fence cut one --method fabric")?;
+    tools::process::wait_for("a refusal", Duration::from_secs(120), || {
+        cli("events --kind login-refused")
+            .ok()
+            .filter(|events| events.contains("fenced"))
+    })?;
+    cli("unfence cut one")?;
+    cli("domain delete cut").map(drop)
 }
 
 /// The node finds its member by the host NQN and the volume by its NGUID, registers, and learns that it is fenced.

@@ -88,7 +88,10 @@ impl Controller {
             NUMBER_OF_QUEUES => return self.set_queues(value),
             WRITE_ATOMICITY => self.write_atomicity = value & 1,
             EVENT_CONFIGURATION => self.events.configuration = value & (NAMESPACE_NOTICES | 0xff),
-            KEEP_ALIVE_TIMER if value == 0 && !self.settings.is_discovery => {
+            KEEP_ALIVE_TIMER
+                if !(1..=self.settings.keep_alive_max_ms).contains(&value)
+                    && !self.settings.is_discovery =>
+            {
                 return Err(Status::KEEP_ALIVE_INVALID);
             }
             KEEP_ALIVE_TIMER => {

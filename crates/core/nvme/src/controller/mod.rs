@@ -60,6 +60,8 @@ pub struct Settings {
     pub keep_alive_ms: u32,
     /// The most I/O queues, at least one.
     pub queues_max: u16,
+    /// The longest keep-alive time that the host may set.
+    pub keep_alive_max_ms: u32,
 }
 
 /// The state of one controller.

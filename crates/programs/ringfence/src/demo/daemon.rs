@@ -25,7 +25,12 @@ pub struct Daemon<'a> {
 impl<'a> Daemon<'a> {
     /// Starts a daemon that listens on `portal`, with port 0 on any free one, and waits until it is ready.
     pub fn start(stage: &'a Stage, portal: SocketAddr) -> Result<Self, Failure> {
-        Self::start_with(stage, "state", portal, &["--nvme", "127.0.0.1:0"])
+        Self::start_with(
+            stage,
+            "state",
+            portal,
+            &["--nvme", "127.0.0.1:0", "--nvme-keep-alive-max", "3600"],
+        )
     }
 
     /// The same, with more `options`. `name` is that of its state directory.

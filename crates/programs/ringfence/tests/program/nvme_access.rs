@@ -9,7 +9,7 @@ use nvme::command::{SGL_TRANSPORT, fabrics_type, opcode};
 use nvme::fabrics::{ANY_CONTROLLER, DISCOVERY_NQN};
 use nvme::{Command, Status};
 
-use crate::common::{Daemon, await_events, text, wait_until};
+use crate::common::{Daemon, events, text, wait_until};
 use crate::nvme_commands::{OPTIONS, VM1, VM2, daemon, host, status, write};
 
 /// Made by `nvme gen-dhchap-key`.
@@ -157,9 +157,10 @@ fn a_domain_fences_its_nvme_members() {
 
     daemon.json(&["fence", "web", "b", "--method", "fabric"]);
     assert!(matches!(b.io.next_completion(), Err(Error::Disconnected)));
-    assert!(
-        matches!(Host::connect(&disguised), Err(Error::Disconnected)),
-        "no status, which could have Do Not Retry"
+    assert_eq!(
+        status(Host::connect(&disguised)),
+        Status(0x181),
+        "without Do Not Retry"
     );
     assert_eq!(
         daemon.json(&["session", "list"]).as_array().unwrap().len(),
@@ -224,8 +225,7 @@ fn with_any_chap_account_every_queue_must_authenticate() {
         host: VM2.into(),
         ..discovery
     };
-    assert!(matches!(stranger.connect_admin(), Err(Error::Disconnected)));
-    await_events(&daemon, "login-refused", 1);
+    assert_eq!(status(stranger.connect_admin()), Status(0x181));
     let tries = |config: &Config, secret| {
         authenticate(
             &mut config.connect_queue(0, ANY_CONTROLLER).unwrap().0,
@@ -234,15 +234,16 @@ fn with_any_chap_account_every_queue_must_authenticate() {
         )
     };
     assert!(!tries(&config, SECRETS[1]));
+    for cause in ["did not authenticate", "has no account", "secret is wrong"] {
+        wait_until(cause, || {
+            events(&daemon, "login-refused")
+                .iter()
+                .any(|event| event["reason"].as_str().unwrap().contains(cause))
+        });
+    }
     assert_eq!(
-        await_events(&daemon, "login-refused", 2)[1]["reason"],
-        "the host's secret is wrong"
-    );
-    assert!(
-        matches!(
-            daemon.nvme_host(VM2).connect_admin(),
-            Err(Error::Disconnected)
-        ),
+        status(daemon.nvme_host(VM2).connect_admin()),
+        Status(0x181),
         "Linux must keep trying until it has an account"
     );
 
@@ -288,4 +289,32 @@ fn with_any_chap_account_every_queue_must_authenticate() {
         &daemon.nvme_host(VM2),
         SECRETS[1]
     ));
+}
+
+#[test]
+fn mistakes_that_would_leave_a_host_unfenced_or_without_disks_are_pointed_out() {
+    let daemon = daemon();
+    let (typo, two) = (
+        VM1.to_lowercase(),
+        format!("{VM1} iqn.2026-11.com.example:vm1"),
+    );
+    daemon.json(&["domain", "create", "web", "--volumes", "v"]);
+    let add = |name| ["domain", "member", "add", "web", "a", "--initiator", name];
+    assert!(daemon.fails(2, &add(&two)).contains("several names"));
+    daemon.json(&add(&typo));
+    let _host = host(&daemon, VM1);
+    wait_until("the warning", || problems(&daemon).contains("nqn-case:web"));
+    assert!(
+        daemon
+            .fails(6, &["grant", "v", &typo, "none"])
+            .contains(VM1)
+    );
+
+    let file = daemon.path("secret");
+    std::fs::write(&file, SECRETS[0]).unwrap();
+    std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
+    daemon.json(&["chap", "add", VM2, "--secret-file", text(&file)]);
+    wait_until("the warning", || {
+        problems(&daemon).contains("nvme-unauthenticated")
+    });
 }

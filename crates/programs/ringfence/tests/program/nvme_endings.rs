@@ -159,11 +159,18 @@ fn a_daemon_that_was_stopped_drops_what_came_meanwhile() {
     );
     assert_eq!(block(&mut self::host(&daemon, VM1).io, 0)[0], 0);
 
-    let without = Config {
-        keep_alive_ms: 0,
-        ..daemon.nvme_host(VM1)
-    };
-    assert_eq!(status(Host::connect(&without)), Status::KEEP_ALIVE_INVALID);
+    for keep_alive_ms in [0, 3_600_001] {
+        let config = Config {
+            keep_alive_ms,
+            ..daemon.nvme_host(VM1)
+        };
+        assert_eq!(status(Host::connect(&config)), Status::KEEP_ALIVE_INVALID);
+        let set = commands::set_feature(0, 0x0f, keep_alive_ms);
+        assert_eq!(
+            status(self::host(&daemon, VM1).admin.execute(set, &[])),
+            Status::KEEP_ALIVE_INVALID
+        );
+    }
 }
 
 #[test]

@@ -56,6 +56,16 @@ impl Operations {
             self.domain(domain)?;
         }
         let record = held.volume().record();
+        if let Some(host) = self
+            .host_in_other_case(&initiator)
+            .filter(|_| !record.grants.contains_key(&initiator))
+        {
+            return Err(
+                Failure::refused(format!("the connected host is {host}, not {initiator}")).advise(
+                    "NQNs are case-sensitive: use the name that 'ringfence session list' shows",
+                ),
+            );
+        }
         if record.is_view() && access == AccessRight::ReadWrite {
             return Err(Failure::refused(format!(
                 "volume {name} is a read-only view of a snapshot"

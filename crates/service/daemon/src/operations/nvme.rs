@@ -1,8 +1,10 @@
 //! What operators are told about NVMe.
 
+use std::collections::BTreeSet;
+
 use api::failure::Failure;
 use api::health::Level;
-use api::model::{Domain, NvmeStatus};
+use api::model::{Domain, NvmeStatus, SessionAuth};
 use api::names::{first_few, is_nqn};
 use monitoring::health::Finding;
 use volume_manager::{Access, Feature};
@@ -61,7 +63,48 @@ impl Operations {
             self.way_around(domain, true)
                 .or_else(|| self.way_around(domain, false))
         });
-        ways.chain(too_old).collect()
+        let misspelt = domains.iter().filter_map(|domain| {
+let mut names = domain.members.iter().flat_map(|member| member.initiators.iter().map(move |name| (&member.member, name)));
+let (member, name, host) = names.find_map(|(member, name)| Some((member, name, self.host_in_other_case(name)?)))?;
+let what = format!("member {member} of domain {} has the NQN {name}, but the connected host is {host}; a fence would not stop it", domain.name);
+Some(Finding::new("nqn-case", &domain.name, Level::Warning, what).advise("NQNs are case-sensitive: remove the member, and add it again"))
+});
+        ways.chain(misspelt)
+            .chain(too_old)
+            .chain(self.unauthenticated())
+            .collect()
+    }
+
+    /// The NQN of a connected host that differs from `name` only in case, if no host with that very name is connected.
+    pub(super) fn host_in_other_case(&self, name: &str) -> Option<String> {
+        if !is_nqn(name) {
+            return None;
+        }
+        let mut similar: Vec<String> = self
+            .service
+            .sessions()
+            .into_iter()
+            .map(|session| session.initiator)
+            .collect();
+        similar.retain(|host| host.eq_ignore_ascii_case(name));
+        match similar.iter().any(|host| host == name) {
+            true => None,
+            false => similar.pop(),
+        }
+    }
+
+    /// Linux removes the disks of a host that is asked for a secret and has none.
+    fn unauthenticated(&self) -> Option<Finding> {
+        self.credentials.chap()?;
+        let sessions = self.service.sessions().into_iter().filter(|session| {
+            session.nvme.is_some() && !session.discovery && session.auth == SessionAuth::None
+        });
+        let hosts: BTreeSet<String> = sessions.map(|session| session.initiator).collect();
+        let what = format!(
+            "authentication is required now, and these NVMe hosts would lose their disks at the next restart or failover: {}",
+            first_few(hosts.iter().map(String::as_str))
+        );
+        (!hosts.is_empty()).then(|| Finding::new("nvme-unauthenticated", "", Level::Warning, what).advise("give each an account ('ringfence chap add NQN'), and connect it again with its secret"))
     }
 
     fn way_around(&self, domain: &Domain, over_nvme: bool) -> Option<Finding> {

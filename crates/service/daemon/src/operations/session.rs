@@ -31,7 +31,11 @@ impl Operations {
                 isid: isid_text(session.isid),
                 host_id: session.nvme.map(|nvme| audit::host_id_text(nvme.host_id)),
                 controller: session.nvme.map(|nvme| nvme.controller),
-                tsih: session.tsih,
+                tsih: if session.nvme.is_some() {
+                    0
+                } else {
+                    session.tsih
+                },
                 kind: if session.discovery {
                     SessionKind::Discovery
                 } else {

@@ -67,13 +67,13 @@ impl Operations {
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         self.run(move || async move { pool.volume_label(&owned, labels).await })?
             .map_err(|error| explain(&error))?;
-        self.audit
-            .log()
-            .record(api::events::ServiceEvent::VolumeLabelsChanged {
+        self.audit.log().record(Event::Service(
+            api::events::ServiceEvent::VolumeLabelsChanged {
                 volume: name.to_owned(),
                 keys,
                 by: operator.clone(),
-            });
+            },
+        ));
         self.serving.bring_in_line(&self.volume(name)?).map(drop)
     }
 

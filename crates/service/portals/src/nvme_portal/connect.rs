@@ -1,7 +1,6 @@
 //! Who is let in: Connect, authentication, and the sessions that come of them.
 //!
-//! Linux deletes a disk for good when Connect fails with Do Not Retry. So a refusal that can pass closes the connection instead,
-//! or leaves that bit out.
+//! Linux deletes a disk for good when Connect fails with Do Not Retry. So a refusal that can pass leaves that bit out.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -31,19 +30,20 @@ pub(super) struct Login<D: BlockDevice> {
     authentication: Authentication,
 }
 
-/// Why Connect fails: with a completion, or by closing the connection.
-struct Refusal(Option<Completion>, String);
+/// The completion of a Connect that fails, and the reason for the event log.
+struct Refusal(Completion, String);
 
 impl Refusal {
+    /// Linux 6.12 would notice a closed connection only after a minute.
     fn passing(why: impl Into<String>) -> Self {
-        Self(None, why.into())
+        Self(Status::CONNECT_BUSY.into(), why.into())
     }
 
     /// A wrong field that may be right when the host tries again.
     fn for_now(field: Field, why: &str) -> Self {
         let mut completion = Completion::from(field);
         completion.status = Status(completion.status.code());
-        Self(Some(completion), why.to_owned())
+        Self(completion, why.to_owned())
     }
 }
 
@@ -72,7 +72,7 @@ impl<D: BlockDevice> Connection<D> {
                 Ok(found) => found,
                 Err(Refusal(completion, why)) => {
                     self.refused(Some(&connect), &why);
-                    self.respond(command.id(), completion.ok_or(End::Stopped)?);
+                    self.respond(command.id(), completion);
                     return Ok(());
                 }
             };
@@ -141,18 +141,20 @@ impl<D: BlockDevice> Connection<D> {
             };
             accepted.map_err(|completion| {
                 Refusal(
-                    Some(completion),
+                    completion,
                     format!("the controller cannot have queue {} now", connect.queue),
                 )
             })?;
             return Ok((found, epoch));
         }
-        if !is_discovery && connect.keep_alive_ms == 0 {
-            let why = "the host has turned keep-alive off; without it, a delayed write could overwrite a newer one";
-            return Err(Refusal(
-                Some(Status::KEEP_ALIVE_INVALID.into()),
-                why.to_owned(),
-            ));
+        if !is_discovery && !(1..=subsystem.keep_alive_max_ms).contains(&connect.keep_alive_ms) {
+            let why = format!(
+                "its keep-alive time is {} s, and must be 1 to {} s ('serve --nvme-keep-alive-max'); otherwise a delayed write could \
+                 overwrite a newer one",
+                connect.keep_alive_ms.div_ceil(1000),
+                subsystem.keep_alive_max_ms / 1000
+            );
+            return Err(Refusal(Status::KEEP_ALIVE_INVALID.into(), why));
         }
         if !is_discovery && !(subsystem.is_understood)() {
             return Err(Refusal::passing(
@@ -172,6 +174,7 @@ impl<D: BlockDevice> Connection<D> {
                 is_discovery,
                 keep_alive_ms: connect.keep_alive_ms,
                 queues_max: subsystem.queues_max,
+                keep_alive_max_ms: subsystem.keep_alive_max_ms,
             };
             Association::new(host, self.portal.id, settings)
         });

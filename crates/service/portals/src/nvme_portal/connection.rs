@@ -488,6 +488,9 @@ impl<D: BlockDevice> Connection<D> {
             None if matches!(end, End::Refused(_) | End::MadeRoom | End::Protocol(_)) => {
                 self.record_refusal(&end.to_string())
             }
+            None if self.login.borrow().is_some() => {
+                self.record_refusal("authentication is required, and the host did not authenticate")
+            }
             None => {}
         }
     }

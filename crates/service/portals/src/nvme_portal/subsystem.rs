@@ -21,6 +21,7 @@ const CONTROLLERS_PER_PORTAL: u16 = 0xffef / (2 * api::defaults::NVME_PORTALS_MA
 pub(crate) struct Subsystem<D: BlockDevice> {
     pub(super) nqn: String,
     pub(super) queues_max: u16,
+    pub(super) keep_alive_max_ms: u32,
     pub(super) is_understood: Box<dyn Fn() -> bool + Send + Sync>,
     pub(super) portals: Mutex<BTreeMap<u16, NvmePortal>>,
     /// By host NQN; `None` while no authentication is required.
@@ -37,6 +38,7 @@ impl<D: BlockDevice> Subsystem<D> {
         let subsystem = Arc::new(Self {
             nqn: iscsi_name::subsystem_nqn(&target.config().name),
             queues_max: config.queues_max,
+            keep_alive_max_ms: config.keep_alive_max_ms,
             is_understood: config.is_understood,
             portals: Mutex::new(
                 config

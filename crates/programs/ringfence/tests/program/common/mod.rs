@@ -85,6 +85,8 @@ impl Daemon {
     fn command(&self, options: &[&str]) -> Command {
         let mut command = self.daemon.cli(&["serve", "--json", "--exit-with-parent"]);
         command.args(options).env("RUST_LOG", "warn");
+        // The tests' NVMe host sends no Keep Alive.
+        command.env("RINGFENCE_NVME_KEEP_ALIVE_MAX", "3600");
         // A blocking initiator answers no ping while its test does something else, however long that takes.
         for (option, value) in [("--reactors", "1"), ("--nop-interval", "0")] {
             if !options.contains(&option) {
