@@ -73,6 +73,8 @@ pub enum Code {
     Interrupted,
     /// The first request with this idempotency key has succeeded, but its answer is no longer stored.
     AlreadyDone,
+    /// The idempotency key was used for another request.
+    KeyReused,
     /// No other code applies. `kind` and `message` say more.
     #[default]
     #[serde(other)]

@@ -41,7 +41,8 @@ pub struct ServeArgs {
     #[arg(long, value_name = "ADDR:PORT", value_parser = nvme)]
     pub nvme: Vec<SocketAddr>,
     /// Refuse an NVMe host whose keep-alive time is longer. It must be below the I/O timeout of the hosts (30 s in Linux)
-    #[arg(long, value_name = "SECONDS", default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..=3600), env = "RINGFENCE_NVME_KEEP_ALIVE_MAX", hide_env_values = true)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..=3600))]
+    #[arg(env = "RINGFENCE_NVME_KEEP_ALIVE_MAX", hide_env_values = true)]
     pub nvme_keep_alive_max: u32,
     /// Address that discovery reports for a portal behind NAT or a mapped port, repeatable. Without PORTAL= it is for the first
     /// portal

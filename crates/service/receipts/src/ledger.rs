@@ -9,14 +9,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::{Identity, Subject, interrupted, topic_of};
+use crate::{Conflicts, Identity, Subject, interrupted};
 
 /// How long a key is kept, in seconds.
 const KEPT_S: i64 = 24 * 3600;
 /// How long a key is kept when its document is full.
 const KEPT_AT_LEAST_S: i64 = 3600;
 const DOCUMENT_MAX_BYTES: usize = 32 << 10;
-const ANSWER_MAX_BYTES: usize = 16 << 10;
+const ANSWER_MAX_BYTES: usize = 8 << 10;
+/// So many results of a document are worth more than its old keys.
+const NEWEST_RESULTS: usize = 2;
 
 /// The subject of a request before its first try.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,7 +91,10 @@ fn json(value: &impl Serialize) -> Option<Value> {
 }
 
 fn already_done() -> Failure {
-    Failure::refused("the first request with this idempotency key has succeeded, but its answer is no longer stored").with_code(Code::AlreadyDone).advise("look at the object")
+    let message = "the first request with this idempotency key has succeeded, but its answer is no longer stored";
+    Failure::refused(message)
+        .with_code(Code::AlreadyDone)
+        .advise("look at the object")
 }
 
 impl Ledger {
@@ -132,6 +137,7 @@ impl Ledger {
         if receipt.request != identity.request {
             return Err(
                 Failure::usage("this idempotency key was used for another request")
+                    .with_code(Code::KeyReused)
                     .advise("use a new key for each change"),
             );
         }
@@ -165,7 +171,10 @@ impl Ledger {
         before: Before,
         now: Timestamp,
     ) -> Result<(), Failure> {
-        let state = match Subject::of(request).and(topic_of(request)) {
+        let state = match Subject::of(request)
+            .and(Conflicts::of(request))
+            .and_then(|conflicts| conflicts.topics.into_iter().next())
+        {
             Some(topic) => State::Open { topic, before },
             None => State::Begun,
         };
@@ -179,17 +188,13 @@ impl Ledger {
         }
     }
 
-    /// Notes the result. A failure that may pass leaves a request unfinished, if it can be repeated.
+    /// Notes the result. A failure that may pass leaves the request unfinished.
     pub fn finish(
         &mut self,
         identity: &Identity,
         result: &Result<Answer, Failure>,
         now: Timestamp,
     ) {
-        let is_open = self
-            .0
-            .get(&identity.key)
-            .is_some_and(|receipt| matches!(receipt.state, State::Open { .. }));
         let may_pass = |failure: &Failure| {
             failure.code == Code::TryAgain
                 || matches!(
@@ -199,7 +204,7 @@ impl Ledger {
         };
         let state = match result {
             Ok(answer) => json(answer).map_or(State::Succeeded, State::Answered),
-            Err(failure) if is_open && may_pass(failure) => return,
+            Err(failure) if may_pass(failure) => return,
             Err(failure) => json(failure).map_or(State::NotSucceeded, State::Failed),
         };
         // Without its result, a receipt is only a few bytes longer than it was.
@@ -217,8 +222,8 @@ impl Ledger {
         }
     }
 
-    /// Stores a receipt, and returns whether the document is within its limit. To make room it drops the results that are older
-    /// than an hour, then those keys, and then newer results.
+    /// Stores a receipt, and returns whether the document is within its limit. To make room it drops older results, then finished
+    /// keys that are older than an hour, then the newest results, and last unfinished keys that are older than an hour.
     fn put(&mut self, identity: &Identity, state: State, now: Timestamp) -> bool {
         let now = now.as_second();
         self.0.retain(|_, receipt| now - receipt.at < KEPT_S);
@@ -231,19 +236,24 @@ impl Ledger {
             },
         );
         while self.encode().len() > DOCUMENT_MAX_BYTES {
-            let is_old = |receipt: &Receipt| now - receipt.at >= KEPT_AT_LEAST_S;
+            let results = self
+                .0
+                .values()
+                .filter(|receipt| receipt.has_result())
+                .count();
+            let rank =
+                |receipt: &Receipt| match (&receipt.state, now - receipt.at >= KEPT_AT_LEAST_S) {
+                    _ if receipt.has_result() => Some(if results > NEWEST_RESULTS { 0 } else { 2 }),
+                    (_, false) => None,
+                    (State::Succeeded | State::NotSucceeded, true) => Some(1),
+                    (_, true) => Some(3),
+                };
             let candidates = self
                 .0
                 .iter_mut()
-                .filter(|(_, receipt)| is_old(receipt) || receipt.has_result());
-            let next = candidates.min_by_key(|(key, receipt)| {
-                (
-                    !is_old(receipt),
-                    !receipt.has_result(),
-                    receipt.at,
-                    **key == identity.key,
-                )
-            });
+                .filter(|(_, receipt)| rank(receipt).is_some());
+            let next = candidates
+                .min_by_key(|(key, receipt)| (rank(receipt), receipt.at, **key == identity.key));
             match next {
                 None => return false,
                 Some((_, receipt)) if receipt.has_result() => receipt.drop_result(),
@@ -284,6 +294,10 @@ mod tests {
         .unwrap()
     }
 
+    fn topic_of(request: &Request) -> Option<String> {
+        Conflicts::of(request)?.topics.pop()
+    }
+
     fn at(seconds: i64) -> Timestamp {
         Timestamp::from_second(seconds).unwrap()
     }
@@ -316,12 +330,69 @@ mod tests {
         assert_eq!(code(&ledger, &identity("other", "k", &wanted), 2), Ok(None));
         assert_eq!(
             code(&ledger, &identity("t", "k", &grant("v", "ro")), 2),
-            Err(Code::Invalid)
+            Err(Code::KeyReused)
         );
         assert!(Ledger::mentions(&ledger.encode(), &revoke));
         ledger.supersede(&revoke, None);
         assert_eq!(code(&ledger, &first, KEPT_S - 1), Err(Code::Interrupted));
         assert_eq!(code(&ledger, &first, KEPT_S), Ok(None));
+    }
+
+    #[test]
+    fn a_change_under_another_name_or_of_other_volumes_supersedes_too() {
+        let snapshot = |op: &str, volumes: &[&str]| {
+            request(json!({"op": op, "name": "s", "volumes": volumes}))
+        };
+        for (wanted, later) in [
+            (
+                grant("v", "rw"),
+                request(json!({"op": "volume-rename", "name": "v", "new_name": "w"})),
+            ),
+            (
+                snapshot("snapshot-delete", &["b"]),
+                snapshot("snapshot-create", &["a", "b"]),
+            ),
+            (
+                snapshot("snapshot-create", &["a"]),
+                request(json!({"op": "snapshot-delete", "name": "s", "domain": "d"})),
+            ),
+            (
+                request(json!({"op": "volume-create", "name": "v", "size_bytes": 4096})),
+                request(json!({"op": "volume-set", "name": "v"})),
+            ),
+        ] {
+            let (mut ledger, first) = (Ledger::default(), identity("t", "k", &wanted));
+            ledger
+                .begin(&first, &wanted, Before::default(), at(0))
+                .unwrap();
+            assert!(code(&ledger, &first, 1).is_ok());
+            Conflicts::of(&later)
+                .unwrap()
+                .topics
+                .iter()
+                .for_each(|topic| ledger.supersede(topic, None));
+            assert_eq!(
+                code(&ledger, &first, 1),
+                Err(Code::Interrupted),
+                "{later:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn long_answers_do_not_push_old_keys_out() {
+        let (mut ledger, wanted) = (Ledger::default(), grant("v", "rw"));
+        for number in 0..200 {
+            let (identity, now) = (identity("t", &number.to_string(), &wanted), at(number * 60));
+            ledger
+                .begin(&identity, &wanted, Before::default(), now)
+                .unwrap();
+            ledger.finish(&identity, &Ok(Answer::Metrics("x".repeat(2000))), now);
+        }
+        assert_eq!(
+            code(&ledger, &identity("t", "0", &wanted), 12_000),
+            Err(Code::AlreadyDone)
+        );
     }
 
     #[test]
@@ -340,7 +411,7 @@ mod tests {
             &Err(Failure::refused("busy").with_code(Code::TryAgain)),
             at(1),
         );
-        assert_eq!(code(&ledger, &first, 2), Err(Code::TryAgain));
+        assert_eq!(code(&ledger, &first, 2), Err(Code::Interrupted));
     }
 
     #[test]

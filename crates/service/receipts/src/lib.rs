@@ -2,7 +2,7 @@
 //!
 //! The pool stores a receipt before a request with a key runs, and the result afterwards. A retry gets that result. A receipt
 //! without a result belongs to a request that was interrupted. It is repeated only if it has a [`Subject`], and no other request
-//! on its [topic](topic_of) has come since. So a late retry never undoes a later change.
+//! on its [topic](Conflicts) has come since. So a late retry never undoes a later change.
 
 #![forbid(unsafe_code)]
 
@@ -12,10 +12,10 @@ mod subject;
 use api::events::Operator;
 use api::failure::{Code, Failure};
 use api::protocol::Request;
-use api::protocol::command::Role;
+
 pub use ledger::{Before, Found, Ledger};
 use sha2::{Digest, Sha256};
-pub use subject::{Subject, new_volume, topic_of};
+pub use subject::{Conflicts, Subject, new_volume, only_revokes};
 
 /// The kind of the pool's documents that hold receipts.
 pub const KIND: &str = "receipts";
@@ -57,23 +57,20 @@ impl Identity {
                 "an idempotency key has 1 to {KEY_MAX_BYTES} printable ASCII characters"
             )));
         }
-        let is_excluded = matches!(
-            request,
-            Request::Keyed(_)
-                | Request::PoolImport(_)
-                | Request::PoolExport(_)
-                | Request::SnapshotRead(_)
-                | Request::TransferWrite(_)
-        );
-        if is_excluded || !matches!(request.definition().role, Role::Volumes | Role::Operate) {
+        if !request.definition().takes_key() {
             return Err(Failure::usage(format!(
                 "{} takes no idempotency key",
                 request.definition().op()
             ))
             .advise("send it without one"));
         }
+        let mut request = request.clone();
+        // A standby adds its own name when it passes this on.
+        if let Request::DeviceAdd(add) = &mut request {
+            add.head = None;
+        }
         let text =
-            serde_json::to_string(request).map_err(|error| Failure::usage(error.to_string()))?;
+            serde_json::to_string(&request).map_err(|error| Failure::usage(error.to_string()))?;
         let sender = match sender {
             Operator::Token { token, .. } => token,
             _ => "",

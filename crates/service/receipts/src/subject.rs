@@ -36,6 +36,10 @@ impl<'a> Subject<'a> {
             Request::VolumeDelete(delete) => Self::Existence(&delete.name),
             Request::VolumeGrow(grow) => Self::Size(&grow.name),
             Request::VolumeSet(set) => Self::Settings(&set.name),
+            // Deleting a domain removes its grants without a request on their topic.
+            Request::Grant(grant) if grant.initiator.starts_with(api::names::DOMAIN_PREFIX) => {
+                return None;
+            }
             Request::Grant(grant) => Self::Grant {
                 volume: &grant.volume,
                 initiator: &grant.initiator,
@@ -68,21 +72,68 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// A name for all requests that could undo each other. They run one at a time. All grants of a volume are one topic, because a
-/// grant to a prefix overlaps with others.
-pub fn topic_of(request: &Request) -> Option<String> {
-    let subject = match request {
-        Request::VolumeRename(rename) => Subject::Existence(&rename.name),
-        other => Subject::of(other)?,
-    };
-    let (kind, name) = match subject {
-        Subject::Existence(_) => ("existence", ""),
-        Subject::Size(_) => ("size", ""),
-        Subject::Settings(_) => ("settings", ""),
-        Subject::Grant { .. } => ("grants", ""),
-        Subject::Snapshot { name, .. } => ("snapshot", name),
-    };
-    Some(crate::digest(&[kind, subject.volume()?, name]))
+const EXISTENCE: &str = "existence";
+const SIZE: &str = "size";
+const SETTINGS: &str = "settings";
+/// All grants of a volume are one topic, because a grant to a prefix overlaps with others.
+const GRANTS: &str = "grants";
+/// All snapshots with one name are one topic, because their sets of volumes can overlap.
+const SNAPSHOT: &str = "snapshot";
+
+/// What a request could undo of others. A topic is a name for all requests that change the same thing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Conflicts {
+    /// Requests with the same lock run one at a time.
+    pub lock: String,
+    /// Its own topic, and then others. Unfinished requests on these are never repeated after it.
+    pub topics: Vec<String>,
+}
+
+impl Conflicts {
+    /// `None` for a request that undoes none that can be repeated.
+    pub fn of(request: &Request) -> Option<Self> {
+        let (name, kinds, volume): (&str, &[&str], _) = match request {
+            Request::VolumeCreate(new) => (&new.name, &[EXISTENCE], None),
+            Request::SnapshotClone(clone) => (&clone.new.name, &[EXISTENCE], None),
+            Request::VolumeDelete(delete) => (&delete.name, &[EXISTENCE], None),
+            // Under its new name, the volume has other topics.
+            Request::VolumeRename(rename) => {
+                (&rename.name, &[EXISTENCE, SIZE, SETTINGS, GRANTS], None)
+            }
+            Request::VolumeGrow(grow) => (&grow.name, &[SIZE], None),
+            // Finishing a create applies its settings again.
+            Request::VolumeSet(set) => (&set.name, &[SETTINGS, EXISTENCE], None),
+            Request::Grant(grant) => (&grant.volume, &[GRANTS], None),
+            Request::GrantRemove(grant) => (&grant.volume, &[GRANTS], None),
+            Request::SnapshotCreate(new) => (
+                &new.name,
+                &[SNAPSHOT],
+                new.volumes.iter().min().or(new.domain.as_ref()),
+            ),
+            Request::SnapshotDelete(old) => (
+                &old.name,
+                &[SNAPSHOT],
+                old.volumes.iter().min().or(old.domain.as_ref()),
+            ),
+            _ => return None,
+        };
+        let topics: Vec<String> = kinds
+            .iter()
+            .map(|kind| crate::digest(&[kind, name]))
+            .collect();
+        Some(Self {
+            lock: format!("{}{}", topics[0], volume.map_or("", String::as_str)),
+            topics,
+        })
+    }
+}
+
+/// Whether a request can only take access away. It is safe to carry it out twice, and it must not fail for lack of a receipt.
+pub fn only_revokes(request: &Request) -> bool {
+    match request {
+        Request::Grant(grant) => grant.access == api::model::AccessRight::None,
+        other => matches!(other, Request::Fence(_) | Request::GrantRemove(_)),
+    }
 }
 
 /// The volume that a request creates, if that request can be repeated.

@@ -214,7 +214,10 @@ fn authenticate(lab: &mut Lab, hash: u8) -> Result<()> {
     for name in ["host", "controller", "wrong"] {
         // nvme-cli 2.3 can transform a secret only with the kernel's help, so the test names the transformation itself.
         let length = [32, 32, 48, 64][usize::from(hash)];
-        let secret = lab.guests[0].ok(&format!("nvme gen-dhchap-key -n {NQN} -l {length} -s $(head -c {length} /dev/urandom | od -An -v -tx1 | tr -d ' \n')"))?;
+        let random = format!("$(head -c {length} /dev/urandom | od -An -v -tx1 | tr -d ' \n')");
+        let secret = lab.guests[0].ok(&format!(
+            "nvme gen-dhchap-key -n {NQN} -l {length} -s {random}"
+        ))?;
         let secret = secret.replace(":00:", &format!(":0{hash}:"));
         let file = lab.folder.join(name);
         std::fs::write(&file, &secret)?;

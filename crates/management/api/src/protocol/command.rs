@@ -56,6 +56,18 @@ pub struct Definition {
 }
 
 impl Definition {
+    /// Whether it can have an idempotency key. Keys are stored in the pool, and are not for requests that carry data.
+    pub fn takes_key(&self) -> bool {
+        let excluded = [
+            "Keyed",
+            "PoolImport",
+            "PoolExport",
+            "SnapshotRead",
+            "TransferWrite",
+        ];
+        matches!(self.role, Role::Volumes | Role::Operate) && !excluded.contains(&self.name)
+    }
+
     /// Its name in JSON: `volume-rename` for `VolumeRename`.
     pub fn op(&self) -> String {
         let mut op = String::new();

@@ -1,6 +1,6 @@
 //! Results and failures as HTTP has them.
 
-use api::failure::{Failure, FailureKind};
+use api::failure::{Code, Failure, FailureKind};
 use api::model::ErrorObject;
 use axum::Json;
 use axum::http::{StatusCode, header};
@@ -30,6 +30,9 @@ impl Refusal {
 impl From<Failure> for Refusal {
     fn from(failure: Failure) -> Self {
         let status = match failure.kind {
+            FailureKind::Usage if failure.code == Code::KeyReused => {
+                StatusCode::UNPROCESSABLE_ENTITY
+            }
             FailureKind::Usage => StatusCode::BAD_REQUEST,
             FailureKind::NotFound => StatusCode::NOT_FOUND,
             FailureKind::Refused | FailureKind::Lost | FailureKind::Busy => StatusCode::CONFLICT,

@@ -113,8 +113,10 @@ fn a_retry_gets_the_first_answer_and_changes_nothing() {
         "ok"
     );
     assert_eq!(
-        client.code(&daemon, "key 0", "POST /volumes", &volume("x")),
-        "invalid"
+        client
+            .send(&daemon, "key 0", "POST /volumes", &volume("x"))
+            .0,
+        422
     );
     assert_eq!(
         client.code(&daemon, &"k".repeat(256), "POST /volumes", &volume("x")),
@@ -183,6 +185,7 @@ fn a_late_retry_of_an_interrupted_grant_does_not_undo_a_revoke() {
             wait_until("the grant", || {
                 daemon.json(&["grants", "v"])["grants"][1]["access"] == "ro"
             });
+            assert_eq!(client.code(&daemon, key, &call, &body), "try-again");
             daemon.kill();
             assert_eq!(first.join().unwrap(), None);
         });
@@ -443,6 +446,16 @@ fn a_restricted_token_stays_restricted_and_hidden_from_older_versions() {
     ] {
         assert_eq!(client.send(&daemon, "k", call, &json!({})).0, 403, "{call}");
     }
+    daemon.json(&["domain", "create", "web", "--volumes", "v"]);
+    assert_eq!(
+        client.code(
+            &daemon,
+            "",
+            &format!("PUT /volumes/web-mailbox/grants/{NODE1}"),
+            &json!({"access": "rw"})
+        ),
+        "not-permitted"
+    );
     let refusal = wait_for("its end", || {
         Some(brief.send(&daemon, "", "GET /volumes", &Value::Null)).filter(|answer| answer.0 == 401)
     });

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api::events::{Event, Operator};
 use api::failure::{Code, Failure};
-use api::model::{AccessRight, Grant, GrantInForce, Grants, KeyLeft};
+use api::model::{AccessRight, Grant, GrantInForce, Grants, KeyLeft, Token, TokenRole};
 use api::names::{DOMAIN_PREFIX, grantee};
 use disks::disk::Disk;
 use logical_unit::{FenceError, Grantee};
@@ -52,6 +52,7 @@ impl Operations {
         let initiator = grantee(initiator).map_err(Failure::usage)?;
         let _shared = self.shared()?;
         let held = self.hold(name)?;
+        self.check_mailbox(held.volume(), operator)?;
         if let Some(domain) = initiator.strip_prefix(DOMAIN_PREFIX) {
             self.domain(domain)?;
         }
@@ -143,6 +144,7 @@ impl Operations {
         let initiator = grantee(initiator).map_err(Failure::usage)?;
         let _shared = self.shared()?;
         let held = self.hold(name)?;
+        self.check_mailbox(held.volume(), operator)?;
         let _acting = self.audit.acting(name, operator);
         let before = grants_of(held.volume()).grants;
         let exists = before.iter().any(|grant| grant.initiator == initiator);
@@ -168,6 +170,22 @@ impl Operations {
             );
         }
         Ok(grants_of(&volume))
+    }
+
+    /// The role `volumes` must not change who can use the mailbox of a fence domain.
+    fn check_mailbox(&self, volume: &PoolVolume<Disk>, operator: &Operator) -> Result<(), Failure> {
+        let Operator::Token { token, .. } = operator else {
+            return Ok(());
+        };
+        let is_restricted =
+            |known: &Token| known.name == *token && known.role == TokenRole::Volumes;
+        if self.is_mailbox(volume) && self.credentials.tokens.list().iter().any(is_restricted) {
+            return Err(
+                Failure::refused("the grants of a mailbox require the role operate")
+                    .with_code(Code::NotPermitted),
+            );
+        }
+        Ok(())
     }
 
     /// The grants that come before the one of `prefix` for some of its initiators: to whom, what, and through which grant.

@@ -8,8 +8,9 @@ use api::failure::{Code, Failure};
 use api::protocol::{Answer, Call, Reply, Request};
 use async_lock::MutexGuardArc;
 use jiff::Timestamp;
-use receipts::{Before, Found, Identity, KIND, Ledger, Subject, topic_of};
+use receipts::{Before, Conflicts, Found, Identity, KIND, Ledger, Subject};
 use uuid::Uuid;
+use volume_manager::{Feature, config::DocumentRecord};
 
 use super::Operations;
 use crate::explain::explain;
@@ -29,16 +30,18 @@ impl Operations {
         request: &Request,
         own: Option<&Identity>,
     ) -> Result<Option<MutexGuardArc<()>>, Failure> {
-        let Some(topic) = topic_of(request) else {
+        let Some(Conflicts { lock, topics }) = Conflicts::of(request) else {
             return Ok(None);
         };
         drop(self.shared()?);
-        let turn = self.turns.receipts[TOPICS].take(topic.clone());
-        let pool = Arc::clone(&self.pool);
-        for document in self.run(move || async move { pool.documents(KIND).await })? {
-            if Ledger::mentions(&document.body, &topic) {
+        let turn = self.turns.receipts[TOPICS].take(lock);
+        for document in self.receipts()? {
+            if topics
+                .iter()
+                .any(|topic| Ledger::mentions(&document.body, topic))
+            {
                 self.change_ledger(&document.name, |ledger| {
-                    ledger.supersede(&topic, own);
+                    topics.iter().for_each(|topic| ledger.supersede(topic, own));
                     Ok(())
                 })?;
             }
@@ -57,7 +60,15 @@ impl Operations {
     ) -> Result<Answer, Failure> {
         let (mut request, identity) =
             Identity::of(call.operator, &key, &request).map(|identity| (*request, identity))?;
-        let _one = self.turns.receipts[KEYS].take(identity.key().to_owned());
+        // Retries that waited would use up the threads of the API.
+        let running = || {
+            Failure::refused("the first request with this idempotency key is still running")
+                .with_code(Code::TryAgain)
+        };
+        let _one = self.turns.receipts[KEYS]
+            .of(identity.key().to_owned())
+            .try_lock_arc()
+            .ok_or_else(running)?;
         let look_up = || {
             self.ledger(&identity.document())?
                 .look_up(&identity, Timestamp::now())
@@ -89,9 +100,22 @@ impl Operations {
                     before.volume = Some(Uuid::new_v4());
                     new.uuid = before.volume;
                 }
-                self.change_ledger(&identity.document(), |ledger| {
+                let begun = self
+                    .pool
+                    .require(Feature::Receipts, "idempotency keys")
+                    .map_err(|error| explain(&error));
+                let begin = |ledger: &mut Ledger| {
                     ledger.begin(&identity, &request, before, Timestamp::now())
-                })?;
+                };
+                if let Err(failure) =
+                    begun.and_then(|()| self.change_ledger(&identity.document(), begin))
+                {
+                    if !receipts::only_revokes(&request) {
+                        return Err(failure);
+                    }
+                    tracing::warn!(%failure, "access is taken away without a receipt");
+                    return request.dispatch(self, call);
+                }
                 let result = request.clone().dispatch(self, call);
                 match earlier {
                     Some(before) => {
@@ -112,12 +136,18 @@ impl Operations {
         result
     }
 
-    fn ledger(&self, name: &str) -> Result<Ledger, Failure> {
+    /// This also finds out what became of a commit that failed, so that the caller decides by the state that counts.
+    fn receipts(&self) -> Result<Vec<DocumentRecord>, Failure> {
         let pool = Arc::clone(&self.pool);
-        let all = self
-            .run(move || async move { pool.settled_documents(KIND).await })?
-            .map_err(|error| explain(&error))?;
-        let found = all.into_iter().find(|document| document.name == name);
+        self.run(move || async move { pool.settled_documents(KIND).await })?
+            .map_err(|error| explain(&error))
+    }
+
+    fn ledger(&self, name: &str) -> Result<Ledger, Failure> {
+        let found = self
+            .receipts()?
+            .into_iter()
+            .find(|document| document.name == name);
         found.map_or_else(
             || Ok(Ledger::default()),
             |document| Ledger::decode(&document.body),
@@ -179,6 +209,10 @@ impl Operations {
                 if now.volume.is_some() && now.volume != before.volume {
                     return Err(receipts::interrupted("its volume was replaced"));
                 }
+                if matches!(request, Request::VolumeDelete(_)) && before.exists && volume.is_none()
+                {
+                    return Ok(Some(Answer::Done));
+                }
                 if !matches!(request, Request::VolumeGrow(_)) || now.size_bytes <= before.size_bytes
                 {
                     return Ok(None);
@@ -206,7 +240,6 @@ impl Operations {
         failure: Failure,
     ) -> Result<Answer, Failure> {
         match (request, failure.code, before.exists) {
-            (Request::VolumeDelete(_), Code::NotFound, true) => Ok(Answer::Done),
             (Request::SnapshotDelete(_), Code::NotFound, true) if !self.observe(request).exists => {
                 Ok(Answer::Done)
             }

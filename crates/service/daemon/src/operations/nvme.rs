@@ -63,16 +63,30 @@ impl Operations {
             self.way_around(domain, true)
                 .or_else(|| self.way_around(domain, false))
         });
-        let misspelt = domains.iter().filter_map(|domain| {
-let mut names = domain.members.iter().flat_map(|member| member.initiators.iter().map(move |name| (&member.member, name)));
-let (member, name, host) = names.find_map(|(member, name)| Some((member, name, self.host_in_other_case(name)?)))?;
-let what = format!("member {member} of domain {} has the NQN {name}, but the connected host is {host}; a fence would not stop it", domain.name);
-Some(Finding::new("nqn-case", &domain.name, Level::Warning, what).advise("NQNs are case-sensitive: remove the member, and add it again"))
-});
+        let misspelt = domains
+            .iter()
+            .filter_map(|domain| self.misspelt_member(domain));
         ways.chain(misspelt)
             .chain(too_old)
             .chain(self.unauthenticated())
             .collect()
+    }
+
+    fn misspelt_member(&self, domain: &Domain) -> Option<Finding> {
+        let mut names = domain.members.iter().flat_map(|member| {
+            member
+                .initiators
+                .iter()
+                .map(move |name| (&member.member, name))
+        });
+        let (member, name, host) = names
+            .find_map(|(member, name)| Some((member, name, self.host_in_other_case(name)?)))?;
+        let domain = &domain.name;
+        let what = format!(
+            "member {member} of domain {domain} has the NQN {name}, but the connected host is {host}; a fence would not stop it"
+        );
+        let advice = "NQNs are case-sensitive: remove the member, and add it again";
+        Some(Finding::new("nqn-case", domain, Level::Warning, what).advise(advice))
     }
 
     /// The NQN of a connected host that differs from `name` only in case, if no host with that very name is connected.
@@ -104,7 +118,10 @@ Some(Finding::new("nqn-case", &domain.name, Level::Warning, what).advise("NQNs a
             "authentication is required now, and these NVMe hosts would lose their disks at the next restart or failover: {}",
             first_few(hosts.iter().map(String::as_str))
         );
-        (!hosts.is_empty()).then(|| Finding::new("nvme-unauthenticated", "", Level::Warning, what).advise("give each an account ('ringfence chap add NQN'), and connect it again with its secret"))
+        let advice =
+            "give each an account ('ringfence chap add NQN'), and connect it again with its secret";
+        (!hosts.is_empty())
+            .then(|| Finding::new("nvme-unauthenticated", "", Level::Warning, what).advise(advice))
     }
 
     fn way_around(&self, domain: &Domain, over_nvme: bool) -> Option<Finding> {
@@ -136,7 +153,8 @@ Some(Finding::new("nqn-case", &domain.name, Level::Warning, what).advise("NQNs a
         };
         let (members, domain) = (first_few(unknown), &domain.name);
         let what = format!(
-            "a fenced member of domain {domain} could still write to volume {volume} over {protocol}: the volume is granted to '{grantee}', and the domain knows no {name} of {members}"
+            "a fenced member of domain {domain} could still write to volume {volume} over {protocol}: the volume is \
+             granted to '{grantee}', and the domain knows no {name} of {members}"
         );
         Some(Finding::new("fence-bypass", domain, Level::Warning, what).advise(format!(
             "grant the volume to domain:{domain}, and run: ringfence grant {volume} '{grantee}' --remove"

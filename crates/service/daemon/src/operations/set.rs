@@ -22,11 +22,13 @@ api::handles! { Operations (self, operator, sink):
         if labels.is_empty() {
             return self.volume_set(&name, settings, registrants, operator);
         }
-        self.volume_label(&name, labels, operator)?;
-        match settings == VolumeSettings::default() && registrants.is_none() {
-            true => self.described(&self.volume(&name)?),
-            false => self.volume_set(&name, settings, registrants, operator),
+        // Wrong labels change no setting, and a refused setting changes no label.
+        self.labels_after(&name, &labels)?;
+        if settings != VolumeSettings::default() || registrants.is_some() {
+            self.volume_set(&name, settings, registrants, operator)?;
         }
+        self.volume_label(&name, &labels, operator)?;
+        self.described(&self.volume(&name)?)
     },
 }
 
@@ -43,27 +45,32 @@ impl Operations {
         }
     }
 
-    fn volume_label(
+    fn labels_after(
         &self,
         name: &str,
-        changes: BTreeMap<String, Option<String>>,
-        operator: &Operator,
-    ) -> Result<(), Failure> {
-        let _changing = self.change_volumes([name])?;
+        changes: &BTreeMap<String, Option<String>>,
+    ) -> Result<api::labels::Labels, Failure> {
         let mut labels = self.volume(name)?.record().labels.clone();
-        let keys = changes
-            .keys()
-            .map(|key| api::labels::key(key))
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(Failure::usage)?
-            .join(",");
         for (key, value) in changes {
+            let key = api::labels::key(key).map_err(Failure::usage)?;
             match value {
-                Some(value) => labels.insert(key, value),
+                Some(value) => labels.insert(key, value.clone()),
                 None => labels.remove(&key),
             };
         }
         api::labels::check(&labels).map_err(Failure::usage)?;
+        Ok(labels)
+    }
+
+    fn volume_label(
+        &self,
+        name: &str,
+        changes: &BTreeMap<String, Option<String>>,
+        operator: &Operator,
+    ) -> Result<(), Failure> {
+        let _changing = self.change_volumes([name])?;
+        let labels = self.labels_after(name, changes)?;
+        let keys = Vec::from_iter(changes.keys().map(String::as_str)).join(",");
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         self.run(move || async move { pool.volume_label(&owned, labels).await })?
             .map_err(|error| explain(&error))?;

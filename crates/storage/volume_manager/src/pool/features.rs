@@ -35,11 +35,13 @@ pub enum Feature {
     Nvme,
     /// Labels of volumes.
     Labels,
+    /// Receipts of requests with idempotency keys.
+    Receipts,
 }
 
 impl Feature {
     /// All that this version understands.
-    pub const ALL: [Feature; 11] = [
+    pub const ALL: [Feature; 12] = [
         Feature::DeviceCounters,
         Feature::PrefixGrants,
         Feature::AutomaticRepair,
@@ -51,6 +53,7 @@ impl Feature {
         Feature::Checksums,
         Feature::Nvme,
         Feature::Labels,
+        Feature::Receipts,
     ];
 
     /// The name under which heads report it to each other.
@@ -67,6 +70,7 @@ impl Feature {
             Feature::Checksums => "checksums",
             Feature::Nvme => "nvme",
             Feature::Labels => "labels",
+            Feature::Receipts => "receipts",
         }
     }
 

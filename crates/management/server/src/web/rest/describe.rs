@@ -198,7 +198,7 @@ fn describe(operation: &Operation) -> Value {
             "schema": schema,
         }));
     }
-    if operation.role != api::protocol::command::Role::Read {
+    if operation.takes_key {
         parameters.push(json!({
             "name": "Idempotency-Key",
             "in": "header",

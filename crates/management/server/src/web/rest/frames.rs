@@ -10,14 +10,14 @@ use api::protocol::Frame;
 
 use axum::body::{Body, Bytes};
 use axum::extract::{Extension, State};
-use axum::http::{HeaderName, header};
+use axum::http::{HeaderMap, HeaderName, header};
 use axum::response::{IntoResponse, Response};
 use futures_lite::stream;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::mpsc::Receiver;
 
-use super::whole;
+use super::{whole, with_key};
 use crate::control::understand;
 use crate::web::access::refusal;
 use crate::web::answer::Refusal;
@@ -27,6 +27,7 @@ use crate::web::ask::Daemon;
 pub async fn control(
     State(daemon): State<Daemon>,
     Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Refusal> {
     let body = whole(body, &caller).await?;
@@ -39,7 +40,9 @@ pub async fn control(
             .may_change(command.role)
             .map_err(|failure| refusal(&caller, failure))?;
     }
-    let frames = daemon.frames(understand(envelope)?, &caller).await?;
+    let frames = daemon
+        .frames(with_key(understand(envelope)?, &headers), &caller)
+        .await?;
     Ok(lines(frames, |frame| vec![frame]))
 }
 

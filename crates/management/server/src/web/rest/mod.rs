@@ -14,6 +14,7 @@ use api::access::{Caller, Rights};
 use api::failure::Failure;
 use api::line::LINE_MAX_BYTES;
 use api::model::TokenRole;
+use api::protocol::Request;
 use api::protocol::command::{HttpMethod, Role};
 use axum::body::{Body, to_bytes};
 use axum::extract::rejection::RawPathParamsRejection;
@@ -62,10 +63,10 @@ pub fn routes() -> Router<Daemon> {
             caller
                 .may_change(operation.role)
                 .map_err(|failure| refusal(&caller, failure))?;
-            let key = idempotency_key(&headers).filter(|_| operation.role != Role::Read);
+
             let path = path.map_err(|wrong| Failure::usage(wrong.body_text()))?;
             let query = query.unwrap_or_default();
-            carry_out(operation, &daemon, &caller, &path, &query, key, body).await
+            carry_out(operation, &daemon, &caller, &path, &query, &headers, body).await
         };
         router = router.route(operation.route.path, on(filter, handler));
     }
@@ -107,34 +108,36 @@ async fn carry_out(
     caller: &Caller,
     path: &RawPathParams,
     query: &str,
-    key: Option<String>,
+    headers: &HeaderMap,
     body: Body,
 ) -> Result<Response, Refusal> {
     let body = whole(body, caller).await?;
     let request = request::read(operation, path.iter(), query, &body)?;
-    let request = match key {
-        Some(key) => api::commands::Keyed {
-            key,
-            request: Box::new(request),
-            only_if_known: false,
-        }
-        .into(),
-        None => request,
-    };
-    let answer = daemon.ask(request, caller).await?;
+    let answer = daemon.ask(with_key(request, headers), caller).await?;
     match (operation.route.body)(answer)? {
         Value::Null => Ok(StatusCode::NO_CONTENT.into_response()),
         value => Ok(object(&value)),
     }
 }
 
-/// The value of the header `Idempotency-Key`, with or without quotes. The daemon checks it.
-fn idempotency_key(headers: &HeaderMap) -> Option<String> {
-    let text = String::from_utf8_lossy(headers.get("idempotency-key")?.as_bytes());
+/// Gives a change the key of the header `Idempotency-Key`, which may be in quotes. The daemon checks it.
+fn with_key(request: Request, headers: &HeaderMap) -> Request {
+    let Some(value) = headers
+        .get("idempotency-key")
+        .filter(|_| request.definition().role != Role::Read)
+    else {
+        return request;
+    };
+    let text = String::from_utf8_lossy(value.as_bytes());
     let quoted = text
         .strip_prefix('"')
         .and_then(|rest| rest.strip_suffix('"'));
-    Some(quoted.unwrap_or(&text).to_owned())
+    api::commands::Keyed {
+        key: quoted.unwrap_or(&text).to_owned(),
+        request: Box::new(request),
+        only_if_known: false,
+    }
+    .into()
 }
 
 /// The body of a request, if it comes in time and is not too long.

@@ -12,6 +12,8 @@ pub struct Operation {
     pub op: String,
     /// Who may send it.
     pub role: Role,
+    /// Whether it can have an idempotency key.
+    pub takes_key: bool,
     /// Its method, path and schemas.
     pub route: Route,
 }
@@ -21,7 +23,12 @@ pub static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
     let operation = |command: &Definition| {
         let (route, role) = (command.route?, command.role);
         let op = command.op();
-        Some(Operation { op, role, route })
+        Some(Operation {
+            op,
+            role,
+            takes_key: command.takes_key(),
+            route,
+        })
     };
     commands::ALL.iter().filter_map(operation).collect()
 });
