@@ -291,6 +291,8 @@ impl<D: BlockDevice> Service<D> {
         is_open: impl Fn() -> bool,
     ) -> Option<(Accepted, Place)> {
         loop {
+            // The wait is limited, because a displaced connection may be busy with another head's request.
+            let _ = reactor::timeout(ACCEPT_PAUSE, self.pending_logins.within_share()).await;
             let stopped = self.stop.listen();
             if self.is_stopping() || !is_open() {
                 return None;

@@ -36,6 +36,8 @@ struct Room {
     last: u64,
     /// By age.
     waiting: BTreeMap<u64, Waiting>,
+    /// The connections that have not logged in, with those that were told to go and are still open.
+    open: usize,
 }
 
 /// Where connections wait.
@@ -43,6 +45,7 @@ struct Room {
 pub(super) struct PendingLogins {
     places: usize,
     room: Mutex<Room>,
+    closed: Event,
 }
 
 /// A place in the list of pending logins, given back when it is dropped.
@@ -60,7 +63,19 @@ impl PendingLogins {
         Arc::new(Self {
             places: part.clamp(PART_OF_ONE_ADDRESS, PLACES),
             room: Mutex::default(),
+            closed: Event::new(),
         })
+    }
+
+    /// Waits while connections that were told to go still use more than their share of file descriptors.
+    pub(super) async fn within_share(&self) {
+        loop {
+            let closed = self.closed.listen();
+            if self.room.lock().open <= self.places {
+                return;
+            }
+            closed.await;
+        }
     }
 
     /// Takes a place for a connection from this address. It is always had: where there is none, the oldest connection from there,
@@ -70,6 +85,7 @@ impl PendingLogins {
         let notice = Arc::<Notice>::default();
         let mut room = self.room.lock();
         room.last += 1;
+        room.open += 1;
         let number = room.last;
         let theirs = |waiting: &Waiting| waiting.from == from;
         let goes = if room.waiting.values().filter(|w| theirs(w)).count()
@@ -115,7 +131,11 @@ impl Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        self.pending_logins.room.lock().waiting.remove(&self.number);
+        let mut room = self.pending_logins.room.lock();
+        room.waiting.remove(&self.number);
+        room.open -= 1;
+        drop(room);
+        self.pending_logins.closed.notify(usize::MAX);
     }
 }
 
@@ -125,6 +145,19 @@ mod tests {
 
     fn address(text: &str) -> IpAddr {
         text.parse().unwrap()
+    }
+
+    #[test]
+    fn accepting_waits_until_the_displaced_connections_are_closed() {
+        use futures_lite::future::{block_on, poll_once};
+        let pending = PendingLogins::new(32);
+        let mut places: Vec<Place> = (0..8).map(|_| pending.enter(address("10.0.0.1"))).collect();
+        assert!(block_on(poll_once(pending.within_share())).is_some());
+        places.push(pending.enter(address("10.0.0.1")));
+        let mut waiting = Box::pin(pending.within_share());
+        assert!(block_on(poll_once(&mut waiting)).is_none());
+        places.remove(0);
+        assert!(block_on(poll_once(&mut waiting)).is_some());
     }
 
     #[test]

@@ -176,6 +176,7 @@ fn the_page_tells_the_offsets_of_the_code() {
             (slot::OFFSET_CRC32C, "CRC32C"),
             (slot::OFFSET_VOLUME, "volume UUID"),
             (slot::OFFSET_NAME, "initiator name"),
+            (slot::OFFSET_HOST_ID, "host ID"),
         ],
     );
     check(
