@@ -36,7 +36,7 @@ struct Package<'a> {
     linked: Option<&'a str>,
 }
 
-/// Builds the programs, and makes the packages `ringfence` and `ringfence-node`; prints where they are.
+/// Builds the programs, and makes the packages `ringfence`, `ringfence-node` and `ringfence-pve`; prints where they are.
 ///
 /// # Errors
 /// When a tool is missing and cannot be installed, or something does not build.
@@ -69,6 +69,14 @@ pub fn run_task(arguments: &Arguments) -> Result<()> {
         let deb = make_deb(&package, &version, for_deb, work.path(), &out)?;
         println!("{}\n{}", deb.display(), rpm.display());
     }
+    let deb = make_deb(
+        &for_proxmox(work.path())?,
+        &version,
+        for_deb,
+        work.path(),
+        &out,
+    )?;
+    println!("{}", deb.display());
     Ok(())
 }
 
@@ -160,6 +168,36 @@ fn for_guests(work: &Path, pages: &Path, programs: &Path) -> Result<Package<'sta
     })
 }
 
+/// Proxmox VE is based on Debian, so there is no RPM of this.
+fn for_proxmox(work: &Path) -> Result<Package<'static>> {
+    let tree = Tree::new(work, "ringfence-pve")?;
+    let sources = root().join("proxmox");
+    for folder in ["PVE/Storage/Custom", "Ringfence"] {
+        for module in fs::read_dir(sources.join("lib").join(folder))? {
+            let module = module?;
+            let to = format!("usr/share/perl5/{folder}/{}", module.file_name().display());
+            tree.put(&to, &module.path(), 0o644)?;
+        }
+    }
+    tree.put(
+        "usr/sbin/ringfence-pve",
+        &sources.join("bin/ringfence-pve"),
+        0o755,
+    )?;
+    // Proxmox takes hookscripts only from a storage, and every node has the storage `local`.
+    tree.put(
+        "var/lib/vz/snippets/ringfence-pve",
+        &sources.join("bin/hookscript"),
+        0o755,
+    )?;
+    tree.documents()?;
+    Ok(Package {
+        name: "ringfence-pve",
+        tree: tree.folder,
+        linked: None,
+    })
+}
+
 /// The files of a package as they will lie on a machine.
 struct Tree<'a> {
     name: &'a str,
@@ -193,7 +231,15 @@ impl<'a> Tree<'a> {
         run(&mut command("strip", [self.folder.join(path)])).map(drop)
     }
 
-    /// What every package has: its unit, documentation, the man pages that `is_its` says, and completions.
+    fn documents(&self) -> Result<()> {
+        for (file, source) in [("copyright", "LICENSE"), ("CHANGELOG.md", "CHANGELOG.md")] {
+            let to = format!("usr/share/doc/{}/{file}", self.name);
+            self.put(&to, &root().join(source), 0o644)?;
+        }
+        Ok(())
+    }
+
+    /// What every package with a service has: its unit, documentation, the man pages that `is_its` says, and completions.
     fn common(&self, pages: &Path, is_its: impl Fn(&str) -> bool) -> Result<()> {
         let name = self.name;
         let unit = format!("usr/lib/systemd/system/{name}.service");
@@ -207,10 +253,7 @@ impl<'a> Tree<'a> {
             "copied-by-hand",
             0o755,
         )?;
-        for (file, source) in [("copyright", "LICENSE"), ("CHANGELOG.md", "CHANGELOG.md")] {
-            let to = format!("usr/share/doc/{name}/{file}");
-            self.put(&to, &root().join(source), 0o644)?;
-        }
+        self.documents()?;
         for page in fs::read_dir(pages.join("man"))? {
             let page = page?;
             let file = page.file_name().to_string_lossy().into_owned();
@@ -274,7 +317,9 @@ fn make_deb(
 ) -> Result<PathBuf> {
     let (name, tree) = (package.name, &package.tree);
     let zsh = tree.join("usr/share/zsh");
-    fs::rename(zsh.join("site-functions"), zsh.join("vendor-completions"))?;
+    if zsh.exists() {
+        fs::rename(zsh.join("site-functions"), zsh.join("vendor-completions"))?;
+    }
     let architecture = run(&mut command("dpkg", ["--print-architecture"]))?;
     let architecture = architecture.trim();
     let size = run(command("du", ["-sk", "--apparent-size"]).arg(tree))?;
@@ -297,9 +342,12 @@ fn make_deb(
         fs::write(&to, text)?;
         fs::set_permissions(&to, fs::Permissions::from_mode(mode))?;
     }
-    let lists = "find etc -type f -printf '/%p\\n' > DEBIAN/conffiles; \
-                 find etc usr -type f -print0 | sort -z | xargs -0 md5sum > DEBIAN/md5sums";
+    let lists = "[ ! -d etc ] || find etc -type f -printf '/%p\\n' > DEBIAN/conffiles; \
+                 find * -path DEBIAN -prune -o -type f -print0 | sort -z | xargs -0 md5sum > DEBIAN/md5sums";
     run(command("sh", ["-ec", lists]).current_dir(tree))?;
+    let is_portable =
+        fs::read_to_string(control.join("control"))?.contains("\nArchitecture: all\n");
+    let architecture = if is_portable { "all" } else { architecture };
     let file = out.join(format!("{name}_{version}_{architecture}.deb"));
     let build = ["--root-owner-group", compression, "--build"];
     run(command("dpkg-deb", build).arg(tree).arg(&file))?;

@@ -19,6 +19,7 @@ mod metrics;
 pub mod packages;
 mod page;
 mod power_cut;
+mod proxmox;
 mod qemu;
 mod qemu_reconnect;
 mod servers;

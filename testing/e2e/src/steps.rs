@@ -60,6 +60,7 @@ pub const STEPS: &[(&str, Step)] = &[
     ("page", page::run),
     ("proxy", page::proxy::run),
     ("logrotate", crate::logrotate::run),
+    ("proxmox", crate::proxmox::run),
     ("recovery", storage::recovery::run),
     ("domains", domains::run),
     ("nodes", domains::nodes),

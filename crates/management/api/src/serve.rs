@@ -5,6 +5,7 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use ipnet::IpNet;
 
 use crate::advertised::Advertised;
 use crate::defaults::{DEFAULT_API_PORT, DEFAULT_HTTP_PORT, DEFAULT_LINK_PORT, DEFAULT_PORT};
@@ -62,6 +63,10 @@ pub struct ServeArgs {
     /// Require CHAP, with the secrets in this file
     #[arg(long, value_name = "FILE")]
     pub chap_file: Option<PathBuf>,
+    /// Let iSCSI initiators at this address or network log in without CHAP, repeatable: 10.0.1.11 or 10.0.1.0/28. An initiator
+    /// name that an account is bound to still needs CHAP
+    #[arg(long, value_name = "NETWORK", value_parser = network, value_delimiter = ',')]
+    pub no_chap_from: Vec<IpNet>,
     /// Also listen for fence agents and other heads at this address, over mutual TLS: ADDR or ADDR:PORT [default port: 3262]
     #[arg(long, value_name = "ADDR:PORT", value_parser = api, requires = "tls_cert")]
     pub api: Option<SocketAddr>,
@@ -166,6 +171,25 @@ fn http(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
+fn network(text: &str) -> Result<IpNet, String> {
+    let text = text.trim();
+    let network = text.parse().or_else(|_| {
+        text.parse()
+            .map(|address: IpAddr| address.to_canonical().into())
+    });
+    match network {
+        Ok(network) if IpNet::trunc(&network) == network => Ok(network),
+        Ok(network) => Err(format!(
+            "give either the address {} or the network {}",
+            network.addr(),
+            network.trunc()
+        )),
+        Err(_) => {
+            Err("give an IP address or a network: 10.0.1.11, 10.0.1.0/28, fd00::/64".to_owned())
+        }
+    }
+}
+
 fn listen_address(text: &str, default_port: u16) -> Option<SocketAddr> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Some(address);
@@ -197,5 +221,14 @@ mod tests {
         for bad in ["", "localhost", "1.2.3.4:70000", "1.2.3", "[::1"] {
             assert!(portal(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn a_network_is_never_wider_than_it_looks() {
+        let shown = |text| network(text).map(|network| network.to_string());
+        assert_eq!(shown("10.0.1.11").unwrap(), "10.0.1.11/32");
+        assert_eq!(shown(" fd00::/64").unwrap(), "fd00::/64");
+        assert!(shown("10.0.1.11/24").unwrap_err().contains("10.0.1.0/24"));
+        assert!(shown("node1").is_err());
     }
 }

@@ -79,6 +79,7 @@ pub fn all(
         portals,
         advertised: args.advertise.clone(),
         chap: machine.credentials.chap(),
+        no_chap_from: args.no_chap_from.clone(),
         ping_interval: (args.nop_interval > 0)
             .then(|| Duration::from_secs(u64::from(args.nop_interval))),
         ping_timeout: Duration::from_secs(u64::from(args.nop_timeout)),

@@ -25,6 +25,7 @@ use block::BlockDevice;
 use event_listener::Event;
 use futures_lite::future;
 use host::chap_file::Accounts;
+use ipnet::IpNet;
 use iscsi::target::Config;
 use iscsi_portal::{connection, heads};
 use logical_unit::{Ask, Target};
@@ -97,6 +98,8 @@ pub struct ServiceConfig<D: BlockDevice> {
     pub advertised: Vec<Advertised>,
     /// CHAP; `None` lets every initiator in.
     pub chap: Option<Accounts>,
+    /// The networks from which iSCSI initiators need no CHAP.
+    pub no_chap_from: Vec<IpNet>,
     /// Silence after which an initiator is pinged; `None` never pings.
     pub ping_interval: Option<Duration>,
     /// How long an initiator may leave a ping unanswered.
@@ -123,6 +126,7 @@ pub struct Service<D: BlockDevice> {
     advertised: Vec<Advertised>,
     /// The settings that all portals have in common.
     config: Mutex<Config>,
+    no_chap_from: Vec<IpNet>,
     observer: Arc<dyn SessionObserver>,
     registry: Registry,
     subsystem: Arc<nvme_portal::Subsystem<D>>,
@@ -153,6 +157,7 @@ impl<D: BlockDevice> Service<D> {
             of_pool: Mutex::default(),
             advertised: config.advertised,
             config: Mutex::new(common),
+            no_chap_from: config.no_chap_from,
             observer: config.observer,
             registry: Registry::new(config.sessions_max),
             subsystem,
@@ -333,6 +338,20 @@ impl<D: BlockDevice> Service<D> {
         let portals = self.portals.lock();
         let (known, config) = portals.get(&portal.target_port)?;
         (*known == portal).then(|| config.clone())
+    }
+
+    /// The settings for a connection from `peer`.
+    fn config_for(&self, portal: PortalInfo, peer: SocketAddr) -> Option<Arc<Config>> {
+        let mut config = self.config(portal)?;
+        let peer = peer.ip().to_canonical();
+        if self
+            .no_chap_from
+            .iter()
+            .any(|network| network.contains(&peer))
+        {
+            Arc::make_mut(&mut config).is_chap_optional = true;
+        }
+        Some(config)
     }
 
     fn is_stopping(&self) -> bool {

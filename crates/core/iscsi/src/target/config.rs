@@ -15,6 +15,8 @@ pub struct Config {
     pub target_portal_group_tag: u16,
     /// CHAP (RFC 7143 12.1.3); `None` lets everyone in with AuthMethod=None.
     pub chap: Option<ChapConfig>,
+    /// Lets an initiator in that offers no CHAP, unless an account is bound to its name. For peers that are trusted by address.
+    pub is_chap_optional: bool,
     /// MaxRecvDataSegmentLength this end declares, in bytes (512 to 2^24-1; RFC 7143 13.12).
     pub max_recv_data_segment_length_bytes: u32,
     /// The largest MaxBurstLength this end agrees to, in bytes (RFC 7143 13.13).
@@ -49,6 +51,7 @@ impl Default for Config {
             target_alias: None,
             target_portal_group_tag: 1,
             chap: None,
+            is_chap_optional: false,
             max_recv_data_segment_length_bytes: 256 * 1024,
             max_burst_length_bytes: 1024 * 1024,
             first_burst_length_bytes: 256 * 1024,

@@ -1,6 +1,6 @@
 //! The login phase (RFC 7143 6.3, 11.12, 11.13): a pure machine from Login Request to answer.
 
-use super::config::Config;
+use super::config::{ChapConfig, Config};
 use super::event::LoginRequest;
 use super::refusal::{LoginError, RefusedLogin};
 use super::response::LoginStatus;
@@ -122,6 +122,22 @@ impl Login {
         })
     }
 
+    /// The accounts that this login must prove itself against, given the security keys that it sends now.
+    fn chap<'a>(&self, config: &'a Config, pairs: &[(&str, &str)]) -> Option<&'a ChapConfig> {
+        let chap = config.chap.as_ref()?;
+        if !config.is_chap_optional || self.security.uses_chap(pairs) {
+            return Some(chap);
+        }
+        let mut bound = chap
+            .initiators
+            .values()
+            .filter_map(|account| account.initiator_name.as_ref());
+        let is_exempt = self.identity.as_ref().is_some_and(|identity| {
+            !bound.any(|name| iscsi_name::same(name, &identity.initiator_name))
+        });
+        (!is_exempt).then_some(chap)
+    }
+
     /// Takes a Login Request with its data segment.
     ///
     /// # Errors
@@ -163,7 +179,7 @@ impl Login {
         if !transit
             || !self
                 .security
-                .is_satisfied(config.chap.as_ref(), session_type)
+                .is_satisfied(self.chap(config, &[]), session_type)
         {
             return Ok(Answer::Respond {
                 flags: csg,
@@ -314,7 +330,7 @@ impl Login {
                 .identity
                 .as_ref()
                 .map_or("", |identity| &identity.initiator_name);
-            let chap = config.chap.as_ref();
+            let chap = self.chap(config, &security);
             self.security
                 .exchange(&security, chap, session_type, name, answers)?;
             // RFC 7143 6.3.2: operational keys have their own stage; MaxRecvDataSegmentLength has none.
@@ -335,7 +351,7 @@ impl Login {
         // Skipping the security stage is allowed to those who would need no authentication there.
         if !self
             .security
-            .is_satisfied(config.chap.as_ref(), session_type)
+            .is_satisfied(self.chap(config, &[]), session_type)
         {
             return Err(LoginError::ChapMissing);
         }

@@ -70,6 +70,16 @@ impl Security {
         }
     }
 
+    /// Whether CHAP was agreed, or is offered in `pairs`.
+    pub fn uses_chap(&self, pairs: &[(&str, &str)]) -> bool {
+        match self.state {
+            State::Start => find(pairs, "AuthMethod")
+                .is_some_and(|methods| methods.split(',').any(|method| method == "CHAP")),
+            State::Done(None) => false,
+            State::Algorithm | State::Response(..) | State::Done(Some(_)) => true,
+        }
+    }
+
     /// True when the stage may be left (or skipped): authenticated, or nothing is asked.
     pub fn is_satisfied(&self, chap: Option<&ChapConfig>, session_type: SessionType) -> bool {
         match &self.state {

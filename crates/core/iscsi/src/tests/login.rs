@@ -333,3 +333,36 @@ fn exchanges() {
     }
     insta::assert_snapshot!(table);
 }
+
+#[test]
+fn optional_chap_admits_only_names_without_an_account() {
+    let login = |is_chap_optional, name: &str, flags, keys: &str| {
+        let mut raw = Raw::new(Config {
+            is_chap_optional,
+            ..with_chap()
+        });
+        let sent = format!("InitiatorName={name}\0TargetName={TARGET}\0{keys}");
+        let pdu = raw.login(flags, sent.as_bytes());
+        let pairs = text::parse(&pdu.data).unwrap();
+        let method = pairs
+            .iter()
+            .find(|(key, _)| *key == "AuthMethod")
+            .map(|(_, method)| (*method).to_owned());
+        (!raw.target.is_closed(), method)
+    };
+    let agreed = |method: &str| (true, Some(method.to_owned()));
+    for (flags, keys, admitted) in [
+        (to(0, 1), "AuthMethod=None\0", agreed("None")),
+        (stay(1), "", (true, None)),
+    ] {
+        assert_eq!(login(true, INITIATOR, flags, keys), admitted);
+        assert_eq!(login(false, INITIATOR, flags, keys), (false, None));
+        assert_eq!(login(true, "iqn.other", flags, keys), (false, None));
+        assert_eq!(login(true, "IQN.Other", flags, keys), (false, None));
+    }
+    // An initiator that wants to authenticate the target still can.
+    assert_eq!(
+        login(true, INITIATOR, stay(0), "AuthMethod=CHAP,None\0"),
+        agreed("CHAP")
+    );
+}

@@ -68,6 +68,9 @@ pub struct Volume {
     pub keys: Option<Quorum>,
     /// The number of sessions that have access to it.
     pub sessions: usize,
+    /// The initiators with access that have sent it a command in a current session. They keep it from being deleted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub in_use_by: Vec<String>,
     /// The copies of the data.
     pub plexes: Vec<Plex>,
     /// The job in progress. Null if there is none.

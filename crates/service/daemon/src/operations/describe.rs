@@ -204,6 +204,7 @@ impl Operations {
             mirrors: settled().count(),
             persist: record.persist.into(),
             writes: record.writes.into(),
+            in_use_by: unit.iter().flat_map(|unit| unit.users()).collect(),
             registrants: unit.map_or(Registrants::Session, |unit| unit.identity().into()),
             devices: once(settled().flat_map(|plex| plex.devices.clone())),
             keys_on: view

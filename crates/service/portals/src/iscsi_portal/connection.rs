@@ -153,10 +153,10 @@ pub(crate) async fn serve<D: BlockDevice>(
     portal: PortalInfo,
     place: Place,
 ) {
-    let Some(config) = service.config(portal) else {
+    let peer = accepted.peer_addr();
+    let Some(config) = service.config_for(portal, peer) else {
         return;
     };
-    let peer = accepted.peer_addr();
     let mut seed = [0; 32];
     let stream = accepted.into_stream().and_then(|stream| {
         stream.set_nodelay(true)?;

@@ -1,0 +1,120 @@
+package Ringfence::Api;
+
+# A client of the daemon's HTTP API. It repeats a request across a failover, and each change has an idempotency key.
+
+use v5.36;
+
+use Exporter qw(import);
+use HTTP::Tiny;
+use JSON        qw(decode_json encode_json);
+use Time::HiRes qw(clock_gettime sleep CLOCK_MONOTONIC);
+
+our @EXPORT_OK = qw(escape now random_hex);
+
+# Proxmox ends work that holds a storage's lock after 60 s.
+my $PATIENCE_S  = 35;
+my $ONE_TRY_S   = 10;
+my $PAUSE_S     = 0.5;
+my $NO_RESPONSE = 599;
+my $VERIFY_PEER = 1;
+
+# HTTP::Tiny also catches the exception with which Proxmox ends a task. So only these texts count as a lost connection.
+my $LOST = join q{|}, map { quotemeta } (
+    'Could not connect',     'Could not read from socket',
+    'Could not write to',    'Socket closed',
+    'Timed out while',       'Unexpected end of stream',
+    'SSL connection failed', 'SSL read error',
+    'SSL write error',
+);
+
+sub now () {
+    return clock_gettime(CLOCK_MONOTONIC);
+}
+
+sub escape ($text) {
+    return $text =~ s/([^\w.:-])/sprintf '%%%02X', ord $1/agerx;
+}
+
+sub random_hex ($bytes) {
+    open my $source, '<:raw', '/dev/urandom' or die "cannot open /dev/urandom: $!\n";
+    read( $source, my $random, $bytes ) == $bytes or die "cannot read /dev/urandom: $!\n";
+    close $source;
+    return ( unpack( 'H*', $random ) =~ /\A(\w+)\z/x )[0];
+}
+
+# %settings: server, token, and optionally port, and fingerprint or ca_file.
+sub new ( $class, %settings ) {
+    my ( $server, $fingerprint, $ca_file ) = @settings{qw(server fingerprint ca_file)};
+    my $is_plain = !$fingerprint && !$ca_file && $server =~ /\A(?:localhost|127[.][\d.]+|::1)\z/x;
+    my $host     = $server =~ /:/x ? "[$server]" : $server;
+    my %tls      = $ca_file ? ( SSL_ca_file => $ca_file ) : ();
+    if ($fingerprint) {
+        # With no trusted CA, only this certificate is accepted.
+        %tls = ( SSL_fingerprint => 'sha256$' . $fingerprint =~ tr/://dr, SSL_verify_mode => $VERIFY_PEER, SSL_ca => [] );
+    }
+    # RFC 6066 allows no address as a server name, and the daemon would warn at every request.
+    $tls{SSL_hostname} = q{} if $server =~ /:|\A[\d.]+\z/x;
+    die "cannot read the CA file $ca_file; every node needs it, so put it under /etc/pve\n" if $ca_file && !-r $ca_file;
+    my $url = ( $is_plain ? 'http' : 'https' ) . "://$host:" . ( $settings{port} // 3263 );
+    return bless { url => $url, token => $settings{token}, tls => \%tls }, $class;
+}
+
+# Returns the daemon's answer, or dies with its error. %options:
+#   body    the arguments of a change
+#   accept  error codes for which undef is returned instead
+#   once_s  try only once, and wait this long
+sub call ( $self, $method, $path, %options ) {
+    my %headers = ( authorization => "Bearer $self->{token}" );
+    $headers{'idempotency-key'} = random_hex(16) if $method ne 'GET';
+    my %request = ( headers => \%headers );
+    if ( $options{body} ) {
+        $headers{'content-type'} = 'application/json';
+        $request{content} = encode_json( $options{body} );
+    }
+    my $deadline = now() + ( $options{once_s} ? 0 : $PATIENCE_S );
+    my ( $answer, $error );
+    while (1) {
+        ( $answer, $error ) = $self->_try( $method, $path, \%request, $options{once_s} // $ONE_TRY_S );
+        last if !$error || !$error->{is_temporary} || now() >= $deadline;
+        sleep $PAUSE_S;
+    }
+    return $answer if !$error || grep { $_ eq ( $error->{code} // q{} ) } @{ $options{accept} // [] };
+    my $text = join '; ', grep { defined } @{$error}{qw(message advice)};
+    die 'ringfence: ' . ( $text =~ s/[[:cntrl:]]+/ /gxr ) . "\n";
+}
+
+# Returns the answer, or undef and an error.
+sub _try ( $self, $method, $path, $request, $timeout_s ) {
+    my $http = HTTP::Tiny->new(
+        agent        => 'ringfence-pve',
+        timeout      => $timeout_s,
+        max_redirect => 0,
+        verify_SSL   => !$self->{tls}{SSL_fingerprint},
+        SSL_options  => $self->{tls},
+        map { $_ => undef } qw(proxy http_proxy https_proxy),
+    );
+    my $response = $http->request( $method, "$self->{url}/api/v1$path", $request );
+    my ( $status, $content ) = ( $response->{status}, $response->{content} // q{} );
+    if ( $status == $NO_RESPONSE ) {
+        chomp $content;
+        if ( $content =~ /certificate[ ]verify|hostname[ ]verification/x ) {
+            my $advice = 'set --ca-file or --fingerprint, and use an address that the certificate lists';
+            return ( undef, { message => "the certificate of $self->{url} is not trusted ($content)", advice => $advice } );
+        }
+        if ( $content =~ /wrong[ ]version[ ]number/x ) {
+            my $advice = 'check --port; for a daemon at 127.0.0.1, leave out --ca-file and --fingerprint';
+            return ( undef, { message => "$self->{url} does not use TLS", advice => $advice } );
+        }
+        die "$content\n" if $content !~ /\A(?:$LOST)/x;
+        my $advice = 'check that the daemon runs with --http on this address';
+        return ( undef, { message => "no answer from $self->{url} ($content)", advice => $advice, is_temporary => 1 } );
+    }
+    my $json = length $content ? eval { decode_json($content) } : {};
+    return $json // {} if $response->{success} && ( defined $json || $content =~ /\Anull\s*\z/x );
+    my $error = ref $json eq 'HASH' && ref $json->{error} eq 'HASH' ? $json->{error} : undef;
+    $error //= { message => "$self->{url} answered with status $status, but not as ringfence does" };
+    $error->{is_temporary} = $status =~ /\A50[234]\z/x || ( $error->{code} // q{} ) =~ /\A(?:try-again|standby)\z/x;
+    return ( undef, $error );
+}
+
+1;

@@ -1,0 +1,88 @@
+package Rig;
+
+# A daemon with TLS and a token, and the files of a Proxmox node. It needs namespaces of its own: `cargo xtask test --only proxmox`.
+
+use v5.36;
+
+use Exporter   qw(import);
+use File::Path qw(make_path);
+use File::Temp qw(tempdir);
+use IPC::Open2 qw(open2);
+use JSON       qw(decode_json);
+
+use Ringfence::Host;
+
+our @EXPORT_OK = qw(error_of run untainted write_file);
+
+sub untainted ($text) {
+    return ( $text =~ /\A(.*)\z/sx )[0];
+}
+
+sub error_of ($code) {
+    return eval { $code->(); 1 } ? 'no error' : $@;
+}
+
+# Returns the output, or dies with it.
+sub run (@command) {
+    my ( $succeeded, $text ) = Ringfence::Host::run( [ 'timeout', 120, @command ], with_errors => 1 );
+    return $succeeded ? $text : die "@command: $text\n";
+}
+
+sub write_file ( $path, $text ) {
+    make_path( $path =~ s{/[^/]+\z}{}xr );
+    open my $file, '>', $path or die "$path: $!\n";
+    print {$file} $text and close $file or die "$path: $!\n";
+    return;
+}
+
+sub new ($class) {
+    die "the tests would change this machine's /etc\n" if -e '/etc/passwd';
+    my $folder = tempdir( DIR => untainted( $ENV{TMPDIR} ) );
+    my $self = bless { folder => $folder, binary => untainted( $ENV{RINGFENCE_BINARY} ), portal => 0, http => 0 }, $class;
+    make_path('/etc/pve/priv');
+    $self->cli( qw(certificate init),  "$folder/tls" );
+    $self->cli( qw(certificate issue), "$folder/tls", qw(head --role head --address 127.0.0.1) );
+    $self->start;
+    $self->cli( qw(device add), $_, "$folder/$_.img", qw(--size 1G) ) for qw(d1 d2);
+    $self->{token} = $self->cli(qw(token add proxmox --role volumes))->{token};
+    return $self;
+}
+
+sub cli ( $self, @arguments ) {
+    my ( $succeeded, $text ) = Ringfence::Host::run( [ $self->{binary}, '--json', "--state=$self->{folder}/state", @arguments ] );
+    die "ringfence @arguments failed\n" if !$succeeded;
+    return decode_json( untainted($text) );
+}
+
+# Starts the daemon, again on the same ports.
+sub start ( $self, @options ) {
+    my $folder = $self->{folder};
+    push @options, "--portal=127.0.0.1:$self->{portal}", "--http=0.0.0.0:$self->{http}", '--reactors=1';
+    push @options, "--tls-cert=$folder/tls/head.pem", "--tls-key=$folder/tls/head.key", "--tls-ca=$folder/tls/ca.pem";
+    $self->{pid} = open2( $self->{output}, my $input, $self->{binary}, "--state=$folder/state", 'serve', @options );
+    while ( my $line = readline $self->{output} ) {
+        return if $line =~ /\Aready/x;
+        my ( $listener, $port ) = $line =~ /\A(portal|http)\b.*?[.]\d+:(\d+)/x or next;
+        $self->{$listener} = $port;
+    }
+    die "the daemon did not start\n";
+}
+
+sub crash ($self) {
+    my $pid = delete $self->{pid} // return;
+    kill KILL => $pid;
+    waitpid $pid, 0;
+    return;
+}
+
+sub DESTROY ($self) {
+    local $? = 0;
+    return $self->crash;
+}
+
+# The settings of a storage on this daemon.
+sub settings ( $self, %more ) {
+    return { type => 'ringfence', server => '127.0.0.1', port => $self->{http}, 'ca-file' => "$self->{folder}/tls/ca.pem", %more };
+}
+
+1;
