@@ -22,6 +22,8 @@ const OFFSET_BITS: u64 = 0x00ff_ffff_ffff_fe00;
 const COMPRESSED: u64 = 1 << 62;
 /// QEMU has the same limit.
 const L1_LIMIT_BYTES: u64 = 32 << 20;
+/// The fields of version 3. An image of version 2 has fewer, but its tables follow.
+const HEADER_BYTES: usize = 104;
 
 fn truncated() -> io::Error {
     invalid("it is truncated or damaged: a part of it lies beyond the end of the file")
@@ -68,6 +70,9 @@ pub fn open(mut file: File) -> io::Result<Box<dyn Source>> {
 }
 
 fn check_tables(file: &File, header: &[u8], file_bytes: u64) -> io::Result<()> {
+    if header.len() < HEADER_BYTES {
+        return Err(truncated());
+    }
     let features = if number::<4>(header, 4) >= 3 {
         number::<8>(header, 72)
     } else {
@@ -207,6 +212,18 @@ mod tests {
             disk[offset_bytes as usize..][..data.len()].copy_from_slice(&data);
         }
         Ok(disk)
+    }
+
+    #[test]
+    fn a_file_that_ends_within_the_size_field_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(
+            &file,
+            b"QFI\xfb\0\0\0\x02\0\0\0\0\0\0\0\0\0\x04\0\0\0\0\0\x0a\0\0\xfePF\0",
+        )
+        .unwrap();
+        let refusal = open(file.reopen().unwrap()).map(drop).unwrap_err();
+        assert_eq!(refusal.to_string(), truncated().to_string());
     }
 
     #[test]
