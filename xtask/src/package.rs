@@ -4,13 +4,16 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail, ensure};
-use tools::checkout::{CARGO_LIMIT, cargo, root, target_folder};
+use anyhow::{Context as _, Result, ensure};
+use tools::checkout::{CARGO_LIMIT, build_programs, root, static_triple, target_folder};
 use tools::packages::ensure_installed;
-use tools::process::{command, finish, run, run_within, succeeds};
+use tools::process::{command, finish, run};
 
 /// What this takes beside cargo.
 const DEBIAN_PACKAGES: &str = "binutils\ndpkg-dev\nmusl-tools\nrpm\n";
+
+/// The crates of the programs in `.deb` and `.rpm` packages.
+const CRATES: &[&str] = &["ringfence", "fence_agent", "node"];
 
 /// Arguments of `cargo xtask package`.
 #[derive(clap::Args)]
@@ -36,7 +39,8 @@ struct Package<'a> {
     linked: Option<&'a str>,
 }
 
-/// Builds the programs, and makes the packages `ringfence`, `ringfence-node` and `ringfence-pve`; prints where they are.
+/// Builds the programs, and makes the packages `ringfence`, `ringfence-node` and `ringfence-pve`, and the image of
+/// `ringfence-csi`; prints where they are.
 ///
 /// # Errors
 /// When a tool is missing and cannot be installed, or something does not build.
@@ -47,9 +51,9 @@ pub fn run_task(arguments: &Arguments) -> Result<()> {
         None => own_version()?,
     };
     let triple = static_triple()?;
-    let linked = build(&arguments.profile, None, &["ringfence"])?;
+    let linked = build_programs(&arguments.profile, None, CRATES, &["ringfence"])?;
     let names = ["fence_ringfence", "ringfence-node"];
-    let unlinked = build(&arguments.profile, Some(&triple), &names)?;
+    let unlinked = build_programs(&arguments.profile, Some(&triple), CRATES, &names)?;
     let out = target_folder()?.join("packages");
     fs::create_dir_all(&out)?;
     let work = tempfile::tempdir()?;
@@ -77,6 +81,9 @@ pub fn run_task(arguments: &Arguments) -> Result<()> {
         &out,
     )?;
     println!("{}", deb.display());
+    for file in tools::csi_package::make(&arguments.profile, &version, &out)? {
+        println!("{}", file.display());
+    }
     Ok(())
 }
 
@@ -91,41 +98,6 @@ fn own_version() -> Result<String> {
         // From an archive without history.
         _ => version,
     })
-}
-
-/// What the programs for guests are built for, so that they need no library of the system.
-fn static_triple() -> Result<String> {
-    let triple = format!("{}-unknown-linux-musl", std::env::consts::ARCH);
-    let sysroot = run(command("rustc", ["--print=sysroot"]).current_dir(root()))?;
-    let library = format!("lib/rustlib/{triple}/lib");
-    let is_there = Path::new(sysroot.trim()).join(library).exists();
-    if !is_there && !succeeds(command("rustup", ["target", "add", &triple]).current_dir(root())) {
-        bail!("the toolchain has no {triple}: the static programs for guests need it");
-    }
-    Ok(triple)
-}
-
-/// Builds programs; gives their folder.
-fn build(profile: &str, triple: Option<&str>, programs: &[&str]) -> Result<PathBuf> {
-    let mut build = cargo(&[
-        "build",
-        "-q",
-        "--locked",
-        "-p=ringfence",
-        "-p=fence_agent",
-        "-p=node",
-    ]);
-    build.args(["--profile", profile]);
-    for program in programs {
-        build.args(["--bin", program]);
-    }
-    let mut folder = target_folder()?;
-    if let Some(triple) = triple {
-        build.args(["--target", triple]);
-        folder.push(triple);
-    }
-    run_within(&mut build, CARGO_LIMIT)?;
-    Ok(folder.join(if profile == "dev" { "debug" } else { profile }))
 }
 
 fn for_storage(work: &Path, pages: &Path, program: &Path) -> Result<Package<'static>> {

@@ -13,6 +13,7 @@ mod heads;
 mod hostile;
 mod installed;
 mod kill9;
+mod kubernetes;
 mod libiscsi;
 mod logrotate;
 mod metrics;

@@ -61,6 +61,8 @@ pub const STEPS: &[(&str, Step)] = &[
     ("proxy", page::proxy::run),
     ("logrotate", crate::logrotate::run),
     ("proxmox", crate::proxmox::run),
+    ("csi", crate::kubernetes::controller::run),
+    ("kubernetes", crate::kubernetes::cluster::run),
     ("recovery", storage::recovery::run),
     ("domains", domains::run),
     ("nodes", domains::nodes),

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 
-use crate::process::{command, finish, run, run_within, tail};
+use crate::process::{command, finish, run, run_within, succeeds, tail};
 
 /// How long a command of cargo may take.
 pub const CARGO_LIMIT: Duration = Duration::from_secs(1800);
@@ -88,6 +88,7 @@ const BUILD: &[&str] = &[
     "--locked",
     "--bin=e2e",
     "--bin=fence_ringfence",
+    "--bin=ringfence-csi",
 ];
 
 fn build_all(build: &mut Command) -> Result<Vec<Value>> {
@@ -99,6 +100,45 @@ fn build_all(build: &mut Command) -> Result<Vec<Value>> {
     ensure!(finished.code == 0, "{}", tail(&finished.stderr, 120));
     let messages = finished.stdout.lines().map(serde_json::from_str);
     Ok(messages.collect::<Result<_, _>>()?)
+}
+
+/// What static programs are built for, so that they need no library of the system.
+///
+/// # Errors
+/// The toolchain lacks it, and cannot install it.
+pub fn static_triple() -> Result<String> {
+    let triple = format!("{}-unknown-linux-musl", std::env::consts::ARCH);
+    let sysroot = run(command("rustc", ["--print=sysroot"]).current_dir(root()))?;
+    let library = format!("lib/rustlib/{triple}/lib");
+    let is_there = Path::new(sysroot.trim()).join(library).exists();
+    if !is_there && !succeeds(command("rustup", ["target", "add", &triple]).current_dir(root())) {
+        bail!("the toolchain has no {triple}: the static programs for guests need it");
+    }
+    Ok(triple)
+}
+
+/// Builds programs of these crates; gives their folder.
+///
+/// # Errors
+/// When something does not compile.
+pub fn build_programs(
+    profile: &str,
+    triple: Option<&str>,
+    crates: &[&str],
+    programs: &[&str],
+) -> Result<PathBuf> {
+    let mut build = cargo(&["build", "-q", "--locked", "--profile", profile]);
+    build.args(crates.iter().map(|name| format!("-p={name}")));
+    for program in programs {
+        build.args(["--bin", program]);
+    }
+    let mut folder = target_folder()?;
+    if let Some(triple) = triple {
+        build.args(["--target", triple]);
+        folder.push(triple);
+    }
+    run_within(&mut build, CARGO_LIMIT)?;
+    Ok(folder.join(if profile == "dev" { "debug" } else { profile }))
 }
 
 fn programs() -> Result<PathBuf> {

@@ -52,6 +52,8 @@ pub struct Image {
     pub root: PathBuf,
     /// What the kernel starts, as its parameters say it.
     pub init: &'static str,
+    /// The memory of a guest.
+    pub memory_mib: u32,
 }
 
 impl Image {
@@ -100,6 +102,7 @@ impl Image {
             initrd: folder.join("initrd"),
             root: folder.join("root.ext4"),
             init: "init=/sbin/rf-init",
+            memory_mib: 512,
         })
     }
 }

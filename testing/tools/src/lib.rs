@@ -2,6 +2,8 @@
 #![forbid(unsafe_code)]
 
 pub mod checkout;
+pub mod container_image;
+pub mod csi_package;
 pub mod daemon;
 pub mod guest_image;
 pub mod packages;

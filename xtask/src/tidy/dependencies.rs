@@ -60,6 +60,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("stonith", "host"),
     // programs
     ("cli", "api client event_log fencing host images node tls volume_manager"),
+    ("csi", "api client scsi"),
     ("fence_agent", "api client fencing node tls"),
     ("images", "initiator iscsi iscsi_disk scsi"),
     ("node", "fencing"),
@@ -67,7 +68,7 @@ const ALLOWED: &[(&str, &str)] = &[
 ];
 
 /// Programs that only talk to a daemon.
-const CLIENTS: [&str; 2] = ["cli", "fence_agent"];
+const CLIENTS: [&str; 3] = ["cli", "csi", "fence_agent"];
 /// What they never depend on, not even indirectly.
 const NOT_FOR_CLIENTS: [&str; 3] = ["daemon", "server", "disks"];
 

@@ -1,16 +1,16 @@
 //! Two guests and a target in a network of their own.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 
 use crate::context::Context;
 use crate::targets::ringfence::Ringfence;
 use crate::targets::tgt::Tgt;
 use crate::targets::{Target, TargetKind};
 use crate::vm::accelerator::{self, Accelerator};
-use crate::vm::guest::Guest;
+use crate::vm::guest::{Guest, GuestDisk};
 use crate::vm::network::Network;
 use tools::guest_image::Image;
 
@@ -98,7 +98,10 @@ impl Lab {
             .into_iter()
             .map(|portal| format!("--nvme={}", portal.ip()));
         let nvme: Vec<String> = nvme
-            .chain(["--nvme-keep-alive-max=60".to_owned()])
+            .chain([
+                "--nvme-keep-alive-max=60".to_owned(),
+                "--http=127.0.0.1:3263".to_owned(),
+            ])
             .collect();
         let target_folder = folder.join("target");
         let binary = match context.target_kind {
@@ -208,6 +211,48 @@ impl Lab {
             guest.wait_for_path(path)?;
         }
         Ok(())
+    }
+
+    /// Copies a program to `/usr/sbin` of guest `index`, through a volume.
+    ///
+    /// # Errors
+    /// When the target is not ringfence, or the copy fails.
+    pub fn install(&mut self, index: usize, program: &Path) -> Result<()> {
+        let GuestDisk::Archive(tar) = GuestDisk::program(program, &self.folder)? else {
+            unreachable!("a program is an archive");
+        };
+        let daemon = self
+            .target
+            .ringfence()
+            .context("only ringfence imports files")?;
+        let guest = &mut self.guests[index];
+        daemon.add_device("programs", "256M")?;
+        daemon.cli_ok(&[
+            "volume",
+            "create",
+            "programs",
+            "--format=raw",
+            "--on=programs",
+            "--from-file",
+            &tar.to_string_lossy(),
+        ])?;
+        let created = daemon.cli_json(&["volume", "show", "programs"])?;
+        daemon.cli_ok(&["grant", "programs", &guest.initiator, "ro"])?;
+        let (portal, name) = (daemon.portals()[0], daemon.name());
+        let path = format!(
+            "/dev/disk/by-path/ip-{portal}-iscsi-{name}-lun-{}",
+            created["lun"]
+        );
+        guest.ok(&format!(
+            "iscsiadm -m node -T {name} -p {portal} -o new && iscsiadm -m node --login"
+        ))?;
+        guest.wait_for_path(&path)?;
+        guest.ok(&format!(
+            "tar -C / -xf {path} && iscsiadm -m node --logout && iscsiadm -m node -o delete"
+        ))?;
+        daemon
+            .cli_ok(&["volume", "delete", "programs", "--force"])
+            .map(drop)
     }
 
     /// What the target and the guests said last, for the report of a failure.

@@ -15,7 +15,7 @@ use std::time::Instant;
 
 use anyhow::{Result, bail};
 
-use lab::Lab;
+pub use lab::Lab;
 
 use crate::context::Context;
 
@@ -90,10 +90,15 @@ const SCENARIOS: &[Scenario] = &[
         "ringfence-node in a guest that has only NVMe",
         nvme::node,
     ),
+    (
+        "csi",
+        "the CSI node: ext4, xfs, growth, clones, and two pods that fence each other",
+        crate::kubernetes::node::run,
+    ),
 ];
 
 /// Those of each run of the tests: what a Linux initiator needs first. The others take four times as long.
-pub const SHORT: &[&str] = &["login", "chap", "actions", "fence", "nvme"];
+pub const SHORT: &[&str] = &["login", "chap", "actions", "fence", "nvme", "csi"];
 
 /// The names of the scenarios.
 pub fn names() -> impl Iterator<Item = &'static str> {
@@ -118,7 +123,7 @@ pub fn run(context: &Context, only: &[impl AsRef<str>]) -> Result<String> {
         if !only.is_empty() && !only.iter().any(|wanted| wanted.as_ref() == *name) {
             continue;
         }
-        if name.starts_with("nvme") && lab.target.ringfence().is_none() {
+        if (name.starts_with("nvme") || *name == "csi") && lab.target.ringfence().is_none() {
             continue;
         }
         let start = Instant::now();

@@ -466,7 +466,14 @@ fn qemu(
     files: &Files<'_>,
 ) -> std::process::Command {
     let mut qemu = command("qemu-system-x86_64", accelerator.arguments());
-    qemu.args(["-name", name, "-m", "512", "-smp", "1"]);
+    qemu.args([
+        "-name",
+        name,
+        "-m",
+        &image.memory_mib.to_string(),
+        "-smp",
+        "1",
+    ]);
     qemu.args([
         "-nodefaults",
         "-no-user-config",

@@ -77,6 +77,8 @@ macro_rules! commands {
     };
 }
 
+/// Linux puts the LUN there, as in SCSI-2, until its first INQUIRY has told it the version of the target.
+const SCSI2_LUN: [(usize, u8); 1] = [(1, 0xe0)];
 const GROUP10: [(usize, u8); 1] = [(6, 0x1f)];
 const GROUP12: [(usize, u8); 1] = [(10, 0x1f)];
 const GROUP16: [(usize, u8); 1] = [(14, 0x1f)];
@@ -87,7 +89,7 @@ commands! {
     RequestSense = "REQUEST SENSE", None, [0x03, 0x01, 0, 0, 0xff, 0];
     Read6 = "READ(6)", None, [0x08, 0x1f, 0xff, 0xff, 0xff, 0];
     Write6 = "WRITE(6)", None, [0x0a, 0x1f, 0xff, 0xff, 0xff, 0];
-    Inquiry = "INQUIRY", None, [0x12, 0x01, 0xff, 0xff, 0xff, 0];
+    Inquiry = "INQUIRY", None, [0x12, 0x01, 0xff, 0xff, 0xff, 0], ignored SCSI2_LUN;
     ModeSelect6 = "MODE SELECT(6)", None, [0x15, 0x11, 0, 0, 0xff, 0];
     Reserve6 = "RESERVE(6)", None, [0x16, 0, 0, 0, 0, 0];
     Release6 = "RELEASE(6)", None, [0x17, 0, 0, 0, 0, 0];
@@ -265,6 +267,12 @@ mod tests {
                 })
             );
         }
+    }
+
+    #[test]
+    fn the_first_inquiry_of_linux_may_carry_the_lun() {
+        let plain = Cdb::decode(&[0x12, 0, 0, 0, 36, 0]).expect("it is valid");
+        assert_eq!(Cdb::decode(&[0x12, 7 << 5, 0, 0, 36, 0]), Ok(plain));
     }
 
     #[test]

@@ -1,0 +1,157 @@
+//! The parameters of a StorageClass and of a VolumeSnapshotClass, and the size of a volume.
+
+use api::commands::VolumeCreate;
+use api::model::{Registrants, Writes};
+use api::protocol::Shape;
+use tonic::Status;
+
+use crate::grpc::Result;
+use crate::messages::{CapacityRange, Map};
+
+/// The sidecars add parameters with this prefix.
+const OF_SIDECARS: &str = "csi.storage.k8s.io/";
+const BLOCK_BYTES: u64 = 4096;
+pub const DEFAULT_BYTES: u64 = 1 << 30;
+
+fn flag(value: &str) -> Option<bool> {
+    value.trim().to_ascii_lowercase().parse().ok()
+}
+
+/// The request for a new volume. A parameter that is not known is refused, because it is probably misspelled.
+pub fn new_volume(name: String, parameters: &Map) -> Result<VolumeCreate> {
+    let mut new = VolumeCreate {
+        name,
+        size_bytes: 0,
+        on: Vec::new(),
+        keys_on: Vec::new(),
+        block_size_bytes: 512,
+        persist_always: false,
+        writes: Writes::Durable,
+        shape: Shape::default(),
+        lun: None,
+        identity: None,
+        registrants: None,
+        grants: Default::default(),
+        prefix_grants: Default::default(),
+        verify_every: None,
+        labels: Default::default(),
+        uuid: None,
+    };
+    for (key, value) in parameters {
+        let wrong = |what: &str| {
+            Status::invalid_argument(format!("the parameter {key} must be {what}, not {value:?}"))
+        };
+        match (&**key, value.trim()) {
+            ("mirrors", count) => {
+                new.shape.mirrors = Some(count.parse().map_err(|_| wrong("a number"))?)
+            }
+            ("on", devices) => {
+                new.on = devices
+                    .split(',')
+                    .map(|name| name.trim().to_owned())
+                    .collect()
+            }
+            ("writes", "durable") => {}
+            ("writes", "cached") => new.writes = Writes::Cached,
+            ("writes", _) => return Err(wrong("durable or cached")),
+            ("reservations", _) => {
+                new.registrants = flag(value)
+                    .ok_or_else(|| wrong("true or false"))?
+                    .then_some(Registrants::Initiator)
+            }
+            _ => match key.strip_prefix(OF_SIDECARS) {
+                Some(known @ ("pvc/name" | "pvc/namespace")) => {
+                    drop(new.labels.insert(format!("csi/{known}"), value.clone()))
+                }
+                Some(_) => {}
+                None => {
+                    return Err(Status::invalid_argument(format!(
+                        "the parameters are mirrors, on, writes and reservations, not {key:?}"
+                    )));
+                }
+            },
+        }
+    }
+    Ok(new)
+}
+
+/// Whether a snapshot is to be reserved.
+pub fn reserves(parameters: &Map) -> Result<bool> {
+    let mut own = parameters
+        .iter()
+        .filter(|(key, _)| !key.starts_with(OF_SIDECARS));
+    own.try_fold(false, |_, (key, value)| {
+        let reserve = flag(value).filter(|_| key == "reserve");
+        reserve.ok_or_else(|| {
+            Status::invalid_argument(format!(
+                "the only parameter is reserve: true or false, not {key}: {value:?}"
+            ))
+        })
+    })
+}
+
+/// The sizes that a request accepts.
+pub struct Sizes {
+    pub least_bytes: u64,
+    most_bytes: u64,
+}
+
+impl Sizes {
+    pub fn of(range: Option<&CapacityRange>) -> Result<Self> {
+        let bytes = |value: i64| {
+            u64::try_from(value).map_err(|_| Status::invalid_argument("a size is negative"))
+        };
+        let (least, most) = range.map_or((0, 0), |range| (range.required_bytes, range.limit_bytes));
+        Ok(Self {
+            least_bytes: bytes(least)?,
+            most_bytes: if most == 0 { u64::MAX } else { bytes(most)? },
+        })
+    }
+
+    pub fn accepts(&self, bytes: u64) -> bool {
+        (self.least_bytes..=self.most_bytes).contains(&bytes)
+    }
+
+    /// The smallest size that is accepted and holds `content_bytes`.
+    pub fn choose(&self, content_bytes: u64) -> Result<u64> {
+        let bytes = match self.least_bytes.max(content_bytes) {
+            0 => DEFAULT_BYTES
+                .min(self.most_bytes / BLOCK_BYTES * BLOCK_BYTES)
+                .max(BLOCK_BYTES),
+            least => least.next_multiple_of(BLOCK_BYTES),
+        };
+        match self.accepts(bytes) {
+            true => Ok(bytes),
+            false => Err(Status::out_of_range(format!(
+                "the volume needs {bytes} bytes, which is above the limit of {}",
+                self.most_bytes
+            ))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_size_is_rounded_up_within_its_range() {
+        let choose = |required_bytes, limit_bytes, content| {
+            let sizes = Sizes::of(Some(&CapacityRange {
+                required_bytes,
+                limit_bytes,
+            }));
+            sizes
+                .and_then(|sizes| sizes.choose(content))
+                .map_err(|status| status.code())
+        };
+        assert_eq!(choose(0, 0, 0), Ok(1 << 30));
+        assert_eq!(choose(1000, 0, 0), Ok(4096));
+        assert_eq!(choose(0, 10_000, 0), Ok(8192));
+        assert_eq!(choose(4096, 0, 8192), Ok(8192));
+        assert_eq!(choose(i64::MAX, 0, 0), Ok(1 << 63));
+        assert_eq!(choose(1000, 1000, 0), Err(tonic::Code::OutOfRange));
+        assert_eq!(choose(0, 4096, 8192), Err(tonic::Code::OutOfRange));
+        assert_eq!(choose(-1, 0, 0), Err(tonic::Code::InvalidArgument));
+    }
+}

@@ -1,0 +1,215 @@
+//! Attaching is a grant, and detaching is a fence. A node's ID is its initiator name. Keys are never removed: without its
+//! holder a reservation would end, and fenced guests could write again.
+
+use api::commands::{Grant, GrantRemove, Grants, VolumeConnection};
+use api::model::{AccessRight, Registrants};
+use api::names::{host_and_port, iscsi_name};
+use api::web_address::WebAddress;
+use tonic::Status;
+
+use super::Controller;
+use crate::address::{Address, pod_prefix};
+use crate::grpc::{Result, required};
+use crate::messages::{
+    ControllerPublishRequest, ControllerPublishResponse, ControllerUnpublishRequest, Empty,
+};
+use crate::usage::Usage;
+
+/// The node's name as the daemon stores it. `None` if it is no node's, and so could be a pattern or a fence domain.
+fn node_name(id: &str) -> Option<String> {
+    let is_iqn = id
+        .get(..4)
+        .is_some_and(|start| start.eq_ignore_ascii_case("iqn."));
+    iscsi_name(id)
+        .ok()
+        .filter(|name| is_iqn && !name.contains('*'))
+}
+
+/// Whether a grant is for this node alone, or for its pods.
+fn is_of_node(grantee: &str, node: &str) -> bool {
+    grantee == node || grantee.starts_with(&pod_prefix(node))
+}
+
+/// Whether a grant that is not the node's own may apply to it or to its pods.
+fn may_include(grantee: &str, node: &str) -> bool {
+    grantee.starts_with("domain:")
+        || grantee
+            .strip_suffix('*')
+            .is_some_and(|prefix| pod_prefix(node).starts_with(prefix))
+}
+
+/// The portal at the address of the API, or else the first one.
+fn choose_portal(portals: &[String], api_host: &str) -> Option<String> {
+    let bare = |host: &str| host.trim_matches(['[', ']']).to_owned();
+    let api_host = bare(api_host);
+    let at_api = portals.iter().find_map(|portal| {
+        let (host, port) = host_and_port(portal).ok()?;
+        [&*api_host, "0.0.0.0", "::"]
+            .contains(&&*bare(host))
+            .then(|| match api_host.contains(':') {
+                true => format!("[{api_host}]:{port}"),
+                false => format!("{api_host}:{port}"),
+            })
+    });
+    at_api.or_else(|| portals.first().cloned())
+}
+
+impl Controller {
+    pub(super) fn publish(
+        &self,
+        request: ControllerPublishRequest,
+    ) -> Result<ControllerPublishResponse> {
+        required("the node ID", &request.node_id)?;
+        let usage = Usage::of(request.volume_capability.as_ref())?;
+        let _claim = self.busy.claim(&request.volume_id)?;
+        let volume = self.volume(&request.volume_id)?;
+        let node = node_name(&request.node_id).ok_or_else(|| {
+            Status::not_found("the node ID is not an initiator name that begins with iqn.")
+        })?;
+        let is_per_pod = volume.registrants == Registrants::Initiator && usage.mount.is_none();
+        let initiator = if is_per_pod {
+            pod_prefix(&node) + "*"
+        } else {
+            node
+        };
+        let access = if request.readonly || usage.is_read_only {
+            AccessRight::ReadOnly
+        } else {
+            AccessRight::ReadWrite
+        };
+        let grants = self
+            .ask(Grants {
+                volume: volume.name.clone(),
+            })?
+            .grants;
+        if grants.iter().any(|old| {
+            old.initiator == initiator && ![access, AccessRight::None].contains(&old.access)
+        }) {
+            return Err(Status::already_exists(format!(
+                "volume {} is attached to this node with another access",
+                volume.name
+            )));
+        }
+        let connection = self.ask(VolumeConnection {
+            name: volume.name.clone(),
+        })?;
+        let api = WebAddress::parse(self.daemon.host.trim()).map_err(Status::internal)?;
+        let address = Address {
+            portal: choose_portal(&connection.iscsi.portals, &api.host)
+                .ok_or_else(|| Status::unavailable("the daemon has no iSCSI portal"))?,
+            target: connection.iscsi.target,
+            lun: connection.iscsi.lun,
+            naa: connection.naa.trim_start_matches("0x").to_owned(),
+            is_per_pod,
+        };
+        // The daemon decides on `only`, so it also holds against a late request of another controller.
+        self.ask(Grant {
+            volume: volume.name,
+            initiator,
+            access,
+            only: usage.is_for_one_node,
+        })?;
+        Ok(ControllerPublishResponse {
+            publish_context: address.to_context(),
+        })
+    }
+
+    /// Succeeds only when the node's I/O has ended, and no grant is left that could apply to it.
+    pub(super) fn unpublish(&self, request: ControllerUnpublishRequest) -> Result<Empty> {
+        let _claim = self.busy.claim(&request.volume_id)?;
+        let Some(volume) = self.find(&request.volume_id)?.map(|volume| volume.name) else {
+            return Ok(Empty {});
+        };
+        // Without an ID, all nodes are meant.
+        let node = node_name(&request.node_id);
+        let is_meant = |grantee: &str| {
+            request.node_id.is_empty()
+                || node.as_ref().is_some_and(|node| is_of_node(grantee, node))
+        };
+        let grants = self
+            .ask(Grants {
+                volume: volume.clone(),
+            })?
+            .grants;
+        let (own, others): (Vec<_>, Vec<_>) =
+            grants.iter().partition(|grant| is_meant(&grant.initiator));
+        // The entry stays until the daemon has confirmed the drain. So the repetition of a call that failed drains again.
+        for grant in &own {
+            self.ask(Grant {
+                volume: volume.clone(),
+                initiator: grant.initiator.clone(),
+                access: AccessRight::None,
+                only: false,
+            })?;
+        }
+        let is_wider = |grantee: &str| node.as_ref().is_some_and(|node| may_include(grantee, node));
+        if let Some(wider) = others
+            .iter()
+            .find(|grant| grant.access != AccessRight::None && is_wider(&grant.initiator))
+        {
+            return Err(Status::failed_precondition(format!(
+                "the grant to {0} may apply to this node; remove it with: ringfence grant {volume} '{0}' --remove",
+                wider.initiator
+            )));
+        }
+        for grant in own {
+            self.ask(GrantRemove {
+                volume: volume.clone(),
+                initiator: grant.initiator.clone(),
+            })?;
+        }
+        Ok(Empty {})
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn grants_are_the_nodes_or_wider_or_another_nodes() {
+        let table = [
+            ("iqn.x:n1", true, false),
+            ("iqn.x:n1:pod-*", true, true),
+            ("iqn.x:n1:pod-7", true, false),
+            ("*", false, true),
+            ("iqn.x:n*", false, true),
+            ("iqn.x:n1:*", false, true),
+            ("domain:web", false, true),
+            ("iqn.x:n10", false, false),
+            ("iqn.x:n10:pod-*", false, false),
+        ];
+        for (grantee, own, wider) in table {
+            assert_eq!(
+                (
+                    is_of_node(grantee, "iqn.x:n1"),
+                    may_include(grantee, "iqn.x:n1")
+                ),
+                (own, wider),
+                "{grantee}"
+            );
+        }
+        for id in ["*", "iqn.x:*", "domain:web", "node1"] {
+            assert_eq!(node_name(id), None, "{id}");
+        }
+    }
+
+    #[test]
+    fn the_portal_is_the_one_beside_the_api() {
+        let portal =
+            |portals: [&str; 2], host| choose_portal(&portals.map(str::to_owned), host).unwrap();
+        assert_eq!(
+            portal(["10.0.0.1:3260", "10.0.1.1:3261"], "10.0.1.1"),
+            "10.0.1.1:3261"
+        );
+        assert_eq!(
+            portal(["10.0.0.1:3260", "10.0.1.1:3260"], "san"),
+            "10.0.0.1:3260"
+        );
+        assert_eq!(portal(["0.0.0.0:3260", "10.0.1.1:3261"], "san"), "san:3260");
+        assert_eq!(
+            portal(["10.0.0.1:3260", "[::]:3261"], "fd00::1"),
+            "[fd00::1]:3261"
+        );
+    }
+}

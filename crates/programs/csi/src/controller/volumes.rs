@@ -1,0 +1,264 @@
+//! Creating, cloning, growing and deleting volumes.
+
+use api::commands::{
+    Grants, SnapshotClone, SnapshotCreate, SnapshotList, VolumeCreate, VolumeDelete, VolumeGrow,
+};
+use api::model::{self, AccessRight};
+use api::protocol::Growth;
+use jiff::{SignedDuration, Timestamp};
+use tonic::Status;
+
+use super::parameters::{Sizes, new_volume};
+use super::{Controller, NAME_LABEL, page, pool_name, signed};
+use crate::grpc::{Result, required};
+use crate::identity::digest;
+use crate::messages::{
+    ById, Confirmed, ContentSource, ControllerExpandRequest, CreateVolumeRequest, Empty,
+    ExpandResponse, ListRequest, ListVolumesResponse, Map, OneVolume, ValidateRequest,
+    ValidateResponse, Volume, VolumeCapability,
+};
+use crate::usage::Usage;
+
+/// The label with the ID of the snapshot or volume that a clone was made from.
+const SOURCE_LABEL: &str = "csi/source";
+/// The clone of a volume is made from a snapshot whose name begins with this. It is deleted when the clone is filled.
+pub(super) const FOR_CLONE: &str = "csi-clone-";
+/// A younger snapshot of that kind may be about to get its clone.
+const CLONE_PATIENCE: SignedDuration = SignedDuration::from_secs(60);
+
+fn check_capabilities(capabilities: &[VolumeCapability]) -> Result<Vec<Usage>> {
+    if capabilities.is_empty() {
+        return Err(Status::invalid_argument("a volume capability is required"));
+    }
+    capabilities
+        .iter()
+        .map(|one| Usage::of(Some(one)))
+        .collect()
+}
+
+fn describe(volume: &model::Volume) -> OneVolume {
+    // Only the ID of a snapshot has an `@`.
+    let content_source = volume.labels.get(SOURCE_LABEL).map(|id| {
+        let source = |is_it: bool| is_it.then(|| ById { id: id.clone() });
+        ContentSource {
+            snapshot: source(id.contains('@')),
+            volume: source(!id.contains('@')),
+        }
+    });
+    let (capacity_bytes, volume_id) = (signed(volume.size_bytes), volume.uuid.clone());
+    OneVolume {
+        volume: Some(Volume {
+            capacity_bytes,
+            volume_id,
+            volume_context: Map::new(),
+            content_source,
+        }),
+    }
+}
+
+impl Controller {
+    pub(super) fn create_volume(&self, request: CreateVolumeRequest) -> Result<OneVolume> {
+        let mut new = new_volume(pool_name(&request.name)?, &request.parameters)?;
+        let usages = check_capabilities(&request.volume_capabilities)?;
+        if new.registrants.is_some() && usages.iter().any(|usage| usage.mount.is_some()) {
+            return Err(Status::invalid_argument(
+                "a volume with reservations needs volumeMode: Block",
+            ));
+        }
+        if !request.mutable_parameters.is_empty() {
+            return Err(Status::invalid_argument(
+                "the driver has no mutable parameters",
+            ));
+        }
+        let sizes = Sizes::of(request.capacity_range.as_ref())?;
+        let source = request.volume_content_source.unwrap_or_default();
+        let source_id = source
+            .snapshot
+            .as_ref()
+            .or(source.volume.as_ref())
+            .map(|source| &source.id);
+        let _claim = self.busy.claim(&request.name)?;
+        if let Some(old) = self
+            .labelled(format!("{NAME_LABEL}={}", request.name))?
+            .pop()
+        {
+            let is_same = sizes.accepts(old.size_bytes)
+                && old.labels.get(SOURCE_LABEL) == source_id
+                && old.registrants == new.registrants.unwrap_or_default();
+            return match is_same {
+                true => Ok(describe(&old)),
+                false => Err(Status::already_exists(format!(
+                    "volume {} has another size, source or class",
+                    old.name
+                ))),
+            };
+        }
+        new.labels
+            .insert(NAME_LABEL.to_owned(), request.name.clone());
+        new.labels
+            .extend(source_id.map(|id| (SOURCE_LABEL.to_owned(), id.clone())));
+        let created = match (&source.snapshot, &source.volume) {
+            (Some(snapshot), _) => {
+                self.clone_snapshot(&self.snapshot(&snapshot.id)?, new, &sizes)?
+            }
+            (None, Some(volume)) => {
+                let volume = self.volume(&volume.id)?;
+                sizes.choose(volume.size_bytes)?;
+                self.clone_snapshot(
+                    &self.snapshot_for_clone(volume.name, &request.name)?,
+                    new,
+                    &sizes,
+                )?
+            }
+            (None, None) => self.ask(VolumeCreate {
+                size_bytes: sizes.choose(0)?,
+                ..new
+            })?,
+        };
+        Ok(describe(&created))
+    }
+
+    fn clone_snapshot(
+        &self,
+        snapshot: &model::Snapshot,
+        new: VolumeCreate,
+        sizes: &Sizes,
+    ) -> Result<model::Volume> {
+        let new = Box::new(VolumeCreate {
+            size_bytes: sizes.choose(snapshot.size_bytes)?,
+            ..new
+        });
+        self.ask(SnapshotClone {
+            volume: snapshot.volume.clone(),
+            name: snapshot.name.clone(),
+            new,
+            view: false,
+            no_reserve: false,
+        })
+    }
+
+    /// An earlier try of the same call may have taken it.
+    fn snapshot_for_clone(&self, volume: String, clone: &str) -> Result<model::Snapshot> {
+        let name = format!("{FOR_CLONE}{}", digest(clone));
+        let mut found = self.snapshots_of(Some(&volume))?;
+        found.retain(|snapshot| snapshot.name == name);
+        if found.is_empty() {
+            found = self.ask(SnapshotCreate {
+                name,
+                volumes: vec![volume],
+                domain: None,
+                reserve: false,
+            })?;
+        }
+        found
+            .pop()
+            .ok_or_else(|| Status::internal("the daemon has taken no snapshot"))
+    }
+
+    pub(super) fn snapshots_of(&self, volume: Option<&str>) -> Result<Vec<model::Snapshot>> {
+        self.ask(SnapshotList {
+            volume: volume.map(str::to_owned),
+            after: None,
+            limit: None,
+        })
+    }
+
+    /// Deletes the snapshots that were taken for clones, and that nothing reads any more.
+    pub(super) fn sweep(&self) -> Result<()> {
+        let before = Timestamp::now() - CLONE_PATIENCE;
+        let mut unused = self.snapshots_of(None)?;
+        unused.retain(|it| {
+            it.name.starts_with(FOR_CLONE) && it.used_by.is_empty() && it.time < before
+        });
+        // One that cannot be deleted does not keep the others.
+        let results: Vec<_> = unused
+            .iter()
+            .map(|snapshot| self.remove_snapshot(snapshot))
+            .collect();
+        results.into_iter().collect()
+    }
+
+    pub(super) fn delete_volume(&self, request: ById) -> Result<Empty> {
+        let _claim = self.busy.claim(&request.id)?;
+        let Some(volume) = self.find(&request.id)? else {
+            return Ok(Empty {});
+        };
+        let grants = self
+            .ask(Grants {
+                volume: volume.name.clone(),
+            })?
+            .grants;
+        if let Some(grant) = grants
+            .iter()
+            .find(|grant| grant.access != AccessRight::None)
+        {
+            return Err(Status::failed_precondition(format!(
+                "volume {} is still granted to {}",
+                volume.name, grant.initiator
+            )));
+        }
+        for snapshot in self.snapshots_of(Some(&volume.name))? {
+            if snapshot.name.starts_with(FOR_CLONE) {
+                self.remove_snapshot(&snapshot)?;
+            }
+        }
+        // Nobody has access, so `force` overrides only the keys that guests have left behind. Snapshots still refuse it.
+        self.ask(VolumeDelete {
+            name: volume.name,
+            force: true,
+        })?;
+        Ok(Empty {})
+    }
+
+    pub(super) fn list_volumes(&self, request: ListRequest) -> Result<ListVolumesResponse> {
+        let (volumes, next_token) = page(
+            self.labelled(NAME_LABEL.to_owned())?,
+            |volume| &volume.uuid,
+            &request,
+        )?;
+        Ok(ListVolumesResponse {
+            entries: volumes.iter().map(describe).collect(),
+            next_token,
+        })
+    }
+
+    pub(super) fn validate(&self, request: ValidateRequest) -> Result<ValidateResponse> {
+        let volume_capabilities = request.volume_capabilities;
+        if volume_capabilities.is_empty() {
+            return Err(Status::invalid_argument("a volume capability is required"));
+        }
+        self.volume(&request.volume_id)?;
+        Ok(match check_capabilities(&volume_capabilities) {
+            Ok(_) => ValidateResponse {
+                confirmed: Some(Confirmed {
+                    volume_capabilities,
+                }),
+                message: String::new(),
+            },
+            Err(status) => ValidateResponse {
+                confirmed: None,
+                message: status.message().to_owned(),
+            },
+        })
+    }
+
+    pub(super) fn expand(&self, request: ControllerExpandRequest) -> Result<ExpandResponse> {
+        required("the volume ID", &request.volume_id)?;
+        let range = request
+            .capacity_range
+            .ok_or_else(|| Status::invalid_argument("the capacity range is required"))?;
+        let _claim = self.busy.claim(&request.volume_id)?;
+        let mut volume = self.volume(&request.volume_id)?;
+        let size_bytes = Sizes::of(Some(&range))?.choose(volume.size_bytes)?;
+        if size_bytes > volume.size_bytes {
+            volume = self.ask(VolumeGrow {
+                name: volume.name,
+                growth: Growth::To(size_bytes),
+            })?;
+        }
+        Ok(ExpandResponse {
+            capacity_bytes: signed(volume.size_bytes),
+            node_expansion_required: true,
+        })
+    }
+}

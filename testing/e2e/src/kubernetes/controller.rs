@@ -1,0 +1,294 @@
+//! The controller against a daemon. What it grants and takes away is checked with iSCSI sessions.
+
+use anyhow::{Context as _, Result, ensure};
+use tools::daemon::TARGET_NAME;
+
+use super::driver::{
+    API, ATTACH, CREATE, Controller, DELETE, DETACH, EXPAND, MANY_WRITERS, MIB, ONE_WRITER, at,
+    block, file_system, of, size, volume,
+};
+use super::grpc::{
+    ALREADY_EXISTS, FAILED_PRECONDITION, INVALID_ARGUMENT, NOT_FOUND, RESOURCE_EXHAUSTED, Server,
+    UNAVAILABLE, message,
+};
+use crate::context::Context;
+use crate::targets::Target;
+use crate::targets::ringfence::Ringfence;
+use crate::vm::network::{Network, portal};
+use crate::wire::{Identity, Session, read16, write16};
+
+const NODES: [&str; 2] = [
+    "iqn.2026-11.dev.ringfence.test:n1",
+    "iqn.2026-11.dev.ringfence.test:n10",
+];
+
+/// A volume as an initiator has it.
+struct Disk {
+    session: Session,
+    lun: u16,
+}
+
+impl Disk {
+    fn open(initiator: &str, context: &[(String, String)]) -> Result<Self> {
+        let value = |key: &str| {
+            context
+                .iter()
+                .find(|entry| entry.0 == key)
+                .map(|entry| &entry.1)
+                .context(key.to_owned())
+        };
+        let lun: u16 = value("lun")?.parse()?;
+        ensure!(
+            *value("portal")? == portal(0).to_string() && value("target")? == TARGET_NAME,
+            "{context:?}"
+        );
+        let identity = Identity {
+            initiator: initiator.to_owned(),
+            isid: [0x80, 0, 0, 0, 0, lun.to_le_bytes()[0]],
+        };
+        let mut session = Session::login(portal(0), &identity, TARGET_NAME)?;
+        session.clear_attentions(lun)?;
+        Ok(Self { session, lun })
+    }
+
+    /// Whether the write succeeds, after any unit attentions.
+    fn writes(&mut self, byte: u8) -> Result<bool> {
+        loop {
+            let reply = self
+                .session
+                .command(self.lun, &write16(0, 1), &[byte; 512], 0)?;
+            if reply.sense_codes().0 != 6 {
+                return Ok(reply.status == 0);
+            }
+        }
+    }
+
+    fn has(&mut self, byte: u8) -> Result<bool> {
+        Ok(self
+            .session
+            .command(self.lun, &read16(0, 1), &[], 512)?
+            .data
+            == [byte; 512])
+    }
+
+    /// Registers, and reserves for registrants only.
+    fn reserve(&mut self) -> Result<()> {
+        for (action, key_at) in [(0, 15), (1, 7)] {
+            let mut keys = [0; 24];
+            keys[key_at] = 7;
+            let reply = self.session.command(
+                self.lun,
+                &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0],
+                &keys,
+                0,
+            )?;
+            ensure!(reply.status == 0, "{reply:?}");
+        }
+        Ok(())
+    }
+}
+
+/// Runs the scenarios.
+///
+/// # Errors
+/// One of them fails.
+pub fn run(context: &Context) -> Result<String> {
+    let network = Network::create()?;
+    network.enter()?;
+    let mut daemon = Ringfence::new(
+        context.ringfence()?,
+        &context.folder("csi")?,
+        vec![portal(0)],
+    )?
+    .with_arguments(&["--http", API]);
+    daemon.start()?;
+    daemon.add_device("disk", "2G")?;
+    let mut csi = Controller::start(&daemon, &network)?;
+    creates_and_deletes(&mut csi, &daemon).context("volumes")?;
+    detaching_is_a_fence(&mut csi, &mut daemon).context("detaching")?;
+    pods_are_registrants(&mut csi).context("reservations")?;
+    snapshots_and_clones(&mut csi).context("snapshots")?;
+    Ok("volumes, fences, reservations, snapshots and clones".to_owned())
+}
+
+fn creates_and_deletes(csi: &mut Controller, daemon: &Ringfence) -> Result<()> {
+    let one = block(ONE_WRITER);
+    let id = csi.create(&volume("a claim/ü", 8, &one))?;
+    for (request, status, words) in [
+        (
+            volume("a claim/ü", 16, &one),
+            ALREADY_EXISTS,
+            "another size",
+        ),
+        (volume("large", 1 << 20, &one), RESOURCE_EXHAUSTED, ""),
+        (
+            volume("typo", 8, &one).with_map(4, &[("mirors", "2")]),
+            INVALID_ARGUMENT,
+            "mirors",
+        ),
+        (
+            volume("shared", 8, &file_system("ext4", MANY_WRITERS)),
+            INVALID_ARGUMENT,
+            "corrupt",
+        ),
+    ] {
+        csi.refuses(CREATE, &request, status, words)?;
+    }
+    ensure!(csi.twice(EXPAND, &of(&id).with(2, &size(24)))?.number(1) == 24 * MIB);
+    let foreign = daemon.cli_json(&["volume", "create", "foreign", "--size", "8M"])?;
+    csi.refuses(
+        DELETE,
+        &of(foreign["uuid"].as_str().context("a UUID")?),
+        FAILED_PRECONDITION,
+        "does not belong",
+    )?;
+    let listed = csi.twice("Controller/ListVolumes", &message())?.all(1);
+    ensure!(
+        listed.len() == 1 && listed[0].get(1).text(2) == id,
+        "{listed:?}"
+    );
+    csi.twice(DELETE, &of(&id))?;
+    ensure!(
+        daemon
+            .cli_json(&["volume", "list"])?
+            .as_array()
+            .map(Vec::len)
+            == Some(1)
+    );
+    csi.refuses(
+        ATTACH,
+        &at(&id, NODES[0]).with(3, &one),
+        NOT_FOUND,
+        "no volume",
+    )
+}
+
+fn detaching_is_a_fence(csi: &mut Controller, daemon: &mut Ringfence) -> Result<()> {
+    let one = file_system("", ONE_WRITER);
+    let id = csi.create(&volume("pvc-one", 8, &one))?;
+    let context = csi.attach(&id, NODES[0], &one)?;
+    let mut first = Disk::open(NODES[0], &context)?;
+    ensure!(first.writes(1)?);
+    csi.refuses(
+        ATTACH,
+        &at(&id, NODES[1]).with(3, &one),
+        FAILED_PRECONDITION,
+        NODES[0],
+    )?;
+    csi.refuses(
+        ATTACH,
+        &at(&id, "*").with(3, &one),
+        NOT_FOUND,
+        "initiator name",
+    )?;
+    csi.refuses(DELETE, &of(&id), FAILED_PRECONDITION, "still granted")?;
+    daemon.cli_ok(&["grant", "pvc-one", "iqn.2026-11.dev.*", "rw"])?;
+    csi.refuses(DETACH, &at(&id, NODES[0]), FAILED_PRECONDITION, "may apply")?;
+    daemon.cli_ok(&["grant", "pvc-one", "iqn.2026-11.dev.*", "--remove"])?;
+    csi.twice(DETACH, &at(&id, NODES[0]))?;
+    ensure!(!first.writes(2)?, "a detached node can write");
+    csi.attach(&id, NODES[1], &one)?;
+    // The late call of the first node, whose name is the start of the second one's.
+    csi.twice(DETACH, &at(&id, NODES[0]))?;
+    let mut second = Disk::open(NODES[1], &context)?;
+    ensure!(second.has(1)? && second.writes(3)?);
+    daemon.kill()?;
+    csi.refuses(DETACH, &at(&id, NODES[1]), UNAVAILABLE, "")?;
+    daemon.start()
+}
+
+fn pods_are_registrants(csi: &mut Controller) -> Result<()> {
+    let many = block(MANY_WRITERS);
+    let id =
+        csi.create(&volume("pvc-shared", 8, &many).with_map(4, &[("reservations", "true")]))?;
+    let context = csi.attach(&id, NODES[0], &many)?;
+    csi.attach(&id, NODES[1], &many)?;
+    let pod = |node: usize, uid: &str| Disk::open(&format!("{}:pod-{uid}", NODES[node]), &context);
+    let (mut holder, mut neighbour, mut other) = (pod(0, "a")?, pod(0, "b")?, pod(1, "c")?);
+    ensure!(neighbour.writes(1)? && other.writes(1)?);
+    holder.reserve()?;
+    ensure!(
+        holder.writes(2)? && !neighbour.writes(3)?,
+        "two pods are one registrant"
+    );
+    csi.twice(DETACH, &at(&id, NODES[0]))?;
+    ensure!(!holder.writes(4)?, "a pod of a detached node can write");
+    ensure!(
+        !other.writes(5)? && other.has(2)?,
+        "detaching has ended the reservation"
+    );
+    csi.twice(DETACH, &at(&id, NODES[1]))?;
+    csi.twice(DELETE, &of(&id)).map(drop)
+}
+
+fn snapshots_and_clones(csi: &mut Controller) -> Result<()> {
+    let one = block(ONE_WRITER);
+    let open =
+        |csi: &mut Controller, id: &str| Disk::open(NODES[0], &csi.attach(id, NODES[0], &one)?);
+    let ids = [
+        csi.create(&volume("pvc-data", 8, &one))?,
+        csi.create(&volume("pvc-log", 8, &one))?,
+    ];
+    let mut disk = open(csi, &ids[0])?;
+    ensure!(disk.writes(1)?);
+    let single = csi
+        .twice(
+            "Controller/CreateSnapshot",
+            &of(&ids[0]).with_text(2, "snapshot-1"),
+        )?
+        .get(1);
+    ensure!(
+        single.number(5) == 1 && single.text(3) == ids[0],
+        "{single:?}"
+    );
+    csi.refuses(
+        "Controller/CreateSnapshot",
+        &of(&ids[1]).with_text(2, "snapshot-1"),
+        ALREADY_EXISTS,
+        "other volumes",
+    )?;
+    ensure!(disk.writes(2)?);
+    let request = of("group-1").with_text(2, &ids[0]).with_text(2, &ids[1]);
+    let group = csi
+        .call("GroupController/CreateVolumeGroupSnapshot", &request)?
+        .ok()
+        .context("a group")?
+        .get(1);
+    let members = group.all(2);
+    ensure!(
+        members.len() == 2 && members[0].get(4) == members[1].get(4),
+        "{members:?}"
+    );
+    let member = members
+        .iter()
+        .find(|it| it.text(3) == ids[0])
+        .context("the first volume")?;
+    ensure!(disk.writes(3)?);
+    for (byte, field, source) in [
+        (1, 1, single.text(2)),
+        (2, 1, member.text(2)),
+        (3, 2, ids[0].clone()),
+    ] {
+        let request = volume(&format!("pvc-clone-{byte}"), 16, &one)
+            .with(6, &message().with(field, &of(&source)));
+        let clone = csi.create(&request)?;
+        ensure!(
+            open(csi, &clone)?.has(byte)?,
+            "the clone of {source} has other data"
+        );
+    }
+    csi.refuses(DELETE, &of(&ids[1]), FAILED_PRECONDITION, "snapshot")?;
+    // It is refused until the clone is filled.
+    tools::process::wait_for(
+        "the deletion of the group",
+        std::time::Duration::from_secs(120),
+        || {
+            csi.twice(
+                "GroupController/DeleteVolumeGroupSnapshot",
+                &of(&group.text(1)),
+            )
+            .ok()
+        },
+    )?;
+    csi.twice(DELETE, &of(&ids[1])).map(drop)
+}

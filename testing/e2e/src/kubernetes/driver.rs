@@ -1,0 +1,125 @@
+//! A running controller, and the requests that several scenarios send.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use tools::daemon::Daemon;
+use tools::process::{Background, command, run, wait_for};
+
+use super::grpc::{Message, Server, message};
+use crate::vm::network::Network;
+
+/// Where the daemon serves its API, in its network namespace.
+pub const API: &str = "127.0.0.1:3263";
+pub const MIB: u64 = 1 << 20;
+/// Access modes.
+pub const ONE_WRITER: u64 = 1;
+pub const MANY_WRITERS: u64 = 5;
+
+pub const CREATE: &str = "Controller/CreateVolume";
+pub const DELETE: &str = "Controller/DeleteVolume";
+pub const ATTACH: &str = "Controller/ControllerPublishVolume";
+pub const DETACH: &str = "Controller/ControllerUnpublishVolume";
+pub const EXPAND: &str = "Controller/ControllerExpandVolume";
+
+/// The driver that was built with this program.
+pub fn program() -> Result<PathBuf> {
+    Ok(std::env::current_exe()?.with_file_name("ringfence-csi"))
+}
+
+pub struct Controller {
+    socket: PathBuf,
+    _process: Background,
+}
+
+impl Controller {
+    pub fn start(daemon: &Daemon, network: &Network) -> Result<Self> {
+        let (socket, token_file) = (daemon.path("csi.sock"), daemon.path("csi.token"));
+        let token = daemon.cli_json(&["token", "add", "csi", "--role", "volumes"])?;
+        std::fs::write(
+            &token_file,
+            format!("{}\r\n", token["token"].as_str().context("a token")?),
+        )?;
+        let mut driver = command(
+            &program()?.to_string_lossy(),
+            [
+                "controller",
+                "--host",
+                &format!("http://{API}"),
+                "--token-file",
+            ],
+        );
+        driver.arg(token_file).arg("--endpoint").arg(&socket);
+        let process = Background::start(&network.inside(&driver), &daemon.path("csi.log"))?;
+        wait_for("the controller", Duration::from_secs(60), || {
+            socket.exists().then_some(())
+        })
+        .with_context(|| process.log_tail())?;
+        Ok(Self {
+            socket,
+            _process: process,
+        })
+    }
+
+    /// Returns the volume's ID.
+    pub fn create(&mut self, request: &Message) -> Result<String> {
+        Ok(self.twice(CREATE, request)?.get(1).text(2))
+    }
+
+    /// Returns the publish context.
+    pub fn attach(
+        &mut self,
+        id: &str,
+        node: &str,
+        capability: &Message,
+    ) -> Result<Vec<(String, String)>> {
+        Ok(self
+            .twice(ATTACH, &at(id, node).with(3, capability))?
+            .map(1))
+    }
+}
+
+impl Server for Controller {
+    fn socket(&self) -> &Path {
+        &self.socket
+    }
+
+    fn shell(&mut self, script: &str) -> Result<String> {
+        run(&mut command("sh", ["-c", script]))
+    }
+}
+
+/// The capability of a block device.
+pub fn block(mode: u64) -> Message {
+    message()
+        .with(1, &message())
+        .with(3, &message().with_number(1, mode))
+}
+
+/// The capability of a file system.
+pub fn file_system(kind: &str, mode: u64) -> Message {
+    message()
+        .with(2, &message().with_text(1, kind))
+        .with(3, &message().with_number(1, mode))
+}
+
+/// A capacity range.
+pub fn size(mib: u64) -> Message {
+    message().with_number(1, mib * MIB)
+}
+
+/// A request that begins with an ID or a name.
+pub fn of(id: &str) -> Message {
+    message().with_text(1, id)
+}
+
+/// A request that begins with a volume's ID, and a node or a path.
+pub fn at(id: &str, place: &str) -> Message {
+    of(id).with_text(2, place)
+}
+
+/// `CreateVolumeRequest`.
+pub fn volume(name: &str, mib: u64, capability: &Message) -> Message {
+    of(name).with(2, &size(mib)).with(3, capability)
+}

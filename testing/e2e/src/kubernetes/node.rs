@@ -1,0 +1,192 @@
+//! The node service in a guest, with its kernel and open-iscsi. The scenario makes the calls of kubelet.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::driver::{
+    Controller, DELETE, DETACH, EXPAND, MANY_WRITERS, MIB, ONE_WRITER, at, block, file_system, of,
+    program, size, volume,
+};
+use super::grpc::{FAILED_PRECONDITION, Message, Server, UNAVAILABLE, message};
+use crate::guests::Lab;
+use crate::vm::guest::Guest;
+
+const SOCKET: &str = "/run/csi/csi.sock";
+const STAGE: &str = "Node/NodeStageVolume";
+const UNSTAGE: &str = "Node/NodeUnstageVolume";
+const PUBLISH: &str = "Node/NodePublishVolume";
+const UNPUBLISH: &str = "Node/NodeUnpublishVolume";
+
+impl Server for Guest {
+    fn socket(&self) -> &Path {
+        Path::new(SOCKET)
+    }
+
+    fn shell(&mut self, script: &str) -> Result<String> {
+        self.ok(script)
+    }
+}
+
+fn restart(guest: &mut Guest) -> Result<()> {
+    guest.ok(&format!("killall -q -9 ringfence-csi; rm -f {SOCKET}; ringfence-csi node --endpoint unix://{SOCKET} >> /tmp/csi.log 2>&1 &"))?;
+    guest.wait_until(&format!("[ -S {SOCKET} ]"), 20, "cat /tmp/csi.log")
+}
+
+/// A volume that the controller has attached to the guest.
+struct Attached {
+    id: String,
+    context: Vec<(String, String)>,
+    capability: Message,
+}
+
+impl Attached {
+    fn new(csi: &mut Controller, guest: &Guest, request: &Message) -> Result<Self> {
+        let (id, capability) = (csi.create(request)?, request.get(3));
+        Ok(Self {
+            context: csi.attach(&id, &guest.initiator, &capability)?,
+            id,
+            capability,
+        })
+    }
+
+    fn staging(&self) -> String {
+        format!("/run/{}", self.id)
+    }
+
+    fn stage(&self) -> Message {
+        of(&self.id)
+            .with_map(2, &self.context)
+            .with_text(3, &self.staging())
+            .with(4, &self.capability)
+    }
+
+    fn publish(&self, path: &str) -> Message {
+        of(&self.id)
+            .with_map(2, &self.context)
+            .with_text(3, &self.staging())
+            .with_text(4, path)
+            .with(5, &self.capability)
+    }
+
+    fn remove(&self, guest: &mut Guest, paths: &[&str]) -> Result<()> {
+        for path in paths {
+            guest.twice(UNPUBLISH, &at(&self.id, path))?;
+        }
+        guest
+            .twice(UNSTAGE, &at(&self.id, &self.staging()))
+            .map(drop)
+    }
+}
+
+/// Runs the scenario in the second guest.
+///
+/// # Errors
+/// The driver does something wrong.
+pub fn run(lab: &mut Lab) -> Result<()> {
+    lab.install(1, &program()?)?;
+    let daemon = lab
+        .target
+        .ringfence()
+        .context("the driver needs ringfence")?;
+    daemon.add_device("csi", "2G")?;
+    let (mut csi, guest) = (Controller::start(daemon, &lab.network)?, &mut lab.guests[1]);
+    restart(guest)?;
+    ensure!(guest.twice("Node/NodeGetInfo", &message())?.text(1) == guest.initiator);
+    for kind in ["ext4", "xfs"] {
+        mounts(&mut csi, guest, kind).context(kind)?;
+    }
+    spares_data(&mut csi, guest)?;
+    pods_fence_each_other(&mut csi, guest)?;
+    let left = guest.run("killall ringfence-csi; ls -A /sys/class/iscsi_session /run/csi/attachments | grep -v '^/'; iscsiadm -m iface | grep ringfence")?;
+    ensure!(
+        left.text.trim().is_empty(),
+        "the driver has left behind: {}",
+        left.text
+    );
+    Ok(())
+}
+
+fn mounts(csi: &mut Controller, guest: &mut Guest, kind: &str) -> Result<()> {
+    let capability = file_system(kind, ONE_WRITER);
+    let disk = Attached::new(csi, guest, &volume(kind, 304, &capability))?;
+    guest.twice(STAGE, &disk.stage())?;
+    guest.twice(PUBLISH, &disk.publish("/run/pod"))?;
+    guest.twice(PUBLISH, &disk.publish("/run/reader").with_number(6, 1))?;
+    guest.ok("echo kept > /run/pod/file && sync && grep kept /run/reader/file && ! touch /run/reader/other")?;
+    restart(guest)?;
+    csi.twice(EXPAND, &of(&disk.id).with(2, &size(480)))?;
+    guest.twice(
+        "Node/NodeExpandVolume",
+        &at(&disk.id, "/run/pod").with(3, &size(480)),
+    )?;
+    let total = guest
+        .twice("Node/NodeGetVolumeStats", &at(&disk.id, "/run/pod"))?
+        .all(1)[0]
+        .number(2);
+    ensure!(
+        (400 * MIB..480 * MIB).contains(&total),
+        "the file system has {total} bytes"
+    );
+    let request = volume(&format!("{kind}-clone"), 480, &capability)
+        .with(6, &message().with(2, &of(&disk.id)));
+    let clone = Attached::new(csi, guest, &request)?;
+    guest.twice(STAGE, &clone.stage())?;
+    // The session is shared, so it must outlast the first volume.
+    disk.remove(guest, &["/run/pod", "/run/reader"])?;
+    guest.ok(&format!(
+        "cd {} && grep kept file && touch new && sync",
+        clone.staging()
+    ))?;
+    clone.remove(guest, &[])?;
+    csi.twice(DETACH, &at(&clone.id, &guest.initiator))?;
+    csi.twice(DELETE, &of(&clone.id)).map(drop)
+}
+
+/// Neither a disk with unknown data nor another volume at the same LUN is formatted.
+fn spares_data(csi: &mut Controller, guest: &mut Guest) -> Result<()> {
+    let mut disk = Attached::new(csi, guest, &volume("raw", 16, &block(ONE_WRITER)))?;
+    guest.twice(STAGE, &disk.stage())?;
+    guest.twice(PUBLISH, &disk.publish("/run/raw"))?;
+    guest.ok("echo database | dd of=/run/raw seek=9 conv=fsync,notrunc && [ -b /run/raw ]")?;
+    disk.remove(guest, &["/run/raw"])?;
+    disk.capability = file_system("ext4", ONE_WRITER);
+    guest.refuses(STAGE, &disk.stage(), FAILED_PRECONDITION, "has data")?;
+    guest.refuses(
+        PUBLISH,
+        &disk.publish("/run/pod"),
+        FAILED_PRECONDITION,
+        "not staged",
+    )?;
+    disk.remove(guest, &[])?;
+    disk.context.retain(|(key, _)| key != "naa");
+    disk.context.push(("naa".to_owned(), "6".repeat(32)));
+    guest.refuses(STAGE, &disk.stage(), UNAVAILABLE, "instead of")?;
+    disk.remove(guest, &[])
+}
+
+fn pods_fence_each_other(csi: &mut Controller, guest: &mut Guest) -> Result<()> {
+    let disk = Attached::new(
+        csi,
+        guest,
+        &volume("shared", 16, &block(MANY_WRITERS)).with_map(4, &[("reservations", "true")]),
+    )?;
+    guest.twice(STAGE, &disk.stage())?;
+    for pod in [1, 2] {
+        let uid = [(
+            "csi.storage.k8s.io/pod.uid",
+            uuid::Uuid::from_u128(pod).to_string(),
+        )];
+        guest.twice(
+            PUBLISH,
+            &disk.publish(&format!("/run/vm{pod}")).with_map(8, &uid),
+        )?;
+        guest.ok(&format!("sg_persist -o --register -S {pod} /run/vm{pod}"))?;
+    }
+    guest.ok("sg_persist -o --reserve -K 1 -T 5 /run/vm1 && sg_persist -o --preempt-abort -K 2 -S 1 -T 5 /run/vm2")?;
+    ensure!(
+        !guest.can_write("/run/vm1")? && guest.can_write("/run/vm2")?,
+        "two pods on a node are one registrant"
+    );
+    disk.remove(guest, &["/run/vm1", "/run/vm2"])
+}
