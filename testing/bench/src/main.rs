@@ -25,6 +25,7 @@ mod spdk;
 mod subjects;
 mod table;
 mod targets;
+mod tenants;
 mod volumes;
 
 use std::path::{Path, PathBuf};
@@ -117,6 +118,8 @@ enum Part {
     Servers,
     /// Volumes with snapshots, compared with volumes without, with qcow2 and with dd
     Snapshots,
+    /// Rate limits under overload, and pools with many tenants
+    Tenants,
     /// Pools with thousands of volumes
     Many,
     /// Fencing a machine on many volumes, compared with loops of PREEMPT on tgt
@@ -219,9 +222,12 @@ fn measure(arguments: &Arguments, place: &Path, binary: &Path) -> Result<Vec<Mea
                 // It takes a second build.
                 Part::Figures => false,
                 // They take minutes, and two processors or root.
-                Part::Conditions | Part::Cache | Part::Cores | Part::Servers | Part::Snapshots => {
-                    arguments.write
-                }
+                Part::Conditions
+                | Part::Cache
+                | Part::Cores
+                | Part::Servers
+                | Part::Tenants
+                | Part::Snapshots => arguments.write,
                 _ => whole,
             }
         } else {
@@ -340,6 +346,12 @@ fn measure(arguments: &Arguments, place: &Path, binary: &Path) -> Result<Vec<Mea
         done(
             topics::SNAPSHOTS,
             snapshots::measure(&place.join("snapshots"), binary, rounds, run)?,
+        );
+    }
+    if wanted(Part::Tenants) {
+        done(
+            topics::TENANTS,
+            tenants::measure(&place.join("tenants"), binary, rounds, run)?,
         );
     }
     if wanted(Part::Many) {

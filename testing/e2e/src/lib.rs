@@ -27,6 +27,7 @@ mod servers;
 mod steps;
 mod storage;
 pub mod targets;
+mod tenants;
 mod vm;
 pub mod vm_command;
 pub mod wire;

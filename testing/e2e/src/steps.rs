@@ -36,6 +36,7 @@ pub const STEPS: &[(&str, Step)] = &[
     }),
     ("qemu-reconnect", qemu_reconnect::run),
     ("stuck", storage::stuck::run),
+    ("tenants", crate::tenants::run),
     ("hostile", |context| hostile::run(context, Layout::Linear)),
     ("metrics", metrics::run),
     ("kill9", |context| kill9::run(context, Layout::Linear, 200)),

@@ -27,6 +27,7 @@ pub fn connection(chap: bool) -> Connection {
             initiators: [("guest".to_owned(), account)].into(),
             target: Some(("target".into(), b"a secret of the target".to_vec())),
             discovery: true,
+            tenants: Default::default(),
         }),
         max_recv_data_segment_length_bytes: 8192,
         max_burst_length_bytes: 65_536,

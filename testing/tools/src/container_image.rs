@@ -27,7 +27,8 @@ fn blob(layout: &Path, kind: &str, bytes: &[u8]) -> Result<Value> {
     Ok(json!({"mediaType": media_type, "digest": format!("sha256:{digest}"), "size": bytes.len()}))
 }
 
-/// Writes the image `name`, which has a tag, to `archive`. `program` is static. It is in the root directory, and is the entry point.
+/// Writes the image `name`, which has a tag, to `archive`. `program` is static. It is in the root directory, and is the entry
+/// point.
 ///
 /// # Errors
 /// A file cannot be read or written.

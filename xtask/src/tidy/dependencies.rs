@@ -32,22 +32,23 @@ const ALLOWED: &[(&str, &str)] = &[
     ("reactor", "block"),
     ("scsi_client", "block scsi"),
     // storage
-    ("logical_unit", "block buffers figures reservation scsi volume_manager"),
+    ("logical_unit", "block buffers figures iscsi_name reservation scsi volume_manager"),
     ("volume_manager", "block figures iscsi_name reservation"),
     // management
     ("api", "fencing iscsi_name nvme reservation volume_manager"),
     ("client", "api host tls"),
     ("event_log", "api"),
     ("host", "api iscsi iscsi_name"),
-    ("monitoring", "api event_log figures host logical_unit tls volume_manager"),
+    ("monitoring", "api block event_log figures host logical_unit tls volume_manager"),
     ("server", "api host tls"),
     ("tls", "api host"),
     // service
-    ("audit", "api event_log host portals logical_unit reservation"),
+    ("audit", "api event_log host portals logical_unit monitoring reservation volume_manager"),
+    ("certificates", "api disks event_log server tls volume_manager"),
     ("credentials", "api heads host iscsi monitoring"),
-    ("daemon", "api audit block client credentials daemon_process disks domains event_log fencing heads host iscsi \
+    ("daemon", "api audit block certificates client credentials daemon_process disks domains event_log fencing heads host iscsi \
         iscsi_name portals links logical_unit machines monitoring reactor receipts reservation server standby stonith \
-        tls volume_manager"),
+        tenants tls volume_manager"),
     ("daemon_process", "api reactor"),
     ("disks", "api block daemon_process host iscsi_disk iscsi_name links rbd_disk reactor scsi scsi_client volume_manager"),
     ("domains", "api audit block client disks fencing portals logical_unit reactor stonith volume_manager"),
@@ -58,6 +59,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("standby", "api block credentials daemon_process disks event_log heads host links monitoring reactor volume_manager"),
     ("receipts", "api host"),
     ("stonith", "host"),
+    ("tenants", "api credentials disks event_log host logical_unit monitoring portals reactor volume_manager"),
     // programs
     ("cli", "api client event_log fencing host images node tls volume_manager"),
     ("csi", "api client scsi"),

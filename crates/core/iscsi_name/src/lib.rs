@@ -10,6 +10,7 @@
 //! An NVMe host has an NQN instead. [`initiator`] accepts both kinds of name, for grants, fence domains and keys.
 
 mod nqn;
+pub mod tenant;
 mod text;
 
 pub use nqn::{fold, initiator, is_nqn, subsystem_nqn};

@@ -227,6 +227,7 @@ fn discovery_and_authentication() {
         initiators: HashMap::from([("tester".to_owned(), account)]),
         target: Some(("portal".to_owned(), b"another secret here".to_vec())),
         discovery: true,
+        tenants: Default::default(),
     };
     let target = iscsi::target::Config {
         chap: Some(chap),

@@ -53,7 +53,7 @@ impl Caller {
         let request = request.without_key();
         match &self.rights {
             Rights::Local => Ok(()),
-            Rights::Anonymous | Rights::Token { .. } => self.may_over_http(request),
+            Rights::Anonymous | Rights::Token { .. } => self.may_over_http(request.innermost()),
             Rights::Certificate { name, role, domain } => match request.for_certificates() {
                 None => Err(denied(
                     "this request is not available over the network: use the command line on the head itself",
@@ -80,39 +80,49 @@ impl Caller {
             (Role::Certificate, None) => Err(denied(
                 "quorum votes can be requested only over 'serve --api'",
             )),
+            (_, None) if matches!(request, Request::PoolRestore(restore) if !restore.backup.tenants.is_empty()) => {
+                self.may_change(Role::Admin)
+            }
             (role, None) => self.may_change(role),
         }
     }
 
-    /// Refuses the roles `volumes` and `operate` to a caller that lacks them. HTTP checks this before it parses the arguments.
+    /// The tenant whose token the caller has.
+    pub fn tenant(&self) -> Option<&str> {
+        match &self.rights {
+            Rights::Token { name, .. } => crate::names::tenant::of(name),
+            _ => None,
+        }
+    }
+
+    /// Refuses the roles `volumes`, `operate` and `admin` to a caller that lacks them. HTTP checks this before it parses the
+    /// arguments.
     ///
     /// # Errors
     /// The failure says who may.
     pub fn may_change(&self, role: Role) -> Result<(), Failure> {
-        let needed = match (role, &self.rights) {
-            (
-                _,
-                Rights::Local
-                | Rights::Token {
-                    role: TokenRole::Operate,
-                    ..
-                },
-            )
-            | (
-                Role::Volumes,
-                Rights::Token {
-                    role: TokenRole::Volumes,
-                    ..
-                },
-            )
-            | (Role::Read | Role::Local(_) | Role::Certificate, _) => return Ok(()),
-            (Role::Volumes, _) => "operate or volumes",
-            (Role::Operate, _) => "operate",
+        let (roles, needed): (&[TokenRole], _) = match role {
+            Role::Read | Role::Local(_) | Role::Certificate => return Ok(()),
+            Role::Volumes => (
+                &[TokenRole::Operate, TokenRole::Volumes, TokenRole::Admin],
+                "operate or volumes",
+            ),
+            Role::Operate => (&[TokenRole::Operate, TokenRole::Admin], "operate"),
+            Role::Admin => (&[TokenRole::Admin], "admin"),
+        };
+        let advice = match &self.rights {
+            Rights::Local => return Ok(()),
+            Rights::Token { role, .. } if roles.contains(role) => return Ok(()),
+            _ if self.tenant().is_some() => "ask your provider for one".to_owned(),
+            _ => format!(
+                "make one on the storage machine with 'ringfence token add NAME --role {}'",
+                roles[0]
+            ),
         };
         Err(denied(format!(
             "this request requires a token with the role {needed}"
         ))
-        .advise("make one on the storage machine with 'ringfence token add NAME --role operate'"))
+        .advise(advice))
     }
 }
 

@@ -23,3 +23,6 @@ pub const DEFAULT_HTTP_PORT: u16 = 3263;
 
 /// The port of the links between machines, where none is named.
 pub const DEFAULT_LINK_PORT: u16 = 3264;
+
+/// The folder of the state directory with the event logs of tenants.
+pub const TENANT_LOGS: &str = "tenants";

@@ -55,6 +55,8 @@ pub enum Code {
     Invalid,
     /// There is not enough free space, or a limit of the pool is reached.
     NoSpace,
+    /// The quota or the number of volumes of a tenant does not allow it.
+    OverQuota,
     /// The layout needs more devices.
     TooFewDevices,
     /// The volume is already that large.

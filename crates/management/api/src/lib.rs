@@ -11,6 +11,7 @@ pub mod head_line;
 pub mod head_method;
 pub mod health;
 pub mod labels;
+pub mod limits;
 pub mod line;
 pub mod model;
 pub mod names;

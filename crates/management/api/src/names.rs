@@ -1,6 +1,6 @@
 //! Rules for the names of devices, volumes, domains and members, and of initiators.
 
-pub use ::iscsi_name::{fold, is_nqn};
+pub use ::iscsi_name::{fold, is_nqn, tenant};
 use rustls_pki_types::ServerName;
 
 use crate::defaults::DEFAULT_API_PORT;
@@ -25,10 +25,26 @@ pub fn object_name(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
+/// Checks the name of a volume, domain or schedule. The provider names those of a tenant as `TENANT/NAME`.
+pub fn owned_name(text: &str) -> Result<String, String> {
+    object_name(tenant::split(text).1).map(|_| text.to_owned())
+}
+
+/// Checks the name of a tenant.
+pub fn tenant_name(text: &str) -> Result<String, String> {
+    match tenant::is_valid(text) {
+        true => Ok(text.to_owned()),
+        false => Err(format!(
+            "a tenant's name has 1 to {} lower-case letters, digits and '-', and begins with a letter",
+            tenant::MAX_BYTES
+        )),
+    }
+}
+
 /// Checks the name of a volume, or of one of its stores, such as `VOLUME:snapshots`.
 pub fn volume_or_store_name(text: &str) -> Result<String, String> {
     let owner = volume_manager::config::StoreKind::in_name(text).map(|(owner, _)| owner);
-    object_name(owner.unwrap_or(text)).map(|_| text.to_owned())
+    owned_name(owner.unwrap_or(text)).map(|_| text.to_owned())
 }
 
 /// Checks an iSCSI name and gives its normal form: what may log in by [`iscsi_name::normal`], and nothing else. It may be
@@ -70,7 +86,7 @@ pub fn grantee(text: &str) -> Result<String, String> {
         return Ok(text.to_owned());
     }
     if let Some(domain) = text.strip_prefix(DOMAIN_PREFIX) {
-        object_name(domain)?;
+        owned_name(domain)?;
         return Ok(text.to_owned());
     }
     initiator_name(text).map_err(|error| {

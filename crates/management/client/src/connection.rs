@@ -12,7 +12,10 @@ use api::protocol::{Answer, Command, Envelope, Frame, Reply, Request, receive};
 use crate::http::HttpClient;
 
 /// A connection to a running daemon.
-pub struct Client(Way);
+pub struct Client {
+    way: Way,
+    tenant: Option<String>,
+}
 
 /// How it is reached. There is one at a time: its size does not matter.
 #[allow(clippy::large_enum_variant)]
@@ -30,7 +33,16 @@ struct Socket {
 impl Client {
     /// The daemon of another machine.
     pub fn over_http(client: HttpClient) -> Self {
-        Self(Way::Http(client))
+        Self {
+            way: Way::Http(client),
+            tenant: None,
+        }
+    }
+
+    /// Sends each request as that of a tenant, if one is given.
+    #[must_use]
+    pub fn as_tenant(self, tenant: Option<String>) -> Self {
+        Self { tenant, ..self }
     }
 
     /// Connects to the daemon of the state directory `state`. Fails with [`FailureKind::Unreachable`] when there
@@ -40,11 +52,14 @@ impl Client {
         let connected = UnixStream::connect(&path)
             .and_then(|stream| stream.try_clone().map(|read_half| (stream, read_half)));
         match connected {
-            Ok((stream, read_half)) => Ok(Self(Way::Socket(Socket {
-                stream,
-                reader: BufReader::new(read_half),
-                state: state.to_owned(),
-            }))),
+            Ok((stream, read_half)) => Ok(Self {
+                tenant: None,
+                way: Way::Socket(Socket {
+                    stream,
+                    reader: BufReader::new(read_half),
+                    state: state.to_owned(),
+                }),
+            }),
             Err(error) => Err(unreachable(state, &error)),
         }
     }
@@ -56,7 +71,8 @@ impl Client {
         request: Request,
         on_frame: &mut dyn FnMut(Frame) -> bool,
     ) -> Result<Answer, Failure> {
-        match &mut self.0 {
+        let request = request.as_tenant(self.tenant.as_deref());
+        match &mut self.way {
             Way::Socket(socket) => socket.request(request, on_frame),
             Way::Http(client) => client.request(request, on_frame),
         }

@@ -12,6 +12,7 @@ mod index;
 mod indexer;
 mod last;
 mod limits;
+mod log_file;
 #[cfg(test)]
 mod log_tests;
 mod query;
@@ -21,6 +22,8 @@ pub mod repeats;
 mod search;
 mod segment;
 mod series;
+pub mod stream;
+pub mod tenants;
 pub mod writer;
 
 pub use fences::Fences;

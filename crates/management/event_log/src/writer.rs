@@ -15,118 +15,24 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use api::events::{Event, LogEntry};
+use api::events::Event;
 use jiff::Timestamp;
 
-use super::appender::Appender;
 use super::fences::{FenceCounters, Fences};
 use super::indexer::Indexer;
-use super::search::Snapshot;
-use super::segment::Header;
 use super::series::Series;
 use crate::Limits;
+pub use crate::log_file::LogFile;
 
 /// The path of the `n`th rotated file (from 1), or of the current one (0).
 pub fn rotated_path(directory: &Path, n: u32) -> PathBuf {
     Series::All.path(directory, n)
 }
 
-/// The file end of the log: what the thread of [`EventLog`] owns.
-#[derive(Debug)]
-pub struct LogFile {
-    directory: PathBuf,
-    limits: Limits,
-    all: Appender,
-    /// The series that keep rare events for longer.
-    extra: [Appender; 2],
-    next_sequence: u64,
-}
-
-impl LogFile {
-    /// Opens the log of `directory`, creating it with mode 0600, and ends a torn last line.
-    pub fn open(directory: &Path, limits: Limits) -> io::Result<Self> {
-        let [mut all, extra @ ..] = Series::EACH.map(|one| Appender::new(one, directory, limits));
-        all.open()?;
-        let last = Snapshot::open(directory, limits.rotated_files)?.last_sequence()?;
-        Ok(Self {
-            directory: directory.to_owned(),
-            limits,
-            all,
-            extra,
-            next_sequence: last.saturating_add(1),
-        })
-    }
-
-    /// Copies to the extra series the events that they lack: those of an older version, and those that a power cut took.
-    pub(super) fn catch_up(&mut self) -> io::Result<()> {
-        let open = |series| Snapshot::of([series], &self.directory, self.limits.rotated_files);
-        let all = open(Series::All)?;
-        for extra in &mut self.extra {
-            let after = open(extra.series)?.last_sequence()?;
-            // More than its capacity would be rotated out at once.
-            let missing = all.last_lines(extra.series, after, extra.capacity_bytes())?;
-            let entries = missing
-                .iter()
-                .filter_map(|line| serde_json::from_slice(line).ok());
-            let lines = entries
-                .map(|entry| line_of(&entry))
-                .collect::<io::Result<Vec<_>>>()?;
-            extra.append(lines.iter().map(Vec::as_slice))?;
-        }
-        Ok(())
-    }
-
-    /// Appends events with the next sequence numbers, in one write a file; durable before the return if one of
-    /// them is a fencing event.
-    pub fn append(
-        &mut self,
-        events: impl IntoIterator<Item = (Timestamp, Event)>,
-    ) -> io::Result<()> {
-        let mut lines = Vec::new();
-        let mut durable = false;
-        for (time, event) in events {
-            durable |= event.is_fencing();
-            let entry = LogEntry {
-                sequence: self.next_sequence,
-                time,
-                event,
-            };
-            self.next_sequence = self.next_sequence.saturating_add(1);
-            lines.push(line_of(&entry)?);
-        }
-        let mut written = self.all.append(lines.iter().map(Vec::as_slice));
-        if durable {
-            written = written.and_then(|()| self.all.sync());
-        }
-        // These are not flushed: `catch_up` restores them after a power cut.
-        for extra in &mut self.extra {
-            let series = extra.series;
-            let belongs = |line: &&[u8]| Header::of(line).is_some_and(|is| series.has(&is.kind));
-            let its_lines = lines.iter().map(Vec::as_slice).filter(belongs);
-            written = written.and(extra.append(its_lines));
-        }
-        written
-    }
-
-    /// Whether there is something new to index since the last call.
-    fn needs_indexing(&mut self) -> bool {
-        let mut needs = false;
-        for appender in self.extra.iter_mut().chain([&mut self.all]) {
-            needs |= std::mem::take(&mut appender.needs_indexing);
-        }
-        needs
-    }
-}
-
-fn line_of(entry: &LogEntry) -> io::Result<Vec<u8>> {
-    let mut line = serde_json::to_vec(entry)?;
-    line.push(b'\n');
-    Ok(line)
-}
-
 enum Message {
     Event(Timestamp, Box<Event>),
     Barrier(Sender<()>),
+    Tenants(std::collections::BTreeMap<String, String>),
     Stop,
 }
 
@@ -210,6 +116,12 @@ impl EventLog {
         self.observer.0.get_or_init(|| Box::new(observer));
     }
 
+    /// Keeps a log for each of these tenants from now on, and deletes those of others. They are given by name, with their UUIDs.
+    pub fn set_tenants(&self, tenants: std::collections::BTreeMap<String, String>) {
+        // It fails only after the log was stopped.
+        let _ = self.sender.send(Message::Tenants(tenants));
+    }
+
     /// How many fences have been recorded.
     pub fn fences(&self) -> Fences {
         self.fences.read()
@@ -273,6 +185,7 @@ fn write_events(mut file: LogFile, indexer: Indexer, receiver: &Receiver<Message
         tracing::error!(%error, "earlier fences could not be copied, and will be rotated out with routine events");
     }
     let mut stop = false;
+    let (mut tenants, mut copied) = (crate::tenants::TenantLogs::default(), 0);
     while !stop {
         if file.needs_indexing() {
             indexer.wake();
@@ -285,8 +198,15 @@ fn write_events(mut file: LogFile, indexer: Indexer, receiver: &Receiver<Message
                 Message::Event(time, event) => events.push((time, *event)),
                 Message::Barrier(done) => barriers.push(done),
                 Message::Stop => stop = true,
+                Message::Tenants(now) => {
+                    tenants.append(&events[std::mem::replace(&mut copied, events.len())..]);
+                    if let Err(error) = tenants.follow(&file.directory, &now) {
+                        tracing::error!(%error, "the logs of the tenants could not be set up");
+                    }
+                }
             }
         }
+        tenants.append(&events[std::mem::take(&mut copied)..]);
         let has_events = !events.is_empty();
         if let Err(error) = file.append(events) {
             // The daemon goes on: to stop serving because the log is full would turn it into an outage. The

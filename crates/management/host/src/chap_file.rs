@@ -153,6 +153,7 @@ fn parse(bytes: &[u8]) -> Result<Accounts, (usize, String)> {
         initiators,
         target,
         discovery: true,
+        tenants: Default::default(),
     };
     Ok(Accounts { iscsi, hosts })
 }

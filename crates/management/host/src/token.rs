@@ -51,6 +51,8 @@ pub struct Tokens {
     /// Sorted by name.
     tokens: Mutex<Vec<Stored>>,
     suspended: AtomicBool,
+    /// The tokens of tenants by their hash, named `TENANT/NAME`; `None` while there is no tenant.
+    of_tenants: Mutex<Option<std::collections::HashMap<String, Stored>>>,
 }
 
 impl Tokens {
@@ -69,7 +71,11 @@ impl Tokens {
 
     /// These tokens, which are kept in the directory `state`.
     pub fn new(state: &Path, tokens: Vec<Stored>) -> Self {
+        // A standby does not read the pool, but its event log may be from when it served the tenants.
+        let had_tenants = std::fs::read_dir(state.join(api::defaults::TENANT_LOGS))
+            .is_ok_and(|mut logs| logs.next().is_some());
         Self {
+            of_tenants: Mutex::new(had_tenants.then(Default::default)),
             path: state.join(FILE),
             tokens: Mutex::new(tokens),
             suspended: AtomicBool::new(false),
@@ -114,16 +120,7 @@ impl Tokens {
             return Err(Failure::exists(format!("token {name} already exists"))
                 .advise("choose another name, or remove it first"));
         }
-        let secret = random_bytes::<SECRET_BYTES>()?;
-        let token = format!("{PREFIX}{}", hexadecimal(&secret));
-        let stored = Stored {
-            name,
-            role,
-            added: Timestamp::now(),
-            expires,
-            sha256: hash(&token),
-        };
-        let shown = stored.show(Some(token));
+        let (stored, shown) = Stored::create(name, role, expires)?;
         let mut new = tokens.clone();
         new.push(stored);
         new.sort();
@@ -142,6 +139,28 @@ impl Tokens {
         self.write(new)
     }
 
+    /// Accepts these tokens of tenants from now on. `None` says that there is no tenant.
+    pub fn set_of_tenants(&self, tokens: Option<Vec<Stored>>) {
+        *self.of_tenants.lock() = tokens.map(|all| {
+            all.into_iter()
+                .map(|token| (token.sha256.clone(), token))
+                .collect()
+        });
+    }
+
+    /// Whether there is a tenant. A program of this machine may then be a tenant's, and needs a token too.
+    pub fn has_tenants(&self) -> bool {
+        self.of_tenants.lock().is_some()
+    }
+
+    /// Whether a token of the provider or of a tenant has this name and one of these roles.
+    pub fn has(&self, name: &str, is_meant: impl Fn(TokenRole) -> bool) -> bool {
+        let (own, of_tenants) = (self.tokens.lock(), self.of_tenants.lock());
+        own.iter()
+            .chain(of_tenants.iter().flat_map(|all| all.values()))
+            .any(|token| token.name == name && is_meant(token.role))
+    }
+
     /// Refuses all tokens while it is not known which of them were removed.
     pub fn suspend(&self, suspended: bool) {
         self.suspended.store(suspended, Ordering::SeqCst);
@@ -153,6 +172,14 @@ impl Tokens {
             return None;
         }
         let hash = hash(token);
+        if let Some(found) = self
+            .of_tenants
+            .lock()
+            .as_ref()
+            .and_then(|all| all.get(&hash))
+        {
+            return Some(found.show(None));
+        }
         let tokens = self.tokens.lock();
         let found = tokens.iter().find(|stored| stored.sha256 == hash)?;
         Some(found.show(None))
@@ -166,12 +193,34 @@ impl Tokens {
 }
 
 impl Stored {
-    /// Whether [`FILE`] has it. An older version does not start if that file has a role or a field that it does not know.
-    pub fn is_for_older_versions(&self) -> bool {
-        self.role != TokenRole::Volumes && self.expires.is_none()
+    /// Makes a token. Only the second result contains it.
+    ///
+    /// # Errors
+    /// There are no random numbers.
+    pub fn create(
+        name: String,
+        role: TokenRole,
+        expires: Option<Timestamp>,
+    ) -> Result<(Self, Token), Failure> {
+        let token = format!("{PREFIX}{}", hexadecimal(&random_bytes::<SECRET_BYTES>()?));
+        let stored = Self {
+            name,
+            role,
+            added: Timestamp::now(),
+            expires,
+            sha256: hash(&token),
+        };
+        let shown = stored.show(Some(token));
+        Ok((stored, shown))
     }
 
-    fn show(&self, token: Option<String>) -> Token {
+    /// Whether [`FILE`] has it. An older version does not start if that file has a role or a field that it does not know.
+    pub fn is_for_older_versions(&self) -> bool {
+        matches!(self.role, TokenRole::Read | TokenRole::Operate) && self.expires.is_none()
+    }
+
+    /// As it is listed.
+    pub fn show(&self, token: Option<String>) -> Token {
         Token {
             name: self.name.clone(),
             role: self.role,

@@ -30,11 +30,22 @@ pub struct Sample {
 pub struct VolumeUsage {
     /// Its name.
     pub name: String,
+    /// For how long its own rate limits have held commands back.
+    pub limited: Duration,
     /// By initiator, as [`logical_unit::LogicalUnit::usage`] says.
     pub by: BTreeMap<Option<Arc<str>>, Usage>,
 }
 
 impl VolumeUsage {
+    /// What the counters of a logical unit say now, under the name `name`.
+    pub fn of<D: block::BlockDevice>(name: String, unit: &logical_unit::LogicalUnit<D>) -> Self {
+        Self {
+            name,
+            limited: unit.limiter.waited(),
+            by: unit.usage(),
+        }
+    }
+
     /// All initiators together.
     pub fn all(&self) -> Usage {
         let mut all = Usage::default();
@@ -162,6 +173,7 @@ mod tests {
         let usage = VolumeUsage {
             name: "shared".into(),
             by: by.collect(),
+            limited: Duration::ZERO,
         };
         Sample {
             at,

@@ -17,6 +17,7 @@ pub fn carry_out(
     sink: &mut dyn Sink,
 ) -> Result<Answer, Failure> {
     caller.may(&request)?;
+    let request = request.as_tenant(caller.tenant());
     if caller.rights == Rights::Local {
         return handler.handle(request, &caller.operator, sink);
     }

@@ -1,5 +1,6 @@
 //! `ringfence certificate`.
 
+use api::names::owned_name;
 use std::path::PathBuf;
 
 use api::commands;
@@ -117,7 +118,7 @@ pub struct IssueArgs {
     #[arg(long = "address", value_name = "NAME|IP")]
     pub addresses: Vec<String>,
     /// Restrict a client to this fence domain
-    #[arg(long, value_name = "DOMAIN", value_parser = object_name)]
+    #[arg(long, value_name = "DOMAIN", value_parser = owned_name)]
     pub domain: Option<String>,
     /// How long it is valid, in days
     #[arg(long, value_name = "DAYS", default_value_t = 825, value_parser = clap::value_parser!(u32).range(1..=36500))]

@@ -1,12 +1,12 @@
 //! `ringfence events`.
 
+use api::names::owned_name;
 use std::collections::VecDeque;
 
 use api::commands;
 use api::events::LogEntry;
 use api::events::filter::{Filter, Selection};
 use api::failure::{Failure, FailureKind};
-use api::names::object_name;
 use api::protocol::Frame;
 use api::time::parse_since;
 use clap::Args;
@@ -38,7 +38,7 @@ pub struct EventsArgs {
     #[arg(short = 'n', long = "last", value_name = "N")]
     pub last: Option<usize>,
     /// Show only events about these volumes
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = object_name)]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = owned_name)]
     pub volume: Vec<String>,
     /// Show only events that these initiators caused or were affected by. The part of the name after the last ':' is enough
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]

@@ -1,11 +1,12 @@
 //! `ringfence grant`, `ringfence grants` and `ringfence revoke`.
 
+use api::names::owned_name;
 use std::cmp::Reverse;
 
 use api::commands;
 use api::failure::Failure;
 use api::model::{AccessRight, Grant, GrantInForce, Grants};
-use api::names::{DOMAIN_PREFIX, grantee, object_name};
+use api::names::{DOMAIN_PREFIX, grantee};
 use clap::Args;
 
 use super::Context;
@@ -30,7 +31,7 @@ writes reach the volume.
 An initiator's name is in its /etc/iscsi/initiatorname.iscsi, and that of an NVMe host in its /etc/nvme/hostnqn.")]
 pub struct GrantArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub volume: String,
     /// An iSCSI name or a host NQN, domain:NAME for the members of a fence domain, 'PREFIX*' for all names with that prefix, or
     /// '*' for all other initiators (by default, no initiator has access)
@@ -55,7 +56,7 @@ pub struct GrantArgs {
   ringfence grants --initiator iqn.2026-11.com.example:vm1    its volumes, and the grant for each")]
 pub struct GrantsArgs {
     /// The volume's name [default: all volumes]
-    #[arg(value_parser = object_name, conflicts_with = "initiator")]
+    #[arg(value_parser = owned_name, conflicts_with = "initiator")]
     pub volume: Option<String>,
     /// Show the volumes that this initiator may use. 'PREFIX*' shows all grants that apply to names with that prefix. domain:NAME
     /// or '*' shows what is granted to that domain or to '*'

@@ -14,6 +14,7 @@ pub mod head;
 pub mod health;
 pub mod job;
 pub mod keys;
+mod limits;
 pub mod machine;
 pub mod manual;
 mod new_volume;
@@ -25,6 +26,7 @@ pub mod progress;
 pub mod session;
 pub mod snapshot;
 pub mod status;
+pub mod tenant;
 #[cfg(test)]
 mod tests;
 pub mod token;
@@ -140,6 +142,9 @@ pub struct GlobalArgs {
         display_order = 904
     )]
     pub ca_file: Option<PathBuf>,
+    /// Act as this tenant, with its names and its view. A tenant's token needs no such option
+    #[arg(long, global = true, value_name = "NAME", env = "RINGFENCE_TENANT", hide_env_values = true, value_parser = api::names::tenant_name, display_order = 905)]
+    pub tenant: Option<String>,
 }
 
 /// The commands.
@@ -203,6 +208,9 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
     Events(events::EventsArgs),
     /// Run inside a member of a fence domain: monitor the other members, and start a race when they stop responding
     Node(Box<::node::NodeArgs>),
+    /// Manage tenants: customers with their own volumes, quota and rate limits
+    #[command(subcommand)]
+    Tenant(tenant::TenantCommand),
     /// Manage access tokens for the HTTP API and the web UI
     #[command(subcommand)]
     Token(token::TokenCommand),
@@ -260,6 +268,8 @@ pub struct Context {
     pub state: PathBuf,
     /// The daemon of another machine, where one was named.
     pub host: Option<HttpClient>,
+    /// The tenant that the command acts as.
+    pub tenant: Option<String>,
     /// Where results go.
     pub output: Output,
     /// Does the work that needs no daemon.
@@ -269,10 +279,11 @@ pub struct Context {
 impl Context {
     /// The daemon that is asked.
     pub fn connect(&self) -> Result<Client, Failure> {
-        match &self.host {
-            Some(host) => Ok(Client::over_http(host.clone())),
-            None => Client::connect(&self.state),
-        }
+        let client = match &self.host {
+            Some(host) => Client::over_http(host.clone()),
+            None => Client::connect(&self.state)?,
+        };
+        Ok(client.as_tenant(self.tenant.clone()))
     }
 
     /// The path as the daemon needs it, which has another working directory.
@@ -329,6 +340,7 @@ pub fn run(cli: Cli, program: &'static dyn Program) -> Result<ExitCode, Failure>
     let context = Context {
         state,
         host,
+        tenant: cli.global.tenant.clone(),
         output,
         program,
     };
@@ -397,6 +409,7 @@ fn carry_out(context: &Context, command: Command) -> Result<(), Failure> {
         Command::Top(args) => top::run(context, &args),
         Command::Events(args) => events::run(context, args),
         Command::Node(args) => node::run(context, &args),
+        Command::Tenant(command) => tenant::run(context, command),
         Command::Token(command) => token::run(context, command),
         Command::Chap(command) => chap::run(context, command),
         Command::Certificate(command) => certificate::run(context, command),

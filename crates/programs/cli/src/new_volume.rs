@@ -89,6 +89,9 @@ pub struct NewVolumeArgs {
     /// A label, which programs can find the volume by. Repeat the option for more
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = api::labels::pair)]
     pub labels: Vec<(String, String)>,
+    /// Its rate limits.
+    #[command(flatten)]
+    pub limits: crate::limits::LimitArgs,
 }
 
 impl NewVolumeArgs {
@@ -111,6 +114,8 @@ impl NewVolumeArgs {
             verify_every: self.verify_every,
             labels: self.labels.into_iter().collect(),
             uuid: None,
+            iops: self.limits.iops.filter(|limit| *limit > 0),
+            rate_bytes_per_second: self.limits.rate.filter(|limit| *limit > 0),
         }
     }
 }

@@ -54,7 +54,10 @@ fn list(sessions: &[Session]) -> String {
     let rows = sessions.iter().map(|session| {
         vec![
             session.id.to_string(),
-            session.initiator.clone(),
+            match &session.tenant {
+                None => session.initiator.clone(),
+                Some(tenant) => format!("{} (tenant {tenant})", session.initiator),
+            },
             session
                 .host_id
                 .clone()

@@ -244,7 +244,7 @@ fn nonsense_is_refused_with_exit_code_2() {
         "volume create v --size 1X",
         "volume create v --size 1G --block-size 1024",
         "volume create v --size 1G --persist sometimes",
-        "volume create a/b --size 1G",
+        "volume create a/b/c --size 1G",
         "volume grow v",
         "volume set v",
         "volume set v --writes maybe",

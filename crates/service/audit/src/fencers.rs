@@ -7,7 +7,7 @@ use logical_unit::EventKind;
 use parking_lot::Mutex;
 use reservation::{Cause, Fact, Nexus};
 
-/// By initiator that is fenced.
+/// By initiator that is fenced. That of a tenant is named `TENANT/NAME`.
 #[derive(Debug, Default)]
 pub struct Fencers(Mutex<HashMap<String, Actor>>);
 
@@ -26,7 +26,7 @@ impl Fencers {
     }
 
     /// Who made this happen, if it is what a fence does.
-    pub fn of(&self, event: &EventKind) -> Option<Actor> {
+    pub fn of(&self, tenant: Option<&str>, event: &EventKind) -> Option<Actor> {
         let loser: &Nexus = match event {
             EventKind::Fenced { nexus, .. }
             | EventKind::Reservation(
@@ -45,6 +45,9 @@ impl Fencers {
             ) => nexus,
             _ => return None,
         };
-        self.0.lock().get(&*loser.initiator.name).cloned()
+        self.0
+            .lock()
+            .get(&api::names::tenant::join(tenant, &loser.initiator.name))
+            .cloned()
     }
 }

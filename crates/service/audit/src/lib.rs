@@ -1,6 +1,7 @@
 //! From what the target and the sessions tell to the words of the event log.
 
 mod fencers;
+pub mod keeper;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -49,11 +50,12 @@ fn cause_name(cause: Cause) -> &'static str {
 pub struct Audit {
     log: EventLog,
     /// Where each live nexus is logged in from.
-    addresses: Mutex<HashMap<Nexus, String>>,
+    addresses: Mutex<HashMap<(Option<String>, Nexus), String>>,
     /// The operators whose work on a volume or device is under way: what target and keeper then do without a nexus is
     /// theirs.
     acting: Mutex<HashMap<String, Operator>>,
-    refusals: Mutex<Refusals>,
+    /// By tenant.
+    refusals: Mutex<HashMap<Option<String>, Refusals>>,
     /// Who fenced whom in the fence domains.
     pub fencers: Fencers,
     /// What initiators asked for without a grant.
@@ -126,7 +128,7 @@ impl Audit {
         format!("device {name}")
     }
 
-    fn party(&self, nexus: &Nexus, key: Option<Key>) -> Party {
+    fn party(&self, tenant: Option<&str>, nexus: &Nexus, key: Option<Key>) -> Party {
         // Which queue of an NVMe host it was is of no interest.
         let nexus = &*reservation::Identity::Session.registrant_of(nexus);
         Party {
@@ -134,12 +136,16 @@ impl Audit {
             initiator: nexus.initiator.name.to_string(),
             isid: isid_text(nexus.initiator.isid),
             target_port: nexus.target_port,
-            address: lock(&self.addresses).get(nexus).cloned(),
+            address: lock(&self.addresses)
+                .get(&(tenant.map(str::to_owned), nexus.clone()))
+                .cloned(),
             key: key.map(key_text),
         }
     }
 
     fn fact(&self, volume: String, fact: Fact, by: Option<Actor>) -> Event {
+        let owner = api::names::tenant::of(&volume).map(str::to_owned);
+        let tenant = owner.as_deref();
         match fact {
             Fact::Registered {
                 nexus,
@@ -147,12 +153,12 @@ impl Audit {
                 replaced,
             } => Event::Registered {
                 volume,
-                party: self.party(&nexus, Some(key)),
+                party: self.party(tenant, &nexus, Some(key)),
                 replaced: replaced.map(key_text),
                 by,
             },
             Fact::Unregistered { nexus, key, cause } => {
-                let party = self.party(&nexus, Some(key));
+                let party = self.party(tenant, &nexus, Some(key));
                 match cause {
                     Cause::Preempt => Event::Preempted { volume, party, by },
                     Cause::Clear => Event::Cleared { volume, party, by },
@@ -167,7 +173,7 @@ impl Audit {
             Fact::Reserved { kind, holder } => Event::Reserved {
                 volume,
                 kind: model::ReservationType::from(kind).to_string(),
-                holder: holder.map(|nexus| self.party(&nexus, None)),
+                holder: holder.map(|nexus| self.party(tenant, &nexus, None)),
                 by,
             },
             Fact::Released {
@@ -177,15 +183,15 @@ impl Audit {
             } => Event::Released {
                 volume,
                 kind: model::ReservationType::from(kind).to_string(),
-                holder: holder.map(|nexus| self.party(&nexus, None)),
+                holder: holder.map(|nexus| self.party(tenant, &nexus, None)),
                 cause: cause_name(cause).to_owned(),
                 by,
             },
             Fact::Moved { kind, from, to } => Event::ReservationMoved {
                 volume,
                 kind: model::ReservationType::from(kind).to_string(),
-                party: self.party(&from, None),
-                to: self.party(&to, None),
+                party: self.party(tenant, &from, None),
+                to: self.party(tenant, &to, None),
                 by,
             },
             Fact::PersistThroughPowerLoss(aptpl) => {
@@ -196,11 +202,11 @@ impl Audit {
             Fact::LostConfirmed => Event::LostReservationConfirmed { volume, by },
             Fact::Scsi2Reserved(nexus) => Event::Scsi2Reserved {
                 volume,
-                party: self.party(&nexus, None),
+                party: self.party(tenant, &nexus, None),
             },
             Fact::Scsi2Released(nexus) => Event::Scsi2Released {
                 volume,
-                party: self.party(&nexus, None),
+                party: self.party(tenant, &nexus, None),
                 by,
             },
         }
@@ -209,13 +215,14 @@ impl Audit {
 
 impl EventSink for Audit {
     fn record(&self, event: logical_unit::Event) {
+        let tenant = event.tenant.as_deref();
         let by = match &event.nexus {
             Some(nexus) => {
-                let mut party = self.party(nexus, None);
+                let mut party = self.party(tenant, nexus, None);
                 party.address = event.peer.or(party.address);
                 Some(Actor::Nexus(party))
             }
-            None => self.fencers.of(&event.kind).or_else(|| {
+            None => self.fencers.of(tenant, &event.kind).or_else(|| {
                 let volume = event.volume.as_ref();
                 volume
                     .and_then(|volume| self.operator_of(volume))
@@ -227,11 +234,12 @@ impl EventSink for Audit {
             EventKind::Reservation(fact) => self.fact(volume, fact, by),
             EventKind::Fenced { nexus, aborted } => Event::Fenced {
                 volume,
-                party: self.party(&nexus, None),
+                party: self.party(tenant, &nexus, None),
                 aborted,
                 by,
             },
             EventKind::LogicalUnitReset | EventKind::TargetReset => Event::Reset {
+                tenant: event.tenant.clone().filter(|_| event.volume.is_none()),
                 volume: event.volume,
                 by,
             },
@@ -276,16 +284,17 @@ impl SessionObserver for Audit {
     fn session_started(&self, session: &SessionInfo) {
         if session.discovery {
             let (from, at) = (session.peer.ip(), session.portal);
-            let what = format!("{from} {at} {}", session.initiator);
+            let what = format!("{from} {at} {:?} {}", session.tenant, session.initiator);
             if !lock(&self.discoveries).is_due(&what, Instant::now()) {
                 lock(&self.unrecorded).insert(session.id);
                 return;
             }
         }
-        if let Some(nexus) = nexus_of(session) {
+        if let Some(nexus) = nexus_of(session).map(|nexus| (session.tenant.clone(), nexus)) {
             lock(&self.addresses).insert(nexus, session.peer.to_string());
         }
         self.log.record(Event::SessionStarted {
+            tenant: session.tenant.clone(),
             session: session.id,
             party: party_of(session),
             portal: session.portal.to_string(),
@@ -296,7 +305,7 @@ impl SessionObserver for Audit {
         if lock(&self.unrecorded).remove(&session.id) {
             return;
         }
-        if let Some(nexus) = nexus_of(session) {
+        if let Some(nexus) = nexus_of(session).map(|nexus| (session.tenant.clone(), nexus)) {
             let mut addresses = lock(&self.addresses);
             // After a reinstatement the nexus belongs to the new session.
             if addresses
@@ -307,6 +316,7 @@ impl SessionObserver for Audit {
             }
         }
         self.log.record(Event::SessionEnded {
+            tenant: session.tenant.clone(),
             session: session.id,
             party: party_of(session),
             reason: reason.to_owned(),
@@ -318,9 +328,10 @@ impl SessionObserver for Audit {
             Withheld::Lun(lun, volume) => (Some(*lun), volume.clone()),
             Withheld::All => (None, None),
         };
-        let what = format!("{lun:?} {}", session.initiator);
+        let what = format!("{lun:?} {:?} {}", session.tenant, session.initiator);
         if lock(&self.not_granted).is_due(&what, Instant::now()) {
             self.log.record(Event::Service(ServiceEvent::NotGranted {
+                tenant: session.tenant.clone(),
                 initiator: session.initiator.clone(),
                 address: session.peer.to_string(),
                 lun,
@@ -330,10 +341,16 @@ impl SessionObserver for Audit {
     }
 
     fn login_refused(&self, refused: &RefusedLogin<'_>) {
-        let Some(unrecorded) = lock(&self.refusals).count(refused.peer.ip(), Instant::now()) else {
+        let tenant = refused.tenant.map(str::to_owned);
+        let Some(unrecorded) = lock(&self.refusals)
+            .entry(tenant.clone())
+            .or_default()
+            .count(refused.peer.ip(), Instant::now())
+        else {
             return;
         };
         self.log.record(Event::LoginRefused {
+            tenant,
             initiator: refused.initiator.map(str::to_owned),
             target: refused.target.map(str::to_owned),
             address: refused.peer.to_string(),
@@ -377,6 +394,7 @@ mod tests {
             peer: ([10, 0, 0, 7], port).into(),
             auth: model::SessionAuth::None,
             since: jiff::Timestamp::UNIX_EPOCH,
+            tenant: None,
         }
     }
 
@@ -386,6 +404,7 @@ mod tests {
             nexus: by.map(nexus),
             peer: by.map(|_| "10.0.0.9:1".to_owned()),
             kind,
+            tenant: None,
         }
     }
 
@@ -524,7 +543,7 @@ mod tests {
 
     #[test]
     fn a_nexus_is_where_its_newest_session_is() {
-        let address = |audit: &Audit| audit.party(&nexus("b"), None).address;
+        let address = |audit: &Audit| audit.party(None, &nexus("b"), None).address;
         let dir = tempfile::tempdir().unwrap();
         let (log, thread) = EventLog::start(dir.path(), Limits::default()).unwrap();
         let audit = Audit::new(log);

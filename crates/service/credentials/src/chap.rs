@@ -4,7 +4,7 @@ use api::credentials::ChapAccount;
 use host::chap_file::Accounts;
 
 /// The accounts in force. Of two with the same user, that of the file counts, and otherwise the newer one.
-pub(super) fn combine<'a>(
+pub fn combine<'a>(
     file: Option<&Accounts>,
     pool: impl Iterator<Item = &'a ChapAccount>,
 ) -> Accounts {

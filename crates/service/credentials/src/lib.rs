@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use api::credentials::Digests;
 use api::failure::Failure;
+pub use chap::combine as accounts_in_force;
 pub use document::Document;
 use files::Cache;
 use host::chap_file::Accounts;

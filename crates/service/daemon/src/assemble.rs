@@ -16,13 +16,13 @@ use monitoring::job_endings::Endings;
 use portals::{PortalInfo, Service, ServiceConfig, open_files};
 use volume_manager::Pool;
 
-use super::certificates::Certificates;
 use super::listen::{self, Listening};
 use super::machine::{Machine, PoolFiles};
 use super::operations::{Heads, Operations, Watch};
 use super::serving::Serving;
-use super::{keeper, runtime, target_name};
+use super::{runtime, target_name};
 use audit::Audit;
+use certificates::Certificates;
 use domains::Domains;
 
 /// All that serves a pool; nobody can reach it yet.
@@ -100,7 +100,18 @@ pub fn all(
     if let Some(identity) = &machine.identity {
         certificates.use_own(identity)?;
     }
+    let tenants = tenants::Tenants::new(tenants::Parts {
+        control: control.clone(),
+        pool: Arc::clone(&pool),
+        target: Arc::clone(&units.target),
+        service: Arc::clone(&service),
+        tokens: Arc::clone(&machine.credentials.tokens),
+        log: machine.log.clone(),
+        explain: crate::explain::explain,
+    });
+    tenants.follow()?;
     let operations = Arc::new(Operations {
+        tenants,
         state: machine.state.to_owned(),
         target_name,
         is_named: args.target_name.is_some(),
@@ -201,7 +212,7 @@ impl Units {
             Arc::clone(&audit) as Arc<_>,
         );
         let endings = Arc::new(Endings::default());
-        pool.set_events(keeper::KeeperEvents {
+        pool.set_events(audit::keeper::KeeperEvents {
             audit: Arc::clone(&audit),
             endings: Arc::clone(&endings),
         });

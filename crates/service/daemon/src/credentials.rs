@@ -142,7 +142,7 @@ api::handles! { Commands<'_> (self, operator, sink):
             .collect();
         self.credentials.add_chap(accounts, replace)?;
         for user in users {
-            self.record(ServiceEvent::ChapAdded { user, by: operator.clone() });
+            self.record(ServiceEvent::ChapAdded { user, by: operator.clone() ,tenant: None});
         }
         self.finish(true)?;
         Ok(self.credentials.chap_users())
@@ -150,7 +150,7 @@ api::handles! { Commands<'_> (self, operator, sink):
     ChapRemove { user, force } => {
         self.refresh();
         let is_published = self.credentials.remove_chap(&user, force)?;
-        self.record(ServiceEvent::ChapRemoved { user, by: operator.clone() });
+        self.record(ServiceEvent::ChapRemoved { user, by: operator.clone() ,tenant: None});
         self.finish(is_published)
     },
 }
@@ -194,7 +194,11 @@ pub fn record_changes(log: &EventLog, (old, new): &(Document, Document), by: &Op
         let alert = old.webhooks.get(id).map(|webhook| webhook.name.clone());
         events.extend(alert.map(|alert| ServiceEvent::AlertRemoved { alert, by: by() }));
         let user = old.chap.get(id).map(|account| account.user.clone());
-        events.extend(user.map(|user| ServiceEvent::ChapRemoved { user, by: by() }));
+        events.extend(user.map(|user| ServiceEvent::ChapRemoved {
+            user,
+            by: by(),
+            tenant: None,
+        }));
     }
     for (_, token) in new
         .tokens
@@ -229,7 +233,11 @@ pub fn record_changes(log: &EventLog, (old, new): &(Document, Document), by: &Op
         .filter(|(id, _)| !old.chap.contains_key(*id))
     {
         let user = account.user.clone();
-        events.push(ServiceEvent::ChapAdded { user, by: by() });
+        events.push(ServiceEvent::ChapAdded {
+            user,
+            by: by(),
+            tenant: None,
+        });
     }
     events
         .into_iter()

@@ -50,6 +50,8 @@ fn code(error: &PoolError) -> Option<Code> {
         | E::NotEmpty { .. } => Code::Exists,
         E::NoSpace { .. } | E::NoLun | E::ConfigFull { .. } => Code::NoSpace,
         E::TooFewDevices { .. } | E::NoDevice => Code::TooFewDevices,
+        E::OverQuota { .. } => Code::OverQuota,
+        E::TenantInUse { .. } => Code::InUse,
         E::NotLarger { .. } => Code::NotLarger,
         E::DeviceInUse { .. } | E::QuorumDevice { .. } | E::OtherPool { .. } | E::Served { .. } => {
             Code::InUse

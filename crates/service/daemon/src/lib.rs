@@ -4,13 +4,11 @@
 //! [`running`] opens it to initiators and operators until an order ends it.
 
 mod assemble;
-mod certificates;
 
 mod credentials;
 mod explain;
 
 mod identity;
-mod keeper;
 mod listen;
 mod listeners;
 mod locks;

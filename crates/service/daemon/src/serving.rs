@@ -237,6 +237,7 @@ impl Serving {
         };
         // What waits for nobody comes first, and what may wait for a device last.
         self.target.capacity_changed(lun);
+        self.target.limits_changed(lun);
         if self.is_in_line(lun) {
             return Ok(Done::Told);
         }
@@ -430,6 +431,8 @@ mod tests {
             let settings = VolumeSettings {
                 writes,
                 verify_every_s: None,
+                bytes_per_second: None,
+                iops: None,
             };
             serving.pool.volume_set("v", settings).await
         });
@@ -490,6 +493,7 @@ mod tests {
         let listed = |name: &str| {
             serving
                 .target
+                .node(None)
                 .described_luns(&reservation::Nexus::whole_initiator(name.into()))
         };
         for _ in 0..2 {
@@ -539,7 +543,7 @@ mod tests {
         let refused = ("iqn.x:a".to_owned(), "fenced".to_owned());
         serving.target.refuse([refused].into());
         load_domains(&serving).unwrap();
-        assert_eq!(serving.target.refusal("iqn.x:a"), None);
+        assert_eq!(serving.target.node(None).refusal("iqn.x:a"), None);
         runtime.shutdown();
     }
 }

@@ -179,7 +179,7 @@ pub fn metrics_without_pool(
         sample,
         facts,
         health,
-        fences: log.fences(),
+        fences: Some(log.fences()),
         sessions: 0,
     }
     .text(format)

@@ -185,6 +185,8 @@ async fn restore(domains: &Domains, running: &Running, member: &str) -> Result<(
     if !failed.is_empty() {
         return Err(failed.join("; "));
     }
-    domains.target.restore(&who.initiators);
+    domains
+        .target
+        .restore(&crate::policy::full_names(&domain, &who.initiators));
     Ok(())
 }

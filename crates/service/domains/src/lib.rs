@@ -109,7 +109,9 @@ impl Domains {
             for (member, fenced) in &domain.state.fenced {
                 if let Some(member) = domain.members.get(member) {
                     let fencer = tell::fencer(&domain, fenced.epoch, None);
-                    self.audit.fencers.note(&member.initiators, &fencer);
+                    self.audit
+                        .fencers
+                        .note(&policy::full_names(&domain, &member.initiators), &fencer);
                 }
             }
             table.insert(domain.uuid, Running::new(domain, document.extents));
@@ -355,12 +357,15 @@ impl Domains {
     }
 
     /// The member that an initiator is, and whether that is fenced.
-    pub fn member_of(&self, initiator: &str) -> Option<(String, bool)> {
-        self.documents().iter().find_map(|domain| {
-            let member = domain.member_of(initiator)?;
-            let fenced = domain.is_fenced(member);
-            Some((format!("{}/{member}", domain.name), fenced))
-        })
+    pub fn member_of(&self, tenant: Option<&str>, initiator: &str) -> Option<(String, bool)> {
+        self.documents()
+            .iter()
+            .filter(|domain| api::names::tenant::of(&domain.name) == tenant)
+            .find_map(|domain| {
+                let member = domain.member_of(initiator)?;
+                let fenced = domain.is_fenced(member);
+                Some((format!("{}/{member}", domain.name), fenced))
+            })
     }
 
     /// Keeps in mind who fenced a member, for what its volumes will tell of it.
@@ -368,16 +373,21 @@ impl Domains {
         let Event::Fencing(Attributed { event, by }) = event else {
             return;
         };
-        let initiators = |member| domain.members.get(member).map(|member| &member.initiators);
+        let initiators = |member| {
+            domain
+                .members
+                .get(member)
+                .map(|member| policy::full_names(domain, &member.initiators))
+        };
         match (event, by) {
             (FencingEvent::MemberFenced { member, .. }, Some(Some(by))) => {
                 if let Some(initiators) = initiators(member) {
-                    self.audit.fencers.note(initiators, by);
+                    self.audit.fencers.note(&initiators, by);
                 }
             }
             (FencingEvent::MemberUnfenced { member, .. }, _) => {
                 if let Some(initiators) = initiators(member) {
-                    self.audit.fencers.forget(initiators);
+                    self.audit.fencers.forget(&initiators);
                 }
             }
             _ => {}

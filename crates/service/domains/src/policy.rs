@@ -87,10 +87,19 @@ pub(super) fn owners(domain: &Domain) -> Vec<String> {
         .collect()
 }
 
+/// The names of initiators outside their tenant, which are `TENANT/NAME`. Two tenants may use the same initiator name.
+pub(super) fn full_names(domain: &Domain, initiators: &BTreeSet<String>) -> BTreeSet<String> {
+    let owner = api::names::tenant::of(&domain.name);
+    initiators
+        .iter()
+        .map(|name| api::names::tenant::join(owner, name))
+        .collect()
+}
+
 /// The initiators of a member whose logins are refused, each with why.
 pub(super) fn refused(domain: &Domain, member: &str) -> BTreeMap<String, String> {
     let who = domain.members.get(member).into_iter();
-    let initiators = who.flat_map(|who| who.initiators.iter().cloned());
+    let initiators = who.flat_map(|who| full_names(domain, &who.initiators));
     let reason = format!("{member} is fenced in domain {}", domain.name);
     initiators
         .map(|initiator| (initiator, reason.clone()))

@@ -12,6 +12,7 @@ mod pending_logins;
 mod registry;
 mod signal;
 mod tasks;
+mod tenants;
 mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +36,7 @@ use pending_logins::{PendingLogins, Place};
 use reactor::{Accepted, Reactors, TcpListener};
 use registry::Registry;
 pub use registry::{NvmeSession, SessionInfo};
+pub use tenants::Tenant;
 use volume_manager::Lease;
 pub use withheld::Withheld;
 
@@ -74,6 +76,8 @@ pub struct RefusedLogin<'a> {
     pub initiator: Option<&'a str>,
     /// The target that it asked for, if it came so far.
     pub target: Option<&'a str>,
+    /// The tenant that has that target.
+    pub tenant: Option<&'a str>,
     /// The initiator's address.
     pub peer: SocketAddr,
     /// The portal's address.
@@ -128,6 +132,7 @@ pub struct Service<D: BlockDevice> {
     config: Mutex<Config>,
     no_chap_from: Vec<IpNet>,
     observer: Arc<dyn SessionObserver>,
+    tenants: Mutex<Arc<tenants::Tenants>>,
     registry: Registry,
     subsystem: Arc<nvme_portal::Subsystem<D>>,
     pending_logins: Arc<PendingLogins>,
@@ -159,6 +164,7 @@ impl<D: BlockDevice> Service<D> {
             config: Mutex::new(common),
             no_chap_from: config.no_chap_from,
             observer: config.observer,
+            tenants: Mutex::default(),
             registry: Registry::new(config.sessions_max),
             subsystem,
             pending_logins: PendingLogins::new(config.open_files_max),
@@ -341,7 +347,11 @@ impl<D: BlockDevice> Service<D> {
     }
 
     /// The settings for a connection from `peer`.
-    fn config_for(&self, portal: PortalInfo, peer: SocketAddr) -> Option<Arc<Config>> {
+    fn config_for(
+        &self,
+        portal: PortalInfo,
+        peer: SocketAddr,
+    ) -> Option<(Arc<Config>, Arc<tenants::Logins>)> {
         let mut config = self.config(portal)?;
         let peer = peer.ip().to_canonical();
         if self
@@ -351,7 +361,68 @@ impl<D: BlockDevice> Service<D> {
         {
             Arc::make_mut(&mut config).is_chap_optional = true;
         }
-        Some(config)
+        let logins = Arc::new(tenants::Logins {
+            tenants: self.tenants(),
+            target: self.target.config().name.to_lowercase(),
+            provider: config.clone(),
+            peer,
+        });
+        if !logins.tenants.by_name.is_empty() {
+            Arc::make_mut(&mut config).tenants = Some(logins.clone());
+        }
+        Some((config, logins))
+    }
+
+    fn tenants(&self) -> Arc<tenants::Tenants> {
+        self.tenants.lock().clone()
+    }
+
+    /// Admits the initiators of these tenants from now on. The sessions of a tenant that is gone are ended; all others stay.
+    pub fn set_tenants(&self, tenants: BTreeMap<String, Tenant>) {
+        let now = Arc::new(tenants::Tenants::new(tenants));
+        let before = std::mem::replace(&mut *self.tenants.lock(), now);
+        for session in self
+            .sessions()
+            .iter()
+            .filter(|session| !self.is_current(&before, session.tenant.as_deref()))
+        {
+            self.registry.ask(session.id, Ask::Stop);
+        }
+    }
+
+    /// Whether the tenant that a login was judged by still exists. A deletion first changes the tenants, and then looks at the
+    /// sessions. So it sees a new session, or that session sees the change.
+    fn is_current(&self, judged: &tenants::Tenants, tenant: Option<&str>) -> bool {
+        let id = |all: &tenants::Tenants| Some(all.by_name.get(tenant?)?.id);
+        tenant.is_none() || id(judged).is_some_and(|judged| Some(judged) == id(&self.tenants()))
+    }
+
+    /// How many connections a tenant may have.
+    fn sessions_max(&self, tenant: Option<&str>) -> usize {
+        tenant.map_or(usize::MAX, |name| {
+            self.tenants()
+                .by_name
+                .get(name)
+                .map_or(0, |tenant| tenant.sessions_max)
+        })
+    }
+
+    /// How many iSCSI sessions and NVMe queues a tenant has.
+    pub fn connections_of(&self, tenant: &str) -> usize {
+        self.registry.connections_of(tenant)
+    }
+
+    /// Records a refused login, for the tenant too if it asked for a tenant's target.
+    fn record_refusal(&self, refused: &RefusedLogin<'_>) {
+        let providers = [&self.target.config().name.to_lowercase(), self.nqn()];
+        let named = refused.target.and_then(|target| {
+            providers
+                .into_iter()
+                .find_map(|provider| iscsi_name::tenant::of_target(provider, target))
+        });
+        let tenant = named.filter(|name| self.tenants().by_name.contains_key(*name));
+        self.observer
+            .login_refused(&RefusedLogin { tenant, ..*refused });
     }
 
     fn is_stopping(&self) -> bool {
@@ -369,7 +440,8 @@ impl<D: BlockDevice> Service<D> {
     }
 
     /// Refuses the logins of these initiators from now on, on every portal, with the reason that goes to the event log; ends
-    /// their sessions, and waits until their I/O has ended and they are gone. Returns how many there were.
+    /// their sessions, and waits until their I/O has ended and they are gone. Returns how many there were. An initiator
+    /// of a tenant is named `TENANT/NAME` here.
     pub async fn cut(&self, refused: BTreeMap<String, String>) -> usize {
         let initiators: BTreeSet<String> = refused.keys().cloned().collect();
         self.target.refuse(refused);

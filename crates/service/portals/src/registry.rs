@@ -21,10 +21,12 @@ use crate::registry::challenge::Challenges;
 /// What is known of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionInfo {
-    /// Identity; never used twice while the daemon runs.
+    /// Identity. The provider's sessions are numbered in order. A tenant's have random numbers, which say nothing about others.
     pub id: u64,
     /// iSCSI name of the initiator, or NQN of the host.
     pub initiator: String,
+    /// The tenant whose target it is logged in to.
+    pub tenant: Option<String>,
     /// The initiator's part of the session identifier.
     pub isid: [u8; 6],
     /// The target's part of the session identifier.
@@ -71,6 +73,32 @@ struct Sessions {
     by_id: BTreeMap<u64, Arc<Entry>>,
     /// The I/O queues of NVMe associations. Each has a connection, and so counts as a session.
     queues: usize,
+    /// The sessions and queues of each tenant.
+    of_tenants: std::collections::HashMap<String, usize>,
+}
+
+/// The numbers of tenants' sessions are from this to twice this.
+const TENANT_IDS: u64 = 1_000_000_000;
+
+impl Sessions {
+    /// Counts one more connection of a tenant, unless it has `most`.
+    fn add_for(&mut self, tenant: Option<&str>, most: usize) -> Result<(), String> {
+        let Some(tenant) = tenant else { return Ok(()) };
+        let count = self.of_tenants.entry(tenant.to_owned()).or_default();
+        if *count >= most {
+            return Err(format!(
+                "the tenant may have at most {most} sessions and NVMe queues"
+            ));
+        }
+        *count += 1;
+        Ok(())
+    }
+
+    fn remove_for(&mut self, tenant: Option<&str>) {
+        if let Some(count) = tenant.and_then(|tenant| self.of_tenants.get_mut(tenant)) {
+            *count -= 1;
+        }
+    }
 }
 
 /// All sessions.
@@ -109,19 +137,39 @@ impl Registry {
         format!("there are already {} sessions{remedy}", self.most)
     }
 
-    /// Enters a session, which hears through `asked` that it is to end; identity and TSIH are filled in. `None` when there are
-    /// too many.
-    pub(super) fn enter(&self, mut info: SessionInfo, asked: Arc<Asked>) -> Option<Arc<Entry>> {
+    /// Enters a session, which hears through `asked` that it is to end; identity and TSIH are filled in. Its tenant may have
+    /// `tenant_max` connections. The error says why there is no room.
+    pub(super) fn enter(
+        &self,
+        mut info: SessionInfo,
+        asked: Arc<Asked>,
+        tenant_max: usize,
+    ) -> Result<Arc<Entry>, String> {
+        let random = info
+            .tenant
+            .as_ref()
+            .map(|_| getrandom::u64())
+            .transpose()
+            .map_err(|error| error.to_string())?;
         let mut sessions = self.sessions.lock();
         if sessions.by_id.len() + sessions.queues >= self.most {
-            return None;
+            return Err(self.why_full());
         }
+        let first = random.map_or(sessions.last_tsih, |random| (random >> 48) as u16);
         info.tsih = (1..=u16::MAX)
-            .map(|step| sessions.last_tsih.wrapping_add(step))
-            .find(|&tsih| tsih != 0 && sessions.by_id.values().all(|e| e.info.tsih != tsih))?;
-        sessions.last_tsih = info.tsih;
-        sessions.last_id += 1;
-        info.id = sessions.last_id;
+            .map(|step| first.wrapping_add(step))
+            .find(|&tsih| tsih != 0 && sessions.by_id.values().all(|e| e.info.tsih != tsih))
+            .ok_or_else(|| self.why_full())?;
+        sessions.add_for(info.tenant.as_deref(), tenant_max)?;
+        info.id = random.map_or(sessions.last_id + 1, |random| {
+            TENANT_IDS + random % TENANT_IDS
+        });
+        while sessions.by_id.contains_key(&info.id) {
+            info.id += 1;
+        }
+        if random.is_none() {
+            (sessions.last_id, sessions.last_tsih) = (info.id, info.tsih);
+        }
         let entry = Arc::new(Entry {
             info,
             asked,
@@ -129,19 +177,37 @@ impl Registry {
             is_qemu: AtomicBool::new(false),
         });
         sessions.by_id.insert(entry.info.id, entry.clone());
-        Some(entry)
+        Ok(entry)
     }
 
-    /// Counts an NVMe I/O queue; false when there is no room for it.
-    pub(super) fn enter_queue(&self) -> bool {
+    /// Counts an NVMe I/O queue. The error says why there is no room.
+    pub(super) fn enter_queue(
+        &self,
+        tenant: Option<&str>,
+        tenant_max: usize,
+    ) -> Result<(), String> {
         let mut sessions = self.sessions.lock();
-        let has_room = sessions.by_id.len() + sessions.queues < self.most;
-        sessions.queues += usize::from(has_room);
-        has_room
+        if sessions.by_id.len() + sessions.queues >= self.most {
+            return Err(self.why_full());
+        }
+        sessions.add_for(tenant, tenant_max)?;
+        sessions.queues += 1;
+        Ok(())
     }
 
-    pub(super) fn leave_queue(&self) {
-        self.sessions.lock().queues -= 1;
+    pub(super) fn leave_queue(&self, tenant: Option<&str>) {
+        let mut sessions = self.sessions.lock();
+        sessions.queues -= 1;
+        sessions.remove_for(tenant);
+    }
+
+    pub(super) fn connections_of(&self, tenant: &str) -> usize {
+        self.sessions
+            .lock()
+            .of_tenants
+            .get(tenant)
+            .copied()
+            .unwrap_or(0)
     }
 
     /// Takes a session out.
@@ -149,6 +215,7 @@ impl Registry {
         let mut sessions = self.sessions.lock();
         if let Some(entry) = sessions.by_id.remove(&id) {
             entry.challenges.held.advance(u64::MAX);
+            sessions.remove_for(entry.info.tenant.as_deref());
         }
         self.left.notify(usize::MAX);
     }
@@ -167,6 +234,7 @@ impl Registry {
     /// The sessions that a new login may be meant to replace, although its ISID is another one.
     pub(super) fn possibly_replaced(
         &self,
+        tenant: Option<&str>,
         initiator: &str,
         isid: [u8; 6],
         target_port: u16,
@@ -178,6 +246,7 @@ impl Registry {
         let older = sessions.by_id.values().filter(|entry| {
             let info = &entry.info;
             !info.discovery
+                && info.tenant.as_deref() == tenant
                 && info.initiator == initiator
                 && info.target_port == target_port
                 && info.isid != isid
@@ -223,7 +292,12 @@ impl Registry {
                 let sessions = self.sessions.lock();
                 let theirs = sessions.by_id.values();
                 theirs
-                    .filter(|entry| initiators.contains(&entry.info.initiator))
+                    .filter(|entry| {
+                        initiators.contains(&iscsi_name::tenant::join(
+                            entry.info.tenant.as_deref(),
+                            &entry.info.initiator,
+                        ))
+                    })
                     .cloned()
                     .collect()
             };
@@ -258,15 +332,16 @@ mod tests {
             auth: SessionAuth::None,
             since: Timestamp::UNIX_EPOCH,
             nvme: None,
+            tenant: None,
         }
     }
 
     #[test]
     fn handles_are_unique_and_never_zero() {
         let registry = Registry::default();
-        let first = registry.enter(info(), Arc::default()).unwrap();
+        let first = registry.enter(info(), Arc::default(), 0).unwrap();
         registry.sessions.lock().last_tsih = u16::MAX;
-        let second = registry.enter(info(), Arc::default()).unwrap();
+        let second = registry.enter(info(), Arc::default(), 0).unwrap();
         assert_eq!((first.info.tsih, second.info.tsih), (1, 2));
         assert_eq!((first.info.id, second.info.id), (1, 2));
         registry.leave(1);
@@ -282,9 +357,9 @@ mod tests {
             initiator: name.to_owned(),
             ..info()
         };
-        let first = registry.enter(named("iqn.x:a"), Arc::default()).unwrap();
-        let other = registry.enter(named("iqn.x:b"), Arc::default()).unwrap();
-        let second = registry.enter(named("iqn.x:a"), Arc::default()).unwrap();
+        let first = registry.enter(named("iqn.x:a"), Arc::default(), 0).unwrap();
+        let other = registry.enter(named("iqn.x:b"), Arc::default(), 0).unwrap();
+        let second = registry.enter(named("iqn.x:a"), Arc::default(), 0).unwrap();
         let names = BTreeSet::from(["iqn.x:a".to_owned()]);
         block_on(async {
             let mut cut = std::pin::pin!(registry.cut(&names));
@@ -295,7 +370,7 @@ mod tests {
             registry.leave(first.info.id);
             assert!(poll_once(&mut cut).await.is_none());
             // One that was let in just before its name was refused.
-            let third = registry.enter(named("iqn.x:a"), Arc::default()).unwrap();
+            let third = registry.enter(named("iqn.x:a"), Arc::default(), 0).unwrap();
             registry.leave(second.info.id);
             assert!(poll_once(&mut cut).await.is_none());
             assert_eq!(third.asked.take(), Some(Ask::Stop));
@@ -307,7 +382,7 @@ mod tests {
     #[test]
     fn a_drop_is_not_taken_back_by_a_milder_request() {
         let registry = Registry::default();
-        let entry = registry.enter(info(), Arc::default()).unwrap();
+        let entry = registry.enter(info(), Arc::default(), 0).unwrap();
         assert!(registry.ask(1, Ask::Drop));
         assert!(registry.ask(1, Ask::Logout { seconds: 1 }));
         assert!(!registry.ask(2, Ask::Drop));

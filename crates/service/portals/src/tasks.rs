@@ -51,3 +51,6 @@ pub(crate) async fn any(listeners: &mut [EventListener]) {
     })
     .await;
 }
+
+/// How often a read that a rate limit has released looks for room in the output.
+pub(crate) const ROOM_POLL: std::time::Duration = std::time::Duration::from_millis(2);

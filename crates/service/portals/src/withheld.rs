@@ -2,7 +2,7 @@
 
 use block::BlockDevice;
 use iscsi::target::Command;
-use logical_unit::{Response, Target};
+use logical_unit::{Response, TargetNode};
 use scsi::lun::Lun;
 use scsi::sense::SenseFormat;
 
@@ -20,7 +20,7 @@ pub enum Withheld {
 
 /// Looks at a final answer for one that withholds something.
 pub(super) fn withheld<D: BlockDevice>(
-    target: &Target<D>,
+    target: &TargetNode<D>,
     command: &Command,
     response: &Response,
 ) -> Option<Withheld> {

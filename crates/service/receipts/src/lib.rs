@@ -21,6 +21,8 @@ pub use subject::{Conflicts, Subject, new_volume, only_revokes};
 pub const KIND: &str = "receipts";
 /// Receipts are spread over this many documents, so that a commit writes few of them.
 const DOCUMENTS: u8 = 32;
+/// A tenant has its own documents, so that its keys never displace those of others.
+const DOCUMENTS_OF_TENANT: u8 = 4;
 const KEY_MAX_BYTES: usize = 255;
 
 fn digest(parts: &[&str]) -> String {
@@ -42,6 +44,7 @@ pub fn interrupted(why: &str) -> Failure {
 pub struct Identity {
     key: String,
     request: String,
+    tenant: Option<String>,
 }
 
 impl Identity {
@@ -78,6 +81,7 @@ impl Identity {
         Ok(Self {
             key: digest(&[sender, key]),
             request: digest(&[&text]),
+            tenant: api::names::tenant::of(sender).map(str::to_owned),
         })
     }
 
@@ -88,6 +92,12 @@ impl Identity {
 
     /// The name of the document that has its receipt.
     pub fn document(&self) -> String {
-        (u8::from_str_radix(&self.key[..2], 16).unwrap_or_default() % DOCUMENTS).to_string()
+        let count = if self.tenant.is_some() {
+            DOCUMENTS_OF_TENANT
+        } else {
+            DOCUMENTS
+        };
+        let number = u8::from_str_radix(&self.key[..2], 16).unwrap_or_default() % count;
+        api::names::tenant::join(self.tenant.as_deref(), &number.to_string())
     }
 }

@@ -67,7 +67,7 @@ impl<D: BlockDevice> Batch<D> {
         mut tried: impl FnMut(Tried<D>),
     ) {
         task.begin(since);
-        let transfers = matches!(task.cdb, Cdb::Read(_) | Cdb::Write(_));
+        let transfers = matches!(task.cdb, Cdb::Read(_) | Cdb::Write(_)) && !task.is_limited();
         let beside = |entry: &Entry<D>| Arc::ptr_eq(entry.task.attached(), task.attached());
         if !(transfers && self.entries.first().is_some_and(beside)) {
             self.execute(since, &mut tried);

@@ -181,9 +181,10 @@ impl<D: BlockDevice> Target<D> {
                 unit.ok_or_else(|| FenceError::NotServed("no logical unit has it".into()))?
             }
         };
+        let node = self.node_of(&unit);
         let owners = self.policy(volume).scsi2_owners.clone();
         if !owners.is_empty() {
-            for session in self.sessions() {
+            for session in node.sessions() {
                 if owners
                     .iter()
                     .any(|owner| **owner == *session.nexus().initiator.name)
@@ -193,11 +194,11 @@ impl<D: BlockDevice> Target<D> {
             }
         }
         let refreshed = unit.refresh().await;
-        self.tell_visibility(|nexus| {
+        node.tell_visibility(|nexus| {
             let visible = |grant| grant != Grant::None;
             visible(refreshed.before.grant(nexus)) != visible(refreshed.after.grant(nexus))
         });
-        self.tell_hosts(unit.lun, |nexus| {
+        node.tell_hosts(unit.lun, |nexus| {
             refreshed.before.grant(nexus) != refreshed.after.grant(nexus)
         });
         refreshed.fenced
@@ -210,27 +211,37 @@ impl<D: BlockDevice> Target<D> {
         units.find(|unit| unit.uuid == volume).cloned()
     }
 
-    /// Refuses the logins of these initiators from now on ([`Target::attach`]), and says why. Sessions that are up stay: the
-    /// transport ends them.
+    /// Refuses the logins of these initiators from now on, and says why. Sessions that are up stay: the transport ends them. An
+    /// initiator of a tenant is named `TENANT/NAME` here.
     pub fn refuse(&self, initiators: BTreeMap<String, String>) {
-        self.sessions.lock().refused.extend(initiators);
+        for (initiator, why) in initiators {
+            let (tenant, name) = iscsi_name::tenant::split(&initiator);
+            self.node(tenant)
+                .sessions
+                .lock()
+                .refused
+                .insert(name.to_owned(), why);
+        }
     }
 
     /// Ends [`Target::refuse`].
     pub fn restore(&self, initiators: &BTreeSet<String>) {
-        let mut sessions = self.sessions.lock();
-        let refused = &mut sessions.refused;
-        refused.retain(|refused, _| !initiators.contains(refused));
+        for (tenant, name) in initiators
+            .iter()
+            .map(|initiator| iscsi_name::tenant::split(initiator))
+        {
+            self.node(tenant).sessions.lock().refused.remove(name);
+        }
     }
 
     /// As [`Target::refuse`], but nobody else's logins are refused any more.
     pub fn refuse_only(&self, initiators: BTreeMap<String, String>) {
-        self.sessions.lock().refused = initiators;
-    }
-
-    /// Why the logins of an initiator are refused; `None` when they are not.
-    pub fn refusal(&self, initiator: &str) -> Option<String> {
-        self.sessions.lock().refused.get(initiator).cloned()
+        self.refuse(initiators.clone());
+        for node in self.nodes() {
+            node.sessions.lock().refused.retain(|name, _| {
+                initiators.contains_key(&iscsi_name::tenant::join(node.tenant(), name))
+            });
+        }
     }
 }
 

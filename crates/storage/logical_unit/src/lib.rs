@@ -1,6 +1,6 @@
 //! Logical units: commands, the gate, unit attentions, task sets, nexus registry. Knows no transport.
 //!
-//! A [`Target`] has logical units by number and sessions by nexus. A transport attaches a nexus, submits commands, and
+//! A [`Target`] has logical units, and its [`TargetNode`]s have sessions. A transport attaches a nexus, submits commands, and
 //! executes the [`Task`]s that come of them; see [`NexusSession`].
 //!
 //! **Threads.** Everything that is shared is `Send + Sync`. Futures are not: each is driven by the thread that made
@@ -27,6 +27,7 @@ mod fence_result;
 mod fencing;
 mod gate;
 mod hosts;
+mod limiter;
 mod policy;
 mod range_lock;
 mod reservations;
@@ -46,9 +47,11 @@ pub use fence_result::{FenceDone, FenceError, Ownership};
 pub use fencing::FenceOrder;
 pub use gate::Grant;
 pub use hosts::HostNotices;
+pub use limiter::{Cost, Limiter};
 pub use policy::UnitPolicy;
 pub use response::{Failure, Outcome, Response};
 pub use runtime::{Event, EventKind, EventSink, LocalFuture, NoEvents, Runtime};
+pub use scsi_target::node::TargetNode;
 pub use scsi_target::session::{Ask, Asked, DetachReason, NexusSession};
 pub use scsi_target::task::{Request, Task};
 pub use scsi_target::{AddError, AttachError, Target};

@@ -34,6 +34,8 @@ pub trait EventSink: Send + Sync + 'static {
 pub struct Event {
     /// Name of the volume concerned; `None` for events of the whole target.
     pub volume: Option<String>,
+    /// The tenant in whose node it happened.
+    pub tenant: Option<String>,
     /// The nexus that did it; `None` for the operator.
     pub nexus: Option<Nexus>,
     /// The address of that nexus's connection.

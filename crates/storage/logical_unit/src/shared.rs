@@ -31,4 +31,5 @@ pub(crate) struct Shared {
     pub(crate) hosts: OnceLock<Arc<dyn HostNotices>>,
     /// See [`Target::take_failed`](crate::Target::take_failed).
     pub(crate) failed: Mutex<BTreeSet<u16>>,
+    pub(crate) next_session_id: std::sync::atomic::AtomicU64,
 }

@@ -25,7 +25,11 @@ impl<D: BlockDevice> Target<D> {
         for session in self.sessions() {
             let ages = session.tasks().ages(now);
             for (lun, oldest) in ages.filter(|(_, of_task)| *of_task >= age) {
-                let stuck = found.entry(lun).or_default();
+                // Nothing has a task on a logical unit that was removed.
+                let Some(unit) = session.node().logical_unit(lun) else {
+                    continue;
+                };
+                let stuck = found.entry(unit.volume.lun()).or_default();
                 stuck.oldest = stuck.oldest.max(oldest);
                 let name = &session.nexus().initiator.name;
                 stuck.initiators.insert(name.clone());

@@ -22,6 +22,7 @@ const ABORTED: u64 = 1 << 62;
 const ABORTED_BY_OTHER: u64 = 1 << 61;
 const ORDERED: u64 = 1 << 60;
 const HEAD_OF_QUEUE: u64 = 1 << 59;
+const HELD: u64 = 1 << 58;
 const LUN_SHIFT: u32 = 32;
 
 /// Who aborted a task.
@@ -126,6 +127,19 @@ impl TaskSet {
             .store(seconds + 1, Relaxed);
     }
 
+    /// Notes whether a rate limit holds the task back. Such a task has no age, and its age begins again afterwards.
+    pub fn set_held(&self, task: &TaskSlot, is_held: bool, now: Instant) {
+        let slot = &self.slots[usize::from(task.0)];
+        if is_held {
+            slot.word.fetch_or(HELD, SeqCst);
+            return;
+        }
+        if slot.begun.load(Relaxed) != 0 {
+            self.begin(task, now);
+        }
+        slot.word.fetch_and(!HELD, SeqCst);
+    }
+
     /// The LUN and the age of each task that has [begun](TaskSet::begin). An age may be up to one second too high.
     pub fn ages(&self, now: Instant) -> impl Iterator<Item = (u16, Duration)> {
         let is_idle = self.free.iter().all(|free| free.load(SeqCst) == u64::MAX);
@@ -135,7 +149,7 @@ impl TaskSet {
             let seconds = slot.begun.load(Relaxed).checked_sub(1)?;
             let since = *self.origin.get()? + Duration::from_secs(seconds);
             let age = now.saturating_duration_since(since);
-            (word & IN_USE != 0).then_some(((word >> LUN_SHIFT) as u16, age))
+            (word & (IN_USE | HELD) == IN_USE).then_some(((word >> LUN_SHIFT) as u16, age))
         })
     }
 

@@ -28,12 +28,13 @@ pub const LAYER: Topic = topic("layer", "plain files");
 pub const MOVES: Topic = topic("moves", "comparison");
 pub const SERVERS: Topic = topic("servers", "comparison");
 pub const SNAPSHOTS: Topic = topic("snapshots", "comparison");
+pub const TENANTS: Topic = topic("tenants", "comparison");
 pub const MEMORY: Topic = topic("memory", "tgt");
 pub const MANY: Topic = topic("many", "-");
 pub const METRICS: Topic = topic("metrics", "without metrics");
 
 /// In the order of the page.
-pub const ALL: [Topic; 18] = [
+pub const ALL: [Topic; 19] = [
     ISCSI,
     DURABLE,
     RESERVATIONS,
@@ -49,6 +50,7 @@ pub const ALL: [Topic; 18] = [
     MOVES,
     SERVERS,
     SNAPSHOTS,
+    TENANTS,
     MEMORY,
     MANY,
     METRICS,

@@ -1,5 +1,6 @@
 //! The driver's image and manifests under a real Kubernetes, with kubelet and containerd in a guest. The sidecars have no
-//! package, so the scenario creates the PersistentVolumes and answers the VolumeAttachments, with the controller's service account.
+//! package, so the scenario creates the PersistentVolumes and answers the VolumeAttachments, with the controller's service
+//! account.
 
 use std::fs;
 use std::path::Path;

@@ -191,6 +191,8 @@ async fn set_writes(life: &Life) {
     let settings = VolumeSettings {
         writes: Some(writes),
         verify_every_s: None,
+        bytes_per_second: None,
+        iops: None,
     };
     let _active = life.begin("set writes", number);
     let result = life.pool.volume_set(&name, settings).await;

@@ -169,7 +169,12 @@ impl Domain {
     /// # Errors
     /// The first thing that is wrong.
     pub fn check(&self) -> Result<(), DomainError> {
-        check_name("domain", &self.name, MAX_DOMAIN_NAME)?;
+        let (_, name) = iscsi_name::tenant::split(&self.name);
+        check_name(
+            "domain",
+            name,
+            MAX_DOMAIN_NAME - (self.name.len() - name.len()),
+        )?;
         if self.volumes.is_empty() || self.volumes.len() > MAX_VOLUMES {
             return Err(DomainError::VolumeCount);
         }

@@ -17,6 +17,8 @@ pub struct Config {
     pub chap: Option<ChapConfig>,
     /// Lets an initiator in that offers no CHAP, unless an account is bound to its name. For peers that are trusted by address.
     pub is_chap_optional: bool,
+    /// Other targets, each with its own accounts.
+    pub tenants: Option<std::sync::Arc<dyn Tenants>>,
     /// MaxRecvDataSegmentLength this end declares, in bytes (512 to 2^24-1; RFC 7143 13.12).
     pub max_recv_data_segment_length_bytes: u32,
     /// The largest MaxBurstLength this end agrees to, in bytes (RFC 7143 13.13).
@@ -52,6 +54,7 @@ impl Default for Config {
             target_portal_group_tag: 1,
             chap: None,
             is_chap_optional: false,
+            tenants: None,
             max_recv_data_segment_length_bytes: 256 * 1024,
             max_burst_length_bytes: 1024 * 1024,
             first_burst_length_bytes: 256 * 1024,
@@ -68,6 +71,21 @@ impl Default for Config {
     }
 }
 
+/// Decides on the logins that [`Config::chap`] does not decide alone.
+pub trait Tenants: std::fmt::Debug + Send + Sync {
+    /// What a login to `target` must prove, or a discovery if that is `None`. Without an answer, the [`Config`] applies.
+    fn admission(&self, target: Option<&str>) -> Option<Admission>;
+}
+
+/// Takes the place of [`Config::chap`] and [`Config::is_chap_optional`] for one login.
+#[derive(Clone, Debug)]
+pub struct Admission {
+    /// The accounts.
+    pub chap: Option<std::sync::Arc<ChapConfig>>,
+    /// Whether the peer is trusted by its address.
+    pub is_chap_optional: bool,
+}
+
 /// CHAP settings (RFC 7143 12.1.3): who may log in, and as whom the target answers a mutual challenge.
 #[derive(Clone, Debug, Default)]
 pub struct ChapConfig {
@@ -77,6 +95,8 @@ pub struct ChapConfig {
     pub target: Option<(String, Vec<u8>)>,
     /// Whether discovery sessions need CHAP too.
     pub discovery: bool,
+    /// The accounts of tenants. A CHAP name `TENANT/USER` that is not one of `initiators` is looked up there.
+    pub tenants: std::sync::Arc<HashMap<String, std::sync::Arc<ChapConfig>>>,
 }
 
 /// What is known of one initiator's CHAP name.

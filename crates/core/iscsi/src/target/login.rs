@@ -55,6 +55,7 @@ pub(super) struct Login {
     identity: Option<Identity>,
     /// InitiatorName and TargetName as far as they were names, also of a login that is refused for them.
     claimed: (Option<String>, Option<String>),
+    admission: Option<super::Admission>,
     security: Security,
     negotiation: Negotiation,
     declared: bool,
@@ -70,6 +71,7 @@ impl Login {
             gathered: Vec::new(),
             identity: None,
             claimed: (None, None),
+            admission: None,
             security: Security::new(challenge_seed),
             negotiation: Negotiation::new(Ability {
                 header_digest: vec![true, false],
@@ -123,9 +125,16 @@ impl Login {
     }
 
     /// The accounts that this login must prove itself against, given the security keys that it sends now.
-    fn chap<'a>(&self, config: &'a Config, pairs: &[(&str, &str)]) -> Option<&'a ChapConfig> {
-        let chap = config.chap.as_ref()?;
-        if !config.is_chap_optional || self.security.uses_chap(pairs) {
+    fn chap<'a>(
+        &self,
+        (config, admission): (&'a Config, &'a Option<super::Admission>),
+        pairs: &[(&str, &str)],
+    ) -> Option<&'a ChapConfig> {
+        let (chap, is_optional) = match admission {
+            Some(admission) => (admission.chap.as_deref()?, admission.is_chap_optional),
+            None => (config.chap.as_ref()?, config.is_chap_optional),
+        };
+        if !is_optional || self.security.uses_chap(pairs) {
             return Some(chap);
         }
         let mut bound = chap
@@ -179,7 +188,7 @@ impl Login {
         if !transit
             || !self
                 .security
-                .is_satisfied(self.chap(config, &[]), session_type)
+                .is_satisfied(self.chap((config, &self.admission), &[]), session_type)
         {
             return Ok(Answer::Respond {
                 flags: csg,
@@ -288,7 +297,15 @@ impl Login {
             Some(name) => Some(iscsi_name::normal(name).map_err(LoginError::TargetName)?),
         };
         self.claimed.1 = target_name.clone();
+        let asked = target_name
+            .as_deref()
+            .filter(|_| session_type == SessionType::Normal);
+        self.admission = config
+            .tenants
+            .as_ref()
+            .and_then(|tenants| tenants.admission(asked));
         if let Some(name) = &target_name
+            && self.admission.is_none()
             && !config
                 .target_names
                 .iter()
@@ -330,7 +347,7 @@ impl Login {
                 .identity
                 .as_ref()
                 .map_or("", |identity| &identity.initiator_name);
-            let chap = self.chap(config, &security);
+            let chap = self.chap((config, &self.admission), &security);
             self.security
                 .exchange(&security, chap, session_type, name, answers)?;
             // RFC 7143 6.3.2: operational keys have their own stage; MaxRecvDataSegmentLength has none.
@@ -351,7 +368,7 @@ impl Login {
         // Skipping the security stage is allowed to those who would need no authentication there.
         if !self
             .security
-            .is_satisfied(self.chap(config, &[]), session_type)
+            .is_satisfied(self.chap((config, &self.admission), &[]), session_type)
         {
             return Err(LoginError::ChapMissing);
         }

@@ -22,7 +22,7 @@ mod text_exchange;
 mod write;
 
 pub use abandoned::{SILENCE_LIMIT, is_libiscsi_isid, is_random_isid};
-pub use config::{ChapAccount, ChapConfig, Config};
+pub use config::{Admission, ChapAccount, ChapConfig, Config, Tenants};
 pub use connection::Connection;
 pub use event::{
     CloseReason, Command, Event, Fatal, LoginRequest, LogoutReason, SendTargets, TaskManagement,

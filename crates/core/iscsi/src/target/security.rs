@@ -178,6 +178,11 @@ fn verify(
     let response = find(pairs, "CHAP_R")
         .and_then(text::binary)
         .ok_or(malformed.clone())?;
+    // The tenant's own secret answers a mutual challenge, and never the provider's.
+    let of_tenant = iscsi_name::tenant::of(name).and_then(|tenant| chap.tenants.get(tenant));
+    let chap = of_tenant
+        .filter(|_| !chap.initiators.contains_key(name))
+        .map_or(chap, |theirs| theirs);
     let account: &ChapAccount = chap
         .initiators
         .get(name)

@@ -34,6 +34,7 @@ fn with_chap() -> Config {
         initiators,
         target,
         discovery: false,
+        tenants: Default::default(),
     });
     Config {
         chap,

@@ -53,6 +53,7 @@ fn chap_target(mutual: bool) -> Config {
         initiators: HashMap::from([("me".to_owned(), account)]),
         target: mutual.then(|| ("it".to_owned(), b"two".to_vec())),
         discovery: false,
+        tenants: Default::default(),
     });
     Config {
         chap,

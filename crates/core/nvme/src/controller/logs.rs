@@ -93,9 +93,13 @@ fn effects() -> Vec<u8> {
 }
 
 fn discovery(subsystem: &dyn Subsystem) -> Vec<u8> {
-    let ports = subsystem.ports();
+    let (nqns, ports) = (subsystem.discovered(), subsystem.ports());
+    let ports: Vec<_> = nqns
+        .iter()
+        .flat_map(|nqn| ports.iter().map(move |port| (nqn.as_str(), port)))
+        .collect();
     let mut log = vec![0; ENTRY_BYTES * (1 + ports.len())];
-    for (entry, port) in log.chunks_exact_mut(ENTRY_BYTES).skip(1).zip(&ports) {
+    for (entry, &(nqn, port)) in log.chunks_exact_mut(ENTRY_BYTES).skip(1).zip(&ports) {
         let family = if port.host.contains(':') { 2 } else { 1 };
         // TCP; an NVM subsystem; flow control may be turned off. The need for TLS is "not specified", because libnvme 1.3 turns
         // TLS on if it is "not required".
@@ -104,7 +108,7 @@ fn discovery(subsystem: &dyn Subsystem) -> Vec<u8> {
         put(entry, 6, ANY_CONTROLLER.to_le_bytes());
         put(entry, 8, crate::QUEUE_ENTRIES_MAX.to_le_bytes());
         put_text(&mut entry[32..64], &port.tcp_port.to_string());
-        put(entry, 256, subsystem.nqn());
+        put(entry, 256, nqn);
         put_text(&mut entry[512..768], &port.host);
     }
     // A host that reads the log in parts compares the generation before and after. A hash changes whenever the entries do.

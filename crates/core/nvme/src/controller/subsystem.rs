@@ -36,4 +36,8 @@ pub trait Subsystem {
     fn luns(&self) -> Vec<u16>;
     /// The addresses that the host can use.
     fn ports(&self) -> Vec<Port>;
+    /// The NQNs of the subsystems that discovery reports to the host.
+    fn discovered(&self) -> Vec<String> {
+        vec![self.nqn().to_owned()]
+    }
 }

@@ -27,6 +27,9 @@ impl Event {
                 event,
                 ServiceEvent::CertificateRefused { .. }
                     | ServiceEvent::CertificateAccepted { .. }
+                    | ServiceEvent::TenantCreated { .. }
+                    | ServiceEvent::TenantChanged { .. }
+                    | ServiceEvent::TenantDeleted { .. }
                     | ServiceEvent::TokenAdded { .. }
                     | ServiceEvent::TokenRemoved { .. }
                     | ServiceEvent::ChapAdded { .. }

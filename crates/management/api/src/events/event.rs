@@ -221,8 +221,15 @@ pub enum Event {
         by: Operator,
     },
     /// An initiator logged in.
-    #[display("session {session}: {party} logged in at {portal}")]
+    #[display(
+        "session {session}: {party} logged in at {portal}{}",
+        after(" for tenant ", tenant)
+    )]
     SessionStarted {
+        /// The tenant; missing for the provider.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        tenant: Option<String>,
+
         /// Identity of the session.
         session: u64,
         /// The initiator.
@@ -233,6 +240,10 @@ pub enum Event {
     /// A session ended.
     #[display("session {session}: {party} ended: {reason}")]
     SessionEnded {
+        /// The tenant; missing for the provider.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        tenant: Option<String>,
+
         /// Identity of the session.
         session: u64,
         /// The initiator.
@@ -243,6 +254,10 @@ pub enum Event {
     /// An operator ended a session.
     #[display("session {session}: {party} dropped by {by}")]
     SessionDropped {
+        /// The tenant; missing for the provider.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        tenant: Option<String>,
+
         /// Identity of the session.
         session: u64,
         /// The initiator of the session.
@@ -253,6 +268,10 @@ pub enum Event {
     /// A login was refused. At most 60 a minute are recorded, 20 of them from one address.
     #[display("login of {}{} from {address} at {portal} refused: {reason}{}", initiator.as_deref().unwrap_or("an unnamed initiator"), after(" to ", target), before_it(*unrecorded))]
     LoginRefused {
+        /// The tenant; missing for the provider.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        tenant: Option<String>,
+
         /// The name that the initiator gave, not verified; null if the login failed before that.
         initiator: Option<String>,
         /// The requested target; missing if the login failed before that.
@@ -434,8 +453,12 @@ pub enum Event {
         by: Option<Actor>,
     },
     /// A logical unit or the target was reset by task management.
-    #[display("{}: reset{}", volume.as_deref().unwrap_or("all volumes"), after(" by ", by))]
+    #[display("{}{}: reset{}", volume.as_deref().unwrap_or("all volumes"), after(" of tenant ", tenant), after(" by ", by))]
     Reset {
+        /// The tenant; missing for the provider.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        tenant: Option<String>,
+
         /// The volume; null for all.
         volume: Option<String>,
         /// Who did it.

@@ -12,6 +12,7 @@ mod every_kind;
 pub mod filter;
 pub mod head;
 pub mod service;
+pub mod tenant;
 pub mod text;
 
 pub use attributed::Attributed;

@@ -48,8 +48,11 @@ pub enum ServiceEvent {
         to: String,
     },
     /// An initiator requested a volume that it has no grant for. Reported once an hour for each.
-    #[display("{}", not_granted(initiator, address, *lun, volume.as_deref()))]
+    #[display("{}{}", of_tenant(tenant), not_granted(initiator, address, *lun, volume.as_deref()))]
     NotGranted {
+        /// The tenant; missing for the provider.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        tenant: Option<String>,
         /// The initiator.
         initiator: String,
         /// From where.
@@ -99,12 +102,50 @@ pub enum ServiceEvent {
         /// Who requested it.
         by: Operator,
     },
+    /// The rate limits of a volume were changed.
+    #[display("{volume}: limits set to {limits} by {by}")]
+    VolumeLimitsChanged {
+        /// The volume.
+        volume: String,
+        /// Its limits now, in words.
+        limits: String,
+        /// Who requested it.
+        by: Operator,
+    },
+    /// A tenant was created.
+    #[display("tenant {tenant} created by {by}: {settings}")]
+    TenantCreated {
+        /// The tenant.
+        tenant: String,
+        /// Its settings now, in words.
+        settings: String,
+        /// Who requested it.
+        by: Operator,
+    },
+    /// A tenant was changed.
+    #[display("tenant {tenant} changed by {by}: {settings}")]
+    TenantChanged {
+        /// The tenant.
+        tenant: String,
+        /// Its settings now, in words.
+        settings: String,
+        /// Who requested it.
+        by: Operator,
+    },
+    /// A tenant was deleted.
+    #[display("tenant {tenant} deleted by {by}")]
+    TenantDeleted {
+        /// The tenant.
+        tenant: String,
+        /// Who requested it.
+        by: Operator,
+    },
     /// A token for the HTTP API was created.
     #[display("token {token} created by {by} with the role {role}")]
     TokenAdded {
         /// The name of the token.
         token: String,
-        /// Its role: `read`, `volumes` or `operate`.
+        /// Its role: `read`, `volumes`, `operate` or `admin`.
         role: TokenRole,
         /// Who requested it.
         by: Operator,
@@ -118,16 +159,24 @@ pub enum ServiceEvent {
         by: Operator,
     },
     /// A CHAP account was added to the pool, or replaced.
-    #[display("CHAP account {user} added by {by}")]
+    #[display("{}CHAP account {user} added by {by}", of_tenant(tenant))]
     ChapAdded {
+        /// The tenant; missing for the provider.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        tenant: Option<String>,
+
         /// The name that the initiator logs in with.
         user: String,
         /// Who requested it.
         by: Operator,
     },
     /// A CHAP account was removed from the pool.
-    #[display("CHAP account {user} removed by {by}")]
+    #[display("{}CHAP account {user} removed by {by}", of_tenant(tenant))]
     ChapRemoved {
+        /// The tenant; missing for the provider.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        tenant: Option<String>,
+
         /// The name that the initiator logged in with.
         user: String,
         /// Who requested it.
@@ -177,6 +226,12 @@ fn without_password<'de, D: serde::Deserializer<'de>>(field: D) -> Result<String
     })
 }
 
+fn of_tenant(tenant: &Option<String>) -> String {
+    tenant
+        .as_ref()
+        .map_or_else(String::new, |tenant| format!("tenant {tenant}: "))
+}
+
 /// A name as a word of a shell's command.
 fn quoted(name: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-._:".contains(c);
@@ -216,6 +271,7 @@ mod tests {
             address: "10.0.0.7:4000".into(),
             lun: Some(3),
             volume: Some("data".into()),
+            tenant: None,
         };
         let text = event.to_string();
         assert!(

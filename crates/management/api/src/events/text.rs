@@ -10,6 +10,7 @@ use crate::size::HumanSize;
 impl fmt::Display for Operator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Token { token, peer } if peer.is_empty() => f.write_str(token),
             Self::Local { uid, pid } => write!(f, "uid {uid} (pid {pid})"),
             Self::Remote {
                 certificate: name,

@@ -18,6 +18,7 @@ mod repair;
 mod schedule;
 mod setting;
 mod snapshot;
+mod tenant;
 mod token;
 mod transfer;
 mod volume;
@@ -54,6 +55,7 @@ pub use snapshot::{
     ChangedRange, Origin, Rollback, SNAPSHOT_READ_BYTES, Snapshot, SnapshotChanges, SnapshotData,
     SnapshotState, VolumeSnapshots,
 };
+pub use tenant::Tenant;
 pub use token::{Token, TokenRole};
 pub use transfer::{ReceivedSnapshot, TRANSFER_BYTES, TRANSFER_PARTS, Transfer, TransferPart};
 pub use volume::{
@@ -187,6 +189,9 @@ pub struct Session {
     pub id: u64,
     /// iSCSI name of the initiator, or NQN of the NVMe host.
     pub initiator: String,
+    /// The tenant whose target it is logged in to. Omitted for the provider's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
     /// The ISID, as `0x` and 12 hexadecimal digits. Zero for an NVMe host.
     pub isid: String,
     /// The identifier of an NVMe host, in the form of a UUID.

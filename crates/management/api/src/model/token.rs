@@ -14,8 +14,10 @@ words! {
         Read => "read",
         /// Also create, change, grant and delete volumes and snapshots
         Volumes => "volumes",
-        /// Also change everything except tokens, CHAP accounts, and alerts and fence methods that run programs
+        /// Also change devices, fence domains, keys and the pool
         Operate => "operate",
+        /// Also manage tenants, tokens, CHAP accounts, heads and addresses. No token can name a program to run
+        Admin => "admin",
     }
 }
 

@@ -11,9 +11,9 @@ use crate::schemas;
 /// A volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Volume {
-    /// Its name.
+    /// Its name. The provider sees that of a tenant's volume as `TENANT/NAME`.
     pub name: String,
-    /// Its logical unit number.
+    /// Its logical unit number, in the target of its owner.
     pub lun: u16,
     /// UUID.
     pub uuid: String,
@@ -87,6 +87,12 @@ pub struct Volume {
     /// Its labels. Omitted if it has none.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub labels: crate::labels::Labels,
+    /// Its limit of commands per second. Omitted if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub iops: Option<u64>,
+    /// Its limit of bytes per second. Omitted if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rate_bytes_per_second: Option<u64>,
     /// Its snapshots. Omitted if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshots: Option<VolumeSnapshots>,

@@ -68,6 +68,10 @@ answers! {
     ChapUsers(Vec<ChapUser>),
     /// Disks that are not in the pool, by path.
     AvailableDisks(Vec<AvailableDisk>),
+    /// One tenant.
+    Tenant(crate::model::Tenant),
+    /// Tenants by name.
+    Tenants(Vec<crate::model::Tenant>),
     /// One device.
     Device(Device),
     /// Devices by name.

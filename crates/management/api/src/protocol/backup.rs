@@ -63,6 +63,9 @@ pub struct Backup {
     /// The value of `pool set --repair-after`, unless it is that of a new pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repair_after: Option<String>,
+    /// The tenants, by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tenants: Vec<BackupTenant>,
     /// The devices that hold data, by name.
     pub devices: Vec<BackupDevice>,
     /// The volumes but for mailboxes, by LUN.
@@ -144,6 +147,20 @@ impl Backup {
         serde_json::from_str(text)
             .map_err(|error| Failure::usage(format!("it is damaged: {error}")))
     }
+}
+
+/// A tenant. Its tokens are never in a backup.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupTenant {
+    /// Its name and settings.
+    pub tenant: super::commands::TenantCreate,
+    /// Its CHAP accounts; only in a backup with secrets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub chap: Vec<crate::credentials::ChapAccount>,
+    /// Their users, in a backup without secrets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub chap_left_out: Vec<String>,
 }
 
 /// A device of the pool.

@@ -65,7 +65,10 @@ impl Definition {
             "SnapshotRead",
             "TransferWrite",
         ];
-        matches!(self.role, Role::Volumes | Role::Operate) && !excluded.contains(&self.name)
+        // The other commands of an admin carry secrets, or must work without a pool.
+        let is_of_tenants = self.role == Role::Admin && self.name.starts_with("Tenant");
+        (is_of_tenants || matches!(self.role, Role::Volumes | Role::Operate))
+            && !excluded.contains(&self.name)
     }
 
     /// Its name in JSON: `volume-rename` for `VolumeRename`.
@@ -111,10 +114,12 @@ pub enum HttpMethod {
 pub enum Role {
     /// Any token, or a local program without one.
     Read,
-    /// A token with the role `volumes` or `operate`.
+    /// A token with the role `volumes`, or a higher one.
     Volumes,
-    /// A token with the role `operate`.
+    /// A token with the role `operate` or `admin`.
     Operate,
+    /// A token with the role `admin`.
+    Admin,
     /// Nobody. The text says what is possible only on the storage machine.
     Local(&'static str),
     /// Nobody. The command is for other daemons, at the agent port.

@@ -16,7 +16,7 @@ pub use arguments::{
     Growth, JobAction, JobName, LayoutName, MetricsFormat, QuorumLocation, Shape, WhichKeys,
 };
 pub use backup::{
-    BACKUP_FORMAT, BACKUP_VERSION, Backup, BackupDevice, NewMember, OPTIONS_LEFT_OUT,
+    BACKUP_FORMAT, BACKUP_VERSION, Backup, BackupDevice, BackupTenant, NewMember, OPTIONS_LEFT_OUT,
     VolumeIdentity,
 };
 pub use command::Command;

@@ -152,6 +152,8 @@ fn requests_survive_the_wire() {
             registrants: Some(Registrants::Initiator),
             grants: [(name(), AccessRight::ReadWrite)].into(),
             prefix_grants: [(name(), AccessRight::None)].into(),
+            iops: None,
+            rate_bytes_per_second: None,
         }),
         Request::VolumeSet(commands::VolumeSet {
             labels: Default::default(),
@@ -159,6 +161,8 @@ fn requests_survive_the_wire() {
             name: name(),
             writes: Some(Writes::Durable),
             registrants: Some(Registrants::Initiator),
+            iops: None,
+            rate_bytes_per_second: None,
         }),
         Request::VolumeRename(commands::VolumeRename {
             name: name(),

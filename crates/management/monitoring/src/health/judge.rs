@@ -38,6 +38,8 @@ pub const WRITES_REFUSED: &str = "writes are refused";
 /// What there is to judge.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
+    /// The tenants.
+    pub tenants: Vec<api::model::Tenant>,
     /// The pool; `None` when there is none.
     pub pool: Option<Pool>,
     /// Its devices.

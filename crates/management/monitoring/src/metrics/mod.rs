@@ -3,6 +3,7 @@
 mod families;
 mod machines;
 mod repair;
+mod tenants;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,8 +31,8 @@ pub struct Metrics {
     pub facts: Facts,
     /// What that means.
     pub health: Health,
-    /// Fences since the daemon started.
-    pub fences: Fences,
+    /// Fences since the daemon started. A tenant is not told.
+    pub fences: Option<Fences>,
     /// How many sessions there are.
     pub sessions: usize,
 }
@@ -67,6 +68,8 @@ impl Collector for Metrics {
         self.repair(&mut families)?;
         self.machines(&mut families)?;
         self.volumes(&mut families)?;
+        self.limits(&mut families)?;
+        self.tenants(&mut families)?;
         self.initiators(&mut families)?;
         self.devices(&mut families)
     }
@@ -132,10 +135,7 @@ impl Metrics {
                 "fences",
                 "Initiators that lost a volume to a reservation, and members of fence domains that were fenced.",
             ),
-            [
-                ([("of", "initiator")], self.fences.initiators),
-                ([("of", "member")], self.fences.members),
-            ],
+            self.fences.iter().flat_map(|fences| [([("of", "initiator")], fences.initiators), ([("of", "member")], fences.members)]),
         )?;
         let members = self.facts.domains.iter().flat_map(|domain| {
             let mut states = BTreeMap::from(

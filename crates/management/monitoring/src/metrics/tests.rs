@@ -81,6 +81,7 @@ fn metrics() -> Metrics {
     let volume = VolumeUsage {
         name: "shared".into(),
         by: BTreeMap::from([(Some(Arc::from("iqn.x:\"a\"\n\\")), usage)]),
+        limited: Duration::ZERO,
     };
     let device = DeviceUsage {
         uuid: Uuid::nil(),
@@ -103,10 +104,10 @@ fn metrics() -> Metrics {
         },
         facts: facts(),
         health: Health::new(vec![problem], ""),
-        fences: Fences {
+        fences: Some(Fences {
             initiators: 3,
             members: 1,
-        },
+        }),
         sessions: 1,
     }
 }

@@ -1,7 +1,8 @@
 //! Who sends an HTTP request. [`api::access`] decides what they may do.
 //!
 //! With a token its role counts. Without one a program of this machine may look at everything, and nobody else at anything.
-//! A request that may have come through a proxy is not one of this machine.
+//! A request that may have come through a proxy is not one of this machine. Once there is a tenant, everybody needs
+//! a token.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -64,8 +65,9 @@ fn caller(
         peer: peer.map_or_else(String::new, |peer| peer.to_string()),
     };
     let Some(authorization) = headers.get(header::AUTHORIZATION) else {
-        let is_here =
-            peer.is_some_and(|peer| peer.ip().to_canonical().is_loopback()) && !may_be_proxied;
+        let is_here = peer.is_some_and(|peer| peer.ip().to_canonical().is_loopback())
+            && !may_be_proxied
+            && !tokens.has_tenants();
         return match is_here {
             true => Ok(Caller {
                 rights: Rights::Anonymous,

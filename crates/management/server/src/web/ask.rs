@@ -32,6 +32,9 @@ const BURST: Duration = Duration::from_millis(500);
 const READERS_MAX: usize = 2;
 /// How many follow it at once.
 const FOLLOWERS_MAX: usize = 16;
+/// How many requests of one tenant run at once. As many again may take access away.
+const OF_TENANT_MAX: usize = 24;
+
 /// Frames that wait for a client that takes them slowly.
 const FRAMES_MAX: usize = 64;
 
@@ -45,7 +48,11 @@ pub struct Daemon {
     next_change: Arc<Mutex<HashMap<String, Instant>>>,
     readers: Arc<Semaphore>,
     followers: Arc<Semaphore>,
+    /// By tenant, and by whether they take access away.
+    of_tenants: Arc<Mutex<HashMap<(String, bool), Places>>>,
 }
+
+type Places = Arc<Semaphore>;
 
 /// Gives frames to a task.
 struct Channel(mpsc::Sender<Frame>);
@@ -68,6 +75,7 @@ impl Daemon {
             handler,
             next: Arc::new(Mutex::new(Instant::now())),
             next_change: Arc::default(),
+            of_tenants: Arc::default(),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             followers: Arc::new(Semaphore::new(FOLLOWERS_MAX)),
         }
@@ -82,6 +90,12 @@ impl Daemon {
         while let Some(frame) = frames.recv().await {
             match frame {
                 Frame::Answer(answer) => return Ok(answer),
+                Frame::Error(failure)
+                    if failure.code == api::failure::Code::NotPermitted
+                        && caller.tenant().is_some() =>
+                {
+                    return Err(refusal(caller, failure));
+                }
                 Frame::Error(failure) => return Err(failure.into()),
                 Frame::Event(_) | Frame::Progress(_) => {}
             }
@@ -103,7 +117,11 @@ impl Daemon {
         caller
             .may(&request)
             .map_err(|failure| refusal(caller, failure))?;
-        let is_read = request.definition().role == Role::Read;
+        let of_tenant = caller
+            .tenant()
+            .map(|tenant| self.place_of(tenant, &request))
+            .transpose()?;
+        let is_read = request.innermost().definition().role == Role::Read;
         // Who may fence does not stand in line behind those who look.
         if is_read {
             self.turn().await;
@@ -121,11 +139,14 @@ impl Daemon {
         }
         // These mostly wait.
         let is_work = !matches!(
-            request,
+            request.innermost(),
             Request::Load(commands::Load {}) | Request::JobWait(_) | Request::Events(_)
         );
         let next = (is_read && is_work).then(|| Arc::clone(&self.next));
-        let place = self.place(&request).await?;
+        let place = match of_tenant {
+            None => self.place(request.innermost()).await?,
+            own => own,
+        };
         let (send, frames) = mpsc::channel(FRAMES_MAX);
         let (handler, caller) = (Arc::clone(&self.handler), caller.clone());
         tokio::task::spawn_blocking(move || {
@@ -144,6 +165,21 @@ impl Daemon {
             let _ = sink.send(&last);
         });
         Ok(frames)
+    }
+
+    /// What a tenant's request holds while it is carried out. A tenant takes no place of others.
+    fn place_of(&self, tenant: &str, request: &Request) -> Result<OwnedSemaphorePermit, Failure> {
+        let mut all = self.of_tenants.lock();
+        let places = all
+            .entry((tenant.to_owned(), may_revoke(request)))
+            .or_insert_with(|| Arc::new(Semaphore::new(OF_TENANT_MAX)));
+        Arc::clone(places).try_acquire_owned().map_err(|_| {
+            Failure::refused(format!(
+                "{OF_TENANT_MAX} requests of this tenant are running already"
+            ))
+            .with_code(api::failure::Code::TryAgain)
+            .advise("try again when one has ended")
+        })
     }
 
     /// What a request holds while it is carried out.
@@ -184,15 +220,21 @@ fn book(next: &mut Instant, pause: Duration) -> Instant {
 
 /// Whether a change never waits for its turn: it may take access away, or it carries data.
 fn is_urgent(request: &Request) -> bool {
-    match request.without_key() {
+    may_revoke(request)
+        || matches!(
+            request.innermost(),
+            Request::SnapshotRead(_) | Request::TransferWrite(_)
+        )
+}
+
+fn may_revoke(request: &Request) -> bool {
+    match request.innermost() {
         Request::Grant(grant) => grant.access != api::model::AccessRight::ReadWrite,
         Request::Fence(_)
         | Request::DomainRace(_)
         | Request::GrantRemove(_)
         | Request::KeysRemove(_)
-        | Request::SessionDrop(_)
-        | Request::SnapshotRead(_)
-        | Request::TransferWrite(_) => true,
+        | Request::SessionDrop(_) => true,
         _ => false,
     }
 }

@@ -2,6 +2,7 @@
 
 use api::commands;
 use api::failure::Failure;
+use api::names::owned_name;
 use api::names::{iscsi_names, object_name};
 use api::protocol::MemberAdd;
 use clap::{Args, Subcommand};
@@ -43,7 +44,7 @@ tried in order until one is proven to have worked:
 A member votes in races only while it has a key on at least one of the volumes.")]
 pub struct AddArgs {
     /// The domain's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub domain: String,
     /// A name for the member. 'ringfence node' in the virtual machine uses the same name
     #[arg(value_parser = object_name)]
@@ -63,7 +64,7 @@ pub struct AddArgs {
 #[derive(Debug, Args)]
 pub struct RemoveArgs {
     /// The domain's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub domain: String,
     /// The member's name
     #[arg(value_parser = object_name)]

@@ -4,6 +4,7 @@ pub mod member;
 pub mod race;
 mod text;
 
+use api::names::owned_name;
 use std::collections::BTreeMap;
 
 use api::commands;
@@ -69,7 +70,7 @@ pub enum VolumeCommand {
 #[derive(Debug, Args)]
 pub struct NameArgs {
     /// The domain's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub name: String,
 }
 
@@ -77,10 +78,10 @@ pub struct NameArgs {
 #[derive(Debug, Args)]
 pub struct VolumeArgs {
     /// The domain's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub domain: String,
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub volume: String,
 }
 
@@ -95,7 +96,7 @@ The command is refused while a member is fenced or a race is in progress. It is 
 server, because other heads may rely on that server.")]
 pub struct QuorumArgs {
     /// The domain's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub name: String,
     /// Store the quorum's verdicts on this device of the pool
     #[arg(long, value_name = "DEVICE", value_parser = object_name)]
@@ -148,10 +149,10 @@ The mailbox, NAME-mailbox, is a small volume through which members enter a race 
 machine. It is created and deleted with the domain.")]
 pub struct CreateArgs {
     /// A name for the domain: letters, digits, '-', '_', '.'
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub name: String,
     /// The volumes that are fenced together
-    #[arg(long, required = true, value_delimiter = ',', value_name = "VOLUME", value_parser = object_name)]
+    #[arg(long, required = true, value_delimiter = ',', value_name = "VOLUME", value_parser = owned_name)]
     pub volumes: Vec<String>,
     /// Store the quorum's verdicts on this device of the pool
     #[arg(long, value_name = "DEVICE", value_parser = object_name, conflicts_with = "quorum_server")]

@@ -4,6 +4,7 @@ use api::commands;
 use api::failure::Failure;
 use api::model::{RaceOutcome, RaceVerdict};
 use api::names::object_name;
+use api::names::owned_name;
 use api::protocol::DomainRace;
 use api::time::parse_duration_ms;
 use clap::Args;
@@ -27,7 +28,7 @@ member, so it must stop too.
 Members of a running cluster race through 'ringfence node'. They need this command only for tests.")]
 pub struct RaceArgs {
     /// The domain's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub domain: String,
     /// The member that enters the race
     #[arg(long = "as", value_name = "MEMBER", value_parser = object_name)]
@@ -55,7 +56,7 @@ Exit code 1 means that the fence was not proven within --wait. The member has no
 If the member is already fenced, the command waits for the proof of that fence.")]
 pub struct FenceArgs {
     /// The domain's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub domain: String,
     /// The member's name
     #[arg(value_parser = object_name)]
@@ -77,7 +78,7 @@ Restart the member first, so that no I/O from before the fence is still in fligh
 it must register again. 'ringfence node' unfences its own member when it starts after a reboot.")]
 pub struct UnfenceArgs {
     /// The domain's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub domain: String,
     /// The member's name
     #[arg(value_parser = object_name)]

@@ -6,7 +6,7 @@ mod remove;
 use api::commands;
 use api::failure::Failure;
 use api::model::{Keys, KeysRegistration, KeysReservation, LostUntil};
-use api::names::object_name;
+use api::names::owned_name;
 use clap::{Args, Subcommand};
 
 use super::Context;
@@ -22,7 +22,7 @@ restart.",
 )]
 pub struct KeysArgs {
     /// The volume's name
-    #[arg(value_parser = object_name, required = true)]
+    #[arg(value_parser = owned_name, required = true)]
     pub volume: Option<String>,
     /// What else to do.
     #[command(subcommand)]

@@ -4,6 +4,7 @@ use api::commands;
 use api::failure::Failure;
 use api::model::{Keys, KeysCopy, KeysRecovery, LostUntil};
 use api::names::object_name;
+use api::names::owned_name;
 use clap::{ArgGroup, Args};
 use serde_json::json;
 
@@ -34,7 +35,7 @@ With --until replaced, only REPLACE LOST RESERVATION ends the condition. In both
 initiators. You can give --clear with the recovery, or later without --from.")]
 pub struct RecoverArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub volume: String,
     /// Use the copy on this device. Without this option, the command shows what each copy holds
     #[arg(long, value_name = "DEV", value_parser = object_name)]

@@ -3,7 +3,7 @@
 use api::commands;
 use api::failure::Failure;
 use api::model::{Keys, registration_key};
-use api::names::object_name;
+use api::names::owned_name;
 use api::protocol::WhichKeys;
 use clap::Args;
 
@@ -23,7 +23,7 @@ all in-flight I/O from the owners of these keys has ended. After that, none of t
 A machine that is still running can register again. To block it, run 'ringfence grant VOLUME INITIATOR none'.")]
 pub struct RemoveArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub volume: String,
     /// The key, as 'ringfence keys VOLUME' shows it, or the iSCSI name or NQN of its owner
     #[arg(value_name = "KEY|INITIATOR", value_parser = which)]
@@ -43,7 +43,7 @@ may write until one reserves the volume again. The command returns when all in-f
 has ended.")]
 pub struct ClearArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub volume: String,
     /// What is asked before.
     #[command(flatten)]

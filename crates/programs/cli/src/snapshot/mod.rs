@@ -6,12 +6,12 @@ mod schedule;
 pub(crate) mod send;
 pub(crate) mod text;
 
+use api::names::owned_name;
 use std::time::Duration;
 
 use api::commands;
 use api::failure::Failure;
 use api::model::{JobStatus, Progress, Snapshot, SnapshotChanges};
-use api::names::object_name;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -73,7 +73,7 @@ pub struct CreateArgs {
 #[derive(Debug, Args)]
 pub struct ListArgs {
     /// Only the snapshots of this volume
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub volume: Option<String>,
 }
 
@@ -155,6 +155,7 @@ pub fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
                 volume,
                 after: None,
                 limit: None,
+                tenant: None,
             })?;
             context
                 .output

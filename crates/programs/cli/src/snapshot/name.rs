@@ -1,5 +1,6 @@
 //! How snapshots are named on the command line: `VOLUME@NAME`, `VOLUME,VOLUME@NAME` or `domain:DOMAIN@NAME`.
 
+use api::names::owned_name;
 use api::names::{DOMAIN_PREFIX, object_name};
 
 /// The snapshots with one name, of one volume or several.
@@ -32,7 +33,12 @@ pub struct One {
 }
 
 fn part(what: &str, text: &str) -> Result<String, String> {
-    object_name(text.trim()).map_err(|error| format!("the {what} '{text}': {error}"))
+    (if what == "snapshot" {
+        object_name
+    } else {
+        owned_name
+    })(text.trim())
+    .map_err(|error| format!("the {what} '{text}': {error}"))
 }
 
 pub(super) fn group(text: &str) -> Result<Group, String> {

@@ -1,5 +1,6 @@
 //! `snapshot receive`: an image of `snapshot send` becomes a volume with that snapshot.
 
+use api::names::owned_name;
 use std::fs::File;
 use std::io::{self, IsTerminal, Seek};
 use std::os::fd::AsFd;
@@ -28,7 +29,7 @@ use crate::transfer::{Copy, unreadable};
 The options are for a new volume, and an increment ignores them. A damaged or truncated image is refused, and changes nothing.")]
 pub struct ReceiveArgs {
     /// The volume. A complete image creates it
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub volume: String,
     /// The image, or '-' for standard input
     pub file: PathBuf,

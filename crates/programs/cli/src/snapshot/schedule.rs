@@ -3,7 +3,8 @@
 use api::commands;
 use api::failure::Failure;
 use api::model::{NewSchedule, Schedule, schedule_period};
-use api::names::{DOMAIN_PREFIX, object_name};
+use api::names::DOMAIN_PREFIX;
+use api::names::owned_name;
 use api::time::seconds_text;
 use clap::Args;
 use serde_json::json;
@@ -33,7 +34,7 @@ pub struct ScheduleArgs {
     #[arg(long, value_name = "COUNT", requires = "subject")]
     pub keep: Option<u16>,
     /// The name of the schedule [default: the first volume or the domain, and the period, like web-1h]
-    #[arg(long, value_parser = object_name, requires = "subject")]
+    #[arg(long, value_parser = owned_name, requires = "subject")]
     pub name: Option<String>,
 }
 
@@ -41,7 +42,7 @@ pub struct ScheduleArgs {
 #[derive(Debug, Args)]
 pub struct UnscheduleArgs {
     /// The schedule
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub name: String,
 }
 

@@ -1,11 +1,12 @@
 //! `ringfence volume create`.
 
+use api::names::owned_name;
 use std::path::PathBuf;
 
 use api::commands;
 use api::failure::Failure;
 use api::model::Volume;
-use api::names::{iscsi_name, object_name};
+use api::names::iscsi_name;
 use api::protocol::VolumeIdentity;
 use api::size::{made, parse_capacity, parse_size};
 use clap::Args;
@@ -37,7 +38,7 @@ A mirrored volume keeps each copy of the data on separate devices. With any layo
 different devices if the pool has enough devices.")]
 pub struct CreateArgs {
     /// A name for the volume: letters, digits, '-', '_', '.'
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub name: String,
     /// Capacity, rounded up to a multiple of 4096 bytes (K, M, G, T are powers of 1024; KB, MB, ... are powers of 1000). With
     /// --from or --from-file, the default is the size of the source

@@ -3,6 +3,7 @@
 use api::commands;
 use api::failure::Failure;
 use api::names::object_name;
+use api::names::owned_name;
 use api::protocol::JobAction;
 use clap::Args;
 
@@ -17,7 +18,7 @@ use crate::new_volume::ShapeArgs;
   ringfence volume add-mirror shared --on disk3,disk4 --rate 200M")]
 pub struct AddMirrorArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub name: String,
     /// The devices for the new copy, which must not hold another copy [default: any with free space]
     #[arg(long, value_name = "DEV,...", value_delimiter = ',', value_parser = object_name)]
@@ -37,7 +38,7 @@ Without --plex or --on, the command removes a detached copy if there is one, and
 never removes the only good copy.")]
 pub struct RemoveMirrorArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub name: String,
     /// Remove the copy with this number
     #[arg(long, value_name = "N", conflicts_with = "on")]
@@ -59,7 +60,7 @@ Initiators continue to read, write and reserve during the migration, and do not 
 --pause, --resume and --cancel are shortcuts for 'ringfence job pause' and so on.")]
 pub struct MigrateArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub name: String,
     /// The devices to move the volume to
     #[arg(long, value_name = "DEV,...", value_delimiter = ',', value_parser = object_name,

@@ -10,7 +10,8 @@ mod verify;
 
 use api::commands;
 use api::failure::Failure;
-use api::names::{object_name, volume_or_store_name};
+use api::names::owned_name;
+use api::names::volume_or_store_name;
 use api::protocol::Growth;
 use api::size::{HumanSize, made, parse_capacity, parse_offset};
 use clap::{Args, Subcommand};
@@ -40,7 +41,7 @@ pub enum VolumeCommand {
     Delete(DeleteArgs),
     /// Grow a volume and notify its initiators (CAPACITY DATA HAS CHANGED)
     Grow(GrowArgs),
-    /// Change a volume's write mode, registrant mode, scheduled verification or labels while it is in use
+    /// Change a volume's write mode, registrant mode, rate limits, scheduled verification or labels while it is in use
     Set(SetArgs),
     /// Rename a volume; its LUN and identity do not change
     Rename(RenameArgs),
@@ -81,7 +82,7 @@ pub struct NameArgs {
 #[derive(Debug, Args)]
 pub struct DeleteArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub name: String,
     /// Delete the volume even if initiators use it or are registered. Their in-flight I/O is drained, and further I/O fails
     #[arg(long)]
@@ -99,7 +100,7 @@ pub struct DeleteArgs {
   ringfence volume grow shared +10G     by 10 GiB")]
 pub struct GrowArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub name: String,
     /// The new capacity, or with '+' the amount to add; rounded up to a multiple of 4096 bytes
     #[arg(value_parser = growth, required_unless_present = "to")]
@@ -121,10 +122,10 @@ fn growth(text: &str) -> Result<Growth, String> {
 #[derive(Debug, Args)]
 pub struct RenameArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub name: String,
     /// The new name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub new_name: String,
 }
 

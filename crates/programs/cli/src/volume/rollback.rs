@@ -4,6 +4,7 @@ use api::commands;
 use api::failure::Failure;
 use api::model::VolumeState;
 use api::names::object_name;
+use api::names::owned_name;
 use clap::Args;
 
 use super::super::Context;
@@ -24,7 +25,7 @@ If the keys were rolled back too, run 'ringfence keys recover' next."
 )]
 pub struct AcceptRollbackArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub name: String,
     /// Continue with the copy on this device [default: a copy that was complete, unless another may be newer]
     #[arg(long, value_name = "DEVICE", value_parser = object_name)]

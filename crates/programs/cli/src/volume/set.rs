@@ -3,7 +3,7 @@
 use api::commands;
 use api::failure::Failure;
 use api::model::{Registrants, Volume, Writes};
-use api::names::object_name;
+use api::names::owned_name;
 use clap::Args;
 
 use super::super::Context;
@@ -14,10 +14,11 @@ use super::super::Context;
   ringfence volume set db --writes durable         acknowledged writes survive a power failure
   ringfence volume set scratch --writes cached     faster, but guests must flush to keep their data
   ringfence volume set db --registrants initiator  QEMU guests keep their keys when they migrate
-  ringfence volume set db --verify-every 30d       finds and repairs a copy that has rotted")]
+  ringfence volume set db --verify-every 30d       finds and repairs a copy that has rotted
+  ringfence volume set db --iops 5000 --rate 200M  the guests together get no more")]
 pub struct SetArgs {
     /// The volume's name
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = owned_name)]
     pub name: String,
     /// What is to change.
     #[command(flatten)]
@@ -37,6 +38,12 @@ pub struct Settings {
     /// Compare and repair its copies this often, like 30d, or 'never'. A mirror then keeps checksums of its data at rest
     #[arg(long, value_name = "TIME", value_parser = crate::new_volume::period)]
     pub verify_every: Option<String>,
+    /// At most this many commands per second, or 'none'
+    #[arg(long, value_name = "N", value_parser = crate::limits::iops)]
+    pub iops: Option<u64>,
+    /// At most this many bytes per second, read and written together, like 200M, or 'none'
+    #[arg(long, value_name = "RATE", value_parser = crate::limits::rate)]
+    pub rate: Option<u64>,
     /// Set a label. Repeat the option for more
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = api::labels::pair)]
     pub labels: Vec<(String, String)>,
@@ -53,6 +60,8 @@ pub fn run(context: &Context, SetArgs { name, settings }: SetArgs) -> Result<(),
         verify_every,
         labels,
         remove_label,
+        iops,
+        rate,
     } = settings;
     let removed = remove_label.into_iter().map(|key| (key, None));
     let labels: std::collections::BTreeMap<_, _> = removed
@@ -62,6 +71,8 @@ pub fn run(context: &Context, SetArgs { name, settings }: SetArgs) -> Result<(),
     let has_period = verify_every.is_some();
     let request = commands::VolumeSet {
         name,
+        iops,
+        rate_bytes_per_second: rate,
         writes,
         registrants,
         verify_every,
@@ -69,7 +80,26 @@ pub fn run(context: &Context, SetArgs { name, settings }: SetArgs) -> Result<(),
     };
     let volume = context.ask(request)?;
     context.output.show(&volume, |volume| {
-        in_words(volume, writes, registrants, has_period, has_labels)
+        let limits = iops.or(rate).map(|_| {
+            format!(
+                "limits of volume {}: {}",
+                volume.name,
+                api::limits::in_words(volume.iops, volume.rate_bytes_per_second)
+            )
+        });
+        let others = Some(in_words(
+            volume,
+            writes,
+            registrants,
+            has_period,
+            has_labels,
+        ))
+        .filter(|text| !text.is_empty());
+        limits
+            .into_iter()
+            .chain(others)
+            .collect::<Vec<_>>()
+            .join("\n")
     })
 }
 

@@ -134,8 +134,19 @@ pub(super) fn describe(volume: &Volume) -> String {
             .iter()
             .flat_map(|snapshots| snapshot::text::of_volume(volume, snapshots)),
     );
+    if volume.iops.or(volume.rate_bytes_per_second).is_some() {
+        rows.push((
+            "Limits",
+            api::limits::in_words(volume.iops, volume.rate_bytes_per_second),
+        ));
+    }
     rows.extend(labels(volume).map(|labels| ("Labels", labels)));
     rows.extend(volume.job.iter().map(|job| ("Job", job::in_words(job))));
+    // A tenant is not told where its volumes are.
+    if volume.plexes.is_empty() {
+        rows.retain(|(name, _)| !["Devices", "Keys on"].contains(name));
+        return fields(&rows);
+    }
     format!("{}\n\n{}", fields(&rows), plexes(&volume.plexes))
 }
 

@@ -36,6 +36,8 @@ pub fn new_volume(name: String, parameters: &Map) -> Result<VolumeCreate> {
         verify_every: None,
         labels: Default::default(),
         uuid: None,
+        iops: None,
+        rate_bytes_per_second: None,
     };
     for (key, value) in parameters {
         let wrong = |what: &str| {
@@ -50,6 +52,11 @@ pub fn new_volume(name: String, parameters: &Map) -> Result<VolumeCreate> {
                     .split(',')
                     .map(|name| name.trim().to_owned())
                     .collect()
+            }
+            ("iops", count) => new.iops = Some(count.parse().map_err(|_| wrong("a number"))?),
+            ("rate", rate) => {
+                new.rate_bytes_per_second =
+                    Some(api::size::parse_rate(rate).map_err(|_| wrong("a rate like 200M"))?)
             }
             ("writes", "durable") => {}
             ("writes", "cached") => new.writes = Writes::Cached,
@@ -66,7 +73,7 @@ pub fn new_volume(name: String, parameters: &Map) -> Result<VolumeCreate> {
                 Some(_) => {}
                 None => {
                     return Err(Status::invalid_argument(format!(
-                        "the parameters are mirrors, on, writes and reservations, not {key:?}"
+                        "the parameters are mirrors, on, writes, reservations, iops and rate, not {key:?}"
                     )));
                 }
             },

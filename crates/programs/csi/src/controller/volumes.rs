@@ -160,6 +160,7 @@ impl Controller {
             volume: volume.map(str::to_owned),
             after: None,
             limit: None,
+            tenant: None,
         })
     }
 

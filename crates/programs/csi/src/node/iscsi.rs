@@ -1,4 +1,4 @@
-//! Sessions and disks of open-iscsi. Each initiator name has an interface of its own, so the node's other sessions are not touched.
+//! Sessions and disks of open-iscsi. Each initiator name has an interface of its own, so other sessions are not touched.
 //! A session is shared by the volumes of a portal. It scans only their LUNs, and ends with the last of them.
 
 use std::fs;

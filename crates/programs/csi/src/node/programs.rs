@@ -15,7 +15,8 @@ pub fn failed<E: Display>(what: impl Display) -> impl FnOnce(E) -> Status {
     move |error| Status::internal(format!("cannot {what}: {error}"))
 }
 
-/// Returns the program's output, or `None` if it exits with a code of `tolerated`. An error omits the arguments, which may be secret.
+/// Returns the program's output, or `None` if it exits with a code of `tolerated`.
+/// An error omits the arguments, which may be secret.
 pub fn run_or<S: AsRef<OsStr>>(
     program: &str,
     arguments: impl IntoIterator<Item = S>,

@@ -88,11 +88,15 @@ impl Head {
 
 /// The disks that all heads reach.
 pub(crate) fn storage() -> (Daemon, Vec<String>) {
+    storage_of("256M")
+}
+
+fn storage_of(size: &str) -> (Daemon, Vec<String>) {
     let daemon = Daemon::start();
-    daemon.add_device("d1", "2G");
+    daemon.add_device("d1", "4G");
     let disks = (0..3).map(|number| {
         let name = format!("disk{number}");
-        daemon.json(&["volume", "create", &name, "--size", "256M"]);
+        daemon.json(&["volume", "create", &name, "--size", size]);
         daemon.json(&["grant", &name, "*", "rw"]);
         format!("iscsi://{}/{TARGET_NAME}/{number}", daemon.portals[0])
     });
@@ -316,4 +320,70 @@ fn fences_and_jobs_outlive_the_head_that_began_them() {
     b.daemon.json(&["pool", "leave"]);
     guest.work(value, || true);
     b.daemon.json(&["pool", "export", "--force"]);
+}
+
+#[test]
+fn a_tenants_twenty_clients_make_each_volume_once_through_a_takeover() {
+    use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+    let (_storage, disks) = storage_of("1G");
+    let [mut a, b] = heads(&disks, [21, 22]);
+    crate::tenants::run(&a.daemon, "tenant create acme --quota 200M");
+    let (token, addresses, published) = (
+        crate::tenants::bearer(&a.daemon, "acme", "volumes"),
+        [a.http.clone(), b.http.clone()],
+        AtomicUsize::new(0),
+    );
+    let twice = |method: &str, path: &str, body: Value| {
+        let headers = [
+            ("authorization", &*token),
+            ("idempotency-key", &format!("{path}{body}")),
+        ];
+        let [first, second] = [(); 2].map(|()| {
+            crate::common::wait_for(path, || {
+                addresses
+                    .iter()
+                    .filter_map(|at| {
+                        crate::http::try_to_ask(at, method, path, &headers, &body).ok()
+                    })
+                    .find(|(status, _)| *status == 200)
+            })
+        });
+        assert_eq!(first, second);
+    };
+    std::thread::scope(|scope| {
+        for first in 0..20 {
+            let (twice, published) = (&twice, &published);
+            scope.spawn(move || {
+                for name in (first..200).step_by(20).map(|number| format!("v{number}")) {
+                    twice(
+                        "POST",
+                        "/volumes",
+                        serde_json::json!({"name": name, "size_bytes": 1 << 20}),
+                    );
+                    twice(
+                        "PUT",
+                        &format!("/volumes/{name}/grants/{VM}"),
+                        serde_json::json!({"access": "rw", "only": true}),
+                    );
+                    published.fetch_add(1, SeqCst);
+                }
+            });
+        }
+        wait_until("half of the volumes", || published.load(SeqCst) >= 100);
+        a.daemon.kill();
+    });
+    let tenant = b.daemon.json(&["tenant", "show", "acme"]);
+    assert_eq!(
+        (&tenant["volumes"], &tenant["used_bytes"]),
+        (&200.into(), &(200 << 20).into())
+    );
+    assert_eq!(
+        b.daemon
+            .json(&["--tenant", "acme", "grants", "--initiator", VM])
+            .as_array()
+            .unwrap()
+            .len(),
+        200
+    );
 }

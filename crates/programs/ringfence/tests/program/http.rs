@@ -212,7 +212,7 @@ fn who_has_a_token_does_what_it_is_good_for() {
 
     // Somebody behind a proxy is told that they are nobody, and nothing else.
     let proxied = ("x-forwarded-for", "192.0.2.7");
-    let nobody = json!({"role": null, "name": null});
+    let nobody = json!({"role": null, "name": null, "tenant": null});
     assert_eq!(get(&daemon, "/visitor", &[proxied]), (200, nobody));
     assert_eq!(get(&daemon, "/health", &[proxied]).0, 401);
     let wrong = [proxied, ("authorization", "Bearer x")];

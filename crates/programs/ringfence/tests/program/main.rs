@@ -46,4 +46,6 @@ mod snapshot_schedules;
 mod snapshots;
 mod storage;
 mod systemd;
+mod tenant_isolation;
+mod tenants;
 mod write_cache;

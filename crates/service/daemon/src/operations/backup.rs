@@ -33,6 +33,8 @@ impl Operations {
         let mut records: Vec<_> = volumes.iter().map(|volume| volume.record()).collect();
         // A view is nothing without its snapshot, and an import may never be completed.
         records.retain(|record| !record.is_view() && !record.incomplete);
+        // The provider's volumes come first, because their LUNs are also their numbers in the pool.
+        records.sort_by(|a, b| (a.tenant(), a.public_lun()).cmp(&(b.tenant(), b.public_lun())));
         // After the records, so that every device that they name is known.
         let infos = self.device_infos()?;
         let new_devices = NewDevices::like(&infos);
@@ -71,6 +73,7 @@ impl Operations {
             version: BACKUP_VERSION,
             target_name: self.target_name.clone(),
             credentials: self.credentials.saved(secrets),
+            tenants: self.tenants.saved(secrets),
             repair_after: self.repair_after_to_back_up()?,
             devices: self.backup_devices(infos)?,
             volumes,
@@ -144,7 +147,9 @@ impl Operations {
             persist_always: record.persist == Persist::Always,
             writes: record.writes.into(),
             shape,
-            lun: Some(record.lun),
+            lun: Some(record.public_lun()),
+            iops: record.limits.iops.map(Into::into),
+            rate_bytes_per_second: record.limits.bytes_per_second.map(Into::into),
             labels: record.labels.clone(),
             uuid: None,
             verify_every: record

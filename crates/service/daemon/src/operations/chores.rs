@@ -186,6 +186,7 @@ impl Operations {
         for kept in [
             self.remember_target_name(),
             self.follow_certificates(),
+            self.shared().and_then(|_pool| self.tenants.follow()),
             self.record_devices(),
             self.share_credentials().map(drop),
             self.tell_heads(),

@@ -17,17 +17,20 @@ impl Operations {
             volume: name,
             uuid: record.uuid.to_string(),
             naa: format!("0x{}", record.naa),
-            authentication: self.credentials.chap().is_some(),
+            authentication: record.tenant().map_or_else(
+                || self.credentials.chap().is_some(),
+                |name| self.tenants.has_accounts(name),
+            ),
             iscsi: IscsiConnection {
-                target: self.target_name.clone(),
+                target: api::names::tenant::target(&self.target_name, record.tenant()),
                 portals: iscsi,
-                lun: record.lun,
+                lun: record.public_lun(),
                 device: format!("/dev/disk/by-id/wwn-0x{}", record.naa),
             },
             nvme: (!nvme.is_empty()).then(|| NvmeConnection {
-                nqn: self.service.nqn().to_owned(),
+                nqn: api::names::tenant::target(self.service.nqn(), record.tenant()),
                 portals: nvme,
-                namespace: u32::from(record.lun) + 1,
+                namespace: u32::from(record.public_lun()) + 1,
                 device: format!("/dev/disk/by-id/nvme-uuid.{}", record.uuid),
             }),
         })

@@ -47,7 +47,9 @@ impl Operations {
         self.read_credentials()?;
         if self.credentials.chap().is_some() {
             let sessions = self.service.sessions().into_iter();
-            for session in sessions.filter(|session| session.auth == SessionAuth::None) {
+            for session in sessions
+                .filter(|session| session.auth == SessionAuth::None && session.tenant.is_none())
+            {
                 self.service.drop_session(session.id);
             }
         }

@@ -15,7 +15,7 @@ use uuid::Uuid;
 use volume_manager::config::{PlexLayout, PlexState, VolumeRecord};
 use volume_manager::page_store::{ReplicaHealth, ReplicaInfo};
 use volume_manager::pool::jobs::PlexInfo;
-use volume_manager::{Access, Awaited, Volume as PoolVolume};
+use volume_manager::{Awaited, Volume as PoolVolume};
 
 use super::Operations;
 
@@ -154,12 +154,14 @@ impl Operations {
             trouble: status.trouble,
         });
         let lost = no_whole_copy(settled()).or_else(|| origin.as_ref()?.trouble.clone());
-        let granted = |initiator: &str| self.access_of(volume, initiator) != Access::None;
+
         let domain = self.domains.of_volume(volume.uuid());
         let sessions = view.sessions.iter();
         Volume {
             name: record.name.clone(),
-            lun: record.lun,
+            lun: record.public_lun(),
+            iops: record.limits.iops.map(Into::into),
+            rate_bytes_per_second: record.limits.bytes_per_second.map(Into::into),
             uuid: record.uuid.to_string(),
             naa: format!("0x{}", record.naa),
             serial: record.serial.clone(),
@@ -211,9 +213,7 @@ impl Operations {
                 .devices
                 .names(record.keys.iter().map(|replica| replica.extent.device)),
             keys: keys.map(|keys| keys.quorum),
-            sessions: sessions
-                .filter(|s| !s.discovery && granted(&s.initiator))
-                .count(),
+            sessions: sessions.filter(|s| self.may_use(volume, s)).count(),
             job: view.jobs.get(&record.name).cloned(),
             mailbox: self.is_mailbox(volume),
             fenced: domain

@@ -13,6 +13,7 @@ impl Handler for Operations {
         operator: &Operator,
         sink: &mut dyn Sink,
     ) -> Result<Answer, Failure> {
+        self.check_anonymous(operator)?;
         let needs_lease = request.needs_lease();
         let answer = self
             .take_topic(&request, None)

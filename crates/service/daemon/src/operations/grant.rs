@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api::events::{Event, Operator};
 use api::failure::{Code, Failure};
-use api::model::{AccessRight, Grant, GrantInForce, Grants, KeyLeft, Token, TokenRole};
+use api::model::{AccessRight, Grant, GrantInForce, Grants, KeyLeft, TokenRole};
 use api::names::{DOMAIN_PREFIX, grantee};
 use disks::disk::Disk;
 use logical_unit::{FenceError, Grantee};
@@ -55,10 +55,11 @@ impl Operations {
         self.check_mailbox(held.volume(), operator)?;
         if let Some(domain) = initiator.strip_prefix(DOMAIN_PREFIX) {
             self.domain(domain)?;
+            super::tenant::check_same_owner(name, domain)?;
         }
         let record = held.volume().record();
         if let Some(host) = self
-            .host_in_other_case(&initiator)
+            .host_in_other_case(name, &initiator)
             .filter(|_| !record.grants.contains_key(&initiator))
         {
             return Err(
@@ -177,9 +178,12 @@ impl Operations {
         let Operator::Token { token, .. } = operator else {
             return Ok(());
         };
-        let is_restricted =
-            |known: &Token| known.name == *token && known.role == TokenRole::Volumes;
-        if self.is_mailbox(volume) && self.credentials.tokens.list().iter().any(is_restricted) {
+        if self.is_mailbox(volume)
+            && self
+                .credentials
+                .tokens
+                .has(token, |role| role == TokenRole::Volumes)
+        {
             return Err(
                 Failure::refused("the grants of a mailbox require the role operate")
                     .with_code(Code::NotPermitted),
@@ -196,7 +200,7 @@ impl Operations {
         let members = policy.grants.iter();
         let members = members.filter(|(name, _)| !record.grants.contains_key(*name));
         let members =
-            members.map(|(name, access)| (name.clone(), *access, self.domain_grant(name)));
+            members.map(|(name, access)| (name.clone(), *access, self.domain_grant(volume, name)));
         let longer = record
             .prefix_grants
             .iter()
@@ -267,7 +271,9 @@ impl Operations {
         for unit in self.target.logical_units() {
             let (access, through) = match unit.granted(&initiator) {
                 Some((access, Grantee::Initiator)) => (access, initiator.clone()),
-                Some((access, Grantee::Domain)) => (access, self.domain_grant(&initiator)),
+                Some((access, Grantee::Domain)) => {
+                    (access, self.domain_grant(unit.volume(), &initiator))
+                }
                 Some((access, Grantee::Prefix(bytes))) => {
                     (access, format!("{}*", &initiator[..bytes]))
                 }
@@ -286,11 +292,11 @@ impl Operations {
     }
 
     /// The grant through which a member of a domain has its access.
-    fn domain_grant(&self, initiator: &str) -> String {
-        let member = self.domains.member_of(initiator);
+    fn domain_grant(&self, volume: &PoolVolume<Disk>, initiator: &str) -> String {
+        let member = self.domains.member_of(volume.record().tenant(), initiator);
         let domain = member
             .as_ref()
-            .and_then(|(member, _)| member.split('/').next());
+            .and_then(|(member, _)| Some(member.rsplit_once('/')?.0));
         format!("{DOMAIN_PREFIX}{}", domain.unwrap_or_default())
     }
 

@@ -45,6 +45,7 @@ impl Operations {
             recognized.iter().any(|known| {
                 (known.isid, known.target_port) == (initiator.isid, *target_port)
                     && *known.initiator == *initiator.name
+                    && known.tenant.as_deref() == session.node().tenant()
             })
         };
         let mut found: BTreeMap<(String, String), Registration> = BTreeMap::new();
@@ -54,7 +55,7 @@ impl Operations {
                 continue;
             }
             for unit in session.logical_units() {
-                let is_up = |nexus: &Nexus| self.target.session(nexus).is_some();
+                let is_up = |nexus: &Nexus| session.node().session(nexus).is_some();
                 let registration = unit
                     .reservations()
                     .and_then(|all| registration(&all.persistent, nexus, is_qemu, is_up));

@@ -167,6 +167,7 @@ impl Operations {
         }));
         findings.extend(self.verification_findings(Timestamp::now()));
         findings.extend(self.nvme_findings(&facts.domains));
+        findings.extend(self.open_to_tenants());
         Ok(Inspection {
             findings,
             well: well(&facts),
@@ -177,7 +178,10 @@ impl Operations {
     /// Everything that there is, and how that is.
     pub(super) fn look(&self) -> Result<(Facts, Health), Failure> {
         self.measure_allocation(None);
-        let facts = self.facts(self.device_list()?, self.volume_list()?)?;
+        let facts = Facts {
+            tenants: self.tenants.list(),
+            ..self.facts(self.device_list()?, self.volume_list()?)?
+        };
         Ok((facts, self.health()?))
     }
 
@@ -188,6 +192,7 @@ impl Operations {
         let schedules = self.schedule_list();
         let facts = Facts {
             volumes,
+            tenants: Vec::new(),
             qemu_registrants: self.qemu_registrants(),
             advertised_in_vain: self.service.advertised_in_vain(),
             literal_grants: self.pool.literal_grants(),

@@ -5,25 +5,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
 use disks::disk::Disk;
-use volume_manager::{Access, Volume};
+use volume_manager::Volume;
 
 use super::{Operations, lock};
 
 /// The sessions that may still have something of each LUN.
 #[derive(Debug, Default)]
-pub(super) struct HeldLuns(Mutex<BTreeMap<u16, BTreeSet<u64>>>);
+pub(super) struct HeldLuns(Mutex<BTreeMap<Lun, BTreeSet<u64>>>);
+
+/// A LUN in the target of a tenant, or of the provider.
+type Lun = (Option<String>, u16);
 
 impl HeldLuns {
     /// Notes that the volume of `lun` is gone, which `sessions` could use.
-    pub(super) fn hold(&self, lun: u16, sessions: BTreeSet<u64>) {
+    pub(super) fn hold(&self, lun: Lun, sessions: BTreeSet<u64>) {
         lock(&self.0).entry(lun).or_default().extend(sessions);
     }
 
     /// The LUNs that one of `sessions`, all that there are, may still have something of.
-    pub(super) fn held(&self, sessions: &BTreeSet<u64>) -> BTreeSet<u16> {
+    pub(super) fn held(&self, tenant: Option<&str>, sessions: &BTreeSet<u64>) -> BTreeSet<u16> {
         let mut held = lock(&self.0);
         held.retain(|_, holders| !holders.is_disjoint(sessions));
-        held.keys().copied().collect()
+        held.keys()
+            .filter(|(owner, _)| owner.as_deref() == tenant)
+            .map(|(_, lun)| *lun)
+            .collect()
     }
 }
 
@@ -32,15 +38,18 @@ impl Operations {
     pub(super) fn sessions_of(&self, volume: &Volume<Disk>) -> BTreeSet<u64> {
         let sessions = self.service.sessions().into_iter();
         sessions
-            .filter(|s| !s.discovery && self.access_of(volume, &s.initiator) != Access::None)
+            .filter(|s| self.may_use(volume, s))
             .map(|session| session.id)
             .collect()
     }
 
-    /// LUNs that a new volume is not to have.
-    pub(super) fn luns_held(&self) -> BTreeSet<u16> {
+    /// LUNs that a new volume of this name is not to have.
+    pub(super) fn luns_held(&self, name: &str) -> BTreeSet<u16> {
         let sessions = self.service.sessions().into_iter();
-        self.noted.held_luns.held(&sessions.map(|s| s.id).collect())
+        self.noted.held_luns.held(
+            api::names::tenant::of(name),
+            &sessions.map(|s| s.id).collect(),
+        )
     }
 }
 
@@ -51,13 +60,13 @@ mod tests {
     #[test]
     fn a_lun_is_held_as_long_as_one_of_its_sessions_lasts() {
         let luns = HeldLuns::default();
-        luns.hold(3, [1, 2].into());
-        luns.hold(4, [2].into());
-        luns.hold(5, [].into());
-        assert_eq!(luns.held(&[1, 2, 7].into()), [3, 4].into());
-        assert_eq!(luns.held(&[1, 7].into()), [3].into());
-        assert_eq!(luns.held(&[7].into()), [].into());
-        luns.hold(3, [7].into());
-        assert_eq!(luns.held(&[7].into()), [3].into());
+        luns.hold((None, 3), [1, 2].into());
+        luns.hold((None, 4), [2].into());
+        luns.hold((None, 5), [].into());
+        assert_eq!(luns.held(None, &[1, 2, 7].into()), [3, 4].into());
+        assert_eq!(luns.held(None, &[1, 7].into()), [3].into());
+        assert_eq!(luns.held(None, &[7].into()), [].into());
+        luns.hold((None, 3), [7].into());
+        assert_eq!(luns.held(None, &[7].into()), [3].into());
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use api::events::{Event, Operator};
 use api::failure::Failure;
 use api::model::{Job, Volume};
-use api::names::object_name;
+use api::names::owned_name;
 use api::protocol::{LayoutName, Shape};
 use volume_manager::PoolError;
 use volume_manager::pool::LayoutRequest;
@@ -48,7 +48,7 @@ impl Operations {
         new_name: &str,
         operator: &Operator,
     ) -> Result<Volume, Failure> {
-        object_name(new_name).map_err(Failure::usage)?;
+        owned_name(new_name).map_err(Failure::usage)?;
         let _changing = self.change_volumes([name, new_name])?;
         let held = self.hold(name)?;
         if self.is_mailbox(held.volume()) {

@@ -24,11 +24,7 @@ impl Operations {
         let units = self.target.logical_units();
         let volumes = units.iter().map(|unit| {
             let record = unit.volume().record();
-            let usage = VolumeUsage {
-                name: record.name.clone(),
-                by: unit.usage(),
-            };
-            (record.uuid, usage)
+            (record.uuid, VolumeUsage::of(record.name.clone(), unit))
         });
         Ok(Sample {
             at: Instant::now(),

@@ -17,7 +17,7 @@ impl Operations {
             sample: self.sample()?,
             facts,
             health,
-            fences: self.audit.log().fences(),
+            fences: Some(self.audit.log().fences()),
             sessions: self.service.sessions().len(),
         };
         metrics.text(format)

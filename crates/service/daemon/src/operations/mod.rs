@@ -42,6 +42,7 @@ mod snapshot;
 mod stream;
 mod target_name;
 mod telling;
+mod tenant;
 mod transfer;
 mod unwell_volumes;
 mod users;
@@ -79,10 +80,10 @@ use reactor::Handle;
 pub(crate) use stream::stream_events;
 use volume_manager::{Pool, Volume};
 
-use super::certificates::Certificates;
 use super::locks::Locks;
 use super::serving::{Held, Serving};
 use crate::explain::explain;
+use ::certificates::Certificates;
 use audit::Audit;
 use domains::Domains;
 
@@ -124,6 +125,8 @@ pub struct Operations {
     pub(super) serving: Arc<Serving>,
     /// The sessions.
     pub(super) service: Arc<Service<Disk>>,
+    /// The tenants.
+    pub(super) tenants: tenants::Tenants,
     /// The audit trail.
     pub(super) audit: Arc<Audit>,
     /// How jobs ended.

@@ -79,8 +79,9 @@ impl Operations {
                 .iter()
                 .map(move |name| (&member.member, name))
         });
-        let (member, name, host) = names
-            .find_map(|(member, name)| Some((member, name, self.host_in_other_case(name)?)))?;
+        let (member, name, host) = names.find_map(|(member, name)| {
+            Some((member, name, self.host_in_other_case(&domain.name, name)?))
+        })?;
         let domain = &domain.name;
         let what = format!(
             "member {member} of domain {domain} has the NQN {name}, but the connected host is {host}; a fence would not stop it"
@@ -90,7 +91,8 @@ impl Operations {
     }
 
     /// The NQN of a connected host that differs from `name` only in case, if no host with that very name is connected.
-    pub(super) fn host_in_other_case(&self, name: &str) -> Option<String> {
+    /// Only the hosts of the tenant that owns `object` count.
+    pub(super) fn host_in_other_case(&self, object: &str, name: &str) -> Option<String> {
         if !is_nqn(name) {
             return None;
         }
@@ -98,6 +100,7 @@ impl Operations {
             .service
             .sessions()
             .into_iter()
+            .filter(|session| session.tenant.as_deref() == api::names::tenant::of(object))
             .map(|session| session.initiator)
             .collect();
         similar.retain(|host| host.eq_ignore_ascii_case(name));
@@ -111,7 +114,10 @@ impl Operations {
     fn unauthenticated(&self) -> Option<Finding> {
         self.credentials.chap()?;
         let sessions = self.service.sessions().into_iter().filter(|session| {
-            session.nvme.is_some() && !session.discovery && session.auth == SessionAuth::None
+            session.nvme.is_some()
+                && !session.discovery
+                && session.tenant.is_none()
+                && session.auth == SessionAuth::None
         });
         let hosts: BTreeSet<String> = sessions.map(|session| session.initiator).collect();
         let what = format!(
@@ -134,7 +140,7 @@ impl Operations {
         let mut unknown = unknown.map(|member| member.member.as_str()).peekable();
         unknown.peek()?;
         let (volume, grantee) = domain.volumes.iter().find_map(|volume| {
-            let record = self.pool.volume_at(volume.lun)?.record();
+            let record = self.volume(&volume.volume).ok()?.record();
             let everyone = record.grants.get("*").map(|access| ("", access));
             let prefixes = record
                 .prefix_grants

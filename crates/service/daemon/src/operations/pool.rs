@@ -155,6 +155,7 @@ impl Operations {
         let loaded = self.run(move || async move { domains.load().await })?;
         taken.and(loaded)?;
         self.import_credentials()?;
+        self.tenants.follow()?;
         let served = self.serving.serve_all();
         served.map_err(|failure| failure.advise("the pool is imported; restart the daemon"))?;
         self.start_domains()?;
@@ -281,6 +282,7 @@ impl Operations {
             // When the pool comes back, others may be fenced than now.
             volume.bring_in_line()?;
         }
+        self.tenants.follow()?;
         let entries = list.entries().to_vec();
         list.clear()
             .map_err(|error| disks::device_list::unwritten(&error))?;

@@ -74,6 +74,7 @@ impl Operations {
                     .advise("set its \"writes\" to \"durable\" in the backup")
             })?;
         }
+        let of_tenants = self.tenants.check_saved(backup)?;
         self.domains_fit(&backup.domains, &backup.volumes)?;
         let planned = self.plan_restore(backup)?;
         // Before the volumes, so that none is served without CHAP.
@@ -90,6 +91,7 @@ impl Operations {
         }
         warnings.extend(self.other_name(&target_name, dry_run)?);
         warnings.extend(planned.warnings.iter().cloned());
+        warnings.extend(of_tenants);
         let there = self.address_list();
         let is_there = |address: &&PoolAddress| there.iter().any(|a| a.address == address.address);
         let missing = backup.addresses.iter().filter(|address| !is_there(address));
@@ -164,11 +166,16 @@ impl Operations {
     fn make_all(&self, backup: &Backup, operator: &Operator) -> Result<(), Failure> {
         let refused_before = self.certificates.refused().map_err(Failure::failed)?;
         let (mut certificates, mut volumes, mut domains) = (Vec::new(), Vec::new(), Vec::new());
+        let mut tenants = Vec::new();
         let mut make = || -> Result<(), Failure> {
             // First, so that a stolen certificate never reaches a restored volume.
             for certificate in backup.refused_certificates.difference(&refused_before) {
                 self.certificate_change(certificate, true, operator)?;
                 certificates.push(certificate);
+            }
+            for saved in &backup.tenants {
+                self.tenants.begin_restore(saved, operator)?;
+                tenants.push(&saved.tenant.name);
             }
             for volume in &backup.volumes {
                 self.volume_create(volume.clone(), operator)?;
@@ -187,6 +194,9 @@ impl Operations {
             if let Some(after) = &backup.repair_after {
                 self.set_repair_after(after, operator)?;
             }
+            for saved in &backup.tenants {
+                self.tenants.finish_restore(saved, operator)?;
+            }
             // Last, because a volume with snapshots could not be taken back.
             self.restore_schedules(&backup.schedules, operator)
         };
@@ -199,6 +209,11 @@ impl Operations {
         let volumes = volumes.iter().rev();
         let volumes = volumes.map(|volume| self.volume_delete(volume, true, operator));
         let gone = gone.and(volumes.collect::<Result<Vec<()>, Failure>>());
+        let gone = gone.and_then(|_| {
+            tenants
+                .iter()
+                .try_for_each(|name| self.tenant_delete(name, operator))
+        });
         let accepted = certificates.iter();
         let mut accepted = accepted.map(|entry| self.certificate_change(entry, false, operator));
         let gone = gone.and_then(|_| accepted.try_for_each(|changed| changed.map(drop)));

@@ -23,11 +23,18 @@ impl Operations {
             .service
             .sessions()
             .into_iter()
-            .map(|session| (self.domains.member_of(&session.initiator), session))
+            .map(|session| {
+                (
+                    self.domains
+                        .member_of(session.tenant.as_deref(), &session.initiator),
+                    session,
+                )
+            })
             .map(|(member, session)| Session {
                 fenced: member.as_ref().is_some_and(|(_, fenced)| *fenced),
                 member: member.map(|(member, _)| member),
                 id: session.id,
+                tenant: session.tenant,
                 isid: isid_text(session.isid),
                 host_id: session.nvme.map(|nvme| audit::host_id_text(nvme.host_id)),
                 controller: session.nvme.map(|nvme| nvme.controller),
@@ -68,6 +75,7 @@ impl Operations {
             return Err(missing());
         }
         self.audit.log().record(Event::SessionDropped {
+            tenant: session.tenant.clone(),
             session: id,
             party: party_of(&session),
             by: operator.clone(),

@@ -14,9 +14,11 @@ use super::Operations;
 use crate::explain::explain;
 
 api::handles! { Operations (self, operator, sink):
-    VolumeSet { name, writes, registrants, verify_every, labels } => {
+    VolumeSet { name, writes, registrants, verify_every, iops, rate_bytes_per_second, labels } => {
         let settings = VolumeSettings {
             writes: writes.map(Into::into),
+            iops: api::limits::iops(iops)?,
+            bytes_per_second: api::limits::rate(rate_bytes_per_second)?,
             verify_every_s: verify_every.as_deref().map(verify_period).transpose().map_err(Failure::usage)?,
         };
         if labels.is_empty() {
@@ -128,6 +130,19 @@ impl Operations {
                 every,
                 by: operator.clone(),
             });
+        }
+        if after.limits != before.limits {
+            let limits = api::limits::in_words(
+                after.limits.iops.map(Into::into),
+                after.limits.bytes_per_second.map(Into::into),
+            );
+            self.audit.log().record(Event::Service(
+                api::events::ServiceEvent::VolumeLimitsChanged {
+                    volume: name.to_owned(),
+                    limits,
+                    by: operator.clone(),
+                },
+            ));
         }
         followed?;
         self.described(&volume)

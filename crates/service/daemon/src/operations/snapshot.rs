@@ -12,10 +12,10 @@ use api::model::{
 use api::names::{first_few, object_name};
 use disks::disk::Disk;
 use jiff::Timestamp;
+use volume_manager::Volume;
 use volume_manager::config::{Reader, SnapshotRecord};
 use volume_manager::pool::{NewClone, NewSnapshot, SnapshotError};
 use volume_manager::volume::{SnapshotReadError, SnapshotUsage};
-use volume_manager::{Access, Volume};
 
 use super::Operations;
 use super::volume::{Content, with_prefixes};
@@ -28,10 +28,10 @@ api::handles! { Operations (self, operator, sink):
     SnapshotCreate { name, volumes, domain, reserve } => {
         self.snapshot_create(self.chosen(volumes, domain)?, name, reserve, operator)
     },
-    SnapshotList { volume, after, limit } => {
+    SnapshotList { tenant, volume, after, limit } => {
         let volumes = match volume {
             Some(volume) => vec![self.volume(&volume)?],
-            None => self.pool.volumes(),
+            None => self.volumes_listed(tenant.as_deref()),
         };
         let all = self.snapshots_of(volumes, None)?;
         api::page::page(all, |snapshot| format!("{}@{}", snapshot.volume, snapshot.name), after.as_deref(), limit)
@@ -207,9 +207,7 @@ impl Operations {
         what: &str,
     ) -> Result<(), Failure> {
         let sessions = self.service.sessions();
-        let users = sessions
-            .iter()
-            .filter(|it| !it.discovery && self.access_of(volume, &it.initiator) != Access::None);
+        let users = sessions.iter().filter(|it| self.may_use(volume, it));
         let users: BTreeSet<&str> = users.map(|session| &*session.initiator).collect();
         let Some(first) = users.first() else {
             return Ok(());

@@ -74,9 +74,11 @@ impl Operations {
         let luns = known.luns.iter();
         let volumes: Vec<_> = luns.filter_map(|lun| self.pool.volume_at(*lun)).collect();
         let view = self.view(&volumes)?;
-        let described = volumes.iter().map(|v| self.describe_volume(v, &view));
-        let unwell: Vec<Volume> = described.filter(|volume| !is_well(volume)).collect();
-        known.luns = unwell.iter().map(|volume| volume.lun).collect();
+        let described = volumes
+            .iter()
+            .map(|v| (v.lun(), self.describe_volume(v, &view)));
+        let unwell;
+        (known.luns, unwell) = described.filter(|(_, volume)| !is_well(volume)).unzip();
         Ok(unwell)
     }
 }

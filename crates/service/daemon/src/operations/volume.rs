@@ -7,7 +7,7 @@ use api::commands::VolumeList;
 use api::events::{Event, Operator};
 use api::failure::{Code, Failure};
 use api::model::{AccessRight, Volume, verify_period};
-use api::names::{grantee, object_name};
+use api::names::{grantee, owned_name};
 use api::protocol::{Growth, VolumeCreate, VolumeIdentity};
 use api::size::HumanSize;
 use disks::disk::Disk;
@@ -44,8 +44,15 @@ pub(super) fn new_volume(
     wanted: VolumeCreate,
     luns_held: BTreeSet<u16>,
 ) -> Result<CreateVolume, Failure> {
-    object_name(&wanted.name).map_err(Failure::usage)?;
+    owned_name(&wanted.name).map_err(Failure::usage)?;
     api::labels::check(&wanted.labels).map_err(Failure::usage)?;
+    for domain in wanted
+        .grants
+        .keys()
+        .filter_map(|grantee| grantee.strip_prefix(api::names::DOMAIN_PREFIX))
+    {
+        super::tenant::check_same_owner(&wanted.name, domain)?;
+    }
     let checked = |grants: &BTreeMap<String, AccessRight>| {
         let grants = grants.iter();
         let grants = grants.map(|(initiator, right)| Ok((grantee(initiator)?, access(*right))));
@@ -63,6 +70,11 @@ pub(super) fn new_volume(
         name: wanted.name,
         labels: wanted.labels,
         uuid: wanted.uuid,
+        limits: volume_manager::config::Limits {
+            iops: api::limits::iops(wanted.iops)?.flatten(),
+            bytes_per_second: api::limits::rate(wanted.rate_bytes_per_second)?.flatten(),
+        },
+        is_mailbox: false,
         size_bytes: wanted.size_bytes,
         on: wanted.on,
         keys_on: wanted.keys_on,
@@ -131,7 +143,7 @@ impl Operations {
                     .advise("grant it after the transfer"),
             );
         }
-        let luns_held = self.luns_held();
+        let luns_held = self.luns_held(&wanted.name);
         if let Some(lun) = wanted.lun.filter(|lun| luns_held.contains(lun)) {
             return Err(Failure::refused(format!(
                 "LUN {lun} belonged to a deleted volume whose initiators are still logged in: they would mistake the new volume for the \
@@ -176,7 +188,7 @@ impl Operations {
         })?;
         self.audit.log().record(Event::VolumeCreated {
             volume: name.clone(),
-            lun: volume.lun(),
+            lun: volume.record().public_lun(),
             size_bytes: volume.capacity_bytes(),
             from,
             by: operator.clone(),
@@ -219,7 +231,7 @@ impl Operations {
             .transpose();
         let uuid =
             uuid.map_err(|error| Failure::usage(format!("the UUID is not valid: {error}")))?;
-        let mut volumes = self.pool.volumes();
+        let mut volumes = self.volumes_listed(wanted.tenant.as_deref());
         volumes.retain(|volume| {
             uuid.is_none_or(|uuid| uuid == volume.uuid())
                 && wanted
@@ -233,6 +245,16 @@ impl Operations {
             wanted.after.as_deref(),
             wanted.limit,
         )
+    }
+
+    /// All volumes, or those of one tenant in the order of their LUNs.
+    pub(super) fn volumes_listed(&self, tenant: Option<&str>) -> Vec<Arc<PoolVolume<Disk>>> {
+        let mut volumes = self.pool.volumes();
+        if tenant.is_some() {
+            volumes.retain(|volume| volume.record().tenant() == tenant);
+            volumes.sort_by_key(|volume| volume.record().public_lun());
+        }
+        volumes
     }
 
     pub(super) fn volume_list(&self) -> Result<Vec<Volume>, Failure> {
@@ -274,7 +296,13 @@ impl Operations {
         let users = self.sessions_of(volume);
         held.withdraw()?;
         // Before it can be free.
-        self.noted.held_luns.hold(volume.lun(), users);
+        self.noted.held_luns.hold(
+            (
+                volume.record().tenant().map(str::to_owned),
+                volume.record().public_lun(),
+            ),
+            users,
+        );
         let pool = Arc::clone(&self.pool);
         let owned = name.to_owned();
         let deleted = self.run(move || async move { pool.volume_delete(&owned).await })?;
@@ -322,6 +350,17 @@ impl Operations {
     pub(super) fn is_mailbox(&self, volume: &PoolVolume<Disk>) -> bool {
         let domain = self.domains.of_volume(volume.uuid());
         domain.is_some_and(|domain| domain.mailbox == volume.uuid())
+    }
+
+    /// Whether a session has access to a volume.
+    pub(super) fn may_use(
+        &self,
+        volume: &PoolVolume<Disk>,
+        session: &portals::SessionInfo,
+    ) -> bool {
+        !session.discovery
+            && volume.record().tenant() == session.tenant.as_deref()
+            && self.access_of(volume, &session.initiator) != Access::None
     }
 
     /// What an initiator may do with a volume.

@@ -97,6 +97,8 @@ struct Session<D: BlockDevice> {
     /// `None` for discovery.
     nexus: Option<Arc<NexusSession<D>>>,
     entry: Arc<Entry>,
+    /// The targets that SendTargets reports.
+    targets: Vec<String>,
     established: Cell<bool>,
     /// The number of the latest challenge that was sent to the initiator.
     challenged: Cell<u64>,
@@ -106,6 +108,7 @@ struct Connection<D: BlockDevice> {
     service: Arc<Service<D>>,
     portal: PortalInfo,
     stream: LeasedStream,
+    logins: Arc<crate::tenants::Logins>,
     machine: RefCell<Machine>,
     session: RefCell<Option<Rc<Session<D>>>>,
     /// Its place among those who have not logged in.
@@ -154,7 +157,7 @@ pub(crate) async fn serve<D: BlockDevice>(
     place: Place,
 ) {
     let peer = accepted.peer_addr();
-    let Some(config) = service.config_for(portal, peer) else {
+    let Some((config, logins)) = service.config_for(portal, peer) else {
         return;
     };
     let mut seed = [0; 32];
@@ -175,6 +178,7 @@ pub(crate) async fn serve<D: BlockDevice>(
         service,
         portal,
         stream,
+        logins,
         machine: RefCell::new(machine),
         session: RefCell::new(None),
         place: RefCell::new(Some(place)),
@@ -423,7 +427,14 @@ impl<D: BlockDevice> Connection<D> {
                 Some(Event::SessionEstablished(_)) => self.established(),
                 Some(Event::SendTargets(which)) => {
                     let local = self.stream.local_addr();
-                    let found = login::discovered(&self.service, &which, self.portal, local);
+                    let targets = self
+                        .session
+                        .borrow()
+                        .iter()
+                        .flat_map(|session| session.targets.clone())
+                        .collect::<Vec<_>>();
+                    let found =
+                        login::discovered(&self.service, &targets, &which, self.portal, local);
                     self.machine.borrow_mut().answer_send_targets(&found);
                 }
                 Some(Event::Logout(_)) => {

@@ -25,6 +25,8 @@ pub(super) struct Admitted<D: BlockDevice> {
     pub(super) nexus: Option<Arc<NexusSession<D>>>,
     /// Its place in the registry.
     pub(super) entry: Arc<Entry>,
+    /// The targets that SendTargets reports to it.
+    pub(super) targets: Vec<String>,
     /// TSIH.
     pub(super) tsih: NonZeroU16,
     /// The sessions that it may have replaced.
@@ -49,6 +51,7 @@ impl Refused {
 /// Decides on a login. Waits while an older session of the same nexus ends.
 pub(super) async fn admit<D: BlockDevice>(
     service: &Arc<Service<D>>,
+    logins: &crate::tenants::Logins,
     request: &LoginRequest,
     portal: PortalInfo,
     peer: SocketAddr,
@@ -61,9 +64,18 @@ pub(super) async fn admit<D: BlockDevice>(
     }
     let initiator = request.initiator_name.clone();
     let discovery = request.session_type == SessionType::Discovery;
+    let owners = logins.owners(request);
+    let tenant = owners.first().cloned().flatten();
+    let node = service.target.node(tenant.as_deref());
+    let refuse = || match node.refusal(&initiator) {
+        None if service.is_current(&logins.tenants, node.tenant()) => Ok(()),
+        reason => Err(cut_off(
+            reason.unwrap_or_else(|| "the tenant was deleted".to_owned()),
+        )),
+    };
+    refuse()?;
     let mut predecessors = Vec::new();
     let nexus = if discovery {
-        refuse(service, &initiator)?;
         None
     } else {
         let nexus = Nexus {
@@ -74,12 +86,13 @@ pub(super) async fn admit<D: BlockDevice>(
             },
             target_port: portal.target_port,
         };
-        predecessors = challenge_older(service, &nexus).await?;
-        Some(attach(service, nexus, peer).await?)
+        predecessors = challenge_older(service, &node, &nexus).await?;
+        Some(attach(&node, nexus, peer).await?)
     };
     let asked = nexus.as_ref().map(|nexus| Arc::clone(nexus.asked()));
     let info = SessionInfo {
         id: 0,
+        tenant,
         initiator: initiator.clone(),
         isid: request.isid,
         tsih: 0,
@@ -95,23 +108,24 @@ pub(super) async fn admit<D: BlockDevice>(
         since: Timestamp::now(),
         nvme: None,
     };
-    let entry = service.registry.enter(info, asked.unwrap_or_default());
-    let admitted = entry.and_then(|entry| {
-        let tsih = NonZeroU16::new(entry.info.tsih)?;
-        Some((entry, tsih))
-    });
-    let Some((entry, tsih)) = admitted else {
-        if let Some(nexus) = nexus {
-            nexus.detach(logical_unit::DetachReason::NexusLoss).await;
+    let entry = match service.registry.enter(
+        info,
+        asked.unwrap_or_default(),
+        service.sessions_max(node.tenant()),
+    ) {
+        Ok(entry) => entry,
+        Err(why) => {
+            if let Some(nexus) = nexus {
+                nexus.detach(logical_unit::DetachReason::NexusLoss).await;
+            }
+            return Err(Refused::new(LoginStatus::OUT_OF_RESOURCES, why));
         }
-        return Err(Refused::new(
-            LoginStatus::OUT_OF_RESOURCES,
-            service.registry.why_full(),
-        ));
     };
+    // The registry never gives the handle 0.
+    let tsih = NonZeroU16::new(entry.info.tsih).unwrap_or(NonZeroU16::MAX);
     // Who cuts an initiator off first refuses it, then looks at the sessions there are: either it has seen this one, or
     // this one sees the refusal.
-    if let Err(refused) = refuse(service, &initiator) {
+    if let Err(refused) = refuse() {
         if let Some(nexus) = nexus {
             nexus.detach(logical_unit::DetachReason::NexusLoss).await;
         }
@@ -120,6 +134,12 @@ pub(super) async fn admit<D: BlockDevice>(
     }
     Ok(Admitted {
         nexus,
+        targets: owners
+            .iter()
+            .map(|owner| {
+                iscsi_name::tenant::target(&service.target.config().name, owner.as_deref())
+            })
+            .collect(),
         entry,
         tsih,
         predecessors,
@@ -134,6 +154,16 @@ pub(super) fn join<D: BlockDevice>(
 ) -> Refused {
     let is_its_own = service.registry.sessions().into_iter().any(|session| {
         session.tsih == request.tsih
+            && request.target_name.as_ref().is_none_or(|name| {
+                iscsi_name::same(
+                    name,
+                    &iscsi_name::tenant::target(
+                        &service.target.config().name,
+                        session.tenant.as_deref(),
+                    ),
+                )
+            })
+            && (request.target_name.is_some() || session.tenant.is_none())
             && session.initiator == request.initiator_name
             && session.isid == request.isid
             && session.target_port == portal.target_port
@@ -154,27 +184,22 @@ fn cut_off(reason: String) -> Refused {
     Refused::new(LoginStatus::AUTHORIZATION_FAILURE, reason)
 }
 
-/// Refuses an initiator that may not log in.
-fn refuse<D: BlockDevice>(service: &Service<D>, initiator: &str) -> Result<(), Refused> {
-    let refusal = service.target.refusal(initiator);
-    refusal.map_or(Ok(()), |reason| Err(cut_off(reason)))
-}
-
 /// Challenges the sessions that this login may replace, and waits until they hold their commands back: see
 /// [`crate::registry::challenge`].
 async fn challenge_older<D: BlockDevice>(
     service: &Service<D>,
+    node: &logical_unit::TargetNode<D>,
     nexus: &Nexus,
 ) -> Result<Vec<Arc<Predecessor<D>>>, Refused> {
     let InitiatorPort { name, isid, .. } = &nexus.initiator;
     let older = service
         .registry
-        .possibly_replaced(name, *isid, nexus.target_port);
+        .possibly_replaced(node.tenant(), name, *isid, nexus.target_port);
     let challenge = |entry: Arc<Entry>| {
         let mut theirs = nexus.clone();
         theirs.initiator.isid = entry.info.isid;
         // Without a nexus it has no command left.
-        let session = service.target.session(&theirs)?;
+        let session = node.session(&theirs)?;
         Some(Predecessor::challenge(entry, session))
     };
     let older: Vec<_> = older.into_iter().filter_map(challenge).collect();
@@ -197,13 +222,13 @@ fn still_at_work() -> Refused {
 
 /// Brings the nexus up; a session that it has already is ended first (session reinstatement).
 async fn attach<D: BlockDevice>(
-    service: &Arc<Service<D>>,
+    node: &Arc<logical_unit::TargetNode<D>>,
     nexus: Nexus,
     peer: SocketAddr,
 ) -> Result<Arc<NexusSession<D>>, Refused> {
     let deadline = Instant::now() + REINSTATEMENT_LIMIT;
     loop {
-        match service.target.attach(nexus.clone(), peer.to_string()) {
+        match node.attach(nexus.clone(), peer.to_string()) {
             Ok(session) => return Ok(session),
             Err(AttachError::Refused(reason)) => return Err(cut_off(reason)),
             Err(AttachError::InUse(old)) => {
@@ -222,18 +247,13 @@ async fn attach<D: BlockDevice>(
 /// others stay with this machine when it dies.
 pub(super) fn discovered<D: BlockDevice>(
     service: &Service<D>,
+    targets: &[String],
     which: &SendTargets,
     through: PortalInfo,
     local: SocketAddr,
 ) -> Vec<DiscoveredTarget> {
-    let name = &service.target.config().name;
-    if let SendTargets::Named(asked) = which
-        && !iscsi_name::same(asked, name)
-    {
-        return Vec::new();
-    }
     let of_pool = service.is_of_pool(through.target_port);
-    let portals = service
+    let portals: Vec<_> = service
         .portals()
         .into_iter()
         .enumerate()
@@ -253,8 +273,13 @@ pub(super) fn discovered<D: BlockDevice>(
             Some((address.to_string(), portal.target_port))
         })
         .collect();
-    vec![DiscoveredTarget {
-        name: name.clone(),
-        portals,
-    }]
+    let is_asked = |name: &&String| !matches!(which, SendTargets::Named(asked) if !iscsi_name::same(asked, name));
+    targets
+        .iter()
+        .filter(is_asked)
+        .map(|name| DiscoveredTarget {
+            name: name.clone(),
+            portals: portals.clone(),
+        })
+        .collect()
 }

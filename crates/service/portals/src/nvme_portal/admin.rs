@@ -33,6 +33,8 @@ impl<D: BlockDevice> Connection<D> {
         }
         let view = View {
             service: &self.service,
+            nqn: iscsi_name::tenant::target(self.service.nqn(), association.node.tenant()),
+            peer: self.stream.peer_addr().ip(),
             session,
             through: (self.portal, self.stream.local_addr()),
         };
@@ -92,7 +94,7 @@ impl<D: BlockDevice> Connection<D> {
         if lists_namespaces
             && session.is_some()
             && view.luns().is_empty()
-            && !self.service.target.logical_units().is_empty()
+            && !association.node.logical_units().is_empty()
         {
             self.service
                 .observer

@@ -35,6 +35,8 @@ pub(super) struct Association<D: BlockDevice> {
     pub(super) id: u16,
     /// The identifier of its portal.
     pub(super) port: u16,
+    /// The subsystem of the provider or of a tenant.
+    pub(super) node: Arc<logical_unit::TargetNode<D>>,
     /// The registrant that the host is.
     pub(super) host: Nexus,
     pub(super) is_discovery: bool,
@@ -67,9 +69,15 @@ pub(super) fn host_of(connect: &Connect) -> Nexus {
 }
 
 impl<D: BlockDevice> Association<D> {
-    pub(super) fn new(host: Nexus, port: u16, settings: Settings) -> Self {
+    pub(super) fn new(
+        node: Arc<logical_unit::TargetNode<D>>,
+        host: Nexus,
+        port: u16,
+        settings: Settings,
+    ) -> Self {
         Self {
             id: settings.id,
+            node,
             port,
             host,
             is_discovery: settings.is_discovery,

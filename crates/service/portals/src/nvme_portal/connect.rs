@@ -18,6 +18,8 @@ use super::association::{Association, host_of};
 use super::connection::{Connection, End, IoQueue, Member};
 use crate::{NvmeSession, RefusedLogin, SessionInfo};
 
+use crate::tenants::Tenants;
+
 /// Discovery is not authenticated. While authentication is required, it cannot take more of the sessions than this.
 const UNPROVEN_DISCOVERIES_MAX: usize = 256;
 
@@ -28,6 +30,8 @@ pub(super) struct Login<D: BlockDevice> {
     association: Arc<Association<D>>,
     epoch: u32,
     authentication: Authentication,
+    /// The tenants as they were at the Connect.
+    tenants: Arc<Tenants>,
 }
 
 /// The completion of a Connect that fails, and the reason for the event log.
@@ -67,8 +71,9 @@ impl<D: BlockDevice> Connection<D> {
                 return Ok(());
             }
         };
+        let tenants = self.service.tenants();
         let (association, epoch) =
-            match self.association_for(&connect, u16::from_le_bytes(random()?)) {
+            match self.association_for(&connect, &tenants, u16::from_le_bytes(random()?)) {
                 Ok(found) => found,
                 Err(Refusal(completion, why)) => {
                     self.refused(Some(&connect), &why);
@@ -80,14 +85,18 @@ impl<D: BlockDevice> Connection<D> {
             .borrow_mut()
             .connected(connect.queue, connect.entries, connect.has_flow_control);
         // Linux sends no secret to the well-known discovery subsystem.
-        let must_authenticate =
-            !association.is_discovery && self.service.subsystem.requires_authentication();
+        let must_authenticate = !association.is_discovery
+            && match association.node.tenant() {
+                None => self.service.subsystem.requires_authentication(),
+                tenant => self.account(&tenants, tenant, &connect.host).is_some(),
+            };
         let controller = association.id;
         self.login.replace(Some(Login {
             authentication: Authentication::new(connect.host.clone(), connect.subsystem.clone()),
             connect,
             association,
             epoch,
+            tenants,
         }));
         if !must_authenticate {
             self.join(SessionAuth::None)?;
@@ -99,10 +108,23 @@ impl<D: BlockDevice> Connection<D> {
         Ok(())
     }
 
+    fn account(
+        &self,
+        tenants: &Tenants,
+        tenant: Option<&str>,
+        host: &str,
+    ) -> Option<nvme::auth::Account> {
+        match tenant {
+            None => self.service.subsystem.account(host),
+            Some(name) => tenants.by_name.get(name)?.host(host).cloned(),
+        }
+    }
+
     /// The association that a Connect creates or names, and its epoch.
     fn association_for(
         &self,
         connect: &Connect,
+        tenants: &Tenants,
         random: u16,
     ) -> Result<(Arc<Association<D>>, u32), Refusal> {
         let (subsystem, host) = (&self.service.subsystem, host_of(connect));
@@ -110,25 +132,46 @@ impl<D: BlockDevice> Connection<D> {
         if self.service.is_stopping() {
             return Err(Refusal::passing("the daemon is stopping"));
         }
-        if let Some(why) = self.service.target.refusal(&connect.host) {
+        let tenant = iscsi_name::tenant::of_target(&subsystem.nqn, &connect.subsystem);
+        let admits = |tenant: &crate::Tenant| {
+            tenant.trusts(self.stream.peer_addr().ip()) || tenant.host(&connect.host).is_some()
+        };
+        if tenant.is_some_and(|name| !tenants.by_name.get(name).is_some_and(admits)) {
+            return Err(Refusal::for_now(
+                Field::Subsystem,
+                "the tenant has no account for this host, and does not admit its address",
+            ));
+        }
+        let node = self.service.target.node(tenant);
+        if let Some(why) = node
+            .refusal(&connect.host)
+            .filter(|_| !is_discovery || tenants.at(self.stream.peer_addr().ip()).next().is_none())
+        {
             return Err(Refusal::passing(why));
         }
-        if !is_discovery && connect.subsystem != subsystem.nqn {
+        if !is_discovery && tenant.is_none() && connect.subsystem != subsystem.nqn {
             return Err(Refusal::for_now(
                 Field::Subsystem,
                 &format!("the subsystem is named {}", subsystem.nqn),
             ));
         }
         // Linux does not reconnect after a failed authentication. Another head may have the account, or the operator may add it.
-        if subsystem.requires_authentication() && subsystem.account(&connect.host).is_none() {
+        let is_of_tenant = tenant.is_some()
+            || is_discovery && tenants.at(self.stream.peer_addr().ip()).next().is_some();
+        if !is_of_tenant
+            && subsystem.requires_authentication()
+            && subsystem.account(&connect.host).is_none()
+        {
             return Err(Refusal::passing(
                 "authentication is required, and the host has no account ('ringfence chap add')",
             ));
         }
         if connect.queue != 0 {
-            let found = subsystem
-                .association(connect.controller)
-                .filter(|found| found.host == host && found.port == self.portal.id);
+            let found = subsystem.association(connect.controller).filter(|found| {
+                Arc::ptr_eq(&found.node, &node)
+                    && found.host == host
+                    && found.port == self.portal.id
+            });
             let found = found
                 .filter(|found| !is_discovery && !found.is_discovery)
                 .and_then(|found| Some((found.epoch()?, found)));
@@ -162,7 +205,7 @@ impl<D: BlockDevice> Connection<D> {
             ));
         }
         if is_discovery
-            && subsystem.requires_authentication()
+            && (subsystem.requires_authentication() || !tenants.by_name.is_empty())
             && subsystem.discoveries() >= UNPROVEN_DISCOVERIES_MAX
         {
             return Err(Refusal::passing("there are too many discovery controllers"));
@@ -176,7 +219,7 @@ impl<D: BlockDevice> Connection<D> {
                 queues_max: subsystem.queues_max,
                 keep_alive_max_ms: subsystem.keep_alive_max_ms,
             };
-            Association::new(host, self.portal.id, settings)
+            Association::new(node, host, self.portal.id, settings)
         });
         Ok((
             new.ok_or_else(|| Refusal::passing("the portal has too many controllers"))?,
@@ -195,7 +238,15 @@ impl<D: BlockDevice> Connection<D> {
                 (None, _) => (Status::SEQUENCE_ERROR.into(), None),
                 (_, Err(status)) => (status.into(), None),
                 (Some(login), Ok(())) if command.sends_data() => {
-                    let account = self.service.subsystem.account(&login.connect.host);
+                    let account = match login.association.node.tenant() {
+                        // A host that authenticates again uses the secret that the tenant has now.
+                        Some(_) if self.member.get().is_some() => self.account(
+                            &self.service.tenants(),
+                            login.association.node.tenant(),
+                            &login.connect.host,
+                        ),
+                        tenant => self.account(&login.tenants, tenant, &login.connect.host),
+                    };
                     (
                         Status::SUCCESS.into(),
                         login.authentication.take(message, account.as_ref()),
@@ -226,13 +277,14 @@ impl<D: BlockDevice> Connection<D> {
             connect,
             association,
             epoch,
+            tenants,
             ..
         }) = &*login
         else {
             return Ok(());
         };
         let attach = || {
-            self.service.target.attach(
+            association.node.attach(
                 association.nexus(*epoch, connect.queue),
                 self.stream.peer_addr().to_string(),
             )
@@ -243,7 +295,7 @@ impl<D: BlockDevice> Connection<D> {
         let session = session.map_err(|error| End::Refused(error.to_string()))?;
         let joined = match session.clone().filter(|_| connect.queue != 0) {
             Some(session) => self.join_io(connect.queue, association.clone(), *epoch, session),
-            None => self.join_admin(connect, association.clone(), session.clone(), auth),
+            None => self.join_admin(connect, tenants, association.clone(), session.clone(), auth),
         };
         match joined {
             Ok(member) => {
@@ -275,11 +327,10 @@ impl<D: BlockDevice> Connection<D> {
         session: Arc<NexusSession<D>>,
     ) -> Result<Member<D>, String> {
         let registry = &self.service.registry;
-        if !registry.enter_queue() {
-            return Err(registry.why_full());
-        }
+        let tenant = association.node.tenant();
+        registry.enter_queue(tenant, self.service.sessions_max(tenant))?;
         if !association.add_queue(epoch, queue, &session) {
-            registry.leave_queue();
+            registry.leave_queue(tenant);
             return Err("the controller was reset or has ended".to_owned());
         }
         Ok(Member::Io(IoQueue {
@@ -292,12 +343,15 @@ impl<D: BlockDevice> Connection<D> {
     fn join_admin(
         &self,
         connect: &Connect,
+        tenants: &Tenants,
         association: Arc<Association<D>>,
         session: Option<Arc<NexusSession<D>>>,
         auth: SessionAuth,
     ) -> Result<Member<D>, String> {
+        let tenant = association.node.tenant();
         let info = SessionInfo {
             id: 0,
+            tenant: tenant.map(str::to_owned),
             initiator: connect.host.clone(),
             isid: [0; 6],
             tsih: 0,
@@ -316,11 +370,21 @@ impl<D: BlockDevice> Connection<D> {
             &self.service.registry,
             session.as_ref().map(|session| session.asked().clone()),
         );
-        let entry = registry
-            .enter(info, asked.unwrap_or_default())
-            .ok_or_else(|| registry.why_full())?;
+        let entry = registry.enter(
+            info,
+            asked.unwrap_or_default(),
+            self.service.sessions_max(tenant),
+        )?;
         // A fence first refuses the host, and then looks at the sessions. So it sees this one, or this one sees the refusal.
-        if let Some(why) = self.service.target.refusal(&connect.host) {
+        let deleted = || {
+            (!self.service.is_current(tenants, tenant)).then(|| "the tenant was deleted".to_owned())
+        };
+        if let Some(why) = association
+            .node
+            .refusal(&connect.host)
+            .filter(|_| session.is_some())
+            .or_else(deleted)
+        {
             registry.leave(entry.info.id);
             return Err(why);
         }
@@ -341,7 +405,8 @@ impl<D: BlockDevice> Connection<D> {
     }
 
     fn refused(&self, connect: Option<&Connect>, reason: &str) {
-        self.service.observer.login_refused(&RefusedLogin {
+        self.service.record_refusal(&RefusedLogin {
+            tenant: None,
             initiator: connect.map(|connect| connect.host.as_str()),
             target: connect.map(|connect| connect.subsystem.as_str()),
             peer: self.stream.peer_addr(),

@@ -241,6 +241,11 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
+    /// Whether running commands and the output hold too much data.
+    pub(super) fn is_busy(&self) -> bool {
+        self.running_bytes.get() + self.queue.borrow().output_bytes() > BUSY_LIMIT_BYTES
+    }
+
     /// Acts on everything in `input`.
     async fn dispatch(self: &Rc<Self>, mut input: &[u8]) -> Result<(), End> {
         self.wake()?;
@@ -252,11 +257,11 @@ impl<D: BlockDevice> Connection<D> {
                 Some(Event::Data(id, data)) => self.data(id, data)?,
             }
             let output_bytes = || self.queue.borrow().output_bytes();
-            let is_busy = || self.running_bytes.get() + output_bytes() > BUSY_LIMIT_BYTES;
-            if output_bytes() >= SEND_BYTES || is_busy() {
+
+            if output_bytes() >= SEND_BYTES || self.is_busy() {
                 self.run_batch();
                 self.flush().await?;
-                while is_busy() {
+                while self.is_busy() {
                     self.room.wait().await;
                 }
                 self.wake()?;
@@ -482,7 +487,9 @@ impl<D: BlockDevice> Connection<D> {
             Some(Member::Io(queue)) => {
                 queue.session.detach(DetachReason::NexusLoss).await;
                 subsystem.forget(&queue.session);
-                self.service.registry.leave_queue();
+                self.service
+                    .registry
+                    .leave_queue(queue.association.node.tenant());
                 queue.association.queue_detached();
             }
             None if matches!(end, End::Refused(_) | End::MadeRoom | End::Protocol(_)) => {

@@ -111,7 +111,7 @@ impl<D: BlockDevice> Connection<D> {
         let lun = nvme::lun_of(command.namespace()).ok_or(Status::INVALID_NAMESPACE)?;
         match session.block_bytes(lun) {
             Some(bytes) => Ok((lun, bytes as usize)),
-            None if self.service.target.describe(session.nexus(), lun).is_some() => {
+            None if session.node().describe(session.nexus(), lun).is_some() => {
                 Err(Status::NOT_READY)
             }
             None => Err(Status::INVALID_NAMESPACE),
@@ -238,7 +238,7 @@ impl<D: BlockDevice> Connection<D> {
         let predecessors = self
             .service
             .subsystem
-            .predecessors(&queue.association.host, task.lun());
+            .predecessors(&queue.association, task.lun());
         match predecessors.is_empty() && then.is_empty() {
             true => self
                 .batch
@@ -265,7 +265,7 @@ impl<D: BlockDevice> Connection<D> {
     /// Runs a command that has to wait. It goes on whatever becomes of the connection.
     pub(super) fn start(
         self: &Rc<Self>,
-        task: Task<D>,
+        mut task: Task<D>,
         data: BytesMut,
         then: Vec<Task<D>>,
         predecessors: Vec<Arc<NexusSession<D>>>,
@@ -273,7 +273,11 @@ impl<D: BlockDevice> Connection<D> {
         let (this, tag, since) = (self.clone(), task.tag(), self.received.get());
         // At most two transfers.
         let bytes = task.data_in_bytes() as usize + data.len();
-        self.running_bytes.set(self.running_bytes.get() + bytes);
+        // A read that waits for a rate limit has no buffer yet. If it counted, a Preempt would wait behind it.
+        let is_deferred = task.is_limited() && task.is_read();
+        if !is_deferred {
+            self.running_bytes.set(self.running_bytes.get() + bytes);
+        }
         self.starting.set(true);
         reactor::begin_detached(async move {
             for predecessor in predecessors {
@@ -282,6 +286,13 @@ impl<D: BlockDevice> Connection<D> {
                     task.until_aborted(),
                 )
                 .await;
+            }
+            if is_deferred {
+                Box::pin(task.wait_for_limits(&data)).await;
+                while this.is_busy() && !task.is_aborted() {
+                    reactor::sleep(crate::tasks::ROOM_POLL).await;
+                }
+                this.running_bytes.set(this.running_bytes.get() + bytes);
             }
             let mut completion = completion_of(task.execute(data, since).await);
             for later in then {

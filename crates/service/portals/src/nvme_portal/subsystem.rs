@@ -58,12 +58,7 @@ impl<D: BlockDevice> Subsystem<D> {
 
     /// With any account, also one for iSCSI, every host must authenticate.
     pub(crate) fn set_accounts(&self, accounts: Option<&Accounts>) {
-        *self.accounts.lock() = accounts.map(|accounts| {
-            let hosts = accounts.hosts.iter();
-            hosts
-                .filter_map(|host| Some((host.user.clone(), host.of_host()?.ok()?)))
-                .collect()
-        });
+        *self.accounts.lock() = accounts.map(crate::tenants::hosts_of);
     }
 
     pub(super) fn requires_authentication(&self) -> bool {
@@ -133,24 +128,26 @@ impl<D: BlockDevice> Subsystem<D> {
 
     /// The retired queues of a host that have commands running on a logical unit. The host sends these commands again, and then
     /// newer ones, which the old ones must not overwrite.
-    pub(super) fn predecessors(&self, host: &Nexus, lun: u16) -> Vec<Arc<NexusSession<D>>> {
+    pub(super) fn predecessors(&self, of: &Association<D>, lun: u16) -> Vec<Arc<NexusSession<D>>> {
         if !self.has_retired.load(SeqCst) {
             return Vec::new();
         }
         let retired = self.retired.lock();
-        let running = retired
-            .iter()
-            .filter(|queue| host.covers(queue.nexus()) && queue.is_running(Some(lun)));
+        let running = retired.iter().filter(|queue| {
+            Arc::ptr_eq(queue.node(), &of.node)
+                && of.host.covers(queue.nexus())
+                && queue.is_running(Some(lun))
+        });
         running.cloned().collect()
     }
 }
 
 impl<D: BlockDevice> HostNotices for Subsystem<D> {
-    fn reservation_changed(&self, host: &Nexus, lun: u16, notice: Notice) {
+    fn reservation_changed(&self, tenant: Option<&str>, host: &Nexus, lun: u16, notice: Notice) {
         for association in self
             .all()
             .iter()
-            .filter(|association| association.host == *host)
+            .filter(|association| association.node.tenant() == tenant && association.host == *host)
         {
             association
                 .controller
@@ -160,12 +157,10 @@ impl<D: BlockDevice> HostNotices for Subsystem<D> {
         }
     }
 
-    fn namespace_changed(&self, lun: u16, concerns: &dyn Fn(&Nexus) -> bool) {
-        for association in self
-            .all()
-            .iter()
-            .filter(|association| concerns(&association.host))
-        {
+    fn namespace_changed(&self, tenant: Option<&str>, lun: u16, concerns: &dyn Fn(&Nexus) -> bool) {
+        for association in self.all().iter().filter(|association| {
+            association.node.tenant() == tenant && concerns(&association.host)
+        }) {
             association.controller.lock().namespace_changed(lun);
             association.changed.notify(usize::MAX);
         }

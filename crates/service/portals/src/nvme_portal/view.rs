@@ -11,6 +11,10 @@ use crate::Service;
 
 pub(super) struct View<'a, D: BlockDevice> {
     pub(super) service: &'a Service<D>,
+    /// The NQN of the subsystem.
+    pub(super) nqn: String,
+    /// The host's address.
+    pub(super) peer: std::net::IpAddr,
     /// `None` for discovery.
     pub(super) session: Option<&'a NexusSession<D>>,
     /// The portal and the address that the host has connected to.
@@ -27,7 +31,16 @@ fn guid(naa: &str) -> [u8; 16] {
 
 impl<D: BlockDevice> Subsystem for View<'_, D> {
     fn nqn(&self) -> &str {
-        self.service.nqn()
+        &self.nqn
+    }
+
+    /// Discovery is not authenticated, so a tenant's subsystem is reported only to its addresses.
+    fn discovered(&self) -> Vec<String> {
+        let tenants = self.service.tenants();
+        let owners = [None].into_iter().chain(tenants.at(self.peer).map(Some));
+        owners
+            .map(|owner| iscsi_name::tenant::target(self.service.nqn(), owner))
+            .collect()
     }
 
     fn namespace(&self, lun: u16) -> Option<Namespace> {
@@ -39,7 +52,7 @@ impl<D: BlockDevice> Subsystem for View<'_, D> {
             blocks,
             block_bytes,
             grant,
-        } = self.service.target.describe(session.nexus(), lun)?;
+        } = session.node().describe(session.nexus(), lun)?;
         Some(Namespace {
             blocks,
             block_bytes,
@@ -51,7 +64,7 @@ impl<D: BlockDevice> Subsystem for View<'_, D> {
 
     fn luns(&self) -> Vec<u16> {
         self.session.map_or_else(Vec::new, |session| {
-            self.service.target.described_luns(session.nexus())
+            session.node().described_luns(session.nexus())
         })
     }
 

@@ -1,21 +1,23 @@
-//! The target: logical units by number, sessions by nexus.
+//! The target: all logical units by their number in the pool, and a [node] for the provider and for each tenant.
 //!
-//! A target owns its [sessions](session), a session owns its [tasks](task), and a task runs one of the [commands]. They are one
-//! module because they also refer back to their owner: REPORT LUNS, EXTENDED COPY and resets act on the whole target. The logical
+//! A node owns its [sessions](session), a session owns its [tasks](task), and a task runs one of the [commands]. They are one
+//! module because they also refer back to their owner: REPORT LUNS, EXTENDED COPY and resets act on the whole node. The logical
 //! units ([`crate::unit`]) are below this module and use nothing of it.
 
 pub(crate) mod commands;
+mod limits;
+pub(crate) mod node;
 pub(crate) mod session;
 pub(crate) mod task;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::AtomicU64;
 
 use arc_swap::ArcSwap;
 use block::BlockDevice;
 use parking_lot::Mutex;
-use reservation::{Identity, Nexus};
+use reservation::Identity;
 use scsi::lun::Lun;
 use scsi::unit_attention::UnitAttention;
 use thiserror::Error;
@@ -25,11 +27,11 @@ use volume_manager::{Volume, VolumeError};
 use crate::gate::Grant;
 use crate::hosts::HostNotices;
 use crate::policy::Policies;
-use crate::runtime::{Event, EventKind, EventSink, Runtime};
+use crate::runtime::{EventSink, Runtime};
+use crate::scsi_target::node::TargetNode;
 use crate::scsi_target::session::NexusSession;
 use crate::shared::{Shared, TargetConfig};
 use crate::unit::identity::IdentifyError;
-use crate::unit::outline::{Description, Outline};
 use crate::unit::{EndLostError, LogicalUnit, Removal, RemovalError, RemoveError};
 
 /// Why a logical unit cannot be added.
@@ -64,25 +66,20 @@ impl<D: BlockDevice> std::fmt::Debug for AttachError<D> {
     }
 }
 
-/// The sessions, and who may have none.
-pub(crate) struct Sessions<D: BlockDevice> {
-    pub(crate) by_nexus: HashMap<Nexus, Arc<NexusSession<D>>>,
-    /// Initiators whose logins are refused, and why.
-    pub(crate) refused: BTreeMap<String, String>,
-}
+/// A node, and a LUN in it.
+type Place<D> = (Arc<TargetNode<D>>, u16);
 
 pub(crate) type Units<D> = LunTable<LogicalUnit<D>>;
 
-/// One SCSI target device.
+/// The logical units of a pool. Its functions take the number that a volume has in the pool, which for the provider is the LUN.
 pub struct Target<D: BlockDevice> {
     pub(crate) shared: Arc<Shared>,
     pub(crate) units: ArcSwap<Units<D>>,
-    pub(crate) sessions: Mutex<Sessions<D>>,
+    nodes: Mutex<BTreeMap<Option<String>, Arc<TargetNode<D>>>>,
     /// What the domains want, by volume.
     pub(crate) policies: Mutex<Policies>,
-    /// By LUN. An entry is made before its unit leaves `units`, and is removed after the next one has come.
-    withdrawn: Mutex<BTreeMap<u16, Outline>>,
-    next_session_id: AtomicU64,
+    /// By number: the node and the LUN of each logical unit that is withdrawn.
+    withdrawn: Mutex<BTreeMap<u16, Place<D>>>,
     /// Serialises changes of `units`.
     pub(crate) changing: async_lock::Mutex<()>,
 }
@@ -102,15 +99,12 @@ impl<D: BlockDevice> Target<D> {
                 events,
                 hosts: std::sync::OnceLock::new(),
                 failed: Mutex::default(),
+                next_session_id: AtomicU64::new(1),
             }),
             units: ArcSwap::default(),
-            sessions: Mutex::new(Sessions {
-                by_nexus: HashMap::new(),
-                refused: BTreeMap::new(),
-            }),
+            nodes: Mutex::default(),
             policies: Mutex::default(),
             withdrawn: Mutex::default(),
-            next_session_id: AtomicU64::new(1),
             changing: async_lock::Mutex::new(()),
         })
     }
@@ -143,18 +137,27 @@ impl<D: BlockDevice> Target<D> {
         if Lun::new(lun).is_none() {
             return Err(AddError::TooLarge(lun));
         }
-        if self.units.load().get(lun).is_some() {
-            return Err(AddError::InUse(lun));
+        let (node, public_lun) = (
+            self.node(volume.record().tenant()),
+            volume.record().public_lun(),
+        );
+        if self.units.load().get(lun).is_some() || node.logical_unit(public_lun).is_some() {
+            return Err(AddError::InUse(public_lun));
         }
         let policy = self.policies.lock().cell(volume.record().uuid);
         let unit = Arc::new(LogicalUnit::open(volume, self.shared.clone(), policy).await);
         unit.take_up_sanitizing().await;
-        while !self.insert(&unit) {
+        while !self.insert(&node, &unit) {
             unit.refresh().await;
         }
-        self.tell_visibility(|nexus| unit.grant(nexus) != Grant::None);
-        let before = self.withdrawn.lock().remove(&lun);
-        self.tell_hosts(lun, |nexus| {
+        node.tell_visibility(|nexus| unit.grant(nexus) != Grant::None);
+        let before = node.withdrawn.lock().remove(&public_lun);
+        self.withdrawn
+            .lock()
+            .retain(|_, (its, lun)| !(Arc::ptr_eq(its, &node) && *lun == public_lun));
+        // The number may have been that of a volume in another node.
+        self.forget_withdrawn(lun);
+        node.tell_hosts(public_lun, |nexus| {
             unit.grant(nexus) != Grant::None
                 || before
                     .as_ref()
@@ -165,14 +168,16 @@ impl<D: BlockDevice> Target<D> {
 
     /// Puts a logical unit among the others: from then on whoever changes the policy of its volume has it follow. False, and
     /// nothing done, when it does not follow the policy that there is now.
-    fn insert(&self, unit: &Arc<LogicalUnit<D>>) -> bool {
+    fn insert(&self, node: &TargetNode<D>, unit: &Arc<LogicalUnit<D>>) -> bool {
         let _policies = self.policies.lock();
         if !unit.is_following() {
             return false;
         }
-        let mut units = Units::clone(&self.units.load());
-        units.insert(unit.lun, unit.clone());
-        self.units.store(Arc::new(units));
+        for (table, lun) in [(&self.units, unit.volume.lun()), (&node.units, unit.lun)] {
+            let mut units = Units::clone(&table.load());
+            units.insert(lun, unit.clone());
+            table.store(Arc::new(units));
+        }
         true
     }
 
@@ -188,43 +193,28 @@ impl<D: BlockDevice> Target<D> {
         };
         units.remove(lun);
         let change = unit.quiet().await?;
-        self.withdrawn.lock().insert(lun, unit.outline());
+        let node = self.node_of(&unit);
+        node.withdrawn.lock().insert(unit.lun, unit.outline());
+        self.withdrawn.lock().insert(lun, (node.clone(), unit.lun));
+        let mut of_node = Units::clone(&node.units.load());
+        of_node.remove(unit.lun);
+        node.units.store(Arc::new(of_node));
         self.units.store(Arc::new(units));
         change.close().await;
         self.policies.lock().forget(unit.uuid);
-        self.tell_visibility(|nexus| unit.grant(nexus) != Grant::None);
+        node.tell_visibility(|nexus| unit.grant(nexus) != Grant::None);
         Ok(true)
     }
 
     /// Says that the volume of a removed logical unit will not be served again. Until then, NVMe hosts see it as not ready.
     pub fn forget_withdrawn(&self, lun: u16) {
-        let gone = self.withdrawn.lock().remove(&lun);
-        if let Some(gone) = gone {
-            self.tell_hosts(lun, |nexus| gone.snapshot.grant(nexus) != Grant::None);
-        }
-    }
-
-    /// The volume that a nexus may see under a LUN, whether it is served or withdrawn.
-    pub fn describe(&self, nexus: &Nexus, lun: u16) -> Option<Description> {
-        let withdrawn = self.withdrawn.lock();
-        let found = match self.logical_unit(lun) {
-            Some(unit) => unit.outline().describe(unit.grant(nexus)),
-            None => withdrawn
-                .get(&lun)
-                .map(|outline| outline.describe(outline.snapshot.grant(nexus)))?,
+        let Some((node, lun)) = self.withdrawn.lock().remove(&lun) else {
+            return;
         };
-        (found.grant != Grant::None).then_some(found)
-    }
-
-    /// The LUNs that [`Target::describe`] knows for a nexus, in order.
-    pub fn described_luns(&self, nexus: &Nexus) -> Vec<u16> {
-        let withdrawn = self.withdrawn.lock();
-        let mut luns: BTreeSet<u16> = withdrawn.keys().copied().collect();
-        luns.extend(self.units.load().values().map(|unit| unit.lun));
-        drop(withdrawn);
-        luns.into_iter()
-            .filter(|lun| self.describe(nexus, *lun).is_some())
-            .collect()
+        let gone = node.withdrawn.lock().remove(&lun);
+        if let Some(gone) = gone {
+            node.tell_hosts(lun, |nexus| gone.snapshot.grant(nexus) != Grant::None);
+        }
     }
 
     /// Takes over the size of a volume that has grown.
@@ -233,7 +223,15 @@ impl<D: BlockDevice> Target<D> {
             && unit.refresh_capacity()
         {
             unit.attention_all(UnitAttention::CapacityDataChanged, None);
-            self.tell_hosts(lun, |nexus| unit.grant(nexus) != Grant::None);
+            self.node_of(&unit)
+                .tell_hosts(unit.lun, |nexus| unit.grant(nexus) != Grant::None);
+        }
+    }
+
+    /// Takes over the rate limits of a volume.
+    pub fn limits_changed(&self, lun: u16) {
+        if let Some(unit) = self.logical_unit(lun) {
+            unit.limiter.set(unit.volume.record().limits);
         }
     }
 
@@ -308,112 +306,27 @@ impl<D: BlockDevice> Target<D> {
         self.units.load().values().cloned().collect()
     }
 
-    /// All sessions that are up.
+    /// The node of a tenant, or of the provider. One for a tenant that does not exist has no logical units.
+    pub fn node(&self, tenant: Option<&str>) -> Arc<TargetNode<D>> {
+        let mut nodes = self.nodes.lock();
+        let node = nodes.entry(tenant.map(str::to_owned));
+        node.or_insert_with(|| TargetNode::new(tenant, self.shared.clone()))
+            .clone()
+    }
+
+    pub(crate) fn nodes(&self) -> Vec<Arc<TargetNode<D>>> {
+        self.nodes.lock().values().cloned().collect()
+    }
+
+    pub(crate) fn node_of(&self, unit: &LogicalUnit<D>) -> Arc<TargetNode<D>> {
+        self.node(unit.volume.record().tenant())
+    }
+
+    /// The sessions of all nodes.
     pub fn sessions(&self) -> Vec<Arc<NexusSession<D>>> {
-        let mut sessions: Vec<_> = self.sessions.lock().by_nexus.values().cloned().collect();
-        sessions.sort_by_key(|session| session.id());
-        sessions
-    }
-
-    /// The session of a nexus that is up.
-    pub fn session(&self, nexus: &Nexus) -> Option<Arc<NexusSession<D>>> {
-        self.sessions.lock().by_nexus.get(nexus).cloned()
-    }
-
-    /// A nexus comes up. `peer` is the address of its connection, for the audit trail.
-    ///
-    /// # Errors
-    /// [`AttachError`].
-    pub fn attach(
-        self: &Arc<Self>,
-        nexus: Nexus,
-        peer: impl Into<Arc<str>>,
-    ) -> Result<Arc<NexusSession<D>>, AttachError<D>> {
-        let session = {
-            let mut sessions = self.sessions.lock();
-            if let Some(reason) = sessions.refused.get(&*nexus.initiator.name) {
-                return Err(AttachError::Refused(reason.clone()));
-            }
-            if let Some(session) = sessions.by_nexus.get(&nexus) {
-                return Err(AttachError::InUse(session.clone()));
-            }
-            let session = Arc::new(NexusSession::new(
-                self.clone(),
-                self.next_session_id.fetch_add(1, SeqCst),
-                nexus.clone(),
-                peer.into(),
-            ));
-            sessions.by_nexus.insert(nexus, session.clone());
-            session
-        };
-        self.record(&session, EventKind::Attached);
-        Ok(session)
-    }
-
-    /// A session has been detached.
-    pub(crate) fn forget(&self, session: &NexusSession<D>) {
-        self.sessions.lock().by_nexus.remove(session.nexus());
-    }
-
-    /// Hard reset of the target as this initiator sees it: every logical unit that it may write. A cold reset ends all
-    /// sessions as well (RFC 7143 11.5.1), and takes the right to write every logical unit. False when the initiator
-    /// lacks the right: then nothing is done.
-    pub(crate) async fn reset(&self, by: &NexusSession<D>, cold: bool) -> bool {
-        let all = self.logical_units();
-        let may_write = |unit: &Arc<LogicalUnit<D>>| unit.grant(by.nexus()) == Grant::ReadWrite;
-        let units: Vec<_> = all.iter().filter(|unit| may_write(unit)).collect();
-        if units.len() < all.len() && (cold || units.is_empty()) {
-            return false;
-        }
-        let is_restricted = |unit: &LogicalUnit<D>| {
-            let access = unit.access.lock();
-            access.word(by.nexus()).is_restricted()
-        };
-        if cold && units.iter().any(|unit| is_restricted(unit)) {
-            return false;
-        }
-        for unit in units {
-            let sender = unit.access.lock().nexuses.get(by.nexus()).cloned();
-            if is_restricted(unit) {
-                if let Some(sender) = sender {
-                    unit.abort_task_set(&sender).await;
-                }
-                continue;
-            }
-            unit.reset(UnitAttention::ScsiBusReset, sender.as_deref())
-                .await;
-        }
-        self.record(by, EventKind::TargetReset);
-        if cold {
-            for session in self.sessions() {
-                session.request_drop();
-            }
-        }
-        true
-    }
-
-    /// Tells the sessions of the nexuses for which a logical unit came or went that the list of LUNs has changed.
-    pub(crate) fn tell_visibility(&self, changed: impl Fn(&Nexus) -> bool) {
-        for session in self.sessions() {
-            if changed(session.nexus()) {
-                session.attention(UnitAttention::ReportedLunsDataChanged);
-            }
-        }
-    }
-
-    /// Tells the NVMe hosts that `concerns` selects that a namespace has changed.
-    pub(crate) fn tell_hosts(&self, lun: u16, concerns: impl Fn(&Nexus) -> bool) {
-        if let Some(hosts) = self.shared.hosts.get() {
-            hosts.namespace_changed(lun, &concerns);
-        }
-    }
-
-    pub(crate) fn record(&self, session: &NexusSession<D>, kind: EventKind) {
-        self.shared.events.record(Event {
-            volume: None,
-            nexus: Some(session.nexus().clone()),
-            peer: Some(session.peer().to_string()),
-            kind,
-        });
+        self.nodes()
+            .iter()
+            .flat_map(|node| node.sessions())
+            .collect()
     }
 }

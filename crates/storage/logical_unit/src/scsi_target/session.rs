@@ -19,8 +19,8 @@ use scsi::unit_attention::UnitAttention;
 use crate::gate::Grant;
 use crate::response::Response;
 use crate::runtime::EventKind;
-use crate::scsi_target::Target;
 use crate::scsi_target::commands;
+use crate::scsi_target::node::TargetNode;
 use crate::scsi_target::task::{Request, Task};
 use crate::task_set::{AbortedBy, TaskSet};
 use crate::unit::LogicalUnit;
@@ -31,7 +31,7 @@ use crate::usage;
 pub(crate) struct Attached<D: BlockDevice> {
     pub(crate) unit: Arc<LogicalUnit<D>>,
     pub(crate) nexus: Arc<NexusUnit>,
-    pub(crate) target: Arc<Target<D>>,
+    pub(crate) node: Arc<TargetNode<D>>,
 }
 
 type Table<D> = Vec<Option<Arc<Attached<D>>>>;
@@ -95,7 +95,7 @@ impl Asked {
 
 /// One nexus that is up.
 pub struct NexusSession<D: BlockDevice> {
-    target: Arc<Target<D>>,
+    node: Arc<TargetNode<D>>,
     id: u64,
     nexus: Nexus,
     peer: Arc<str>,
@@ -110,9 +110,9 @@ pub struct NexusSession<D: BlockDevice> {
 }
 
 impl<D: BlockDevice> NexusSession<D> {
-    pub(crate) fn new(target: Arc<Target<D>>, id: u64, nexus: Nexus, peer: Arc<str>) -> Self {
+    pub(crate) fn new(node: Arc<TargetNode<D>>, id: u64, nexus: Nexus, peer: Arc<str>) -> Self {
         Self {
-            target,
+            node,
             id,
             nexus,
             peer,
@@ -134,6 +134,11 @@ impl<D: BlockDevice> NexusSession<D> {
     /// The nexus.
     pub fn nexus(&self) -> &Nexus {
         &self.nexus
+    }
+
+    /// The node that it is logged in to.
+    pub fn node(&self) -> &Arc<TargetNode<D>> {
+        &self.node
     }
 
     /// Address of the connection.
@@ -207,7 +212,7 @@ impl<D: BlockDevice> NexusSession<D> {
         let attached = Lun::decode(request.lun).and_then(|lun| self.visible(lun.number()));
         let Some(attached) = attached else {
             return Err(commands::unknown_lun::respond(
-                &self.target,
+                &self.node,
                 &self.nexus,
                 &request,
             ));
@@ -245,7 +250,7 @@ impl<D: BlockDevice> NexusSession<D> {
     /// Meets a logical unit for the first time.
     #[cold]
     fn attach(&self, lun: u16) -> Option<Arc<Attached<D>>> {
-        let unit = self.target.logical_unit(lun)?;
+        let unit = self.node.logical_unit(lun)?;
         let _changing = self.changing.lock();
         if self.detaching.load(SeqCst) {
             return None;
@@ -269,7 +274,7 @@ impl<D: BlockDevice> NexusSession<D> {
         let attached = Arc::new(Attached {
             unit,
             nexus,
-            target: self.target.clone(),
+            node: self.node.clone(),
         });
         let mut table = Table::clone(&units);
         if table.len() <= usize::from(lun) {
@@ -280,7 +285,7 @@ impl<D: BlockDevice> NexusSession<D> {
         if attached.unit.is_owner(&self.nexus) {
             let unit = attached.unit.clone();
             let came = async move { unit.nexus_came().await };
-            self.target.shared.runtime.spawn(Box::pin(came));
+            self.node.shared.runtime.spawn(Box::pin(came));
         }
         Some(attached)
     }
@@ -317,7 +322,7 @@ impl<D: BlockDevice> NexusSession<D> {
         match function {
             F::TargetWarmReset | F::TargetColdReset => {
                 let cold = function == F::TargetColdReset;
-                return match self.target.reset(self, cold).await {
+                return match self.node.reset(self, cold).await {
                     true => R::FunctionComplete,
                     false => R::FunctionAuthorizationFailed,
                 };
@@ -386,8 +391,8 @@ impl<D: BlockDevice> NexusSession<D> {
             .map(|attached| boxed(attached.unit.detach(&attached.nexus)));
         join_all(detaching).await;
         self.units.store(Arc::default());
-        self.target.forget(self);
-        self.target.record(
+        self.node.forget(self);
+        self.node.record(
             self,
             EventKind::Detached {
                 logout: reason == DetachReason::Logout,

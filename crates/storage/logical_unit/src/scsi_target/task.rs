@@ -62,6 +62,8 @@ pub struct Task<D: BlockDevice> {
     pub(crate) data_in_bytes: u64,
     /// See [`Task::with_change`].
     pub(crate) change: Option<Box<reservation::Command>>,
+    /// It has waited for the rate limits.
+    pub(super) is_charged: bool,
 }
 
 /// The place in the task set, given back when dropped.
@@ -128,6 +130,7 @@ impl<D: BlockDevice> Task<D> {
             plan,
             data_in_bytes: request.data_in_bytes,
             change: None,
+            is_charged: false,
         })
     }
 
@@ -210,6 +213,15 @@ impl<D: BlockDevice> Task<D> {
         }
     }
 
+    /// While a rate limit holds the task back, it is not [stuck](crate::Target::stuck).
+    pub(super) fn set_held(&self, is_held: bool) {
+        let Place { attached, slot } = &self.place;
+        attached
+            .nexus
+            .tasks
+            .set_held(slot, is_held, attached.unit.shared.runtime.now());
+    }
+
     /// Waits until the task is aborted.
     pub async fn until_aborted(&self) {
         let place = &self.place;
@@ -218,7 +230,11 @@ impl<D: BlockDevice> Task<D> {
 
     /// Executes the command with its data, which was all here at the time `since`. Must be driven to its end, see the crate's
     /// contract.
-    pub async fn execute(self, data: BytesMut, since: Instant) -> Outcome {
+    pub async fn execute(mut self, data: BytesMut, since: Instant) -> Outcome {
+        if self.is_limited() {
+            // Boxed, so that a task without limits has no room for it.
+            Box::pin(self.wait_for_limits(&data)).await;
+        }
         let result = self.run(data).await;
         self.conclude(result, self.time_since(since))
     }

@@ -172,6 +172,8 @@ fn what_needs_more_than_a_transfer_takes_the_long_way_with_its_data() {
             VolumeSettings {
                 writes,
                 verify_every_s: None,
+                bytes_per_second: None,
+                iops: None,
             },
         );
         set.await.unwrap();

@@ -225,10 +225,13 @@ fn who_is_refused_comes_not_back() {
             .refuse([(name("a"), "fenced".to_owned())].into());
         assert!(!a.session.stop_requested());
         a.session.detach(DetachReason::NexusLoss).await;
-        let refused = world.target.attach(nexus("a"), "192.0.2.1:40000");
+        let refused = world
+            .target
+            .node(None)
+            .attach(nexus("a"), "192.0.2.1:40000");
         assert!(matches!(refused, Err(AttachError::Refused(why)) if why == "fenced"));
         world.initiator("b").await;
-        assert_eq!(world.target.refusal(&name("b")), None);
+        assert_eq!(world.target.node(None).refusal(&name("b")), None);
         world.target.restore(&names(&["a"]));
         world.initiator("a").await;
     });

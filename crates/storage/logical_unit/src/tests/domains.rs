@@ -201,7 +201,11 @@ fn every_session_of_a_member_is_fenced_also_one_that_comes_later() {
             ..nexus("a")
         };
         let through = |nexus: Nexus| Initiator {
-            session: world.target.attach(nexus, "192.0.2.1:40001").unwrap(),
+            session: world
+                .target
+                .node(None)
+                .attach(nexus, "192.0.2.1:40001")
+                .unwrap(),
             next_tag: Cell::new(1),
         };
         let second = through(other.clone());

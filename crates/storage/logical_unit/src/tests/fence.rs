@@ -271,7 +271,7 @@ fn a_session_is_detached_when_its_writes_have_ended() {
         assert!(stuck(victim.as_mut()).await);
         let mut detach = pin!(a.session.detach(DetachReason::NexusLoss));
         assert!(stuck(detach.as_mut()).await);
-        let again = world.target.attach(nexus("a"), "192.0.2.2:1");
+        let again = world.target.node(None).attach(nexus("a"), "192.0.2.2:1");
         let Err(AttachError::InUse(old)) = again else {
             panic!()
         };
@@ -283,7 +283,13 @@ fn a_session_is_detached_when_its_writes_have_ended() {
             landed(&world, 0xbb)
         };
         assert_eq!(zip(at_end, victim).await, (1, Outcome::Aborted));
-        assert!(world.target.attach(nexus("a"), "192.0.2.2:1").is_ok());
+        assert!(
+            world
+                .target
+                .node(None)
+                .attach(nexus("a"), "192.0.2.2:1")
+                .is_ok()
+        );
     });
 }
 

@@ -211,7 +211,11 @@ impl World {
     /// A nexus that has just come up.
     pub fn fresh(&self, name: &str) -> Initiator {
         let nexus = nexus(name);
-        let session = self.target.attach(nexus, "192.0.2.1:40000").unwrap();
+        let session = self
+            .target
+            .node(None)
+            .attach(nexus, "192.0.2.1:40000")
+            .unwrap();
         Initiator {
             session,
             next_tag: Cell::new(1),

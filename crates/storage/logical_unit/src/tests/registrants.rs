@@ -20,7 +20,11 @@ async fn session(world: &World, name: &str, isid: u8, target_port: u16) -> Initi
     nexus.initiator.isid[5] = isid;
     nexus.target_port = target_port;
     let initiator = Initiator {
-        session: world.target.attach(nexus, "192.0.2.1:40000").unwrap(),
+        session: world
+            .target
+            .node(None)
+            .attach(nexus, "192.0.2.1:40000")
+            .unwrap(),
         next_tag: Cell::new(1),
     };
     initiator.settle().await;
@@ -150,7 +154,11 @@ fn what_a_guest_was_to_be_told_it_is_told_where_it_is_now() {
         let mut back = nexus("guest");
         back.initiator.isid[5] = 3;
         let back = Initiator {
-            session: world.target.attach(back, "192.0.2.1:40000").unwrap(),
+            session: world
+                .target
+                .node(None)
+                .attach(back, "192.0.2.1:40000")
+                .unwrap(),
             next_tag: Cell::new(1),
         };
         assert!(back.settle().await.contains(&cleared[0]), "while away");

@@ -51,7 +51,10 @@ pub async fn serve(pool: &Pool<SimDevice>) -> Arc<NexusSession<SimDevice>> {
     let target = Target::new(config, Arc::new(TestRuntime), Arc::new(NoEvents));
     let volume = pool.volume("v").unwrap();
     target.add_logical_unit(volume).await.unwrap();
-    target.attach(nexus("a"), "192.0.2.1:40000").unwrap()
+    target
+        .node(None)
+        .attach(nexus("a"), "192.0.2.1:40000")
+        .unwrap()
 }
 
 async fn send(by: &NexusSession<SimDevice>, cdb: Cdb, data: &[u8]) -> Response {

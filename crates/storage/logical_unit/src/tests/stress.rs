@@ -97,7 +97,11 @@ pub async fn write_somehow(by: &Initiator, copy_list: &[u8], kind: usize, base: 
 
 pub fn attach(world: &World, name: &str) -> Initiator {
     let session = loop {
-        match world.target.attach(nexus(name), "192.0.2.1:40000") {
+        match world
+            .target
+            .node(None)
+            .attach(nexus(name), "192.0.2.1:40000")
+        {
             Ok(session) => break session,
             Err(AttachError::InUse(old)) => run(old.detached()),
             Err(AttachError::Refused(_)) => panic!("nobody is cut off"),

@@ -44,6 +44,8 @@ async fn set(world: &World, writes: Writes) {
     let settings = VolumeSettings {
         writes: Some(writes),
         verify_every_s: None,
+        bytes_per_second: None,
+        iops: None,
     };
     world.pool.volume_set("v0", settings).await.unwrap();
     assert!(!world.target.logical_unit(0).unwrap().is_current());

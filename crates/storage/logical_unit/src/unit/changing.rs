@@ -173,7 +173,7 @@ impl<D: BlockDevice> Changing<'_, D> {
         drop(access);
         for (host, attention) in of_hosts {
             if let Some((hosts, notice)) = self.shared.hosts.get().zip(notice(*attention)) {
-                hosts.reservation_changed(host, self.lun, notice);
+                hosts.reservation_changed(self.volume.record().tenant(), host, self.lun, notice);
             }
         }
     }
@@ -197,7 +197,7 @@ impl<D: BlockDevice> Changing<'_, D> {
     pub(super) async fn fail_closed(&self, current: &Snapshot, reason: String) {
         tracing::error!(lun = self.lun, reason, "failed closed");
         self.condition.fail(reason.clone(), &self.shared.runtime);
-        self.shared.failed.lock().insert(self.lun);
+        self.shared.failed.lock().insert(self.volume.lun());
         let next = Snapshot {
             unreadable: true,
             ..current.clone()

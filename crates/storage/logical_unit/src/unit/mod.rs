@@ -51,7 +51,10 @@ pub use snapshot::Grantee;
 
 /// A logical unit. Shared by all reactors.
 pub struct LogicalUnit<D> {
+    /// The LUN in its node.
     pub(crate) lun: u16,
+    /// Its own rate limits.
+    pub limiter: crate::limiter::Limiter,
     /// Identity of the volume.
     pub(crate) uuid: Uuid,
     /// The policy of the volume; the one in force is in `access`.
@@ -105,8 +108,11 @@ impl<D: BlockDevice> LogicalUnit<D> {
             policy: Arc::default(),
         };
         let mode = ModeParameters::of(snapshot.record.writes, write_cache_off);
+        let limiter = crate::limiter::Limiter::default();
+        limiter.set(snapshot.record.limits);
         Self {
-            lun: volume.lun(),
+            lun: snapshot.record.public_lun(),
+            limiter,
             uuid: volume.record().uuid,
             policy,
             counters: UnitCounters::default(),
@@ -134,7 +140,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
         Ok((state, medium))
     }
 
-    /// Logical unit number.
+    /// The LUN that initiators see.
     pub fn lun(&self) -> u16 {
         self.lun
     }
@@ -171,6 +177,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
             && followed.prefix_grants == now.prefix_grants
             && self.capacity_blocks() == now.capacity_bytes() >> self.block_shift
             && self.follows_writes()
+            && self.limiter.limits() == now.limits
     }
 
     /// The reservations as published, for the command line; `None` while they are not known.
@@ -277,6 +284,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
     /// Writes to the audit trail.
     pub(crate) fn record(&self, by: Option<&NexusUnit>, kind: EventKind) {
         self.shared.events.record(Event {
+            tenant: self.volume.record().tenant().map(str::to_owned),
             volume: Some(self.volume.record().name.clone()),
             nexus: by.map(|unit| unit.nexus.clone()),
             peer: by.map(|unit| unit.peer.to_string()),

@@ -8,9 +8,10 @@ mod recover;
 mod repair;
 mod snapshot;
 mod store;
+mod tenant;
 
 pub use hidden::{STORE_LUNS, StoreKind, StoreRecord, SummedShape, VerifyRecord};
-pub(crate) use needs::NEED_KIND;
+pub(crate) use needs::{NEED_KIND, TENANTS as TENANTS_NEED};
 pub use record::{
     Access, BlockSize, Column, DeviceRecord, DeviceRole, DocumentRecord, Extent, Job, JobKind,
     KeysReplica, MAX_DOCUMENT_BYTES, MAX_PLEXES, Persist, Plex, PlexLayout, PlexState, PoolRecord,
@@ -21,3 +22,4 @@ pub use repair::RepairAfter;
 pub(crate) use repair::RepairRecord;
 pub use snapshot::{OriginRecord, Reader, SnapshotRecord, SnapshotState, Source};
 pub use store::{Change, Config, ConfigError, ConfigStore};
+pub use tenant::{Limits, TENANT_KIND, Tenancy, TenantRecord};

@@ -39,8 +39,16 @@ const CHECKSUMS: &str = "checksums";
 /// The volume has labels. A reader that dropped them would hide the volume from the program that owns it.
 const LABELS: &str = "labels";
 
+/// The pool has tenants. A reader that ignored them would serve their volumes to everybody.
+pub(crate) const TENANTS: &str = "tenants";
+
+/// The volume has rate limits.
+const LIMITS: &str = "limits";
+
 /// All names that are known.
-const KNOWN: [&str; 10] = [
+const KNOWN: [&str; 12] = [
+    TENANTS,
+    LIMITS,
     LABELS,
     DURABLE_WRITES,
     PREFIX_GRANTS,
@@ -92,6 +100,12 @@ impl VolumeRecord {
         }
         if !self.labels.is_empty() {
             needs.push(LABELS);
+        }
+        if self.tenant().is_some() {
+            needs.push(TENANTS);
+        }
+        if !self.limits.is_empty() {
+            needs.push(LIMITS);
         }
         needs
     }

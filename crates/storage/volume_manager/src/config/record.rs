@@ -409,6 +409,12 @@ pub struct VolumeRecord {
     /// What programs have noted about it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
+    /// Set if it belongs to a tenant. [`VolumeRecord::lun`] is then only its number in the pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenancy: Option<super::Tenancy>,
+    /// Its rate limits.
+    #[serde(default, skip_serializing_if = "super::Limits::is_empty")]
+    pub limits: super::Limits,
     /// Its snapshots, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snapshots: Vec<SnapshotRecord>,
@@ -454,6 +460,16 @@ pub const MAX_DOCUMENT_BYTES: usize = 2 << 20;
 pub const MAX_PLEXES: usize = 8;
 
 impl VolumeRecord {
+    /// The tenant that owns it. `None` stands for the provider.
+    pub fn tenant(&self) -> Option<&str> {
+        iscsi_name::tenant::of(&self.name)
+    }
+
+    /// The LUN at which initiators find it, in the target of its owner.
+    pub fn public_lun(&self) -> u16 {
+        self.tenancy.map_or(self.lun, |tenancy| tenancy.lun)
+    }
+
     /// Every extent of every region; one that two plexes share comes twice.
     pub fn extents(&self) -> impl Iterator<Item = &Extent> {
         self.plexes

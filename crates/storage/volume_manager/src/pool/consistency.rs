@@ -11,6 +11,7 @@ pub(super) fn check(config: &Config) -> Result<(), PoolError> {
     let problem = |problem: String| PoolError::Inconsistent { problem };
     let mut luns = BTreeMap::new();
     let mut names = BTreeMap::new();
+    let mut tenant_luns = BTreeSet::new();
     for record in config.volumes.values() {
         if let Some(other) = luns.insert(record.lun, &record.name) {
             return Err(problem(format!(
@@ -30,6 +31,16 @@ pub(super) fn check(config: &Config) -> Result<(), PoolError> {
         {
             return Err(problem(format!(
                 "the snapshots of volume {} are out of order",
+                record.name
+            )));
+        }
+        if record.tenancy.is_some() != (record.tenant().is_some() && record.store.is_none())
+            || record
+                .tenancy
+                .is_some_and(|tenancy| !tenant_luns.insert((record.tenant(), tenancy.lun)))
+        {
+            return Err(problem(format!(
+                "volume {} has no LUN of its own in its owner's target",
                 record.name
             )));
         }

@@ -23,7 +23,7 @@ use super::volumes::{LUNS, check_size};
 use super::zeroing::zero;
 use super::{
     CreateVolume, DEFAULT_STRIPE_UNIT_BYTES, Feature, Inner, LayoutRequest, Pool, PoolError,
-    VolumeIdentity, check_name,
+    VolumeIdentity,
 };
 use crate::config::{
     Change, DeviceRole, MAX_PLEXES, OriginRecord, Plex, Reader, StoreKind, StoreRecord,
@@ -43,7 +43,7 @@ const PLAIN_LUNS: u16 = 256;
 const MAX_MIRRORS: usize = MAX_PLEXES / 2;
 
 pub(super) fn check_request(request: &CreateVolume) -> Result<(), PoolError> {
-    check_name("volume", &request.name)?;
+    super::check_owned_name("volume", &request.name)?;
     check_size(request.size_bytes)?;
     check_layout(request.layout)?;
     if let Some(identity) = &request.identity {
@@ -100,6 +100,7 @@ impl<D: BlockDevice> Pool<D> {
         let name = request.name.clone();
         let mut inner = self.settled().await?;
         let (wanted, given) = (request.lun, request.identity.clone());
+        let luns_held = request.luns_held.clone();
         let Draft {
             mut record,
             reserved,
@@ -122,6 +123,8 @@ impl<D: BlockDevice> Pool<D> {
             Purpose::Reader(_, origin) => record.origin = Some(origin.clone()),
             Purpose::Import(_) => record.incomplete = true,
         }
+        // Before any time is spent on zeroes.
+        self.check_quota(&inner, &record)?;
         let lun = record.lun;
         let map = map_of(&record)?;
         let replicas = keys_replicas(&inner.devices, &record, &map);
@@ -168,11 +171,14 @@ impl<D: BlockDevice> Pool<D> {
         // Another one may have been made with it meanwhile.
         check_identity(&inner, given.as_ref())?;
         let edits = self.edits_beside(&inner, &purpose, &mut record)?;
+        self.check_quota(&inner, &record)?;
         let mut pool = inner.config()?.pool.clone();
-        if wanted.is_none() {
+        if wanted.is_none() && record.tenancy.is_none() {
             pool.next_lun = (lun + 1) % LUNS;
         }
-        let changes = vec![Change::Pool(pool), Change::Volume(Box::new(record.clone()))];
+        let of_tenant = super::tenants::give_lun(inner.config()?, &mut record, wanted, &luns_held)?;
+        let mut changes = vec![Change::Pool(pool), Change::Volume(Box::new(record.clone()))];
+        changes.extend(of_tenant);
         self.commit(&mut inner, edits, changes).await?;
         reserved.committed();
         let volume = Arc::new(
@@ -283,7 +289,13 @@ impl<D: BlockDevice> Pool<D> {
         if request.verify_every_s.is_some() {
             self.require(Feature::Checksums, "scheduled verification")?;
         }
+        if !request.limits.is_empty() {
+            self.require(Feature::Limits, "rate limits")?;
+        }
         let lun = match request.lun {
+            wanted if iscsi_name::tenant::of(&request.name).is_some() => {
+                self.number_for_tenant(inner, wanted)?
+            }
             Some(lun) => self.named_lun(inner, lun)?,
             None => self.free_lun(inner, &request.luns_held)?,
         };
@@ -334,25 +346,45 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    /// A LUN that is free and not one of `held`: below [`PLAIN_LUNS`] while there is one. The search goes on where the last one
-    /// ended, and round, so that none is used again sooner than it must.
+    /// A LUN of the provider that is free and not one of `held`.
     fn free_lun(&self, inner: &Inner<D>, held: &BTreeSet<u16>) -> Result<u16, PoolError> {
-        let next = inner.config()?.pool.next_lun;
         let volumes = self.volumes.load();
         let making: BTreeSet<u16> = inner.making.values().copied().collect();
-        let round = |luns: Range<u16>| {
-            let first = if luns.contains(&next) {
-                next
-            } else {
-                luns.start
-            };
-            (first..luns.end).chain(luns.start..first)
-        };
-        round(0..PLAIN_LUNS)
-            .chain(round(PLAIN_LUNS..LUNS))
-            .find(|lun| volumes.get(*lun).is_none() && !making.contains(lun) && !held.contains(lun))
+        next_lun(inner.config()?.pool.next_lun, |lun| {
+            volumes.get(lun).is_none() && !making.contains(&lun) && !held.contains(&lun)
+        })
+    }
+
+    /// The number in the pool for a tenant's volume. It is taken from the top, so that the low LUNs are left to the provider.
+    fn number_for_tenant(&self, inner: &Inner<D>, wanted: Option<u16>) -> Result<u16, PoolError> {
+        if let Some(lun @ LUNS..) = wanted {
+            return Err(PoolError::InvalidLun { lun });
+        }
+        let volumes = self.volumes.load();
+        (0..LUNS)
+            .rev()
+            .find(|lun| {
+                volumes.get(*lun).is_none() && inner.making.values().all(|other| other != lun)
+            })
             .ok_or(PoolError::NoLun)
     }
+}
+
+/// A free LUN, below [`PLAIN_LUNS`] while there is one. The search starts at `next` and wraps around, so that none is used again
+/// sooner than it must.
+pub(super) fn next_lun(next: u16, is_free: impl Fn(u16) -> bool) -> Result<u16, PoolError> {
+    let round = |luns: Range<u16>| {
+        let first = if luns.contains(&next) {
+            next
+        } else {
+            luns.start
+        };
+        (first..luns.end).chain(luns.start..first)
+    };
+    round(0..PLAIN_LUNS)
+        .chain(round(PLAIN_LUNS..LUNS))
+        .find(|lun| is_free(*lun))
+        .ok_or(PoolError::NoLun)
 }
 
 /// Devices may have gone while the lock was not held.
@@ -403,9 +435,17 @@ fn draft<D: BlockDevice>(
     let uuid = request.uuid.unwrap_or_else(fresh_uuid);
     let identity = request.identity;
     let identity = identity.unwrap_or_else(|| VolumeIdentity::of(uuid));
+    // The commit that creates the volume gives it its LUN.
+    let is_of_tenant = iscsi_name::tenant::of(&request.name).is_some() && lun < LUNS;
+    let tenancy = is_of_tenant.then_some(crate::config::Tenancy {
+        lun: 0,
+        is_mailbox: request.is_mailbox,
+    });
     let record = VolumeRecord {
         uuid,
         name: request.name,
+        tenancy,
+        limits: request.limits,
         lun,
         naa: identity.naa,
         serial: identity.serial,

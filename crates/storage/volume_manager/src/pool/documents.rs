@@ -151,7 +151,7 @@ pub(super) fn documents_on(config: &Config, device: Uuid) -> Vec<String> {
 
 fn check(config: &Config, record: &DocumentRecord) -> Result<(), PoolError> {
     super::check_name("document", &record.kind)?;
-    super::check_name("document", &record.name)?;
+    super::check_owned_name("document", &record.name)?;
     let wrong = |problem: String| Err(PoolError::InvalidDocument { problem });
     if record.body.len() > MAX_DOCUMENT_BYTES {
         return wrong(format!(

@@ -381,6 +381,26 @@ pub enum PoolError {
         /// How much is free where, and who uses the rest.
         places: String,
     },
+    /// No tenant of that name.
+    #[error("no tenant named {name}; `ringfence tenant list` shows them")]
+    NoSuchTenant {
+        /// The name.
+        name: String,
+    },
+    /// A tenant that still has volumes.
+    #[error("tenant {name} still has volumes; delete them first")]
+    TenantInUse {
+        /// The tenant.
+        name: String,
+    },
+    /// The tenant's quota does not allow it.
+    #[error("tenant {tenant} {problem}")]
+    OverQuota {
+        /// The tenant.
+        tenant: String,
+        /// What it has, and what it may have.
+        problem: String,
+    },
     /// All LUNs are taken.
     #[error("all 16384 logical unit numbers are in use; delete a volume first")]
     NoLun,
@@ -453,9 +473,9 @@ impl PoolError {
     /// What kind of failure it is.
     pub fn kind(&self) -> PoolErrorKind {
         match self {
-            PoolError::NoSuchVolume { .. } | PoolError::NoSuchDevice { .. } => {
-                PoolErrorKind::NotFound
-            }
+            PoolError::NoSuchVolume { .. }
+            | PoolError::NoSuchDevice { .. }
+            | PoolError::NoSuchTenant { .. } => PoolErrorKind::NotFound,
             PoolError::InvalidName { .. }
             | PoolError::InvalidInitiator { .. }
             | PoolError::InvalidPrefix { .. }
@@ -498,6 +518,8 @@ impl PoolError {
             | PoolError::NoDevice
             | PoolError::NoSpace { .. }
             | PoolError::NoLun
+            | PoolError::TenantInUse { .. }
+            | PoolError::OverQuota { .. }
             | PoolError::LunTaken { .. }
             | PoolError::IdentityTaken { .. }
             | PoolError::ConfigFull { .. } => PoolErrorKind::Refused,

@@ -37,11 +37,15 @@ pub enum Feature {
     Labels,
     /// Receipts of requests with idempotency keys.
     Receipts,
+    /// Tenants.
+    Tenants,
+    /// Rate limits of volumes.
+    Limits,
 }
 
 impl Feature {
     /// All that this version understands.
-    pub const ALL: [Feature; 12] = [
+    pub const ALL: [Feature; 14] = [
         Feature::DeviceCounters,
         Feature::PrefixGrants,
         Feature::AutomaticRepair,
@@ -54,6 +58,8 @@ impl Feature {
         Feature::Nvme,
         Feature::Labels,
         Feature::Receipts,
+        Feature::Tenants,
+        Feature::Limits,
     ];
 
     /// The name under which heads report it to each other.
@@ -71,6 +77,8 @@ impl Feature {
             Feature::Nvme => "nvme",
             Feature::Labels => "labels",
             Feature::Receipts => "receipts",
+            Feature::Tenants => "tenants",
+            Feature::Limits => "limits",
         }
     }
 

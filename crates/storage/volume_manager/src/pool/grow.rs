@@ -104,6 +104,7 @@ impl<D: BlockDevice> Pool<D> {
                     size_bytes: before.size_bytes,
                 });
             }
+            self.check_growth(&inner, &before, size_bytes)?;
             let grown = grow(&inner, &before, size_bytes)?;
             // A detached plex may grow on a device that is away: its new part is stale and not believed.
             for extent in &grown.zero {
@@ -137,6 +138,10 @@ impl<D: BlockDevice> Pool<D> {
             if !same_extents(&before, &now) {
                 grown.reserved.freed();
                 continue;
+            }
+            if let Err(error) = self.check_growth(&inner, &now, size_bytes) {
+                grown.reserved.freed();
+                return Err(error);
             }
             // What else may have changed meanwhile: grants, states of plexes, the name.
             let mut record = now;

@@ -38,6 +38,7 @@ mod snapshots;
 mod space;
 mod stores;
 mod table;
+mod tenants;
 mod verdict;
 mod volumes;
 mod zeroing;
@@ -78,6 +79,7 @@ pub use snapshots::{
 };
 use space::{Reserved, Space};
 pub use table::LunTable;
+pub use tenants::TenantUsage;
 pub use volumes::VolumeSettings;
 
 /// A pool, open. Shared by everyone; changes are serialized inside. A change that has begun must be run to its end.
@@ -333,6 +335,11 @@ impl<D: BlockDevice> Pool<D> {
         let change_marks = &self.keeper.reports.change_marks;
         change_marks.add(volumes.new_since(&before).chain(before.new_since(&volumes)));
     }
+}
+
+/// Whether `name` can be the name of a volume or document, which may belong to a tenant.
+fn check_owned_name(what: &'static str, name: &str) -> Result<(), PoolError> {
+    check_name(what, iscsi_name::tenant::split(name).1)
 }
 
 /// Whether `name` can be the name of a volume or device.

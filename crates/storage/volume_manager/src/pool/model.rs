@@ -138,6 +138,10 @@ pub struct CreateVolume {
     pub verify_every_s: Option<u64>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
+    /// Its rate limits.
+    pub limits: crate::config::Limits,
+    /// It is the mailbox of a fence domain.
+    pub is_mailbox: bool,
     /// Its UUID, which nothing in the pool has ever had; `None` for a random one.
     pub uuid: Option<uuid::Uuid>,
 }

@@ -12,7 +12,7 @@ use crate::config::{Plex, STORE_LUNS, StoreKind, StoreRecord, VolumeRecord};
 use crate::volume::Volume;
 
 /// The copies that a volume has when its job is done.
-fn lasting_plexes(record: &VolumeRecord) -> impl Iterator<Item = &Plex> {
+pub(super) fn lasting_plexes(record: &VolumeRecord) -> impl Iterator<Item = &Plex> {
     let stays = |plex: &&Plex| {
         record
             .job
@@ -125,6 +125,8 @@ impl<D: BlockDevice> Pool<D> {
                     Ok(store) => return Ok(store),
                     Err(error @ (PoolError::NoSpace { .. } | PoolError::TooFewDevices { .. })) => {
                         refusal = error.to_string()
+                    }
+                    Err(PoolError::OverQuota { .. }) if Some(&size_bytes) != sizes_bytes.last() => {
                     }
                     Err(error) => return Err(error),
                 }

@@ -1,6 +1,6 @@
 //! Changes of a volume that touch no extent: its name and its settings.
 
-use super::{Feature, Pool, PoolError, SnapshotError, check_name};
+use super::{Feature, Pool, PoolError, SnapshotError};
 use crate::config::{StoreKind, VolumeRecord, Writes};
 use block::BlockDevice;
 
@@ -11,6 +11,10 @@ pub struct VolumeSettings {
     pub writes: Option<Writes>,
     /// How often its copies are compared, in seconds. The inner `None` is never.
     pub verify_every_s: Option<Option<u64>>,
+    /// Its limit of commands per second. The inner `None` is no limit.
+    pub iops: Option<Option<std::num::NonZeroU64>>,
+    /// Its limit of bytes per second. The inner `None` is no limit.
+    pub bytes_per_second: Option<Option<std::num::NonZeroU64>>,
 }
 
 /// Volume sizes are multiples of this, in bytes.
@@ -42,7 +46,8 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError::NameTaken`], [`PoolError::InvalidName`], [`PoolError::NoSuchVolume`].
     pub async fn volume_rename(&self, old: &str, new: &str) -> Result<(), PoolError> {
-        check_name("volume", new)?;
+        super::check_owned_name("volume", new)?;
+        super::tenants::check_same_owner(old, new)?;
         let mut inner = self.settled().await?;
         let volume = self.own_volume(old)?;
         if old == new {
@@ -78,6 +83,14 @@ impl<D: BlockDevice> Pool<D> {
         if let Some(Some(_)) = settings.verify_every_s {
             self.require(Feature::Checksums, "scheduled verification")?;
         }
+        if settings
+            .iops
+            .flatten()
+            .or(settings.bytes_per_second.flatten())
+            .is_some()
+        {
+            self.require(Feature::Limits, "rate limits")?;
+        }
         self.set(name, |record| {
             if record.is_view() && settings.verify_every_s.flatten().is_some() {
                 return Err(SnapshotError::IsView {
@@ -86,6 +99,10 @@ impl<D: BlockDevice> Pool<D> {
                 .into());
             }
             record.writes = settings.writes.unwrap_or(record.writes);
+            record.limits.iops = settings.iops.unwrap_or(record.limits.iops);
+            record.limits.bytes_per_second = settings
+                .bytes_per_second
+                .unwrap_or(record.limits.bytes_per_second);
             match (settings.verify_every_s, &mut record.verify) {
                 (None, _) => {}
                 (Some(Some(every_s)), Some(verify)) => verify.every_s = every_s,

@@ -41,6 +41,8 @@ fn record(size_bytes: u64, plexes: Vec<Plex>) -> VolumeRecord {
         job: None,
         grants: BTreeMap::new(),
         prefix_grants: BTreeMap::new(),
+        limits: Default::default(),
+        tenancy: None,
     }
 }
 

@@ -70,18 +70,18 @@ commands! { $
         #[serde(default, skip_serializing_if = "Option::is_none")]
         lifetime_s: Option<u64>,
     } -> model::Token,
-    role: Local("tokens can be managed"), runs_on: AnyHead;
+    route: POST "/tokens", role: Admin, runs_on: AnyHead;
 
     /// Lists the tokens.
     TokenList {} -> Vec<model::Token>,
-    role: Local("tokens can be managed"), runs_on: AnyHead;
+    route: GET "/tokens", role: Admin, runs_on: AnyHead;
 
     /// Removes a token.
     TokenRemove {
         /// The name of the token.
         name: String,
     } -> (),
-    role: Local("tokens can be managed"), runs_on: AnyHead;
+    route: DELETE "/tokens/{name}", role: Admin, runs_on: AnyHead;
 
     /// Adds CHAP accounts to the pool.
     ChapAdd {
@@ -91,11 +91,11 @@ commands! { $
         #[serde(default)]
         replace: bool,
     } -> Vec<ChapUser>,
-    role: Local("CHAP accounts can be managed"), runs_on: AnyHead;
+    route: POST "/chap", role: Admin, runs_on: AnyHead;
 
     /// Lists the CHAP accounts.
     ChapList {} -> Vec<ChapUser>,
-    role: Local("CHAP accounts can be managed"), runs_on: AnyHead;
+    route: GET "/chap", role: Admin, runs_on: AnyHead;
 
     /// Removes a CHAP account from the pool.
     ChapRemove {
@@ -105,7 +105,7 @@ commands! { $
         #[serde(default)]
         force: bool,
     } -> (),
-    role: Local("CHAP accounts can be managed"), runs_on: AnyHead;
+    route: DELETE "/chap/{user}", role: Admin, runs_on: AnyHead;
 
     /// Lists the certificates that the daemon knows, including refused ones.
     CertificateList {} -> Vec<model::CertificateInfo>,

@@ -30,14 +30,14 @@ commands! { $
         #[serde(default)]
         unencrypted: bool,
     } -> model::Invitation,
-    role: Local("machines can be invited"), runs_on: Serving;
+    route: POST "/invitations", role: Admin, runs_on: Serving;
 
     /// Joins the pool of the machine that created an invitation. The daemon must have no pool. The reply lists the machines.
     PoolAccept {
         /// The invitation.
         invitation: String,
     } -> Vec<model::Machine>,
-    role: Local("heads and addresses can be configured"), runs_on: Serving;
+    route: POST "/pool/accept", role: Admin, runs_on: Serving;
 
     /// Lists the machines of a pool that is made of local disks, by name.
     MachineList {} -> Vec<model::Machine>,
@@ -53,7 +53,7 @@ commands! { $
 
     /// Stops sharing the pool.
     PoolLeave {} -> (),
-    role: Local("heads and addresses can be configured"), runs_on: AnyHead;
+    route: POST "/pool/leave", role: Admin, runs_on: AnyHead;
 
     /// Adds an address that moves with the pool from head to head. The reply has the new address.
     PoolAddressAdd {
@@ -77,7 +77,7 @@ commands! { $
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         force: bool,
     } -> Vec<model::PoolAddress>,
-    role: Local("heads and addresses can be configured"), runs_on: Serving;
+    route: POST "/pool/addresses", role: Admin, runs_on: Serving;
 
     /// Lists the addresses of the pool.
     PoolAddressList {} -> Vec<model::PoolAddress>,
@@ -88,7 +88,7 @@ commands! { $
         /// The address.
         address: IpAddr,
     } -> Vec<model::PoolAddress>,
-    role: Local("heads and addresses can be configured"), runs_on: Serving;
+    route: DELETE "/pool/addresses/{address}", role: Admin, runs_on: Serving;
 
     /// Lists the heads that share the pool, by name.
     HeadList {} -> Vec<model::Head>,
@@ -114,7 +114,7 @@ commands! { $
         #[serde(default)]
         dead: bool,
     } -> Vec<model::Head>,
-    role: Local("heads can be removed"), runs_on: Serving;
+    route: DELETE "/heads/{head}", role: Admin, runs_on: Serving;
 
     /// Sets how a head is fenced before another one takes over.
     HeadFenceBy {
@@ -132,5 +132,5 @@ commands! { $
         /// The heads that the operator confirms are powered off.
         dead: Vec<String>,
     } -> Vec<model::Head>,
-    role: Local("heads can be declared dead"), runs_on: AnyHead;
+    route: POST "/pool/take-over", role: Admin, runs_on: AnyHead;
 }

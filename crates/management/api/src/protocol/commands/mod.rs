@@ -9,6 +9,7 @@ mod head;
 mod job;
 mod pool;
 mod snapshot;
+mod tenant;
 mod volume;
 
 pub use access::*;
@@ -20,6 +21,7 @@ pub use head::*;
 pub use job::*;
 pub use pool::*;
 pub use snapshot::*;
+pub use tenant::*;
 pub use volume::*;
 
-super::command::requests! { [access credentials daemon device domain head job pool snapshot volume] }
+super::command::requests! { [access credentials daemon device domain head job pool snapshot tenant volume] }

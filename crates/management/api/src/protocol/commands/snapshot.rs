@@ -23,6 +23,9 @@ commands! { $
 
     /// Lists snapshots.
     SnapshotList {
+        /// Only those of this tenant. The daemon sets it for a tenant's request.
+        #[serde(skip)]
+        tenant: Option<String>,
         /// Only those of this volume.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         volume: Option<String>,

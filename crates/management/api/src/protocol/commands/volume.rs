@@ -54,6 +54,12 @@ commands! { $
         /// Its labels.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         labels: Labels,
+        /// The limit of commands per second, at least 10.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        iops: Option<u64>,
+        /// The limit of bytes per second, at least 1 MB.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        rate_bytes_per_second: Option<u64>,
         /// Its UUID, if the daemon has chosen it in advance. No client can send it.
         #[serde(skip)]
         uuid: Option<uuid::Uuid>,
@@ -63,6 +69,9 @@ commands! { $
     /// Lists the volumes.
     #[derive(Default)]
     VolumeList {
+        /// Only those of this tenant. The daemon sets it for a tenant's request.
+        #[serde(skip)]
+        tenant: Option<String>,
         /// Only the volume with this UUID.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         uuid: Option<String>,
@@ -124,6 +133,12 @@ commands! { $
         /// How often its copies are compared and repaired, like `30d`, or `never`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         verify_every: Option<String>,
+        /// The limit of commands per second, at least 10. Zero removes it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        iops: Option<u64>,
+        /// The limit of bytes per second, at least 1 MB. Zero removes it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        rate_bytes_per_second: Option<u64>,
         /// The labels to set. Null removes a label. Other labels stay.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         labels: BTreeMap<String, Option<String>>,

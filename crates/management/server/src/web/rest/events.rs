@@ -96,6 +96,7 @@ pub async fn events(
     State(daemon): State<Daemon>,
     Extension(caller): Extension<Caller>,
     RawQuery(query): RawQuery,
+    headers: axum::http::HeaderMap,
 ) -> Result<Response, Refusal> {
     let wanted = Wanted::read(&query.unwrap_or_default())?;
     let request = Request::Events(commands::Events {
@@ -110,7 +111,9 @@ pub async fn events(
         }
         shown
     };
-    let frames = daemon.frames(request, &caller).await?;
+    let frames = daemon
+        .frames(super::with_headers(request, &headers), &caller)
+        .await?;
     Ok(lines(frames, move |frame| match frame {
         Frame::Event(entry) => vec![show(&entry)],
         Frame::Error(failure) => vec![json!({ "error": failure })],

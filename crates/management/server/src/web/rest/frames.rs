@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::mpsc::Receiver;
 
-use super::{whole, with_key};
+use super::{whole, with_headers};
 use crate::control::understand;
 use crate::web::access::refusal;
 use crate::web::answer::Refusal;
@@ -41,7 +41,7 @@ pub async fn control(
             .map_err(|failure| refusal(&caller, failure))?;
     }
     let frames = daemon
-        .frames(with_key(understand(envelope)?, &headers), &caller)
+        .frames(with_headers(understand(envelope)?, &headers), &caller)
         .await?;
     Ok(lines(frames, |frame| vec![frame]))
 }

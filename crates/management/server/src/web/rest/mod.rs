@@ -89,14 +89,17 @@ struct Visitor {
     role: Option<TokenRole>,
     /// Whose token they have; null without one.
     name: Option<String>,
+    /// The tenant of that token; null for the provider.
+    tenant: Option<String>,
 }
 
 async fn visitor(caller: Option<Extension<Caller>>) -> Response {
     let caller = caller.map(|Extension(caller)| caller);
     object(&Visitor {
         role: caller.as_ref().and_then(token_role),
+        tenant: caller.as_ref().and_then(Caller::tenant).map(str::to_owned),
         name: caller.and_then(|caller| match caller.rights {
-            Rights::Token { name, .. } => Some(name),
+            Rights::Token { name, .. } => Some(api::names::tenant::split(&name).1.to_owned()),
             _ => None,
         }),
     })
@@ -113,11 +116,27 @@ async fn carry_out(
 ) -> Result<Response, Refusal> {
     let body = whole(body, caller).await?;
     let request = request::read(operation, path.iter(), query, &body)?;
-    let answer = daemon.ask(with_key(request, headers), caller).await?;
+    let answer = daemon.ask(with_headers(request, headers), caller).await?;
     match (operation.route.body)(answer)? {
         Value::Null => Ok(StatusCode::NO_CONTENT.into_response()),
         value => Ok(object(&value)),
     }
+}
+
+/// Applies the headers `Idempotency-Key` and `Ringfence-Tenant`.
+fn with_headers(request: Request, headers: &HeaderMap) -> Request {
+    let request = match request {
+        Request::AsTenant(outer) => {
+            with_key(*outer.request, headers).as_tenant(Some(&outer.tenant))
+        }
+        request => with_key(request, headers),
+    };
+    request.as_tenant(
+        headers
+            .get("ringfence-tenant")
+            .map(|name| String::from_utf8_lossy(name.as_bytes()))
+            .as_deref(),
+    )
 }
 
 /// Gives a change the key of the header `Idempotency-Key`, which may be in quotes. The daemon checks it.

@@ -26,7 +26,9 @@ fn each_route_names_fields_of_its_command_and_no_get_changes_anything() {
             "{operation:?}"
         );
         assert!(
-            method != HttpMethod::GET || operation.role == Role::Read,
+            method != HttpMethod::GET
+                || operation.role == Role::Read
+                || operation.op.ends_with("-list"),
             "{operation:?}"
         );
         let fields = fields(&operation.op);

@@ -42,7 +42,7 @@ impl Operations {
         wanted: DomainCreate,
         operator: &Operator,
     ) -> Result<model::Domain, Failure> {
-        object_name(&wanted.name).map_err(Failure::usage)?;
+        api::names::owned_name(&wanted.name).map_err(Failure::usage)?;
         let _shared = self.shared()?;
         let _changing = lock(&self.turns.domains);
         let volumes: Vec<_> = wanted
@@ -134,7 +134,7 @@ impl Operations {
         let uuids: BTreeMap<&str, Uuid> = names.map(|name| (name, Uuid::new_v4())).collect();
         let mut planned: Vec<Domain> = Vec::new();
         for domain in wanted {
-            object_name(&domain.name).map_err(Failure::usage)?;
+            api::names::owned_name(&domain.name).map_err(Failure::usage)?;
             let of = |failure: Failure| failure.about(&format!("fence domain {}", domain.name));
             let uuid = |name: &String| {
                 let missing = || Failure::usage(format!("there is no volume {name}"));
@@ -144,7 +144,9 @@ impl Operations {
             let volumes = volumes.collect::<Result<_, _>>().map_err(of)?;
             let domain = self.planned(domain, volumes).map_err(of)?;
             domain
-                .check_beside(&planned)
+                .check_beside(planned.iter().filter(|other| {
+                    api::names::tenant::of(&other.name) == api::names::tenant::of(&domain.name)
+                }))
                 .map_err(|error| of(wrong(&error)))?;
             planned.push(domain);
         }
@@ -220,7 +222,17 @@ impl Operations {
     /// Whether a domain is as it may be, beside the others.
     pub(super) fn check(&self, domain: &Domain) -> Result<(), Failure> {
         domain.check().map_err(|error| wrong(&error))?;
-        let others = self.domains.documents();
+        for volume in domain
+            .volumes
+            .iter()
+            .filter_map(|uuid| self.pool.volume_with(*uuid))
+        {
+            crate::operations::tenant::check_same_owner(&domain.name, &volume.record().name)?;
+        }
+        let mut others = self.domains.documents();
+        others.retain(|other| {
+            api::names::tenant::of(&other.name) == api::names::tenant::of(&domain.name)
+        });
         for other in &others {
             // In the operator's words: the domain knows only identities.
             for volume in domain.volumes.iter() {
@@ -275,17 +287,21 @@ impl Operations {
                 size_bytes: MAILBOX_BYTES,
                 ..mailbox.clone()
             };
-            return new_volume(mailbox, self.luns_held());
+            return Ok(CreateVolume {
+                is_mailbox: true,
+                ..new_volume(mailbox, self.luns_held(&wanted.name))?
+            });
         }
         Ok(CreateVolume {
             name,
             size_bytes: MAILBOX_BYTES,
             on: wanted.mailbox_on.clone(),
+            is_mailbox: true,
             mirrors: match wanted.mailbox_on.len() {
                 0 => copies,
                 devices => copies.min(devices),
             },
-            luns_held: self.luns_held(),
+            luns_held: self.luns_held(&wanted.name),
             ..CreateVolume::default()
         })
     }
@@ -310,7 +326,7 @@ impl Operations {
                 Failure::new(
                     failure.kind,
                     format!("the mailbox cannot be made: {}", failure.message),
-                )
+                ).with_code(failure.code)
                 .advise(format!(
                     "choose its devices with --mailbox-on; if a volume {name} is left over from an earlier domain, you can delete it"
                 ))

@@ -115,7 +115,7 @@ impl Operations {
         let record = volume.record();
         DomainVolume {
             volume: record.name.clone(),
-            lun: record.lun,
+            lun: record.public_lun(),
             naa: format!("0x{}", record.naa),
             state: if served {
                 VolumeState::Online
@@ -157,7 +157,11 @@ impl Operations {
             registered: registered.contains(name),
             sessions: sessions
                 .iter()
-                .filter(|session| !session.discovery && initiators.contains(&session.initiator))
+                .filter(|session| {
+                    !session.discovery
+                        && session.tenant.as_deref() == api::names::tenant::of(&domain.name)
+                        && initiators.contains(&session.initiator)
+                })
                 .count(),
             fence: fence.map(|fence| MemberFence {
                 epoch: fence.epoch,

@@ -36,6 +36,7 @@ impl Operations {
                 .documents()
                 .iter()
                 .map(|domain| domain.name.clone())
+                .filter(|other| api::names::tenant::of(other) == api::names::tenant::of(name))
                 .collect();
             let failure = Failure::not_found(format!("there is no fence domain {name}"));
             match names.as_slice() {

@@ -238,6 +238,8 @@ impl Operations {
         let settings = VolumeSettings {
             writes: Some(volume_manager::Writes::Durable),
             verify_every_s: None,
+            bytes_per_second: None,
+            iops: None,
         };
         let operator = Operator::Head {
             head: head.to_owned(),

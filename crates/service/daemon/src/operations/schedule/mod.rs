@@ -23,6 +23,8 @@ use crate::explain::explain;
 /// Kind and name of the document. A daemon that does not know it leaves it alone.
 const KIND: &str = "schedules";
 const MAX_SCHEDULES: usize = 256;
+const MAX_SCHEDULES_OF_TENANT: usize = 32;
+
 /// It leaves room for other snapshots below the limit of a volume.
 const MAX_KEEP: u16 = 200;
 
@@ -57,7 +59,17 @@ pub(super) fn check(new: &NewSchedule) -> Result<(String, NonZeroU32), String> {
         .clone()
         .unwrap_or_else(|| format!("{first}-{}", seconds_text(every_s)));
     let longest = NAME_MAX_BYTES - STAMP_BYTES;
-    if name.len() > longest {
+    let (owner, short) = api::names::tenant::split(&name);
+    if owner.is_some()
+        && new
+            .volumes
+            .iter()
+            .chain(&new.domain)
+            .any(|of| api::names::tenant::of(of) != owner)
+    {
+        return Err("a tenant's schedule is only for what that tenant owns".to_owned());
+    }
+    if short.len() > longest {
         return Err(format!(
             "the name of a schedule has at most {longest} characters; give a shorter one with --name"
         ));
@@ -65,7 +77,8 @@ pub(super) fn check(new: &NewSchedule) -> Result<(String, NonZeroU32), String> {
     let every_s = u32::try_from(every_s)
         .and_then(NonZeroU32::try_from)
         .map_err(|error| error.to_string())?;
-    Ok((object_name(&name)?, every_s))
+    object_name(short)?;
+    Ok((name, every_s))
 }
 
 impl Operations {
@@ -86,11 +99,22 @@ impl Operations {
         let (_pool, _editing) = (self.shared()?, lock(&self.noted.scheduler.editing));
         let mut schedules = self.stored_schedules()?;
         let result = edit(&mut schedules)?;
-        if schedules.len() > MAX_SCHEDULES {
-            return Err(
-                Failure::refused(format!("a pool has at most {MAX_SCHEDULES} schedules"))
-                    .advise("let one schedule take several volumes"),
-            );
+        let mut counts = BTreeMap::new();
+        for owner in schedules.keys().map(|name| api::names::tenant::of(name)) {
+            let (who, most) = owner.map_or(("pool", MAX_SCHEDULES), |_| {
+                ("tenant", MAX_SCHEDULES_OF_TENANT)
+            });
+            if *counts
+                .entry(owner)
+                .and_modify(|count| *count += 1)
+                .or_insert(1)
+                > most
+            {
+                return Err(
+                    Failure::refused(format!("a {who} has at most {most} schedules"))
+                        .advise("let one schedule take several volumes"),
+                );
+            }
         }
         let body =
             serde_json::to_vec(&schedules).map_err(|error| Failure::failed(error.to_string()))?;
@@ -196,6 +220,19 @@ impl Operations {
         });
         self.health_may_have_changed();
         Ok(())
+    }
+
+    /// Removes the schedules of a tenant.
+    pub(super) fn remove_schedules_of(&self, tenant: &str) -> Result<(), Failure> {
+        let is_its = |name: &String| api::names::tenant::of(name) == Some(tenant);
+        if !self.stored_schedules()?.keys().any(is_its) {
+            return Ok(());
+        }
+        lock(&self.noted.scheduler.failures).retain(|name, _| !is_its(name));
+        self.edit_schedules(|schedules| {
+            schedules.retain(|name, _| !is_its(name));
+            Ok(())
+        })
     }
 
     pub(super) fn schedule_list(&self) -> Result<Vec<Schedule>, Failure> {

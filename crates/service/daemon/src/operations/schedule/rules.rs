@@ -67,14 +67,20 @@ impl Stored {
 }
 
 pub(super) fn snapshot_name(schedule: &str, time: Timestamp) -> String {
-    format!("{schedule}{}", time.strftime(STAMP))
+    format!(
+        "{}{}",
+        api::names::tenant::split(schedule).1,
+        time.strftime(STAMP)
+    )
 }
 
 /// Whether a snapshot has a name that the schedule gives.
 pub(super) fn is_own(schedule: &str, snapshot: &str) -> bool {
-    snapshot.strip_prefix(schedule).is_some_and(|stamp| {
-        stamp.len() == STAMP_BYTES && jiff::civil::DateTime::strptime(STAMP, stamp).is_ok()
-    })
+    snapshot
+        .strip_prefix(api::names::tenant::split(schedule).1)
+        .is_some_and(|stamp| {
+            stamp.len() == STAMP_BYTES && jiff::civil::DateTime::strptime(STAMP, stamp).is_ok()
+        })
 }
 
 /// Those of a volume's snapshots that the schedule deletes. They are given oldest first, each with whether it is good. Lost ones

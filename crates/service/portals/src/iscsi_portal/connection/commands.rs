@@ -39,7 +39,7 @@ impl<D: BlockDevice> Connection<D> {
         });
         match submitted {
             Err(response) => {
-                self.look_for_withheld(&command, &response);
+                self.look_for_withheld(nexus.node(), &command, &response);
                 self.respond(itt, convert::response(response));
             }
             Ok(task) if task.data_out_bytes() == 0 => self.run(task, BytesMut::new()),
@@ -56,9 +56,14 @@ impl<D: BlockDevice> Connection<D> {
     }
 
     /// Tells the event log what the answer withholds, which says no more than that there is nothing.
-    fn look_for_withheld(&self, command: &Command, response: &logical_unit::Response) {
+    fn look_for_withheld(
+        &self,
+        node: &logical_unit::TargetNode<D>,
+        command: &Command,
+        response: &logical_unit::Response,
+    ) {
         const KEPT_MAX: usize = 100;
-        let Some(found) = withheld::withheld(&self.service.target, command, response) else {
+        let Some(found) = withheld::withheld(node, command, response) else {
             return;
         };
         let mut told = self.withheld.borrow_mut();
@@ -95,20 +100,35 @@ impl<D: BlockDevice> Connection<D> {
     }
 
     /// Makes a task of the reactor of a command that has to wait. It goes on whatever becomes of the connection.
-    fn start(self: &Rc<Self>, task: Task<D>, data: BytesMut) {
+    fn start(self: &Rc<Self>, mut task: Task<D>, data: BytesMut) {
         let (itt, received) = (task.tag(), self.received.get());
         let reading = usize::try_from(task.data_in_bytes()).unwrap_or(usize::MAX);
         let serial = self.next_serial.get();
         self.next_serial.set(serial + 1);
         self.running.borrow_mut().insert(itt, serial);
-        self.reading_bytes
-            .set(self.reading_bytes.get().saturating_add(reading));
+        // A read that waits for a rate limit has no buffer yet. If it counted, a PREEMPT would wait behind it.
+        let is_limited = task.is_limited();
+        if !is_limited {
+            self.reading_bytes
+                .set(self.reading_bytes.get().saturating_add(reading));
+        }
         let predecessors = self.predecessors.borrow().clone();
         let this = self.clone();
         self.starting.set(true);
         begin_detached(async move {
             for predecessor in predecessors {
                 predecessor.out_of_the_way(task.lun()).await;
+            }
+            if is_limited {
+                Box::pin(task.wait_for_limits(&data)).await;
+                while this.outgoing_bytes() > super::OUTGOING_LIMIT_BYTES
+                    && task.is_read()
+                    && !task.is_aborted()
+                {
+                    reactor::sleep(crate::tasks::ROOM_POLL).await;
+                }
+                this.reading_bytes
+                    .set(this.reading_bytes.get().saturating_add(reading));
             }
             let outcome = task.execute(data, received).await;
             this.reading_bytes

@@ -23,7 +23,8 @@ impl<D: BlockDevice> Connection<D> {
                     Some(refused) => format!("{}: {status}", refused.cause),
                     None => status.to_string(),
                 };
-                self.service.observer.login_refused(&RefusedLogin {
+                self.service.record_refusal(&RefusedLogin {
+                    tenant: None,
                     initiator: refused.and_then(|refused| refused.initiator_name.as_deref()),
                     target: refused.and_then(|refused| refused.target_name.as_deref()),
                     peer: self.stream.peer_addr(),
@@ -37,11 +38,12 @@ impl<D: BlockDevice> Connection<D> {
 
     pub(super) async fn login(&self, request: &iscsi::target::LoginRequest) {
         let peer = self.stream.peer_addr();
-        match login::admit(&self.service, request, self.portal, peer).await {
+        match login::admit(&self.service, &self.logins, request, self.portal, peer).await {
             Ok(admitted) => {
                 self.session.replace(Some(Rc::new(Session {
                     nexus: admitted.nexus,
                     entry: admitted.entry,
+                    targets: admitted.targets,
                     established: Cell::new(false),
                     challenged: Cell::new(0),
                 })));
@@ -55,7 +57,8 @@ impl<D: BlockDevice> Connection<D> {
     }
 
     pub(super) fn made_room(&self) {
-        self.service.observer.login_refused(&RefusedLogin {
+        self.service.record_refusal(&RefusedLogin {
+            tenant: None,
             initiator: None,
             target: None,
             peer: self.stream.peer_addr(),
@@ -66,7 +69,8 @@ impl<D: BlockDevice> Connection<D> {
 
     pub(super) fn turn_away(&self, request: &iscsi::target::LoginRequest, refused: login::Refused) {
         self.turned_away.set(true);
-        self.service.observer.login_refused(&RefusedLogin {
+        self.service.record_refusal(&RefusedLogin {
+            tenant: None,
             initiator: Some(&request.initiator_name),
             target: request.target_name.as_deref(),
             peer: self.stream.peer_addr(),

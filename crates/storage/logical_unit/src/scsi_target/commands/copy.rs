@@ -46,6 +46,7 @@ pub(crate) async fn extended_copy<D: BlockDevice>(
     list: Bytes,
 ) -> Result<Reply, Failure> {
     let list = task.data(list)?;
+    pay(task, &list).await;
     // In flight here too, so that what aborts or forbids the command on this logical unit waits for the part that is
     // being written, wherever that is.
     let admitted = task.admit()?;
@@ -88,6 +89,41 @@ pub(crate) async fn extended_copy<D: BlockDevice>(
     result.map(|()| Reply::good())
 }
 
+/// Waits for the rate limits at both ends of each segment, before any gate is entered. What is wrong with the list is reported
+/// later.
+async fn pay<D: BlockDevice>(task: &Task<D>, list: &[u8]) {
+    let Ok(list) = CopyList::parse(list, &LIMITS) else {
+        return;
+    };
+    for segment in &list.segments {
+        let end = |index: u16| find(task, list.cscds.get(usize::from(index)));
+        if let (
+            SegmentBody::Blocks {
+                destination_count,
+                length_blocks,
+            },
+            Ok(source),
+            Ok(destination),
+        ) = (&segment.body, end(segment.source), end(segment.destination))
+        {
+            let counted = if *destination_count {
+                &destination
+            } else {
+                &source
+            };
+            let cost = crate::limiter::Cost::Transfer(
+                u64::from(*length_blocks) << counted.unit.block_shift,
+            );
+            for end in [&source, &destination]
+                .into_iter()
+                .filter(|end| end.is_limited())
+            {
+                task.pay(end, cost).await;
+            }
+        }
+    }
+}
+
 #[derive(Default)]
 struct Progress {
     segments: u16,
@@ -117,14 +153,13 @@ fn find<D: BlockDevice>(task: &Task<D>, cscd: Option<&Cscd>) -> Result<Arc<Attac
         ))
     };
     let cscd = cscd.ok_or_else(unreachable)?;
-    let target = &task.attached().target;
-    let unit = target
+    let node = &task.attached().node;
+    let unit = node
         .logical_units()
         .into_iter()
         .find(|unit| names(cscd, unit))
         .ok_or_else(unreachable)?;
-    target
-        .session(&task.attached().nexus.nexus)
+    node.session(&task.attached().nexus.nexus)
         .and_then(|session| session.visible(unit.lun))
         .ok_or_else(unreachable)
 }

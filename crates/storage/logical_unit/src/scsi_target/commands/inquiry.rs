@@ -195,7 +195,7 @@ fn block_limits(block: u64) -> BlockLimits {
 fn designators<D: BlockDevice>(attached: &Attached<D>) -> Vec<Designator> {
     let unit = &attached.unit;
     let record = unit.volume.record();
-    let name = &unit.shared.config.name;
+    let name = &attached.node.name();
     let port = attached.nexus.nexus.target_port;
     let of = |association, body| Designator { association, body };
     let mut list = Vec::new();

@@ -54,7 +54,7 @@ pub(crate) async fn synchronize_cache<D: BlockDevice>(
     if command.immediate {
         let unit = task.attached().unit.clone();
         task.attached()
-            .target
+            .node
             .shared
             .runtime
             .spawn(Box::pin(async move {

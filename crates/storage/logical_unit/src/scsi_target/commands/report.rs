@@ -22,7 +22,7 @@ use super::Reply;
 use super::table::{supported, timeout_seconds};
 use crate::gate::Grant;
 use crate::response::Failure;
-use crate::scsi_target::Target;
+use crate::scsi_target::node::TargetNode;
 use crate::scsi_target::task::Task;
 
 /// REPORT LUNS. It clears REPORTED LUNS DATA HAS CHANGED on every logical unit of the nexus (SAM-5 5.14.1).
@@ -31,13 +31,13 @@ pub(crate) fn report_luns<D: BlockDevice>(
     command: &ReportLuns,
 ) -> Result<Reply, Failure> {
     let attached = task.attached();
-    let data = luns_for(&attached.target, &attached.nexus.nexus, command)?;
+    let data = luns_for(&attached.node, &attached.nexus.nexus, command)?;
     Ok(Reply::data(data))
 }
 
 /// The LUNs that the initiator may see.
 pub(crate) fn luns_for<D: BlockDevice>(
-    target: &Target<D>,
+    node: &TargetNode<D>,
     nexus: &Nexus,
     command: &ReportLuns,
 ) -> Result<Vec<u8>, Failure> {
@@ -45,7 +45,7 @@ pub(crate) fn luns_for<D: BlockDevice>(
         return Err(Sense::invalid_field_in_cdb(6, None).into());
     }
     let luns: Vec<Lun> = match command.select_report {
-        select_report::LOGICAL_UNITS | select_report::ALL => target
+        select_report::LOGICAL_UNITS | select_report::ALL => node
             .logical_units()
             .iter()
             .filter(|unit| unit.grant(nexus) != Grant::None)
@@ -54,7 +54,7 @@ pub(crate) fn luns_for<D: BlockDevice>(
         select_report::WELL_KNOWN => Vec::new(),
         _ => return Err(Sense::invalid_field_in_cdb(2, None).into()),
     };
-    if let Some(session) = target.session(nexus) {
+    if let Some(session) = node.session(nexus) {
         session.clear_attention(UnitAttention::ReportedLunsDataChanged);
     }
     Ok(truncated(

@@ -10,21 +10,21 @@ use scsi::{Sense, truncated};
 use super::inquiry::standard;
 use super::report::luns_for;
 use crate::response::{Failure, Response};
-use crate::scsi_target::Target;
+use crate::scsi_target::node::TargetNode;
 use crate::scsi_target::task::Request;
 
 /// INQUIRY, REPORT LUNS and REQUEST SENSE are answered, everything else is refused.
 pub(crate) fn respond<D: BlockDevice>(
-    target: &Target<D>,
+    node: &TargetNode<D>,
     nexus: &Nexus,
     request: &Request<'_>,
 ) -> Response {
     let result = match Cdb::decode(request.cdb) {
         Ok(Cdb::Inquiry(command)) if command.vpd_page.is_none() => {
-            let data = standard(&target.shared, PeripheralQualifier::NotSupported).encode();
+            let data = standard(&node.shared, PeripheralQualifier::NotSupported).encode();
             Ok(truncated(data, command.allocation_length.into()))
         }
-        Ok(Cdb::ReportLuns(command)) => luns_for(target, nexus, &command),
+        Ok(Cdb::ReportLuns(command)) => luns_for(node, nexus, &command),
         Ok(Cdb::RequestSense(command)) => {
             let sense = Sense::logical_unit_not_supported();
             let data = sense.encode(SenseFormat::from_bit(command.descriptor));

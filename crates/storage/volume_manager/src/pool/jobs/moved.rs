@@ -163,6 +163,8 @@ mod tests {
             job: None,
             grants: std::collections::BTreeMap::new(),
             prefix_grants: std::collections::BTreeMap::new(),
+            limits: Default::default(),
+            tenancy: None,
         }
     }
 

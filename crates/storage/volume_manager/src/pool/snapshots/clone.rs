@@ -49,6 +49,7 @@ impl<D: BlockDevice> Pool<D> {
         new: &NewClone,
     ) -> Result<Arc<Volume<D>>, PoolError> {
         self.require(Feature::Clones, "clones and views")?;
+        crate::pool::tenants::check_same_owner(&new.volume, &request.name)?;
         let change = self
             .change_snapshots(std::slice::from_ref(&new.volume))
             .await?;

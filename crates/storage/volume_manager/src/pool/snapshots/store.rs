@@ -104,7 +104,11 @@ impl<D: BlockDevice> Pool<D> {
             .saturating_sub(record.size_bytes)
             .next_multiple_of(DATA_UNIT_BYTES);
         while more_bytes > 0 {
-            match crate::pool::grow::grow(&inner, &record, record.size_bytes + more_bytes) {
+            let size_bytes = record.size_bytes + more_bytes;
+            match self
+                .check_growth(&inner, &record, size_bytes)
+                .and_then(|()| crate::pool::grow::grow(&inner, &record, size_bytes))
+            {
                 Ok(grown) => {
                     self.keeper
                         .set_earmark(owner, Some((grown.reserved, more_bytes)));
@@ -180,7 +184,9 @@ impl<D: BlockDevice> Pool<D> {
             .grow_store(store, wanted_bytes, least_bytes.max(store.chunk_bytes))
             .await
         {
-            Err(PoolError::NoSpace { .. }) if least_bytes == 0 => Ok(()),
+            Err(PoolError::NoSpace { .. } | PoolError::OverQuota { .. }) if least_bytes == 0 => {
+                Ok(())
+            }
             Err(PoolError::NoSpace { .. }) => Err(SnapshotError::NoRoom {
                 volume: owner.record().name.clone(),
                 what,
@@ -239,7 +245,9 @@ impl<D: BlockDevice> Pool<D> {
             let size_bytes = record.size_bytes + wanted_bytes.next_multiple_of(DATA_UNIT_BYTES);
             match self.grow(&record.name, size_bytes).await {
                 Err(PoolError::Growing { .. }) => self.clock.sleep(GROWING).await,
-                Err(PoolError::NoSpace { .. }) if wanted_bytes > least_bytes => {
+                Err(PoolError::NoSpace { .. } | PoolError::OverQuota { .. })
+                    if wanted_bytes > least_bytes =>
+                {
                     wanted_bytes = least_bytes
                         + (wanted_bytes - least_bytes) / 4 / DATA_UNIT_BYTES * DATA_UNIT_BYTES
                 }

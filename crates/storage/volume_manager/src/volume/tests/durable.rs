@@ -69,6 +69,8 @@ fn lost(mirrors: usize, writes: Writes, set: Option<Writes>) -> (usize, usize) {
             let settings = VolumeSettings {
                 writes: set,
                 verify_every_s: None,
+                bytes_per_second: None,
+                iops: None,
             };
             pool.volume_set("v", settings).await.unwrap();
             volume.flush().await.unwrap();
@@ -140,6 +142,8 @@ fn who_wants_durable_writes_does_not_take_them_from_others() {
             let settings = VolumeSettings {
                 writes: Some(writes),
                 verify_every_s: None,
+                bytes_per_second: None,
+                iops: None,
             };
             pool.volume_set("v", settings).await.unwrap();
         };

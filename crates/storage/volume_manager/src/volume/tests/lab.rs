@@ -121,6 +121,8 @@ pub(super) fn record(plexes: Vec<Plex>, bytes: u64) -> VolumeRecord {
         job: None,
         grants: BTreeMap::new(),
         prefix_grants: BTreeMap::new(),
+        limits: Default::default(),
+        tenancy: None,
     }
 }
 

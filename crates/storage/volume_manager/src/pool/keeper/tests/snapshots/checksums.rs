@@ -10,6 +10,8 @@ pub(super) async fn verify_regularly(pool: &TestPool, name: &str, every_s: Optio
         VolumeSettings {
             writes: None,
             verify_every_s: Some(every_s),
+            bytes_per_second: None,
+            iops: None,
         },
     )
     .await

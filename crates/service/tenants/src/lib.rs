@@ -1,0 +1,290 @@
+//! Tenants: customers that share a pool, and learn nothing of each other.
+//!
+//! The pool stores each tenant, and enforces its quota. This crate puts the stored tenants in force at the portals, the limiters,
+//! the tokens and the event log. It also has the [view] through which a tenant uses the API.
+
+#![forbid(unsafe_code)]
+
+mod access;
+mod backup;
+mod settings;
+pub mod view;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use api::events::{Event, ServiceEvent};
+use api::failure::Failure;
+use api::model;
+use api::names::tenant;
+use disks::disk::Disk;
+use event_log::writer::EventLog;
+use host::token::Tokens;
+use logical_unit::Target;
+use parking_lot::Mutex;
+use portals::Service;
+use uuid::Uuid;
+use volume_manager::config::TenantRecord;
+use volume_manager::{Pool, PoolError};
+
+use crate::access::Access;
+
+/// The parts of the daemon that tenants concern.
+pub struct Parts {
+    /// Where the pool's operations run.
+    pub control: reactor::Handle,
+    /// It stores the tenants.
+    pub pool: Arc<Pool<Disk>>,
+    /// It has a node for each.
+    pub target: Arc<Target<Disk>>,
+    /// It admits their initiators.
+    pub service: Arc<Service<Disk>>,
+    /// They admit their programs.
+    pub tokens: Arc<Tokens>,
+    /// It keeps a log for each.
+    pub log: EventLog,
+    /// Turns an error of the pool into a failure.
+    pub explain: fn(&PoolError) -> Failure,
+}
+
+/// A tenant as the pool stores it.
+#[derive(Clone, Debug, PartialEq)]
+struct Stored {
+    uuid: Uuid,
+    record: TenantRecord,
+    access: Access,
+}
+
+/// The tenants of the pool. Its functions block, and must not be called on a reactor.
+pub struct Tenants {
+    parts: Parts,
+    /// What is in force; `None` before a pool was read.
+    in_force: Mutex<Option<Arc<BTreeMap<String, Stored>>>>,
+    /// Held from a change of the pool until that is in force.
+    changing: Mutex<()>,
+    /// When each problem in a tenant's health was first seen.
+    problems: Mutex<BTreeMap<String, BTreeMap<String, jiff::Timestamp>>>,
+}
+
+impl Tenants {
+    /// No tenant is in force until [`Tenants::follow`].
+    pub fn new(parts: Parts) -> Self {
+        Self {
+            parts,
+            in_force: Mutex::default(),
+            changing: Mutex::default(),
+            problems: Mutex::default(),
+        }
+    }
+
+    fn on_pool<T: Send + 'static>(
+        &self,
+        work: impl AsyncFnOnce(&Pool<Disk>) -> Result<T, PoolError> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let pool = Arc::clone(&self.parts.pool);
+        let done = disks::on_reactor::on_reactor(&self.parts.control, move || async move {
+            work(&pool).await
+        })?;
+        done.map_err(|error| (self.parts.explain)(&error))
+    }
+
+    /// Puts the tenants of the pool in force. The daemon calls it regularly, because a commit that failed may have taken effect.
+    ///
+    /// # Errors
+    /// The tenants cannot be read. What was in force stays.
+    pub fn follow(&self) -> Result<(), Failure> {
+        self.change(|| Ok(()))
+    }
+
+    /// Changes the pool, and puts the result in force whether that has succeeded or not.
+    fn change<T>(&self, work: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
+        let _changing = self.changing.lock();
+        let result = work();
+        let followed = self.read().map(|stored| self.put_in_force(stored));
+        result.and_then(|value| followed.map(|()| value))
+    }
+
+    /// `None` if the daemon has no pool.
+    fn read(&self) -> Result<Option<BTreeMap<String, Stored>>, Failure> {
+        let (has_pool, tenants, documents) = self.on_pool(async |pool| {
+            Ok((
+                pool.uuid().await.is_some(),
+                pool.tenants().await?,
+                pool.documents(access::KIND).await,
+            ))
+        })?;
+        let documents: BTreeMap<_, _> = documents
+            .iter()
+            .map(|document| (tenant::of(&document.name), &document.body))
+            .collect();
+        let stored = tenants.into_iter().map(|(name, (uuid, record))| {
+            let access = documents
+                .get(&Some(&*name))
+                .map_or_else(|| Ok(Access::default()), |body| Access::decode(&name, body))?;
+            // It changes with each new volume, and concerns only the pool.
+            let record = TenantRecord {
+                next_lun: 0,
+                ..record
+            };
+            Ok((
+                name,
+                Stored {
+                    uuid,
+                    record,
+                    access,
+                },
+            ))
+        });
+        has_pool.then(|| stored.collect()).transpose()
+    }
+
+    fn put_in_force(&self, stored: Option<BTreeMap<String, Stored>>) {
+        let stored = stored.map(Arc::new);
+        let before = std::mem::replace(&mut *self.in_force.lock(), stored.clone());
+        if before == stored {
+            return;
+        }
+        let (
+            Parts {
+                target,
+                service,
+                tokens,
+                log,
+                ..
+            },
+            all,
+        ) = (&self.parts, self.all());
+        let mut at_portals = BTreeMap::new();
+        for (
+            name,
+            Stored {
+                uuid,
+                record,
+                access,
+            },
+        ) in all.iter()
+        {
+            target.node(Some(name)).limiter.set(record.limits);
+            let accounts = credentials::accounts_in_force(None, access.chap.iter());
+            // They were checked before they were stored.
+            let from = record
+                .from
+                .iter()
+                .filter_map(|network| network.parse().ok())
+                .collect();
+            at_portals.insert(
+                name.clone(),
+                portals::Tenant::new(
+                    name,
+                    uuid.as_u128(),
+                    accounts,
+                    from,
+                    record.sessions_max as usize,
+                ),
+            );
+        }
+        // The logs of an exported pool are kept for its return.
+        if stored.is_some() {
+            log.set_tenants(
+                all.iter()
+                    .map(|(name, it)| (name.clone(), it.uuid.to_string()))
+                    .collect(),
+            );
+        }
+        service.set_tenants(at_portals);
+        tokens.set_of_tenants((!all.is_empty()).then(|| {
+            all.values()
+                .flat_map(|it| it.access.tokens.clone())
+                .collect()
+        }));
+        self.problems
+            .lock()
+            .retain(|name, _| all.contains_key(name));
+    }
+
+    fn all(&self) -> Arc<BTreeMap<String, Stored>> {
+        self.in_force.lock().clone().unwrap_or_default()
+    }
+
+    fn get(&self, name: &str) -> Result<Stored, Failure> {
+        self.all().get(name).cloned().ok_or_else(|| {
+            (self.parts.explain)(&PoolError::NoSuchTenant {
+                name: name.to_owned(),
+            })
+        })
+    }
+
+    /// Whether the pool has no tenant.
+    pub fn is_empty(&self) -> bool {
+        self.all().is_empty()
+    }
+
+    /// All tenants, by name.
+    pub fn list(&self) -> Vec<model::Tenant> {
+        let all = self.all();
+        let usage = if all.is_empty() {
+            BTreeMap::new()
+        } else {
+            self.parts.pool.tenant_usage()
+        };
+        all.iter()
+            .map(|(name, stored)| self.describe(name, stored, usage.get(name)))
+            .collect()
+    }
+
+    /// One tenant.
+    ///
+    /// # Errors
+    /// It does not exist.
+    pub fn show(&self, name: &str) -> Result<model::Tenant, Failure> {
+        Ok(self.describe(
+            name,
+            &self.get(name)?,
+            self.parts.pool.tenant_usage().get(name),
+        ))
+    }
+
+    fn describe(
+        &self,
+        name: &str,
+        Stored {
+            uuid,
+            record,
+            access,
+        }: &Stored,
+        usage: Option<&volume_manager::pool::TenantUsage>,
+    ) -> model::Tenant {
+        let (node, usage) = (
+            self.parts.target.node(Some(name)),
+            usage.copied().unwrap_or_default(),
+        );
+        model::Tenant {
+            name: name.to_owned(),
+            uuid: uuid.to_string(),
+            target: node.name(),
+            nqn: tenant::target(self.parts.service.nqn(), Some(name)),
+            quota_bytes: record.quota_bytes,
+            used_bytes: usage.bytes,
+            volumes: usage.volumes,
+            volumes_max: record.volumes_max,
+            sessions: u32::try_from(self.parts.service.connections_of(name)).unwrap_or(u32::MAX),
+            sessions_max: record.sessions_max,
+            iops: record.limits.iops.map(Into::into),
+            rate_bytes_per_second: record.limits.bytes_per_second.map(Into::into),
+            limited_ms: u64::try_from(node.limiter.waited().as_millis()).unwrap_or(u64::MAX),
+            from: record.from.clone(),
+            chap_accounts: access.chap.len(),
+        }
+    }
+
+    /// Whether an initiator of the tenant may need an account.
+    pub fn has_accounts(&self, name: &str) -> bool {
+        self.all()
+            .get(name)
+            .is_some_and(|it| !it.access.chap.is_empty() || it.record.from.is_empty())
+    }
+
+    fn record(&self, event: ServiceEvent) {
+        self.parts.log.record(Event::Service(event));
+    }
+}

@@ -1,0 +1,143 @@
+//! Creating, changing and deleting tenants.
+
+use api::commands::{TenantCreate, TenantSet};
+use api::events::{Operator, ServiceEvent};
+use api::failure::Failure;
+use api::model::Tenant;
+use api::names::{self, tenant_name};
+use ipnet::IpNet;
+use volume_manager::HumanSize;
+use volume_manager::config::{Limits, TenantRecord};
+
+use crate::Tenants;
+
+const VOLUMES_DEFAULT: u32 = 256;
+const SESSIONS_DEFAULT: u32 = 256;
+const NETWORKS_MAX: usize = 64;
+
+/// Networks in their normal form. A single address is a network too.
+fn networks(texts: &[String]) -> Result<Vec<String>, Failure> {
+    if texts.len() > NETWORKS_MAX {
+        return Err(Failure::usage(format!(
+            "a tenant has at most {NETWORKS_MAX} networks"
+        )));
+    }
+    let normal = |text: &String| {
+        let network = text.trim().parse().or_else(|_| {
+            text.trim()
+                .parse::<std::net::IpAddr>()
+                .map(|address| IpNet::from(address.to_canonical()))
+        });
+        network
+            .map(|network: IpNet| network.trunc().to_string())
+            .map_err(|_| {
+                Failure::usage(format!(
+                    "{text:?} is not an address or a network like 10.7.0.0/24"
+                ))
+            })
+    };
+    texts.iter().map(normal).collect()
+}
+
+/// Checks a new tenant.
+pub(crate) fn new_record(new: &TenantCreate) -> Result<TenantRecord, Failure> {
+    tenant_name(&new.name).map_err(Failure::usage)?;
+    Ok(TenantRecord {
+        quota_bytes: new.quota_bytes,
+        volumes_max: new.volumes_max.unwrap_or(VOLUMES_DEFAULT),
+        sessions_max: new.sessions_max.unwrap_or(SESSIONS_DEFAULT),
+        limits: Limits {
+            iops: api::limits::iops(new.iops)?.flatten(),
+            bytes_per_second: api::limits::rate(new.rate_bytes_per_second)?.flatten(),
+        },
+        from: networks(&new.from)?,
+        next_lun: 0,
+    })
+}
+
+fn in_words(tenant: &Tenant) -> String {
+    let from = if tenant.from.is_empty() {
+        String::new()
+    } else {
+        format!(", from {}", tenant.from.join(" "))
+    };
+    format!(
+        "quota {}, {} volumes, {} sessions, limits {}{from}",
+        HumanSize(tenant.quota_bytes),
+        tenant.volumes_max,
+        tenant.sessions_max,
+        api::limits::in_words(tenant.iops, tenant.rate_bytes_per_second)
+    )
+}
+
+impl Tenants {
+    /// Creates a tenant.
+    ///
+    /// # Errors
+    /// A setting is wrong, the name is taken, or the pool cannot store it.
+    pub fn create(&self, new: &TenantCreate, by: &Operator) -> Result<Tenant, Failure> {
+        let (name, record) = (new.name.clone(), new_record(new)?);
+        for provider in [&self.parts.target.config().name, self.parts.service.nqn()] {
+            names::initiator_name(&names::tenant::target(provider, Some(&name))).map_err(
+                |why| {
+                    Failure::usage(format!(
+                        "the name of the tenant's target would not be valid: {why}"
+                    ))
+                },
+            )?;
+        }
+        self.change(|| self.on_pool(async move |pool| pool.tenant_create(&name, &record).await))?;
+        let tenant = self.show(&new.name)?;
+        self.record(ServiceEvent::TenantCreated {
+            tenant: new.name.clone(),
+            settings: in_words(&tenant),
+            by: by.clone(),
+        });
+        Ok(tenant)
+    }
+
+    /// Changes a tenant.
+    ///
+    /// # Errors
+    /// A setting is wrong, or the pool cannot store it.
+    pub fn set(&self, set: TenantSet, by: &Operator) -> Result<Tenant, Failure> {
+        let (iops, rate) = (
+            api::limits::iops(set.iops)?,
+            api::limits::rate(set.rate_bytes_per_second)?,
+        );
+        let (name, from) = (
+            set.name.clone(),
+            set.from.as_deref().map(networks).transpose()?,
+        );
+        let change = move |record: &mut TenantRecord| {
+            record.quota_bytes = set.quota_bytes.unwrap_or(record.quota_bytes);
+            record.volumes_max = set.volumes_max.unwrap_or(record.volumes_max);
+            record.sessions_max = set.sessions_max.unwrap_or(record.sessions_max);
+            record.limits.iops = iops.unwrap_or(record.limits.iops);
+            record.limits.bytes_per_second = rate.unwrap_or(record.limits.bytes_per_second);
+            record.from = from.unwrap_or_else(|| record.from.clone());
+        };
+        self.change(|| self.on_pool(async move |pool| pool.tenant_change(&name, change).await))?;
+        let tenant = self.show(&set.name)?;
+        self.record(ServiceEvent::TenantChanged {
+            tenant: set.name,
+            settings: in_words(&tenant),
+            by: by.clone(),
+        });
+        Ok(tenant)
+    }
+
+    /// Deletes a tenant, and ends its sessions.
+    ///
+    /// # Errors
+    /// It has volumes, or the pool cannot store the change.
+    pub fn delete(&self, name: &str, by: &Operator) -> Result<(), Failure> {
+        let owned = name.to_owned();
+        self.change(|| self.on_pool(async move |pool| pool.tenant_delete(&owned).await))?;
+        self.record(ServiceEvent::TenantDeleted {
+            tenant: name.to_owned(),
+            by: by.clone(),
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,231 @@
+//! The API as a tenant sees it.
+//!
+//! A request is refused unless `requests` lists it. Its names get the tenant's prefix, so it can name nothing of others. The
+//! daemon carries it out as it would for the provider. Then `answers` removes what is another's, the prefix, and all about
+//! devices.
+
+mod answers;
+mod overview;
+mod requests;
+
+use api::commands::{self, Request};
+use api::events::Operator;
+use api::failure::{Code, Failure};
+use api::model::{Job, JobEnd, JobKind, JobOutcome};
+use api::protocol::{Answer, Command, Frame, Handler, Reply, Sink};
+use logical_unit::Cost;
+
+use crate::Tenants;
+
+/// One request of a tenant.
+struct View<'a> {
+    tenants: &'a Tenants,
+    daemon: &'a dyn Handler,
+    name: &'a str,
+    operator: &'a Operator,
+}
+
+/// Passes on the progress of a job, under the name that the tenant knows.
+struct Progress<'a>(&'a mut dyn Sink);
+
+impl Sink for Progress<'_> {
+    fn send(&mut self, frame: &Frame) -> std::io::Result<()> {
+        let Frame::Progress(mut progress) = frame.clone() else {
+            return Ok(());
+        };
+        answers::shorten(&mut progress.volume);
+        self.0.send(&Frame::Progress(progress))
+    }
+
+    fn is_gone(&self) -> bool {
+        self.0.is_gone()
+    }
+}
+
+struct Nobody;
+
+impl Sink for Nobody {
+    fn send(&mut self, _: &Frame) -> std::io::Result<()> {
+        Ok(())
+    }
+
+    fn is_gone(&self) -> bool {
+        false
+    }
+}
+
+impl Tenants {
+    /// Has `daemon` carry out a request of the tenant `name`.
+    ///
+    /// # Errors
+    /// The failure, as far as the tenant may know it.
+    pub fn carry_out(
+        &self,
+        daemon: &dyn Handler,
+        name: &str,
+        request: Request,
+        operator: &Operator,
+        sink: &mut dyn Sink,
+    ) -> Result<Answer, Failure> {
+        self.get(name)?;
+        let view = View {
+            tenants: self,
+            daemon,
+            name,
+            operator,
+        };
+        view.carry_out(request, sink)
+            .map_err(|failure| answers::failure(name, failure))
+    }
+}
+
+impl View<'_> {
+    /// Asks the daemon with full names, and returns its whole reply.
+    fn ask<C: Command>(&self, command: C) -> Result<C::Reply, Failure> {
+        Reply::from_answer(
+            self.daemon
+                .handle(command.into(), self.operator, &mut Nobody)?,
+        )
+    }
+
+    /// Asks the daemon with full names, and returns what the tenant may see of its reply.
+    fn seen<C: Command>(&self, command: C) -> Result<C::Reply, Failure> {
+        Reply::from_answer(self.answer(self.ask(command)?.into_answer())?)
+    }
+
+    fn carry_out(&self, mut request: Request, sink: &mut dyn Sink) -> Result<Answer, Failure> {
+        let (tenants, name, by) = (self.tenants, self.name, self.operator);
+        Ok(match request {
+            Request::Status(_) => self.status()?.into_answer(),
+            Request::Health(_) => self.health(&self.volumes()?)?.into_answer(),
+            Request::PoolShow(_) => self.pool()?.into_answer(),
+            Request::Load(_) => self.load().into_answer(),
+            Request::Metrics(metrics) => self.metrics(metrics.format)?.into_answer(),
+            Request::Events(events) => self.events(events, sink)?.into_answer(),
+            Request::TenantList(_) => vec![tenants.show(name)?].into_answer(),
+            Request::TenantShow(show) if show.name == name => tenants.show(name)?.into_answer(),
+            Request::TenantShow(_) | Request::AsTenant(_) => {
+                return Err(Failure::not_found("there is no such tenant"));
+            }
+            Request::TokenList(_) => self.answer(tenants.tokens(name)?.into_answer())?,
+            Request::TokenAdd(add) => {
+                self.answer(tenants.add_token(name, &add, by)?.into_answer())?
+            }
+            Request::TokenRemove(remove) => {
+                tenants.remove_token(name, &remove.name, by)?.into_answer()
+            }
+            Request::ChapList(_) => tenants.accounts(name)?.into_answer(),
+            Request::ChapAdd(add) => tenants.add_accounts(name, add, by)?.into_answer(),
+            Request::ChapRemove(remove) => {
+                tenants.remove_account(name, remove.user, by)?.into_answer()
+            }
+            Request::JobShow(show) => self.job(&show.volume)?.into_answer(),
+            Request::JobEnded(ended) => vec![self.job_end(&ended.volume)?].into_answer(),
+            Request::JobWait(wait) => wait
+                .jobs
+                .into_iter()
+                .map(|job| self.wait(job, sink))
+                .collect::<Result<Vec<_>, _>>()?
+                .into_answer(),
+            Request::GrantsOfAll(all) => {
+                let own = self.seen(commands::GrantsOfAll::default())?;
+                api::page::page(own, |of| of.volume.clone(), all.after.as_deref(), all.limit)?
+                    .into_answer()
+            }
+            _ => {
+                self.translate(request.without_key_mut())?;
+                self.pay(request.without_key(), sink)?;
+                self.answer(self.daemon.handle(request, by, &mut Progress(sink))?)?
+            }
+        })
+    }
+
+    /// Data that moves through the API counts towards the tenant's limits too.
+    fn pay(&self, request: &Request, sink: &dyn Sink) -> Result<(), Failure> {
+        let bytes = match request {
+            Request::SnapshotRead(read) => read.length_bytes,
+            Request::TransferWrite(write) => write
+                .parts
+                .iter()
+                .filter_map(|part| part.base64.as_ref())
+                .map(|text| text.len() as u64 / 4 * 3)
+                .sum(),
+            _ => return Ok(()),
+        };
+        let node = self.tenants.parts.target.node(Some(self.name));
+        while let Err(wait) = node.limiter.take(
+            Cost::Transfer(bytes.min(api::model::SNAPSHOT_READ_BYTES)),
+            std::time::Instant::now(),
+        ) {
+            if sink.is_gone() {
+                return Err(
+                    Failure::refused("the client is no longer waiting").with_code(Code::TryAgain)
+                );
+            }
+            std::thread::sleep(wait.min(std::time::Duration::from_millis(100)));
+        }
+        Ok(())
+    }
+
+    /// The filling of a clone. All other jobs are the provider's.
+    fn job(&self, volume: &str) -> Result<Job, Failure> {
+        self.ask(commands::VolumeShow {
+            name: self.full(volume)?,
+        })?;
+        let job = self
+            .seen(commands::JobList {})?
+            .into_iter()
+            .find(|job| job.volume == volume);
+        job.ok_or_else(|| no_job(volume))
+    }
+
+    fn job_end(&self, volume: &str) -> Result<JobEnd, Failure> {
+        if self.job(volume).is_ok() {
+            return Err(
+                Failure::refused(format!("the job of volume {volume} has not finished"))
+                    .with_code(Code::TryAgain),
+            );
+        }
+        let ends = self
+            .seen(commands::JobEnded {
+                volume: self.full(volume)?,
+            })
+            .unwrap_or_default();
+        ends.into_iter()
+            .find(|end| end.job == JobKind::Clone)
+            .ok_or_else(|| no_job(volume))
+    }
+
+    /// The daemon finds a job by its ID alone, so it is given only the IDs of the tenant's own jobs.
+    fn wait(
+        &self,
+        mut job: api::protocol::JobName,
+        sink: &mut dyn Sink,
+    ) -> Result<JobEnd, Failure> {
+        let unknown = JobEnd {
+            volume: job.volume.clone(),
+            job: JobKind::Unknown,
+            outcome: JobOutcome::Unknown,
+            reason: Some("there is no such job".to_owned()),
+        };
+        if !self
+            .job(&job.volume)
+            .is_ok_and(|running| running.id == job.id)
+        {
+            return Ok(self.job_end(&job.volume).unwrap_or(unknown));
+        }
+        job.volume = self.full(&job.volume)?;
+        let answer = self.daemon.handle(
+            commands::JobWait { jobs: vec![job] }.into(),
+            self.operator,
+            &mut Progress(sink),
+        )?;
+        Ok(Vec::<JobEnd>::from_answer(self.answer(answer)?)?
+            .pop()
+            .unwrap_or(unknown))
+    }
+}
+
+fn no_job(volume: &str) -> Failure {
+    Failure::not_found(format!("no job is in progress on volume {volume}"))
+}

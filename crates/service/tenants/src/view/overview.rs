@@ -1,0 +1,307 @@
+//! Status, health, space, load, metrics and events of a tenant. They are made from the tenant's own objects alone.
+
+use std::time::{Duration, Instant};
+
+use api::commands;
+use api::failure::Failure;
+use api::health::{Health, Level, Problem};
+use api::model::{
+    Load, Pool, PoolState, Quorum, Status, StatusWrites, Volume, VolumeHealth, Writes,
+};
+use api::names::tenant;
+use api::protocol::{MetricsFormat, Sink};
+use jiff::Timestamp;
+use monitoring::health::Facts;
+use monitoring::metrics::Metrics;
+use monitoring::usage::{Sample, VolumeUsage};
+
+use super::View;
+
+impl View<'_> {
+    pub(super) fn volumes(&self) -> Result<Vec<Volume>, Failure> {
+        self.seen(commands::VolumeList {
+            tenant: Some(self.name.to_owned()),
+            ..Default::default()
+        })
+    }
+
+    pub(super) fn status(&self) -> Result<Status, Failure> {
+        let (all, own, volumes) = (
+            self.ask(commands::Status {})?,
+            self.tenants.show(self.name)?,
+            self.volumes()?,
+        );
+        let durable = volumes
+            .iter()
+            .filter(|volume| volume.writes == Writes::Durable)
+            .count();
+        let mut domains = all.domains;
+        domains.retain(|it| tenant::of(&it.domain) == Some(self.name));
+        domains
+            .iter_mut()
+            .for_each(|it| super::answers::shorten(&mut it.domain));
+        Ok(Status {
+            version: all.version,
+            pid: 0,
+            state: Default::default(),
+            target_name: own.target,
+            portals: all.portals,
+            nvme: all.nvme.map(|nvme| api::model::NvmeStatus {
+                nqn: own.nqn,
+                portals: nvme.portals,
+            }),
+            io: String::new(),
+            reactors: 0,
+            domains,
+            certificates: Vec::new(),
+            writes: StatusWrites {
+                durable,
+                cached: volumes.len() - durable,
+            },
+            health: Some(self.health(&volumes)?),
+            heads: Vec::new(),
+            machines: Vec::new(),
+        })
+    }
+
+    pub(super) fn health(&self, volumes: &[Volume]) -> Result<Health, Failure> {
+        let (own, now) = (self.tenants.show(self.name)?, Timestamp::now());
+        let mut found = Vec::new();
+        let mut add = |id: String, level, what: String, advice: &str| {
+            found.push(Problem {
+                id,
+                level,
+                what,
+                advice: Some(advice.to_owned()),
+                since: now,
+            })
+        };
+        let stuck = self
+            .tenants
+            .parts
+            .target
+            .stuck(monitoring::health::guests::STUCK_AFTER, Instant::now());
+        for unit in stuck
+            .keys()
+            .filter_map(|lun| self.tenants.parts.target.logical_unit(*lun))
+        {
+            if let (Some(owner), name) = tenant::split(&unit.volume().record().name)
+                && owner == self.name
+            {
+                add(
+                    format!("io-stuck:{name}"),
+                    Level::Critical,
+                    format!("I/O to volume {name} does not complete"),
+                    "ask your provider",
+                );
+            }
+        }
+        for Volume {
+            name,
+            health,
+            snapshots,
+            keys_lost,
+            ..
+        } in volumes
+        {
+            let state = match health {
+                VolumeHealth::Good => None,
+                VolumeHealth::Resync | VolumeHealth::Degraded => {
+                    Some((Level::Warning, "has fewer good copies than it should"))
+                }
+                VolumeHealth::Failed | VolumeHealth::NotServed => {
+                    Some((Level::Critical, "cannot be used"))
+                }
+            };
+            if let Some((level, what)) = state {
+                add(
+                    format!("volume-{health}:{name}"),
+                    level,
+                    format!("volume {name} {what}"),
+                    "ask your provider",
+                );
+            }
+            if *keys_lost {
+                add(
+                    format!("keys-lost:{name}"),
+                    Level::Critical,
+                    format!("the keys of volume {name} were lost"),
+                    "its initiators must register again",
+                );
+            }
+            if snapshots.as_ref().is_some_and(|it| !it.lost.is_empty()) {
+                add(
+                    format!("snapshots-lost:{name}"),
+                    Level::Warning,
+                    format!("volume {name} has lost snapshots"),
+                    "delete them",
+                );
+            }
+            if snapshots
+                .as_ref()
+                .is_some_and(|it| it.shortage.is_some() || it.trouble.is_some())
+            {
+                add(
+                    format!("snapshots-at-risk:{name}"),
+                    Level::Warning,
+                    format!("the snapshots of volume {name} may be lost"),
+                    "delete volumes or snapshots, or ask your provider",
+                );
+            }
+        }
+        for domain in self
+            .seen(commands::DomainList {})?
+            .iter()
+            .filter(|it| it.state != api::model::DomainState::Good)
+        {
+            add(
+                format!("domain-{}:{}", domain.state, domain.name),
+                Level::Warning,
+                format!(
+                    "fence domain {} is in the state '{}'",
+                    domain.name, domain.state
+                ),
+                "see 'ringfence domain show'",
+            );
+        }
+        for schedule in self
+            .seen(commands::ScheduleList {})?
+            .iter()
+            .filter(|it| it.failure.is_some())
+        {
+            add(
+                format!("schedule:{}", schedule.name),
+                Level::Warning,
+                format!("schedule {} takes no snapshots", schedule.name),
+                "take one by hand to see why",
+            );
+        }
+        if !volumes.is_empty() && own.from.is_empty() && own.chap_accounts == 0 {
+            add(
+                "no-logins".to_owned(),
+                Level::Warning,
+                "no initiator can log in, because the tenant has no CHAP account and no network"
+                    .to_owned(),
+                "add an account with 'ringfence chap add'",
+            );
+        }
+        let mut all = self.tenants.problems.lock();
+        let first_seen = all.entry(self.name.to_owned()).or_default();
+        found.iter_mut().for_each(|problem| {
+            problem.since = first_seen.get(&problem.id).copied().unwrap_or(now)
+        });
+        *first_seen = found
+            .iter()
+            .map(|problem| (problem.id.clone(), problem.since))
+            .collect();
+        let count = volumes.len();
+        Ok(Health::new(
+            found,
+            &format!("{count} volume{}", if count == 1 { "" } else { "s" }),
+        ))
+    }
+
+    /// To a tenant, its quota is the pool.
+    pub(super) fn pool(&self) -> Result<Pool, Failure> {
+        let (own, volumes) = (self.tenants.show(self.name)?, self.volumes()?);
+        let with = |health| {
+            volumes
+                .iter()
+                .filter(|it| it.health == health)
+                .map(|it| it.name.clone())
+                .collect()
+        };
+        let is_all =
+            |healths: &[VolumeHealth]| volumes.iter().all(|it| healths.contains(&it.health));
+        Ok(Pool {
+            uuid: Some(own.uuid),
+            state: match (
+                is_all(&[VolumeHealth::Good]),
+                is_all(&[VolumeHealth::Good, VolumeHealth::Resync]),
+            ) {
+                (true, _) => PoolState::Online,
+                (_, true) => PoolState::Resync,
+                _ => PoolState::Degraded,
+            },
+            devices: Vec::new(),
+            devices_missing: Vec::new(),
+            volumes: volumes.len(),
+            volumes_not_served: with(VolumeHealth::NotServed),
+            volumes_failed: with(VolumeHealth::Failed),
+            volumes_degraded: with(VolumeHealth::Degraded),
+            volumes_resync: with(VolumeHealth::Resync),
+            size_bytes: own.quota_bytes,
+            used_bytes: own.used_bytes,
+            free_bytes: own.quota_bytes.saturating_sub(own.used_bytes),
+            config: Quorum::default(),
+            repair: None,
+        })
+    }
+
+    fn sample(&self) -> Sample {
+        let units = self
+            .tenants
+            .parts
+            .target
+            .node(Some(self.name))
+            .logical_units();
+        let volumes = units.iter().map(|unit| {
+            let record = unit.volume().record();
+            (
+                record.uuid,
+                VolumeUsage::of(tenant::split(&record.name).1.to_owned(), unit),
+            )
+        });
+        Sample {
+            at: Instant::now(),
+            volumes: volumes.collect(),
+            devices: Vec::new(),
+        }
+    }
+
+    pub(super) fn load(&self) -> Load {
+        let before = self.sample();
+        std::thread::sleep(Duration::from_secs(1));
+        self.sample().since(&before)
+    }
+
+    pub(super) fn metrics(&self, format: MetricsFormat) -> Result<String, Failure> {
+        let volumes = self.volumes()?;
+        Metrics {
+            sample: self.sample(),
+            health: self.health(&volumes)?,
+            fences: None,
+            sessions: self.seen(commands::SessionList {})?.len(),
+            facts: Facts {
+                volumes,
+                domains: self.seen(commands::DomainList {})?,
+                schedules: self.seen(commands::ScheduleList {})?,
+                tenants: vec![self.tenants.show(self.name)?],
+                ..Facts::default()
+            },
+        }
+        .text(format)
+    }
+
+    pub(super) fn events(
+        &self,
+        events: commands::Events,
+        sink: &mut dyn Sink,
+    ) -> Result<(), Failure> {
+        let log = &self.tenants.parts.log;
+        let directory = event_log::tenants::directory(
+            log.directory(),
+            &self.tenants.get(self.name)?.uuid.to_string(),
+        );
+        let query = event_log::Query {
+            since: events.since,
+            selection: events.selection,
+        };
+        let reader = event_log::reader::Reader::of(
+            &directory,
+            event_log::tenants::LIMITS.rotated_files,
+            query,
+        );
+        event_log::stream::send(log, reader, events.follow, sink)
+    }
+}

@@ -1,0 +1,241 @@
+//! The requests that the daemon carries out for a tenant, and the names in them.
+
+use api::commands::{self, Request, VolumeCreate};
+use api::failure::{Code, Failure};
+use api::model::AccessRight;
+use api::names::{DOMAIN_PREFIX, object_name, tenant};
+use api::protocol::{QuorumLocation, Shape};
+
+use super::View;
+
+/// How many grants a volume may have before one that gives access is refused. Grants take room in the pool's configuration.
+const GRANTS_MAX: usize = 256;
+
+/// The same for a grant that takes access away.
+const REVOKES_MAX: usize = 4 * GRANTS_MAX;
+
+/// What a tenant calls its quorum device. The device itself is chosen for it.
+pub(super) const QUORUM_DEVICE: &str = "auto";
+
+fn only_provider(what: &str) -> Failure {
+    Failure::refused(format!("a tenant cannot {what}")).with_code(Code::NotPermitted)
+}
+
+fn too_many_grants() -> Failure {
+    Failure::refused(format!("a tenant's volume has at most {GRANTS_MAX} grants"))
+        .with_code(Code::OverQuota)
+        .advise("remove old grants, or grant a prefix")
+}
+
+/// A tenant's fence methods run no program of the provider.
+fn check_methods(mut methods: impl Iterator<Item = impl ToString>) -> Result<(), Failure> {
+    match methods
+        .all(|method| ["reservation", "fabric", "reserve-release"].contains(&&*method.to_string()))
+    {
+        true => Ok(()),
+        false => Err(only_provider(
+            "use other fence methods than reservation, fabric and reserve-release",
+        )),
+    }
+}
+
+impl View<'_> {
+    /// The full name of a volume, domain or schedule.
+    pub(super) fn full(&self, name: &str) -> Result<String, Failure> {
+        match object_name(name) {
+            Ok(_) => Ok(tenant::join(Some(self.name), name)),
+            Err(_) if name.contains(['/', ':']) => {
+                Err(Failure::not_found("nothing of this tenant has such a name"))
+            }
+            Err(why) => Err(Failure::usage(why)),
+        }
+    }
+
+    fn own<'a>(&self, names: impl IntoIterator<Item = &'a mut String>) -> Result<(), Failure> {
+        names
+            .into_iter()
+            .try_for_each(|name| self.full(name).map(|full| *name = full))
+    }
+
+    fn grantee(&self, grantee: &mut String) -> Result<(), Failure> {
+        if let Some(domain) = grantee.strip_prefix(DOMAIN_PREFIX) {
+            *grantee = format!("{DOMAIN_PREFIX}{}", self.full(domain)?);
+        }
+        Ok(())
+    }
+
+    fn new_volume(&self, new: &mut VolumeCreate) -> Result<(), Failure> {
+        let shape = Shape {
+            mirrors: new.shape.mirrors,
+            ..Shape::default()
+        };
+        if !new.on.is_empty()
+            || !new.keys_on.is_empty()
+            || new.shape != shape
+            || new.identity.is_some()
+            || new.verify_every.is_some()
+        {
+            return Err(only_provider(
+                "choose the devices, the layout, the identity or the verification of a volume",
+            ));
+        }
+        if new.grants.len() + new.prefix_grants.len() > GRANTS_MAX {
+            return Err(too_many_grants());
+        }
+        for (mut grantee, access) in std::mem::take(&mut new.grants) {
+            self.grantee(&mut grantee)?;
+            new.grants.insert(grantee, access);
+        }
+        self.own([&mut new.name])
+    }
+
+    /// The quorum device lies beside the first volume of the domain.
+    fn quorum(
+        &self,
+        quorum: &mut Option<QuorumLocation>,
+        volume: Option<&String>,
+    ) -> Result<(), Failure> {
+        match (quorum, volume) {
+            (None, _) => Ok(()),
+            (Some(QuorumLocation::Device(device)), Some(name)) if device == QUORUM_DEVICE => {
+                *device = self
+                    .ask(commands::VolumeShow { name: name.clone() })?
+                    .devices
+                    .pop()
+                    .unwrap_or_default();
+                Ok(())
+            }
+            _ => Err(only_provider("name a device or a quorum server")
+                .advise("give 'auto' as the quorum device")),
+        }
+    }
+
+    /// Gives each name the tenant's prefix, or refuses the request.
+    pub(super) fn translate(&self, request: &mut Request) -> Result<(), Failure> {
+        use Request as R;
+        let paged = |after: &mut Option<String>| {
+            *after = after
+                .take()
+                .map(|name| tenant::join(Some(self.name), &name))
+        };
+        match request {
+            R::SessionList(_) | R::DomainList(_) | R::ScheduleList(_) | R::JobList(_) => Ok(()),
+            R::VolumeList(it) => {
+                paged(&mut it.after);
+                it.tenant = Some(self.name.to_owned());
+                Ok(())
+            }
+            R::SnapshotList(it) => {
+                paged(&mut it.after);
+                it.tenant = Some(self.name.to_owned());
+                self.own(&mut it.volume)
+            }
+            R::VolumeCreate(new) => self.new_volume(new),
+            R::TransferCreate(it) => self.new_volume(&mut it.new),
+            R::SnapshotClone(it) => self.own([&mut it.volume]).and(self.new_volume(&mut it.new)),
+            R::VolumeSet(it) if it.verify_every.is_some() => {
+                Err(only_provider("schedule a verification"))
+            }
+            R::VolumeSet(commands::VolumeSet { name, .. })
+            | R::VolumeShow(commands::VolumeShow { name })
+            | R::VolumeConnection(commands::VolumeConnection { name })
+            | R::VolumeDelete(commands::VolumeDelete { name, .. })
+            | R::VolumeGrow(commands::VolumeGrow { name, .. })
+            | R::Grants(commands::Grants { volume: name })
+            | R::Keys(commands::Keys { volume: name })
+            | R::KeysRemove(commands::KeysRemove { volume: name, .. })
+            | R::KeysClearLost(commands::KeysClearLost { volume: name })
+            | R::SnapshotShow(commands::SnapshotShow { volume: name, .. })
+            | R::SnapshotChanges(commands::SnapshotChanges { volume: name, .. })
+            | R::SnapshotRead(commands::SnapshotRead { volume: name, .. })
+            | R::TransferIncrement(commands::TransferIncrement { volume: name, .. })
+            | R::TransferWrite(commands::TransferWrite { volume: name, .. })
+            | R::TransferFinish(commands::TransferFinish { volume: name, .. })
+            | R::TransferAbort(commands::TransferAbort { volume: name, .. })
+            | R::ScheduleRemove(commands::ScheduleRemove { name })
+            | R::DomainShow(commands::DomainShow { name })
+            | R::DomainDelete(commands::DomainDelete { name })
+            | R::DomainRace(commands::DomainRace { domain: name, .. })
+            | R::MemberList(commands::MemberList { domain: name })
+            | R::MemberRemove(commands::MemberRemove { domain: name, .. })
+            | R::Unfence(commands::Unfence { domain: name, .. }) => self.own([name]),
+            R::VolumeRename(it) => self.own([&mut it.name, &mut it.new_name]),
+            R::SnapshotCreate(commands::SnapshotCreate {
+                volumes, domain, ..
+            })
+            | R::SnapshotDelete(commands::SnapshotDelete {
+                volumes, domain, ..
+            })
+            | R::SnapshotRollback(commands::SnapshotRollback {
+                volumes, domain, ..
+            }) => self.own(volumes.iter_mut().chain(domain)),
+            R::ScheduleSet(commands::ScheduleSet { schedule }) => self.own(
+                schedule
+                    .volumes
+                    .iter_mut()
+                    .chain(&mut schedule.domain)
+                    .chain(&mut schedule.name),
+            ),
+            R::Grant(it) => {
+                self.own([&mut it.volume])
+                    .and(self.grantee(&mut it.initiator))?;
+                let most = if it.access == AccessRight::None {
+                    REVOKES_MAX
+                } else {
+                    GRANTS_MAX
+                };
+                let grants = self
+                    .ask(commands::Grants {
+                        volume: it.volume.clone(),
+                    })
+                    .map(|all| all.grants)
+                    .unwrap_or_default();
+                let grantee = api::names::grantee(&it.initiator).unwrap_or_default();
+                match grants.len() > most && grants.iter().all(|old| old.initiator != grantee) {
+                    true => Err(too_many_grants()),
+                    false => Ok(()),
+                }
+            }
+            R::GrantRemove(it) => self
+                .own([&mut it.volume])
+                .and(self.grantee(&mut it.initiator)),
+            R::GrantsTo(it) => self.grantee(&mut it.initiator),
+            R::SessionDrop(it) => match self
+                .seen(commands::SessionList {})?
+                .iter()
+                .any(|session| session.id == it.id)
+            {
+                true => Ok(()),
+                false => Err(Failure::not_found(format!("there is no session {}", it.id))),
+            },
+            R::DomainCreate(it) if it.mailbox.is_some() || !it.mailbox_on.is_empty() => {
+                Err(only_provider("describe or place a mailbox"))
+            }
+            R::DomainCreate(it) => {
+                check_methods(it.members.values().flat_map(|member| &member.methods))?;
+                self.own(it.volumes.iter_mut().chain([&mut it.name]))?;
+                self.quorum(&mut it.quorum, it.volumes.first())
+            }
+            R::DomainQuorum(it) => {
+                self.own([&mut it.domain])?;
+                let volumes = self
+                    .ask(commands::DomainShow {
+                        name: it.domain.clone(),
+                    })?
+                    .volumes;
+                self.quorum(&mut it.quorum, volumes.first().map(|first| &first.volume))
+            }
+            R::DomainVolumeAdd(commands::DomainVolumeAdd { domain, volume })
+            | R::DomainVolumeRemove(commands::DomainVolumeRemove { domain, volume }) => {
+                self.own([domain, volume])
+            }
+            R::MemberAdd(commands::MemberAdd {
+                domain, methods, ..
+            })
+            | R::Fence(commands::Fence {
+                domain, methods, ..
+            }) => check_methods(methods.iter()).and(self.own([domain])),
+            other => Err(only_provider(&format!("use {}", other.definition().op()))),
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Where a task waits for the rate limits of its volume and of its tenant. It waits before the gate, so no fence waits for it.
+
+use std::time::Duration;
+
+use block::BlockDevice;
+use futures_lite::future::or;
+use scsi::cdb::Cdb;
+
+use super::session::Attached;
+use super::task::Task;
+use crate::gate::GateWord;
+use crate::limiter::{Cost, Limiter};
+
+/// How often a waiting task notices a new limit, or that it was fenced.
+const LOOK: Duration = Duration::from_millis(20);
+
+impl<D: BlockDevice> Attached<D> {
+    /// Whether a limit applies here. The heartbeats in a mailbox are never delayed.
+    pub(crate) fn is_limited(&self) -> bool {
+        (self.unit.limiter.is_on() || self.node.limiter.is_on())
+            && !self.nexus.gate.word().has(GateWord::WINDOWED)
+    }
+}
+
+impl<D: BlockDevice> Task<D> {
+    /// Whether [`Task::wait_for_limits`] may have to wait.
+    pub fn is_limited(&self) -> bool {
+        self.attached().is_limited() && !self.is_charged
+    }
+
+    /// Whether it is a READ, whose data may be large.
+    pub fn is_read(&self) -> bool {
+        matches!(self.cdb, Cdb::Read(_))
+    }
+
+    /// Waits until the rate limits let the task start, or until it is refused. [`Task::execute`] does this if the transport has
+    /// not.
+    pub async fn wait_for_limits(&mut self, data: &[u8]) {
+        if self.is_limited()
+            && let Some(cost) = self.cost(data)
+        {
+            self.pay(self.attached(), cost).await;
+        }
+        self.is_charged = true;
+    }
+
+    /// `None` for commands that do not touch the medium, such as all commands on reservations.
+    fn cost(&self, data: &[u8]) -> Option<Cost> {
+        let unit = &self.attached().unit;
+        let bytes = |blocks: u32| u64::from(blocks) << unit.block_shift;
+        Some(match &self.cdb {
+            Cdb::Read(it) | Cdb::Write(it) | Cdb::OrWrite16(it) => {
+                Cost::Transfer(bytes(it.length_blocks))
+            }
+            Cdb::Verify(it) | Cdb::WriteAndVerify(it) => Cost::Transfer(bytes(it.length_blocks)),
+            Cdb::CompareAndWrite(_) | Cdb::WriteAtomic16(_) => {
+                Cost::Transfer(self.plan.data_out_bytes)
+            }
+            Cdb::WriteSame(it) if it.unmap && block::is_zero(data) => {
+                Cost::Deallocation(bytes(it.length_blocks))
+            }
+            Cdb::WriteSame(it) => Cost::Transfer(bytes(it.length_blocks)),
+            // After a header of 8 bytes, each descriptor has its number of blocks in bytes 8 to 11 (SBC-3 5.28.2).
+            Cdb::Unmap(_) => {
+                let descriptors = data.get(8..).unwrap_or_default().chunks_exact(16);
+                Cost::Deallocation(
+                    descriptors
+                        .map(|it| bytes(u32::from_be_bytes([it[8], it[9], it[10], it[11]])))
+                        .sum(),
+                )
+            }
+            Cdb::Sanitize(_) => Cost::Deallocation(unit.capacity_blocks() << unit.block_shift),
+            Cdb::SynchronizeCache(_) | Cdb::GetLbaStatus(_) => Cost::Transfer(0),
+            // EXTENDED COPY pays at each of its ends.
+            _ => return None,
+        })
+    }
+
+    /// Charges the volume of `attached` and its tenant. Only one task of a volume is in the tenant's queue, so its volumes take
+    /// turns.
+    pub(crate) async fn pay(&self, attached: &Attached<D>, cost: Cost) {
+        let runtime = &attached.unit.shared.runtime;
+        let charge = async |limiter: &Limiter| {
+            while limiter.is_on() && self.allowed().is_ok() {
+                let now = runtime.now();
+                let Err(wait) = limiter.take(cost, now) else {
+                    return;
+                };
+                runtime.sleep(wait.min(LOOK)).await;
+                limiter.note_wait(runtime.now().saturating_duration_since(now));
+            }
+        };
+        let paid = async {
+            let _volume = attached.unit.limiter.queue.lock().await;
+            charge(&attached.unit.limiter).await;
+            let _tenant = attached.node.limiter.queue.lock().await;
+            charge(&attached.node.limiter).await;
+        };
+        self.set_held(true);
+        or(paid, self.until_aborted()).await;
+        self.set_held(false);
+    }
+}

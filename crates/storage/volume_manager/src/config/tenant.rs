@@ -1,0 +1,54 @@
+//! Tenants and rate limits, as the configuration stores them.
+
+use std::num::NonZeroU64;
+
+use serde::{Deserialize, Serialize};
+
+/// The kind of the documents that hold a [`TenantRecord`]. The name of the document is that of the tenant.
+pub const TENANT_KIND: &str = "tenant";
+
+/// The rate limits of a volume, or of all volumes of a tenant together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limits {
+    /// Commands per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub iops: Option<NonZeroU64>,
+    /// Bytes per second, read and written together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes_per_second: Option<NonZeroU64>,
+}
+
+impl Limits {
+    /// Whether nothing is limited.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// A tenant. It owns the volumes whose names begin with its name and `/`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TenantRecord {
+    /// The most that all copies of its volumes and of their snapshots may take.
+    pub quota_bytes: u64,
+    /// The most volumes that it may have.
+    pub volumes_max: u32,
+    /// The most connections that it may have.
+    pub sessions_max: u32,
+    /// The limits of all its volumes together.
+    pub limits: Limits,
+    /// The networks from which its initiators need no account.
+    pub from: Vec<String>,
+    /// Where the search for its next volume's LUN starts.
+    pub next_lun: u16,
+}
+
+/// What only a volume of a tenant has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tenancy {
+    /// Its LUN in the tenant's target.
+    pub lun: u16,
+    /// It is the mailbox of a fence domain, and so counts towards no quota and no rate limit.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_mailbox: bool,
+}

@@ -1,0 +1,299 @@
+//! Tenants: their records, their quotas and their LUNs. The pool's lock is held from each check to the commit that relies on it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use block::BlockDevice;
+use uuid::Uuid;
+
+use super::stores::lasting_plexes;
+use super::volumes::LUNS;
+use super::{Feature, Inner, Pool, PoolError};
+use crate::config::{
+    Change, Config, DocumentRecord, NEED_KIND, StoreKind, TENANT_KIND, TENANTS_NEED, TenantRecord,
+};
+use crate::fresh_uuid::fresh_uuid;
+use crate::{HumanSize, VolumeRecord};
+
+/// What a tenant has taken.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TenantUsage {
+    /// All copies of its volumes and of their snapshots, with the room that is kept for clones.
+    pub bytes: u64,
+    /// Its volumes, without mailboxes.
+    pub volumes: u32,
+}
+
+fn decode(document: &DocumentRecord) -> Result<TenantRecord, PoolError> {
+    serde_json::from_slice(&document.body).map_err(|error| PoolError::Inconsistent {
+        problem: format!("tenant {} cannot be read: {error}", document.name),
+    })
+}
+
+fn find(config: &Config, name: &str) -> Result<(Uuid, TenantRecord), PoolError> {
+    let mut documents = config.documents.values();
+    let document = documents.find(|document| document.kind == TENANT_KIND && document.name == name);
+    let document = document.ok_or_else(|| PoolError::NoSuchTenant {
+        name: name.to_owned(),
+    })?;
+    Ok((document.uuid, decode(document)?))
+}
+
+fn stored(uuid: Uuid, name: &str, tenant: &TenantRecord) -> Change {
+    Change::Document(Box::new(DocumentRecord {
+        uuid,
+        kind: TENANT_KIND.to_owned(),
+        name: name.to_owned(),
+        extents: Vec::new(),
+        // Numbers and strings always serialize.
+        body: serde_json::to_vec(tenant).unwrap_or_default(),
+    }))
+}
+
+/// The document that makes older versions refuse a pool with tenants.
+fn need(config: &Config) -> Option<Uuid> {
+    let mut documents = config.documents.values();
+    documents
+        .find(|it| it.kind == NEED_KIND && it.name == TENANTS_NEED)
+        .map(|it| it.uuid)
+}
+
+/// Refuses a name that would move data from one owner to another.
+pub(super) fn check_same_owner(old: &str, new: &str) -> Result<(), PoolError> {
+    match iscsi_name::tenant::of(old) == iscsi_name::tenant::of(new) {
+        true => Ok(()),
+        false => Err(PoolError::InvalidLayout {
+            problem: format!(
+                "{old} and {new} have different owners; copy the data with `ringfence snapshot send` and `receive`"
+            ),
+        }),
+    }
+}
+
+/// Gives a tenant's new volume its LUN. Returns the change of the tenant that goes into the same commit.
+pub(super) fn give_lun(
+    config: &Config,
+    record: &mut VolumeRecord,
+    wanted: Option<u16>,
+    held: &BTreeSet<u16>,
+) -> Result<Option<Change>, PoolError> {
+    let (Some(name), Some(tenancy)) = (iscsi_name::tenant::of(&record.name), &mut record.tenancy)
+    else {
+        return Ok(None);
+    };
+    let (uuid, mut tenant) = find(config, name)?;
+    let own = config
+        .volumes
+        .values()
+        .filter(|other| other.tenant() == Some(name));
+    let taken: BTreeMap<u16, &String> = own
+        .filter_map(|other| Some((other.tenancy?.lun, &other.name)))
+        .collect();
+    if let Some(lun) = wanted {
+        tenancy.lun = lun;
+        return taken.get(&lun).map_or(Ok(None), |name| {
+            Err(PoolError::LunTaken {
+                lun,
+                name: (*name).clone(),
+            })
+        });
+    }
+    tenancy.lun = super::create::next_lun(tenant.next_lun, |lun| {
+        !taken.contains_key(&lun) && !held.contains(&lun)
+    })?;
+    tenant.next_lun = (tenancy.lun + 1) % LUNS;
+    Ok(Some(stored(uuid, name, &tenant)))
+}
+
+impl<D: BlockDevice> Pool<D> {
+    /// The identity and the record of each tenant, by name.
+    ///
+    /// # Errors
+    /// A record cannot be read, or the outcome of the last commit is not known.
+    pub async fn tenants(&self) -> Result<BTreeMap<String, (Uuid, TenantRecord)>, PoolError> {
+        let documents = self.settled_documents(TENANT_KIND).await?;
+        documents
+            .iter()
+            .map(|document| Ok((document.name.clone(), (document.uuid, decode(document)?))))
+            .collect()
+    }
+
+    /// Creates a tenant.
+    ///
+    /// # Errors
+    /// [`PoolError`].
+    pub async fn tenant_create(&self, name: &str, tenant: &TenantRecord) -> Result<(), PoolError> {
+        self.require(Feature::Tenants, "tenants")?;
+        if !iscsi_name::tenant::is_valid(name) {
+            return Err(PoolError::InvalidName {
+                what: "tenant",
+                name: name.to_owned(),
+            });
+        }
+        let mut inner = self.settled().await?;
+        match find(inner.config()?, name) {
+            Err(PoolError::NoSuchTenant { .. }) => {
+                let mut changes = vec![stored(fresh_uuid(), name, tenant)];
+                if need(inner.config()?).is_none() {
+                    changes.push(Change::Document(Box::new(DocumentRecord {
+                        uuid: fresh_uuid(),
+                        kind: NEED_KIND.to_owned(),
+                        name: TENANTS_NEED.to_owned(),
+                        extents: Vec::new(),
+                        body: Vec::new(),
+                    })));
+                }
+                inner.commit(changes).await
+            }
+            _ => Err(PoolError::NameTaken {
+                what: "tenant",
+                name: name.to_owned(),
+            }),
+        }
+    }
+
+    /// Changes a tenant. A quota below its usage takes nothing away.
+    ///
+    /// # Errors
+    /// [`PoolError`].
+    pub async fn tenant_change(
+        &self,
+        name: &str,
+        change: impl FnOnce(&mut TenantRecord),
+    ) -> Result<(), PoolError> {
+        let mut inner = self.settled().await?;
+        let (uuid, mut tenant) = find(inner.config()?, name)?;
+        change(&mut tenant);
+        inner.commit(vec![stored(uuid, name, &tenant)]).await
+    }
+
+    /// Deletes a tenant that has no volumes. The documents that are named after it go in the same commit.
+    ///
+    /// # Errors
+    /// [`PoolError`].
+    pub async fn tenant_delete(&self, name: &str) -> Result<(), PoolError> {
+        let mut inner = self.settled().await?;
+        let config = inner.config()?;
+        let (uuid, _) = find(config, name)?;
+        if config
+            .volumes
+            .values()
+            .any(|volume| volume.tenant() == Some(name))
+        {
+            return Err(PoolError::TenantInUse {
+                name: name.to_owned(),
+            });
+        }
+        // A fence domain has a mailbox, so none of these has an extent.
+        let owned = config
+            .documents
+            .values()
+            .filter(|document| iscsi_name::tenant::of(&document.name) == Some(name));
+        let is_last = config
+            .documents
+            .values()
+            .filter(|it| it.kind == TENANT_KIND)
+            .count()
+            == 1;
+        let changes = owned
+            .map(|document| document.uuid)
+            .chain([uuid])
+            .chain(need(config).filter(|_| is_last))
+            .map(Change::Remove)
+            .collect();
+        inner.commit(changes).await
+    }
+
+    /// What each tenant with a volume has taken.
+    pub fn tenant_usage(&self) -> BTreeMap<String, TenantUsage> {
+        let mut all: BTreeMap<String, TenantUsage> = BTreeMap::new();
+        for record in self.volumes.load().values().map(|volume| volume.record()) {
+            if let Some(tenant) = record.tenant() {
+                self.add_usage(all.entry(tenant.to_owned()).or_default(), &record);
+            }
+        }
+        all
+    }
+
+    fn add_usage(&self, usage: &mut TenantUsage, record: &VolumeRecord) {
+        let kept_bytes = match (&record.store, record.tenancy) {
+            (Some(store), _) if StoreKind::of(record.lun) == Some(StoreKind::Snapshots) => {
+                self.keeper.earmarked_bytes(store.owner).unwrap_or(0)
+            }
+            (None, Some(tenancy)) if !tenancy.is_mailbox => {
+                usage.volumes += 1;
+                0
+            }
+            _ => return,
+        };
+        let copies = if record.is_view() {
+            0
+        } else {
+            lasting_plexes(record).count() as u64
+        };
+        usage.bytes = usage.bytes.saturating_add(
+            record
+                .size_bytes
+                .saturating_add(kept_bytes)
+                .saturating_mul(copies),
+        );
+    }
+
+    /// Refuses to grow a volume or a store beyond its tenant's quota.
+    pub(super) fn check_growth(
+        &self,
+        inner: &Inner<D>,
+        record: &VolumeRecord,
+        size_bytes: u64,
+    ) -> Result<(), PoolError> {
+        match record.tenant() {
+            Some(_) => self.check_quota(
+                inner,
+                &VolumeRecord {
+                    size_bytes,
+                    ..record.clone()
+                },
+            ),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses a new or changed record that takes more than its tenant has left.
+    pub(super) fn check_quota(
+        &self,
+        inner: &Inner<D>,
+        record: &VolumeRecord,
+    ) -> Result<(), PoolError> {
+        let Some(name) = record.tenant() else {
+            return Ok(());
+        };
+        let config = inner.config()?;
+        let (_, tenant) = find(config, name)?;
+        let (mut before, mut after) = (TenantUsage::default(), TenantUsage::default());
+        for other in config
+            .volumes
+            .values()
+            .filter(|other| other.tenant() == Some(name))
+        {
+            self.add_usage(&mut before, other);
+            if other.uuid != record.uuid {
+                self.add_usage(&mut after, other);
+            }
+        }
+        self.add_usage(&mut after, record);
+        let problem = if after.volumes > before.volumes.max(tenant.volumes_max) {
+            format!("may have at most {} volumes", tenant.volumes_max)
+        } else if after.bytes > before.bytes.max(tenant.quota_bytes) {
+            let [needed, used, quota] =
+                [after.bytes - before.bytes, before.bytes, tenant.quota_bytes].map(HumanSize);
+            format!(
+                "uses {used} of its quota of {quota}, and this needs {needed} more; all copies and snapshots count"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(PoolError::OverQuota {
+            tenant: name.to_owned(),
+            problem,
+        })
+    }
+}
