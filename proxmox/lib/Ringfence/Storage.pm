@@ -223,7 +223,8 @@ sub check_lun ( $self, $name, $initiator ) {
     my ($serial) = $text =~ /^Unit[ ]Serial[ ]Number:\[(.*)\]$/mx;
     if ( !$succeeded || !defined $serial ) {
         my $advice = "'ringfence events' may show why";
-        $advice = 'the pool requires CHAP, so start the daemon with --no-chap-from and the addresses of the nodes'
+        $advice = 'the pool requires CHAP, so start the daemon with --no-chap-from and the addresses of the nodes; '
+          . q{with a tenant's token, use 'ringfence tenant set --from' instead}
           if $text =~ /Authentication[ ]failure/x;
         my $said = join q{ }, split q{ }, $text;
         die "$initiator cannot reach $url (" . ( $said || 'no answer' ) . "); $advice\n";

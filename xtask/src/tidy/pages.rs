@@ -31,7 +31,11 @@ fn pages(path: &Path) -> Vec<PathBuf> {
         return Vec::from_iter(is_page.then(|| path.to_owned()));
     }
     let entries = path.read_dir().unwrap().map(|entry| entry.unwrap().path());
-    let ours = entries.filter(|path| !path.ends_with("target") && !path.ends_with(".git"));
+    let ours = entries.filter(|path| {
+        !["target", ".git", ".cache"]
+            .iter()
+            .any(|other| path.ends_with(other))
+    });
     let mut found: Vec<_> = ours.flat_map(|path| pages(&path)).collect();
     found.sort();
     found

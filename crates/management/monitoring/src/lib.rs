@@ -1,7 +1,10 @@
 //! Health, alerts and metrics.
 
 pub mod alert;
+pub mod feed;
+pub mod fencing;
 pub mod health;
+pub mod history;
 pub mod job_endings;
 pub mod job_rates;
 pub mod metrics;

@@ -119,7 +119,7 @@ pub fn run(context: &Context, command: ChapCommand) -> Result<(), Failure> {
 
 fn list(users: &[ChapUser]) -> String {
     if users.is_empty() {
-        return "no CHAP accounts: initiators log in without CHAP".to_owned();
+        return "no CHAP accounts: initiators log in without CHAP; to a tenant, only from its networks".to_owned();
     }
     let rows = users.iter().map(|user| {
         vec![
@@ -136,5 +136,6 @@ fn list(users: &[ChapUser]) -> String {
             user.source.to_string(),
         ]
     });
-    table(&["USER", "INITIATOR", "MUTUAL", "SOURCE"], &[], rows) + "\nevery login needs CHAP"
+    table(&["USER", "INITIATOR", "MUTUAL", "SOURCE"], &[], rows)
+        + "\nevery login needs CHAP, except from the networks that are exempt"
 }

@@ -13,13 +13,21 @@ pub struct Address {
     pub lun: u16,
     /// In hexadecimal digits, without `0x`.
     pub naa: String,
+    /// The name that the node logs in with. Each attachment has a new one, so that a mount which a fence has left behind never
+    /// gets access again, to this volume or to a later one at its LUN.
+    pub initiator: String,
     /// Each pod logs in with a name of its own, so that it is a registrant of its own.
     pub is_per_pod: bool,
 }
 
-/// What the initiator names of a node's pods begin with.
-pub fn pod_prefix(node: &str) -> String {
-    format!("{node}:pod-")
+/// What the initiator names of a node's attachments begin with.
+pub fn attachment_prefix(node: &str) -> String {
+    format!("{node}:csi-")
+}
+
+/// What the initiator names of an attachment's pods begin with.
+pub fn pod_prefix(attachment: &str) -> String {
+    format!("{attachment}:pod-")
 }
 
 impl Address {
@@ -29,6 +37,7 @@ impl Address {
             ("portal", &self.portal),
             ("target", &self.target),
             ("lun", &lun),
+            ("initiator", &self.initiator),
             ("naa", &self.naa),
             ("reservations", &is_per_pod),
         ];
@@ -43,6 +52,7 @@ impl Address {
                 portal: api::names::host_port(context.get("portal")?).ok()?,
                 target: api::names::iscsi_name(context.get("target")?).ok()?,
                 lun: context.get("lun")?.parse().ok()?,
+                initiator: api::names::iscsi_name(context.get("initiator")?).ok()?,
                 naa: context
                     .get("naa")
                     .filter(|naa| naa.len() >= 16)?

@@ -110,6 +110,16 @@ fn run(role: Role) -> Result<(), String> {
                 .map_err(|error| format!("cannot listen at {}: {error}", socket.display()))?;
             eprintln!("listening at {}", socket.display());
         }
+        // The first process of a container has no default action for signals. Every call may be interrupted.
+        let mut signals = signal_hook::iterator::Signals::new([
+            signal_hook::consts::SIGTERM,
+            signal_hook::consts::SIGINT,
+        ])
+        .map_err(|error| error.to_string())?;
+        std::thread::spawn(move || {
+            signals.forever().next();
+            std::process::exit(0)
+        });
         std::future::pending().await
     })
 }

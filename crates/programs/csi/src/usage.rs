@@ -11,6 +11,7 @@ pub struct Usage {
     pub mount: Option<MountVolume>,
     pub is_read_only: bool,
     pub is_for_one_node: bool,
+    pub is_for_one_pod: bool,
 }
 
 impl Usage {
@@ -25,8 +26,8 @@ impl Usage {
                 Some(1 | 6 | 7) => (true, false),
                 Some(2) => (true, true),
                 Some(3) => (false, true),
-                Some(4 | 5) => (false, false),
-                _ => return invalid("the access mode is missing or unknown"),
+                Some(5) => (false, false),
+                _ => return invalid("the access mode is missing or not supported"),
             };
         let mut mount = capability.mount.clone();
         if let Some(mount) = &mut mount {
@@ -45,6 +46,10 @@ impl Usage {
             mount,
             is_read_only,
             is_for_one_node,
+            is_for_one_pod: capability
+                .access_mode
+                .as_ref()
+                .is_some_and(|mode| mode.value == 6),
         })
     }
 }

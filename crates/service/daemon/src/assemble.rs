@@ -100,7 +100,11 @@ pub fn all(
     if let Some(identity) = &machine.identity {
         certificates.use_own(identity)?;
     }
+    let history = Arc::new(monitoring::history::History::new(
+        units.target.watch_units(),
+    ));
     let tenants = tenants::Tenants::new(tenants::Parts {
+        history: Arc::clone(&history),
         control: control.clone(),
         pool: Arc::clone(&pool),
         target: Arc::clone(&units.target),
@@ -112,6 +116,7 @@ pub fn all(
     tenants.follow()?;
     let operations = Arc::new(Operations {
         tenants,
+        history,
         state: machine.state.to_owned(),
         target_name,
         is_named: args.target_name.is_some(),

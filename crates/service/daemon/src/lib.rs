@@ -6,7 +6,6 @@
 mod assemble;
 
 mod credentials;
-mod explain;
 
 mod identity;
 mod listen;
@@ -26,6 +25,7 @@ mod wait_for_pool;
 mod witness;
 mod witness_handler;
 
+use api::explain;
 use std::path::Path;
 use std::time::Duration;
 

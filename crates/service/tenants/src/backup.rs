@@ -94,16 +94,38 @@ impl Tenants {
         Ok(warnings)
     }
 
-    /// Creates a tenant of a backup without a quota, because it may have been over its quota. [`Tenants::finish_restore`] sets
-    /// it.
+    /// Creates a tenant of a backup. If it was over its quota, it gets what its volumes need until [`Tenants::finish_restore`].
     ///
     /// # Errors
     /// The pool cannot store it.
-    pub fn begin_restore(&self, saved: &BackupTenant, by: &Operator) -> Result<(), Failure> {
+    pub fn begin_restore(
+        &self,
+        saved: &BackupTenant,
+        backup: &Backup,
+        by: &Operator,
+    ) -> Result<(), Failure> {
+        let own = backup
+            .volumes
+            .iter()
+            .filter(|it| tenant::of(&it.name) == Some(&saved.tenant.name));
+        let sizes: Vec<u64> = own
+            .map(|it| {
+                it.size_bytes
+                    .saturating_mul(it.shape.mirrors.unwrap_or(1) as u64)
+            })
+            .collect();
+        let record = new_record(&saved.tenant)?;
         self.create(
             &TenantCreate {
-                quota_bytes: u64::MAX,
-                volumes_max: Some(u32::MAX),
+                quota_bytes: sizes
+                    .iter()
+                    .fold(0, |sum: u64, size| sum.saturating_add(*size))
+                    .max(record.quota_bytes),
+                volumes_max: Some(
+                    u32::try_from(sizes.len())
+                        .unwrap_or(u32::MAX)
+                        .max(record.volumes_max),
+                ),
                 ..saved.tenant.clone()
             },
             by,

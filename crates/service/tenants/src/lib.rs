@@ -43,6 +43,8 @@ pub struct Parts {
     pub tokens: Arc<Tokens>,
     /// It keeps a log for each.
     pub log: EventLog,
+    /// It has the I/O of their volumes.
+    pub history: Arc<monitoring::history::History>,
     /// Turns an error of the pool into a failure.
     pub explain: fn(&PoolError) -> Failure,
 }
@@ -64,6 +66,8 @@ pub struct Tenants {
     changing: Mutex<()>,
     /// When each problem in a tenant's health was first seen.
     problems: Mutex<BTreeMap<String, BTreeMap<String, jiff::Timestamp>>>,
+    /// The overview of each tenant that has asked for one, by its UUID.
+    feeds: Mutex<BTreeMap<Uuid, Arc<Mutex<view::TenantFeed>>>>,
 }
 
 impl Tenants {
@@ -74,6 +78,7 @@ impl Tenants {
             in_force: Mutex::default(),
             changing: Mutex::default(),
             problems: Mutex::default(),
+            feeds: Mutex::default(),
         }
     }
 
@@ -165,6 +170,13 @@ impl Tenants {
         ) in all.iter()
         {
             target.node(Some(name)).limiter.set(record.limits);
+            if before
+                .as_ref()
+                .and_then(|before| before.get(name))
+                .is_none_or(|old| old.uuid != *uuid)
+            {
+                target.node(Some(name)).limiter.forget_waits();
+            }
             let accounts = credentials::accounts_in_force(None, access.chap.iter());
             // They were checked before they were stored.
             let from = record
@@ -192,7 +204,9 @@ impl Tenants {
             );
         }
         service.set_tenants(at_portals);
-        tokens.set_of_tenants((!all.is_empty()).then(|| {
+        // The events of an exported pool still name its tenants.
+        let had_tenants = stored.is_none() && tokens.has_tenants();
+        tokens.set_of_tenants((had_tenants || !all.is_empty()).then(|| {
             all.values()
                 .flat_map(|it| it.access.tokens.clone())
                 .collect()
@@ -200,6 +214,9 @@ impl Tenants {
         self.problems
             .lock()
             .retain(|name, _| all.contains_key(name));
+        self.feeds
+            .lock()
+            .retain(|uuid, _| all.values().any(|it| it.uuid == *uuid));
     }
 
     fn all(&self) -> Arc<BTreeMap<String, Stored>> {

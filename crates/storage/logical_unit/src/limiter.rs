@@ -118,6 +118,11 @@ impl Limiter {
     pub fn waited(&self) -> Duration {
         Duration::from_nanos(self.waited_ns.load(Relaxed))
     }
+
+    /// Starts [`Limiter::waited`] at zero again.
+    pub fn forget_waits(&self) {
+        self.waited_ns.store(0, Relaxed);
+    }
 }
 
 #[cfg(test)]

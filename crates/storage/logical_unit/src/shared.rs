@@ -31,5 +31,7 @@ pub(crate) struct Shared {
     pub(crate) hosts: OnceLock<Arc<dyn HostNotices>>,
     /// See [`Target::take_failed`](crate::Target::take_failed).
     pub(crate) failed: Mutex<BTreeSet<u16>>,
+    /// See [`Target::watch_units`](crate::Target::watch_units).
+    pub(crate) marks: Arc<crate::marks::Marks>,
     pub(crate) next_session_id: std::sync::atomic::AtomicU64,
 }

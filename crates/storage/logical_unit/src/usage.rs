@@ -26,6 +26,31 @@ pub struct Usage {
     pub in_flight: u64,
 }
 
+/// What the gate does with the reads and writes of one nexus.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Standing {
+    /// The name of its initiator.
+    pub initiator: Arc<str>,
+    /// What it is granted.
+    pub grant: crate::Grant,
+    /// Whether reservations and fences let it read.
+    pub may_read: bool,
+    /// Whether they let it write.
+    pub may_write: bool,
+}
+
+impl Standing {
+    pub(crate) fn of(initiator: &Arc<str>, word: crate::gate::GateWord) -> Self {
+        let permits = |rights: reservation::access::Rights| rights.permits(word.column());
+        Self {
+            initiator: initiator.clone(),
+            grant: word.grant(),
+            may_read: permits(reservation::access::Rights::READ),
+            may_write: permits(reservation::access::Rights::WRITE),
+        }
+    }
+}
+
 /// The counters of a logical unit. Behind a mutex that no command takes.
 #[derive(Default)]
 pub(crate) struct UnitCounters(Mutex<Sessions>);

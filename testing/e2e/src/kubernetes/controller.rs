@@ -29,7 +29,8 @@ struct Disk {
 }
 
 impl Disk {
-    fn open(initiator: &str, context: &[(String, String)]) -> Result<Self> {
+    /// `pod` is what a pod adds to the name of the attachment.
+    fn open(pod: &str, context: &[(String, String)]) -> Result<Self> {
         let value = |key: &str| {
             context
                 .iter()
@@ -43,7 +44,7 @@ impl Disk {
             "{context:?}"
         );
         let identity = Identity {
-            initiator: initiator.to_owned(),
+            initiator: format!("{}{pod}", value("initiator")?),
             isid: [0x80, 0, 0, 0, 0, lun.to_le_bytes()[0]],
         };
         let mut session = Session::login(portal(0), &identity, TARGET_NAME)?;
@@ -108,6 +109,20 @@ pub fn run(context: &Context) -> Result<String> {
     detaching_is_a_fence(&mut csi, &mut daemon).context("detaching")?;
     pods_are_registrants(&mut csi).context("reservations")?;
     snapshots_and_clones(&mut csi).context("snapshots")?;
+    daemon.cli_ok(&["tenant", "create", "acme", "--quota", "1G"])?;
+    let planted = daemon.cli_json(&[
+        "volume",
+        "create",
+        "acme/bait",
+        "--size",
+        "8M",
+        "--label",
+        "csi/name=pvc-new",
+    ])?;
+    ensure!(
+        planted["uuid"] != csi.create(&volume("pvc-new", 8, &block(ONE_WRITER)))?,
+        "the provider's driver uses a tenant's volume"
+    );
     Ok("volumes, fences, reservations, snapshots and clones".to_owned())
 }
 
@@ -167,7 +182,7 @@ fn detaching_is_a_fence(csi: &mut Controller, daemon: &mut Ringfence) -> Result<
     let one = file_system("", ONE_WRITER);
     let id = csi.create(&volume("pvc-one", 8, &one))?;
     let context = csi.attach(&id, NODES[0], &one)?;
-    let mut first = Disk::open(NODES[0], &context)?;
+    let mut first = Disk::open("", &context)?;
     ensure!(first.writes(1)?);
     csi.refuses(
         ATTACH,
@@ -187,10 +202,16 @@ fn detaching_is_a_fence(csi: &mut Controller, daemon: &mut Ringfence) -> Result<
     daemon.cli_ok(&["grant", "pvc-one", "iqn.2026-11.dev.*", "--remove"])?;
     csi.twice(DETACH, &at(&id, NODES[0]))?;
     ensure!(!first.writes(2)?, "a detached node can write");
-    csi.attach(&id, NODES[1], &one)?;
+    let again = csi.attach(&id, NODES[0], &one)?;
+    ensure!(
+        !first.writes(2)? && Disk::open("", &again)?.has(1)?,
+        "the old mount of a node that is attached again can write"
+    );
+    csi.twice(DETACH, &at(&id, NODES[0]))?;
+    let context = csi.attach(&id, NODES[1], &one)?;
     // The late call of the first node, whose name is the start of the second one's.
     csi.twice(DETACH, &at(&id, NODES[0]))?;
-    let mut second = Disk::open(NODES[1], &context)?;
+    let mut second = Disk::open("", &context)?;
     ensure!(second.has(1)? && second.writes(3)?);
     daemon.kill()?;
     csi.refuses(DETACH, &at(&id, NODES[1]), UNAVAILABLE, "")?;
@@ -201,9 +222,11 @@ fn pods_are_registrants(csi: &mut Controller) -> Result<()> {
     let many = block(MANY_WRITERS);
     let id =
         csi.create(&volume("pvc-shared", 8, &many).with_map(4, &[("reservations", "true")]))?;
-    let context = csi.attach(&id, NODES[0], &many)?;
-    csi.attach(&id, NODES[1], &many)?;
-    let pod = |node: usize, uid: &str| Disk::open(&format!("{}:pod-{uid}", NODES[node]), &context);
+    let contexts = [
+        csi.attach(&id, NODES[0], &many)?,
+        csi.attach(&id, NODES[1], &many)?,
+    ];
+    let pod = |node: usize, uid: &str| Disk::open(&format!(":pod-{uid}"), &contexts[node]);
     let (mut holder, mut neighbour, mut other) = (pod(0, "a")?, pod(0, "b")?, pod(1, "c")?);
     ensure!(neighbour.writes(1)? && other.writes(1)?);
     holder.reserve()?;
@@ -223,8 +246,7 @@ fn pods_are_registrants(csi: &mut Controller) -> Result<()> {
 
 fn snapshots_and_clones(csi: &mut Controller) -> Result<()> {
     let one = block(ONE_WRITER);
-    let open =
-        |csi: &mut Controller, id: &str| Disk::open(NODES[0], &csi.attach(id, NODES[0], &one)?);
+    let open = |csi: &mut Controller, id: &str| Disk::open("", &csi.attach(id, NODES[0], &one)?);
     let ids = [
         csi.create(&volume("pvc-data", 8, &one))?,
         csi.create(&volume("pvc-log", 8, &one))?,

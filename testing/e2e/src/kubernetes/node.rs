@@ -132,7 +132,10 @@ fn mounts(csi: &mut Controller, guest: &mut Guest, kind: &str) -> Result<()> {
         .with(6, &message().with(2, &of(&disk.id)));
     let clone = Attached::new(csi, guest, &request)?;
     guest.twice(STAGE, &clone.stage())?;
-    // The session is shared, so it must outlast the first volume.
+    // The node is detached and attached again, while it still has the old mount.
+    csi.twice(DETACH, &at(&clone.id, &guest.initiator))?;
+    let clone = Attached::new(csi, guest, &request)?;
+    guest.twice(STAGE, &clone.stage())?;
     disk.remove(guest, &["/run/pod", "/run/reader"])?;
     guest.ok(&format!(
         "cd {} && grep kept file && touch new && sync",
@@ -148,6 +151,24 @@ fn spares_data(csi: &mut Controller, guest: &mut Guest) -> Result<()> {
     let mut disk = Attached::new(csi, guest, &volume("raw", 16, &block(ONE_WRITER)))?;
     guest.twice(STAGE, &disk.stage())?;
     guest.twice(PUBLISH, &disk.publish("/run/raw"))?;
+    guest.refuses(
+        PUBLISH,
+        &disk.publish("/run/reader").with_number(6, 1),
+        FAILED_PRECONDITION,
+        "read-only",
+    )?;
+    let for_one_pod = Attached {
+        id: disk.id.clone(),
+        context: disk.context.clone(),
+        capability: block(6),
+    };
+    guest.twice(PUBLISH, &for_one_pod.publish("/run/raw"))?;
+    guest.refuses(
+        PUBLISH,
+        &for_one_pod.publish("/run/other"),
+        FAILED_PRECONDITION,
+        "for one pod",
+    )?;
     guest.ok("echo database | dd of=/run/raw seek=9 conv=fsync,notrunc && [ -b /run/raw ]")?;
     disk.remove(guest, &["/run/raw"])?;
     disk.capability = file_system("ext4", ONE_WRITER);

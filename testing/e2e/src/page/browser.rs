@@ -13,7 +13,7 @@ use tools::process::{Background, wait_for};
 
 const START_LIMIT: Duration = Duration::from_secs(30);
 /// How long the page may take to show something.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_secs(30);
 /// How long a dialog may take that is there after a click.
 const DIALOG_PATIENCE: Duration = Duration::from_secs(10);
 /// The dialog that is open.
@@ -96,6 +96,75 @@ impl Browser {
         self.ask("POST", "/url", &json!({ "url": url })).map(drop)
     }
 
+    /// Goes to a view, and waits until it has all that it shows.
+    ///
+    /// # Errors
+    /// It does not.
+    pub fn go(&self, view: &str) -> Result<()> {
+        self.run(&format!(
+            "location.hash = '#/{view}'; return new Promise((resolve) => setTimeout(resolve, 50))"
+        ))?;
+        self.find("//header//a[text()]")?;
+        wait_for(view, PATIENCE, || {
+            (self
+                .run("return !document.querySelector('.loading')")
+                .ok()?
+                == true)
+                .then_some(())
+        })
+    }
+
+    /// Opens a dialog, fills its fields, and submits it. A value that begins with `=` is chosen instead of typed.
+    ///
+    /// # Errors
+    /// Something is not there.
+    pub fn act(&self, within: &str, button: &str, fields: &[(&str, &str)]) -> Result<()> {
+        self.opens(within, button)?;
+        for (name, value) in fields {
+            match value.strip_prefix('=') {
+                Some(value) => self.press(&format!(
+                    "{DIALOG}//*[@name='{name}']/descendant-or-self::*[@value='{value}']"
+                ))?,
+                None => self.fill(name, value)?,
+            }
+        }
+        self.submit()
+    }
+
+    /// Submits the open dialog, and waits until it has succeeded.
+    ///
+    /// # Errors
+    /// It fails.
+    pub fn submit(&self) -> Result<()> {
+        self.press(&format!("{DIALOG}//button[@type='submit']"))?;
+        let outcome = "const dialog = document.querySelector('dialog'); \
+                 return dialog.open && dialog.querySelector('[type=submit]') ? dialog.querySelector('[role=alert]')?.textContent : ''";
+        let failure = wait_for("the dialog's outcome", PATIENCE, || {
+            self.run(outcome).ok()?.as_str().map(str::to_owned)
+        })?;
+        ensure!(failure.is_empty(), "the dialog says: {failure}");
+        Ok(())
+    }
+
+    /// Signs in with a new token of this role.
+    ///
+    /// # Errors
+    /// It is refused.
+    pub fn sign_in(&self, daemon: &crate::targets::ringfence::Ringfence, role: &str) -> Result<()> {
+        // Tokens are merged by name when machines join.
+        let name = format!(
+            "{role}{}",
+            crate::targets::Target::portals(daemon)[0].port()
+        );
+        let added = daemon.cli_json(&["token", "add", &name, "--role", role])?;
+        self.act(
+            "//header",
+            "Sign in",
+            &[("token", added["token"].as_str().context("a token")?)],
+        )?;
+        self.shows("Sign out")
+    }
+
     /// What a script returns.
     ///
     /// # Errors
@@ -136,10 +205,15 @@ impl Browser {
     /// # Errors
     /// There is none.
     pub fn click(&self, within: &str, text: &str) -> Result<()> {
-        let path = format!("{within}//*[self::button or self::summary][contains(., '{text}')]");
+        self.press(&format!(
+            "{within}//*[self::button or self::summary or self::a][contains(., '{text}')]"
+        ))
+    }
+
+    fn press(&self, path: &str) -> Result<()> {
         // What is shown anew just then is looked for again.
-        wait_for(&path, PATIENCE, || {
-            let id = self.find(&path).ok()?;
+        wait_for(path, PATIENCE, || {
+            let id = self.find(path).ok()?;
             self.ask("POST", &format!("/element/{id}/click"), &json!({}))
                 .ok()
         })
@@ -171,7 +245,8 @@ impl Browser {
     /// # Errors
     /// There is none.
     pub fn fill(&self, name: &str, text: &str) -> Result<()> {
-        let id = self.find(&format!("{DIALOG}//*[@name='{name}']"))?;
+        let id = self.find(&format!("//form//*[@name='{name}']"))?;
+        self.ask("POST", &format!("/element/{id}/clear"), &json!({}))?;
         self.ask(
             "POST",
             &format!("/element/{id}/value"),
@@ -192,7 +267,10 @@ impl Browser {
     /// It does not tell.
     pub fn console(&self) -> Result<Vec<String>> {
         let log = self.ask("POST", "/se/log", &json!({ "type": "browser" }))?;
-        let entries = log.as_array().context("a log")?.iter();
+        // The lowest level has hints for its password manager.
+        let entries = log.as_array().context("a log")?.iter().filter(|entry| {
+            entry["level"] != "DEBUG" && !entry["message"].to_string().contains("[DOM]")
+        });
         Ok(entries.map(|entry| entry["message"].to_string()).collect())
     }
 

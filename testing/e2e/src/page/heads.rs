@@ -1,16 +1,16 @@
-//! The page of two heads that share a pool.
-
-use std::path::Path;
+//! The web UI of pools with several machines.
 
 use anyhow::Result;
 
-use super::browser::Browser;
+use super::browser::DIALOG;
+use super::tour::Tour;
 use crate::context::Context;
 use crate::targets::ringfence::Ringfence;
 use crate::targets::{Target, loopback_portals};
 
 /// Opens the page of the serving head and that of the standby.
-pub(super) fn look(context: &Context, folder: &Path, browser: &Browser) -> Result<()> {
+pub(super) fn look(context: &Context, tour: &Tour) -> Result<()> {
+    let (browser, folder) = (tour.browser, tour.folder);
     let start = |name: &str| -> Result<(Ringfence, String)> {
         let http = loopback_portals(1)?[0].to_string();
         let daemon = Ringfence::new(
@@ -40,9 +40,70 @@ pub(super) fn look(context: &Context, folder: &Path, browser: &Browser) -> Resul
     second.cli_ok(&join)?;
 
     browser.open(&first_page)?;
-    browser.shows("serves the pool; failover is automatic")?;
-    browser.shows("lun2")?;
+    browser.go("installation")?;
+    browser.shows("(second) would take over")?;
+    tour.views("heads", &["installation"])?;
     browser.open(&second_page)?;
     browser.shows("takes over automatically")?;
-    browser.shows("The pool is not shown here: this head stands by")
+    browser.shows("The pool is not shown here: this head stands by")?;
+    tour.views("standby", &[""])
+}
+
+/// One server invites a second one and a witness, and each joins in its own web UI.
+pub(super) fn grow(context: &Context, tour: &Tour) -> Result<()> {
+    let browser = tour.browser;
+    let start = |name: &str| -> Result<(Ringfence, String)> {
+        let addresses: Vec<String> = loopback_portals(2)?
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        let daemon = Ringfence::new(
+            context.ringfence()?,
+            &tour.folder.join(name),
+            loopback_portals(1)?,
+        )?;
+        let mut daemon = daemon.with_arguments(&[
+            "--head",
+            name,
+            "--http",
+            &addresses[0],
+            "--link",
+            &addresses[1],
+        ]);
+        daemon.start()?;
+        let page = format!("http://{}/#/installation", addresses[0]);
+        browser.open(&page)?;
+        browser.sign_in(&daemon, "admin")?;
+        Ok((daemon, page))
+    };
+    let (first, page) = start("storage1")?;
+    first.add_device("disk1", "512M")?;
+    first.cli_ok(&["volume", "create", "db", "--size", "16M"])?;
+    let mut others = Vec::new();
+    for (name, button) in [
+        ("storage2", "Invite a server"),
+        ("witness", "Invite a witness"),
+    ] {
+        browser.act("//ol", button, &[])?;
+        let invitation = browser.run("return document.querySelector('dialog pre').textContent")?;
+        others.push(start(name)?);
+        browser.act(
+            "//main",
+            "Join a pool",
+            &[("invitation", invitation.as_str().unwrap_or_default())],
+        )?;
+        browser.open(&page)?;
+        browser.shows(name)?;
+    }
+    browser.shows("Add disks of storage2")?;
+    tour.views("servers-begun", &["installation"])?;
+    let file = tour.folder.join("disk2.img").display().to_string();
+    first.cli_ok(&[
+        "device", "add", "disk2", &file, "--size", "512M", "--head", "storage2",
+    ])?;
+    browser.act("//ol", "Protect all volumes", &[])?;
+    browser.click(DIALOG, "Close")?;
+    browser.shows("Another server would take over")?;
+    tour.views("servers", &["installation"])?;
+    tour.dialogs(&["installation"]).map(drop)
 }

@@ -1,63 +1,180 @@
-//! The page in a real browser: opened, read, and used for what is needed at three in the morning.
+//! The web UI in a real browser: from an empty machine to a working disk, fences, failures and tenants.
 
 mod browser;
+mod checks;
 mod heads;
 pub mod proxy;
+mod tour;
 
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use initiator::{Config, ReservationType, Session};
 use scsi::Lun;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::context::Context;
+use crate::storage::loops::LoopDevice;
 use crate::targets::ringfence::Ringfence;
 use crate::targets::{Target, loopback_portals};
 use browser::{Browser, DIALOG};
+use tour::Tour;
 
-/// A folder for pictures of the page; the one in the README is `page.png`.
-const PICTURES: &str = "RINGFENCE_PICTURES";
 /// For what a daemon does in the background: only a hang reaches it.
-const PATIENCE: Duration = Duration::from_secs(600);
+const PATIENCE: Duration = Duration::from_secs(120);
 const KEY: u64 = 0xace0;
 /// A name that would be a script, if it ever became markup.
 const HOSTILE: &str = "iqn.2026-11.com.example:<img src=x onerror=document.title='bitten'>";
+const MAIN: &str = "//main";
 
-/// Fences, unfences, grants, replaces a disk and pauses a job by clicking, and looks from the command line what came of it.
+const VIEWS: [&str; 20] = [
+    "",
+    "volumes",
+    "volumes/sql-data",
+    "volumes/sql-data/connect",
+    "volumes/web/snapshots",
+    "volumes/sql-data/copies",
+    "volumes/sql-data/settings",
+    "snapshots",
+    "domains",
+    "domains/sql",
+    "sessions",
+    "devices",
+    "devices/disk1",
+    "installation",
+    "jobs",
+    "events",
+    "alerts",
+    "tenants",
+    "access",
+    "pool",
+];
+
+/// Lints the web UI, and uses it. The command line and real initiators confirm what it has done.
 ///
 /// # Errors
 /// Something is not there, does nothing, or the browser's console has an error.
 pub fn run(context: &Context) -> Result<String> {
-    let folder = context.folder("page")?;
-    let portals = loopback_portals(2)?;
-    let http = loopback_portals(1)?[0].to_string();
-    let mut daemon =
-        Ringfence::new(context.ringfence()?, &folder, portals)?.with_arguments(&["--http", &http]);
-    daemon.start()?;
-    let sessions = furnish(&daemon)?;
+    let (axe, folder) = (checks::lint()?, context.folder("page")?);
     let browser = Browser::start(&folder)?;
-    browser.open(&format!("http://{http}/"))?;
-    browser.shows("All is well")?;
-    browser.look(1200, 1400, false)?;
-    names_are_text(&daemon, &browser)?;
-    fence_and_back(&daemon, &browser)?;
-    grant(&daemon, &browser)?;
-    if let Some(pictures) = std::env::var_os(PICTURES) {
-        take_pictures(&browser, &folder, Path::new(&pictures))?;
-    }
-    prefixes_and_repair(&daemon, &browser)?;
-    steer_a_job(&daemon, &browser)?;
-    replace_a_disk(&daemon, &browser)?;
-    let complaints = browser.console()?;
+    browser.look(1280, 900, false)?;
+    let tour = Tour {
+        browser: &browser,
+        axe: &axe,
+        ringfence: context.ringfence()?,
+        folder: &folder,
+        flaws: Default::default(),
+    };
+    let used = operate(context, &tour);
+    let flaws = tour.flaws.take();
+    ensure!(flaws.is_empty(), "{flaws:#?}\n{used:?}");
+    used
+}
+
+fn operate(context: &Context, tour: &Tour) -> Result<String> {
+    let (browser, folder) = (tour.browser, tour.folder);
+    let start = |name: &str| -> Result<Ringfence> {
+        let http = loopback_portals(1)?[0].to_string();
+        let mut daemon = Ringfence::new(tour.ringfence, &folder.join(name), loopback_portals(1)?)?
+            .with_arguments(&["--http", &http]);
+        daemon.start()?;
+        browser.open(&format!("http://{http}/"))?;
+        browser.sign_in(&daemon, "admin")?;
+        Ok(daemon)
+    };
+    from_nothing(&start("empty")?, tour).context("the first disk")?;
+
+    let daemon = start("pool")?;
+    let mut sessions = furnish(&daemon)?;
+    fences(&daemon, browser, &mut sessions).context("fences")?;
+    volumes(&daemon, tour).context("volumes")?;
+    let commands = every_view(&daemon, tour)?;
+    failures(&daemon, tour).context("failures")?;
+    names_are_text(&daemon, browser)?;
+    tenant(&daemon, tour).context("a tenant")?;
+    drop((sessions, daemon));
+    heads::look(context, tour).context("heads")?;
+    heads::grow(context, tour).context("servers")?;
+    // The browser also reports each request to a daemon that has stopped, restarts or refuses.
+    let complaints: Vec<String> = browser
+        .console()?
+        .into_iter()
+        .filter(|line| !line.contains("/api/v1/") || !line.contains("Failed to load"))
+        .collect();
     ensure!(complaints.is_empty(), "the console says: {complaints:#?}");
-    heads::look(context, &folder, &browser)?;
-    drop(browser);
-    drop(sessions);
-    let code = daemon.terminate()?;
-    ensure!(code == 0, "SIGTERM ends the daemon with {code}");
-    Ok("used in Chromium".to_owned())
+    Ok(format!(
+        "linted, and used in Chromium; {commands} of its command lines are valid"
+    ))
+}
+
+fn log_in(daemon: &Ringfence, initiator: &str) -> Result<Session> {
+    let normal = iscsi::initiator::Session::Normal {
+        target_name: daemon.name().to_owned(),
+    };
+    Ok(Session::connect(
+        daemon.portals()[0],
+        Config::new(initiator, [0x80, 0, 0, 0, 0, 7], normal),
+    )?)
+}
+
+fn cli(daemon: &Ringfence, command: &str) -> Result<Value> {
+    daemon.cli_json(&command.split(' ').collect::<Vec<_>>())
+}
+
+/// The daemon is dropped at the end, and the disks after it.
+fn from_nothing(daemon: &Ringfence, tour: &Tour) -> Result<()> {
+    let browser = tour.browser;
+    browser.shows("no storage yet")?;
+    tour.views("empty", &[""])?;
+    tour.dialogs(&["", "pool"])?;
+    let disks = ["a.img", "b.img"].map(|name| LoopDevice::create(&tour.folder.join(name), 256));
+    let disks = disks.into_iter().collect::<Result<Vec<_>>>()?;
+    let choices: Vec<String> = disks
+        .iter()
+        .map(|disk| format!("={}", disk.path().display()))
+        .collect();
+    browser.go("")?;
+    browser.act(
+        MAIN,
+        "Add disks",
+        &[("disk", &choices[0]), ("disk", &choices[1])],
+    )?;
+    browser.shows("Space on 2 devices")?;
+    browser.act(
+        MAIN,
+        "Create a volume",
+        &[("name", "first"), ("size", "0,5 MiB")],
+    )?;
+    let volume = cli(daemon, "volume show first")?;
+    ensure!(
+        volume["size_bytes"] == 512 << 10 && volume["mirrors"] == 2,
+        "{volume}"
+    );
+    let mut guest = log_in(daemon, "iqn.2026-11.com.example:new")?;
+    daemon.becomes("the login's event", PATIENCE, &["session", "list"], |all| {
+        all != &json!([])
+    })?;
+    browser.shows("Nobody has access yet")?;
+    browser.go("sessions")?;
+    browser.shows("example:new")?;
+    browser.go("volumes/first")?;
+    browser.opens(MAIN, "Grant access")?;
+    browser.click(DIALOG, "example:new")?;
+    tour.picture("dialog-offer")?;
+    browser.submit()?;
+    guest.clear_unit_attentions(Lun::default())?;
+    guest.write(Lun::default(), 0, vec![7; 512].into(), 512, false)?;
+
+    // QEMU takes the options as they are shown, and fails if it cannot open the disk.
+    browser.go("volumes/first/connect?guest=QEMU")?;
+    browser.shows("initiator-name=iqn.2026-11.com.example:new")?;
+    let options = browser.run("return document.querySelector('main pre').textContent")?;
+    let qemu = format!(
+        "echo quit | qemu-system-x86_64 -S -nodefaults -display none -monitor stdio {}",
+        options.as_str().context("options")?
+    );
+    tools::process::run(&mut tools::process::command("sh", ["-c", &qemu]))?;
+    cli(daemon, "pool export --force").map(drop)
 }
 
 /// Three machines that share volumes; the first holds the reservation of one.
@@ -101,11 +218,7 @@ fn furnish(daemon: &Ringfence) -> Result<Vec<Session>> {
             "--initiator",
             &initiator,
         ])?;
-        let normal = iscsi::initiator::Session::Normal {
-            target_name: daemon.name().to_owned(),
-        };
-        let config = Config::new(initiator, [0x80, 0, 0, 0, 0, 7], normal);
-        let mut session = Session::connect(daemon.portals()[0], config)?;
+        let mut session = log_in(daemon, &initiator)?;
         for number in [0, 1] {
             let lun = Lun::new(number).context("a LUN")?;
             session.clear_unit_attentions(lun)?;
@@ -119,144 +232,196 @@ fn furnish(daemon: &Ringfence) -> Result<Vec<Session>> {
     Ok(sessions)
 }
 
-fn names_are_text(daemon: &Ringfence, browser: &Browser) -> Result<()> {
-    daemon.cli_ok(&["grant", "web", HOSTILE, "ro"])?;
-    browser.click("//*[@id='volumes']", "web")?;
-    browser.shows("onerror")?;
-    let bitten =
-        browser.run("return document.title + document.querySelectorAll('#volumes img').length")?;
-    ensure!(bitten == "ringfence0", "a name became markup: {bitten}");
-    daemon.cli_ok(&["grant", "web", HOSTILE, "none"])?;
-    browser.click("//*[@id='volumes']", "web")
-}
-
-fn fence_and_back(daemon: &Ringfence, browser: &Browser) -> Result<()> {
-    let member = "//li[contains(@class, 'member')][.//strong='vm3']";
-    let state = |wanted: &'static str| {
-        move |members: &Value| members[2]["member"] == "vm3" && members[2]["state"] == wanted
-    };
-    let list = ["domain", "member", "list", "sql"];
-    browser.opens(member, "Fence")?;
-    // Who may only look is asked for a token first.
-    let token = daemon.cli_json(&["token", "add", "operator", "--role", "operate"])?;
-    browser.fill("token", token["token"].as_str().context("a token")?)?;
-    browser.click(DIALOG, "Sign in")?;
-    browser.click(DIALOG, "Fence vm3")?;
+fn fences(daemon: &Ringfence, browser: &Browser, sessions: &mut [Session]) -> Result<()> {
+    let (lun, vm3) = (Lun::default(), "//li[.//h3='vm3']");
+    browser.go("domains/sql")?;
+    browser.act(vm3, "Fence", &[])?;
     browser.shows("vm3 is fenced")?;
     browser.click(DIALOG, "Close")?;
-    daemon.becomes("vm3 to be fenced", PATIENCE, &list, state("fenced"))?;
-    browser.opens(member, "Unfence")?;
-    browser.click(DIALOG, "Unfence vm3")?;
-    daemon.becomes("vm3 to be back", PATIENCE, &list, state("member"))?;
-    // For the picture, somebody is fenced.
-    daemon.cli_ok(&["fence", "sql", "vm3"])?;
-    browser.shows("proven by")
-}
+    ensure!(cli(daemon, "domain member list sql")?[2]["state"] == "fenced");
+    browser.act(vm3, "Unfence", &[])?;
+    ensure!(cli(daemon, "domain member list sql")?[2]["state"] == "member");
 
-fn grant(daemon: &Ringfence, browser: &Browser) -> Result<()> {
-    browser.click("//*[@id='volumes']", "backup")?;
-    browser.opens(
-        "//li[.//summary[contains(., 'backup')]]",
-        "Grant to another",
+    browser.go("volumes/sql-data")?;
+    browser.shows("vm1 holds the reservation")?;
+    sessions[2].clear_unit_attentions(lun)?;
+    sessions[2].register(lun, 0, KEY + 2, false)?;
+    sessions[1].clear_unit_attentions(lun)?;
+    sessions[1].preempt_and_abort(
+        lun,
+        KEY + 1,
+        KEY,
+        ReservationType::WriteExclusiveRegistrantsOnly,
     )?;
-    browser.fill("initiator", "iqn.2026-11.com.example:vm9")?;
-    browser.click(DIALOG, "Set")?;
-    daemon.becomes(
-        "vm9 to be granted",
-        PATIENCE,
-        &["grants", "backup"],
-        |shown| {
-            let mut grants = shown["grants"].as_array().into_iter().flatten();
-            grants.any(|grant| {
-                grant["initiator"] == "iqn.2026-11.com.example:vm9" && grant["access"] == "rw"
-            })
-        },
-    )?;
-    browser.shows("vm9")?;
-    browser.click("//*[@id='volumes']", "backup")
-}
-
-/// An initiator that is logged in gets its access from its longest prefix. The pool shows whether it repairs itself.
-fn prefixes_and_repair(daemon: &Ringfence, browser: &Browser) -> Result<()> {
-    let prefix = "iqn.2026-11.com.example:vm*";
-    daemon.cli_ok(&["grant", "backup", "iqn.*", "none"])?;
-    daemon.cli_ok(&["grant", "backup", prefix, "ro"])?;
-    browser.click("//*[@id='volumes']", "backup")?;
-    browser.shows(&format!("read only, as {prefix}"))?;
-    browser.click("//*[@id='volumes']", "backup")?;
-    browser.shows("rebuilt automatically after 10 min")?;
-    daemon.cli_ok(&["pool", "repair", "suspend"])?;
-    browser.shows("Automatic repair is suspended")?;
-    daemon.cli_ok(&["pool", "repair", "resume"]).map(drop)
-}
-
-fn steer_a_job(daemon: &Ringfence, browser: &Browser) -> Result<()> {
-    let mirror = [
-        "volume",
-        "add-mirror",
-        "web",
-        "--on",
-        "disk1",
-        "--rate",
-        "1M",
-        "--detach",
-    ];
-    daemon.cli_ok(&mirror)?;
-    let jobs = "//*[@id='jobs']";
-    let state = |wanted: &'static str| move |job: &Value| job["state"] == wanted;
-    browser.opens(jobs, "Pause")?;
-    browser.click(DIALOG, "Pause")?;
-    daemon.becomes(
-        "the job to pause",
-        PATIENCE,
-        &["job", "show", "web"],
-        state("paused"),
-    )?;
-    browser.opens(jobs, "Resume")?;
-    browser.click(DIALOG, "Resume")?;
-    daemon.becomes(
-        "the job to go on",
-        PATIENCE,
-        &["job", "show", "web"],
-        state("running"),
-    )?;
-    browser.opens(jobs, "Cancel")?;
-    browser.click(DIALOG, "Cancel the job")?;
-    daemon.becomes("the job to end", PATIENCE, &["job", "list"], |jobs| {
-        jobs.as_array().is_some_and(Vec::is_empty)
-    })
-}
-
-/// A disk that is in the pool and empty takes the place of another one.
-fn replace_a_disk(daemon: &Ringfence, browser: &Browser) -> Result<()> {
-    browser.opens(
-        "//li[contains(@class, 'device')][.//strong='disk3']",
-        "Replace",
-    )?;
-    browser.click(DIALOG, "Replace")?;
-    browser.shows("being copied")?;
-    browser.click(DIALOG, "Close")?;
-    daemon.becomes("disk3 to leave", PATIENCE, &["device", "list"], |devices| {
-        let mut devices = devices.as_array().into_iter().flatten();
-        devices.all(|device| device["name"] != "disk3")
-    })
-}
-
-fn take_pictures(browser: &Browser, files: &Path, folder: &Path) -> Result<()> {
-    for (name, width, height, is_dark) in [
-        ("page", 1100, 1180, false),
-        ("dark", 1100, 1180, true),
-        ("narrow", 390, 1800, false),
+    sessions[0].clear_unit_attentions(lun)?;
+    ensure!(
+        sessions[0]
+            .write(lun, 0, vec![1; 512].into(), 512, false)
+            .is_err()
+    );
+    for text in [
+        "vm2 holds the reservation",
+        "Preempted",
+        "by vm2, ",
+        "cannot write",
+        "1 command",
     ] {
-        browser.look(width, height, is_dark)?;
-        std::thread::sleep(Duration::from_millis(500));
-        // The disks of a test lie where nobody would put them.
-        browser.run(&format!(
-            "for (const line of document.querySelectorAll('.path')) \
-             for (const text of line.childNodes) text.data = text.data.replace('{}', '/srv/ringfence')",
-            files.display()
-        ))?;
-        std::fs::write(folder.join(format!("{name}.png")), browser.picture()?)?;
+        browser.shows(text)?;
     }
-    browser.look(1200, 1400, false)
+    (0..500).try_for_each(|block| {
+        sessions[1].write(lun, block * 8, vec![2; 4096].into(), 512, false)
+    })?;
+    Ok(())
+}
+
+/// Snapshots, clones, settings, an upload and a job.
+fn volumes(daemon: &Ringfence, tour: &Tour) -> Result<()> {
+    let browser = tour.browser;
+    browser.go("volumes/web/snapshots")?;
+    browser.act(MAIN, "Take a snapshot", &[("name", "before-upgrade")])?;
+    browser.act(MAIN, "Add a schedule", &[("every", "1d")])?;
+    browser.act(
+        "//tr[contains(., 'before-upgrade')]",
+        "Clone",
+        &[("name", "web-old"), ("view", "=yes")],
+    )?;
+    ensure!(cli(daemon, "volume show web-old")?["origin"]["view"] == true);
+    browser.go("volumes/web/settings")?;
+    browser.act(
+        MAIN,
+        "Change",
+        &[
+            ("iops", "5000"),
+            ("labels", "team = web"),
+            ("writes", "=cached"),
+        ],
+    )?;
+    let web = cli(daemon, "volume show web")?;
+    ensure!(
+        web["iops"] == 5000 && web["labels"] == json!({"team": "web"}) && web["writes"] == "cached",
+        "{web}"
+    );
+
+    let image = tour.folder.join("image.raw");
+    std::fs::write(&image, [vec![0; 3 << 20], vec![9; 512]].concat())?;
+    browser.go("volumes")?;
+    browser.act(
+        MAIN,
+        "Import an image",
+        &[
+            ("file", &image.display().to_string()),
+            ("name", "image"),
+            ("mirrors", "=1"),
+        ],
+    )?;
+    let lun = cli(daemon, "volume show image")?["lun"]
+        .as_u64()
+        .and_then(|lun| Lun::new(lun.try_into().ok()?))
+        .context("a LUN")?;
+    cli(daemon, "grant image * ro")?;
+    let mut reader = log_in(daemon, "iqn.2026-11.com.example:reader")?;
+    reader.clear_unit_attentions(lun)?;
+    ensure!(reader.read(lun, 6144, 2, 512)? == [[9; 512], [0; 512]].concat());
+    reader.logout()?;
+    browser.go("volumes/image/settings")?;
+    browser.act(MAIN, "Delete", &[("confirm", "image"), ("force", "=yes")])?;
+
+    browser.go("volumes/backup/copies")?;
+    browser.act(MAIN, "Add a copy", &[("on", "=disk1"), ("rate", "1M")])?;
+    browser.act(MAIN, "Pause", &[])?;
+    ensure!(cli(daemon, "job show backup")?["state"] == "paused");
+    Ok(())
+}
+
+fn every_view(daemon: &Ringfence, tour: &Tour) -> Result<usize> {
+    tour.browser.go("tenants")?;
+    tour.browser.act(
+        MAIN,
+        "Create a tenant",
+        &[("name", "acme"), ("quota", "100M"), ("from", "10.7.0.0/24")],
+    )?;
+    ensure!(cli(daemon, "tenant show acme")?["quota_bytes"] == 100 << 20);
+    cli(daemon, "alert add mail --command /bin/true")?;
+    let commands = tour.dialogs(&VIEWS)?;
+    ensure!(commands > 55, "only {commands} actions were found");
+    tour.browser.go("jobs")?;
+    tour.browser.act(MAIN, "Cancel", &[])?;
+    daemon.becomes("the job to end", PATIENCE, &["job", "list"], |jobs| {
+        jobs == &json!([])
+    })?;
+    tour.browser.go("")?;
+    tour.browser.shows("Throughput")?;
+    tour.views("healthy", &VIEWS)?;
+    Ok(commands)
+}
+
+/// A failed device has a button that brings it back, and another device is replaced.
+fn failures(daemon: &Ringfence, tour: &Tour) -> Result<()> {
+    let browser = tour.browser;
+    browser.go("devices/disk3")?;
+    browser.shows("would lose the only good copy of data")?;
+    browser.act(MAIN, "Replace", &[("disk", "=disk4")])?;
+    browser.click(DIALOG, "Close")?;
+    browser.shows("There is no such device")?;
+    browser.go("devices/disk2")?;
+    browser.act(MAIN, "Mark as failed", &[])?;
+    browser.go("")?;
+    browser.shows("Device disk2 has failed")?;
+    tour.views("failing", &["installation", "volumes/sql-data/copies", ""])?;
+    browser.act("//ul[@class='problems']", "Bring online", &[])?;
+    daemon.becomes(
+        "disk2 to be back",
+        PATIENCE,
+        &["device", "show", "disk2"],
+        |device| device["state"] == "online",
+    )
+}
+
+fn names_are_text(daemon: &Ringfence, browser: &Browser) -> Result<()> {
+    daemon.cli_ok(&["grant", "web", HOSTILE, "ro"])?;
+    browser.go("volumes/web")?;
+    browser.shows("onerror")?;
+    let bitten =
+        browser.run("return document.title + document.querySelectorAll('main img').length")?;
+    ensure!(
+        bitten == "web – ringfence0",
+        "a name became markup: {bitten}"
+    );
+    Ok(())
+}
+
+fn tenant(daemon: &Ringfence, tour: &Tour) -> Result<()> {
+    let (browser, token) = (
+        tour.browser,
+        cli(daemon, "--tenant acme token add alice --role admin")?,
+    );
+    browser.click("//header", "Sign out")?;
+    browser.fill(
+        "token",
+        &format!("{}\n", token["token"].as_str().context("a token")?),
+    )?;
+    browser.act(MAIN, "Create a volume", &[("name", "own"), ("size", "8M")])?;
+    cli(daemon, "volume show acme/own")?;
+    for view in [
+        "",
+        "volumes",
+        "volumes/own/copies",
+        "snapshots",
+        "domains",
+        "sessions",
+        "jobs",
+        "events",
+        "access",
+        "devices",
+    ] {
+        browser.go(view)?;
+        let text = browser.run("return document.body.innerText + (document.querySelector('[role=alert]') ? 'disk1' : '')")?.to_string();
+        ensure!(
+            ["sql", "disk1", "disk2", "vm1", "backup\\t"]
+                .iter()
+                .all(|other| !text.contains(other)),
+            "{view}: {text}"
+        );
+    }
+    tour.views("tenant", &[""])
 }

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use tools::process::{Background, command, wait_for};
 
-use super::browser::{Browser, DIALOG};
+use super::browser::Browser;
 use crate::context::Context;
 use crate::targets::ringfence::Ringfence;
 use crate::targets::{Target, loopback_portals};
@@ -228,12 +228,14 @@ fn in_a_browser(daemon: &Ringfence, folder: &Path, public: &str, token: &str) ->
     let browser = Browser::start_with(folder, &[&resolve, "--ignore-certificate-errors"])?;
     browser.open(public.trim_end_matches('/'))?;
     browser.fill("token", token)?;
-    browser.click(DIALOG, "Sign in")?;
+    browser.click("//form", "Sign in")?;
     browser.shows("All is well")?;
-    browser.click("//*[@id='volumes']", "web")?;
-    browser.opens("//*[@id='volumes']", "Grant to another")?;
-    browser.fill("initiator", "iqn.2026-11.com.example:vm9")?;
-    browser.click(DIALOG, "Set")?;
+    browser.go("volumes/web")?;
+    browser.act(
+        "//main",
+        "Grant access",
+        &[("initiator", "iqn.2026-11.com.example:vm9")],
+    )?;
     daemon.becomes("vm9 to be granted", PATIENCE, &["grants", "web"], |shown| {
         shown.to_string().contains("vm9")
     })?;

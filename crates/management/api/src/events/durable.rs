@@ -44,7 +44,7 @@ impl Event {
             | Self::VolumeCreated { .. }
             | Self::VolumeGrown { .. }
             | Self::SnapshotCreated { .. }
-            | Self::ScheduleMissed { .. }
+            | Self::Schedule(super::schedule::ScheduleEvent::ScheduleMissed { .. })
             | Self::VolumeVerified { .. }
             | Self::VerifyScheduled { .. }
             | Self::VolumeRenamed { .. }

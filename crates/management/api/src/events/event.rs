@@ -144,34 +144,6 @@ pub enum Event {
         /// Who requested it.
         by: Operator,
     },
-    /// A schedule of snapshots was created or changed.
-    #[display("schedule {schedule} set by {by}: every {every}, keeping {keep}")]
-    ScheduleSet {
-        /// The schedule.
-        schedule: String,
-        /// Its period.
-        every: String,
-        /// How many snapshots it keeps.
-        keep: u16,
-        /// Who requested it.
-        by: Operator,
-    },
-    /// A schedule of snapshots was removed.
-    #[display("schedule {schedule} removed by {by}")]
-    ScheduleRemoved {
-        /// The schedule.
-        schedule: String,
-        /// Who requested it.
-        by: Operator,
-    },
-    /// A schedule has failed, or whole periods have passed without a snapshot.
-    #[display("schedule {schedule} is behind: {reason}")]
-    ScheduleMissed {
-        /// The schedule.
-        schedule: String,
-        /// What happened.
-        reason: String,
-    },
     /// A rollback to a snapshot has begun. The volume's data is not served until it has ended.
     #[display("{volume}: rollback to snapshot {snapshot} begun by {by}; snapshot {undo} undoes it")]
     RollbackStarted {
@@ -616,6 +588,9 @@ pub enum Event {
     /// Events of access to the daemon: files, names, certificates.
     #[serde(untagged)]
     Service(ServiceEvent),
+    /// Events of schedules of snapshots.
+    #[serde(untagged)]
+    Schedule(super::schedule::ScheduleEvent),
     /// Events of heads that share the pool.
     #[serde(untagged)]
     Head(HeadEvent),

@@ -11,6 +11,7 @@ mod event;
 mod every_kind;
 pub mod filter;
 pub mod head;
+pub mod schedule;
 pub mod service;
 pub mod tenant;
 pub mod text;

@@ -84,3 +84,33 @@ pub struct Rate {
     /// The 99th percentile of the latency in microseconds. Null if no operation was timed.
     pub p99_us: Option<f64>,
 }
+
+/// The I/O of the recent past.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct History {
+    /// When the first interval began.
+    pub start: Timestamp,
+    /// The length of each interval.
+    pub step_s: u64,
+    /// The intervals, oldest first. None is older than the daemon.
+    pub points: Vec<HistoryPoint>,
+}
+
+/// The averages of one interval.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct HistoryPoint {
+    /// Reads per second.
+    pub reads: f32,
+    /// Writes per second.
+    pub writes: f32,
+    /// Bytes read per second.
+    pub read_bytes: f32,
+    /// Bytes written per second.
+    pub write_bytes: f32,
+    /// The mean time of a read in microseconds. A read that did not wait counts as 0.
+    pub read_us: f32,
+    /// The same for a write.
+    pub write_us: f32,
+    /// Commands per second that got RESERVATION CONFLICT.
+    pub conflicts: f32,
+}

@@ -12,6 +12,7 @@ mod job;
 mod keys;
 mod load;
 mod machine;
+mod overview;
 mod pool;
 mod registrants;
 mod repair;
@@ -42,8 +43,9 @@ pub use keys::{
     Keys, KeysCopy, KeysRecovery, KeysRegistration, KeysReplica, KeysReservation, LostUntil,
     ReservationType, registration_key,
 };
-pub use load::{DeviceLoad, InitiatorLoad, Load, Rate, VolumeLoad, Work};
+pub use load::{DeviceLoad, History, HistoryPoint, InitiatorLoad, Load, Rate, VolumeLoad, Work};
 pub use machine::{Invitation, Link, Machine, MachineRole, Reachability};
+pub use overview::{Fencing, FencingInitiator, Impact, Overview, Summary, VolumeSummary};
 pub use pool::{MissingDevice, Pool, PoolRecovery, PoolState, Restore};
 pub use registrants::Registrants;
 pub use repair::{Repair, RepairMode, VolumeRepair, VolumeRepairState, repair_after};

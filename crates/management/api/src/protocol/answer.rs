@@ -148,6 +148,14 @@ answers! {
     Race(RaceVerdict),
     /// Who loads the storage.
     Load(Load),
+    /// The I/O of the recent past.
+    History(crate::model::History),
+    /// What has changed.
+    Overview(crate::model::Overview),
+    /// Who may use a volume now.
+    Fencing(crate::model::Fencing),
+    /// What a device's failure would take away.
+    Impact(crate::model::Impact),
     /// Figures as a monitoring system reads them.
     Metrics(String),
     /// Certificates, the daemon's own first.

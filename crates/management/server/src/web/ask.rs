@@ -33,7 +33,21 @@ const READERS_MAX: usize = 2;
 /// How many follow it at once.
 const FOLLOWERS_MAX: usize = 16;
 /// How many requests of one tenant run at once. As many again may take access away.
-const OF_TENANT_MAX: usize = 24;
+const OF_TENANT_MAX: usize = 12;
+
+/// How many requests of all tenants run at once, apart from those that take access away. Some connections must stay free.
+const OF_TENANTS_MAX: usize = 32;
+
+/// How many followers of events one tenant may have, and all together.
+const TENANT_FOLLOWERS_MAX: (usize, usize) = (2, 8);
+
+/// What a tenant's request counts as.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Class {
+    Revoke,
+    Follow,
+    Other,
+}
 
 /// Frames that wait for a client that takes them slowly.
 const FRAMES_MAX: usize = 64;
@@ -48,23 +62,34 @@ pub struct Daemon {
     next_change: Arc<Mutex<HashMap<String, Instant>>>,
     readers: Arc<Semaphore>,
     followers: Arc<Semaphore>,
-    /// By tenant, and by whether they take access away.
-    of_tenants: Arc<Mutex<HashMap<(String, bool), Places>>>,
+    /// By tenant. The empty name stands for all of them together.
+    of_tenants: Arc<Mutex<HashMap<(String, Class), Places>>>,
+    pub(super) tokens: Option<Arc<host::token::Tokens>>,
 }
 
 type Places = Arc<Semaphore>;
 
 /// Gives frames to a task.
-struct Channel(mpsc::Sender<Frame>);
+struct Channel(mpsc::Sender<Frame>, Option<Box<dyn Fn() -> bool + Send>>);
+
+impl Channel {
+    /// Whether the client follows events, and has lost its right to.
+    fn is_revoked(&self) -> bool {
+        self.1.as_ref().is_some_and(|is_valid| !is_valid())
+    }
+}
 
 impl Sink for Channel {
     fn send(&mut self, frame: &Frame) -> io::Result<()> {
+        if self.is_revoked() && !matches!(frame, Frame::Error(_)) {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
         let sent = self.0.blocking_send(frame.clone());
         sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
     fn is_gone(&self) -> bool {
-        self.0.is_closed()
+        self.0.is_closed() || self.is_revoked()
     }
 }
 
@@ -76,6 +101,7 @@ impl Daemon {
             next: Arc::new(Mutex::new(Instant::now())),
             next_change: Arc::default(),
             of_tenants: Arc::default(),
+            tokens: None,
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             followers: Arc::new(Semaphore::new(FOLLOWERS_MAX)),
         }
@@ -144,13 +170,24 @@ impl Daemon {
         );
         let next = (is_read && is_work).then(|| Arc::clone(&self.next));
         let place = match of_tenant {
-            None => self.place(request.innermost()).await?,
-            own => own,
+            None => Vec::from_iter(self.place(request.innermost()).await?),
+            Some(own) => own,
         };
         let (send, frames) = mpsc::channel(FRAMES_MAX);
         let (handler, caller) = (Arc::clone(&self.handler), caller.clone());
+        let tokens = self
+            .tokens
+            .clone()
+            .filter(|_| matches!(request.innermost(), Request::Events(events) if events.follow));
+        let rights = caller.rights.clone();
+        let is_valid = tokens.map(|tokens| -> Box<dyn Fn() -> bool + Send> {
+            Box::new(move || match &rights {
+                Rights::Token { name, role } => tokens.has(name, |it| it == *role),
+                _ => !tokens.has_tenants(),
+            })
+        });
         tokio::task::spawn_blocking(move || {
-            let mut sink = Channel(send);
+            let mut sink = Channel(send, is_valid);
             let begun = Instant::now();
             let answer = carry_out(handler.as_ref(), &caller, request, &mut sink);
             drop(place);
@@ -158,6 +195,10 @@ impl Daemon {
                 *next.lock() += begun.elapsed().min(WORK_MAX) * REST;
             }
             let last = match answer {
+                _ if sink.is_revoked() => Frame::Error(
+                    Failure::refused("this token is no longer valid")
+                        .with_code(api::failure::Code::NotPermitted),
+                ),
                 Ok(answer) => Frame::Answer(answer),
                 Err(failure) => Frame::Error(failure),
             };
@@ -167,19 +208,32 @@ impl Daemon {
         Ok(frames)
     }
 
-    /// What a tenant's request holds while it is carried out. A tenant takes no place of others.
-    fn place_of(&self, tenant: &str, request: &Request) -> Result<OwnedSemaphorePermit, Failure> {
+    /// What a tenant's request holds while it is carried out. Tenants take no place of the provider.
+    fn place_of(
+        &self,
+        tenant: &str,
+        request: &Request,
+    ) -> Result<Vec<OwnedSemaphorePermit>, Failure> {
+        let (class, (of_one, of_all)) = match request.innermost() {
+            _ if may_revoke(request) => (Class::Revoke, (OF_TENANT_MAX, Semaphore::MAX_PERMITS)),
+            Request::Events(events) if events.follow => (Class::Follow, TENANT_FOLLOWERS_MAX),
+            _ => (Class::Other, (OF_TENANT_MAX, OF_TENANTS_MAX)),
+        };
         let mut all = self.of_tenants.lock();
-        let places = all
-            .entry((tenant.to_owned(), may_revoke(request)))
-            .or_insert_with(|| Arc::new(Semaphore::new(OF_TENANT_MAX)));
-        Arc::clone(places).try_acquire_owned().map_err(|_| {
-            Failure::refused(format!(
-                "{OF_TENANT_MAX} requests of this tenant are running already"
-            ))
-            .with_code(api::failure::Code::TryAgain)
-            .advise("try again when one has ended")
-        })
+        let take = |(name, most): (&str, usize)| {
+            let places = all
+                .entry((name.to_owned(), class))
+                .or_insert_with(|| Arc::new(Semaphore::new(most)));
+            Arc::clone(places).try_acquire_owned().map_err(|_| {
+                Failure::refused("too many such requests are running already")
+                    .with_code(api::failure::Code::TryAgain)
+                    .advise("try again when one has ended")
+            })
+        };
+        [(tenant, of_one), ("", of_all)]
+            .into_iter()
+            .map(take)
+            .collect()
     }
 
     /// What a request holds while it is carried out.

@@ -16,7 +16,8 @@ use super::proxy::{self, PublicUrl};
 use super::{access, page, rest, visitor};
 
 /// Everything that is served. The page itself is no secret; what it shows comes from the API.
-pub fn routes(daemon: Daemon, tokens: Arc<Tokens>, public_url: Option<WebAddress>) -> Router {
+pub fn routes(mut daemon: Daemon, tokens: Arc<Tokens>, public_url: Option<WebAddress>) -> Router {
+    daemon.tokens = Some(Arc::clone(&tokens));
     let known = Router::new()
         .nest("/api/v1", rest::routes())
         .route("/metrics", get(metrics))

@@ -167,10 +167,14 @@ impl Controller {
 
     /// The driver's volumes that have this label.
     fn labelled(&self, label: String) -> Result<Vec<Volume>> {
-        self.ask(VolumeList {
+        let all = self.ask(VolumeList {
             label: Some(label),
             ..VolumeList::default()
-        })
+        })?;
+        Ok(all
+            .into_iter()
+            .filter(|volume| is_own(&volume.name))
+            .collect())
     }
 
     fn find(&self, id: &str) -> Result<Option<Volume>> {
@@ -183,6 +187,7 @@ impl Controller {
                 ..VolumeList::default()
             })?
             .pop()
+            .filter(|volume| is_own(&volume.name))
         {
             Some(volume) if !volume.labels.contains_key(NAME_LABEL) => {
                 Err(Status::failed_precondition(format!(
@@ -198,6 +203,11 @@ impl Controller {
         self.find(id)?
             .ok_or_else(|| Status::not_found(format!("the pool has no volume with the UUID {id}")))
     }
+}
+
+/// The provider's token also sees the volumes of tenants, who choose their own labels.
+fn is_own(volume: &str) -> bool {
+    api::names::tenant::of(volume).is_none()
 }
 
 /// The name in the pool for a name of Kubernetes: the same if it is valid there and cannot be taken for a made-up one.
@@ -218,7 +228,9 @@ fn status_of(failure: Failure) -> Status {
         (Code::Standby, _) | (_, FailureKind::Unreachable) => tonic::Code::Unavailable,
         (Code::TryAgain, _) => tonic::Code::Aborted,
         (Code::Exists, _) => tonic::Code::AlreadyExists,
-        (Code::NoSpace | Code::TooFewDevices, _) => tonic::Code::ResourceExhausted,
+        (Code::NoSpace | Code::TooFewDevices | Code::OverQuota, _) => {
+            tonic::Code::ResourceExhausted
+        }
         (Code::NotPermitted, _) => tonic::Code::PermissionDenied,
         (_, FailureKind::NotFound) => tonic::Code::NotFound,
         (_, FailureKind::Usage) => tonic::Code::InvalidArgument,

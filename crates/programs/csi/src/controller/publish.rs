@@ -8,7 +8,7 @@ use api::web_address::WebAddress;
 use tonic::Status;
 
 use super::Controller;
-use crate::address::{Address, pod_prefix};
+use crate::address::{Address, attachment_prefix, pod_prefix};
 use crate::grpc::{Result, required};
 use crate::messages::{
     ControllerPublishRequest, ControllerPublishResponse, ControllerUnpublishRequest, Empty,
@@ -27,7 +27,7 @@ fn node_name(id: &str) -> Option<String> {
 
 /// Whether a grant is for this node alone, or for its pods.
 fn is_of_node(grantee: &str, node: &str) -> bool {
-    grantee == node || grantee.starts_with(&pod_prefix(node))
+    grantee == node || grantee.starts_with(&attachment_prefix(node))
 }
 
 /// Whether a grant that is not the node's own may apply to it or to its pods.
@@ -35,7 +35,7 @@ fn may_include(grantee: &str, node: &str) -> bool {
     grantee.starts_with("domain:")
         || grantee
             .strip_suffix('*')
-            .is_some_and(|prefix| pod_prefix(node).starts_with(prefix))
+            .is_some_and(|prefix| attachment_prefix(node).starts_with(prefix))
 }
 
 /// The portal at the address of the API, or else the first one.
@@ -67,11 +67,7 @@ impl Controller {
             Status::not_found("the node ID is not an initiator name that begins with iqn.")
         })?;
         let is_per_pod = volume.registrants == Registrants::Initiator && usage.mount.is_none();
-        let initiator = if is_per_pod {
-            pod_prefix(&node) + "*"
-        } else {
-            node
-        };
+
         let access = if request.readonly || usage.is_read_only {
             AccessRight::ReadOnly
         } else {
@@ -82,9 +78,26 @@ impl Controller {
                 volume: volume.name.clone(),
             })?
             .grants;
-        if grants.iter().any(|old| {
-            old.initiator == initiator && ![access, AccessRight::None].contains(&old.access)
-        }) {
+        let prefix = attachment_prefix(&node);
+        let old = grants
+            .iter()
+            .find(|old| old.initiator.starts_with(&prefix) && old.access != AccessRight::None);
+        let attachment = match old {
+            Some(old) => old
+                .initiator
+                .trim_end_matches(&(pod_prefix("") + "*"))
+                .to_owned(),
+            None => format!(
+                "{prefix}{}",
+                &uuid::Uuid::new_v4().simple().to_string()[..12]
+            ),
+        };
+        let initiator = if is_per_pod {
+            pod_prefix(&attachment) + "*"
+        } else {
+            attachment.clone()
+        };
+        if old.is_some_and(|old| old.access != access || old.initiator != initiator) {
             return Err(Status::already_exists(format!(
                 "volume {} is attached to this node with another access",
                 volume.name
@@ -99,6 +112,7 @@ impl Controller {
                 .ok_or_else(|| Status::unavailable("the daemon has no iSCSI portal"))?,
             target: connection.iscsi.target,
             lun: connection.iscsi.lun,
+            initiator: attachment,
             naa: connection.naa.trim_start_matches("0x").to_owned(),
             is_per_pod,
         };
@@ -170,14 +184,14 @@ mod tests {
     fn grants_are_the_nodes_or_wider_or_another_nodes() {
         let table = [
             ("iqn.x:n1", true, false),
-            ("iqn.x:n1:pod-*", true, true),
-            ("iqn.x:n1:pod-7", true, false),
+            ("iqn.x:n1:csi-1:pod-*", true, false),
+            ("iqn.x:n1:csi-1:pod-7", true, false),
             ("*", false, true),
             ("iqn.x:n*", false, true),
             ("iqn.x:n1:*", false, true),
             ("domain:web", false, true),
             ("iqn.x:n10", false, false),
-            ("iqn.x:n10:pod-*", false, false),
+            ("iqn.x:n10:csi-1:pod-*", false, false),
         ];
         for (grantee, own, wider) in table {
             assert_eq!(

@@ -110,10 +110,16 @@ impl Controller {
                     &sizes,
                 )?
             }
-            (None, None) => self.ask(VolumeCreate {
-                size_bytes: sizes.choose(0)?,
-                ..new
-            })?,
+            (None, None) => self
+                .ask(VolumeCreate {
+                    size_bytes: sizes.choose(0)?,
+                    ..new
+                })
+                .map_err(|status| match status.code() {
+                    // That code would mean a missing source, and this is a device of the class.
+                    tonic::Code::NotFound => Status::invalid_argument(status.message()),
+                    _ => status,
+                })?,
         };
         Ok(describe(&created))
     }
@@ -169,7 +175,10 @@ impl Controller {
         let before = Timestamp::now() - CLONE_PATIENCE;
         let mut unused = self.snapshots_of(None)?;
         unused.retain(|it| {
-            it.name.starts_with(FOR_CLONE) && it.used_by.is_empty() && it.time < before
+            super::is_own(&it.volume)
+                && it.name.starts_with(FOR_CLONE)
+                && it.used_by.is_empty()
+                && it.time < before
         });
         // One that cannot be deleted does not keep the others.
         let results: Vec<_> = unused

@@ -114,7 +114,17 @@ impl Node {
         if address.is_per_pod {
             return Ok(Empty {});
         }
-        let (volume_id, initiator) = (request.volume_id.clone(), self.name.clone());
+        let (volume_id, initiator) = (request.volume_id.clone(), address.initiator.clone());
+        // The node was detached without being told. What it has mounted is fenced, and may be out of date.
+        if self
+            .records
+            .of(&volume_id)?
+            .iter()
+            .any(|old| old.path == path && old.initiator != initiator)
+        {
+            mounts::unmount(path)?;
+            self.detach(&volume_id, path)?;
+        }
         let attachment = Attachment {
             volume_id,
             path: path.to_owned(),
@@ -159,6 +169,10 @@ impl Node {
         let path = absolute("the target path", &request.target_path)?;
         let usage = Usage::of(request.volume_capability.as_ref())?;
         let address = Address::from_context(&request.publish_context)?;
+        let (read_only, is_per_pod) = (request.readonly || usage.is_read_only, address.is_per_pod);
+        if usage.is_for_one_pod {
+            self.check_no_other_pod(&request, path)?;
+        }
         let (device, source) = if address.is_per_pod {
             let pod = request
                 .volume_context
@@ -171,7 +185,7 @@ impl Node {
             })?;
             let (volume_id, initiator) = (
                 request.volume_id.clone(),
-                format!("{}{pod}", pod_prefix(&self.name)),
+                format!("{}{pod}", pod_prefix(&address.initiator)),
             );
             let attachment = Attachment {
                 volume_id,
@@ -190,7 +204,15 @@ impl Node {
                 .of(&request.volume_id)?
                 .into_iter()
                 .find(|it| it.path == staging);
-            let device = device_of(&staged.ok_or_else(not_staged)?)?;
+            let staged = staged.ok_or_else(not_staged)?;
+            let device = device_of(&staged)?;
+            if usage.is_for_one_pod {
+                self.records.save(&Attachment {
+                    path: path.to_owned(),
+                    has_file_system: false,
+                    ..staged
+                })?;
+            }
             match usage.mount {
                 None => (device.clone(), device),
                 // Otherwise the pod would write to the node's own disk.
@@ -198,11 +220,32 @@ impl Node {
                 Some(_) => (device, staging.to_owned()),
             }
         };
-        let read_only = request.readonly || usage.is_read_only;
+        if read_only && usage.mount.is_none() {
+            mounts::protect(&device, is_per_pod)?;
+        }
+        let read_only = read_only
+            || usage
+                .mount
+                .is_some_and(|how| how.mount_flags.iter().any(|flag| flag == "ro"));
         if !mounts::has(path, &device, Some(read_only))? {
             mounts::bind(&source, path, read_only)?;
         }
         Ok(Empty {})
+    }
+
+    fn check_no_other_pod(&self, request: &NodePublishRequest, path: &Path) -> Result<()> {
+        for other in self.records.of(&request.volume_id)? {
+            if other.path != path
+                && other.path != Path::new(&request.staging_target_path)
+                && mounts::is_mounted(&other.path)?
+            {
+                return Err(Status::failed_precondition(format!(
+                    "the volume is for one pod, and is in use at {}",
+                    other.path.display()
+                )));
+            }
+        }
+        Ok(())
     }
 
     fn unpublish(&self, request: AtPath) -> Result<Empty> {

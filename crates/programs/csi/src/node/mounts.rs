@@ -37,6 +37,26 @@ fn mounted(path: &Path) -> Result<Option<(String, String)>> {
     }))
 }
 
+pub fn is_mounted(path: &Path) -> Result<bool> {
+    Ok(mounted(path)?.is_some())
+}
+
+/// Makes sure that a block device takes no writes. A read-only mount of its node does not.
+pub fn protect(device: &Path, is_of_one_pod: bool) -> Result<()> {
+    if is_of_one_pod {
+        return run("blockdev", ["--setro".as_ref(), device]);
+    }
+    match run_or("blockdev", ["--getro".as_ref(), device], &[])?
+        .as_deref()
+        .map(str::trim)
+    {
+        Some("1") => Ok(()),
+        _ => Err(Status::failed_precondition(
+            "a block volume that is attached for writing cannot be read-only for one pod; use ReadOnlyMany",
+        )),
+    }
+}
+
 fn is_read_only(options: &str) -> bool {
     options.split(',').any(|option| option == "ro")
 }

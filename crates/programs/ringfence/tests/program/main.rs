@@ -35,6 +35,7 @@ mod nvme_access;
 mod nvme_commands;
 mod nvme_endings;
 mod operator;
+mod overview;
 mod quorum;
 mod registrants;
 mod released;

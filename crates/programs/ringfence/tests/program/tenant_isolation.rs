@@ -189,7 +189,7 @@ impl<'a> Tenant<'a> {
         let mut all: Vec<String> = names
             .iter()
             .flat_map(|name| self.walk(name, |method| method == "get"))
-            .filter(|answer| !answer.contains("GET /load"))
+            .filter(|answer| !answer.contains("GET /load") && !answer.contains("GET /history"))
             .collect();
         all.extend(
             [
@@ -296,12 +296,20 @@ fn without_chance(answers: &[String], name: &str) -> Vec<String> {
         .collect()
 }
 
+/// Without the allocated space, which is measured now and then.
+fn steady(answer: &str) -> Vec<&str> {
+    answer
+        .split([',', '\n'])
+        .filter(|part| !part.contains("allocated"))
+        .collect()
+}
+
 fn assert_same(before: &[String], after: &[String]) {
     assert_eq!(before.len(), after.len());
     before
         .iter()
         .zip(after)
-        .for_each(|(before, after)| assert_eq!(before, after));
+        .for_each(|(before, after)| assert_eq!(steady(before), steady(after)));
 }
 
 #[test]

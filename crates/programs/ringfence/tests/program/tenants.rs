@@ -141,6 +141,18 @@ fn the_quota_counts_mirrors_and_snapshots_but_no_mailbox() {
         &format!("--tenant acme domain member add web a --initiator {VM}"),
     );
     run(&daemon, "--tenant acme fence web a");
+    let mailbox = run(&daemon, "--tenant acme domain show web")["mailbox"]["volume"].clone();
+    fails(
+        &daemon,
+        6,
+        &format!(
+            "--tenant acme volume grow {} 100M",
+            mailbox.as_str().unwrap()
+        ),
+    );
+    assert!(
+        fails(&daemon, 6, "--tenant acme volume create huge --size 1T").contains("quota of 1 MiB")
+    );
     run(&daemon, "tenant set acme --quota 1G");
     assert!(
         fails(&daemon, 6, "--tenant acme volume create third --size 1M")
@@ -397,6 +409,77 @@ fn a_limit_holds_for_both_protocols_together_and_no_fence_waits_for_it() {
     run(&daemon, "--tenant acme volume set one --rate none");
     assert_eq!(survivor.read(lun, 0, 1, 512).unwrap()[..], [0; 512]);
     fails(&daemon, 2, "--tenant acme volume set one --iops 5");
+}
+
+#[test]
+fn a_write_that_waited_through_a_fence_fails_although_access_is_back() {
+    let (daemon, lun) = (start(), Lun::default());
+    for command in [
+        "tenant create acme --quota 1G --from 127.0.0.1",
+        "volume create acme/db --size 64M --rate 1M",
+        "grant acme/db * rw",
+    ] {
+        run(&daemon, command);
+    }
+    let [mut other, mut victim] = ["iqn.2026-11.com.example:vm2", VM]
+        .map(|name| log_in(&daemon, "acme", name, None).unwrap());
+    let command = |cdb: [u8; 10], data: Vec<u8>| iscsi::initiator::Command {
+        lun: lun.encode(),
+        cdb: cdb.to_vec().into(),
+        data_out: data.into(),
+        ..Default::default()
+    };
+    victim.clear_unit_attentions(lun).unwrap();
+    other.clear_unit_attentions(lun).unwrap();
+    // Each verifies 32 MiB, so the write waits behind the others for a minute.
+    for _ in 0..3 {
+        other
+            .submit(command([0x2f, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0], Vec::new()))
+            .unwrap();
+    }
+    other.read_keys(lun).unwrap();
+    victim
+        .submit(command([0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0], vec![7; 512]))
+        .unwrap();
+    victim.read_keys(lun).unwrap();
+    for command in [
+        format!("grant acme/db {VM} ro"),
+        format!("grant acme/db {VM} rw"),
+        "volume set acme/db --rate none".to_owned(),
+    ] {
+        run(&daemon, &command);
+    }
+    let token = bearer(&daemon, "acme", "read");
+    wait_until("the write to be refused", || {
+        get(&daemon, "/volumes/db/fencing", &[("authorization", &token)]).1["initiators"][0]["conflicts"]
+            == 1
+    });
+    assert_eq!(other.read(lun, 0, 1, 512).unwrap()[..], [0; 512]);
+}
+
+#[test]
+fn events_end_for_a_token_that_is_removed() {
+    use std::io::Read;
+
+    let daemon = start();
+    run(&daemon, "tenant create acme --quota 1G");
+    let token = bearer(&daemon, "acme", "read");
+    let answer = ureq::get(format!("http://{}/api/v1/events?follow=true", daemon.http))
+        .header("authorization", token)
+        .call()
+        .unwrap();
+    run(&daemon, "--tenant acme token remove read");
+    run(&daemon, "volume create acme/later --size 1M");
+    let mut text = String::new();
+    answer
+        .into_body()
+        .into_reader()
+        .read_to_string(&mut text)
+        .unwrap();
+    assert!(
+        text.contains("no longer valid") && !text.contains("later"),
+        "{text}"
+    );
 }
 
 #[test]

@@ -103,6 +103,7 @@ impl Operations {
         self.start_watching_health()?;
         self.start_schedules()?;
         self.start_verifying()?;
+        self.start_history()?;
         let operations = Arc::clone(self);
         std::thread::Builder::new()
             .name("chores".to_owned())
@@ -115,6 +116,7 @@ impl Operations {
         self.stop_watching_health();
         self.noted.scheduler.wakeup.stop();
         self.noted.verifier.wakeup.stop();
+        self.noted.sampler.stop();
     }
 
     fn do_chores(&self) {

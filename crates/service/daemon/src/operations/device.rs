@@ -85,6 +85,7 @@ api::handles! { Operations (self, operator, sink):
     },
     DeviceEvacuate { name, rate_bytes_per_second } => self.device_evacuate(&name, rate_bytes_per_second, operator),
     DeviceReplace { old, new, rate_bytes_per_second } => self.device_replace(&old, &new, rate_bytes_per_second, operator),
+    DeviceImpact { name } => self.device_impact(&name),
     DeviceFail { name, force } => self.device_fail(&name, force, operator),
     DeviceOnline { name, path, secret_file } => self.device_online(&name, path, secret_file, operator),
 }
@@ -288,6 +289,23 @@ impl Operations {
         let begun =
             self.run(move || async move { pool.device_replace(&owned, &with, rate).await })?;
         self.begun(begun)
+    }
+
+    fn device_impact(&self, name: &str) -> Result<api::model::Impact, Failure> {
+        let (pool, device, mut impact) = (
+            Arc::clone(&self.pool),
+            self.device_info(name)?.uuid,
+            api::model::Impact::default(),
+        );
+        for loss in self.run(move || async move { pool.losses_without(device).await })? {
+            match loss {
+                Loss::Data { volume, .. } => impact.data.push(volume),
+                Loss::Keys { volume, .. } => impact.keys.push(volume),
+                Loss::Configuration { .. } => impact.configuration = true,
+                Loss::QuorumDevice { of } => impact.quorum_devices.push(of),
+            }
+        }
+        Ok(impact)
     }
 
     pub(super) fn device_fail(

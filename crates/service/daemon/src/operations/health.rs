@@ -31,8 +31,8 @@ struct Inspection {
     findings: Vec<Finding>,
     /// What is said when there is no problem.
     well: String,
-    /// The volumes that are not well.
-    volumes: Arc<[Volume]>,
+    /// What was judged. Of the volumes, it has those that are not well.
+    facts: Arc<Facts>,
 }
 
 /// What is known of earlier looks, and of the start.
@@ -113,23 +113,23 @@ impl Operations {
 
     /// Tells those who want to be told.
     fn watch_health(&self) -> Result<(), Failure> {
-        let (health, volumes) = self.health_and_unwell_volumes()?;
-        self.alerts.follow_with(&health, &volumes);
+        let (health, facts) = self.health_and_facts()?;
+        self.alerts.follow_with(&health, &facts.volumes);
         Ok(())
     }
 
     /// How everything is. It answers also while the pool hangs.
     pub(super) fn health(&self) -> Result<Health, Failure> {
-        self.health_and_unwell_volumes().map(|(health, _)| health)
+        self.health_and_facts().map(|(health, _)| health)
     }
 
-    fn health_and_unwell_volumes(&self) -> Result<(Health, Arc<[Volume]>), Failure> {
+    pub(super) fn health_and_facts(&self) -> Result<(Health, Arc<Facts>), Failure> {
         let inspected = self.watch.inspections.ask(PATIENCE);
         let now = Timestamp::now();
         let Inspection {
             mut findings,
             well,
-            volumes,
+            facts,
         } = match inspected {
             Inspected::Fresh(inspection) => inspection?,
             Inspected::Late(waited, last) => {
@@ -142,7 +142,7 @@ impl Operations {
         };
         findings.extend(self.stuck_io(now).iter().map(guests::stuck));
         let problems = lock(&self.watch.memory).note(findings, now);
-        Ok((Health::new(problems, &well), volumes))
+        Ok((Health::new(problems, &well), facts))
     }
 
     /// Judges what can have changed: the cost does not follow the number of volumes.
@@ -171,7 +171,7 @@ impl Operations {
         Ok(Inspection {
             findings,
             well: well(&facts),
-            volumes: facts.volumes.into(),
+            facts: Arc::new(facts),
         })
     }
 

@@ -14,6 +14,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 api::handles! { Operations (self, operator, sink):
     Load {} => self.load(),
+    History { volume, device, recent } => self.history(volume.as_deref(), device.as_deref(), recent),
 }
 
 impl Operations {
@@ -31,6 +32,42 @@ impl Operations {
             volumes: volumes.collect(),
             devices,
         })
+    }
+
+    /// Starts the thread that keeps the history.
+    pub(super) fn start_history(self: &Arc<Self>) -> std::io::Result<()> {
+        let this = Arc::clone(self);
+        let keep = move || {
+            while this.noted.sampler.wait(this.history.next_in()).is_some() {
+                let pool = Arc::clone(&this.pool);
+                let Ok(devices) = this.run(move || async move { pool.device_usage().await }) else {
+                    return;
+                };
+                let devices: Vec<_> = devices.iter().map(|it| (it.uuid, it.figures)).collect();
+                this.history.sample(&this.target, &devices, |uuid| {
+                    this.pool.volume_with(uuid).is_some()
+                });
+            }
+        };
+        std::thread::Builder::new()
+            .name("history".to_owned())
+            .spawn(keep)
+            .map(drop)
+    }
+
+    fn history(
+        &self,
+        volume: Option<&str>,
+        device: Option<&str>,
+        recent: bool,
+    ) -> Result<api::model::History, Failure> {
+        let which = match (volume, device) {
+            (None, None) => None,
+            (Some(volume), None) => Some([self.volume(volume)?.uuid()]),
+            (None, Some(device)) => Some([self.device_info(device)?.uuid]),
+            _ => return Err(Failure::usage("name a volume or a device, not both")),
+        };
+        Ok(self.history.of(which.as_ref().map(|it| &it[..]), recent))
     }
 
     /// What is done in the second to come.

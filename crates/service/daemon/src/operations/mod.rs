@@ -28,6 +28,7 @@ mod load;
 mod map;
 mod metrics;
 mod nvme;
+mod overview;
 mod pool;
 mod quorum;
 mod recover;
@@ -139,6 +140,8 @@ pub struct Operations {
     pub(super) heads: Heads,
     /// What health is judged by, beside the pool.
     pub(super) watch: Watch,
+    /// The I/O of the last 24 hours.
+    pub(super) history: Arc<monitoring::history::History>,
     /// Wakes the thread of the chores.
     pub(super) chores: Wakeup,
     pub(super) turns: Turns,
@@ -178,6 +181,9 @@ pub(super) struct Noted {
     scheduler: schedule::Scheduler,
     verifier: verify_schedule::Verifier,
     allocation: Arc<allocation::Allocation>,
+    watched: parking_lot::Mutex<Option<overview::Watched>>,
+    /// Ends the thread that keeps the history.
+    sampler: Wakeup,
 }
 
 /// The right to change volumes; the pool neither comes nor goes meanwhile.

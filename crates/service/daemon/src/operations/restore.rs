@@ -174,7 +174,7 @@ impl Operations {
                 certificates.push(certificate);
             }
             for saved in &backup.tenants {
-                self.tenants.begin_restore(saved, operator)?;
+                self.tenants.begin_restore(saved, backup, operator)?;
                 tenants.push(&saved.tenant.name);
             }
             for volume in &backup.volumes {

@@ -274,7 +274,7 @@ impl<D: BlockDevice> Connection<D> {
         // At most two transfers.
         let bytes = task.data_in_bytes() as usize + data.len();
         // A read that waits for a rate limit has no buffer yet. If it counted, a Preempt would wait behind it.
-        let is_deferred = task.is_limited() && task.is_read();
+        let is_deferred = task.is_limited() && task.may_wait_for_room();
         if !is_deferred {
             self.running_bytes.set(self.running_bytes.get() + bytes);
         }

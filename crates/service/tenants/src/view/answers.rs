@@ -109,7 +109,7 @@ impl View<'_> {
     /// A kind of answer that is not listed here is withheld.
     pub(super) fn answer(&self, mut answer: Answer) -> Result<Answer, Failure> {
         match &mut answer {
-            Answer::Done | Answer::SnapshotData(_) => {}
+            Answer::Done | Answer::SnapshotData(_) | Answer::Fencing(_) => {}
             Answer::Volume(it) => volume(it),
             Answer::Volumes(all) => self.keep(all, |it| &it.name, volume),
             Answer::Snapshot(it) => snapshot(it),

@@ -5,6 +5,7 @@
 //! devices.
 
 mod answers;
+mod feed;
 mod overview;
 mod requests;
 
@@ -16,6 +17,7 @@ use api::protocol::{Answer, Command, Frame, Handler, Reply, Sink};
 use logical_unit::Cost;
 
 use crate::Tenants;
+pub(crate) use feed::TenantFeed;
 
 /// One request of a tenant.
 struct View<'a> {
@@ -98,7 +100,9 @@ impl View<'_> {
         Ok(match request {
             Request::Status(_) => self.status()?.into_answer(),
             Request::Health(_) => self.health(&self.volumes()?)?.into_answer(),
-            Request::PoolShow(_) => self.pool()?.into_answer(),
+            Request::PoolShow(_) => self.pool(&self.volumes()?)?.into_answer(),
+            Request::Overview(it) => self.overview(it.cursor.as_deref())?.into_answer(),
+            Request::History(it) => self.history(it)?.into_answer(),
             Request::Load(_) => self.load().into_answer(),
             Request::Metrics(metrics) => self.metrics(metrics.format)?.into_answer(),
             Request::Events(events) => self.events(events, sink)?.into_answer(),

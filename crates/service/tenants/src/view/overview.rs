@@ -176,6 +176,30 @@ impl View<'_> {
                 "take one by hand to see why",
             );
         }
+        // These are caused by the tenant's own grants and guests, and name nothing else.
+        let prefix = format!("{}/", self.name);
+        for problem in self.ask(commands::Health {})?.problems {
+            if problem.id.split_once(':').is_some_and(|(kind, of)| {
+                ["fence-bypass", "nqn-case", "qemu-registrants"].contains(&kind)
+                    && of.starts_with(&prefix)
+            }) {
+                let short = |text: &str| text.replace(&prefix, "");
+                add(
+                    short(&problem.id),
+                    problem.level,
+                    short(&problem.what),
+                    &short(&problem.advice.unwrap_or_default()),
+                );
+            }
+        }
+        if own.used_bytes > own.quota_bytes {
+            add(
+                "over-quota".to_owned(),
+                Level::Warning,
+                "the tenant uses more than its quota, so its snapshots may be lost".to_owned(),
+                "delete volumes or snapshots, or ask your provider",
+            );
+        }
         if !volumes.is_empty() && own.from.is_empty() && own.chap_accounts == 0 {
             add(
                 "no-logins".to_owned(),
@@ -202,8 +226,8 @@ impl View<'_> {
     }
 
     /// To a tenant, its quota is the pool.
-    pub(super) fn pool(&self) -> Result<Pool, Failure> {
-        let (own, volumes) = (self.tenants.show(self.name)?, self.volumes()?);
+    pub(super) fn pool(&self, volumes: &[Volume]) -> Result<Pool, Failure> {
+        let own = self.tenants.show(self.name)?;
         let with = |health| {
             volumes
                 .iter()

@@ -17,7 +17,7 @@ const REVOKES_MAX: usize = 4 * GRANTS_MAX;
 /// What a tenant calls its quorum device. The device itself is chosen for it.
 pub(super) const QUORUM_DEVICE: &str = "auto";
 
-fn only_provider(what: &str) -> Failure {
+pub(super) fn only_provider(what: &str) -> Failure {
     Failure::refused(format!("a tenant cannot {what}")).with_code(Code::NotPermitted)
 }
 
@@ -138,6 +138,7 @@ impl View<'_> {
             }
             R::VolumeSet(commands::VolumeSet { name, .. })
             | R::VolumeShow(commands::VolumeShow { name })
+            | R::VolumeFencing(commands::VolumeFencing { name })
             | R::VolumeConnection(commands::VolumeConnection { name })
             | R::VolumeDelete(commands::VolumeDelete { name, .. })
             | R::VolumeGrow(commands::VolumeGrow { name, .. })
@@ -212,6 +213,18 @@ impl View<'_> {
                 Err(only_provider("describe or place a mailbox"))
             }
             R::DomainCreate(it) => {
+                // Each has a mailbox, which the quota does not count.
+                let others = self
+                    .seen(commands::DomainList {})?
+                    .into_iter()
+                    .filter(|other| other.name != it.name)
+                    .count();
+                if others >= self.tenants.get(self.name)?.record.volumes_max as usize {
+                    return Err(Failure::refused(
+                        "a tenant has at most as many fence domains as it may have volumes",
+                    )
+                    .with_code(Code::OverQuota));
+                }
                 check_methods(it.members.values().flat_map(|member| &member.methods))?;
                 self.own(it.volumes.iter_mut().chain([&mut it.name]))?;
                 self.quorum(&mut it.quorum, it.volumes.first())

@@ -28,9 +28,9 @@ impl<D: BlockDevice> Task<D> {
         self.attached().is_limited() && !self.is_charged
     }
 
-    /// Whether it is a READ, whose data may be large.
-    pub fn is_read(&self) -> bool {
-        matches!(self.cdb, Cdb::Read(_))
+    /// Whether it is a READ that may wait for room for its data. It may not while other tasks have to wait for its end.
+    pub fn may_wait_for_room(&self) -> bool {
+        matches!(self.cdb, Cdb::Read(_)) && self.attached().nexus.tasks.is_free_of_barriers()
     }
 
     /// Waits until the rate limits let the task start, or until it is refused. [`Task::execute`] does this if the transport has
@@ -39,7 +39,15 @@ impl<D: BlockDevice> Task<D> {
         if self.is_limited()
             && let Some(cost) = self.cost(data)
         {
+            let losses = |task: &Self| {
+                task.attached()
+                    .nexus
+                    .write_losses
+                    .load(std::sync::atomic::Ordering::SeqCst)
+            };
+            let before = losses(self);
             self.pay(self.attached(), cost).await;
+            self.was_fenced = losses(self) != before && self.row.writes_medium();
         }
         self.is_charged = true;
     }

@@ -99,6 +99,7 @@ impl<D: BlockDevice> Target<D> {
                 events,
                 hosts: std::sync::OnceLock::new(),
                 failed: Mutex::default(),
+                marks: Arc::default(),
                 next_session_id: AtomicU64::new(1),
             }),
             units: ArcSwap::default(),
@@ -320,6 +321,11 @@ impl<D: BlockDevice> Target<D> {
 
     pub(crate) fn node_of(&self, unit: &LogicalUnit<D>) -> Arc<TargetNode<D>> {
         self.node(unit.volume.record().tenant())
+    }
+
+    /// Reports each logical unit that gains or loses a user, or whose access changes, from now on.
+    pub fn watch_units(&self) -> crate::ChangedUnits {
+        self.shared.marks.watch()
     }
 
     /// The sessions of all nodes.

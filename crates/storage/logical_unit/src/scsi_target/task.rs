@@ -64,6 +64,8 @@ pub struct Task<D: BlockDevice> {
     pub(crate) change: Option<Box<reservation::Command>>,
     /// It has waited for the rate limits.
     pub(super) is_charged: bool,
+    /// Its nexus lost the right to write while it waited for a limit. It fails even if that right is back.
+    pub(super) was_fenced: bool,
 }
 
 /// The place in the task set, given back when dropped.
@@ -131,6 +133,7 @@ impl<D: BlockDevice> Task<D> {
             data_in_bytes: request.data_in_bytes,
             change: None,
             is_charged: false,
+            was_fenced: false,
         })
     }
 
@@ -235,7 +238,10 @@ impl<D: BlockDevice> Task<D> {
             // Boxed, so that a task without limits has no room for it.
             Box::pin(self.wait_for_limits(&data)).await;
         }
-        let result = self.run(data).await;
+        let result = match self.was_fenced {
+            true => self.allowed().and(Err(Failure::Conflict)),
+            false => self.run(data).await,
+        };
         self.conclude(result, self.time_since(since))
     }
 

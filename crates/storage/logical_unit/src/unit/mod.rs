@@ -118,7 +118,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
             counters: UnitCounters::default(),
             block_shift: block_bytes.trailing_zeros(),
             capacity_blocks: AtomicU64::new(volume.capacity_bytes() / block_bytes),
-            access: Mutex::new(Access::new(snapshot)),
+            access: Mutex::new(Access::new(snapshot, shared.marks.clone())),
             change: async_lock::Mutex::new(()),
             undecided: Mutex::default(),
             ranges: RangeLock::default(),
@@ -305,6 +305,15 @@ impl<D: BlockDevice> LogicalUnit<D> {
             }
         }
         events
+    }
+
+    /// What each nexus that has sent it commands may do now.
+    pub fn standings(&self) -> Vec<crate::Standing> {
+        let access = self.access.lock();
+        let there = access.nexuses.values().filter(|unit| !unit.is_gone());
+        there
+            .map(|unit| crate::Standing::of(&unit.nexus.initiator.name, unit.gate.word()))
+            .collect()
     }
 
     /// What initiators do with it since it is served, by their names in lower case; `None` stands for all that have left and are

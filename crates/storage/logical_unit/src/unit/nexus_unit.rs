@@ -31,6 +31,8 @@ pub(crate) struct NexusUnit {
     pub(crate) tasks: Arc<TaskSet>,
     /// What it does here.
     pub(crate) counters: Arc<Counters>,
+    /// How often it has lost the right to write.
+    pub(crate) write_losses: std::sync::atomic::AtomicU32,
     /// PREVENT ALLOW MEDIUM REMOVAL state of this nexus.
     pub(crate) prevents_removal: AtomicBool,
     /// Result of the last EXTENDED COPY, for RECEIVE COPY RESULTS.
@@ -60,6 +62,7 @@ impl NexusUnit {
             tasks,
             counters,
             prevents_removal: AtomicBool::new(false),
+            write_losses: 0.into(),
             copy_result: Mutex::new(None),
         }
     }

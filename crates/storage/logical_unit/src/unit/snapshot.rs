@@ -143,16 +143,22 @@ pub(crate) struct Access {
     next: Option<Arc<Snapshot>>,
     pub(crate) nexuses: BTreeMap<Nexus, Arc<NexusUnit>>,
     away: Bounded<AttentionSet>,
+    marks: Arc<crate::marks::Marks>,
 }
 
 impl Access {
-    pub(crate) fn new(snapshot: Snapshot) -> Self {
+    pub(crate) fn new(snapshot: Snapshot, marks: Arc<crate::marks::Marks>) -> Self {
         Self {
+            marks,
             current: Arc::new(snapshot),
             next: None,
             nexuses: BTreeMap::new(),
             away: Bounded::new(AWAY_MAX),
         }
+    }
+
+    fn mark(&self) {
+        self.marks.mark(self.current.record.lun);
     }
 
     /// The word that applies to `nexus` now: of a change under way only what it takes away.
@@ -167,11 +173,18 @@ impl Access {
     /// Begins a change: publishes what it takes away, and returns the nexuses that lose something.
     pub(crate) fn begin(&mut self, next: Snapshot) -> Vec<Arc<NexusUnit>> {
         self.next = Some(Arc::new(next));
+        self.mark();
         let mut narrowed = Vec::new();
         for (nexus, unit) in &self.nexuses {
             let (before, after) = (self.current.word(nexus), self.word(nexus));
             if before.narrows_to(after) {
                 unit.gate.publish(after);
+                if after.grant() != Grant::ReadWrite
+                    || !reservation::access::Rights::WRITE.permits(after.column())
+                {
+                    unit.write_losses
+                        .fetch_add(1, std::sync::atomic::Ordering::SeqCst);
+                }
                 narrowed.push(unit.clone());
             } else if let Some(next) = &self.next
                 && self.current.window_shrinks(next, nexus)
@@ -191,6 +204,7 @@ impl Access {
 
     /// Ends a change after the drain: publishes what it gives.
     pub(crate) fn finish(&mut self) {
+        self.mark();
         if let Some(next) = self.next.take() {
             self.current = next;
         }
@@ -229,6 +243,7 @@ impl Access {
     /// Adds a nexus that came up.
     pub(crate) fn insert(&mut self, unit: Arc<NexusUnit>) {
         self.nexuses.insert(unit.nexus.clone(), unit);
+        self.mark();
     }
 
     /// Conditions that were established for `nexus` while it was away.
@@ -249,6 +264,7 @@ impl Access {
             .is_some_and(|present| Arc::ptr_eq(present, unit))
         {
             self.nexuses.remove(&unit.nexus);
+            self.mark();
         }
         for attention in UnitAttention::ALL {
             if !attention.is_reset() && unit.pending_attentions().contains(attention) {

@@ -23,6 +23,7 @@ mod identity;
 mod import;
 pub mod jobs;
 pub mod keeper;
+mod luns;
 mod machines;
 mod model;
 mod names;

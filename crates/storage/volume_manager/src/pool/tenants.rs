@@ -49,6 +49,13 @@ fn stored(uuid: Uuid, name: &str, tenant: &TenantRecord) -> Change {
     }))
 }
 
+fn too_much(needed: u64, used: u64, quota: u64) -> String {
+    let [needed, used, quota] = [needed, used, quota].map(HumanSize);
+    format!(
+        "uses {used} of its quota of {quota}, and this needs {needed} more; all copies and snapshots count"
+    )
+}
+
 /// The document that makes older versions refuse a pool with tenants.
 fn need(config: &Config) -> Option<Uuid> {
     let mut documents = config.documents.values();
@@ -97,7 +104,7 @@ pub(super) fn give_lun(
             })
         });
     }
-    tenancy.lun = super::create::next_lun(tenant.next_lun, |lun| {
+    tenancy.lun = super::luns::next_lun(tenant.next_lun, |lun| {
         !taken.contains_key(&lun) && !held.contains(&lun)
     })?;
     tenant.next_lun = (tenancy.lun + 1) % LUNS;
@@ -238,6 +245,30 @@ impl<D: BlockDevice> Pool<D> {
         );
     }
 
+    /// Refuses a new volume of `bytes` in all that is beyond its tenant's quota. This error wins over a lack of room, so that
+    /// a tenant cannot measure the free space.
+    pub(super) fn check_wish(
+        &self,
+        inner: &Inner<D>,
+        volume: &str,
+        bytes: u64,
+    ) -> Result<(), PoolError> {
+        let Some(name) = iscsi_name::tenant::of(volume) else {
+            return Ok(());
+        };
+        let (used, quota) = (
+            self.tenant_usage().get(name).map_or(0, |it| it.bytes),
+            find(inner.config()?, name)?.1.quota_bytes,
+        );
+        match used.saturating_add(bytes) > quota {
+            true => Err(PoolError::OverQuota {
+                tenant: name.to_owned(),
+                problem: too_much(bytes, used, quota),
+            }),
+            false => Ok(()),
+        }
+    }
+
     /// Refuses to grow a volume or a store beyond its tenant's quota.
     pub(super) fn check_growth(
         &self,
@@ -246,6 +277,14 @@ impl<D: BlockDevice> Pool<D> {
         size_bytes: u64,
     ) -> Result<(), PoolError> {
         match record.tenant() {
+            Some(name)
+                if record.store.is_none() && record.tenancy.is_some_and(|it| it.is_mailbox) =>
+            {
+                Err(PoolError::OverQuota {
+                    tenant: name.to_owned(),
+                    problem: "cannot grow a mailbox".to_owned(),
+                })
+            }
             Some(_) => self.check_quota(
                 inner,
                 &VolumeRecord {
@@ -283,11 +322,7 @@ impl<D: BlockDevice> Pool<D> {
         let problem = if after.volumes > before.volumes.max(tenant.volumes_max) {
             format!("may have at most {} volumes", tenant.volumes_max)
         } else if after.bytes > before.bytes.max(tenant.quota_bytes) {
-            let [needed, used, quota] =
-                [after.bytes - before.bytes, before.bytes, tenant.quota_bytes].map(HumanSize);
-            format!(
-                "uses {used} of its quota of {quota}, and this needs {needed} more; all copies and snapshots count"
-            )
+            too_much(after.bytes - before.bytes, before.bytes, tenant.quota_bytes)
         } else {
             return Ok(());
         };

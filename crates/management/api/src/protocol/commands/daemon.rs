@@ -20,6 +20,35 @@ commands! { $
     Load {} -> model::Load,
     route: GET "/load", role: Read, runs_on: Serving;
 
+    /// Returns the I/O of the last 24 hours in steps of 5 minutes: of all volumes together, of one volume, or of one device.
+    History {
+        /// The volume.
+        #[serde(default)]
+        volume: Option<String>,
+        /// The device.
+        #[serde(default)]
+        device: Option<String>,
+        /// Return the last 15 minutes in steps of 10 seconds instead.
+        #[serde(default)]
+        recent: bool,
+    } -> model::History,
+    route: GET "/history", role: Read, runs_on: Serving;
+
+    /// Returns the pool's summary, volumes, fence domains and sessions, as far as they have changed.
+    Overview {
+        /// The cursor of the previous reply.
+        #[serde(default)]
+        cursor: Option<String>,
+    } -> model::Overview,
+    route: GET "/overview", role: Read, runs_on: Serving;
+
+    /// Shows who is registered on a volume, who holds its reservation, and who is refused. It reads no device.
+    VolumeFencing {
+        /// The volume.
+        name: String,
+    } -> model::Fencing,
+    route: GET "/volumes/{name}/fencing", role: Read, runs_on: Serving;
+
     /// Returns all metrics.
     Metrics {
         /// The text format.

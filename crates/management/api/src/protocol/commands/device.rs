@@ -95,6 +95,13 @@ commands! { $
     } -> Vec<model::Job>,
     route: POST "/devices/{old}/replace", role: Operate, runs_on: Serving;
 
+    /// Tells what would be lost if a device failed now.
+    DeviceImpact {
+        /// Its name.
+        name: String,
+    } -> model::Impact,
+    route: GET "/devices/{name}/impact", role: Read, runs_on: Serving;
+
     /// Marks a device as failed and stops using it.
     DeviceFail {
         /// Its name.

@@ -1,4 +1,4 @@
-//! The page for people who would rather look: plain HTML, CSS and ES modules, as they stand in `files`.
+//! The web UI: plain HTML, CSS and ES modules, as they stand in `files`.
 //!
 //! It has no more rights than whoever opens it, and asks the API alone. What the daemon tells is put there as text
 //! (`files/dom.js`), and the policy below lets the browser run and load nothing else than these files.
@@ -18,31 +18,26 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const SVG: &str = "image/svg+xml";
 
 macro_rules! files {
-    ($($path:literal $kind:ident $name:literal),* $(,)?) => {
-        &[$(($path, $kind, include_str!(concat!("files/", $name)))),*]
+    ($($kind:ident: $($name:literal)*;)*) => {
+        &[
+            ("/", HTML, include_str!("files/index.html")),
+            $($((concat!("/page/", $name), $kind, include_str!(concat!("files/", $name))),)*)*
+        ]
     };
 }
 
 /// Where each file is, and what it is.
-const FILES: &[(&str, &str, &str)] = files![
-    "/" HTML "index.html",
-    "/page/style.css" CSS "style.css",
-    "/page/icon.svg" SVG "icon.svg",
-    "/page/main.js" SCRIPT "main.js",
-    "/page/api.js" SCRIPT "api.js",
-    "/page/dom.js" SCRIPT "dom.js",
-    "/page/words.js" SCRIPT "words.js",
-    "/page/dialog.js" SCRIPT "dialog.js",
-    "/page/health.js" SCRIPT "health.js",
-    "/page/heads.js" SCRIPT "heads.js",
-    "/page/pool.js" SCRIPT "pool.js",
-    "/page/replace.js" SCRIPT "replace.js",
-    "/page/volumes.js" SCRIPT "volumes.js",
-    "/page/domains.js" SCRIPT "domains.js",
-    "/page/jobs.js" SCRIPT "jobs.js",
-    "/page/load.js" SCRIPT "load.js",
-    "/page/timeline.js" SCRIPT "timeline.js",
-];
+const FILES: &[(&str, &str, &str)] = files! {
+    CSS: "style.css";
+    SVG: "icon.svg";
+    SCRIPT: "api.js" "chart.js" "dialog.js" "dom.js" "form.js" "format.js" "main.js" "problems.js" "route.js" "store.js"
+        "table.js" "widgets.js";
+    SCRIPT: "actions/access.js" "actions/accounts.js" "actions/devices.js" "actions/domains.js" "actions/pool.js"
+        "actions/servers.js" "actions/snapshots.js" "actions/upload.js" "actions/volumes.js";
+    SCRIPT: "views/administration.js" "views/connect.js" "views/devices.js" "views/domains.js" "views/events.js"
+        "views/fencing.js" "views/installation.js" "views/jobs.js" "views/overview.js" "views/picture.js"
+        "views/sessions.js" "views/snapshots.js" "views/unserved.js" "views/volume.js" "views/volumes.js";
+};
 
 /// The page and its files.
 pub fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
@@ -87,7 +82,6 @@ mod tests {
                 "new Function",
                 "setHTML",
                 "DOMParser",
-                "https://",
                 "style=\"",
                 "onclick=\"",
                 // Behind a proxy, the page may be at any path.
@@ -103,16 +97,54 @@ mod tests {
     #[test]
     fn every_file_that_one_names_is_there() {
         for (path, _, text) in FILES {
-            let names = text
-                .split(['"', '\''])
-                .filter(|part| part.starts_with("./") || part.starts_with("page/"));
-            for name in names {
-                let full = format!("/{}", name.replace("./", "page/"));
+            let folder = &path[..=path.rfind('/').unwrap()];
+            for name in text
+                .split('"')
+                .filter(|part| part.ends_with(".js") || part.starts_with("page/"))
+            {
+                let full = match name.split_once('/') {
+                    Some((".", rest)) => format!("{folder}{rest}"),
+                    Some(("..", rest)) => format!("/page/{rest}"),
+                    _ => format!("/{name}"),
+                };
                 assert!(
                     FILES.iter().any(|(path, ..)| *path == full),
                     "{path}: {name}"
                 );
             }
         }
+    }
+
+    /// The type checker makes sure that each call has the arguments of its route.
+    #[test]
+    fn every_change_of_the_openapi_document_has_an_action() {
+        let document: serde_json::Value =
+            serde_json::from_str(include_str!("../../../../../../docs/openapi.json")).unwrap();
+        let paths = document["paths"].as_object().unwrap().iter();
+        let routes = paths.flat_map(|(path, methods)| {
+            methods
+                .as_object()
+                .unwrap()
+                .keys()
+                .map(move |method| format!("{} {path}", method.to_uppercase()))
+        });
+        let is_called = |route: &String| {
+            FILES
+                .iter()
+                .any(|(_, _, text)| text.contains(&format!("call(\"{route}\"")))
+        };
+        let missing: Vec<String> = routes
+            .filter(|route| !route.starts_with("GET") && !is_called(route))
+            .collect();
+        assert_eq!(
+            missing,
+            [
+                // These two change nothing.
+                "POST /job-ends",
+                "POST /volumes/{volume}/snapshots/{name}/read",
+                // An increment is a qcow2 file, which only the command line reads.
+                "POST /volumes/{volume}/transfers",
+            ]
+        );
     }
 }

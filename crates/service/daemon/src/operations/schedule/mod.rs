@@ -195,12 +195,14 @@ impl Operations {
     }
 
     fn schedule_was_set(&self, name: &str, stored: &Stored, operator: &Operator) {
-        self.audit.log().record(Event::ScheduleSet {
-            schedule: name.to_owned(),
-            every: seconds_text(stored.every_s.get().into()),
-            keep: stored.keep,
-            by: operator.clone(),
-        });
+        self.audit.log().record(Event::Schedule(
+            api::events::schedule::ScheduleEvent::ScheduleSet {
+                schedule: name.to_owned(),
+                every: seconds_text(stored.every_s.get().into()),
+                keep: stored.keep,
+                by: operator.clone(),
+            },
+        ));
         lock(&self.noted.scheduler.failures).remove(name);
         self.noted.scheduler.wakeup.wake();
     }
@@ -214,10 +216,12 @@ impl Operations {
             schedules.remove(&name).ok_or_else(missing)
         })?;
         lock(&self.noted.scheduler.failures).remove(&name);
-        self.audit.log().record(Event::ScheduleRemoved {
-            schedule: name,
-            by: operator.clone(),
-        });
+        self.audit.log().record(Event::Schedule(
+            api::events::schedule::ScheduleEvent::ScheduleRemoved {
+                schedule: name,
+                by: operator.clone(),
+            },
+        ));
         self.health_may_have_changed();
         Ok(())
     }

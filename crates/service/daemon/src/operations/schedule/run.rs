@@ -96,10 +96,12 @@ impl Operations {
         };
         drop(failures);
         if let Some(reason) = missed {
-            self.audit.log().record(Event::ScheduleMissed {
-                schedule: name.to_owned(),
-                reason,
-            });
+            self.audit.log().record(Event::Schedule(
+                api::events::schedule::ScheduleEvent::ScheduleMissed {
+                    schedule: name.to_owned(),
+                    reason,
+                },
+            ));
             self.health_may_have_changed();
         }
     }

@@ -122,7 +122,7 @@ impl<D: BlockDevice> Connection<D> {
             if is_limited {
                 Box::pin(task.wait_for_limits(&data)).await;
                 while this.outgoing_bytes() > super::OUTGOING_LIMIT_BYTES
-                    && task.is_read()
+                    && task.may_wait_for_room()
                     && !task.is_aborted()
                 {
                     reactor::sleep(crate::tasks::ROOM_POLL).await;

@@ -1,67 +1,94 @@
-// Asking the daemon. What it answers is data: it is shown as text (dom.js) and used for nothing else.
+// Requests to the daemon.
 
-// Several daemons can be behind one proxy, each with its own path and its own tokens.
-const KEY = `ringfence-token ${location.pathname}`;
+/**
+ * A value that lasts as long as this tab. Several daemons can be behind one proxy, each at its own path.
+ * @param {string} name
+ */
+function kept(name) {
+  const key = `ringfence-${name} ${location.pathname}`;
+  return {
+    get: () => sessionStorage.getItem(key),
+    /** @param {string | null} value */
+    set: (value) => (value ? sessionStorage.setItem(key, value) : sessionStorage.removeItem(key)),
+  };
+}
 
-/** Why something was not done: `message`, `advice` and the status of HTTP, 0 when there was no answer. */
+export const token = kept("token");
+
+/** The tenant that the provider acts as. */
+export const actingAs = kept("tenant");
+
+/** Why a request failed. The status is 0 if there was no answer. */
 export class Refusal extends Error {
-  constructor(status, error) {
-    super(error.message);
+  /**
+   * @param {number} status
+   * @param {{message: string, code?: string, advice?: string | null}} failure
+   */
+  constructor(status, failure) {
+    super(failure.message);
     this.status = status;
-    this.advice = error.advice ?? "";
+    this.code = failure.code;
+    this.advice = failure.advice;
   }
 }
 
-/** The token lives as long as this tab. */
-export const token = {
-  get: () => sessionStorage.getItem(KEY),
-  set: (value) => sessionStorage.setItem(KEY, value),
-  forget: () => sessionStorage.removeItem(KEY),
-};
+/** @param {unknown} error */
+export const asRefusal = (error) =>
+  (error instanceof Refusal ? error : new Refusal(400, { message: error instanceof Error ? error.message : String(error) }));
 
-async function send(method, path, body, seconds) {
-  const headers = {};
-  if (token.get()) headers.authorization = `Bearer ${token.get()}`;
-  if (body) headers["content-type"] = "application/json";
-  const request = {
-    method,
-    headers,
-    body: body && JSON.stringify(body),
-    signal: AbortSignal.timeout(seconds * 1000),
-  };
-  let response;
-  let text;
+/**
+ * Sends a request, and returns the text of the answer.
+ * @param {Route} route
+ * @param {unknown} given the parameters of the path, and those of the query or the body
+ * @param {number} [seconds] how long to wait
+ */
+export async function send(route, given, seconds) {
+  const [method, template] = route.split(" ");
+  const rest = new Map(Object.entries(given ?? {}).filter(([, value]) => value !== undefined));
+  let path = template.replace(/\{(\w+)\}/g, (_, name) => {
+    const value = rest.get(name);
+    rest.delete(name);
+    return encodeURIComponent(value);
+  });
+  const isRead = method === "GET";
+  if (isRead && rest.size > 0) path += `?${new URLSearchParams([...rest])}`;
+  const headers = new Headers(isRead ? {} : { "content-type": "application/json" });
+  if (token.get()) headers.set("authorization", `Bearer ${token.get()}`);
+  if (actingAs.get()) headers.set("ringfence-tenant", `${actingAs.get()}`);
+  // A proof has 64 bits, which is more than a number of JavaScript holds. `parse` keeps it as text.
+  const body = isRead ? null : JSON.stringify(Object.fromEntries(rest)).replace(/"proof":"(\d+)"/, '"proof":$1');
+  const signal = isRead ? AbortSignal.timeout((seconds ?? 30) * 1000) : null;
+  let response, text;
   try {
-    response = await fetch(`api/v1${path}`, request);
+    response = await fetch(`api/v1${path}`, { method, headers, body, signal });
     text = await response.text();
   } catch {
-    throw new Refusal(0, { message: "The daemon is not responding" });
+    const advice = isRead ? null : "the change may have been made; look before you try again";
+    throw new Refusal(0, { message: "the daemon does not respond", advice });
   }
   if (response.ok) return text;
-  let error = { message: `The daemon responded with status ${response.status}` };
-  try {
-    error = JSON.parse(text).error ?? error;
-  } catch {
-    // Whatever answered is not the daemon; the status is all that is known.
-  }
-  throw new Refusal(response.status, error);
+  const isOurs = response.headers.get("content-type") === "application/json" && text.startsWith('{"error"');
+  throw new Refusal(response.status, isOurs ? JSON.parse(text).error : { message: `the server responded with status ${response.status}` });
 }
 
-/** What is at `path`. */
-export const look = async (path) => JSON.parse(await send("GET", path, undefined, 15));
-
-/** The same where there is an object a line. */
-export async function lines(path) {
-  const text = await send("GET", path, undefined, 30);
-  return text.split("\n").filter(Boolean).map((line) => JSON.parse(line));
+/**
+ * @param {Route} route
+ * @param {string} text
+ */
+export function parse(route, text) {
+  if (route !== "GET /events") return text ? JSON.parse(text.replace(/"proof":(\d+)/, '"proof":"$1"')) : null;
+  const lines = text.split("\n").filter(Boolean).map((line) => JSON.parse(line));
+  const failed = lines.find((line) => !line.event);
+  if (failed) throw new Refusal(500, failed.error);
+  return lines;
 }
 
-/** Has something done, and gives the answer, if there is one. What takes long may take 10 minutes. */
-export async function act(method, path, body) {
-  const text = await send(method, path, body, 600);
-  return text ? JSON.parse(text) : null;
-}
-
-/** A path made of names, whatever is in them. */
-export const path = (parts, ...names) =>
-  parts.reduce((whole, part, index) => whole + encodeURIComponent(names[index - 1]) + part);
+/**
+ * Sends a request, and returns the answer.
+ * @template {Route} R
+ * @param {R} route
+ * @param {Arguments<R>} given
+ * @param {number} [seconds]
+ * @returns {Promise<Reply<R>>}
+ */
+export const call = async (route, given, seconds) => parse(route, await send(route, given, seconds));

@@ -1,103 +1,147 @@
-// Everything that changes something says first what it will do, and then how it went.
+// Every change is made in a dialog. It says what will happen, shows the command line that does the same, and tells how it went.
 
-import { act, look, token } from "./api.js";
-import { element, fill } from "./dom.js";
+import { actingAs, asRefusal } from "./api.js";
+import { fill, h, update } from "./dom.js";
+import { Form, text } from "./form.js";
+import { quoted } from "./format.js";
+import { changed, signIn, state } from "./store.js";
+import { buttons, copyable, failure, notice } from "./widgets.js";
 
-const dialog = document.getElementById("dialog");
+const ROLES = ["read", "volumes", "operate", "admin"];
+const dialog = /** @type {HTMLDialogElement} */ (document.getElementById("dialog"));
 
-/** What the one who looks may do: `read`, `operate`, or nothing yet. */
-export const visitor = { role: null, name: null };
+/** @param {Api["TokenRole"]} role */
+export const may = (role) => ROLES.indexOf(state.visitor?.role ?? "") >= ROLES.indexOf(role);
 
-/** Tells the page that something has changed. */
-export const changed = () => dispatchEvent(new Event("ringfence-changed"));
-
-function failure(error) {
-  return element("div", { class: "failure", role: "alert" },
-    element("p", {}, error.message),
-    error.advice && element("p", { class: "quiet" }, error.advice));
-}
-
-/** Names the fields of a form, as they are. */
-const values = (form) => Object.fromEntries(new FormData(form));
+/** @param {string} label */
+const closer = (label) => h("button", { type: "button", onclick: () => dialog.close() }, label);
 
 /**
- * Asks before something is done. `says`: paragraphs of what will happen; `fields`: elements of the form; `run`: what does it, with the
- * values of the fields; a text that it gives is shown at the end.
+ * @param {string} title
+ * @param {...Content} content
  */
-export function ask({ title, says = [], fields = [], action, danger = false, run }) {
-  const outcome = element("div", {});
-  const cancel = element("button", { type: "button", onclick: () => dialog.close() }, "Cancel");
-  const go = element("button", { type: "submit", class: danger ? "danger" : "primary" }, action);
-  const form = element("form", { method: "dialog" },
-    element("h2", { id: "dialog-title" }, title),
-    says.map((text) => element("p", {}, text)),
-    fields,
-    outcome,
-    element("div", { class: "buttons" }, cancel, go));
-  form.addEventListener("submit", async (event) => {
-    event.preventDefault();
-    const chosen = values(form);
-    go.disabled = true;
-    fill(outcome, element("p", { class: "busy", role: "status" }, "Working…"));
-    try {
-      const told = await run(chosen);
-      changed();
-      if (typeof told !== "string") return dialog.close();
-      fill(outcome, element("p", { class: "done", role: "status" }, told));
-      go.remove();
-      cancel.textContent = "Close";
-      cancel.focus();
-    } catch (error) {
-      fill(outcome, failure(error));
-      go.disabled = false;
-    }
-  });
+function show(title, ...content) {
+  const form = h("form", {}, h("h2", { id: "dialog-title" }, title), content);
   fill(dialog, form);
-  dialog.showModal();
-  // Where it is dangerous, Enter alone does nothing.
-  (form.querySelector("input, select") ?? (danger ? cancel : go)).focus();
+  if (!dialog.open) dialog.showModal();
+  // Where there is nothing to type, Enter cancels.
+  /** @type {HTMLElement | null} */ (form.querySelector("input, select, textarea") ?? form.querySelector(".end button"))?.focus();
+  return form;
 }
 
-/** A field with its label. */
-export function field(label, input, help) {
-  return element("label", { class: "field" },
-    element("span", {}, label), input, help && element("small", {}, help));
+/**
+ * @param {Words} words
+ * @returns {string[]}
+ */
+const flat = (words) => (Array.isArray(words) ? words.flatMap(flat) : words || words === 0 ? [String(words)] : []);
+
+/** @param {Words} words */
+export const commandLine = (words) => flat(["ringfence", actingAs.get() && ["--tenant", actingAs.get()], words]).map(quoted).join(" ");
+
+/** @param {Action} action */
+function ask({ title, says, fields, submit, danger, confirm, commands, run }) {
+  const [command, outcome] = [h("div", { class: "command" }), h("div", { role: "status" })];
+  const go = h("button", { type: "submit", class: danger ? "danger" : "primary" }, submit);
+  const form = show(title,
+    says.filter(Boolean).map((paragraph) => h("p", {}, paragraph)),
+    fields,
+    confirm && text("confirm", `Type ${confirm} to confirm`),
+    command,
+    outcome,
+    h("div", { class: "end" }, buttons(closer("Cancel"), go)));
+  form.oninput = () => update(command, [h("small", {}, "On the command line"), copyable(commands(new Form(form, true)).map(commandLine).join("\n"))]);
+  form.dispatchEvent(new Event("input"));
+  form.addEventListener("invalid", (event) => /** @type {Element} */ (event.target).closest("details")?.setAttribute("open", ""), true);
+  /** @param {string} message */
+  const progress = (message) => {
+    if (!dialog.open || !form.isConnected) throw new Error("it was cancelled");
+    fill(outcome, notice("busy", message));
+  };
+  form.onsubmit = async (event) => {
+    event.preventDefault();
+    go.disabled = true;
+    try {
+      const values = new Form(form, false);
+      const unchosen = form.querySelector("[data-required]:not(:has(:checked)) legend");
+      if (unchosen) throw new Error(`choose at least one under "${unchosen.textContent}"`);
+      if (confirm && values.text("confirm") !== confirm) throw new Error(`type ${confirm} to confirm`);
+      progress("Working…");
+      const result = await run(values, progress);
+      if (!dialog.open || !form.isConnected) return;
+      if (result) show(title, h("div", { role: "status" }, result), h("div", { class: "end" }, buttons(closer("Close"))));
+      else dialog.close();
+    } catch (error) {
+      fill(outcome, failure(asRefusal(error)));
+      outcome.scrollIntoView({ block: "nearest" });
+      // A change that fails after its dialog was closed must not fail unseen.
+      if (!dialog.open) show(title, outcome, h("div", { class: "end" }, buttons(closer("Close"))));
+    } finally {
+      go.disabled = false;
+      changed();
+    }
+  };
 }
 
-/** A button that asks first. Who may not change anything is asked for a token before that. */
-export function button(label, name, open, properties = {}) {
-  const start = () => (visitor.role === "operate" ? open() : signIn(open));
-  return element("button", { type: "button", "data-name": name, onclick: start, ...properties }, label);
+/**
+ * The fields and the behaviour of a form that asks for a token.
+ * @param {HTMLFormElement} form
+ * @param {Api["TokenRole"]} role
+ * @param {Content} cancel
+ * @param {() => void} then
+ */
+export function signInForm(form, role, cancel, then) {
+  const outcome = h("div");
+  form.append(h("div", {},
+    text("token", "Token", { type: "password", help: "The browser keeps it until you close this tab." }),
+    h("p", { class: "quiet" }, "Ask your provider for a token, or create one as root on the storage machine:"),
+    copyable(`ringfence token add YOUR-NAME --role ${role}`),
+    outcome,
+    h("div", { class: "end" }, buttons(cancel, h("button", { type: "submit", class: "primary" }, "Sign in")))));
+  form.onsubmit = async (event) => {
+    event.preventDefault();
+    try {
+      await signIn(new Form(form, false).text("token"));
+      then();
+    } catch (error) {
+      fill(outcome, failure(asRefusal(error)));
+    }
+  };
+  return form;
 }
 
-/** Asks for a token; `then` comes next, if the token is good for it. */
-export function signIn(then) {
-  ask({
-    title: "Sign in",
-    says: [then
-      ? "This action requires a token with the role operate. To create one, run as root on the storage machine:"
-      : "Your token's role decides what you can do here. To create a token, run as root on the storage machine:"],
-    fields: [
-      element("pre", {}, "ringfence token add YOUR-NAME --role operate"),
-      field("Token", element("input", { name: "token", type: "password", required: true, autocomplete: "off" }),
-        "The browser keeps the token only until you close this tab."),
-    ],
-    action: "Sign in",
-    run: async ({ token: given }) => {
-      const before = token.get();
-      token.set(given.trim());
-      try {
-        Object.assign(visitor, await look("/visitor"));
-      } catch (error) {
-        if (before) token.set(before);
-        else token.forget();
-        throw error;
-      }
-      if (then && visitor.role !== "operate") return visitor.role === "read" ? "This token is read-only." : "This action requires the role operate.";
-      // When this dialog has closed.
-      if (then) setTimeout(then);
-    },
-  });
+/**
+ * Asks for a token, and then continues with `action`.
+ * @param {Action} [action]
+ */
+export function askForToken(action) {
+  const role = action ? action.role ?? "operate" : "admin";
+  const now = state.visitor?.name ? `Your token has the role ${state.visitor.role}.` : "";
+  const form = show("Sign in", action && h("p", {}, `"${action.title}" requires a token with the role ${role}. ${now}`));
+  signInForm(form, role, closer("Cancel"), () => (action ? open(action) : dialog.close())).querySelector("input")?.focus();
 }
 
-export { act };
+/** @param {Action} action */
+const open = (action) => (may(action.role ?? "operate") ? ask(action) : askForToken(action));
+
+/**
+ * A button that opens the dialog of an action. The action is made at the click, from what is known then.
+ * @param {string} label
+ * @param {() => Action | Promise<Action>} make
+ * @param {"primary" | "risky"} [kind]
+ */
+export function button(label, make, kind) {
+  const onclick = async () => {
+    try {
+      open(await make());
+    } catch (error) {
+      show(label, failure(asRefusal(error)), h("div", { class: "end" }, buttons(closer("Close"))));
+    }
+  };
+  return h("button", { type: "button", class: kind, "aria-haspopup": "dialog", "data-action": true, "data-key": label, onclick }, label);
+}
+
+/**
+ * Waits for a request whose answer the dialog need not show.
+ * @param {Promise<unknown>} request
+ */
+export const done = async (request) => void await request;

@@ -1,76 +1,102 @@
-// Making elements. Every text goes through createTextNode or an attribute: names from initiators and operators never become markup.
+// Making elements. All text goes into text nodes or attributes, so nothing from outside becomes markup.
+
+/** @typedef {Record<string, string | number | boolean | null | undefined | ((event: any) => unknown)>} Properties */
+
+const HANDLERS = /** @type {const} */ (["onclick", "oninput", "onchange", "onpointermove", "onpointerleave"]);
 
 /**
- * An element with `properties` (`class`, `on*` and others as attributes; `false` and `null` leave one out) and `children`: elements and
- * texts.
+ * @param {Content} content
+ * @returns {Node[]}
  */
-export function element(tag, properties = {}, ...children) {
-  const node = document.createElement(tag);
+function nodes(content) {
+  if (Array.isArray(content)) return content.flatMap(nodes);
+  if (content === null || content === undefined || content === false || content === "") return [];
+  return [content instanceof Node ? content : document.createTextNode(String(content))];
+}
+
+/**
+ * @param {HTMLElement | SVGElement} element
+ * @param {string} name
+ * @param {string} value
+ */
+function setAttribute(element, name, value) {
+  // The content security policy allows styles only through the object model.
+  if (name === "style") element.style.cssText = value;
+  else element.setAttribute(name, value);
+}
+
+/**
+ * @template {HTMLElement | SVGElement} E
+ * @param {E} element
+ * @param {Properties} properties
+ * @param {Content} content
+ */
+function furnish(element, properties, content) {
   for (const [name, value] of Object.entries(properties)) {
-    if (name.startsWith("on")) node.addEventListener(name.slice(2), value);
-    else if (value === true) node.setAttribute(name, "");
-    else if (value !== false && value !== null && value !== undefined) node.setAttribute(name, value);
+    if (typeof value === "function") Object.assign(element, { [name]: value });
+    else if (value !== false && value !== null && value !== undefined) setAttribute(element, name, value === true ? "" : String(value));
   }
-  append(node, children);
-  return node;
-}
-
-function append(node, children) {
-  for (const child of children.flat(Infinity)) {
-    if (child === null || child === undefined || child === false || child === "") continue;
-    node.append(child instanceof Node ? child : document.createTextNode(String(child)));
-  }
-}
-
-/** Puts `children` in the place of what is in `node`. */
-export function fill(node, ...children) {
-  node.replaceChildren();
-  append(node, children);
+  element.append(...nodes(content));
+  return element;
 }
 
 /**
- * Makes the children of `parent` those of `items`. What has not changed stays as it is, and of what has, what was open stays open and
- * what had the focus keeps it: elements are found again by `data-name`.
+ * An element of HTML. A function among its properties is an event handler.
+ * @template {keyof HTMLElementTagNameMap} T
+ * @param {T} tag
+ * @param {Properties} properties
+ * @param {...Content} content
  */
-export function keep(parent, items, name, draw) {
-  const before = new Map([...parent.children].map((node) => [node.item, node]));
-  items.forEach((item, position) => {
-    const facts = JSON.stringify(item);
-    const old = before.get(name(item));
-    let node = old;
-    if (old?.facts !== facts) {
-      node = draw(item);
-      node.item = name(item);
-      node.facts = facts;
-      if (old) replace(old, node);
-    }
-    before.delete(node.item);
-    if (parent.children[position] !== node) parent.insertBefore(node, parent.children[position] ?? null);
+export const h = (tag, properties = {}, ...content) => furnish(document.createElement(tag), properties, content);
+
+/**
+ * An element of SVG.
+ * @param {keyof SVGElementTagNameMap} tag
+ * @param {Properties} properties
+ * @param {...Content} content
+ */
+export const svg = (tag, properties = {}, ...content) =>
+  furnish(document.createElementNS("http://www.w3.org/2000/svg", tag), properties, content);
+
+/**
+ * @param {Element} parent
+ * @param {...Content} content
+ */
+export const fill = (parent, ...content) => parent.replaceChildren(...nodes(content));
+
+/** @param {Node} node */
+const identity = (node) => `${node.nodeName} ${node instanceof Element ? node.getAttribute("data-key") : ""}`;
+
+/**
+ * Makes the children of `parent` equal to `content`. Elements stay in place where they can, with their focus, selection and
+ * scroll position. Siblings with different values of `data-key` are never taken for each other.
+ * @param {Node} parent
+ * @param {Content} content
+ */
+export function update(parent, content) {
+  /** @type {Map<string, ChildNode[]>} */
+  const unused = new Map();
+  for (const old of parent.childNodes) unused.set(identity(old), [...(unused.get(identity(old)) ?? []), old]);
+  const pairs = nodes(content).map((node) => ({ node, old: unused.get(identity(node))?.shift() }));
+  for (const gone of [...unused.values()].flat()) gone.remove();
+  pairs.forEach(({ node, old }, position) => {
+    if (old) adopt(old, node);
+    if (parent.childNodes[position] !== old || !old) parent.insertBefore(old ?? node, parent.childNodes[position] ?? null);
   });
-  for (const gone of before.values()) gone.remove();
 }
 
-function replace(old, node) {
-  const named = (root) => [root, ...root.querySelectorAll("[data-name]")];
-  const opened = named(old).filter((part) => part.open).map((part) => part.dataset.name);
-  const focus = old.contains(document.activeElement) && document.activeElement.dataset.name;
-  old.replaceWith(node);
-  for (const part of named(node)) {
-    if (opened.includes(part.dataset.name) && part.dataset.name) part.open = true;
-    if (focus && part.dataset.name === focus) part.focus();
+/**
+ * @param {Node} old
+ * @param {Node} node
+ */
+function adopt(old, node) {
+  if (!(old instanceof HTMLElement || old instanceof SVGElement) || !(node instanceof HTMLElement || node instanceof SVGElement)) {
+    if (old.nodeValue !== node.nodeValue) old.nodeValue = node.nodeValue;
+    return;
   }
+  for (const name of old.getAttributeNames()) if (name !== "open" && !node.hasAttribute(name)) old.removeAttribute(name);
+  for (const { name, value } of node.attributes) if (old.getAttribute(name) !== value) setAttribute(old, name, value);
+  for (const name of HANDLERS) Object.assign(old, { [name]: node[name] });
+  if (old instanceof HTMLInputElement && node instanceof HTMLInputElement && old !== document.activeElement) old.value = node.value;
+  update(old, [...node.childNodes]);
 }
-
-let release = null;
-let isReleased = Promise.resolve();
-addEventListener("pointerdown", () => {
-  release?.();
-  isReleased = new Promise((resolve) => { release = resolve; });
-}, true);
-for (const name of ["pointerup", "pointercancel", "blur"]) {
-  // The click comes right after it.
-  addEventListener(name, () => setTimeout(() => release?.()), true);
-}
-
-/** Waits while something is pressed: a button that is drawn anew just then would not be clicked. */
-export const released = () => isReleased;

@@ -1,123 +1,120 @@
-// Looks at the daemon again and again, as long as somebody looks at the page.
+// The frame of every view, and which view a URL shows.
 
-import { Refusal, look, token } from "./api.js";
-import { signIn, visitor } from "./dialog.js";
-import { released } from "./dom.js";
-import { show as showDomains } from "./domains.js";
-import { show as showHeads } from "./heads.js";
-import { show as showHealth } from "./health.js";
-import { show as showJobs } from "./jobs.js";
-import { follow as followLoad } from "./load.js";
-import { show as showPool } from "./pool.js";
-import { show as showTimeline } from "./timeline.js";
-import { show as showVolumes } from "./volumes.js";
-import { moment } from "./words.js";
+import { actingAs, token } from "./api.js";
+import { askForToken, signInForm } from "./dialog.js";
+import { h, svg, update } from "./dom.js";
+import { moment, sentence } from "./format.js";
+import { here, href } from "./route.js";
+import { follow, redraw, startAgain, state, tenant } from "./store.js";
+import { accessView, alertsView, poolView, tenantsView } from "./views/administration.js";
+import { deviceView, devicesView } from "./views/devices.js";
+import { domainView, domainsView } from "./views/domains.js";
+import { eventsView } from "./views/events.js";
+import { installationView } from "./views/installation.js";
+import { jobsView } from "./views/jobs.js";
+import { overviewView, problemsView, verdict } from "./views/overview.js";
+import { sessionsView } from "./views/sessions.js";
+import { snapshotsView } from "./views/snapshots.js";
+import { unservedView } from "./views/unserved.js";
+import { volumeView } from "./views/volume.js";
+import { volumesView } from "./views/volumes.js";
+import { failure, heading, link, notice, quiet, toneOf } from "./widgets.js";
 
-const PAUSE_MS = 3000;
-/** What every head answers. */
-const OF_HEAD = ["status", "heads", "visitor"];
-/** What only the serving head answers. */
-const OF_POOL = ["pool", "devices", "volumes", "domains", "sessions", "grants", "jobs"];
-const at = (id) => document.getElementById(id);
+/**
+ * @typedef {object} View
+ * @property {string} part The first part of its URL.
+ * @property {string} title
+ * @property {string} [icon] A path in a square of 24. A view without one is not in the navigation.
+ * @property {boolean} [isProviders] Tenants do not have it.
+ * @property {(summary: Api["Summary"], name?: string, tab?: string) => Content} draw
+ */
 
-let volumes = [];
-let last = null;
-let timer;
-let isLooking = false;
-let isDue = false;
-let hasAsked = false;
+/** @type {View[]} */
+const VIEWS = [
+  { part: "", title: "Overview", icon: "M4 4h7v7H4zM13 4h7v7h-7zM4 13h7v7H4zM13 13h7v7h-7z", draw: overviewView },
+  { part: "problems", title: "Problems", draw: problemsView },
+  {
+    part: "volumes", title: "Volumes", icon: "M5 6c0-4 14-4 14 0s-14 4-14 0v12c0 4 14 4 14 0V6M5 12c0 4 14 4 14 0",
+    draw: (_, name, tab) => (name ? volumeView(name, tab) : volumesView()),
+  },
+  { part: "snapshots", title: "Snapshots", icon: "M4 8h4l2-3h4l2 3h4v11H4zM9 13a3 3 0 1 0 6 0a3 3 0 1 0-6 0", draw: snapshotsView },
+  { part: "domains", title: "Fence domains", icon: "M12 3l8 3v6c0 5-4 8-8 9c-4-1-8-4-8-9V6z", draw: (_, name) => (name ? domainView(name) : domainsView()) },
+  { part: "sessions", title: "Sessions", icon: "M4 8h15l-4-4M20 16H5l4 4", draw: sessionsView },
+  {
+    part: "devices", title: "Devices", icon: "M3 14l3-9h12l3 9v5H3zM3 14h18M7 16.5h2", isProviders: true,
+    draw: (summary, name) => (name ? deviceView(summary, name) : devicesView(summary)),
+  },
+  { part: "installation", title: "Installation", icon: "M9 3h6v5H9zM3 16h6v5H3zM15 16h6v5h-6zM12 8v4M6 16v-4h12v4", isProviders: true, draw: installationView },
+  { part: "jobs", title: "Jobs", icon: "M20 12a8 8 0 1 1-3-6.2M20 4v4h-4", draw: jobsView },
+  { part: "events", title: "Events", icon: "M9 6h11M9 12h11M9 18h11M4 6h1M4 12h1M4 18h1", draw: eventsView },
+  { part: "alerts", title: "Alerts", icon: "M4 17h16l-2-3v-4a6 6 0 0 0-12 0v4zM10 20h4", isProviders: true, draw: alertsView },
+  { part: "tenants", title: "Tenants", icon: "M8 8a4 4 0 1 0 8 0a4 4 0 1 0-8 0M4 21c0-8 16-8 16 0", isProviders: true, draw: tenantsView },
+  { part: "access", title: "Access", icon: "M5 11h14v9H5zM8 11V8a4 4 0 0 1 8 0v3", draw: accessView },
+  { part: "pool", title: "Pool", icon: "M4 7h16M4 17h16M9 4v6M15 14v6", isProviders: true, draw: poolView },
+];
 
-function showVisitor() {
-  const button = at("sign-in");
-  button.hidden = false;
-  button.textContent = visitor.name ? `Sign out ${visitor.name}` : "Sign in";
+const app = /** @type {HTMLElement} */ (document.getElementById("app"));
+const brand = () => h("div", { class: "brand" }, h("img", { src: "page/icon.svg", alt: "", width: 24, height: 24 }), "ringfence");
+const focusTitle = () => document.querySelector("h1")?.focus({ preventScroll: true });
+
+/** The view that was drawn last. */
+let shown = "";
+
+function signOut() {
+  token.set(null);
+  startAgain(null);
 }
 
-at("sign-in").addEventListener("click", () => {
-  if (!visitor.name) return signIn();
-  token.forget();
-  // Nothing of what was shown stays.
-  location.reload();
-});
-
-const lookAtAll = async (names) =>
-  Object.fromEntries(await Promise.all(names.map(async (name) => [name, await look(`/${name}`)])));
-
-async function refresh() {
-  if (!visitor.role) {
-    Object.assign(visitor, await look("/visitor"));
-    if (!visitor.role) throw new Refusal(401, { message: "Sign in with a token to continue" });
-  }
-  const found = await lookAtAll(OF_HEAD);
-  let refusal = null;
-  try {
-    Object.assign(found, await lookAtAll(OF_POOL));
-  } catch (error) {
-    // A standby refuses them. Its health, the heads and its events are still worth showing.
-    if (error.status !== 409) throw error;
-    refusal = error;
-  }
-  await released();
-  Object.assign(visitor, found.visitor);
-  volumes = found.volumes ?? [];
-  showVisitor();
-  at("machine").textContent = found.status.target_name;
-  at("version").textContent = `ringfence ${found.status.version}`;
-  showHealth(at("health"), found.status.health);
-  showHeads(at("heads"), found.heads);
-  at("standby").hidden = !refusal;
-  if (refusal) {
-    at("standby").textContent = `The pool is not shown here: ${refusal.message}.`;
-    for (const id of ["jobs", "pool", "domains", "volumes", "load"]) at(id).hidden = true;
-    return showTimeline(at("timeline"));
-  }
-  showJobs(at("jobs"), found);
-  showDomains(at("domains"), found);
-  // It knows whose keys have changed.
-  await showTimeline(at("timeline"));
-  await Promise.all([showPool(at("pool"), found), showVolumes(at("volumes"), found)]);
+/** @param {View | undefined} view */
+function content(view) {
+  const { summary, trouble, updated } = state;
+  const [, name, tab] = here().parts;
+  if (trouble?.status === 409) return view?.part === "events" ? eventsView() : unservedView(trouble);
+  if (!summary) return [heading("ringfence", ""), trouble ? failure(trouble) : quiet("Loading…")];
+  return [
+    trouble && h("div", { role: "alert" }, notice("bad", `${sentence(trouble.message)} What you see is from ${moment(updated)}.`)),
+    view ? view.draw(summary, name, tab) : heading("Not found", ["There is no such page. ", link("Go to the overview")]),
+  ];
 }
 
-/** Looks once, and again after a while; who asks meanwhile is served by the next look. */
-async function run() {
-  clearTimeout(timer);
-  isDue = isLooking;
-  if (isLooking) return;
-  isLooking = true;
-  const used = token.get();
-  try {
-    await refresh();
-    last = new Date();
-    hasAsked = false;
-    at("stale").hidden = true;
-    document.body.classList.remove("is-stale");
-  } catch (error) {
-    // Not of who has signed in meanwhile.
-    if (error.status === 401 && token.get() === used) {
-      token.forget();
-      Object.assign(visitor, { role: null, name: null });
-      showVisitor();
-      // Once: who cancels has the button.
-      if (!hasAsked && !at("dialog").open) signIn();
-      hasAsked = true;
-    }
-    const since = last ? ` The data shown is from ${moment(last)}.` : "";
-    at("stale").textContent = `${error.message}.${since}`;
-    at("stale").hidden = false;
-    document.body.classList.add("is-stale");
-  }
-  isLooking = false;
-  if (!document.hidden) timer = setTimeout(run, isDue ? 0 : PAUSE_MS);
+function header() {
+  const { summary, trouble, visitor } = state;
+  const isEmpty = summary?.pool.state === "empty" && summary.health.level === "ok";
+  const [word, tone] = trouble ? [trouble.status === 409 ? "Not serving" : "No connection", "warn"]
+    : !summary ? ["", "quiet"] : isEmpty ? ["No storage yet", "quiet"] : [verdict(summary.health), toneOf(summary.health.level)];
+  return h("header", {},
+    h("div", { role: "status" }, word && h("a", { class: `badge ${tone}`, href: summary?.health.level === "ok" ? href() : href("problems") }, word)),
+    tenant() && h("span", {}, "Tenant ", h("strong", {}, tenant())),
+    actingAs.get() && h("button", { type: "button", onclick: () => startAgain(null) }, "Back to the provider"),
+    h("span", { class: "quiet who" }, visitor?.name ? `${visitor.name} · ${visitor.role}` : "read only"),
+    h("button", { type: "button", onclick: visitor?.name ? signOut : () => askForToken() }, visitor?.name ? "Sign out" : "Sign in"));
 }
 
-// A volume is shown in all of its colours when one of them is pointed at.
-document.addEventListener("pointerover", ({ target }) => {
-  const volume = target.closest?.("[data-volume]")?.dataset.volume;
-  for (const part of document.querySelectorAll("[data-volume]")) {
-    part.classList.toggle("is-same", volume !== undefined && part.dataset.volume === volume);
+function draw() {
+  if (state.visitor && !state.visitor.role) {
+    if (shown === "sign-in") return;
+    shown = "sign-in";
+    const form = signInForm(h("form", { class: "card" }, brand(), h("h1", {}, "Sign in"), state.trouble && failure(state.trouble)), "admin", null, redraw);
+    app.replaceChildren(h("main", { class: "sign-in" }, form));
+    return form.querySelector("input")?.focus();
   }
-});
-document.addEventListener("visibilitychange", () => document.hidden || run());
-addEventListener("ringfence-changed", run);
-run();
-followLoad(at("load"), () => volumes);
+  const [part = "", name] = here().parts;
+  const views = VIEWS.filter((it) => !(it.isProviders && tenant()));
+  const key = `${part}/${name}`;
+  update(app, [
+    h("button", { type: "button", class: "skip", onclick: focusTitle }, "Skip to content"),
+    h("nav", { class: "side", "aria-label": "Views" }, brand(), views.map((view) => view.icon &&
+      h("a", { href: href(view.part), "aria-current": view.part === part && "page" },
+        svg("svg", { viewBox: "0 0 24 24", "aria-hidden": "true" }, svg("path", { d: view.icon })), view.title))),
+    header(),
+    h("main", { "data-key": key }, content(views.find((it) => it.part === part))),
+  ]);
+  if (shown && shown !== key) {
+    scrollTo(0, 0);
+    focusTitle();
+  }
+  shown = key;
+}
+
+addEventListener("hashchange", redraw);
+follow(draw);

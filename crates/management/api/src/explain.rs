@@ -1,6 +1,6 @@
 //! Errors of the pool and the state directory, as failures with advice.
 
-use api::failure::{Code, Failure, FailureKind};
+use crate::failure::{Code, Failure, FailureKind};
 use volume_manager::config::ConfigError;
 use volume_manager::page_store::StoreError;
 use volume_manager::pool::SnapshotError;
@@ -8,7 +8,7 @@ use volume_manager::pool::jobs::JobError;
 use volume_manager::{PoolError, PoolErrorKind};
 
 /// What the pool says, as a failure.
-pub(crate) fn explain(error: &PoolError) -> Failure {
+pub fn explain(error: &PoolError) -> Failure {
     let kind = match error.kind() {
         PoolErrorKind::NotFound => FailureKind::NotFound,
         PoolErrorKind::Usage => FailureKind::Usage,
@@ -24,7 +24,7 @@ pub(crate) fn explain(error: &PoolError) -> Failure {
 }
 
 /// What to do when a pool cannot be opened because its copies of the configuration have no majority or contradict one another.
-pub(super) fn way_out(error: &PoolError) -> Option<String> {
+pub fn way_out(error: &PoolError) -> Option<String> {
     let PoolError::NotOpened {
         devices,
         source: ConfigError::Store(StoreError::LostQuorum { .. } | StoreError::Fork { .. }),

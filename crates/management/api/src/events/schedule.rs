@@ -1,0 +1,40 @@
+//! The events of schedules of snapshots.
+
+use derive_more::Display;
+use serde::{Deserialize, Serialize};
+
+use super::Operator;
+
+/// What happened to a schedule.
+#[derive(Clone, Debug, Display, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "event", rename_all = "kebab-case")]
+pub enum ScheduleEvent {
+    /// A schedule of snapshots was created or changed.
+    #[display("schedule {schedule} set by {by}: every {every}, keeping {keep}")]
+    ScheduleSet {
+        /// The schedule.
+        schedule: String,
+        /// Its period.
+        every: String,
+        /// How many snapshots it keeps.
+        keep: u16,
+        /// Who requested it.
+        by: Operator,
+    },
+    /// A schedule of snapshots was removed.
+    #[display("schedule {schedule} removed by {by}")]
+    ScheduleRemoved {
+        /// The schedule.
+        schedule: String,
+        /// Who requested it.
+        by: Operator,
+    },
+    /// A schedule has failed, or whole periods have passed without a snapshot.
+    #[display("schedule {schedule} is behind: {reason}")]
+    ScheduleMissed {
+        /// The schedule.
+        schedule: String,
+        /// What happened.
+        reason: String,
+    },
+}

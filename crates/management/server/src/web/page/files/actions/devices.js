@@ -1,0 +1,201 @@
+// Changes of devices and jobs.
+
+import { call } from "../api.js";
+import { done } from "../dialog.js";
+import { advanced, flag, option, select, several, text } from "../form.js";
+import { count, exactSize, list, size } from "../format.js";
+import { go } from "../route.js";
+import { state, usableDevices } from "../store.js";
+
+/** @typedef {Api["Device"]} Device */
+
+export const rateField = () => text("rate", "Copy at most, per second", { optional: true, example: "200M", help: "A job always yields to guests." });
+
+/** @param {Form} form */
+export const rateOf = (form) => ({ rate_bytes_per_second: form.size("rate") || undefined });
+
+/** @param {Api["Job"][]} jobs */
+export const started = (jobs) => (jobs.length > 0 ? `${count(jobs.length, "job")} started. See Jobs for the progress.` : "Nothing had to be copied.");
+
+/** @param {Api["AvailableDisk"]} disk */
+const describe = (disk) => [disk.kernel_name, size(disk.size_bytes), disk.model, disk.serial].filter(Boolean).join(", ");
+
+/** @param {Api["AvailableDisk"][]} disks */
+function notOffered(disks) {
+  const full = disks.filter((disk) => disk.content).map((disk) => `${disk.kernel_name} (${disk.content})`);
+  return full.length > 0 && `Not offered, because they contain data: ${list(full, 8)}.`;
+}
+
+/**
+ * Names that no device has: `disk1`, `disk2` and so on.
+ * @param {number} wanted
+ */
+function freeNames(wanted, prefix = "disk") {
+  const taken = state.summary?.devices.map((device) => device.name) ?? [];
+  const all = Array.from({ length: taken.length + wanted }, (_, position) => `${prefix}${position + 1}`);
+  return all.filter((name) => !taken.includes(name)).slice(0, wanted);
+}
+
+/**
+ * What the failure of a device takes away, in sentences.
+ * @param {Api["Impact"]} impact
+ */
+export const losses = ({ data, keys, configuration, quorum_devices }) => [
+  data.length > 0 && `${count(data.length, "volume")} would lose the only good copy of data: ${list(data)}.`,
+  keys.length > 0 && `Nobody could register or be fenced on ${count(keys.length, "volume")}: ${list(keys)}.`,
+  configuration && "The pool would lose its majority. Nothing could be changed, and it would not open after a restart.",
+  quorum_devices.length > 0 && `The quorum device of ${list(quorum_devices)} would be lost.`,
+].filter((it) => it !== false);
+
+/**
+ * @param {string} [head] the server that has the disks
+ * @returns {Promise<Action>}
+ */
+export async function add(head) {
+  const disks = await call("GET /disks", { head });
+  const empty = disks.filter((disk) => !disk.content);
+  /** @param {Form} form */
+  const chosen = (form) => {
+    const names = freeNames(form.list("disk").length, form.text("prefix"));
+    return form.list("disk").map((path, position) => ({ path, name: names[position] }));
+  };
+  return {
+    title: head ? `Add disks of ${head}` : "Add disks",
+    says: [
+      "The pool takes each disk whole. With two disks, volumes can be mirrored. With three, the pool survives the loss of any one.",
+      notOffered(disks),
+      "Files, iSCSI LUNs and Ceph images can be added only on the storage machine.",
+    ],
+    fields: [
+      several("disk", "Empty disks", empty.map((disk) => [disk.path, describe(disk), disk.path])),
+      advanced(
+        text("prefix", "Names begin with", { value: head ? `${head}-disk` : "disk" }),
+        flag("direct", "Bypass the page cache")),
+    ],
+    submit: "Add",
+    commands: (form) => chosen(form).map(({ name, path }) => ["device", "add", name, path, option("--head", head), form.flag("direct") && "--direct"]),
+    run: async (form) => {
+      for (const disk of chosen(form)) await call("POST /devices", { ...disk, head, direct: form.flag("direct") });
+    },
+  };
+}
+
+/**
+ * @param {string} name
+ * @returns {Promise<Action>}
+ */
+export async function replace(name) {
+  const old = await call("GET /devices/{name}", { name });
+  const head = old.head ?? undefined;
+  const [disks, impact] = await Promise.all([call("GET /disks", { head }), call("GET /devices/{name}/impact", { name })]);
+  // The copies of a volume share no device.
+  const neighbours = new Set([...state.volumes.values()].filter((it) => it.mirrors > 1 && it.devices.includes(name)).flatMap((it) => it.devices));
+  const inPool = usableDevices().filter((it) => it.name !== name && it.free_bytes >= old.used_bytes && !neighbours.has(it.name));
+  /** @type {import("../form.js").Choice[]} */
+  const choices = [];
+  for (const disk of disks) if (!disk.content) choices.push([disk.path, describe(disk)]);
+  for (const device of inPool) choices.push([device.name, `${device.name}, in the pool, ${size(device.free_bytes)} free`]);
+  if (choices.length === 0) throw new Error(`there is no disk to replace ${name} with; install an empty one in the storage machine`);
+  const [fresh] = freeNames(1);
+  /** @type {string | undefined} A disk that was added before something failed is not added again. */
+  let added;
+  /** @param {Form} form */
+  const isNew = (form) => form.text("disk").startsWith("/");
+  return {
+    title: `Replace ${name}`,
+    says: [
+      `The contents of ${name} are copied to the other disk while guests keep running. Then ${name} leaves the pool.`,
+      ["failed", "missing"].includes(old.state) && impact.data.length > 0 && `${list(impact.data)} had no other copy. That data cannot be recovered.`,
+      notOffered(disks),
+    ],
+    fields: [select("disk", "New disk", choices), advanced(rateField())],
+    submit: "Replace",
+    danger: true,
+    commands: (form) => [
+      ...(isNew(form) ? [["device", "add", fresh, form.text("disk"), option("--head", head)]] : []),
+      ["device", "replace", name, isNew(form) ? fresh : form.text("disk"), option("--rate", form.sizeWord("rate"))],
+    ],
+    run: async (form) => {
+      const rate = rateOf(form);
+      if (isNew(form) && added !== form.text("disk")) {
+        await call("POST /devices", { name: fresh, path: form.text("disk"), head });
+        added = form.text("disk");
+      }
+      return started(await call("POST /devices/{old}/replace", { old: name, new: isNew(form) ? fresh : form.text("disk"), ...rate }));
+    },
+  };
+}
+
+/** @type {(name: string) => Action} */
+export const evacuate = (name) => ({
+  title: `Evacuate ${name}`,
+  says: [`All volumes and keys move from ${name} to other devices, while guests keep running. It then takes nothing new, and can be removed.`],
+  fields: rateField(),
+  submit: "Evacuate",
+  commands: (form) => [["device", "evacuate", name, option("--rate", form.sizeWord("rate"))]],
+  run: async (form) => started(await call("POST /devices/{name}/evacuate", { name, ...rateOf(form) })),
+});
+
+/** @type {(name: string) => Action} */
+export const online = (name) => ({
+  title: `Bring ${name} online`,
+  says: ["The pool uses the device again. What it has missed is copied to it before its data is trusted."],
+  fields: advanced(text("path", "Its new path", { optional: true, help: "By default, the device is looked for where it was." })),
+  submit: "Bring online",
+  commands: (form) => [["device", "online", name, option("--path", form.text("path"))]],
+  run: (form) => done(call("POST /devices/{name}/online", { name, path: form.optional("path") })),
+});
+
+/** @type {(name: string) => Promise<Action>} */
+export async function fail(name) {
+  const lost = losses(await call("GET /devices/{name}/impact", { name }));
+  const force = lost.length > 0;
+  return {
+    title: `Mark ${name} as failed`,
+    says: [`The pool stops using ${name} until you bring it online.`, ...(force ? lost : ["All volumes continue on their other copies."])],
+    submit: "Mark as failed",
+    danger: true,
+    confirm: force ? name : undefined,
+    commands: () => [["device", "fail", name, force && "--force"]],
+    run: () => done(call("POST /devices/{name}/fail", { name, force })),
+  };
+}
+
+/** @type {(name: string) => Action} */
+export const remove = (name) => ({
+  title: `Remove ${name}`,
+  says: [`${name} leaves the pool, and can then be taken out of the machine. This is refused while it holds anything: evacuate it first.`],
+  submit: "Remove",
+  danger: true,
+  commands: () => [["device", "remove", name]],
+  run: () => call("DELETE /devices/{name}", { name }).then(() => go("devices")),
+});
+
+/** @type {(job: Api["Job"], action: "pause" | "resume" | "cancel") => Action} */
+export function steer({ volume, job }, action) {
+  const [verb, says] = {
+    pause: ["Pause", "Copying stops until you resume the job, even after a restart. A volume that lacks a copy lacks it until then."],
+    resume: ["Resume", "The job continues where it stopped."],
+    cancel: ["Cancel", job === "repair"
+      ? `${volume} stays one copy short until its device is back, or you resume automatic repair.`
+      : `The partial copy is discarded, and ${volume} stays as it was.`],
+  }[action];
+  return {
+    title: `${verb} the job of ${volume}`,
+    says: [says],
+    submit: `${verb} the job`,
+    danger: action === "cancel",
+    commands: () => [["job", action, volume]],
+    run: () => done(call("POST /jobs/{volume}", { volume, action })),
+  };
+}
+
+/** @type {(job: Api["Job"]) => Action} */
+export const limitJob = ({ volume, limit_bytes_per_second: limit }) => ({
+  title: `Limit the job of ${volume}`,
+  says: ["Leave the field empty to let the job run as fast as guests allow."],
+  fields: text("rate", "Copy at most, per second", { optional: true, example: "200M", value: limit && exactSize(limit) }),
+  submit: "Save",
+  commands: (form) => [["job", "rate", volume, form.sizeWord("rate") || "auto"]],
+  run: (form) => done(call("POST /jobs/{volume}", { volume, action: { rate: form.size("rate") || null } })),
+});

@@ -1,0 +1,207 @@
+// Fence domains, their members, and fences.
+
+import { call } from "../api.js";
+import { done } from "../dialog.js";
+import { advanced, amount, option, select, several, text } from "../form.js";
+import { list, ownerOf } from "../format.js";
+import { go } from "../route.js";
+import { state, tenant, volumes } from "../store.js";
+import { candidates } from "./access.js";
+
+/** @typedef {Api["Domain"]} Domain */
+/** @typedef {Api["DomainMember"]} Member */
+
+/** How long a proof is waited for. The fence continues in any case. */
+const PATIENCE_MS = 60_000;
+
+/** @param {Domain} domain */
+const volumesOf = (domain) => list(domain.volumes.map((it) => it.volume));
+
+/** @param {Api["DomainQuorum"] | null} [now] */
+const quorumFields = (now) => [
+  select("device", "Quorum device", [["", "None"], ...(tenant() ? ["auto"] : state.summary?.devices.map((it) => it.name) ?? [])], {
+    value: now?.device,
+    help: "It breaks the tie when a cluster splits in half. A cluster of two needs one.",
+  }),
+  !tenant() && text("server", "Or a quorum server", { optional: true, example: "HOST:PORT", value: now?.server }),
+];
+
+/** @type {(form: Form) => Api["QuorumWish"] | undefined} */
+function quorumOf(form) {
+  if (form.text("server")) return { server: { address: form.text("server"), name: null } };
+  return form.text("device") ? { device: form.text("device") } : undefined;
+}
+
+/** @type {() => Action} */
+export const create = () => ({
+  title: "Create a fence domain",
+  says: ["A fence domain fences a machine on all its volumes at once, and decides by votes who survives a split."],
+  fields: [
+    text("name", "Name", { example: "sql" }),
+    several("volumes", "Volumes", volumes().filter((it) => !it.domain).map((it) => it.name)),
+    quorumFields(),
+    advanced(
+      select("prefer", "The quorum's votes go to", [["largest", "The largest group"], ["weight", "The group with most votes"], ["holder", "The holder's group"]]),
+      amount("votes", "Votes of the quorum device", { optional: true })),
+  ],
+  submit: "Create",
+  commands: (form) => [[
+    "domain", "create", form.text("name"), option("--volumes", form.list("volumes")),
+    option("--quorum-server", form.text("server")) || option("--quorum-device", form.text("device")),
+    form.text("prefer") !== "largest" && ["--prefer", form.text("prefer")], option("--quorum-votes", form.text("votes")),
+  ]],
+  run: async (form) => go("domains", (await call("POST /domains", {
+    name: form.text("name"),
+    volumes: form.list("volumes"),
+    quorum: quorumOf(form),
+    quorum_votes: form.number("votes"),
+    prefer: /** @type {Api["Prefer"]} */ (form.text("prefer")),
+  })).name),
+});
+
+/** @type {(domain: Domain) => Action} */
+export const remove = (domain) => ({
+  title: `Delete the fence domain ${domain.name}`,
+  says: [`Its mailbox is deleted, and its members are no longer fenced together. The data of ${volumesOf(domain)} stays.`],
+  submit: "Delete",
+  danger: true,
+  confirm: domain.name,
+  commands: () => [["domain", "delete", domain.name]],
+  run: () => call("DELETE /domains/{name}", { name: domain.name }).then(() => go("domains")),
+});
+
+/** @type {(domain: Domain) => Action} */
+export const quorum = ({ name, quorum: now }) => ({
+  title: `Quorum device of ${name}`,
+  says: ["Without a quorum device, nobody wins an even split."],
+  fields: quorumFields(now),
+  submit: "Save",
+  commands: (form) => [["domain", "quorum", name, option("--server", form.text("server")) || option("--device", form.text("device")) || "--none"]],
+  run: (form) => done(call("PUT /domains/{domain}/quorum", { domain: name, quorum: quorumOf(form) })),
+});
+
+/** @type {(domain: string) => Action} */
+export const addVolume = (domain) => ({
+  title: `Add volumes to ${domain}`,
+  says: ["Members that are fenced now are fenced on these volumes too. Grant each volume to the members on its own page."],
+  fields: several("volumes", "Volumes", volumes().filter((it) => !it.domain && ownerOf(it.name) === ownerOf(domain)).map((it) => it.name)),
+  submit: "Add",
+  commands: (form) => form.list("volumes").map((volume) => ["domain", "volume", "add", domain, volume]),
+  run: async (form) => {
+    for (const volume of form.list("volumes")) await call("PUT /domains/{domain}/volumes/{volume}", { domain, volume });
+  },
+});
+
+/** @type {(domain: string, volume: string) => Action} */
+export const removeVolume = (domain, volume) => ({
+  title: `Take ${volume} out of ${domain}`,
+  says: [`A fence of the domain then no longer keeps a member away from ${volume}. Its data stays.`],
+  submit: "Take out",
+  danger: true,
+  commands: () => [["domain", "volume", "remove", domain, volume]],
+  run: () => done(call("DELETE /domains/{domain}/volumes/{volume}", { domain, volume })),
+});
+
+/** @type {(domain: Domain) => Promise<Action>} */
+export const addMember = async ({ name, members }) => ({
+  title: `Add a member to ${name}`,
+  says: ["A member is one machine of the cluster. Name all its initiators, or a fence will miss one."],
+  fields: [
+    text("member", "Name", { example: "vm1" }),
+    text("initiators", "Initiators", {
+      example: "iqn.2026-11.com.example:vm1",
+      help: "Its iSCSI names and host NQNs, separated by commas.",
+      offers: await candidates(name, members.flatMap((member) => member.initiators)),
+    }),
+    select("method", "Fence method", [["reservation", "Reservation: it loses the domain's volumes"], ["fabric", "Fabric: it cannot log in either"]], {
+      help: "Methods that power a machine off can be chosen only on the storage machine.",
+    }),
+    amount("votes", "Votes", { value: 1 }),
+  ],
+  submit: "Add",
+  commands: (form) => [[
+    "domain", "member", "add", name, form.text("member"), form.list("initiators").map((it) => ["--initiator", it]),
+    "--method", form.text("method"), "--votes", form.text("votes"),
+  ]],
+  run: (form) => done(call("POST /domains/{domain}/members", {
+    domain: name, member: form.text("member"), initiators: form.list("initiators"), methods: [form.text("method")], votes: form.number("votes"),
+  })),
+});
+
+/** @type {(member: Member) => Action} */
+export const removeMember = ({ domain, member }) => ({
+  title: `Remove ${member} from ${domain}`,
+  says: [`${member} loses its vote, and the access that it has as a member. The domain can no longer fence it.`],
+  submit: "Remove",
+  danger: true,
+  commands: () => [["domain", "member", "remove", domain, member]],
+  run: () => done(call("DELETE /domains/{domain}/members/{member}", { domain, member })),
+});
+
+/**
+ * @param {string} domain
+ * @param {string} member
+ * @param {string[]} methods
+ */
+async function fenceNow(domain, member, methods) {
+  const { proven } = await call("POST /domains/{domain}/members/{member}/fence", { domain, member, methods, wait_ms: PATIENCE_MS });
+  return `${member} is fenced, proven by ${proven}.`;
+}
+
+/** @type {(domain: Domain, member: Member) => Action} */
+export const fence = (domain, { member, methods }) => ({
+  title: `Fence ${member}`,
+  says: [
+    `${member} loses ${volumesOf(domain)} at once. When the fence is complete, none of its writes reaches the storage.`,
+    `Its methods: ${list(methods)}. It has no access until you unfence it.`,
+  ],
+  submit: `Fence ${member}`,
+  danger: true,
+  commands: () => [["fence", domain.name, member]],
+  run: () => fenceNow(domain.name, member, []),
+});
+
+/** @type {(domain: string, member: string) => Action} */
+export const confirmOff = (domain, member) => ({
+  title: `Confirm that ${member} is off`,
+  says: [
+    `${member} has lost its access, but nothing proves yet that its machine has stopped. The other members wait for that proof.`,
+    "Power the machine off, and check that it is off. When you confirm, the other members continue.",
+  ],
+  submit: "It is off",
+  danger: true,
+  commands: () => [["fence", domain, member, "--method", "reservation"]],
+  run: () => fenceNow(domain, member, ["reservation"]),
+});
+
+/** @type {(domain: Domain, member: Member) => Action} */
+export const unfence = (domain, { member }) => ({
+  title: `Unfence ${member}`,
+  says: [
+    `${member} gets ${volumesOf(domain)} back.`,
+    "Restart its machine first. Stale data in its memory could corrupt what the other members have written since the fence.",
+  ],
+  submit: `Unfence ${member}`,
+  danger: true,
+  commands: () => [["unfence", domain.name, member]],
+  run: () => done(call("POST /domains/{domain}/members/{member}/unfence", { domain: domain.name, member })),
+});
+
+/** @type {(domain: Domain) => Action} */
+export const race = ({ name, members, epoch }) => ({
+  title: `Start a race in ${name}`,
+  says: [
+    "A group of members claims that it has lost the others, as in a split cluster. The group with more than half of the votes wins.",
+    "All other members are really fenced. If no group has enough votes, nobody wins.",
+  ],
+  fields: several("group", "The group", members.filter((it) => !it.fence).map((it) => it.member)),
+  submit: "Start the race",
+  danger: true,
+  confirm: name,
+  commands: (form) => [["domain", "race", name, "--as", form.list("group")[0], option("--with", form.list("group").slice(1)), "--epoch", epoch]],
+  run: async (form) => {
+    const [member, ...others] = form.list("group");
+    const { winners, fenced } = await call("POST /domains/{domain}/race", { domain: name, member, with: others, epoch, id: crypto.randomUUID() });
+    return `Winners: ${list(winners) || "nobody"}. Fenced: ${list(fenced) || "nobody"}.`;
+  },
+});

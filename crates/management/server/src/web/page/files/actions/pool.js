@@ -1,0 +1,145 @@
+// The pool as a whole: repair, verification, backup, export and import.
+
+import { call, send } from "../api.js";
+import { button, done } from "../dialog.js";
+import { h } from "../dom.js";
+import { flag, several, text } from "../form.js";
+import { count, list, sentence, size } from "../format.js";
+import { state } from "../store.js";
+import { buttons, notice } from "../widgets.js";
+import { verified } from "./volumes.js";
+
+/** The most that the API takes. */
+const BACKUP_MAX_BYTES = 16 << 20;
+
+/** @type {() => Action} */
+export const setRepair = () => ({
+  title: "Automatic repair",
+  says: ["When a device has been failed or missing for this long, its copies are rebuilt on other devices."],
+  fields: text("after", "Rebuild after", { value: "10m", help: "From 1s to 30d, or never." }),
+  submit: "Save",
+  commands: (form) => [["pool", "set", "--repair-after", form.text("after")]],
+  run: (form) => done(call("POST /pool/set", { repair_after: form.text("after") })),
+});
+
+/** @type {() => Action} */
+export const suspendRepair = () => ({
+  title: "Suspend automatic repair",
+  says: ["No lost copy is rebuilt until you resume it. Use this while you work on disks or cables."],
+  submit: "Suspend",
+  commands: () => [["pool", "repair", "suspend"]],
+  run: () => done(call("POST /pool/repair/suspend", {})),
+});
+
+/** @type {() => Action} */
+export const resumeRepair = () => ({
+  title: "Resume automatic repair",
+  says: ["Lost copies are rebuilt again, including those whose repair was cancelled."],
+  submit: "Resume",
+  commands: () => [["pool", "repair", "resume"]],
+  run: () => done(call("POST /pool/repair/resume", {})),
+});
+
+/** @type {() => Action} */
+export const verifyAll = () => ({
+  title: "Verify all volumes",
+  says: ["The copies of every volume are read and compared, while guests keep running. This can take days. It continues if you close this dialog."],
+  fields: flag("repair", "Overwrite the copies that differ", "Checksums or the majority decide which copy is right."),
+  submit: "Verify",
+  commands: (form) => [["volume", "verify", "--all", form.flag("repair") && "--repair"]],
+  run: async (form) => {
+    const { volumes, not_verified } = await call("POST /pool/verify", { repair: form.flag("repair") });
+    const differing = volumes.filter((it) => it.mismatched_bytes + it.skipped_bytes + it.keys_stale.length > 0);
+    return [
+      h("p", {}, `${count(volumes.length, "volume")} verified, ${differing.length} of them with findings.`),
+      differing.map(verified),
+      not_verified.map(({ volume, reason }) => h("p", {}, `${volume} was not verified: ${reason}.`)),
+    ];
+  },
+});
+
+/** @type {() => Action} */
+export function backUp() {
+  const file = `ringfence-pool-${new Date().toISOString().slice(0, 10)}.json`;
+  return {
+    title: "Back up the configuration",
+    role: "read",
+    says: ["The file describes the volumes, grants, fence domains, schedules and tenants. It has no data, no keys and no secrets."],
+    submit: "Download",
+    commands: () => [["pool", "backup", file]],
+    run: async () => {
+      const url = URL.createObjectURL(new Blob([await send("GET /pool/backup", {})], { type: "application/json" }));
+      h("a", { href: url, download: file }).click();
+      setTimeout(() => URL.revokeObjectURL(url), 60_000);
+    },
+  };
+}
+
+/** @param {File} file */
+async function readBackup(file) {
+  if (file.size > BACKUP_MAX_BYTES) throw new Error(`${file.name} has more than ${size(BACKUP_MAX_BYTES)}; restore it on the storage machine`);
+  const bytes = new Uint8Array(await file.arrayBuffer());
+  // As editors on Windows save it.
+  const encoding = bytes[0] === 0xff ? "utf-16le" : bytes[0] === 0xfe ? "utf-16be" : "utf-8";
+  try {
+    return /** @type {Api["Backup"]} */ (JSON.parse(new TextDecoder(encoding).decode(bytes)));
+  } catch (error) {
+    throw new Error(`${file.name} is not a backup of a pool: ${error}`, { cause: error });
+  }
+}
+
+/** @param {Api["Restore"]} restore */
+const contents = ({ volumes, domains }) => `${count(volumes.length, "volume")} (${list(volumes)}) and ${count(domains.length, "fence domain")}`;
+
+/** @param {Api["Restore"]} restore */
+const warnings = (restore) => restore.warnings.map((warning) => notice("warn", sentence(warning)));
+
+/** @type {() => Action} */
+export const checkBackup = () => ({
+  title: "Restore the configuration",
+  says: ["The pool must have devices with the names in the backup, and no volumes. The backup is checked first, without changing anything."],
+  fields: text("file", "Backup", { type: "file" }),
+  submit: "Check",
+  commands: (form) => [["pool", "restore", form.text("file"), "--dry-run"]],
+  run: async (form) => {
+    const backup = await readBackup(form.file("file"));
+    const plan = await call("POST /pool/restore", { backup, dry_run: true });
+    /** @type {Action} */
+    const restore = {
+      title: "Restore the configuration",
+      says: [`This creates ${contents(plan)}.`, "The volumes are empty, but guests take them for the originals. Shut the guests down until their data is restored."],
+      submit: "Restore",
+      danger: true,
+      commands: () => [["pool", "restore", form.text("file")]],
+      run: () => call("POST /pool/restore", { backup }).then((restored) => [h("p", {}, `Restored ${contents(restored)}.`), warnings(restored)]),
+    };
+    return [h("p", {}, `The backup fits. It has ${contents(plan)}.`), warnings(plan), buttons(button("Continue", () => restore, "primary"))];
+  },
+});
+
+/** @type {() => Action} */
+export const exportPool = () => ({
+  title: "Export the pool",
+  says: [
+    `This machine stops serving all ${count(state.volumes.size, "volume")}, and releases the disks. Data and keys stay on them, for another machine to import.`,
+  ],
+  fields: flag("force", "Even if initiators are logged in"),
+  submit: "Export",
+  danger: true,
+  confirm: "export",
+  commands: (form) => [["pool", "export", form.flag("force") && "--force"]],
+  run: (form) => done(call("POST /pool/export", { force: form.flag("force") })),
+});
+
+/** @type {() => Promise<Action>} */
+export async function importPool() {
+  const disks = (await call("GET /disks", {})).filter((disk) => disk.content?.includes("ringfence"));
+  return {
+    title: "Import a pool",
+    says: ["This machine serves a pool from disks that another machine has used. That machine must no longer use them."],
+    fields: several("paths", "Its disks", disks.map((disk) => [disk.path, `${disk.kernel_name}, ${size(disk.size_bytes)}`, disk.content ?? ""])),
+    submit: "Import",
+    commands: (form) => [["pool", "import", form.list("paths")]],
+    run: (form) => done(call("POST /pool/import", { paths: form.list("paths") })),
+  };
+}

@@ -1,0 +1,150 @@
+// Servers, witnesses, heads and the pool's addresses.
+
+import { call } from "../api.js";
+import { commandLine, done } from "../dialog.js";
+import { h } from "../dom.js";
+import { advanced, amount, flag, lines, option, several, text } from "../form.js";
+import { moment } from "../format.js";
+import { state } from "../store.js";
+import { copyable } from "../widgets.js";
+import { rateField, rateOf, started } from "./devices.js";
+
+/** @type {(witness: boolean) => Action} */
+export const invite = (witness) => ({
+  title: witness ? "Invite a witness" : "Invite a server",
+  role: "admin",
+  says: [
+    witness
+      ? "A witness is a small third machine. It holds no data, and decides which server continues. It must not run on either server."
+      : "The other server needs ringfence, an empty disk, and no pool of its own.",
+    "TCP port 3264 must be open between all machines.",
+    (state.summary?.machines.length ?? 0) < 2 && "When the first machine joins, this daemon restarts, and all volumes get durable writes. Guests reconnect.",
+  ],
+  submit: "Create the invitation",
+  commands: () => [["head", "invite", witness && "--witness"]],
+  run: async () => {
+    const { invitation, expires } = await call("POST /invitations", { witness, valid_seconds: 3600 });
+    return [
+      h("p", {}, `Open the web UI of the other machine, choose Installation and "Join a pool", and paste this. It works once, until ${moment(expires)}. Keep it secret.`),
+      copyable(invitation),
+      h("p", {}, "Or run there:"),
+      copyable(commandLine(["pool", "join", "--invitation", invitation])),
+    ];
+  },
+});
+
+/** @type {() => Action} */
+export function join() {
+  /** @param {Form} form */
+  const invitation = (form) => form.text("invitation").replace(/^.*--invitation/s, "").replace(/\s/g, "");
+  return {
+    title: "Join a pool",
+    role: "admin",
+    says: ["This machine becomes a server or the witness of another machine's pool. Its daemon restarts. From then on, the pool's tokens apply here."],
+    fields: lines("invitation", "Invitation", { example: "rf1-…", help: "Create it under Installation on the machine that has the pool." }),
+    submit: "Join",
+    commands: (form) => [["pool", "join", "--invitation", invitation(form)]],
+    run: (form) => call("POST /pool/accept", { invitation: invitation(form) }).then(() => "This machine has joined. Continue on the machine that invited it."),
+  };
+}
+
+/** @type {() => Action} */
+export const leave = () => ({
+  title: "Leave the pool",
+  role: "admin",
+  says: ["This machine stops sharing the pool, and can no longer take over. On the last head, this ends the sharing."],
+  submit: "Leave",
+  danger: true,
+  confirm: "leave",
+  commands: () => [["pool", "leave"]],
+  run: () => done(call("POST /pool/leave", {})),
+});
+
+/** @type {(head: string) => Action} */
+export const switchTo = (head) => ({
+  title: `Switch to ${head}`,
+  says: [`${head} takes over the pool and its addresses. Guests pause for a few seconds, and keep their reservations.`],
+  submit: "Switch",
+  danger: true,
+  commands: () => [["head", "switch", head]],
+  run: () => done(call("POST /heads/{head}/switch", { head })),
+});
+
+/** @type {(head: string) => Action} */
+export const remove = (head) => ({
+  title: `Remove ${head}`,
+  role: "admin",
+  says: [`${head} no longer belongs to the pool, and can neither vote nor take over.`],
+  fields: flag("dead", "It is powered off and will stay off", "It is then not fenced. If it still runs, data can be corrupted."),
+  submit: "Remove",
+  danger: true,
+  confirm: head,
+  commands: (form) => [["head", "remove", head, form.flag("dead") && "--dead"]],
+  run: (form) => done(call("DELETE /heads/{head}", { head, dead: form.flag("dead") })),
+});
+
+/** @type {(heads: string[]) => Action} */
+export const takeOver = (heads) => ({
+  title: "Take over the pool",
+  role: "admin",
+  says: ["This head serves the pool without fencing the heads that you name. If one of them still runs, both write, and data is corrupted."],
+  fields: several("dead", "Heads that you have checked are powered off", heads),
+  submit: "Take over",
+  danger: true,
+  confirm: "off",
+  commands: (form) => [["head", "take-over", form.list("dead").map((head) => ["--dead", head])]],
+  run: (form) => done(call("POST /pool/take-over", { dead: form.list("dead") })),
+});
+
+/** @type {() => Action} */
+export const protect = () => ({
+  title: "Protect all volumes",
+  says: ["Each volume that is on only one server gets a copy on another, while guests keep running."],
+  fields: rateField(),
+  submit: "Protect",
+  commands: (form) => [["pool", "protect", option("--rate", form.sizeWord("rate"))]],
+  run: async (form) => started(await call("POST /pool/protect", rateOf(form))),
+});
+
+/** @type {() => Action} */
+export const addAddress = () => ({
+  title: "Add an address of the pool",
+  role: "admin",
+  says: ["The address moves to whichever server serves the pool. Connect the guests to it. It must be free, in a network of all servers."],
+  fields: [
+    text("address", "Address", { example: "10.0.1.100" }),
+    flag("nvme", "Also serve NVMe/TCP"),
+    advanced(
+      text("interface", "Interface", { optional: true }),
+      amount("port", "TCP port of iSCSI", { value: 3260 }),
+      flag("force", "Even if another host responds for the address")),
+  ],
+  submit: "Add",
+  commands: (form) => [[
+    "pool", "address", "add", form.text("address"), form.flag("nvme") && "--nvme", option("--interface", form.text("interface")),
+    form.text("port") !== "3260" && ["--tcp-port", form.text("port")], form.flag("force") && "--force",
+  ]],
+  run: (form) => {
+    const [, address, prefix] = /^(.*?)(?:\/(\d+))?$/.exec(form.text("address")) ?? [];
+    return done(call("POST /pool/addresses", {
+      address,
+      prefix: prefix ? Number(prefix) : undefined,
+      interface: form.optional("interface"),
+      tcp_port: form.number("port") ?? 3260,
+      nvme_port: form.flag("nvme") ? 4420 : undefined,
+      force: form.flag("force"),
+    }));
+  },
+});
+
+/** @type {(address: string) => Action} */
+export const removeAddress = (address) => ({
+  title: `Remove the address ${address}`,
+  role: "admin",
+  says: ["Guests that are connected only to this address lose their disks."],
+  submit: "Remove",
+  danger: true,
+  confirm: address,
+  commands: () => [["pool", "address", "remove", address]],
+  run: () => done(call("DELETE /pool/addresses/{address}", { address })),
+});

@@ -1,0 +1,120 @@
+// Snapshots, clones and schedules.
+
+import { call } from "../api.js";
+import { done } from "../dialog.js";
+import { amount, flag, option, several, text } from "../form.js";
+import { exactTime, list, moment } from "../format.js";
+import { go } from "../route.js";
+import { volumes } from "../store.js";
+import { fresh } from "./volumes.js";
+
+/** @typedef {{volume?: string, domain?: string}} Subject If it has neither, the volumes are chosen in the dialog. */
+
+/** @param {Subject} subject */
+const subjectField = ({ volume, domain }) => !volume && !domain && several("volumes", "Volumes", volumes().map((it) => it.name));
+
+/**
+ * @param {Subject} subject
+ * @param {Form} form
+ */
+function subjectOf({ volume, domain }, form) {
+  const names = volume ? [volume] : form.list("volumes");
+  return { word: domain ? `domain:${domain}` : names.join(","), fields: { domain, volumes: names } };
+}
+
+/** @param {Subject} subject */
+const ofWhat = ({ volume, domain }) => (volume ? ` of ${volume}` : domain ? ` of all volumes of ${domain}` : "");
+
+/** @type {(subject: Subject) => Action} */
+export const take = (subject) => ({
+  title: `Take a snapshot${ofWhat(subject)}`,
+  role: "volumes",
+  says: ["All volumes are captured at one instant, as after a power cut. Guests keep running."],
+  fields: [
+    subjectField(subject),
+    text("name", "Name", { value: `manual-${new Date().toISOString().slice(0, 19).replace(/[-:]/g, "")}Z` }),
+    flag("reserve", "Reserve room for all data", "Otherwise the snapshot is lost when there is no room for the data that is overwritten."),
+  ],
+  submit: "Take the snapshot",
+  commands: (form) => [["snapshot", "create", `${subjectOf(subject, form).word}@${form.text("name")}`, form.flag("reserve") && "--reserve"]],
+  run: (form) => done(call("POST /snapshots", { ...subjectOf(subject, form).fields, name: form.text("name"), reserve: form.flag("reserve") })),
+});
+
+/** @type {(snapshot: Api["Snapshot"]) => Action} */
+export const remove = ({ volume, name, time, used_by = [] }) => ({
+  title: `Delete ${volume}@${name}`,
+  role: "volumes",
+  says: [`The state of ${moment(time)} is lost. ${volume} and its other snapshots do not change.`, used_by.length > 0 && `It is used by ${list(used_by)}.`],
+  fields: flag("force", "Even if a rollback or a clone still needs it", "That volume is left with a mixture of data."),
+  submit: "Delete",
+  danger: true,
+  commands: (form) => [["snapshot", "delete", `${volume}@${name}`, form.flag("force") && "--force"]],
+  run: (form) => done(call("POST /snapshots/{name}/delete", { name, volumes: [volume], force: form.flag("force") })),
+});
+
+/** @type {(snapshot: Api["Snapshot"]) => Promise<Action>} */
+export async function rollBack({ volume, name, time, group }) {
+  const together = group ? (await call("GET /snapshots", {})).filter((it) => it.group === group).map((it) => it.volume) : [volume];
+  /** @param {Form} form */
+  const chosen = (form) => (together.length > 1 ? form.list("volumes") : [volume]);
+  return {
+    title: `Roll back to ${volume}@${name}`,
+    role: "volumes",
+    says: [
+      `The data goes back to ${moment(time)}. What it is now is kept in a new snapshot. Keys and reservations stay as they are.`,
+      "Stop the guests first. The volume is not served until the rollback has ended.",
+    ],
+    fields: together.length > 1 && several("volumes", "Volumes", together, { chosen: together, help: "These were captured together." }),
+    submit: "Roll back",
+    danger: true,
+    confirm: volume,
+    commands: (form) => [["snapshot", "rollback", `${chosen(form)}@${name}`]],
+    run: (form) => done(call("POST /snapshots/{name}/rollback", { name, volumes: chosen(form) })),
+  };
+}
+
+/** @type {(snapshot: Api["Snapshot"]) => Action} */
+export const clone = ({ volume, name }) => ({
+  title: `Clone ${volume}@${name}`,
+  role: "volumes",
+  says: ["The new volume can be used at once. It has no keys and no grants."],
+  fields: [fresh.name(), flag("view", "Only a read-only view", "A view takes no space, and ignores the settings below."), fresh.fields()],
+  submit: "Clone",
+  commands: (form) => [["volume", "create", form.text("name"), "--from", `${volume}@${name}`, form.flag("view") ? "--view" : fresh.words(form)]],
+  run: async (form) => {
+    const view = form.flag("view");
+    /** @type {Api["VolumeCreate"]} */
+    const plain = { name: form.text("name"), size_bytes: 0, block_size_bytes: 512, on: [], keys_on: [], shape: {}, persist_always: false, writes: "durable" };
+    go("volumes", (await call("POST /volumes/{volume}/snapshots/{name}/clone", { volume, name, view, new: view ? plain : fresh.request(form, 0) })).name);
+  },
+});
+
+/** @type {(subject: Subject, old?: Api["Schedule"]) => Action} */
+export const schedule = (subject, old) => ({
+  title: old ? `Change the schedule ${old.name}` : `Schedule snapshots${ofWhat(subject)}`,
+  role: "volumes",
+  says: ["The schedule takes snapshots regularly, and deletes its oldest ones."],
+  fields: [
+    old && !old.domain ? several("volumes", "Volumes", volumes().map((it) => it.name), { chosen: old.volumes }) : subjectField(subject),
+    text("every", "Every", { value: old ? exactTime(old.every_s) : "1h", help: "Like 15m, 1h or 1d." }),
+    amount("keep", "Snapshots to keep", { value: old?.keep ?? 24 }),
+  ],
+  submit: "Save",
+  commands: (form) => [
+    ["snapshot", "schedule", subjectOf(subject, form).word, "--every", form.text("every"), "--keep", form.text("keep"), option("--name", old?.name)],
+  ],
+  run: (form) => done(call("POST /schedules", {
+    schedule: { ...subjectOf(subject, form).fields, name: old?.name, every: form.text("every"), keep: form.number("keep") ?? 0 },
+  })),
+});
+
+/** @type {(name: string) => Action} */
+export const unschedule = (name) => ({
+  title: `Remove the schedule ${name}`,
+  role: "volumes",
+  says: ["It takes no more snapshots. Those that it has taken stay until you delete them."],
+  submit: "Remove",
+  danger: true,
+  commands: () => [["snapshot", "unschedule", name]],
+  run: () => done(call("DELETE /schedules/{name}", { name })),
+});

@@ -1,0 +1,66 @@
+// Creating a volume from an image on the user's computer.
+
+import { call } from "../api.js";
+import { text } from "../form.js";
+import { size } from "../format.js";
+import { go } from "../route.js";
+import { fresh } from "./volumes.js";
+
+const PART_BYTES = 2 << 20;
+
+/** How files begin that are not raw images. */
+const FORMATS = {
+  qcow2: "QFI\xfb", VMDK: "KDMV", "VMDK descriptor": "# Disk DescriptorFile", VHDX: "vhdxfile", VHD: "conectix", VDI: "<<< ", VMA: "VMA\0",
+  gzip: "\x1f\x8b", xz: "\xfd7zXZ", zstd: "\x28\xb5\x2f\xfd", bzip2: "BZh", zip: "PK\x03\x04",
+};
+
+/** @param {number} bytes */
+const padded = (bytes) => Math.ceil(bytes / 4096) * 4096;
+
+/** @param {Uint8Array} bytes */
+function binary(bytes) {
+  let all = "";
+  for (let at = 0; at < bytes.length; at += 8192) all += String.fromCharCode(...bytes.subarray(at, at + 8192));
+  return all;
+}
+
+/**
+ * @param {File} file
+ * @param {number} offset
+ */
+async function read(file, offset) {
+  const data = new Uint8Array(await file.slice(offset, offset + PART_BYTES).arrayBuffer());
+  const part = new Uint8Array(padded(data.length));
+  part.set(data);
+  return part;
+}
+
+/** @type {() => Action} */
+export const upload = () => ({
+  title: "Import an image",
+  role: "volumes",
+  says: ["A raw disk image from this computer becomes a new volume. Keep this dialog open until it has arrived."],
+  fields: [text("file", "Raw image", { type: "file" }), fresh.name(), fresh.fields()],
+  submit: "Import",
+  commands: (form) => [["volume", "create", form.text("name"), "--from-file", form.text("file"), fresh.words(form)]],
+  run: async (form, progress) => {
+    const file = form.file("file");
+    const start = binary((await read(file, 0)).subarray(0, 512));
+    const [format] = Object.entries(FORMATS).find(([, magic]) => start.startsWith(magic)) ?? [];
+    if (format) throw new Error(`${file.name} is a ${format} file; unpack it or convert it to a raw image (the command line also reads qcow2)`);
+    const { id, volume } = await call("POST /transfers", { new: fresh.request(form, padded(file.size)) });
+    try {
+      for (let offset_bytes = 0; offset_bytes < file.size; offset_bytes += PART_BYTES) {
+        progress(`${size(offset_bytes)} of ${size(file.size)} sent`);
+        const part = await read(file, offset_bytes);
+        const base64 = part.some(Boolean) ? btoa(binary(part)) : undefined;
+        await call("POST /volumes/{volume}/transfers/{id}/write", { volume, id, parts: [{ offset_bytes, length_bytes: part.length, base64 }] });
+      }
+    } catch (error) {
+      await call("DELETE /volumes/{volume}/transfers/{id}", { volume, id });
+      throw error;
+    }
+    await call("POST /volumes/{volume}/transfers/{id}/finish", { volume, id });
+    go("volumes", volume);
+  },
+});

@@ -1,0 +1,270 @@
+// Creating, changing and deleting volumes, and their copies.
+
+import { call } from "../api.js";
+import { done } from "../dialog.js";
+import { h } from "../dom.js";
+import { advanced, amount, flag, lines, option, select, several, text } from "../form.js";
+import { count, exactSize, exactTime, list, size } from "../format.js";
+import { go } from "../route.js";
+import { state, tenant, usableDevices } from "../store.js";
+import { rateField, rateOf, started } from "./devices.js";
+
+/** @typedef {Api["Volume"]} Volume */
+/** @typedef {import("../form.js").Choice} Choice */
+
+/** @type {Choice[]} */
+const WRITES = [["durable", "When they are on the disk"], ["cached", "From the cache; guests must flush"]];
+/** @type {Choice[]} */
+const REGISTRANTS = [["session", "Each session, as the standard says"], ["initiator", "Each initiator; QEMU's initiator needs this"]];
+
+/** @returns {Choice[]} */
+const deviceChoices = () => usableDevices().map((it) => [it.name, it.name, [`${size(it.free_bytes)} free`, it.head].filter(Boolean).join(", in ")]);
+
+/** @param {number} value */
+function copies(value) {
+  const most = tenant() ? 4 : Math.min(4, Math.max(1, usableDevices().length));
+  const choices = ["1: no protection", "2: survives the loss of a disk", "3", "4"].slice(0, most);
+  return select("mirrors", "Copies", choices.map((label, position) => [String(position + 1), label]), { value: Math.min(value, most) });
+}
+
+/** @param {{iops?: number | null, rate_bytes_per_second?: number | null}} now */
+export const limitFields = ({ iops, rate_bytes_per_second: rate }) => [
+  amount("iops", "Commands per second, at most", { optional: true, value: iops }),
+  text("rate", "Bytes per second, at most", { optional: true, example: "200M", value: rate && exactSize(rate) }),
+];
+
+/**
+ * An unchanged field is not sent again, because a size is rounded when it is read.
+ * @param {Form} form
+ * @param {{rate_bytes_per_second?: number | null}} now
+ */
+export function limitsOf(form, { rate_bytes_per_second: rate }) {
+  const isSame = form.text("rate") === (rate ? exactSize(rate) : "");
+  return {
+    words: [option("--iops", form.text("iops") || "none"), !isSame && option("--rate", form.sizeWord("rate") || "none")],
+    fields: () => ({ iops: form.number("iops") ?? 0, rate_bytes_per_second: isSame ? undefined : form.size("rate") }),
+  };
+}
+
+/** The fields of any new volume, and how they go into a request and a command line. */
+export const fresh = {
+  name: () => text("name", "Name", { example: "db-data", help: "Letters, digits, '-', '_' and '.'" }),
+  fields: () => [
+    copies(2),
+    advanced(
+      !tenant() && several("on", "Devices", deviceChoices(), { optional: true, help: "By default, the pool chooses." }),
+      !tenant() && flag("striped", "Stripe each copy over several devices"),
+      select("writes", "Writes are acknowledged", WRITES),
+      select("registrants", "One registrant is", REGISTRANTS),
+      flag("persist", "Keep all registrations when the storage machine reboots"),
+      amount("lun", "LUN", { optional: true }),
+      limitFields({})),
+  ],
+  /** @param {Form} form */
+  words: (form) => [
+    option("--mirrors", form.text("mirrors")), option("--on", form.list("on")), form.flag("striped") && ["--layout", "striped"],
+    form.text("writes") === "cached" && ["--writes", "cached"], form.text("registrants") === "initiator" && ["--registrants", "initiator"],
+    form.flag("persist") && ["--persist", "always"], option("--lun", form.text("lun")), option("--iops", form.text("iops")),
+    option("--rate", form.sizeWord("rate")),
+  ],
+  /** @type {(form: Form, size_bytes: number) => Api["VolumeCreate"]} */
+  request: (form, size_bytes) => ({
+    name: form.text("name"),
+    size_bytes,
+    block_size_bytes: form.number("block") ?? 512,
+    shape: { mirrors: form.number("mirrors"), layout: form.flag("striped") ? "striped" : undefined },
+    on: form.list("on"),
+    keys_on: [],
+    writes: /** @type {Api["Writes"]} */ (form.text("writes")),
+    registrants: form.text("registrants") === "initiator" ? "initiator" : undefined,
+    persist_always: form.flag("persist"),
+    lun: form.number("lun"),
+    iops: form.number("iops"),
+    ...rateOf(form),
+  }),
+};
+
+/** @type {() => Action} */
+export const create = () => ({
+  title: "Create a volume",
+  role: "volumes",
+  says: [`${size(state.summary?.pool.free_bytes ?? 0)} are free. Each copy takes the volume's full size.`],
+  fields: [
+    fresh.name(),
+    h("div", { class: "pair" }, text("size", "Size", { example: "100G" }), select("block", "Block size", [["512", "512 bytes"], ["4096", "4096 bytes"]])),
+    fresh.fields(),
+  ],
+  submit: "Create",
+  commands: (form) => [
+    ["volume", "create", form.text("name"), "--size", form.sizeWord("size"), form.text("block") === "4096" && ["--block-size", 4096], fresh.words(form)],
+  ],
+  run: async (form) => go("volumes", (await call("POST /volumes", fresh.request(form, form.size("size")))).name),
+});
+
+/** @type {(volume: Volume) => Action} */
+export const grow = ({ name, size_bytes }) => ({
+  title: `Grow ${name}`,
+  role: "volumes",
+  says: [`It has ${size(size_bytes)} now. Guests keep running, and are told the new size. A volume cannot shrink again.`],
+  fields: text("size", "New size", { example: exactSize(2 * size_bytes) }),
+  submit: "Grow",
+  commands: (form) => [["volume", "grow", name, form.sizeWord("size")]],
+  run: (form) => done(call("POST /volumes/{name}/grow", { name, growth: { to: form.size("size") } })),
+});
+
+/** @type {(name: string) => Action} */
+export const rename = (name) => ({
+  title: `Rename ${name}`,
+  role: "volumes",
+  says: ["Guests notice nothing. The LUN and the identifiers stay the same."],
+  fields: text("name", "New name", { value: name }),
+  submit: "Rename",
+  commands: (form) => [["volume", "rename", name, form.text("name")]],
+  run: async (form) => go("volumes", (await call("POST /volumes/{name}/rename", { name, new_name: form.text("name") })).name, "settings"),
+});
+
+/** @type {(volume: Volume) => Action} */
+export function settings(volume) {
+  const { name, labels = {} } = volume;
+  const verify = volume.verify ? exactTime(volume.verify.every_s) : "";
+  /** @param {Form} form */
+  const changes = (form) => {
+    const wanted = new Map(form.lines("labels").map((line) => [line.split("=")[0].trim(), line.split("=").slice(1).join("=").trim()]));
+    const keys = [...new Set([...Object.keys(labels), ...wanted.keys()])];
+    return {
+      writes: form.text("writes") === volume.writes ? undefined : /** @type {Api["Writes"]} */ (form.text("writes")),
+      registrants: form.text("registrants") === volume.registrants ? undefined : /** @type {Api["Registrants"]} */ (form.text("registrants")),
+      verify_every: tenant() || form.text("verify") === verify ? undefined : form.text("verify") || "never",
+      labels: Object.fromEntries(keys.filter((key) => wanted.get(key) !== labels[key]).map((key) => [key, wanted.get(key) ?? null])),
+    };
+  };
+  return {
+    title: `Settings of ${name}`,
+    role: "volumes",
+    says: ["The changes apply at once, while guests keep running."],
+    fields: [
+      select("writes", "Writes are acknowledged", WRITES, { value: volume.writes }),
+      select("registrants", "One registrant is", REGISTRANTS, { value: volume.registrants }),
+      h("div", { class: "pair" }, limitFields(volume)),
+      !tenant() && text("verify", "Verify the copies every", { optional: true, example: "30d", value: verify }),
+      lines("labels", "Labels", { optional: true, example: "owner=web", value: Object.entries(labels).map((label) => label.join("=")).join("\n") }),
+    ],
+    submit: "Save",
+    commands: (form) => {
+      const { writes, registrants, verify_every, labels } = changes(form);
+      return [[
+        "volume", "set", name, option("--writes", writes), option("--registrants", registrants), option("--verify-every", verify_every),
+        limitsOf(form, volume).words,
+        Object.entries(labels).map(([key, value]) => (value === null ? ["--remove-label", key] : ["--label", `${key}=${value}`])),
+      ]];
+    },
+    run: (form) => done(call("POST /volumes/{name}/set", { name, ...changes(form), ...limitsOf(form, volume).fields() })),
+  };
+}
+
+/** @type {(name: string) => Action} */
+export const oneRegistrant = (name) => ({
+  title: `Count each initiator of ${name} as one registrant`,
+  role: "volumes",
+  says: ["A guest then keeps its registration when QEMU reconnects. Every guest must have an initiator name of its own."],
+  submit: "Change",
+  commands: () => [["volume", "set", name, "--registrants", "initiator"]],
+  run: () => done(call("POST /volumes/{name}/set", { name, registrants: "initiator" })),
+});
+
+/** @type {(volume: Volume) => Action} */
+export const remove = ({ name, size_bytes, in_use_by = [] }) => ({
+  title: `Delete ${name}`,
+  role: "volumes",
+  says: [
+    `All data of ${name} (${size(size_bytes)}) is lost, with its keys and grants. This cannot be undone.`,
+    in_use_by.length > 0 && `It is in use by ${list(in_use_by)}.`,
+  ],
+  fields: flag("force", "Delete it even if initiators use it or are registered"),
+  submit: "Delete",
+  danger: true,
+  confirm: name,
+  commands: (form) => [["volume", "delete", name, form.flag("force") && "--force"]],
+  run: (form) => call("DELETE /volumes/{name}", { name, force: form.flag("force") }).then(() => go("volumes")),
+});
+
+/** @type {(volume: Volume) => Action} */
+export const addMirror = ({ name, size_bytes, devices }) => ({
+  title: `Add a copy of ${name}`,
+  says: [`The copy takes ${size(size_bytes)} on other devices, and is filled while guests keep running.`],
+  fields: [
+    several("on", "Devices", deviceChoices().filter((choice) => !devices.includes(choice[0])), { optional: true, help: "By default, the pool chooses." }),
+    rateField(),
+  ],
+  submit: "Add the copy",
+  commands: (form) => [["volume", "add-mirror", name, option("--on", form.list("on")), option("--rate", form.sizeWord("rate"))]],
+  run: (form) => done(call("POST /volumes/{name}/add-mirror", { name, on: form.list("on"), ...rateOf(form) })),
+});
+
+/** @type {(volume: Volume, plex: Api["Plex"]) => Action} */
+export const removeMirror = ({ name, mirrors }, { plex, devices: [on] }) => ({
+  title: `Remove copy ${plex} of ${name}`,
+  says: [`The copy on ${on} is discarded. ${name} then has ${count(mirrors - 1, "copy", "copies")}.`, mirrors === 2 && "The loss of a disk then loses its data."],
+  submit: "Remove the copy",
+  danger: true,
+  commands: () => [["volume", "remove-mirror", name, "--on", on]],
+  run: () => done(call("POST /volumes/{name}/remove-mirror", { name, on })),
+});
+
+/** @type {(volume: Volume) => Action} */
+export const migrate = ({ name, mirrors, layout }) => ({
+  title: `Move ${name}`,
+  says: ["The data and the keys move to the chosen devices. Guests keep running, and keep their reservations."],
+  fields: [several("to", "Devices", deviceChoices()), copies(mirrors), select("layout", "Layout", ["linear", "striped"], { value: layout }), rateField()],
+  submit: "Move",
+  commands: (form) => [[
+    "volume", "migrate", name, option("--to", form.list("to")), "--mirrors", form.text("mirrors"), "--layout", form.text("layout"),
+    option("--rate", form.sizeWord("rate")),
+  ]],
+  run: async (form) => started(await call("POST /volumes/{name}/migrate", {
+    name,
+    to: form.list("to"),
+    shape: { mirrors: form.number("mirrors"), layout: /** @type {Api["LayoutName"]} */ (form.text("layout")) },
+    ...rateOf(form),
+  })),
+});
+
+/** @param {Api["Verified"]} found */
+export const verified = ({ volume, checked_bytes, mismatched_bytes, repaired_bytes, skipped_bytes, keys_stale }) => h("p", {},
+  `${volume}: ${size(checked_bytes)} compared. `,
+  mismatched_bytes > 0 ? `${size(mismatched_bytes)} differ, and ${size(repaired_bytes)} of that was repaired.` : "No difference was found.",
+  skipped_bytes > 0 && ` ${size(skipped_bytes)} were skipped, because a copy is being resynchronized.`,
+  keys_stale.length > 0 && ` The keys on ${list(keys_stale)} were not current.`);
+
+/**
+ * @param {string} name
+ * @param {string} label
+ */
+const believeField = (name, label) => select("believe", "The copy that is right", [["", label], ...(state.volumes.get(name)?.devices ?? [])]);
+
+/** @type {(name: string) => Action} */
+export const verify = (name) => ({
+  title: `Verify ${name}`,
+  says: ["All copies are read and compared, while guests keep running. A large volume takes hours. It continues if you close this dialog."],
+  fields: [flag("repair", "Overwrite the copies that differ"), believeField(name, "Decide by checksum or majority")],
+  submit: "Verify",
+  commands: (form) => [["volume", "verify", name, form.flag("repair") && ["--repair", option("--believe", form.text("believe"))]]],
+  run: async (form) => verified(await call("POST /volumes/{name}/verify", {
+    name, repair: form.flag("repair"), believe: form.flag("repair") ? form.optional("believe") : undefined,
+  })),
+});
+
+/** @type {(name: string) => Action} */
+export const acceptOldData = (name) => ({
+  title: `Accept the older data of ${name}`,
+  says: [
+    "A device went back to an older state. If you accept it, all later writes are lost for good, and the volume is served again.",
+    "Stop the guests first. If a missing device has a current copy, bring that back instead.",
+  ],
+  fields: believeField(name, "One that was complete"),
+  submit: "Accept the older data",
+  danger: true,
+  confirm: name,
+  commands: (form) => [["volume", "accept-rollback", name, option("--believe", form.text("believe"))]],
+  run: (form) => done(call("POST /volumes/{name}/accept-rollback", { name, believe: form.optional("believe") })),
+});

@@ -1,0 +1,108 @@
+// The problems that health reports, each with the buttons that deal with it.
+
+import { addAccount, testAlert } from "./actions/accounts.js";
+import * as devices from "./actions/devices.js";
+import { confirmOff } from "./actions/domains.js";
+import { resumeRepair, setRepair } from "./actions/pool.js";
+import { addAddress, invite, leave, protect } from "./actions/servers.js";
+import { acceptOldData, oneRegistrant, verify } from "./actions/volumes.js";
+import { button } from "./dialog.js";
+import { h } from "./dom.js";
+import { moment, number, sentence } from "./format.js";
+import { state, tenant } from "./store.js";
+import { buttons, linkButton, quiet } from "./widgets.js";
+
+/** More problems of one kind than this are counted. */
+const OF_KIND_MAX = 3;
+
+const toDevices = () => !tenant() && linkButton("Show devices", "devices");
+const toInstallation = () => linkButton("Show the installation", "installation");
+const addDisks = () => !tenant() && button("Add disks", () => devices.add());
+
+/** @type {(tab: string) => (name: string) => Content} The store of a volume's snapshots is called `VOLUME:snapshots`. */
+const toVolume = (tab) => (name) => linkButton("Show the volume", "volumes", name.split(":")[0], tab);
+
+/** @param {string} name */
+const toDomain = (name) => linkButton("Show the domain", "domains", state.domains.has(name) ? name : name.slice(0, name.lastIndexOf("/")));
+
+/**
+ * Splits `VOLUME/INITIATOR`. The volume's name may have a tenant in front.
+ * @param {string} both
+ */
+const volumeOf = (both) => [1, 2].map((parts) => both.split("/", parts).join("/")).findLast((name) => state.volumes.has(name)) ?? both;
+
+/** @type {[RegExp, (object: string) => Content][]} By the kind of problem. The first match counts. */
+const REMEDIES = [
+  [/^device-(failed|missing)$/, (name) => [button("Bring online", () => devices.online(name)), button("Replace", () => devices.replace(name))]],
+  [/^device-hung$/, (name) => button("Mark as failed", () => devices.fail(name), "risky")],
+  [/^device-(full|deleted|risk)$/, (name) => button("Evacuate", () => devices.evacuate(name))],
+  [/^device-/, (name) => linkButton("Show the device", "devices", name)],
+  [/^volume-rolled-back$/, (name) => [toDevices(), button("Accept the older data", () => acceptOldData(name), "risky")]],
+  [/^volume-differs$/, (name) => button("Verify and repair", () => verify(name))],
+  [/^(volume-|verify$|origin-|io-stuck$|keys-(lost|majority)$)/, toVolume("copies")],
+  [/^snapshot-space$/, (name) => [toVolume("snapshots")(name), addDisks()]],
+  [/^(snapshot-)?schedule$/, () => linkButton("Show schedules", "snapshots")],
+  [/^(snapshot|rollback$)/, toVolume("snapshots")],
+  [/^qemu-registrants$/, (both) => button("Make each initiator one registrant", () => oneRegistrant(volumeOf(both)))],
+  [/^fence-not-proven$/, (both) => {
+    const at = both.lastIndexOf("/");
+    return [toDomain(both), button("It is off", () => confirmOff(both.slice(0, at), both.slice(at + 1)), "risky")];
+  }],
+  [/^(configuration|writes-refused|pool-unresponsive|domain-draining)$/, toDevices],
+  [/^(domain-|member-|quorum-|fence-|nqn-case$)/, toDomain],
+  [/^repair-(suspended|cancelled)$/, () => button("Resume repair", resumeRepair)],
+  [/^repair-off$/, () => button("Turn repair on", setRepair)],
+  [/^(repair-no-|keys-copies$|heads-devices$)/, addDisks],
+  [/^repair-/, () => linkButton("Show jobs", "jobs")],
+  [/^heads-address$/, () => button("Add an address", addAddress)],
+  [/^machines-votes$/, () => [toInstallation(), button("Invite a witness", () => invite(true))]],
+  [/^machine-loss$/, () => [toInstallation(), button("Protect all volumes", protect)]],
+  [/^(machine-removed|witness-file)$/, () => button("Leave the pool", leave, "risky")],
+  [/^(head|machine|pool-|nvme$)/, toInstallation],
+  [/^(open-to-tenants|no-logins)$/, () => button("Add a CHAP account", addAccount)],
+  [/^nvme-unauthenticated$/, () => linkButton("Show sessions", "sessions")],
+  [/^(grant-literal|over-quota)$/, () => linkButton("Show volumes", "volumes")],
+  [/^alert/, (name) => button("Send a test", () => testAlert(name))],
+  [/^(certificate|credentials-|state-file)/, () => linkButton("Show access", "access")],
+  [/./, () => linkButton("Show events", "events")],
+];
+
+/** @param {Api["Problem"]} problem */
+function row({ id, level, what, since, advice }) {
+  const [kind, ...object] = id.split(":");
+  const [, remedy] = REMEDIES.find(([pattern]) => pattern.test(kind)) ?? [];
+  return h("li", { class: level, "data-key": id },
+    h("div", {},
+      h("p", {}, sentence(what), " ", quiet(`Since ${moment(since)}.`)),
+      advice && h("details", {}, h("summary", {}, "Advice"), h("p", {}, sentence(advice)))),
+    buttons(remedy?.(object.join(":"))));
+}
+
+/** @param {Api["Problem"][]} all */
+export function problemList(all) {
+  /** @type {Map<string, Api["Problem"][]>} */
+  const kinds = new Map();
+  for (const problem of all) {
+    const kind = problem.id.split(":")[0];
+    kinds.get(kind)?.push(problem) ?? kinds.set(kind, [problem]);
+  }
+  return all.length > 0 && h("ul", { class: "problems" }, [...kinds.values()].map((same) => [
+    same.slice(0, OF_KIND_MAX).map(row),
+    same.length > OF_KIND_MAX && h("li", { class: same[0].level },
+      h("p", {}, `${number(same.length - OF_KIND_MAX)} more of this kind.`),
+      buttons(linkButton("Show all problems", "problems"))),
+  ]));
+}
+
+/** @param {Api["Problem"]} problem */
+export const problemRow = (problem) => h("ul", { class: "problems" }, row(problem));
+
+/**
+ * The problems of one object.
+ * @param {RegExp} kinds
+ * @param {string} name
+ */
+export const problemsOf = (kinds, name) => problemList((state.summary?.health.problems ?? []).filter(({ id }) => {
+  const object = id.slice(id.indexOf(":") + 1);
+  return kinds.test(id) && (object === name || object.startsWith(`${name}/`));
+}));

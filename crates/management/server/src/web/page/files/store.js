@@ -1,0 +1,190 @@
+// What the web UI knows. It asks the daemon every second for what has changed, as long as the tab is visible.
+
+import { Refusal, actingAs, asRefusal, call, parse, send, token } from "./api.js";
+
+const PAUSE_MS = 1000;
+
+export const state = {
+  /** @type {Api["Visitor"] | undefined} */
+  visitor: undefined,
+  /** @type {Api["Summary"] | undefined} */
+  summary: undefined,
+  /** @type {Map<string, Api["VolumeSummary"]>} */
+  volumes: new Map(),
+  /** @type {Map<string, Api["Domain"]>} */
+  domains: new Map(),
+  /** @type {Map<string, Api["Session"]>} */
+  sessions: new Map(),
+  /** @type {Refusal | undefined} Why the last request for changes failed. */
+  trouble: undefined,
+  /** When that last succeeded. */
+  updated: 0,
+};
+
+/** The tenant whose view this is. */
+export const tenant = () => state.visitor?.tenant ?? actingAs.get();
+
+/** The volumes that people use. Mailboxes belong to their fence domains. */
+export const volumes = () => [...state.volumes.values()].filter((volume) => !volume.mailbox);
+
+/** The devices that can take new data. */
+export const usableDevices = () => state.summary?.devices.filter((it) => it.role === "data" && it.state === "online") ?? [];
+
+/**
+ * @typedef {object} Resource An answer that a view needs beside the overview.
+ * @property {Route} route
+ * @property {unknown} given
+ * @property {number} everyMs It is asked for again after this time,
+ * @property {string} stamp and when this differs from `askedStamp`.
+ * @property {string} [askedStamp]
+ * @property {number} askedAt
+ * @property {boolean} [isAsking]
+ * @property {boolean} isUsed
+ * @property {string} [text]
+ * @property {any} [data]
+ * @property {Refusal} [error]
+ */
+
+/** @type {Map<string, Resource>} */
+const resources = new Map();
+/** @type {string | undefined} */
+let cursor;
+let events = 0;
+let ownChanges = 0;
+let draw = () => {};
+let wake = () => {};
+let isDrawDue = false;
+
+/** Draws the page again, once for all that ask at the same moment. */
+export function redraw() {
+  if (isDrawDue) return;
+  isDrawDue = true;
+  setTimeout(() => {
+    isDrawDue = false;
+    for (const resource of resources.values()) resource.isUsed = false;
+    draw();
+    for (const [key, resource] of resources) if (!resource.isUsed) resources.delete(key);
+    resources.forEach(refresh);
+  });
+}
+
+/**
+ * An answer for the view that is being drawn. It is asked for again after each event, or else when `stamp` changes.
+ * @template {Route} R
+ * @param {R} route
+ * @param {Arguments<R>} given
+ * @param {{everyMs?: number, stamp?: string}} [when]
+ * @returns {{data?: Reply<R>, error?: Refusal}}
+ */
+export function use(route, given, { everyMs = 30_000, stamp = String(events) } = {}) {
+  const key = JSON.stringify([route, given]);
+  const wanted = { everyMs, stamp: `${ownChanges} ${stamp}`, isUsed: true };
+  /** @type {Resource} */
+  const used = Object.assign(resources.get(key) ?? { route, given, askedAt: 0 }, wanted);
+  resources.set(key, used);
+  return used;
+}
+
+/** @param {Resource} resource */
+async function refresh(resource) {
+  const isDue = resource.askedStamp !== resource.stamp || performance.now() - resource.askedAt >= resource.everyMs;
+  if (!isDue || resource.isAsking) return;
+  Object.assign(resource, { isAsking: true, askedStamp: resource.stamp, askedAt: performance.now() });
+  try {
+    const text = await send(resource.route, resource.given);
+    if (text !== resource.text) redraw();
+    Object.assign(resource, { data: parse(resource.route, text), text, error: undefined });
+  } catch (error) {
+    Object.assign(resource, { data: undefined, text: undefined, error: asRefusal(error) });
+    redraw();
+  }
+  resource.isAsking = false;
+}
+
+/** @param {Api["Overview"]} changes */
+function apply(changes) {
+  const maps = { volume: state.volumes, domain: state.domains, session: state.sessions };
+  for (const [kind, map] of Object.entries(maps)) {
+    if (changes.complete) map.clear();
+    for (const key of changes.removed) if (key.startsWith(`${kind}/`)) map.delete(key.slice(kind.length + 1));
+  }
+  for (const volume of changes.volumes) state.volumes.set(volume.name, volume);
+  for (const domain of changes.domains) state.domains.set(domain.name, domain);
+  for (const session of changes.sessions) state.sessions.set(String(session.id), session);
+  if (changes.cursor !== cursor || changes.events !== events || state.trouble) redraw();
+  // Another daemon answers, and the answers of the previous one are old.
+  if (state.trouble || changes.complete) ownChanges += 1;
+  Object.assign(state, { summary: changes.summary ?? state.summary, trouble: undefined, updated: Date.now() });
+  ({ cursor, events } = changes);
+}
+
+async function poll() {
+  try {
+    state.visitor ??= await call("GET /visitor", {}, 5);
+    if (state.visitor.role) apply(await call("GET /overview", { cursor }, cursor ? 5 : 30));
+    else redraw();
+  } catch (error) {
+    state.trouble = asRefusal(error);
+    if (state.trouble.status === 401) {
+      Object.assign(state, { visitor: { role: null, name: null, tenant: null }, summary: undefined });
+      token.set(null);
+      cursor = undefined;
+    }
+    redraw();
+  }
+  if (state.visitor?.role) resources.forEach(refresh);
+}
+
+/** Asks for everything on the screen now, after a change that was made here. */
+export function changed() {
+  ownChanges += 1;
+  redraw();
+  wake();
+}
+
+/**
+ * Signs in with a token.
+ * @param {string} secret
+ */
+export async function signIn(secret) {
+  if (!/^[\x21-\x7e]+$/.test(secret)) throw new Refusal(400, { message: "this is not a token; paste it without the text around it" });
+  const before = token.get();
+  token.set(secret);
+  try {
+    const visitor = await call("GET /visitor", {});
+    // Nothing of another owner stays on the screen.
+    if (state.summary && visitor.tenant !== state.visitor?.tenant) return startAgain(null);
+    Object.assign(state, { visitor, trouble: undefined });
+  } catch (error) {
+    token.set(before);
+    throw error;
+  }
+  changed();
+}
+
+/**
+ * Loads the page again, as a tenant or as oneself.
+ * @param {string | null} name
+ */
+export function startAgain(name) {
+  actingAs.set(name);
+  location.hash = "#/";
+  location.reload();
+}
+
+/**
+ * Follows the daemon for ever.
+ * @param {() => void} drawPage
+ */
+export async function follow(drawPage) {
+  draw = drawPage;
+  document.addEventListener("visibilitychange", () => wake());
+  for (;;) {
+    const woken = new Promise((resolve) => {
+      wake = () => resolve(null);
+      setTimeout(wake, PAUSE_MS);
+    });
+    if (!document.hidden) await poll();
+    await woken;
+  }
+}

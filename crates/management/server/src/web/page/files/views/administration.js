@@ -1,0 +1,146 @@
+// Tenants, access, alerts and the settings of the pool.
+
+import * as accounts from "../actions/accounts.js";
+import * as actions from "../actions/pool.js";
+import { askForToken, button, may } from "../dialog.js";
+import { h } from "../dom.js";
+import { count, duration, moment, sentence, size } from "../format.js";
+import { startAgain, tenant, use } from "../store.js";
+import { table } from "../table.js";
+import { badge, card, facts, heading, loaded, meter, nothing, quiet, stateOf } from "../widgets.js";
+import { limits } from "./volume.js";
+
+export const tenantsView = () => [
+  heading("Tenants", "A tenant has a quota and its own target, names, tokens and events.", button("Create a tenant", () => accounts.saveTenant(), "primary")),
+  h("div", { class: "card" }, loaded(use("GET /tenants", {}), (rows) => table({
+    name: "tenants",
+    rows,
+    key: (it) => it.name,
+    text: (it) => `${it.name} ${it.from}`,
+    empty: "There are no tenants.",
+    columns: [
+      { title: "Name", cell: (it) => h("strong", {}, it.name), by: (it) => it.name },
+      {
+        title: "Quota",
+        cell: (it) => h("div", {}, meter(it.used_bytes, it.quota_bytes, "Used"), quiet(`${size(it.used_bytes)} of ${size(it.quota_bytes)}`)),
+        by: (it) => it.used_bytes / it.quota_bytes,
+      },
+      { title: "Volumes", cell: (it) => `${it.volumes} of ${it.volumes_max}`, by: (it) => it.volumes, numeric: true },
+      { title: "Sessions", cell: (it) => it.sessions, by: (it) => it.sessions, numeric: true },
+      { title: "Rate limits", cell: limits },
+      { title: "Logs in with", cell: (it) => [...it.from, count(it.chap_accounts, "account")].join(", ") },
+    ],
+    actions: (it) => [
+      h("button", { type: "button", onclick: () => startAgain(it.name) }, "Act as it"),
+      button("Change", () => accounts.saveTenant(it)),
+      button("Delete", () => accounts.deleteTenant(it.name), "risky"),
+    ],
+  }))),
+];
+
+/** @param {() => Content} draw */
+const forAdmin = (draw) => (may("admin")
+  ? draw()
+  : nothing(h("p", {}, "Only the role admin sees these."), h("button", { type: "button", onclick: () => askForToken() }, "Sign in")));
+
+const tokens = () => loaded(use("GET /tokens", {}), (rows) => table({
+  name: "tokens",
+  rows,
+  key: (it) => it.name,
+  text: (it) => `${it.name} ${it.role}`,
+  empty: "There are no tokens.",
+  columns: [
+    { title: "Name", cell: (it) => it.name, by: (it) => it.name },
+    { title: "Role", cell: (it) => badge(it.role), by: (it) => it.role },
+    { title: "Created", cell: (it) => moment(it.added), by: (it) => it.added },
+    { title: "Expires", cell: (it) => (it.expires ? moment(it.expires) : "never"), by: (it) => it.expires ?? "never" },
+  ],
+  actions: (it) => button("Remove", () => accounts.removeToken(it.name), "risky"),
+}));
+
+const chap = () => loaded(use("GET /chap", {}), (rows) => table({
+  name: "accounts",
+  rows,
+  key: (it) => it.user,
+  text: (it) => `${it.user} ${it.initiator}`,
+  empty: tenant() ? "There are no accounts. Only initiators in the tenant's networks can log in." : "There are no accounts, so an initiator can log in under any name.",
+  columns: [
+    { title: "User", cell: (it) => it.user, by: (it) => it.user },
+    { title: "Only for", cell: (it) => it.initiator ?? "any initiator" },
+    { title: "Mutual", cell: (it) => it.mutual_user ?? "no" },
+  ],
+  actions: (it) => (it.source === "file" ? quiet("from the CHAP file") : button("Remove", () => accounts.removeAccount(it.user, rows.length === 1), "risky")),
+}));
+
+const certificates = () => loaded(use("GET /certificates", {}), (rows) => table({
+  name: "certificates",
+  rows,
+  key: (it) => `${it.name} ${it.serial}`,
+  empty: "The daemon has seen no certificates.",
+  columns: [
+    { title: "Name", cell: (it) => [it.name, " ", it.refused && badge("refused", "bad")], by: (it) => it.name },
+    { title: "Serial number", cell: (it) => it.serial },
+    { title: "Seen at", cell: (it) => it.at },
+    { title: "Expires", cell: (it) => it.ends && moment(it.ends), by: (it) => it.ends ?? "" },
+  ],
+  actions: (it) => it.refused && button("Accept again", () => accounts.judgeCertificate(false, it.name)),
+}));
+
+export const accessView = () => [
+  heading("Access", "Tokens admit people and programs. CHAP accounts admit guests."),
+  card("Tokens", button("Create a token", accounts.addToken), forAdmin(tokens)),
+  card("CHAP accounts", button("Add an account", accounts.addAccount), forAdmin(chap)),
+  !tenant() && card("Certificates", button("Refuse a certificate", () => accounts.judgeCertificate(true)), certificates()),
+];
+
+export const alertsView = () => [
+  heading("Alerts", "An alert tells a chat or a monitoring system of each problem, and of its end.", button("Add an alert", accounts.addAlert, "primary")),
+  h("div", { class: "card" }, loaded(use("GET /alerts", {}, { everyMs: 5000 }), (rows) => table({
+    name: "alerts",
+    rows,
+    key: (it) => it.name,
+    text: (it) => it.name,
+    empty: "There are no alerts. Nobody is told when a disk fails.",
+    columns: [
+      { title: "Name", cell: (it) => it.name, by: (it) => it.name },
+      { title: "Receiver", cell: ({ to }) => ("webhook" in to ? to.webhook : to.command) },
+      { title: "Reports", cell: (it) => `${it.from === "critical" ? "critical problems" : "all problems"}${it.fences ? " and fences" : ""}` },
+      { title: "Delivery", cell: (it) => (it.problem ? badge(sentence(it.problem), "bad") : it.delivered ? `last at ${moment(it.delivered)}` : "nothing sent yet") },
+    ],
+    actions: (it) => [button("Test", () => accounts.testAlert(it.name)), button("Remove", () => accounts.removeAlert(it.name), "risky")],
+  }))),
+];
+
+/** @type {Record<Api["RepairMode"], (after: string) => string>} */
+const REPAIR = {
+  "on": (after) => `Copies on a failed or missing device are rebuilt automatically after ${after}.`,
+  "off": () => "Automatic repair is off.",
+  "unset": () => "Automatic repair is not set up.",
+  "suspended": () => "Automatic repair is suspended.",
+  "old-head": () => "Automatic repair waits until every head is upgraded.",
+};
+
+/** @param {Api["Summary"]} summary */
+export function poolView({ pool: { uuid, state, config, repair } }) {
+  const status = use("GET /status", {}, { stamp: "", everyMs: 60_000 }).data;
+  return [
+    heading("Pool", "The devices of this storage, as a whole."),
+    card("This pool", uuid ? button("Export", actions.exportPool, "risky") : button("Import a pool", actions.importPool), facts({
+      "State": uuid ? stateOf(state) : "There is no pool yet",
+      "Copies of the configuration": uuid && `${config.current} of ${config.of} are current, and ${config.needed} are needed`,
+      "iSCSI target": status?.target_name,
+      "Portals": status?.portals.map((it) => it.address).join(", "),
+      "NVMe subsystem": status?.nvme?.nqn,
+      "Version": status?.version,
+      "UUID": uuid,
+    })),
+    repair && card("Repair", [
+      button("Verify all volumes", actions.verifyAll),
+      repair.state !== "suspended" && button("Suspend", actions.suspendRepair),
+      repair.state === "suspended" && button("Resume", actions.resumeRepair),
+      button("Change", actions.setRepair),
+    ], h("p", {}, REPAIR[repair.state](duration(repair.after_s ?? 0)))),
+    uuid && card("Backup of the configuration", [button("Restore", actions.checkBackup), button("Download", actions.backUp)],
+      h("p", {}, "With this file, the same volumes, identifiers and grants can be created on new devices. It does not contain the data.")),
+  ];
+}

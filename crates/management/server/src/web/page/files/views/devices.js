@@ -1,0 +1,97 @@
+// The devices of the pool.
+
+import * as actions from "../actions/devices.js";
+import { performance } from "../chart.js";
+import { button } from "../dialog.js";
+import { h } from "../dom.js";
+import { count, sentence, size } from "../format.js";
+import { problemsOf } from "../problems.js";
+import { state, use, volumes } from "../store.js";
+import { table } from "../table.js";
+import { card, facts, heading, link, loaded, meter, nothing, notice, quiet, stateOf } from "../widgets.js";
+import { volumeTable } from "./volumes.js";
+
+/** @typedef {Api["Device"]} Device */
+
+/** @param {Device} device */
+export const isOut = (device) => ["failed", "missing"].includes(device.state);
+
+/** @param {Device} device */
+const errors = (device) => Object.values(device.errors).reduce((sum, some) => sum + some, 0);
+
+/** @param {Device} device */
+const space = ({ role, used_bytes, free_bytes, size_bytes }) => (role === "witness"
+  ? quiet("keys and configuration only")
+  : h("div", {}, meter(used_bytes, used_bytes + free_bytes, "Used"), quiet(`${size(used_bytes)} of ${size(size_bytes)}`)));
+
+/**
+ * What the failure of a device would take away. The daemon looks at every volume for this, so it is asked only after a change.
+ * @param {string} name
+ */
+export function impactOf(name) {
+  const { devices, pool, jobs } = state.summary ?? {};
+  const stamp = JSON.stringify([devices?.map((it) => [it.state, it.used_bytes]), pool?.state, pool?.config, jobs?.length, state.domains.size]);
+  return use("GET /devices/{name}/impact", { name }, { stamp, everyMs: 60_000 });
+}
+
+/** @param {Api["Machine"][]} machines */
+export function addButtons(machines) {
+  const servers = machines.filter((it) => it.role === "server");
+  return servers.length < 2
+    ? button("Add disks", () => actions.add(), "primary")
+    : servers.map(({ name }) => button(`Add disks of ${name}`, () => actions.add(name)));
+}
+
+/** @param {Api["Summary"]} summary */
+export const devicesView = ({ devices, machines, pool }) => [
+  heading("Devices", devices.length > 0 && `${size(pool.free_bytes)} of ${size(pool.size_bytes)} are free.`, addButtons(machines)),
+  h("div", { class: "card" }, table({
+    name: "devices",
+    rows: devices,
+    key: (it) => it.name,
+    text: (it) => [it.name, it.path, it.head].join(" "),
+    filters: { "Not online": (it) => it.state !== "online" },
+    empty: "The pool has no devices yet.",
+    columns: [
+      { title: "Name", cell: (it) => link(it.name, "devices", it.name), by: (it) => it.name },
+      { title: "State", cell: (it) => stateOf(it.state), by: (it) => it.state },
+      { title: "Used", cell: space, by: (it) => it.used_bytes },
+      { title: "Errors", cell: errors, by: errors, numeric: true },
+      { title: "Where", cell: (it) => [it.head && `${it.head}: `, h("span", { class: "quiet path" }, it.path)], by: (it) => `${it.head} ${it.path}` },
+    ],
+    actions: (it) => it.role === "data" && [
+      isOut(it) && button("Bring online", () => actions.online(it.name)),
+      button("Replace", () => actions.replace(it.name)),
+    ],
+  })),
+];
+
+/**
+ * @param {Api["Summary"]} summary
+ * @param {string} name
+ */
+export function deviceView({ devices }, name) {
+  const device = devices.find((it) => it.name === name);
+  if (!device) return [heading(name, link("All devices", "devices")), nothing("There is no such device.")];
+  return [
+    heading(name, [stateOf(device.state), ` ${device.role === "witness" ? "witness" : size(device.size_bytes)}`, device.head && ` in ${device.head}`],
+      device.state !== "online" && button("Bring online", () => actions.online(name)),
+      device.role === "data" && [button("Replace", () => actions.replace(name)), button("Evacuate", () => actions.evacuate(name))],
+      !isOut(device) && button("Mark as failed", () => actions.fail(name), "risky"),
+      button("Remove", () => actions.remove(name), "risky")),
+    problemsOf(/^device-/, name),
+    h("div", { class: "columns" },
+      card("Device", null, facts({
+        Path: h("span", { class: "path" }, device.path),
+        Used: space(device),
+        Errors: Object.entries(device.errors).filter(([, some]) => some > 0).map(([kind, some]) => count(some, kind)).join(", ") || "None",
+        State: device.reason && sentence(device.reason),
+        UUID: device.uuid,
+      })),
+      !isOut(device) && card("If it failed now", null, loaded(impactOf(name), (impact) => (actions.losses(impact).length === 0
+        ? notice("good", "Nothing would be lost, and all volumes would continue.")
+        : actions.losses(impact).map((loss) => notice("bad", loss)))))),
+    performance({ device: name }),
+    card("Volumes on it", null, volumeTable(volumes().filter((it) => it.devices.includes(name)), "No volume has data on it.")),
+  ];
+}

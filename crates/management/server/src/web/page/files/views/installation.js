@@ -1,0 +1,191 @@
+// Servers, links, witness and devices, and what the failure of each would do.
+
+import { add, losses } from "../actions/devices.js";
+import * as actions from "../actions/servers.js";
+import { button } from "../dialog.js";
+import { h } from "../dom.js";
+import { count, list, sentence } from "../format.js";
+import { state, use, volumes } from "../store.js";
+import { table } from "../table.js";
+import { card, heading, link, loaded, stateOf, steps } from "../widgets.js";
+import { impactOf, isOut } from "./devices.js";
+import { picture } from "./picture.js";
+
+/** @typedef {import("./picture.js").Box} Box */
+/** @typedef {import("./picture.js").Verdict} Verdict */
+
+/** @type {(...says: string[]) => Verdict} */
+const harmless = (...says) => ({ tone: "good", brief: "Safe to lose", says });
+
+/** @type {(brief: string, ...says: string[]) => Verdict} */
+const harmful = (brief, ...says) => ({ tone: "warn", brief, says });
+
+/** @type {(device: Api["Device"]) => Verdict | undefined} */
+function ifDeviceFailed(device) {
+  if (isOut(device)) return undefined;
+  const { data, error } = impactOf(device.name);
+  if (!data) return error && { tone: "quiet", brief: "Not known", says: [sentence(error.message)] };
+  if (losses(data).length === 0) return harmless("All volumes would continue.");
+  return harmful(data.data.length > 0 ? "Has the only copy" : "Needed for majority", ...losses(data));
+}
+
+/** @type {(head: Api["Head"], all: Api["Head"][]) => Verdict | undefined} */
+function ifHeadFailed(head, all) {
+  const heirs = all.filter((it) => it !== head && !it.serving && it.automatic).map((it) => it.head);
+  if (["silent", "fenced"].includes(head.state)) return undefined;
+  if (!head.serving) return harmless("Guests would continue.", heirs.length === 0 ? "No server would be left to take over." : "");
+  return heirs.length > 0
+    ? harmless(`One of the standbys (${list(heirs)}) would take over. Guests would pause for a few seconds.`)
+    : harmful("No failover", "No other server would serve every volume.");
+}
+
+/** @type {(machine: Api["Machine"]) => Verdict | undefined} */
+function ifMachineFailed({ state, survives_loss, serving, at_risk }) {
+  if (state === "unreachable") return undefined;
+  if (!survives_loss) return harmful("Its loss stops volumes", sentence(at_risk ?? "volumes would stop"));
+  return harmless(serving ? "Another server would take over. Guests would pause for a few seconds." : "All volumes would continue.");
+}
+
+/**
+ * @param {Api["Summary"]} summary
+ * @returns {Box[]}
+ */
+function boxes({ machines, heads, devices }) {
+  if (machines.length > 1) {
+    return machines.map((machine) => ({
+      name: machine.name,
+      about: [machine.role, machine.state === "unreachable" ? "unreachable" : machine.serving ? "serving" : machine.role === "server" && "standby"].filter(Boolean).join(", "),
+      state: machine.state,
+      devices: devices.filter((it) => machine.devices.includes(it.name)),
+      isServing: machine.serving,
+      isLinked: true,
+      links: machine.links.map((it) => it.state),
+      ifLost: ifMachineFailed(machine),
+    }));
+  }
+  const alone = { state: "online", devices, links: [] };
+  if (heads.length === 0 || machines.length === 1) {
+    const ifLost = harmful("No failover", "All volumes would be unavailable until it is back. Their data and keys stay on the devices.");
+    return [{ ...alone, name: machines[0]?.name ?? "This server", about: "server, serving", isServing: true, isLinked: false, ifLost }];
+  }
+  return [
+    ...heads.map((head) => ({
+      name: head.head, about: `head, ${head.serving ? "serving" : head.state}`, state: head.state, devices: [], isServing: head.serving,
+      isLinked: true, links: [head.state], ifLost: ifHeadFailed(head, heads),
+    })),
+    { ...alone, name: "Shared disks", about: "all heads reach them", isServing: false, isLinked: true },
+  ];
+}
+
+/**
+ * @param {Api["Summary"]} summary
+ * @param {Box[]} all
+ */
+function whatIf({ machines, devices, heads }, all) {
+  /** @type {{name: string, kind: string, state: string, verdict?: Verdict, notes?: string[], actions?: Content}[]} */
+  const rows = [];
+  for (const { name, about, state, ifLost, isServing, isLinked } of all.filter((box) => box.name !== "Shared disks")) {
+    const head = heads.find((it) => it.head === name);
+    const own = isLinked && !isServing && [
+      head?.state === "standby" && button("Switch to it", () => actions.switchTo(name)),
+      button("Remove", () => actions.remove(name), "risky"),
+    ];
+    rows.push({ name, kind: about, state, verdict: ifLost, notes: head?.problems, actions: own });
+  }
+  for (const machine of machines.length > 1 ? machines : []) {
+    for (const { address, state } of machine.links) {
+      const hasOther = machine.links.some((it) => it.address !== address && it.state === "online");
+      const verdict = state === "unreachable" ? undefined : hasOther ? harmless("Another link would be used.") : ifMachineFailed(machine);
+      rows.push({ name: address, kind: `link of ${machine.name}`, state, verdict });
+    }
+  }
+  for (const device of devices) rows.push({ name: device.name, kind: "device", state: device.state, verdict: ifDeviceFailed(device) });
+  return table({
+    name: "parts",
+    rows,
+    key: (it) => `${it.kind} ${it.name}`,
+    empty: "",
+    columns: [
+      { title: "Part", cell: (it) => (it.kind === "device" ? link(it.name, "devices", it.name) : it.name) },
+      { title: "Kind", cell: (it) => it.kind },
+      { title: "State", cell: (it) => [stateOf(it.state), it.notes?.map((note) => h("p", { class: "quiet" }, sentence(note)))] },
+      { title: "If it failed now", cell: ({ verdict }) => verdict && h("span", { class: `event ${verdict.tone}` }, h("span", {}, verdict.says.join(" "))) },
+    ],
+    actions: (it) => it.actions,
+  });
+}
+
+/**
+ * The way from one server to two servers and a witness.
+ * @param {Api["Summary"]} summary
+ * @param {Api["PoolAddress"][]} addresses
+ */
+function failoverSteps({ machines, heads, devices }, addresses) {
+  if (machines.length === 0 && heads.length > 0) return false;
+  const servers = machines.filter((it) => it.role === "server");
+  const bare = servers.filter((it) => it.devices.length === 0);
+  const hasDisks = servers.length > 1 && bare.length === 0;
+  const all = [
+    {
+      title: "Add a second server",
+      about: "It needs ringfence and an empty disk.",
+      done: servers.length > 1,
+      action: devices.length > 0 && button("Invite a server", () => actions.invite(false), "primary"),
+    },
+    {
+      title: "Add a witness",
+      about: "A small third machine decides which server continues.",
+      done: machines.length > 2,
+      action: servers.length > 1 && button("Invite a witness", () => actions.invite(true), "primary"),
+    },
+    {
+      title: "Add the second server's disks",
+      about: "Each server holds a copy of every volume.",
+      done: hasDisks,
+      action: bare.map(({ name }) => button(`Add disks of ${name}`, () => add(name), "primary")),
+    },
+    {
+      title: "Add an address of the pool",
+      about: "Guests connect to it, and it moves with a failover.",
+      done: addresses.length > 0,
+      action: button("Add an address", actions.addAddress),
+    },
+    {
+      title: "Protect the volumes",
+      about: "Existing volumes get a copy on the other server.",
+      done: hasDisks && machines.every((it) => it.survives_loss || it.state === "unreachable"),
+      action: hasDisks && button("Protect all volumes", actions.protect, "primary"),
+    },
+  ];
+  return !all.every((step) => step.done) && machines.every((it) => it.state !== "unreachable") && card("Set up failover", null, steps(all));
+}
+
+/** @param {Api["Summary"]} summary */
+export function installationView(summary) {
+  const all = boxes(summary);
+  const addresses = use("GET /pool/addresses", {});
+  const initiators = new Set([...state.sessions.values()].map((it) => it.initiator)).size;
+  const at = addresses.data?.[0] ? ` at ${addresses.data[0].address}` : "";
+  return [
+    heading("Installation", "What the pool is made of, and what the failure of each part would do.",
+      summary.devices.length === 0 && button("Join a pool", actions.join),
+      summary.machines.length > 1 && [button("Invite a server", () => actions.invite(false)), button("Protect all volumes", actions.protect)],
+      summary.heads.length > 0 && button("Leave the pool", actions.leave, "risky")),
+    h("div", { class: "card" }, picture(all, volumes(), count(initiators, "guest") + at, ifDeviceFailed)),
+    card("If a part failed", null, whatIf(summary, all)),
+    addresses.data && failoverSteps(summary, addresses.data),
+    card("Addresses of the pool", button("Add an address", actions.addAddress), loaded(addresses, (rows) => table({
+      name: "addresses",
+      rows,
+      key: (it) => it.address,
+      empty: "The pool has no address of its own. Guests use the portals of this server.",
+      columns: [
+        { title: "Address", cell: (it) => `${it.address}/${it.prefix}` },
+        { title: "Interface", cell: (it) => it.interface ?? "automatic" },
+        { title: "iSCSI port", cell: (it) => it.tcp_port },
+        { title: "NVMe port", cell: (it) => it.nvme?.tcp_port ?? "none" },
+      ],
+      actions: (it) => button("Remove", () => actions.removeAddress(it.address), "risky"),
+    }))),
+  ];
+}

@@ -1,0 +1,125 @@
+// The first page: health, what to do next, space, fences and load.
+
+import { grant } from "../actions/access.js";
+import { add } from "../actions/devices.js";
+import { join } from "../actions/servers.js";
+import { create } from "../actions/volumes.js";
+import { performance } from "../chart.js";
+import { button } from "../dialog.js";
+import { h } from "../dom.js";
+import { count, list, number, short, size } from "../format.js";
+import { problemList, problemRow } from "../problems.js";
+import { href } from "../route.js";
+import { state, tenant, use, volumes } from "../store.js";
+import { table } from "../table.js";
+import { badge, card, heading, link, linkButton, meter, nothing, quiet, steps } from "../widgets.js";
+import { recent } from "./events.js";
+import { jobTable } from "./jobs.js";
+
+const FENCES_MAX = 6;
+const NOTABLE = "preempted,cleared,member-fenced,member-unfenced,fence-not-proven,race-decided,device-failed,device-hung,device-back,"
+  + "volume-not-served,snapshot-lost,machine-unreachable,head-serves";
+
+/** @param {Api["Health"]} health */
+export const verdict = ({ level, problems }) =>
+  ({ ok: "All is well", warning: `${count(problems.length, "problem")}`, critical: `Critical: ${count(problems.length, "problem")}` })[level];
+
+/**
+ * @param {Api["Summary"]} summary
+ * @param {Api["VolumeSummary"] | undefined} first
+ */
+function firstSteps({ devices }, first) {
+  const isGranted = first && use("GET /volumes/{volume}/grants", { volume: first.name }).data?.grants.some((it) => it.access !== "none");
+  const hasRoom = devices.length > 0 || Boolean(tenant());
+  return card("Get started", !hasRoom && [button("Join a pool", join), linkButton("Import a pool", "pool")], steps([
+    { title: "Add disks", about: "They form the pool that volumes are made from.", done: hasRoom, action: button("Add disks", () => add(), "primary") },
+    { title: "Create a volume", about: "Guests see it as a disk.", done: Boolean(first), action: hasRoom && button("Create a volume", create, "primary") },
+    {
+      title: "Grant access",
+      about: "A new volume admits nobody.",
+      done: Boolean(isGranted),
+      action: first && button("Grant access", () => grant(first.name), "primary"),
+    },
+    {
+      title: "Connect a guest",
+      about: "Copy the commands for Linux, Windows, QEMU or NVMe.",
+      done: false,
+      action: first && linkButton("Show the commands", "volumes", first.name, "connect"),
+    },
+  ].slice(tenant() ? 1 : 0)));
+}
+
+/**
+ * @param {string} view
+ * @param {string} title
+ * @param {string} value
+ * @param {...Content} more
+ */
+const tile = (view, title, value, ...more) => h("a", { class: "tile", href: href(view) }, quiet(title), h("strong", {}, value), more);
+
+/** @param {Api["Summary"]} summary */
+function tiles({ pool, devices, heads }) {
+  const all = volumes();
+  const unwell = all.filter((it) => it.health !== "good").length;
+  const initiators = new Set([...state.sessions.values()].filter((it) => it.kind === "normal").map((it) => it.initiator));
+  const standbys = heads.filter((it) => !it.serving && it.automatic).map((it) => it.head);
+  return h("div", { class: "tiles" },
+    tile(tenant() ? "volumes" : "devices", tenant() ? "Quota" : `Space on ${count(devices.filter((it) => it.role === "data").length, "device")}`,
+      `${size(pool.free_bytes)} free`, meter(pool.used_bytes, pool.size_bytes, "Used"), quiet(`${size(pool.used_bytes)} of ${size(pool.size_bytes)} used`)),
+    tile("volumes", "Volumes", number(all.length), unwell > 0 ? badge(`${number(unwell)} not healthy`, "warn") : quiet(all.length > 0 && "all healthy")),
+    tile("sessions", "Initiators logged in", number(initiators.size), quiet(count(state.sessions.size, "session"))),
+    !tenant() && tile("installation", "Failover", standbys.length > 0 ? "Automatic" : heads.length > 1 ? "Not ready" : "None",
+      quiet(standbys.length > 0 ? `to ${list(standbys)}` : heads.length > 1 ? "no server would take over" : "a single server")));
+}
+
+function fences() {
+  const rows = [
+    ...[...state.domains.values()].flatMap(({ name, members }) => members.filter((it) => it.fence).map((it) =>
+      () => [badge(it.state, "bad"), h("span", {}, h("strong", {}, it.member), " in the domain ", link(name, "domains", name))])),
+    ...volumes().filter((it) => it.refused).map(({ name, refused = [], holders = [] }) => () => [
+      badge("refused", "warn"),
+      h("span", {}, h("strong", {}, list(refused.map(short))), " on ", link(name, "volumes", name),
+        holders.length > 0 && quiet(`, reserved by ${list(holders.map(short))}`)),
+    ]),
+  ];
+  return card("Kept out now", rows.length > FENCES_MAX && h("a", { href: `${href("volumes")}?volumes.filter=Refusing` }, `All ${number(rows.length)}`),
+    rows.length === 0
+      ? nothing("Nobody is fenced, and no reservation refuses a guest.")
+      : h("ul", { class: "rows" }, rows.slice(0, FENCES_MAX).map((draw) => h("li", {}, draw()))));
+}
+
+/** @param {Api["Summary"]} summary */
+export function overviewView(summary) {
+  const { health, pool, jobs } = summary;
+  const all = volumes();
+  const isEmpty = pool.state === "empty";
+  const isNew = all.length <= 1 && all.every((it) => it.users === 0);
+  return [
+    heading("Overview", isEmpty ? "This machine has no storage yet." : health.level === "ok" && "All is well.",
+      !isNew && button("Create a volume", create, "primary")),
+    problemList(health.problems),
+    isNew && firstSteps(summary, all[0]),
+    !isEmpty && tiles(summary),
+    jobs.length > 0 && card("Jobs", jobs.length > 3 && link(`All ${number(jobs.length)}`, "jobs"), jobTable(jobs.slice(0, 3))),
+    all.length > 0 && [
+      performance({}),
+      h("div", { class: "columns" },
+        fences(),
+        card("Recent fences and failures", link("All events", "events"), recent({ last: "5", kind: NOTABLE }, "There have been none."))),
+    ],
+  ];
+}
+
+/** @param {Api["Summary"]} summary */
+export const problemsView = ({ health }) => [
+  heading("Problems", health.level === "ok" ? "All is well." : verdict(health)),
+  table({
+    name: "problems",
+    rows: health.problems,
+    key: (it) => it.id,
+    text: (it) => it.what,
+    filters: { Critical: (it) => it.level === "critical" },
+    empty: "There are no problems.",
+    columns: [{ title: "Problem", cell: problemRow }],
+  }),
+];

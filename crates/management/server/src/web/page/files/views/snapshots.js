@@ -1,0 +1,53 @@
+// Snapshots and their schedules.
+
+import { clone, remove, rollBack, schedule, take, unschedule } from "../actions/snapshots.js";
+import { button } from "../dialog.js";
+import { h } from "../dom.js";
+import { duration, list, moment, sentence, size } from "../format.js";
+import { use } from "../store.js";
+import { table } from "../table.js";
+import { badge, card, heading, link, loaded, stateOf } from "../widgets.js";
+
+/** @param {string} [volume] */
+export const snapshotTable = (volume) => loaded(use("GET /snapshots", { volume }), (rows) => table({
+  name: "snapshots",
+  rows,
+  key: (it) => it.uuid,
+  text: (it) => `${it.volume}@${it.name} ${it.state}`,
+  empty: "There are no snapshots.",
+  columns: [
+    { title: "Taken", cell: (it) => h("time", { datetime: it.time }, moment(it.time)), by: (it) => -Date.parse(it.time) },
+    { title: "Volume", cell: (it) => link(it.volume, "volumes", it.volume, "snapshots"), by: (it) => it.volume },
+    { title: "Name", cell: (it) => [it.name, " ", it.reserved && badge("reserved")], by: (it) => it.name },
+    { title: "State", cell: (it) => [stateOf(it.state), it.reason && h("p", { class: "quiet" }, sentence(it.reason))], by: (it) => it.state },
+    { title: "Own data", cell: (it) => typeof it.own_bytes === "number" && size(it.own_bytes), by: (it) => it.own_bytes ?? 0, numeric: true },
+  ],
+  actions: (it) => [
+    it.state === "good" && [button("Clone", () => clone(it)), button("Roll back", () => rollBack(it), "risky")],
+    button("Delete", () => remove(it), "risky"),
+  ],
+}));
+
+/** @param {(schedule: Api["Schedule"]) => boolean} isWanted */
+export const scheduleTable = (isWanted) => loaded(use("GET /schedules", {}), (all) => table({
+  name: "schedules",
+  rows: all.filter(isWanted),
+  key: (it) => it.name,
+  text: (it) => `${it.name} ${it.volumes} ${it.domain}`,
+  empty: "There are no schedules.",
+  columns: [
+    { title: "Name", cell: (it) => it.name, by: (it) => it.name },
+    { title: "Of", cell: (it) => (it.domain ? link(it.domain, "domains", it.domain) : list(it.volumes)) },
+    { title: "Every", cell: (it) => duration(it.every_s), by: (it) => it.every_s },
+    { title: "Keeps", cell: (it) => it.keep, by: (it) => it.keep, numeric: true },
+    { title: "Next", cell: (it) => (it.failure ? badge(it.failure, "bad") : moment(it.next)), by: (it) => it.next },
+  ],
+  actions: (it) => [button("Change", () => schedule({ domain: it.domain ?? undefined }, it)), button("Remove", () => unschedule(it.name), "risky")],
+}));
+
+export const snapshotsView = () => [
+  heading("Snapshots", "A snapshot keeps the data of one instant. It is no backup, because it is on the same disks.",
+    button("Add a schedule", () => schedule({})), button("Take a snapshot", () => take({}), "primary")),
+  card("Schedules", null, scheduleTable(() => true)),
+  card("All snapshots", null, snapshotTable()),
+];

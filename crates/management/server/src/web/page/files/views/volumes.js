@@ -1,0 +1,61 @@
+// The list of volumes.
+
+import { upload } from "../actions/upload.js";
+import { create } from "../actions/volumes.js";
+import { button } from "../dialog.js";
+import { count, list, short, size } from "../format.js";
+import { volumes } from "../store.js";
+import { table } from "../table.js";
+import { badge, heading, link, quiet, stateOf } from "../widgets.js";
+import { h } from "../dom.js";
+
+const HEALTH = ["not-served", "failed", "degraded", "resync", "good"];
+
+/** @param {Api["VolumeSummary"]} volume */
+const reservation = ({ holders = [], refused = [], registered }) => h("div", { class: "badges" },
+  holders.length > 0 && badge(`held by ${list(holders.map(short), 2)}`, "busy"),
+  refused.length > 0 && badge(`${list(refused.map(short), 2)} refused`, "warn"),
+  registered > 0 && quiet(`${registered} registered`));
+
+/** @param {Api["VolumeSummary"]} volume */
+const searched = ({ name, domain, devices, holders = [], refused = [], labels = {} }) =>
+  [name, domain, ...devices, ...holders, ...refused, ...Object.entries(labels).map((label) => label.join("="))].join(" ");
+
+/**
+ * @param {Api["VolumeSummary"][]} rows
+ * @param {Content} empty
+ * @param {(volume: Api["VolumeSummary"]) => Content} [actions]
+ */
+export const volumeTable = (rows, empty, actions) => table({
+  name: "volumes",
+  rows,
+  key: (it) => it.name,
+  text: searched,
+  filters: actions ? undefined : {
+    "Not healthy": (it) => it.health !== "good",
+    Reserved: (it) => Boolean(it.holders),
+    Refusing: (it) => Boolean(it.refused),
+    Unused: (it) => it.users === 0,
+  },
+  empty,
+  actions,
+  columns: [
+    { title: "Name", cell: (it) => link(it.name, "volumes", it.name), by: (it) => it.name },
+    { title: "Health", cell: (it) => stateOf(it.health), by: (it) => HEALTH.indexOf(it.health) },
+    { title: "Size", cell: (it) => size(it.size_bytes), by: (it) => it.size_bytes, numeric: true },
+    { title: "Copies", cell: (it) => it.mirrors, by: (it) => it.mirrors, numeric: true },
+    { title: "LUN", cell: (it) => it.lun, by: (it) => it.lun, numeric: true },
+    { title: "Users", cell: (it) => it.users, by: (it) => it.users, numeric: true },
+    { title: "Reservation", cell: reservation, by: (it) => it.holders?.[0] ?? "" },
+    { title: "Fence domain", cell: (it) => it.domain && link(it.domain, "domains", it.domain), by: (it) => it.domain ?? "" },
+  ],
+});
+
+export function volumesView() {
+  const all = volumes();
+  return [
+    heading("Volumes", all.length > 0 && `${count(all.length, "volume")} with ${size(all.reduce((sum, it) => sum + it.size_bytes, 0))}`,
+      button("Import an image", upload), button("Create a volume", create, "primary")),
+    h("div", { class: "card" }, volumeTable(all, "There are no volumes yet. A volume is a disk that guests can share.")),
+  ];
+}
