@@ -70,5 +70,14 @@ pub fn run(context: &Context) -> Result<String> {
             "{name} discovers {found}"
         );
     }
-    Ok("two tenants with the same names: discovery, CHAP and data".to_owned())
+    // Commands that wait for a limit leave the command window, which libiscsi learns from NOP-In PDUs.
+    daemon.cli_ok(&["volume", "set", "acme/db", "--iops", "1000"])?;
+    let volume = format!("{}/{target}:acme/0", url("vm", "acme"));
+    let deep = "bench -f raw -w -d 1500 -c 2048 -s 4096 --pattern 9".split(' ');
+    output(&mut command("qemu-img", deep.chain([&*volume])))?;
+    io(&url("vm", "acme"), "acme", "read -P 9 0 8M")?;
+    Ok(
+        "two tenants with the same names: discovery, CHAP, data, and a deep queue at a limit"
+            .to_owned(),
+    )
 }

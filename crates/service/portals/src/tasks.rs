@@ -4,7 +4,9 @@ use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 
+use block::BlockDevice;
 use event_listener::EventListener;
+use logical_unit::Task;
 use reactor::JoinHandle;
 
 /// A task of a connection beside the one that reads, so that what wakes one of them often does not make all look.
@@ -53,4 +55,16 @@ pub(crate) async fn any(listeners: &mut [EventListener]) {
 }
 
 /// How often a read that a rate limit has released looks for room in the output.
-pub(crate) const ROOM_POLL: std::time::Duration = std::time::Duration::from_millis(2);
+const ROOM_POLL: std::time::Duration = std::time::Duration::from_millis(2);
+
+/// Waits for the rate limits of a task. A read has no buffer until then, so it also waits while its connection `is_full`.
+pub(crate) async fn wait_for_limits<D: BlockDevice>(
+    task: &mut Task<D>,
+    data: &[u8],
+    is_full: impl Fn() -> bool,
+) {
+    task.wait_for_limits(data).await;
+    while is_full() && task.may_wait_for_room() && !task.is_aborted() {
+        reactor::sleep(ROOM_POLL).await;
+    }
+}

@@ -5,7 +5,7 @@
 //! initiator does not slow down the survivors.
 
 use std::num::NonZeroU64;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -76,6 +76,8 @@ pub struct Limiter {
     /// Held by the one command that waits for the time. The others wait for it, in the order of their arrival.
     pub(crate) queue: async_lock::Mutex<()>,
     waited_ns: AtomicU64,
+    /// The write data of the commands that are set aside. Only the limiter of a target node counts it.
+    pub(crate) aside_bytes: AtomicUsize,
 }
 
 impl Limiter {

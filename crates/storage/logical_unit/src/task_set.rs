@@ -2,11 +2,11 @@
 //!
 //! TST is 001b, a task set per nexus, so this is the task sets of all logical units as one session sees them. A task
 //! takes a slot when its command arrives and leaves it when it ends; others abort it by a bit in the slot. No lock,
-//! and no allocation after the session came up.
+//! and no allocation after the session came up, except once when a rate limit first holds a task back.
 
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use event_listener::Event;
@@ -16,6 +16,9 @@ use crate::ends::Ends;
 
 /// Most tasks that one session may have at once; the next one gets TASK SET FULL.
 pub const TASKS_MAX: usize = 256;
+
+/// How many more it may have that are [set aside](TaskSet::set_aside).
+pub const ASIDE_MAX: usize = 1024;
 
 const IN_USE: u64 = 1 << 63;
 const ABORTED: u64 = 1 << 62;
@@ -41,10 +44,50 @@ struct Slot {
     begun: AtomicU64,
 }
 
-/// The tasks of one session.
-pub struct TaskSet {
+struct Table {
     slots: Box<[Slot]>,
     free: Box<[AtomicU64]>,
+}
+
+impl Table {
+    fn new(size: usize) -> Self {
+        let slot = |_| Slot {
+            word: AtomicU64::new(0),
+            sequence: AtomicU64::new(0),
+            begun: AtomicU64::new(0),
+        };
+        Self {
+            slots: (0..size).map(slot).collect(),
+            free: (0..size / 64).map(|_| AtomicU64::new(u64::MAX)).collect(),
+        }
+    }
+
+    fn claim(&self) -> Option<usize> {
+        for (word_index, word) in self.free.iter().enumerate() {
+            let mut free = word.load(SeqCst);
+            while free != 0 {
+                let bit = free.trailing_zeros();
+                match word.compare_exchange(free, free & !(1 << bit), SeqCst, SeqCst) {
+                    Ok(_) => return Some(word_index * 64 + bit as usize),
+                    Err(actual) => free = actual,
+                }
+            }
+        }
+        None
+    }
+
+    fn is_idle(&self) -> bool {
+        self.free.iter().all(|free| free.load(SeqCst) == u64::MAX)
+    }
+}
+
+/// The tasks of one session.
+pub struct TaskSet {
+    first: Table,
+    /// The slots after those of `first`. They exist once a task has been set aside.
+    more: OnceLock<Table>,
+    /// How many tasks are set aside.
+    aside: AtomicUsize,
     next_sequence: AtomicU64,
     /// When the first task had all its data.
     origin: OnceLock<Instant>,
@@ -63,16 +106,9 @@ pub struct TaskSlot(u16);
 impl Default for TaskSet {
     fn default() -> Self {
         Self {
-            slots: (0..TASKS_MAX)
-                .map(|_| Slot {
-                    word: AtomicU64::new(0),
-                    sequence: AtomicU64::new(0),
-                    begun: AtomicU64::new(0),
-                })
-                .collect(),
-            free: (0..TASKS_MAX / 64)
-                .map(|_| AtomicU64::new(u64::MAX))
-                .collect(),
+            first: Table::new(TASKS_MAX),
+            more: OnceLock::new(),
+            aside: AtomicUsize::new(0),
             next_sequence: AtomicU64::new(1),
             origin: OnceLock::new(),
             barriers: AtomicU32::new(0),
@@ -85,7 +121,7 @@ impl Default for TaskSet {
 impl TaskSet {
     /// Adds a task; `None` when the set is full.
     pub fn add(&self, lun: u16, tag: u32, attribute: TaskAttribute) -> Option<TaskSlot> {
-        let index = self.claim()?;
+        let task = TaskSlot(self.claim()?);
         let attribute = match attribute {
             TaskAttribute::Ordered => ORDERED,
             TaskAttribute::HeadOfQueue => HEAD_OF_QUEUE,
@@ -95,44 +131,71 @@ impl TaskSet {
         if attribute != 0 {
             self.barriers.fetch_add(1, SeqCst);
         }
-        let slot = &self.slots[usize::from(index)];
+        let slot = self.slot(&task);
         slot.sequence
             .store(self.next_sequence.fetch_add(1, SeqCst), SeqCst);
         let word = IN_USE | attribute | u64::from(lun) << LUN_SHIFT | u64::from(tag);
         slot.word.store(word, SeqCst);
-        Some(TaskSlot(index))
+        Some(task)
     }
 
     fn claim(&self) -> Option<u16> {
-        for (word_index, word) in self.free.iter().enumerate() {
-            let mut free = word.load(SeqCst);
-            while free != 0 {
-                let bit = free.trailing_zeros();
-                match word.compare_exchange(free, free & !(1 << bit), SeqCst, SeqCst) {
-                    // TASKS_MAX fits u16.
-                    Ok(_) => return Some((word_index * 64) as u16 + bit as u16),
-                    Err(actual) => free = actual,
-                }
-            }
+        let more = || Some(TASKS_MAX + self.more.get()?.claim()?);
+        // Both tables together fit u16.
+        self.first.claim().or_else(more).map(|index| index as u16)
+    }
+
+    /// The table of a slot, and its position there.
+    fn place(&self, task: &TaskSlot) -> (&Table, usize) {
+        let index = usize::from(task.0);
+        match index.checked_sub(TASKS_MAX) {
+            None => (&self.first, index),
+            Some(index) => (self.more(), index),
         }
-        None
+    }
+
+    fn more(&self) -> &Table {
+        self.more.get_or_init(|| Table::new(ASIDE_MAX))
+    }
+
+    fn slot(&self, task: &TaskSlot) -> &Slot {
+        let (table, index) = self.place(task);
+        &table.slots[index]
+    }
+
+    fn tables(&self) -> impl Iterator<Item = &Table> {
+        std::iter::once(&self.first).chain(self.more.get())
+    }
+
+    fn slots(&self) -> impl Iterator<Item = &Slot> {
+        self.tables().flat_map(|table| &table.slots)
+    }
+
+    /// Makes room for one more task, until [`TaskSet::end_aside`]. False if there is room for [`ASIDE_MAX`] more already.
+    pub fn set_aside(&self) -> bool {
+        self.more();
+        let one_more = |count| (count < ASIDE_MAX).then_some(count + 1);
+        self.aside.fetch_update(Relaxed, Relaxed, one_more).is_ok()
+    }
+
+    /// A task that was set aside ends.
+    pub fn end_aside(&self) {
+        self.aside.fetch_sub(1, Relaxed);
     }
 
     /// Notes that the task has waited only for this target from the time `since`.
     pub fn begin(&self, task: &TaskSlot, since: Instant) {
         let origin = *self.origin.get_or_init(|| since);
         let seconds = since.saturating_duration_since(origin).as_secs();
-        self.slots[usize::from(task.0)]
-            .begun
-            .store(seconds + 1, Relaxed);
+        self.slot(task).begun.store(seconds + 1, Relaxed);
     }
 
     /// Notes whether a rate limit holds the task back. Such a task has no age, and its age begins again afterwards.
     pub fn set_held(&self, task: &TaskSlot, is_held: bool, now: Instant) {
-        let slot = &self.slots[usize::from(task.0)];
+        let slot = self.slot(task);
         if is_held {
             slot.word.fetch_or(HELD, SeqCst);
-            return;
+            return self.ended.notify();
         }
         if slot.begun.load(Relaxed) != 0 {
             self.begin(task, now);
@@ -142,9 +205,8 @@ impl TaskSet {
 
     /// The LUN and the age of each task that has [begun](TaskSet::begin). An age may be up to one second too high.
     pub fn ages(&self, now: Instant) -> impl Iterator<Item = (u16, Duration)> {
-        let is_idle = self.free.iter().all(|free| free.load(SeqCst) == u64::MAX);
-        let slots = if is_idle { &[] } else { &self.slots[..] };
-        slots.iter().filter_map(move |slot| {
+        let used = self.tables().filter(|table| !table.is_idle());
+        used.flat_map(|table| &table.slots).filter_map(move |slot| {
             let word = slot.word.load(SeqCst);
             let seconds = slot.begun.load(Relaxed).checked_sub(1)?;
             let since = *self.origin.get()? + Duration::from_secs(seconds);
@@ -155,34 +217,41 @@ impl TaskSet {
 
     /// Whether a task has [begun](TaskSet::begin) and not ended: on the logical unit `lun`, or on any.
     pub fn has_begun(&self, lun: Option<u16>) -> bool {
-        self.slots.iter().any(|slot| {
+        self.has_begun_without(0, lun)
+    }
+
+    fn has_begun_without(&self, flags: u64, lun: Option<u16>) -> bool {
+        self.slots().any(|slot| {
             let word = slot.word.load(SeqCst);
-            word & IN_USE != 0
+            word & (IN_USE | flags) == IN_USE
                 && slot.begun.load(SeqCst) != 0
                 && lun.is_none_or(|lun| (word >> LUN_SHIFT) as u16 == lun)
         })
     }
 
-    /// Waits until no task that has begun is left on a logical unit.
-    pub async fn none_begun(&self, lun: u16) {
-        self.ended.until(|| !self.has_begun(Some(lun))).await;
+    /// Waits until no task that has begun is left on a logical unit. Those that a rate limit holds back count only `with_held`.
+    pub async fn none_begun(&self, lun: u16, with_held: bool) {
+        let flags = if with_held { 0 } else { HELD };
+        self.ended
+            .until(|| !self.has_begun_without(flags, Some(lun)))
+            .await;
     }
 
     /// Ends a task.
     pub fn end(&self, task: &mut TaskSlot) {
-        let index = usize::from(task.0);
-        self.slots[index].begun.store(0, Relaxed);
-        let word = self.slots[index].word.swap(0, SeqCst);
+        let (table, index) = self.place(task);
+        table.slots[index].begun.store(0, Relaxed);
+        let word = table.slots[index].word.swap(0, SeqCst);
         if word & (ORDERED | HEAD_OF_QUEUE) != 0 {
             self.barriers.fetch_sub(1, SeqCst);
         }
-        self.free[index / 64].fetch_or(1 << (index % 64), SeqCst);
+        table.free[index / 64].fetch_or(1 << (index % 64), SeqCst);
         self.ended.notify();
     }
 
     /// Was the task aborted, and by whom?
     pub fn aborted(&self, task: &TaskSlot) -> Option<AbortedBy> {
-        let word = self.slots[usize::from(task.0)].word.load(SeqCst);
+        let word = self.slot(task).word.load(SeqCst);
         if word & ABORTED != 0 {
             Some(AbortedBy::Own)
         } else if word & ABORTED_BY_OTHER != 0 {
@@ -199,7 +268,7 @@ impl TaskSet {
             AbortedBy::Other => ABORTED_BY_OTHER,
         };
         let mut count = 0;
-        for slot in &self.slots {
+        for slot in self.slots() {
             let mut word = slot.word.load(SeqCst);
             while word & IN_USE != 0
                 && word & (ABORTED | ABORTED_BY_OTHER) == 0
@@ -225,7 +294,7 @@ impl TaskSet {
     pub fn contains(&self, lun: u16, tag: u32) -> bool {
         let wanted = u64::from(lun) << LUN_SHIFT | u64::from(tag);
         const IDENTITY: u64 = 0xffff_ffff_ffff;
-        self.slots.iter().any(|slot| {
+        self.slots().any(|slot| {
             let word = slot.word.load(SeqCst);
             word & IN_USE != 0 && word & IDENTITY == wanted
         })
@@ -234,8 +303,7 @@ impl TaskSet {
     /// Number of tasks present.
     #[cfg(test)]
     pub fn len(&self) -> usize {
-        self.slots
-            .iter()
+        self.slots()
             .filter(|slot| slot.word.load(SeqCst) & IN_USE != 0)
             .count()
     }
@@ -245,7 +313,7 @@ impl TaskSet {
         let limit = self.next_sequence.load(SeqCst);
         self.ended
             .until(|| {
-                !self.slots.iter().any(|slot| {
+                !self.slots().any(|slot| {
                     let word = slot.word.load(SeqCst);
                     word & IN_USE != 0
                         && slot.sequence.load(SeqCst) < limit
@@ -265,7 +333,7 @@ impl TaskSet {
         if self.is_free_of_barriers() {
             return;
         }
-        let own = &self.slots[usize::from(task.0)];
+        let own = self.slot(task);
         let word = own.word.load(SeqCst);
         if word & HEAD_OF_QUEUE != 0 {
             return;
@@ -280,7 +348,7 @@ impl TaskSet {
         self.ended
             .until(|| {
                 self.aborted(task).is_some()
-                    || !self.slots.iter().any(|slot| {
+                    || !self.slots().any(|slot| {
                         let other = slot.word.load(SeqCst);
                         other & IN_USE != 0
                             && other & blockers != 0
@@ -321,6 +389,35 @@ mod tests {
         set.end(&mut tasks[77]);
         assert!(!set.contains(0, 77) && set.contains(0, 78));
         assert_eq!(add(&set, 0, 9999), TaskSlot(77));
+    }
+
+    #[test]
+    fn tasks_that_are_set_aside_make_room_and_are_aborted_like_others() {
+        let set = TaskSet::default();
+        assert_eq!((0..5000).filter(|_| set.set_aside()).count(), ASIDE_MAX);
+        let add = |tag| set.add(0, tag, TaskAttribute::Simple);
+        let mut tasks: Vec<_> = (0..5000).filter_map(add).collect();
+        assert_eq!(tasks.len(), TASKS_MAX + ASIDE_MAX);
+        assert_eq!(set.abort(AbortedBy::Other, |_, tag| tag >= 1000), 280);
+        assert_eq!(set.aborted(&tasks[1000]), Some(AbortedBy::Other));
+        set.end(&mut tasks[1000]);
+        set.end_aside();
+        assert!(!set.contains(0, 1000) && set.contains(0, 1001) && set.set_aside());
+        assert_eq!(add(9999), Some(TaskSlot(1000)));
+    }
+
+    #[test]
+    fn a_task_that_is_held_back_can_be_passed() {
+        block_on(async {
+            let (set, now) = (TaskSet::default(), Instant::now());
+            let task = add(&set, 0, 1);
+            set.begin(&task, now);
+            let mut passing = pin!(set.none_begun(0, false));
+            assert!(poll_once(&mut passing).await.is_none());
+            set.set_held(&task, true, now);
+            assert!(poll_once(&mut passing).await.is_some());
+            assert!(poll_once(set.none_begun(0, true)).await.is_none());
+        });
     }
 
     #[test]

@@ -29,7 +29,7 @@ impl Connection {
             return self.reject(RejectReason::TaskInProgress, &request.header);
         }
         let window = self.config.command_window as usize;
-        if command.is_immediate() && self.tasks.len() >= window + MAX_IMMEDIATE {
+        if command.is_immediate() && self.tasks.len() - self.aside >= window + MAX_IMMEDIATE {
             return self.reject(RejectReason::ImmediateCommandReject, &request.header);
         }
         let Some(cdb) = whole_cdb(&command, &request.additional) else {
@@ -56,6 +56,7 @@ impl Connection {
             solicited: 0,
             next_r2t_sn: 0,
             fault: None,
+            is_aside: false,
             charged: request.data.capacity(),
             buffer: request.data,
         };
@@ -107,6 +108,19 @@ impl Connection {
             }
         }
         None
+    }
+
+    /// Takes a task that has all its data out of the command window and the data budget, so that later commands can pass it. The
+    /// application must bound the number of such tasks and their data.
+    pub fn set_aside(&mut self, itt: u32) {
+        let Some(task) = self.tasks.get_mut(&itt).filter(|task| !task.is_aside) else {
+            return;
+        };
+        task.is_aside = true;
+        self.charged -= std::mem::take(&mut task.charged);
+        self.aside += 1;
+        self.grant_budget();
+        self.announce_window();
     }
 
     /// True while a task or a task management request has this tag.

@@ -79,6 +79,8 @@ pub struct Connection {
     pub(super) waiting: VecDeque<u32>,
     /// Bytes charged to tasks, against `Config::data_budget_bytes`.
     pub(super) charged: usize,
+    /// How many of `tasks` are set aside.
+    pub(super) aside: usize,
     pub(super) next_ttt: u32,
     pub(super) text: TextExchange,
     pub(super) last_heard: Instant,
@@ -117,6 +119,7 @@ impl Connection {
             held_bytes: 0,
             waiting: VecDeque::new(),
             charged: 0,
+            aside: 0,
             next_ttt: 0,
             text: TextExchange::default(),
             last_heard: now,
@@ -243,6 +246,7 @@ impl Connection {
         self.waiting.clear();
         self.management.clear();
         self.charged = 0;
+        self.aside = 0;
         self.held_bytes = 0;
         self.events.push_back(Event::Closed(reason));
     }
@@ -382,11 +386,11 @@ impl Connection {
         let room = if self.charged > self.config.data_budget_bytes {
             0
         } else {
-            let running = u32::try_from(self.tasks.len()).unwrap_or(u32::MAX);
+            let running = u32::try_from(self.tasks.len() - self.aside).unwrap_or(u32::MAX);
             self.config.command_window.saturating_sub(running)
         };
         // An idle connection always admits one command.
-        let room = if self.tasks.is_empty() {
+        let room = if self.tasks.len() == self.aside {
             room.max(1)
         } else {
             room
@@ -394,6 +398,28 @@ impl Connection {
         let last = self.numbers.exp_cmd_sn.wrapping_add(room).wrapping_sub(1);
         if crate::sequence::before(self.numbers.max_cmd_sn, last) {
             self.numbers.max_cmd_sn = last;
+        }
+    }
+
+    /// Sends the window in a NOP-In (RFC 7143 11.19) if the initiator has used up half of it, and it can be opened again.
+    pub(super) fn announce_window(&mut self) {
+        let Numbering {
+            exp_cmd_sn,
+            max_cmd_sn,
+            ..
+        } = self.numbers;
+        let left = max_cmd_sn.wrapping_sub(exp_cmd_sn).wrapping_add(1);
+        if left > self.config.command_window / 2 || !matches!(self.phase, Phase::FullFeature) {
+            return;
+        }
+        let mut header = pdu::NopIn::new()
+            .set_flags(pdu::FINAL)
+            .set_itt(pdu::RESERVED_TAG)
+            .set_ttt(pdu::RESERVED_TAG)
+            .0;
+        self.stamp(&mut header, false);
+        if self.numbers.max_cmd_sn != max_cmd_sn {
+            self.out.push_copied(header, &[]);
         }
     }
 

@@ -84,6 +84,7 @@ impl Connection {
     fn remove_task(&mut self, itt: u32) -> Option<Task> {
         let task = self.tasks.remove(&itt)?;
         self.charged -= task.charged;
+        self.aside -= usize::from(task.is_aside);
         self.send_due_challenge();
         Some(task)
     }

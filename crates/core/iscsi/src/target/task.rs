@@ -90,6 +90,8 @@ pub(super) struct Task {
     pub fault: Option<DataFault>,
     /// What this task is charged for in the data budget, in bytes.
     pub charged: usize,
+    /// It counts neither in the command window nor in the data budget.
+    pub is_aside: bool,
 }
 
 impl Task {
@@ -99,8 +101,8 @@ impl Task {
     }
 }
 
-/// What belongs to the tasks of a connection, by Initiator Task Tag. The tags are the initiator's own, and at most a command
-/// window of them exists, so the hash need not resist anybody.
+/// What belongs to the tasks of a connection, by Initiator Task Tag. The tags are the initiator's own, and only a bounded
+/// number of them exists, so the hash need not resist anybody.
 pub type ByTag<T> = HashMap<u32, T, BuildHasherDefault<TagHasher>>;
 
 /// Spreads 32-bit tags by multiplication.

@@ -188,7 +188,12 @@ impl Connection {
             };
             let more = (task.goal as usize).saturating_sub(task.charged);
             let fits = self.charged + more <= self.config.data_budget_bytes;
-            if !fits && self.tasks.values().any(makes_progress) {
+            if !fits
+                && self
+                    .tasks
+                    .values()
+                    .any(|task| !task.is_aside && makes_progress(task))
+            {
                 return;
             }
             self.waiting.pop_front();
@@ -242,7 +247,7 @@ impl Connection {
 
     /// Brings the budget up to date with the buffer that a task has, or was granted.
     fn charge(&mut self, itt: u32) {
-        if let Some(task) = self.tasks.get_mut(&itt) {
+        if let Some(task) = self.tasks.get_mut(&itt).filter(|task| !task.is_aside) {
             let granted = if task.stage == Stage::Gathering {
                 task.goal as usize
             } else {

@@ -271,8 +271,9 @@ impl<D: BlockDevice> Connection<D> {
         predecessors: Vec<Arc<NexusSession<D>>>,
     ) {
         let (this, tag, since) = (self.clone(), task.tag(), self.received.get());
+        let held_bytes = if task.set_aside(&data) { 0 } else { data.len() };
         // At most two transfers.
-        let bytes = task.data_in_bytes() as usize + data.len();
+        let bytes = task.data_in_bytes() as usize + held_bytes;
         // A read that waits for a rate limit has no buffer yet. If it counted, a Preempt would wait behind it.
         let is_deferred = task.is_limited() && task.may_wait_for_room();
         if !is_deferred {
@@ -281,17 +282,14 @@ impl<D: BlockDevice> Connection<D> {
         self.starting.set(true);
         reactor::begin_detached(async move {
             for predecessor in predecessors {
-                futures_lite::future::or(
-                    predecessor.finished_running(task.lun()),
-                    task.until_aborted(),
-                )
-                .await;
+                futures_lite::future::or(predecessor.finished_running(&task), task.until_aborted())
+                    .await;
             }
             if is_deferred {
-                Box::pin(task.wait_for_limits(&data)).await;
-                while this.is_busy() && !task.is_aborted() {
-                    reactor::sleep(crate::tasks::ROOM_POLL).await;
-                }
+                Box::pin(crate::tasks::wait_for_limits(&mut task, &data, || {
+                    this.is_busy()
+                }))
+                .await;
                 this.running_bytes.set(this.running_bytes.get() + bytes);
             }
             let mut completion = completion_of(task.execute(data, since).await);

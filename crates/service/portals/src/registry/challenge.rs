@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use block::BlockDevice;
 use event_listener::{Event, EventListener};
 use futures_lite::future;
-use logical_unit::NexusSession;
+use logical_unit::{NexusSession, Task};
 
 use super::Entry;
 
@@ -97,9 +97,9 @@ impl<D: BlockDevice> Predecessor<D> {
         !self.entry.challenges.answered.has(self.number) && self.session.is_running(None)
     }
 
-    /// Waits until it has answered, or runs no command on this logical unit.
-    pub(crate) async fn out_of_the_way(&self, lun: u16) {
+    /// Waits until it has answered, or runs no command that `task` must not overtake.
+    pub(crate) async fn out_of_the_way(&self, task: &Task<D>) {
         let answered = self.entry.challenges.answered.reached(self.number);
-        future::or(answered, self.session.finished_running(lun)).await;
+        future::or(answered, self.session.finished_running(task)).await;
     }
 }

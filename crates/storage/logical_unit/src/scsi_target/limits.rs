@@ -1,8 +1,11 @@
 //! Where a task waits for the rate limits of its volume and of its tenant. It waits before the gate, so no fence waits for it.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Duration;
 
 use block::BlockDevice;
+use bytes::BytesMut;
 use futures_lite::future::or;
 use scsi::cdb::Cdb;
 
@@ -13,6 +16,26 @@ use crate::limiter::{Cost, Limiter};
 
 /// How often a waiting task notices a new limit, or that it was fenced.
 const LOOK: Duration = Duration::from_millis(20);
+
+/// How much write data all sessions of a tenant, or of the provider, may have [set aside](Task::set_aside).
+const ASIDE_MAX_BYTES: usize = 512 << 20;
+
+/// The share of a task in what may be set aside.
+pub(super) struct Aside<D: BlockDevice> {
+    attached: Arc<Attached<D>>,
+    bytes: usize,
+}
+
+impl<D: BlockDevice> Drop for Aside<D> {
+    fn drop(&mut self) {
+        self.attached.nexus.tasks.end_aside();
+        self.attached
+            .node
+            .limiter
+            .aside_bytes
+            .fetch_sub(self.bytes, Relaxed);
+    }
+}
 
 impl<D: BlockDevice> Attached<D> {
     /// Whether a limit applies here. The heartbeats in a mailbox are never delayed.
@@ -28,6 +51,23 @@ impl<D: BlockDevice> Task<D> {
         self.attached().is_limited() && !self.is_charged
     }
 
+    /// Whether the transport may leave this task and its `data` out of its flow control, until the task ends. Tasks that wait
+    /// for a limit then do not fill the command window, so a PREEMPT of the same session does not wait behind them.
+    pub fn set_aside(&mut self, data: &BytesMut) -> bool {
+        let attached = self.attached();
+        if !self.is_limited() || self.cost(data).is_none() || !attached.nexus.tasks.set_aside() {
+            return false;
+        }
+        let bytes = data.capacity();
+        let before = attached.node.limiter.aside_bytes.fetch_add(bytes, Relaxed);
+        let aside = Aside {
+            attached: attached.clone(),
+            bytes,
+        };
+        self.aside = (bytes == 0 || before + bytes <= ASIDE_MAX_BYTES).then(|| Box::new(aside));
+        self.aside.is_some()
+    }
+
     /// Whether it is a READ that may wait for room for its data. It may not while other tasks have to wait for its end.
     pub fn may_wait_for_room(&self) -> bool {
         matches!(self.cdb, Cdb::Read(_)) && self.attached().nexus.tasks.is_free_of_barriers()
@@ -39,12 +79,7 @@ impl<D: BlockDevice> Task<D> {
         if self.is_limited()
             && let Some(cost) = self.cost(data)
         {
-            let losses = |task: &Self| {
-                task.attached()
-                    .nexus
-                    .write_losses
-                    .load(std::sync::atomic::Ordering::SeqCst)
-            };
+            let losses = |task: &Self| task.attached().nexus.write_losses.load(SeqCst);
             let before = losses(self);
             self.pay(self.attached(), cost).await;
             self.was_fenced = losses(self) != before && self.row.writes_medium();

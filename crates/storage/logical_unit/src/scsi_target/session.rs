@@ -10,6 +10,7 @@ use event_listener::{Event, EventListener, listener};
 use figures::Kind;
 use parking_lot::Mutex;
 use reservation::Nexus;
+use scsi::cdb::Cdb;
 use scsi::cdb::CommandId;
 use scsi::lun::Lun;
 use scsi::sam::{TaskManagementFunction, TaskManagementResponse};
@@ -155,9 +156,14 @@ impl<D: BlockDevice> NexusSession<D> {
         self.tasks.has_begun(lun)
     }
 
-    /// Waits until no such command is left on a logical unit.
-    pub async fn finished_running(&self, lun: u16) {
-        self.tasks.none_begun(lun).await;
+    /// Waits until no such command is left that `task`, of a later session, must not overtake. A command on reservations may
+    /// overtake those that wait for a rate limit, because they have not passed the gate.
+    pub async fn finished_running(&self, task: &Task<D>) {
+        let with_held = !matches!(
+            task.cdb,
+            Cdb::PersistentReserveIn(_) | Cdb::PersistentReserveOut(_)
+        );
+        self.tasks.none_begun(task.lun(), with_held).await;
     }
 
     /// The logical units that this session has sent a command to.

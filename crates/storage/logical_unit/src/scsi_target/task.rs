@@ -66,6 +66,8 @@ pub struct Task<D: BlockDevice> {
     pub(super) is_charged: bool,
     /// Its nexus lost the right to write while it waited for a limit. It fails even if that right is back.
     pub(super) was_fenced: bool,
+    /// See [`Task::set_aside`].
+    pub(super) aside: Option<Box<super::limits::Aside<D>>>,
 }
 
 /// The place in the task set, given back when dropped.
@@ -134,6 +136,7 @@ impl<D: BlockDevice> Task<D> {
             change: None,
             is_charged: false,
             was_fenced: false,
+            aside: None,
         })
     }
 

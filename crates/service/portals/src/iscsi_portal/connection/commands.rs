@@ -112,21 +112,19 @@ impl<D: BlockDevice> Connection<D> {
             self.reading_bytes
                 .set(self.reading_bytes.get().saturating_add(reading));
         }
+        if task.set_aside(&data) {
+            self.machine.borrow_mut().set_aside(itt);
+        }
         let predecessors = self.predecessors.borrow().clone();
         let this = self.clone();
         self.starting.set(true);
         begin_detached(async move {
             for predecessor in predecessors {
-                predecessor.out_of_the_way(task.lun()).await;
+                predecessor.out_of_the_way(&task).await;
             }
             if is_limited {
-                Box::pin(task.wait_for_limits(&data)).await;
-                while this.outgoing_bytes() > super::OUTGOING_LIMIT_BYTES
-                    && task.may_wait_for_room()
-                    && !task.is_aborted()
-                {
-                    reactor::sleep(crate::tasks::ROOM_POLL).await;
-                }
+                let is_full = || this.outgoing_bytes() > super::OUTGOING_LIMIT_BYTES;
+                Box::pin(crate::tasks::wait_for_limits(&mut task, &data, is_full)).await;
                 this.reading_bytes
                     .set(this.reading_bytes.get().saturating_add(reading));
             }
