@@ -162,3 +162,8 @@ pub fn required<'a>(name: &str, value: &'a str) -> Result<&'a str> {
         false => Ok(value),
     }
 }
+
+/// A size or a count for a message. No volume has 8 EiB.
+pub fn signed(count: u64) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
+}

@@ -26,12 +26,15 @@ pub fn capabilities(values: &[i64]) -> Capabilities {
 
 /// 32 hexadecimal digits that stand for a text.
 pub fn digest(text: &str) -> String {
-    Sha256::digest(text)[..16]
-        .iter()
-        .fold(String::new(), |mut digits, byte| {
-            let _ = write!(digits, "{byte:02x}");
-            digits
-        })
+    hexadecimal(&Sha256::digest(text)[..16])
+}
+
+/// Two digits for each byte.
+pub fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut digits, byte| {
+        let _ = write!(digits, "{byte:02x}");
+        digits
+    })
 }
 
 pub fn routes() -> Routes {

@@ -135,6 +135,11 @@ fn creates_and_deletes(csi: &mut Controller, daemon: &Ringfence) -> Result<()> {
             ALREADY_EXISTS,
             "another size",
         ),
+        (
+            volume("a claim/ü", 8, &one).with_map(4, &[("mirrors", "3")]),
+            ALREADY_EXISTS,
+            "class",
+        ),
         (volume("large", 1 << 20, &one), RESOURCE_EXHAUSTED, ""),
         (
             volume("typo", 8, &one).with_map(4, &[("mirors", "2")]),
@@ -285,6 +290,12 @@ fn snapshots_and_clones(csi: &mut Controller) -> Result<()> {
         .iter()
         .find(|it| it.text(3) == ids[0])
         .context("the first volume")?;
+    csi.refuses(
+        "Controller/DeleteSnapshot",
+        &of(&member.text(2)),
+        INVALID_ARGUMENT,
+        "group",
+    )?;
     ensure!(disk.writes(3)?);
     for (byte, field, source) in [
         (1, 1, single.text(2)),

@@ -264,8 +264,3 @@ fn page<T>(mut all: Vec<T>, id: fn(&T) -> &str, request: &ListRequest) -> Result
     let next = format!("after:{}", id(&all[most - 1]));
     Ok((all, next))
 }
-
-/// A size for a message. No volume has 8 EiB.
-fn signed(bytes: u64) -> i64 {
-    i64::try_from(bytes).unwrap_or(i64::MAX)
-}

@@ -8,8 +8,8 @@ use tonic::Status;
 
 use super::parameters::reserves;
 use super::volumes::FOR_CLONE;
-use super::{Controller, NAME_LABEL, page, pool_name, signed};
-use crate::grpc::{Result, required};
+use super::{Controller, NAME_LABEL, page, pool_name};
+use crate::grpc::{Result, required, signed};
 use crate::messages::{
     ById, CreateGroupRequest, CreateSnapshotRequest, Empty, Group, GroupRequest, GroupResponse,
     ListRequest, ListSnapshotsResponse, Map, OneSnapshot, Snapshot, Timestamp,
@@ -148,8 +148,15 @@ impl Controller {
 
     pub(super) fn delete_snapshot(&self, request: ById) -> Result<Empty> {
         let _claim = self.busy.claim(&request.id)?;
-        if let Some(snapshot) = self.find_snapshot(&request.id)? {
-            self.remove_snapshot(&snapshot)?;
+        match self.find_snapshot(&request.id)? {
+            Some(snapshot) if snapshot.group.is_some() => {
+                return Err(Status::invalid_argument(format!(
+                    "the snapshot is part of the group snapshot {}; delete that",
+                    snapshot.name
+                )));
+            }
+            Some(snapshot) => self.remove_snapshot(&snapshot)?,
+            None => {}
         }
         Ok(Empty {})
     }
@@ -211,9 +218,9 @@ impl Controller {
     pub(super) fn delete_group(&self, request: GroupRequest) -> Result<Empty> {
         let _claim = self.busy.claim(&request.group_snapshot_id)?;
         for member in self.members(&request)? {
-            self.delete_snapshot(ById {
-                id: member.snapshot_id,
-            })?;
+            if let Some(snapshot) = self.find_snapshot(&member.snapshot_id)? {
+                self.remove_snapshot(&snapshot)?;
+            }
         }
         Ok(Empty {})
     }

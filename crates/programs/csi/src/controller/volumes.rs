@@ -9,8 +9,8 @@ use jiff::{SignedDuration, Timestamp};
 use tonic::Status;
 
 use super::parameters::{Sizes, new_volume};
-use super::{Controller, NAME_LABEL, page, pool_name, signed};
-use crate::grpc::{Result, required};
+use super::{Controller, NAME_LABEL, page, pool_name};
+use crate::grpc::{Result, required, signed};
 use crate::identity::digest;
 use crate::messages::{
     ById, Confirmed, ContentSource, ControllerExpandRequest, CreateVolumeRequest, Empty,
@@ -84,6 +84,10 @@ impl Controller {
         {
             let is_same = sizes.accepts(old.size_bytes)
                 && old.labels.get(SOURCE_LABEL) == source_id
+                && new
+                    .shape
+                    .mirrors
+                    .is_none_or(|mirrors| mirrors == old.mirrors)
                 && old.registrants == new.registrants.unwrap_or_default();
             return match is_same {
                 true => Ok(describe(&old)),

@@ -1,5 +1,5 @@
 //! Sessions and disks of open-iscsi. Each initiator name has an interface of its own, so other sessions are not touched.
-//! A session is shared by the volumes of a portal. It scans only their LUNs, and ends with the last of them.
+//! Each attachment has a name of its own, so a session has one volume and scans only its LUN.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use tonic::Status;
 use super::programs::{failed, run, run_or};
 use crate::address::Address;
 use crate::grpc::Result;
-use crate::identity::digest;
+use crate::identity::{digest, hexadecimal};
 use crate::messages::Map;
 
 const NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
@@ -48,7 +48,7 @@ fn naa_of(folder: &Path) -> Option<String> {
         .iter()
         .map(|designator| designator.parts())
         .find(|(_, kind, _)| *kind == NAA)?;
-    Some(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Some(hexadecimal(&bytes))
 }
 
 fn entries(folder: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
@@ -238,19 +238,11 @@ impl Lun<'_> {
         write(self.folder(host).join("rescan"), "1")
     }
 
-    /// Removes the disk, and logs out if it was the last one. `is_lun_shared` says that another volume now has this LUN.
-    pub fn detach(&self, is_lun_shared: bool) -> Result<()> {
-        if let Some(host) = self.host() {
-            let folder = self.folder(host);
-            if folder.exists() && (self.is_the_volume(&folder) || !is_lun_shared) {
+    /// Removes the disk, and logs out.
+    pub fn detach(&self) -> Result<()> {
+        if let Some(folder) = self.host().map(|host| self.folder(host)) {
+            if folder.exists() {
                 write(folder.join("delete"), "1")?;
-            }
-            let start = format!("{host}:");
-            if entries("/sys/class/scsi_device").any(|it| {
-                it.file_name()
-                    .is_some_and(|name| name.to_string_lossy().starts_with(&start))
-            }) {
-                return Ok(());
             }
             self.on_record(&["--logout"], &[NOT_FOUND])?;
         }

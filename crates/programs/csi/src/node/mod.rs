@@ -82,7 +82,7 @@ impl Node {
     /// Undoes the attachment at `path`, if there is one. The disk stays while another path uses it.
     fn detach(&self, volume_id: &str, path: &Path) -> Result<()> {
         let _sessions = self.sessions.lock();
-        let (own, mut others): (Vec<_>, Vec<_>) = self
+        let (own, others): (Vec<_>, Vec<_>) = self
             .records
             .all()?
             .into_iter()
@@ -90,16 +90,8 @@ impl Node {
         let Some(own) = own.first() else {
             return Ok(());
         };
-        let place = |it: &Attachment| {
-            (
-                it.initiator.clone(),
-                it.address.portal.clone(),
-                it.address.lun,
-            )
-        };
-        others.retain(|other| place(other) == place(own));
-        if others.iter().all(|other| other.volume_id != volume_id) {
-            own.lun().detach(!others.is_empty())?;
+        if others.iter().all(|other| other.initiator != own.initiator) {
+            own.lun().detach()?;
         }
         self.records.remove(own)
     }

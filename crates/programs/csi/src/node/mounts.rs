@@ -8,7 +8,7 @@ use std::path::Path;
 use tonic::Status;
 
 use super::programs::{failed, run, run_or};
-use crate::grpc::Result;
+use crate::grpc::{Result, signed};
 use crate::messages::{MountVolume, VolumeUsage};
 
 /// So much at each end of a disk must be zeroes before it is formatted.
@@ -191,7 +191,6 @@ pub fn grow(device: &Path, path: &Path) -> Result<()> {
 }
 
 pub fn usage(path: &Path) -> io::Result<Vec<VolumeUsage>> {
-    let signed = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
     if path.metadata()?.file_type().is_block_device() {
         return Ok(vec![VolumeUsage {
             total: signed(size_bytes(path)?),
