@@ -27,6 +27,7 @@ mod table;
 mod targets;
 mod tenants;
 mod volumes;
+mod web;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -120,6 +121,8 @@ enum Part {
     Snapshots,
     /// Rate limits under overload, and pools with many tenants
     Tenants,
+    /// The web UI in Chromium, with 10,000 volumes
+    Web,
     /// Pools with thousands of volumes
     Many,
     /// Fencing a machine on many volumes, compared with loops of PREEMPT on tgt
@@ -227,6 +230,7 @@ fn measure(arguments: &Arguments, place: &Path, binary: &Path) -> Result<Vec<Mea
                 | Part::Cores
                 | Part::Servers
                 | Part::Tenants
+                | Part::Web
                 | Part::Snapshots => arguments.write,
                 _ => whole,
             }
@@ -346,6 +350,12 @@ fn measure(arguments: &Arguments, place: &Path, binary: &Path) -> Result<Vec<Mea
         done(
             topics::SNAPSHOTS,
             snapshots::measure(&place.join("snapshots"), binary, rounds, run)?,
+        );
+    }
+    if wanted(Part::Web) {
+        done(
+            topics::WEB,
+            web::measure(&place.join("web"), binary, rounds)?,
         );
     }
     if wanted(Part::Tenants) {

@@ -18,7 +18,7 @@ mod libiscsi;
 mod logrotate;
 mod metrics;
 pub mod packages;
-mod page;
+pub mod page;
 mod power_cut;
 mod proxmox;
 mod qemu;

@@ -29,12 +29,13 @@ pub const MOVES: Topic = topic("moves", "comparison");
 pub const SERVERS: Topic = topic("servers", "comparison");
 pub const SNAPSHOTS: Topic = topic("snapshots", "comparison");
 pub const TENANTS: Topic = topic("tenants", "comparison");
+pub const WEB: Topic = topic("web", "comparison");
 pub const MEMORY: Topic = topic("memory", "tgt");
 pub const MANY: Topic = topic("many", "-");
 pub const METRICS: Topic = topic("metrics", "without metrics");
 
 /// In the order of the page.
-pub const ALL: [Topic; 19] = [
+pub const ALL: [Topic; 20] = [
     ISCSI,
     DURABLE,
     RESERVATIONS,
@@ -51,6 +52,7 @@ pub const ALL: [Topic; 19] = [
     SERVERS,
     SNAPSHOTS,
     TENANTS,
+    WEB,
     MEMORY,
     MANY,
     METRICS,

@@ -151,12 +151,8 @@ impl Browser {
     /// # Errors
     /// It is refused.
     pub fn sign_in(&self, daemon: &crate::targets::ringfence::Ringfence, role: &str) -> Result<()> {
-        // Tokens are merged by name when machines join.
-        let name = format!(
-            "{role}{}",
-            crate::targets::Target::portals(daemon)[0].port()
-        );
-        let added = daemon.cli_json(&["token", "add", &name, "--role", role])?;
+        // Each daemon that a test starts has the same name for its token, as an administrator would choose it.
+        let added = daemon.cli_json(&["token", "add", role, "--role", role])?;
         self.act(
             "//header",
             "Sign in",
@@ -269,7 +265,11 @@ impl Browser {
         let log = self.ask("POST", "/se/log", &json!({ "type": "browser" }))?;
         // The lowest level has hints for its password manager.
         let entries = log.as_array().context("a log")?.iter().filter(|entry| {
-            entry["level"] != "DEBUG" && !entry["message"].to_string().contains("[DOM]")
+            entry["level"] != "DEBUG"
+                && !entry["message"]
+                    .to_string()
+                    .to_lowercase()
+                    .contains("[dom] password")
         });
         Ok(entries.map(|entry| entry["message"].to_string()).collect())
     }
@@ -292,6 +292,26 @@ impl Browser {
             self.ask("POST", "/goog/cdp/execute", &body)?;
         }
         Ok(())
+    }
+
+    /// The processor time that the tab's process has used, in seconds.
+    ///
+    /// # Errors
+    /// The browser refuses.
+    pub fn processor_seconds(&self) -> Result<f64> {
+        let ask = |command: &str| {
+            self.ask(
+                "POST",
+                "/goog/cdp/execute",
+                &json!({ "cmd": command, "params": {} }),
+            )
+        };
+        ask("Performance.enable")?;
+        let all = ask("Performance.getMetrics")?;
+        let mut metrics = all["metrics"].as_array().into_iter().flatten();
+        let time = metrics.find(|metric| metric["name"] == "ProcessTime");
+        time.and_then(|time| time["value"].as_f64())
+            .context("the processor time")
     }
 
     /// A picture of what is in the window, as PNG.

@@ -1,6 +1,6 @@
 //! The web UI in a real browser: from an empty machine to a working disk, fences, failures and tenants.
 
-mod browser;
+pub mod browser;
 mod checks;
 mod heads;
 pub mod proxy;
@@ -95,11 +95,22 @@ fn operate(context: &Context, tour: &Tour) -> Result<String> {
     drop((sessions, daemon));
     heads::look(context, tour).context("heads")?;
     heads::grow(context, tour).context("servers")?;
-    // The browser also reports each request to a daemon that has stopped, restarts or refuses.
+    // The browser also reports each request that finds no daemon, or that is refused on purpose. A malformed one is a fault.
+    let is_expected = |line: &String| {
+        line.contains("/api/v1/")
+            && [
+                "net::ERR_CONNECTION_",
+                "net::ERR_EMPTY_RESPONSE",
+                "status of 401",
+                "status of 409",
+            ]
+            .iter()
+            .any(|cause| line.contains(cause))
+    };
     let complaints: Vec<String> = browser
         .console()?
         .into_iter()
-        .filter(|line| !line.contains("/api/v1/") || !line.contains("Failed to load"))
+        .filter(|line| !is_expected(line))
         .collect();
     ensure!(complaints.is_empty(), "the console says: {complaints:#?}");
     Ok(format!(
