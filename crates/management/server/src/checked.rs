@@ -1,13 +1,11 @@
 //! The one way from a listener to the daemon. Each request passes the access check here.
 
-use std::io;
-
 use api::access::{Caller, Rights};
 use api::alert::Destination;
 use api::commands::{DeviceAvailable, Keyed};
 use api::failure::{Code, Failure};
 use api::model::AvailableDisk;
-use api::protocol::{Answer, Frame, Handler, Reply, Request, Sink};
+use api::protocol::{Answer, Handler, NoFrames, Reply, Request, Sink};
 
 /// Carries `request` out if `caller` may send it. Only a user of the control socket sees secrets in the answer.
 pub fn carry_out(
@@ -47,19 +45,6 @@ pub fn carry_out(
         (Err(refusal), _) => Err(refusal),
     };
     answer.map(without_secrets)
-}
-
-/// For requests that send nothing before their answer.
-pub struct NoFrames;
-
-impl Sink for NoFrames {
-    fn send(&mut self, _: &Frame) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn is_gone(&self) -> bool {
-        false
-    }
 }
 
 /// A remote caller chooses devices from the machine's unused disks, not by any path.

@@ -15,11 +15,11 @@ use std::time::Duration;
 use api::access::{Caller, Rights};
 use api::commands;
 use api::line::write_line;
-use api::protocol::{Frame, Handler};
+use api::protocol::{Frame, Handler, NoFrames};
 use host::health_address::address;
 use rustix::fs::{FlockOperation, flock};
 
-use crate::checked::{NoFrames, carry_out};
+use crate::checked::carry_out;
 use crate::control::operator_of;
 
 /// The pause after each client, so that no user can keep the daemon busy.

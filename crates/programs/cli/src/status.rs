@@ -69,14 +69,16 @@ fn describe(status: &Status) -> String {
     if !status.machines.is_empty() {
         tables += &format!("\n\n{}", super::machine::list(&status.machines));
     }
-    if status.reactors == 0 {
+    // A tenant is told nothing about the process.
+    let is_tenant = status.pid == 0;
+    if status.reactors == 0 && !is_tenant {
         // It stands by, or is a witness.
         let daemon = format!("{} (pid {})", status.version, status.pid);
         let state = status.state.display().to_string();
         let rows = [("Daemon", daemon), ("State", state)];
         return format!("{head}{}{tables}", fields(&rows));
     }
-    head += &fields(&[
+    let rows = [
         ("Daemon", format!("{} (pid {})", status.version, status.pid)),
         ("State", status.state.display().to_string()),
         ("Target", status.target_name.clone()),
@@ -85,7 +87,9 @@ fn describe(status: &Status) -> String {
             format!("{}, {} reactors", status.io, status.reactors),
         ),
         ("Writes", writes(status.writes)),
-    ]);
+    ];
+    let is_shown = |(name, _): &(&str, String)| !is_tenant || ["Target", "Writes"].contains(name);
+    head += &fields(&rows.into_iter().filter(is_shown).collect::<Vec<_>>());
     let portals = status
         .portals
         .iter()

@@ -111,7 +111,6 @@ pub fn all(
         service: Arc::clone(&service),
         tokens: Arc::clone(&machine.credentials.tokens),
         log: machine.log.clone(),
-        explain: crate::explain::explain,
     });
     tenants.follow()?;
     let operations = Arc::new(Operations {

@@ -62,8 +62,7 @@ impl Listeners {
         }
         let tls = identity.map(Identity::web).transpose()?;
         let routes = web::routes(
-            web::Daemon::new(relay),
-            Arc::clone(tokens),
+            web::Daemon::new(relay, Arc::clone(tokens)),
             args.public_url.clone(),
         );
         match web::server::Server::start(http, tls, routes) {

@@ -9,6 +9,7 @@ use api::events::{Event, HeadEvent, Operator};
 use api::failure::{Code, Failure};
 use api::health::{Health, Level, Problem};
 use api::model::{Head, Machine, Status};
+use api::protocol::NoFrames;
 use api::protocol::{Answer, Call, Command, Handler, MetricsFormat, Reply, Request, Sink};
 use daemon_process::signals::Order;
 use disks::device_list::DeviceList;
@@ -21,7 +22,6 @@ use links::Links;
 use machines::probe::Probes;
 use monitoring::health::{Facts, with_alerts};
 use parking_lot::Mutex;
-use server::checked::NoFrames;
 use standby::{Orders, PoolOpener};
 
 use super::credentials::{Commands, Role};

@@ -1,5 +1,7 @@
 //! The tokens and CHAP accounts of a tenant. They are in a document of its own, which is deleted together with the tenant.
 
+use std::sync::Arc;
+
 use api::commands::{ChapAdd, TokenAdd};
 use api::credentials::{ChapAccount, ChapUser};
 use api::events::{Operator, ServiceEvent};
@@ -97,7 +99,7 @@ impl Tenants {
         self.change(|| {
             // An earlier removal that failed may have taken effect, and must not be undone.
             self.put_in_force(self.read()?);
-            let mut access = self.get(name)?.access;
+            let mut access = Arc::unwrap_or_clone(self.get(name)?.access);
             let result = edit(&mut access)?;
             let body =
                 serde_json::to_vec(&access).map_err(|error| Failure::failed(error.to_string()))?;

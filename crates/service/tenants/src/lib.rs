@@ -7,6 +7,7 @@
 
 mod access;
 mod backup;
+mod findings;
 mod settings;
 pub mod view;
 
@@ -14,7 +15,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::events::{Event, ServiceEvent};
-use api::failure::Failure;
+use api::explain::explain;
+use api::failure::{Code, Failure};
 use api::model;
 use api::names::tenant;
 use disks::disk::Disk;
@@ -45,8 +47,6 @@ pub struct Parts {
     pub log: EventLog,
     /// It has the I/O of their volumes.
     pub history: Arc<monitoring::history::History>,
-    /// Turns an error of the pool into a failure.
-    pub explain: fn(&PoolError) -> Failure,
 }
 
 /// A tenant as the pool stores it.
@@ -54,7 +54,7 @@ pub struct Parts {
 struct Stored {
     uuid: Uuid,
     record: TenantRecord,
-    access: Access,
+    access: Arc<Access>,
 }
 
 /// The tenants of the pool. Its functions block, and must not be called on a reactor.
@@ -68,12 +68,14 @@ pub struct Tenants {
     problems: Mutex<BTreeMap<String, BTreeMap<String, jiff::Timestamp>>>,
     /// The overview of each tenant that has asked for one, by its UUID.
     feeds: Mutex<BTreeMap<Uuid, Arc<Mutex<view::TenantFeed>>>>,
+    granted: Mutex<findings::GrantedVolumes>,
 }
 
 impl Tenants {
     /// No tenant is in force until [`Tenants::follow`].
     pub fn new(parts: Parts) -> Self {
         Self {
+            granted: Mutex::new(findings::GrantedVolumes::new(&parts.pool)),
             parts,
             in_force: Mutex::default(),
             changing: Mutex::default(),
@@ -90,7 +92,7 @@ impl Tenants {
         let done = disks::on_reactor::on_reactor(&self.parts.control, move || async move {
             work(&pool).await
         })?;
-        done.map_err(|error| (self.parts.explain)(&error))
+        done.map_err(|error| explain(&error))
     }
 
     /// Puts the tenants of the pool in force. The daemon calls it regularly, because a commit that failed may have taken effect.
@@ -136,7 +138,7 @@ impl Tenants {
                 Stored {
                     uuid,
                     record,
-                    access,
+                    access: Arc::new(access),
                 },
             ))
         });
@@ -225,10 +227,23 @@ impl Tenants {
 
     fn get(&self, name: &str) -> Result<Stored, Failure> {
         self.all().get(name).cloned().ok_or_else(|| {
-            (self.parts.explain)(&PoolError::NoSuchTenant {
+            explain(&PoolError::NoSuchTenant {
                 name: name.to_owned(),
             })
         })
+    }
+
+    /// Refuses what a tenant would add to the pool's configuration, once the rest of its room is kept for fences and repairs.
+    ///
+    /// # Errors
+    /// It is.
+    pub fn check_room(&self) -> Result<(), Failure> {
+        match self.on_pool(async |pool| Ok(pool.has_room_for_tenants().await))? {
+            true => Ok(()),
+            false => Err(Failure::refused("tenants cannot add anything, because the pool's configuration is half full")
+                .with_code(Code::NoSpace)
+                .advise("delete volumes, snapshots, grants or labels; the smallest device limits the size of the configuration")),
+        }
     }
 
     /// Whether the pool has no tenant.
@@ -257,7 +272,7 @@ impl Tenants {
         Ok(self.describe(
             name,
             &self.get(name)?,
-            self.parts.pool.tenant_usage().get(name),
+            Some(&self.parts.pool.usage_of(name)),
         ))
     }
 

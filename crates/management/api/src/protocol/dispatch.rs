@@ -92,3 +92,16 @@ macro_rules! handles {
         }
     )*};
 }
+
+/// For requests that send nothing before their answer.
+pub struct NoFrames;
+
+impl Sink for NoFrames {
+    fn send(&mut self, _: &Frame) -> std::io::Result<()> {
+        Ok(())
+    }
+
+    fn is_gone(&self) -> bool {
+        false
+    }
+}

@@ -21,7 +21,7 @@ pub use backup::{
 };
 pub use command::Command;
 pub use commands::{DomainCreate, DomainRace, MemberAdd, Request, VolumeCreate};
-pub use dispatch::{Call, Handle, Handler, OnStandby, Sink};
+pub use dispatch::{Call, Handle, Handler, NoFrames, OnStandby, Sink};
 use serde::{Deserialize, Serialize};
 
 use super::model::Progress;

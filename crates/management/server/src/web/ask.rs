@@ -10,6 +10,7 @@ use api::commands;
 use api::failure::Failure;
 use api::protocol::command::Role;
 use api::protocol::{Answer, Frame, Handler, Request, Sink};
+use host::token::Tokens;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
@@ -64,7 +65,7 @@ pub struct Daemon {
     followers: Arc<Semaphore>,
     /// By tenant. The empty name stands for all of them together.
     of_tenants: Arc<Mutex<HashMap<(String, Class), Places>>>,
-    pub(super) tokens: Option<Arc<host::token::Tokens>>,
+    pub(super) tokens: Arc<Tokens>,
 }
 
 type Places = Arc<Semaphore>;
@@ -95,13 +96,13 @@ impl Sink for Channel {
 
 impl Daemon {
     /// `handler` is called on threads that may block.
-    pub fn new(handler: Arc<dyn Handler>) -> Self {
+    pub fn new(handler: Arc<dyn Handler>, tokens: Arc<Tokens>) -> Self {
         Self {
             handler,
             next: Arc::new(Mutex::new(Instant::now())),
             next_change: Arc::default(),
             of_tenants: Arc::default(),
-            tokens: None,
+            tokens,
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             followers: Arc::new(Semaphore::new(FOLLOWERS_MAX)),
         }
@@ -175,9 +176,7 @@ impl Daemon {
         };
         let (send, frames) = mpsc::channel(FRAMES_MAX);
         let (handler, caller) = (Arc::clone(&self.handler), caller.clone());
-        let tokens = self
-            .tokens
-            .clone()
+        let tokens = Some(Arc::clone(&self.tokens))
             .filter(|_| matches!(request.innermost(), Request::Events(events) if events.follow));
         let rights = caller.rights.clone();
         let is_valid = tokens.map(|tokens| -> Box<dyn Fn() -> bool + Send> {

@@ -7,7 +7,6 @@ use api::web_address::WebAddress;
 use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Router, middleware};
-use host::token::Tokens;
 
 use super::answer::Refusal;
 use super::ask::Daemon;
@@ -16,8 +15,8 @@ use super::proxy::{self, PublicUrl};
 use super::{access, page, rest, visitor};
 
 /// Everything that is served. The page itself is no secret; what it shows comes from the API.
-pub fn routes(mut daemon: Daemon, tokens: Arc<Tokens>, public_url: Option<WebAddress>) -> Router {
-    daemon.tokens = Some(Arc::clone(&tokens));
+pub fn routes(daemon: Daemon, public_url: Option<WebAddress>) -> Router {
+    let tokens = Arc::clone(&daemon.tokens);
     let known = Router::new()
         .nest("/api/v1", rest::routes())
         .route("/metrics", get(metrics))

@@ -7,7 +7,7 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 use tools::daemon::TARGET_NAME;
 
-use crate::common::{Daemon, text};
+use crate::common::{Daemon, text, wait_until};
 
 const VM1: &str = "iqn.2026-11.com.example:vm1";
 
@@ -96,6 +96,10 @@ fn volumes_grants_and_keys() {
     daemon.fails(6, &["volume", "create", "v1", "--size", "16M"]);
     daemon.add_device("d1", "64M");
     daemon.add_device("d2", "64M");
+    // A witness that came later would add a copy of the keys between two answers that are compared.
+    wait_until("the witness", || {
+        daemon.json(&["pool", "show"])["config"]["of"] == 3
+    });
     let create = [
         "volume",
         "create",
@@ -131,6 +135,15 @@ fn volumes_grants_and_keys() {
     assert_eq!(second["block_size_bytes"], 4096);
     assert_eq!(second["persist"], "always");
     assert_ne!(second["lun"], volume["lun"]);
+    // On a busy machine, an answer does not wait for the allocated space to be measured.
+    let measured = |mut volume: Value| {
+        volume["allocated_bytes"] = 0.into();
+        volume
+    };
+    let (volume, second) = (measured(volume), measured(second));
+    wait_until("the allocated space", || {
+        daemon.json(&["volume", "list"])[1]["allocated_bytes"] == 0
+    });
     assert_eq!(daemon.json(&["volume", "list"]), json!([volume, second]));
     assert_eq!(daemon.json(&["volume", "show", "v1"]), volume);
     daemon.fails(6, &create);

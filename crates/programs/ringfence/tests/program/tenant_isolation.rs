@@ -9,7 +9,7 @@ use scsi::Lun;
 use scsi::copy::{CopyList, Cscd, Segment, SegmentBody};
 use serde_json::{Value, json};
 
-use crate::common::Daemon;
+use crate::common::{Daemon, wait_until};
 use crate::tenants::{HOST, KIND, VM, bearer, connect, discover, log_in, run, start};
 
 /// What only the provider or the rival has.
@@ -335,6 +335,20 @@ fn a_tenant_sees_and_changes_nothing_of_another() {
         .session
         .write(Lun::default(), 0, vec![7; 512].into(), 512, false)
         .unwrap();
+    let is_load_idle = std::thread::scope(|scope| {
+        let (address, token) = (&daemon, &acme.token);
+        let load =
+            scope.spawn(move || crate::http::get(address, "/load", &[("authorization", token)]).1);
+        while !load.is_finished() {
+            rival.session.read(Lun::default(), 0, 1, 512).unwrap();
+        }
+        let load = load.join().unwrap();
+        let mut all = ["volumes", "initiators", "devices"]
+            .into_iter()
+            .flat_map(|kind| load[kind].as_array().unwrap());
+        all.all(|it| it["all"]["per_second"] == 0.0)
+    });
+    assert!(is_load_idle, "the load shows the rival's reads");
     for reset in [
         scsi::sam::TaskManagementFunction::LogicalUnitReset,
         scsi::sam::TaskManagementFunction::TargetWarmReset,
@@ -350,6 +364,33 @@ fn a_tenant_sees_and_changes_nothing_of_another() {
     let of_rival = rival.api();
 
     assert_same(&api, &acme.api());
+    // What changes with the time is not compared above. Only the rival has written.
+    let figures = |tenant: &Tenant, call| -> Value {
+        serde_json::from_str(
+            tenant
+                .ask(call, &Value::Null, "")
+                .split_once(": ")
+                .unwrap()
+                .1,
+        )
+        .unwrap()
+    };
+    let has_written = |tenant| {
+        let points = figures(tenant, "GET /history?recent=true")["points"].clone();
+        points
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|point| point["write_bytes"] != 0.0)
+    };
+    wait_until("the rival's write to be counted", || {
+        has_written(&rival)
+            && figures(&rival, "GET /volumes/db")["allocated_bytes"].as_u64() > Some(0)
+    });
+    assert!(!has_written(&acme));
+    wait_until("no allocated space", || {
+        figures(&acme, "GET /volumes/db")["allocated_bytes"] == 0
+    });
     acme.session.test_unit_ready(Lun::default()).unwrap();
     assert_same(&commands, &acme.commands());
     assert_eq!(discover(&daemon, None).unwrap(), ["", ":acme"]);

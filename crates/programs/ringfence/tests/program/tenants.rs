@@ -411,6 +411,116 @@ fn a_limit_holds_for_both_protocols_together_and_no_fence_waits_for_it() {
     fails(&daemon, 2, "--tenant acme volume set one --iops 5");
 }
 
+/// Each backlog is several times the command window or the data budget, and the limit would need minutes for it.
+#[test]
+fn a_preempt_passes_a_long_backlog_of_its_own_session() {
+    for (count, blocks) in [(1000, 1_u16), (100, 2048)] {
+        let (daemon, lun) = (start(), Lun::default());
+        for command in [
+            "tenant create acme --quota 1G --from 127.0.0.1",
+            "volume create acme/db --size 64M --rate 1M --iops 10",
+            "grant acme/db * rw",
+        ] {
+            run(&daemon, command);
+        }
+        let [mut victim, mut survivor] = ["iqn.2026-11.com.example:vm2", VM]
+            .map(|name| log_in(&daemon, "acme", name, None).unwrap());
+        for (session, key) in [(&mut victim, 1), (&mut survivor, 2)] {
+            session.clear_unit_attentions(lun).unwrap();
+            session.register(lun, 0, key, false).unwrap();
+        }
+        let ([high, low], data) = (blocks.to_be_bytes(), vec![7; usize::from(blocks) * 512]);
+        for _ in 0..count {
+            let write = iscsi::initiator::Command {
+                lun: lun.encode(),
+                cdb: vec![0x2a, 0, 0, 0, 0, 0, 0, high, low, 0].into(),
+                data_out: data.clone().into(),
+                ..Default::default()
+            };
+            survivor.submit(write).unwrap();
+        }
+        survivor.preempt_and_abort(lun, 2, 1, KIND).unwrap();
+        let token = bearer(&daemon, "acme", "read");
+        let answer = ureq::get(format!("http://{}/metrics", daemon.http))
+            .header("authorization", token)
+            .call()
+            .unwrap();
+        let metrics = answer.into_body().read_to_string().unwrap();
+        let written = metrics.lines().filter(|line| {
+            line.starts_with("ringfence_volume_operation_duration_seconds_count")
+                && line.contains("\"write\"")
+        });
+        let written: Vec<f64> = written
+            .map(|line| line.rsplit(' ').next().unwrap().parse().unwrap())
+            .collect();
+        assert!(
+            !written.is_empty() && written.iter().sum::<f64>() < f64::from(count) / 2.0,
+            "{metrics}"
+        );
+        run(&daemon, "volume set acme/db --rate none --iops none");
+        for _ in 0..count {
+            assert_eq!(survivor.next_completion().unwrap().status, 0);
+        }
+    }
+}
+
+#[test]
+fn a_tenant_leaves_room_in_the_configuration_for_fences_and_for_the_provider() {
+    let mut daemon = Daemon::without_process();
+    daemon.restart(&OPTIONS);
+    daemon.add_device("small", "256M");
+    for command in [
+        "tenant create acme --quota 100M".to_owned(),
+        "tenant create rival --quota 100M".to_owned(),
+        "volume create acme/db --size 1M".to_owned(),
+        "grant acme/db * rw".to_owned(),
+        "domain create acme/web --volumes acme/db".to_owned(),
+        format!("domain member add acme/web a --initiator {VM}"),
+    ] {
+        run(&daemon, &command);
+    }
+    let long = |number: usize| format!("iqn.2026-11.com.example:{number:0190}");
+    let grants: serde_json::Map<_, _> =
+        (0..256).map(|number| (long(number), "rw".into())).collect();
+    let rival = bearer(&daemon, "rival", "admin");
+    let refusal = (0..100).find_map(|number| {
+        let volume = json!({"name": format!("v{number}"), "size_bytes": 1 << 20, "grants": grants});
+        let (status, answer) = ask(
+            &daemon,
+            "POST",
+            "/volumes",
+            &[("authorization", &rival)],
+            &volume,
+        );
+        (status != 200).then_some(answer)
+    });
+    assert_eq!(refusal.unwrap()["error"]["code"], "no-space");
+    wait_until("the warning", || {
+        String::from_utf8(daemon.run(&["health", "--json"]).stdout)
+            .unwrap()
+            .contains("no-room-for-tenants")
+    });
+    fails(&daemon, 6, "--tenant acme volume set db --label a=b");
+    fails(&daemon, 6, &format!("--tenant acme grant db {VM} rw"));
+    for number in 0..16 {
+        run(
+            &daemon,
+            &format!("--tenant acme grant db {} none", long(number)),
+        );
+    }
+    fails(&daemon, 6, &format!("--tenant acme grant db {VM} none"));
+    for command in [
+        "--tenant acme fence web a",
+        "--tenant acme grant db * none",
+        "volume create own --size 1M",
+        "--tenant rival volume delete v0 --yes",
+        "--tenant rival volume delete v1 --yes",
+        "--tenant acme volume set db --label a=b",
+    ] {
+        run(&daemon, command);
+    }
+}
+
 #[test]
 fn a_write_that_waited_through_a_fence_fails_although_access_is_back() {
     let (daemon, lun) = (start(), Lun::default());

@@ -17,6 +17,7 @@ use volume_manager::DeviceInfo;
 
 use super::chores::Wakeup;
 use super::device_state::describe_briefly;
+
 use super::unwell_volumes::UnwellVolumes;
 use super::{Operations, lock};
 
@@ -87,6 +88,7 @@ impl Operations {
         let this = Arc::clone(self);
         thread("inspections").spawn(move || {
             let mut unwell = UnwellVolumes::new(this.pool.watch_volumes());
+
             this.watch.inspections.serve(|| this.inspect(&mut unwell));
         })?;
         let this = Arc::clone(self);
@@ -167,7 +169,7 @@ impl Operations {
         }));
         findings.extend(self.verification_findings(Timestamp::now()));
         findings.extend(self.nvme_findings(&facts.domains));
-        findings.extend(self.open_to_tenants());
+        findings.extend(self.tenants.findings(self.credentials.chap().is_some()));
         Ok(Inspection {
             findings,
             well: well(&facts),

@@ -1,10 +1,8 @@
 //! Tenants. The crate [`tenants`] does the work.
 
 use api::failure::{Code, Failure};
-use api::health::Level;
+
 use api::names::tenant;
-use monitoring::health::Finding;
-use volume_manager::Access;
 
 use super::Operations;
 
@@ -54,33 +52,5 @@ impl Operations {
             }
             false => Ok(()),
         }
-    }
-
-    /// A tenant can claim the name of any initiator, so the provider's own volumes need CHAP.
-    pub(super) fn open_to_tenants(&self) -> Option<Finding> {
-        if self.tenants.is_empty() || self.credentials.chap().is_some() {
-            return None;
-        }
-        let records = self
-            .target
-            .node(None)
-            .logical_units()
-            .into_iter()
-            .map(|unit| unit.volume().record());
-        let mut granted = records.filter(|it| {
-            it.grants
-                .values()
-                .chain(it.prefix_grants.values())
-                .any(|access| *access != Access::None)
-        });
-        let what = format!(
-            "a tenant could use volume {} by claiming an initiator's name, because the provider's target requires no CHAP",
-            granted.next()?.name
-        );
-        Some(
-            Finding::new("open-to-tenants", "", Level::Warning, what).advise(
-                "add accounts with 'ringfence chap add', or create such volumes in a tenant",
-            ),
-        )
     }
 }

@@ -4,7 +4,7 @@ use api::commands;
 use api::failure::{Code, Failure};
 use api::model::{History, Overview, Summary};
 use api::names::tenant;
-use api::protocol::Reply;
+
 use monitoring::feed::{Feed, Pace};
 
 use super::View;
@@ -22,10 +22,6 @@ pub(crate) struct TenantFeed {
 }
 
 impl View<'_> {
-    fn shown<T: Reply>(&self, reply: T) -> Result<T, Failure> {
-        T::from_answer(self.answer(reply.into_answer())?)
-    }
-
     pub(super) fn overview(&self, cursor: Option<&str>) -> Result<Overview, Failure> {
         let uuid = self.tenants.get(self.name)?.uuid;
         let own = self.tenants.feeds.lock().entry(uuid).or_default().clone();
@@ -85,10 +81,10 @@ impl View<'_> {
     }
 
     fn summary(&self) -> Result<Summary, Failure> {
-        let volumes = self.volumes()?;
+        let (own, volumes) = (self.tenants.show(self.name)?, self.volumes()?);
         Ok(Summary {
-            health: self.health(&volumes)?,
-            pool: self.pool(&volumes)?,
+            health: self.health(&own, &volumes)?,
+            pool: super::overview::pool(own, &volumes),
             jobs: volumes
                 .into_iter()
                 .filter_map(|volume| volume.job)
@@ -109,7 +105,7 @@ impl View<'_> {
                 parts
                     .pool
                     .own_volume(&self.full(&name)?)
-                    .map_err(|error| (parts.explain)(&error))?
+                    .map_err(|error| api::explain::explain(&error))?
                     .uuid(),
             ],
             None => parts

@@ -13,7 +13,7 @@ use api::commands::{self, Request};
 use api::events::Operator;
 use api::failure::{Code, Failure};
 use api::model::{Job, JobEnd, JobKind, JobOutcome};
-use api::protocol::{Answer, Command, Frame, Handler, Reply, Sink};
+use api::protocol::{Answer, Command, Frame, Handler, NoFrames, Reply, Sink};
 use logical_unit::Cost;
 
 use crate::Tenants;
@@ -41,18 +41,6 @@ impl Sink for Progress<'_> {
 
     fn is_gone(&self) -> bool {
         self.0.is_gone()
-    }
-}
-
-struct Nobody;
-
-impl Sink for Nobody {
-    fn send(&mut self, _: &Frame) -> std::io::Result<()> {
-        Ok(())
-    }
-
-    fn is_gone(&self) -> bool {
-        false
     }
 }
 
@@ -86,21 +74,33 @@ impl View<'_> {
     fn ask<C: Command>(&self, command: C) -> Result<C::Reply, Failure> {
         Reply::from_answer(
             self.daemon
-                .handle(command.into(), self.operator, &mut Nobody)?,
+                .handle(command.into(), self.operator, &mut NoFrames)?,
         )
     }
 
     /// Asks the daemon with full names, and returns what the tenant may see of its reply.
     fn seen<C: Command>(&self, command: C) -> Result<C::Reply, Failure> {
-        Reply::from_answer(self.answer(self.ask(command)?.into_answer())?)
+        self.shown(self.ask(command)?)
+    }
+
+    /// What the tenant may see of a reply.
+    fn shown<T: Reply>(&self, reply: T) -> Result<T, Failure> {
+        T::from_answer(self.answer(reply.into_answer())?)
     }
 
     fn carry_out(&self, mut request: Request, sink: &mut dyn Sink) -> Result<Answer, Failure> {
         let (tenants, name, by) = (self.tenants, self.name, self.operator);
+        if requests::takes_room(request.without_key()) {
+            tenants.check_room()?;
+        }
         Ok(match request {
             Request::Status(_) => self.status()?.into_answer(),
-            Request::Health(_) => self.health(&self.volumes()?)?.into_answer(),
-            Request::PoolShow(_) => self.pool(&self.volumes()?)?.into_answer(),
+            Request::Health(_) => self
+                .health(&tenants.show(name)?, &self.volumes()?)?
+                .into_answer(),
+            Request::PoolShow(_) => {
+                overview::pool(tenants.show(name)?, &self.volumes()?).into_answer()
+            }
             Request::Overview(it) => self.overview(it.cursor.as_deref())?.into_answer(),
             Request::History(it) => self.history(it)?.into_answer(),
             Request::Load(_) => self.load().into_answer(),

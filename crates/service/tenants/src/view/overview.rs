@@ -6,7 +6,7 @@ use api::commands;
 use api::failure::Failure;
 use api::health::{Health, Level, Problem};
 use api::model::{
-    Load, Pool, PoolState, Quorum, Status, StatusWrites, Volume, VolumeHealth, Writes,
+    Load, Pool, PoolState, Quorum, Status, StatusWrites, Tenant, Volume, VolumeHealth, Writes,
 };
 use api::names::tenant;
 use api::protocol::{MetricsFormat, Sink};
@@ -40,6 +40,11 @@ impl View<'_> {
         domains
             .iter_mut()
             .for_each(|it| super::answers::shorten(&mut it.domain));
+        let health = self.health_beside(
+            &own,
+            &volumes,
+            all.health.map(|it| it.problems).unwrap_or_default(),
+        )?;
         Ok(Status {
             version: all.version,
             pid: 0,
@@ -58,14 +63,23 @@ impl View<'_> {
                 durable,
                 cached: volumes.len() - durable,
             },
-            health: Some(self.health(&volumes)?),
+            health: Some(health),
             heads: Vec::new(),
             machines: Vec::new(),
         })
     }
 
-    pub(super) fn health(&self, volumes: &[Volume]) -> Result<Health, Failure> {
-        let (own, now) = (self.tenants.show(self.name)?, Timestamp::now());
+    pub(super) fn health(&self, own: &Tenant, volumes: &[Volume]) -> Result<Health, Failure> {
+        self.health_beside(own, volumes, self.ask(commands::Health {})?.problems)
+    }
+
+    fn health_beside(
+        &self,
+        own: &Tenant,
+        volumes: &[Volume],
+        of_provider: Vec<Problem>,
+    ) -> Result<Health, Failure> {
+        let now = Timestamp::now();
         let mut found = Vec::new();
         let mut add = |id: String, level, what: String, advice: &str| {
             found.push(Problem {
@@ -178,7 +192,7 @@ impl View<'_> {
         }
         // These are caused by the tenant's own grants and guests, and name nothing else.
         let prefix = format!("{}/", self.name);
-        for problem in self.ask(commands::Health {})?.problems {
+        for problem in of_provider {
             if problem.id.split_once(':').is_some_and(|(kind, of)| {
                 ["fence-bypass", "nqn-case", "qemu-registrants"].contains(&kind)
                     && of.starts_with(&prefix)
@@ -225,43 +239,6 @@ impl View<'_> {
         ))
     }
 
-    /// To a tenant, its quota is the pool.
-    pub(super) fn pool(&self, volumes: &[Volume]) -> Result<Pool, Failure> {
-        let own = self.tenants.show(self.name)?;
-        let with = |health| {
-            volumes
-                .iter()
-                .filter(|it| it.health == health)
-                .map(|it| it.name.clone())
-                .collect()
-        };
-        let is_all =
-            |healths: &[VolumeHealth]| volumes.iter().all(|it| healths.contains(&it.health));
-        Ok(Pool {
-            uuid: Some(own.uuid),
-            state: match (
-                is_all(&[VolumeHealth::Good]),
-                is_all(&[VolumeHealth::Good, VolumeHealth::Resync]),
-            ) {
-                (true, _) => PoolState::Online,
-                (_, true) => PoolState::Resync,
-                _ => PoolState::Degraded,
-            },
-            devices: Vec::new(),
-            devices_missing: Vec::new(),
-            volumes: volumes.len(),
-            volumes_not_served: with(VolumeHealth::NotServed),
-            volumes_failed: with(VolumeHealth::Failed),
-            volumes_degraded: with(VolumeHealth::Degraded),
-            volumes_resync: with(VolumeHealth::Resync),
-            size_bytes: own.quota_bytes,
-            used_bytes: own.used_bytes,
-            free_bytes: own.quota_bytes.saturating_sub(own.used_bytes),
-            config: Quorum::default(),
-            repair: None,
-        })
-    }
-
     fn sample(&self) -> Sample {
         let units = self
             .tenants
@@ -290,17 +267,17 @@ impl View<'_> {
     }
 
     pub(super) fn metrics(&self, format: MetricsFormat) -> Result<String, Failure> {
-        let volumes = self.volumes()?;
+        let (own, volumes) = (self.tenants.show(self.name)?, self.volumes()?);
         Metrics {
             sample: self.sample(),
-            health: self.health(&volumes)?,
+            health: self.health(&own, &volumes)?,
             fences: None,
             sessions: self.seen(commands::SessionList {})?.len(),
             facts: Facts {
                 volumes,
                 domains: self.seen(commands::DomainList {})?,
                 schedules: self.seen(commands::ScheduleList {})?,
-                tenants: vec![self.tenants.show(self.name)?],
+                tenants: vec![own],
                 ..Facts::default()
             },
         }
@@ -327,5 +304,40 @@ impl View<'_> {
             query,
         );
         event_log::stream::send(log, reader, events.follow, sink)
+    }
+}
+
+/// To a tenant, its quota is the pool.
+pub(super) fn pool(own: Tenant, volumes: &[Volume]) -> Pool {
+    let with = |health| {
+        volumes
+            .iter()
+            .filter(|it| it.health == health)
+            .map(|it| it.name.clone())
+            .collect()
+    };
+    let is_all = |healths: &[VolumeHealth]| volumes.iter().all(|it| healths.contains(&it.health));
+    Pool {
+        uuid: Some(own.uuid),
+        state: match (
+            is_all(&[VolumeHealth::Good]),
+            is_all(&[VolumeHealth::Good, VolumeHealth::Resync]),
+        ) {
+            (true, _) => PoolState::Online,
+            (_, true) => PoolState::Resync,
+            _ => PoolState::Degraded,
+        },
+        devices: Vec::new(),
+        devices_missing: Vec::new(),
+        volumes: volumes.len(),
+        volumes_not_served: with(VolumeHealth::NotServed),
+        volumes_failed: with(VolumeHealth::Failed),
+        volumes_degraded: with(VolumeHealth::Degraded),
+        volumes_resync: with(VolumeHealth::Resync),
+        size_bytes: own.quota_bytes,
+        used_bytes: own.used_bytes,
+        free_bytes: own.quota_bytes.saturating_sub(own.used_bytes),
+        config: Quorum::default(),
+        repair: None,
     }
 }

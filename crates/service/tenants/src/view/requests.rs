@@ -14,6 +14,9 @@ const GRANTS_MAX: usize = 256;
 /// The same for a grant that takes access away.
 const REVOKES_MAX: usize = 4 * GRANTS_MAX;
 
+/// How many grants that take access away a volume can always have. They fit into one page of the configuration.
+const REVOKES_RESERVED: usize = 16;
+
 /// What a tenant calls its quorum device. The device itself is chosen for it.
 pub(super) const QUORUM_DEVICE: &str = "auto";
 
@@ -25,6 +28,27 @@ fn too_many_grants() -> Failure {
     Failure::refused(format!("a tenant's volume has at most {GRANTS_MAX} grants"))
         .with_code(Code::OverQuota)
         .advise("remove old grants, or grant a prefix")
+}
+
+/// Whether a request takes more room in the pool's configuration. Grants are judged one by one.
+pub(super) fn takes_room(request: &Request) -> bool {
+    use Request as R;
+    match request {
+        R::VolumeSet(it) => it.labels.values().any(Option::is_some),
+        R::VolumeCreate(_)
+        | R::VolumeGrow(_)
+        | R::TransferCreate(_)
+        | R::TransferIncrement(_)
+        | R::SnapshotCreate(_)
+        | R::SnapshotClone(_)
+        | R::ScheduleSet(_)
+        | R::DomainCreate(_)
+        | R::DomainVolumeAdd(_)
+        | R::MemberAdd(_)
+        | R::TokenAdd(_)
+        | R::ChapAdd(_) => true,
+        _ => false,
+    }
 }
 
 /// A tenant's fence methods run no program of the provider.
@@ -192,9 +216,18 @@ impl View<'_> {
                     .map(|all| all.grants)
                     .unwrap_or_default();
                 let grantee = api::names::grantee(&it.initiator).unwrap_or_default();
-                match grants.len() > most && grants.iter().all(|old| old.initiator != grantee) {
-                    true => Err(too_many_grants()),
-                    false => Ok(()),
+                let is_revoke = |access| access != AccessRight::ReadWrite;
+                let revokes = grants
+                    .iter()
+                    .filter(|old| old.initiator != "*" && is_revoke(old.access));
+                if grants.iter().any(|old| old.initiator == grantee) {
+                    Ok(())
+                } else if grants.len() > most {
+                    Err(too_many_grants())
+                } else if is_revoke(it.access) && revokes.count() < REVOKES_RESERVED {
+                    Ok(())
+                } else {
+                    self.tenants.check_room()
                 }
             }
             R::GrantRemove(it) => self
@@ -248,7 +281,10 @@ impl View<'_> {
             | R::Fence(commands::Fence {
                 domain, methods, ..
             }) => check_methods(methods.iter()).and(self.own([domain])),
-            other => Err(only_provider(&format!("use {}", other.definition().op()))),
+            other => Err(only_provider("do this").advise(format!(
+                "only the provider can use the operation '{}'",
+                other.definition().op()
+            ))),
         }
     }
 }

@@ -248,6 +248,11 @@ impl<D: BlockDevice> ConfigStore<D> {
         self.store.used_pages().last().map_or(0, |last| last + 1)
     }
 
+    /// Whether records take at least half of the room.
+    pub(crate) fn is_half_full(&self) -> bool {
+        self.store.used_pages().count() >= self.room_pages() as usize / 2
+    }
+
     /// Whether a commit failed in a way that opening again must settle.
     pub fn is_unsettled(&self) -> bool {
         self.store.is_unsettled()

@@ -210,6 +210,27 @@ impl<D: BlockDevice> Pool<D> {
         inner.commit(changes).await
     }
 
+    /// Whether tenants may add to the configuration. They may until it is half full. Each record can then still grow by a page,
+    /// which a revoke or a verdict may need.
+    pub async fn has_room_for_tenants(&self) -> bool {
+        let inner = self.inner.lock().await;
+        !inner
+            .config
+            .as_ref()
+            .is_some_and(|store| store.is_half_full())
+    }
+
+    /// What one tenant has taken.
+    pub fn usage_of(&self, tenant: &str) -> TenantUsage {
+        let mut usage = TenantUsage::default();
+        for record in self.volumes.load().values().map(|volume| volume.record()) {
+            if record.tenant() == Some(tenant) {
+                self.add_usage(&mut usage, &record);
+            }
+        }
+        usage
+    }
+
     /// What each tenant with a volume has taken.
     pub fn tenant_usage(&self) -> BTreeMap<String, TenantUsage> {
         let mut all: BTreeMap<String, TenantUsage> = BTreeMap::new();
@@ -257,7 +278,7 @@ impl<D: BlockDevice> Pool<D> {
             return Ok(());
         };
         let (used, quota) = (
-            self.tenant_usage().get(name).map_or(0, |it| it.bytes),
+            self.usage_of(name).bytes,
             find(inner.config()?, name)?.1.quota_bytes,
         );
         match used.saturating_add(bytes) > quota {

@@ -82,6 +82,7 @@ mod tests {
                 "new Function",
                 "setHTML",
                 "DOMParser",
+                "https://",
                 "style=\"",
                 "onclick=\"",
                 // Behind a proxy, the page may be at any path.

@@ -28,7 +28,7 @@ fn each_route_names_fields_of_its_command_and_no_get_changes_anything() {
         assert!(
             method != HttpMethod::GET
                 || operation.role == Role::Read
-                || operation.op.ends_with("-list"),
+                || ["token-list", "chap-list"].contains(&&*operation.op),
             "{operation:?}"
         );
         let fields = fields(&operation.op);

@@ -8,12 +8,13 @@ use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
 
 use api::events::{Event, Operator};
-use api::failure::Failure;
+use api::failure::{Code, Failure};
 use api::model::{NewSchedule, Schedule, schedule_period};
 use api::names::{NAME_MAX_BYTES, object_name};
 use api::time::seconds_text;
 use jiff::Timestamp;
 use volume_manager::VolumeRecord;
+use volume_manager::config::MAX_DOCUMENT_BYTES;
 
 use self::rules::{STAMP_BYTES, Schedules, Stored, Subject};
 use super::chores::Wakeup;
@@ -81,6 +82,13 @@ pub(super) fn check(new: &NewSchedule) -> Result<(String, NonZeroU32), String> {
     Ok((name, every_s))
 }
 
+fn count_of_tenants(schedules: &Schedules) -> usize {
+    schedules
+        .keys()
+        .filter_map(|name| api::names::tenant::of(name))
+        .count()
+}
+
 impl Operations {
     fn stored_schedules(&self) -> Result<Schedules, Failure> {
         let pool = Arc::clone(&self.pool);
@@ -98,6 +106,7 @@ impl Operations {
     ) -> Result<T, Failure> {
         let (_pool, _editing) = (self.shared()?, lock(&self.noted.scheduler.editing));
         let mut schedules = self.stored_schedules()?;
+        let tenants_before = count_of_tenants(&schedules);
         let result = edit(&mut schedules)?;
         let mut counts = BTreeMap::new();
         for owner in schedules.keys().map(|name| api::names::tenant::of(name)) {
@@ -118,6 +127,13 @@ impl Operations {
         }
         let body =
             serde_json::to_vec(&schedules).map_err(|error| Failure::failed(error.to_string()))?;
+        // The rest is for the provider's schedules, and for the times that each schedule records.
+        if body.len() > MAX_DOCUMENT_BYTES / 2 && count_of_tenants(&schedules) > tenants_before {
+            return Err(
+                Failure::refused("the pool has no room for more schedules of tenants")
+                    .with_code(Code::NoSpace),
+            );
+        }
         let pool = Arc::clone(&self.pool);
         self.run(move || async move { pool.keep_document(KIND, KIND, body).await })?
             .map_err(|error| explain(&error))?;

@@ -134,6 +134,9 @@ impl Operations {
             })
         };
         if !volumes.iter().all(has_one) {
+            if api::names::tenant::of(name).is_some() {
+                self.tenants.check_room()?;
+            }
             self.snapshot_create(volumes.to_vec(), snapshot_name(name, now), false, &operator)?;
         }
         let keep = self.edit_schedules(|schedules| {
