@@ -40,35 +40,40 @@ export const asRefusal = (error) =>
  * Sends a request, and returns the text of the answer.
  * @param {Route} route
  * @param {unknown} given the parameters of the path, and those of the query or the body
- * @param {number} [seconds] how long to wait
+ * @param {{seconds?: number, secret?: string | null}} options how long to wait for a read, and the token
  */
-export async function send(route, given, seconds) {
+export async function send(route, given, { seconds = 30, secret = token.get() } = {}) {
   const [method, template] = route.split(" ");
   const rest = new Map(Object.entries(given ?? {}).filter(([, value]) => value !== undefined));
   let path = template.replace(/\{(\w+)\}/g, (_, name) => {
     const value = rest.get(name);
     rest.delete(name);
+    // The browser would make another path of it, however it is escaped.
+    if (/^\.{0,2}$/.test(value)) throw new Refusal(400, { message: `"${value}" cannot be used as a name here` });
     return encodeURIComponent(value);
   });
   const isRead = method === "GET";
   if (isRead && rest.size > 0) path += `?${new URLSearchParams([...rest])}`;
   const headers = new Headers(isRead ? {} : { "content-type": "application/json" });
-  if (token.get()) headers.set("authorization", `Bearer ${token.get()}`);
+  if (secret) headers.set("authorization", `Bearer ${secret}`);
   if (actingAs.get()) headers.set("ringfence-tenant", `${actingAs.get()}`);
+  let body = isRead ? null : JSON.stringify(Object.fromEntries(rest));
   // A proof has 64 bits, which is more than a number of JavaScript holds. `parse` keeps it as text.
-  const body = isRead ? null : JSON.stringify(Object.fromEntries(rest)).replace(/"proof":"(\d+)"/, '"proof":$1');
-  const signal = isRead ? AbortSignal.timeout((seconds ?? 30) * 1000) : null;
+  if (body && route === "POST /volumes/{volume}/keys/recover") body = body.replace(/"proof":"(\d+)"/, '"proof":$1');
+  const signal = isRead ? AbortSignal.timeout(seconds * 1000) : null;
+  const advice = isRead ? null : "the change may have been made; look before you try again";
   let response, text;
   try {
     response = await fetch(`api/v1${path}`, { method, headers, body, signal });
     text = await response.text();
   } catch {
-    const advice = isRead ? null : "the change may have been made; look before you try again";
     throw new Refusal(0, { message: "the daemon does not respond", advice });
   }
   if (response.ok) return text;
   const isOurs = response.headers.get("content-type") === "application/json" && text.startsWith('{"error"');
-  throw new Refusal(response.status, isOurs ? JSON.parse(text).error : { message: `the server responded with status ${response.status}` });
+  if (isOurs) throw new Refusal(response.status, JSON.parse(text).error);
+  // A proxy that has stopped waiting does not stop the change.
+  throw new Refusal(response.status, { message: `the server responded with status ${response.status}`, advice: response.status >= 500 ? advice : null });
 }
 
 /**
@@ -76,7 +81,8 @@ export async function send(route, given, seconds) {
  * @param {string} text
  */
 export function parse(route, text) {
-  if (route !== "GET /events") return text ? JSON.parse(text.replace(/"proof":(\d+)/, '"proof":"$1"')) : null;
+  if (route === "GET /volumes/{volume}/keys/recovery") return JSON.parse(text.replace(/"proof":(\d+)/, '"proof":"$1"'));
+  if (route !== "GET /events") return text ? JSON.parse(text) : null;
   const lines = text.split("\n").filter(Boolean).map((line) => JSON.parse(line));
   const failed = lines.find((line) => !line.event);
   if (failed) throw new Refusal(500, failed.error);
@@ -88,7 +94,7 @@ export function parse(route, text) {
  * @template {Route} R
  * @param {R} route
  * @param {Arguments<R>} given
- * @param {number} [seconds]
+ * @param {Parameters<typeof send>[2]} [options]
  * @returns {Promise<Reply<R>>}
  */
-export const call = async (route, given, seconds) => parse(route, await send(route, given, seconds));
+export const call = async (route, given, options) => parse(route, await send(route, given, options));

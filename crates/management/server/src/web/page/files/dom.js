@@ -76,8 +76,8 @@ const identity = (node) => `${node.nodeName} ${node instanceof Element ? node.ge
 export function update(parent, content) {
   /** @type {Map<string, ChildNode[]>} */
   const unused = new Map();
-  for (const old of parent.childNodes) unused.set(identity(old), [...(unused.get(identity(old)) ?? []), old]);
-  const pairs = nodes(content).map((node) => ({ node, old: unused.get(identity(node))?.shift() }));
+  for (const old of [...parent.childNodes].reverse()) unused.get(identity(old))?.push(old) ?? unused.set(identity(old), [old]);
+  const pairs = nodes(content).map((node) => ({ node, old: unused.get(identity(node))?.pop() }));
   for (const gone of [...unused.values()].flat()) gone.remove();
   pairs.forEach(({ node, old }, position) => {
     if (old) adopt(old, node);

@@ -5,7 +5,7 @@ import { askForToken, signInForm } from "./dialog.js";
 import { h, svg, update } from "./dom.js";
 import { moment, sentence } from "./format.js";
 import { here, href } from "./route.js";
-import { follow, redraw, startAgain, state, tenant } from "./store.js";
+import { follow, isCurrent, redraw, startAgain, state, tenant } from "./store.js";
 import { accessView, alertsView, poolView, tenantsView } from "./views/administration.js";
 import { deviceView, devicesView } from "./views/devices.js";
 import { domainView, domainsView } from "./views/domains.js";
@@ -72,7 +72,8 @@ function content(view) {
   if (trouble?.status === 409) return view?.part === "events" ? eventsView() : unservedView(trouble);
   if (!summary) return [heading("ringfence", ""), trouble ? failure(trouble) : quiet("Loading…")];
   return [
-    trouble && h("div", { role: "alert" }, notice("bad", `${sentence(trouble.message)} What you see is from ${moment(updated)}.`)),
+    !isCurrent() && h("div", { role: trouble ? "alert" : "status", class: "outdated", "data-key": "outdated" },
+      notice(trouble ? "bad" : "warn", `${sentence(trouble?.message ?? "the daemon is slow to respond")} What you see is from ${moment(updated)}.`)),
     view ? view.draw(summary, name, tab) : heading("Not found", ["There is no such page. ", link("Go to the overview")]),
   ];
 }
@@ -80,8 +81,8 @@ function content(view) {
 function header() {
   const { summary, trouble, visitor } = state;
   const isEmpty = summary?.pool.state === "empty" && summary.health.level === "ok";
-  const [word, tone] = trouble ? [trouble.status === 409 ? "Not serving" : "No connection", "warn"]
-    : !summary ? ["", "quiet"] : isEmpty ? ["No storage yet", "quiet"] : [verdict(summary.health), toneOf(summary.health.level)];
+  const [word, tone] = trouble ? [trouble.code === "try-again" ? "The pool is slow" : trouble.status === 409 ? "Not serving" : "No connection", "warn"]
+    : !summary ? ["", "quiet"] : !isCurrent() ? ["Waiting for the daemon", "warn"] : isEmpty ? ["No storage yet", "quiet"] : [verdict(summary.health), toneOf(summary.health.level)];
   return h("header", {},
     h("div", { role: "status" }, word && h("a", { class: `badge ${tone}`, href: summary?.health.level === "ok" ? href() : href("problems") }, word)),
     tenant() && h("span", {}, "Tenant ", h("strong", {}, tenant())),
@@ -94,6 +95,7 @@ function draw() {
   if (state.visitor && !state.visitor.role) {
     if (shown === "sign-in") return;
     shown = "sign-in";
+    document.title = "Sign in – ringfence";
     const form = signInForm(h("form", { class: "card" }, brand(), h("h1", {}, "Sign in"), state.trouble && failure(state.trouble)), "admin", null, redraw);
     app.replaceChildren(h("main", { class: "sign-in" }, form));
     return form.querySelector("input")?.focus();

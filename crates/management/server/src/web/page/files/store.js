@@ -4,6 +4,12 @@ import { Refusal, actingAs, asRefusal, call, parse, send, token } from "./api.js
 
 const PAUSE_MS = 1000;
 
+/** What is on the screen is marked as old after this time without an answer. */
+const LATE_MS = 3000;
+
+/** An answer of this size, such as the snapshots of thousands of volumes, is not asked for again after every event. */
+const [LARGE_BYTES, LARGE_REST_MS] = [500_000, 10_000];
+
 export const state = {
   /** @type {Api["Visitor"] | undefined} */
   visitor: undefined,
@@ -19,7 +25,12 @@ export const state = {
   trouble: undefined,
   /** When that last succeeded. */
   updated: 0,
+  /** The next answer is overdue. */
+  isLate: false,
 };
+
+/** Whether the daemon has confirmed the state just now. Otherwise nothing may be called well. */
+export const isCurrent = () => !state.trouble && !state.isLate;
 
 /** The tenant whose view this is. */
 export const tenant = () => state.visitor?.tenant ?? actingAs.get();
@@ -38,6 +49,7 @@ export const usableDevices = () => state.summary?.devices.filter((it) => it.role
  * @property {string} stamp and when this differs from `askedStamp`.
  * @property {string} [askedStamp]
  * @property {number} askedAt
+ * @property {number} [askedChanges] `ownChanges` at that time.
  * @property {boolean} [isAsking]
  * @property {boolean} isUsed
  * @property {string} [text]
@@ -78,7 +90,7 @@ export function redraw() {
  */
 export function use(route, given, { everyMs = 30_000, stamp = String(events) } = {}) {
   const key = JSON.stringify([route, given]);
-  const wanted = { everyMs, stamp: `${ownChanges} ${stamp}`, isUsed: true };
+  const wanted = { everyMs, stamp, isUsed: true };
   /** @type {Resource} */
   const used = Object.assign(resources.get(key) ?? { route, given, askedAt: 0 }, wanted);
   resources.set(key, used);
@@ -87,11 +99,13 @@ export function use(route, given, { everyMs = 30_000, stamp = String(events) } =
 
 /** @param {Resource} resource */
 async function refresh(resource) {
-  const isDue = resource.askedStamp !== resource.stamp || performance.now() - resource.askedAt >= resource.everyMs;
+  const age = performance.now() - resource.askedAt;
+  const isResting = (resource.text?.length ?? 0) > LARGE_BYTES && age < LARGE_REST_MS;
+  const isDue = resource.askedChanges !== ownChanges || age >= resource.everyMs || (resource.askedStamp !== resource.stamp && !isResting);
   if (!isDue || resource.isAsking) return;
-  Object.assign(resource, { isAsking: true, askedStamp: resource.stamp, askedAt: performance.now() });
+  Object.assign(resource, { isAsking: true, askedStamp: resource.stamp, askedChanges: ownChanges, askedAt: performance.now() });
   try {
-    const text = await send(resource.route, resource.given);
+    const text = await send(resource.route, resource.given, { seconds: resource.everyMs === 0 ? 10 : 30 });
     if (text !== resource.text) redraw();
     Object.assign(resource, { data: parse(resource.route, text), text, error: undefined });
   } catch (error) {
@@ -111,17 +125,22 @@ function apply(changes) {
   for (const volume of changes.volumes) state.volumes.set(volume.name, volume);
   for (const domain of changes.domains) state.domains.set(domain.name, domain);
   for (const session of changes.sessions) state.sessions.set(String(session.id), session);
-  if (changes.cursor !== cursor || changes.events !== events || state.trouble) redraw();
+  if (changes.cursor !== cursor || changes.events !== events || !isCurrent()) redraw();
   // Another daemon answers, and the answers of the previous one are old.
   if (state.trouble || changes.complete) ownChanges += 1;
-  Object.assign(state, { summary: changes.summary ?? state.summary, trouble: undefined, updated: Date.now() });
+  Object.assign(state, { summary: changes.summary ?? state.summary, trouble: undefined, isLate: false, updated: Date.now() });
   ({ cursor, events } = changes);
 }
 
 async function poll() {
+  // After a time in the background, the state is old at once.
+  const late = setTimeout(() => {
+    state.isLate = true;
+    redraw();
+  }, Math.max(PAUSE_MS / 2, state.updated + LATE_MS - Date.now()));
   try {
-    state.visitor ??= await call("GET /visitor", {}, 5);
-    if (state.visitor.role) apply(await call("GET /overview", { cursor }, cursor ? 5 : 30));
+    state.visitor ??= await call("GET /visitor", {}, { seconds: 5 });
+    if (state.visitor.role) apply(await call("GET /overview", { cursor }, { seconds: cursor ? 5 : 30 }));
     else redraw();
   } catch (error) {
     state.trouble = asRefusal(error);
@@ -132,6 +151,7 @@ async function poll() {
     }
     redraw();
   }
+  clearTimeout(late);
   if (state.visitor?.role) resources.forEach(refresh);
 }
 
@@ -148,17 +168,11 @@ export function changed() {
  */
 export async function signIn(secret) {
   if (!/^[\x21-\x7e]+$/.test(secret)) throw new Refusal(400, { message: "this is not a token; paste it without the text around it" });
-  const before = token.get();
+  const visitor = await call("GET /visitor", {}, { secret });
   token.set(secret);
-  try {
-    const visitor = await call("GET /visitor", {});
-    // Nothing of another owner stays on the screen.
-    if (state.summary && visitor.tenant !== state.visitor?.tenant) return startAgain(null);
-    Object.assign(state, { visitor, trouble: undefined });
-  } catch (error) {
-    token.set(before);
-    throw error;
-  }
+  // Nothing of another owner stays on the screen.
+  if (state.summary && visitor.tenant !== state.visitor?.tenant) return startAgain(null);
+  Object.assign(state, { visitor, trouble: undefined });
   changed();
 }
 

@@ -10,15 +10,15 @@ import { h } from "../dom.js";
 import { count, list, number, short, size } from "../format.js";
 import { problemList, problemRow } from "../problems.js";
 import { href } from "../route.js";
-import { state, tenant, use, volumes } from "../store.js";
+import { isCurrent, state, tenant, use, volumes } from "../store.js";
 import { table } from "../table.js";
 import { badge, card, heading, link, linkButton, meter, nothing, quiet, steps } from "../widgets.js";
 import { recent } from "./events.js";
 import { jobTable } from "./jobs.js";
 
 const FENCES_MAX = 6;
-const NOTABLE = "preempted,cleared,member-fenced,member-unfenced,fence-not-proven,race-decided,device-failed,device-hung,device-back,"
-  + "volume-not-served,snapshot-lost,machine-unreachable,head-serves";
+const NOTABLE = "preempted,cleared,member-fenced,member-unfenced,fence-proven,fence-not-proven,race-decided,device-failed,device-hung,"
+  + "device-back,volume-not-served,snapshot-lost,machine-unreachable,head-serves";
 
 /** @param {Api["Health"]} health */
 export const verdict = ({ level, problems }) =>
@@ -66,7 +66,7 @@ function tiles({ pool, devices, heads }) {
   return h("div", { class: "tiles" },
     tile(tenant() ? "volumes" : "devices", tenant() ? "Quota" : `Space on ${count(devices.filter((it) => it.role === "data").length, "device")}`,
       `${size(pool.free_bytes)} free`, meter(pool.used_bytes, pool.size_bytes, "Used"), quiet(`${size(pool.used_bytes)} of ${size(pool.size_bytes)} used`)),
-    tile("volumes", "Volumes", number(all.length), unwell > 0 ? badge(`${number(unwell)} not healthy`, "warn") : quiet(all.length > 0 && "all healthy")),
+    tile("volumes", "Volumes", number(all.length), unwell > 0 ? badge(`${number(unwell)} not healthy`, "warn") : quiet(all.length > 0 && isCurrent() && "all healthy")),
     tile("sessions", "Initiators logged in", number(initiators.size), quiet(count(state.sessions.size, "session"))),
     !tenant() && tile("installation", "Failover", standbys.length > 0 ? "Automatic" : heads.length > 1 ? "Not ready" : "None",
       quiet(standbys.length > 0 ? `to ${list(standbys)}` : heads.length > 1 ? "no server would take over" : "a single server")));
@@ -84,7 +84,7 @@ function fences() {
   ];
   return card("Kept out now", rows.length > FENCES_MAX && h("a", { href: `${href("volumes")}?volumes.filter=Refusing` }, `All ${number(rows.length)}`),
     rows.length === 0
-      ? nothing("Nobody is fenced, and no reservation refuses a guest.")
+      ? nothing(isCurrent() ? "No domain has fenced a member, and no guest that is logged in is refused." : "This is not known now.")
       : h("ul", { class: "rows" }, rows.slice(0, FENCES_MAX).map((draw) => h("li", {}, draw()))));
 }
 
@@ -95,7 +95,7 @@ export function overviewView(summary) {
   const isEmpty = pool.state === "empty";
   const isNew = all.length <= 1 && all.every((it) => it.users === 0);
   return [
-    heading("Overview", isEmpty ? "This machine has no storage yet." : health.level === "ok" && "All is well.",
+    heading("Overview", isEmpty ? "This machine has no storage yet." : health.level === "ok" && isCurrent() && "All is well.",
       !isNew && button("Create a volume", create, "primary")),
     problemList(health.problems),
     isNew && firstSteps(summary, all[0]),
@@ -112,14 +112,14 @@ export function overviewView(summary) {
 
 /** @param {Api["Summary"]} summary */
 export const problemsView = ({ health }) => [
-  heading("Problems", health.level === "ok" ? "All is well." : verdict(health)),
+  heading("Problems", isCurrent() && `${verdict(health)}.`),
   table({
     name: "problems",
     rows: health.problems,
     key: (it) => it.id,
     text: (it) => it.what,
     filters: { Critical: (it) => it.level === "critical" },
-    empty: "There are no problems.",
+    empty: isCurrent() ? "There are no problems." : "This is not known now.",
     columns: [{ title: "Problem", cell: problemRow }],
   }),
 ];

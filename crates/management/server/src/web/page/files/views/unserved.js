@@ -15,9 +15,12 @@ export function unservedView(why) {
   const heads = status.data?.heads ?? [];
   return [
     heading("This machine", `The pool is not shown here: ${why.message}.`,
-      heads.length > 0 && button("Take over", () => takeOver(heads.map((it) => it.head)), "risky"),
-      button("Leave the pool", leave, "risky")),
-    loaded(health, ({ problems, line }) => problemList(problems) || h("p", {}, line)),
+      // A pool that is only slow is still served here.
+      why.code !== "try-again" && [
+        heads.length > 0 && button("Take over", () => takeOver(heads.map((it) => it.head)), "risky"),
+        button("Leave the pool", leave, "risky"),
+      ]),
+    loaded(health, ({ problems, line }) => problemList(problems) || (why.code !== "try-again" && h("p", {}, line))),
     heads.length > 0 && card("Heads", null, table({
       name: "heads",
       rows: heads,
