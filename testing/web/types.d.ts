@@ -33,8 +33,8 @@ declare global {
     initiator?: string | null;
     address?: string;
     tenant?: string;
-    party?: { initiator: string };
-    by?: { initiator?: string; token?: string; domain?: string; head?: string } | null;
+    party?: { initiator: string; address?: string };
+    by?: { initiator?: string; token?: string; certificate?: string; domain?: string } | null;
   }
 
   /** What an element can contain. Strings and numbers become text. */

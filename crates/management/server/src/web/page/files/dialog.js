@@ -10,6 +10,12 @@ import { buttons, copyable, failure, notice } from "./widgets.js";
 const ROLES = ["read", "volumes", "operate", "admin"];
 const dialog = /** @type {HTMLDialogElement} */ (document.getElementById("dialog"));
 
+// A new token or a typed secret does not stay in the page.
+dialog.addEventListener("close", () => dialog.open || fill(dialog));
+
+/** How many buttons were clicked. Only the last one may open its dialog. */
+let clicks = 0;
+
 /** @param {Api["TokenRole"]} role */
 export const may = (role) => ROLES.indexOf(state.visitor?.role ?? "") >= ROLES.indexOf(role);
 
@@ -30,6 +36,22 @@ function show(title, ...content) {
 }
 
 /**
+ * @param {string} title
+ * @param {Content} outcome
+ */
+const tell = (title, outcome) => show(title, h("div", { role: "status" }, outcome), h("div", { class: "end" }, buttons(closer("Close"))));
+
+/**
+ * Tells how a change went whose dialog was closed meanwhile. A dialog that is open now is not taken away.
+ * @param {string} title
+ * @param {Content} outcome
+ */
+async function tellLater(title, outcome) {
+  while (dialog.open) await new Promise((resolve) => dialog.addEventListener("close", resolve, { once: true }));
+  tell(title, outcome);
+}
+
+/**
  * @param {Words} words
  * @returns {string[]}
  */
@@ -42,19 +64,22 @@ export const commandLine = (words) => flat(["ringfence", actingAs.get() && ["--t
 function ask({ title, says, fields, submit, danger, confirm, commands, run }) {
   const [command, outcome] = [h("div", { class: "command" }), h("div", { role: "status" })];
   const go = h("button", { type: "submit", class: danger ? "danger" : "primary" }, submit);
+  const cancel = closer("Cancel");
   const form = show(title,
     says.filter(Boolean).map((paragraph) => h("p", {}, paragraph)),
     fields,
     confirm && text("confirm", `Type ${confirm} to confirm`),
     command,
     outcome,
-    h("div", { class: "end" }, buttons(closer("Cancel"), go)));
+    h("div", { class: "end" }, buttons(cancel, go)));
   form.oninput = () => update(command, [h("small", {}, "On the command line"), copyable(commands(new Form(form, true)).map(commandLine).join("\n"))]);
   form.dispatchEvent(new Event("input"));
   form.addEventListener("invalid", (event) => /** @type {Element} */ (event.target).closest("details")?.setAttribute("open", ""), true);
+  const isShown = () => dialog.open && form.isConnected;
   /** @param {string} message */
   const progress = (message) => {
-    if (!dialog.open || !form.isConnected) throw new Error("it was cancelled");
+    if (!isShown()) throw new Error("it was cancelled");
+    cancel.textContent = "Cancel";
     fill(outcome, notice("busy", message));
   };
   form.onsubmit = async (event) => {
@@ -66,16 +91,18 @@ function ask({ title, says, fields, submit, danger, confirm, commands, run }) {
       if (unchosen) throw new Error(`choose at least one under "${unchosen.textContent}"`);
       if (confirm && values.text("confirm") !== confirm) throw new Error(`type ${confirm} to confirm`);
       progress("Working…");
+      // A request that was sent cannot be taken back. Only an action that reports its progress can be cancelled.
+      cancel.textContent = "Close";
       const result = await run(values, progress);
-      if (!dialog.open || !form.isConnected) return;
-      if (result) show(title, h("div", { role: "status" }, result), h("div", { class: "end" }, buttons(closer("Close"))));
+      if (!isShown()) return void (result && tellLater(title, result));
+      if (result) tell(title, result);
       else dialog.close();
     } catch (error) {
+      if (!isShown()) return void tellLater(title, failure(asRefusal(error)));
       fill(outcome, failure(asRefusal(error)));
       outcome.scrollIntoView({ block: "nearest" });
-      // A change that fails after its dialog was closed must not fail unseen.
-      if (!dialog.open) show(title, outcome, h("div", { class: "end" }, buttons(closer("Close"))));
     } finally {
+      cancel.textContent = "Cancel";
       go.disabled = false;
       changed();
     }
@@ -131,13 +158,24 @@ const open = (action) => (may(action.role ?? "operate") ? ask(action) : askForTo
  */
 export function button(label, make, kind) {
   const onclick = async () => {
+    const click = ++clicks;
     try {
-      open(await make());
+      const action = await make();
+      if (click === clicks) open(action);
     } catch (error) {
-      show(label, failure(asRefusal(error)), h("div", { class: "end" }, buttons(closer("Close"))));
+      if (click === clicks) tell(label, failure(asRefusal(error)));
     }
   };
   return h("button", { type: "button", class: kind, "aria-haspopup": "dialog", "data-action": true, "data-key": label, onclick }, label);
+}
+
+/**
+ * Stops an action whose object is no longer what its dialog has described. A dialog may be open for hours.
+ * @param {boolean} isSame
+ * @param {string} what
+ */
+export function unchanged(isSame, what) {
+  if (!isSame) throw new Error(`${what} has changed since this dialog was opened, so nothing was done; close the dialog, and look again`);
 }
 
 /**

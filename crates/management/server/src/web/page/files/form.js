@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { exactSize, parseSize } from "./format.js";
 
-/** More choices than this are typed. */
+/** More names than this are typed. Choices with a description, such as disks, are always listed. */
 const CHOICES_MAX = 24;
 
 /** @typedef {{help?: Content, example?: string, value?: string | number | null, optional?: boolean}} Options */
@@ -23,19 +23,20 @@ const labelled = (label, input, { help, optional }) => h("label", { class: "fiel
 /**
  * @param {string} name
  * @param {string} label
- * @param {Options & {type?: string, offers?: Choice[]}} options
+ * @param {Options & {type?: string, offers?: Choice[], isList?: boolean}} options In a list, an offer is added to what is there.
  */
 export function text(name, label, options = {}) {
-  const { example, value, optional, type = "text", offers } = options;
+  const { example, value, optional, type = "text", offers, isList } = options;
   const input = h("input", {
     name, type, value, placeholder: example, required: !optional, min: type === "number" && 0,
-    autocomplete: "off", autocapitalize: "off", spellcheck: "false",
+    autocomplete: type === "password" && name !== "token" ? "new-password" : "off", autocapitalize: "off", spellcheck: "false",
   });
   /** @param {Choice} choice */
   const offer = (choice) => h("button", {
     type: "button",
     onclick: () => {
-      input.value = spelled(choice)[0];
+      const others = isList ? input.value.split(", ").filter((it) => it && it !== spelled(choice)[0]) : [];
+      input.value = [...others, spelled(choice)[0]].join(", ");
       input.dispatchEvent(new Event("input", { bubbles: true }));
     },
   }, spelled(choice)[1], spelled(choice)[2] && h("small", {}, spelled(choice)[2]));
@@ -85,8 +86,8 @@ export const flag = (name, label, help, value = "yes", checked = false) =>
  */
 export function several(name, label, choices, options = {}) {
   const { chosen = [], help, optional } = options;
-  if (choices.length > CHOICES_MAX) {
-    return text(name, label, { optional, value: chosen.join(", "), example: spelled(choices[0])[0], help: [help, " Separate the names with commas."] });
+  if (choices.length > CHOICES_MAX && typeof choices[0] === "string") {
+    return text(name, label, { optional, value: chosen.join(", "), example: choices[0], help: [help, " Separate the names with commas."] });
   }
   return h("fieldset", { "data-required": !optional && name },
     h("legend", {}, label, optional && h("small", {}, " optional")),
@@ -168,14 +169,14 @@ export class Form {
   }
 
   /**
-   * Seconds, from `90s`, `10m`, `12h` or `30d`.
+   * Seconds, from `90s`, `1h30m`, `30d` or `2w`.
    * @param {string} name
    */
   seconds(name) {
     if (!this.text(name)) return undefined;
-    const [, number, unit] = /^(\d+)([smhd])$/.exec(this.text(name)) ?? [];
-    if (!number) throw new Error(`"${this.text(name)}" is not a time; write it like 90s, 10m, 12h or 30d`);
-    return Number(number) * [1, 60, 3600, 86_400]["smhd".indexOf(unit)];
+    if (!/^(\d+[smhdw])+$/.test(this.text(name))) throw new Error(`"${this.text(name)}" is not a time; write it like 90s, 10m, 12h or 30d`);
+    const parts = [...this.text(name).matchAll(/(\d+)(\w)/g)];
+    return parts.reduce((sum, [, number, unit]) => sum + Number(number) * [1, 60, 3600, 86_400, 604_800]["smhdw".indexOf(unit)], 0);
   }
 
   /** @param {string} name */

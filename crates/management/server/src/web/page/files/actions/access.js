@@ -1,7 +1,7 @@
 // Grants, keys and sessions.
 
 import { call } from "../api.js";
-import { done } from "../dialog.js";
+import { done, unchanged } from "../dialog.js";
 import { flag, option, select, text } from "../form.js";
 import { count, list, moment, ownerOf, sentence } from "../format.js";
 import { state } from "../store.js";
@@ -9,6 +9,9 @@ import { state } from "../store.js";
 export const ACCESS = { rw: "Read and write", ro: "Read only", none: "No access" };
 
 const OFFERS_MAX = 8;
+
+/** Anybody can try to log in under any name. One with `*` would become a grant to many, and one with control characters would deceive. */
+const OFFERABLE = /^(iqn|eui|naa|nqn)\.[^*\p{C}]+$/iu;
 const KEYS_STAY = "Its keys stay registered, and its reservation still keeps others out.";
 
 /** @param {string} grantee */
@@ -27,12 +30,12 @@ export async function candidates(object, known) {
   const events = await call("GET /events", { kind: "not-granted,login-refused,session-started", since: "7d", last: "200" });
   const seen = [
     ...[...state.sessions.values()].map(({ initiator, address, tenant, since }) => ({ initiator, address, tenant, time: since })),
-    ...events.map((it) => ({ initiator: it.initiator ?? it.party?.initiator, address: it.address, tenant: it.tenant, time: it.time })),
+    ...events.map((it) => ({ initiator: it.initiator ?? it.party?.initiator, address: it.address ?? it.party?.address, tenant: it.tenant, time: it.time })),
   ].filter((it) => (it.tenant ?? undefined) === owner).sort((a, b) => Date.parse(b.time) - Date.parse(a.time));
   /** @type {Map<string, import("../form.js").Choice>} */
   const offers = new Map();
   for (const { initiator, address, time } of seen) {
-    if (!initiator || known.includes(initiator) || offers.has(initiator)) continue;
+    if (!initiator || !OFFERABLE.test(initiator) || known.includes(initiator) || offers.has(initiator)) continue;
     offers.set(initiator, [initiator, initiator, `seen ${moment(time)}${address ? ` from ${address.replace(/:\d+$/, "")}` : ""}`]);
   }
   return [...offers.values()].slice(0, OFFERS_MAX);
@@ -96,7 +99,7 @@ export const removeGrant = ({ volume, initiator, access }) => ({
  * @returns {Promise<Action>}
  */
 export async function removeKeys(volume, initiator) {
-  const { generation, registrations, reason } = await call("GET /volumes/{volume}/keys", { volume });
+  const { generation, registrations, reservation, reason } = await call("GET /volumes/{volume}/keys", { volume });
   if (typeof generation !== "number") throw new Error(reason ?? "the keys cannot be read");
   const gone = registrations.filter((it) => !initiator || it.initiator === initiator);
   const endsReservation = gone.some((it) => it.holder) && registrations.every((it) => !it.holder || gone.includes(it));
@@ -110,21 +113,32 @@ export async function removeKeys(volume, initiator) {
     danger: true,
     confirm: endsReservation ? volume : undefined,
     commands: () => [initiator ? ["keys", "remove", volume, initiator] : ["keys", "clear", volume]],
-    run: () => done(call("POST /volumes/{volume}/keys/remove", { volume, generation, which: initiator ? { initiator } : "all" })),
+    run: async () => {
+      // RESERVE and RELEASE do not change the generation.
+      const now = await call("GET /volumes/{volume}/keys", { volume });
+      unchanged(JSON.stringify(now.reservation) === JSON.stringify(reservation), `the reservation of ${volume}`);
+      await call("POST /volumes/{volume}/keys/remove", { volume, generation, which: initiator ? { initiator } : "all" });
+    },
   };
 }
 
 /** @type {(volume: string, from: string) => Promise<Action>} */
 export async function recoverKeys(volume, from) {
-  const { chosen, others, proof, reason } = await call("GET /volumes/{volume}/keys/recovery", { volume, from });
+  const { chosen, others, unreadable, proof, reason } = await call("GET /volumes/{volume}/keys/recovery", { volume, from });
   /** @param {Api["KeysCopy"]} copy */
-  const registered = (copy) => list(copy.registrations.map((it) => it.initiator), 20) || "nobody";
+  const contents = ({ registrations, reservation }) => [
+    `Registered: ${list([...new Set(registrations.map((it) => it.initiator))], 20) || "nobody"}.`,
+    `Reservation: ${reservation ? `${reservation.type}, held by ${reservation.holder ?? "all registrants"}` : "none"}.`,
+  ].join(" ");
   return {
     title: `Recover the keys of ${volume} from ${from}`,
     says: [
       sentence(reason),
-      `In this copy (number ${chosen.sequence}), ${registered(chosen)} is registered. It may be old: an initiator that was fenced later may be in it.`,
-      ...others.map((copy) => `The copy on ${list(copy.devices)} (number ${copy.sequence}) is discarded. It has ${registered(copy)}.`),
+      `This copy (number ${chosen.sequence}) is used. ${contents(chosen)}`,
+      ...others.map((copy) => `The copy on ${list(copy.devices)} (number ${copy.sequence}) is discarded. ${contents(copy)}`),
+      unreadable.length > 0 && `The keys on ${list(unreadable.map((it) => it.device))} cannot be read, and are discarded. They may record later fences.`,
+      !chosen.reservation && "This copy has no reservation. When the errors end, every initiator with a grant can write.",
+      "First make sure that no fenced machine can write: power it off, or take its grant away.",
     ],
     fields: select("until", "Initiators get errors until", [["registered", "each has registered again"], ["replaced", "one sends REPLACE LOST RESERVATION"]]),
     submit: "Recover",
@@ -147,11 +161,15 @@ export const clearLost = (volume) => ({
 });
 
 /** @type {(session: Api["Session"]) => Action} */
-export const dropSession = ({ id, initiator }) => ({
+export const dropSession = ({ id, initiator, since }) => ({
   title: `Disconnect ${initiator}`,
   says: ["The session ends when its I/O has ended. This is no fence: the initiator keeps its grants and keys, and will probably log in again."],
   submit: "Disconnect",
   danger: true,
   commands: () => [["session", "drop", id]],
-  run: () => done(call("DELETE /sessions/{id}", { id })),
+  run: async () => {
+    // After a restart or a failover, another session has the number.
+    unchanged((await call("GET /sessions", {})).some((it) => it.id === id && it.since === since), "the session");
+    await call("DELETE /sessions/{id}", { id });
+  },
 });

@@ -1,6 +1,6 @@
 // Tenants, tokens, CHAP accounts, certificates and alerts.
 
-import { call } from "../api.js";
+import { actingAs, call } from "../api.js";
 import { done } from "../dialog.js";
 import { h } from "../dom.js";
 import { advanced, amount, flag, lines, option, select, text } from "../form.js";
@@ -86,7 +86,7 @@ export const addToken = () => ({
 export const removeToken = (name) => ({
   title: `Remove the token ${name}`,
   role: "admin",
-  says: [name === state.visitor?.name ? "You are signed in with this token, and will be signed out." : "Whoever uses it is refused from now on."],
+  says: [name === state.visitor?.name && !actingAs.get() ? "You are signed in with this token, and will be signed out." : "Whoever uses it is refused from now on."],
   submit: "Remove",
   danger: true,
   commands: () => [["token", "remove", name]],
@@ -112,17 +112,23 @@ export const addAccount = () => ({
   submit: "Add",
   commands: (form) => [[
     "chap", "add", form.text("user"), "--secret-file", "FILE", option("--initiator", form.text("initiator")),
-    form.text("mutual") && ["--mutual-user", form.text("mutual"), "--mutual-secret-file", "FILE2"], form.flag("replace") && "--replace",
+    option("--mutual-user", form.text("mutual")), (form.text("mutual") || form.text("mutual_secret")) && ["--mutual-secret-file", "FILE2"],
+    form.flag("replace") && "--replace",
   ]],
-  run: (form) => done(call("POST /chap", {
-    accounts: [{
-      user: form.text("user"),
-      secrets: [form.text("secret")],
-      initiator: form.optional("initiator"),
-      mutual: form.text("mutual") || form.text("mutual_secret") ? [form.text("mutual") || form.text("user"), form.text("mutual_secret")] : undefined,
-    }],
-    replace: form.flag("replace"),
-  })),
+  run: (form) => {
+    const [user, target, secret] = [form.text("user"), form.text("mutual"), form.text("mutual_secret")];
+    if (secret && !target && !user.startsWith("nqn.")) throw new Error("mutual CHAP also needs the target's user, except for an NVMe host");
+    return done(call("POST /chap", {
+      accounts: [{
+        user,
+        secrets: [form.text("secret")],
+        // The daemon takes only the normal form of an iSCSI name.
+        initiator: form.optional("initiator")?.replace(/^InitiatorName=/i, "").toLowerCase(),
+        mutual: target || secret ? [target || user, secret] : undefined,
+      }],
+      replace: form.flag("replace"),
+    }));
+  },
 });
 
 /** @type {(user: string, isLast: boolean) => Action} */
@@ -136,11 +142,16 @@ export const removeAccount = (user, isLast) => ({
   run: () => done(call("DELETE /chap/{user}", { user, force: isLast })),
 });
 
-/** @type {(refuse: boolean, given?: string) => Action} */
+/** @type {(refuse: boolean, given?: Api["CertificateInfo"]) => Action} */
 export const judgeCertificate = (refuse, given) => ({
   title: refuse ? "Refuse a certificate" : "Accept a certificate again",
   says: [refuse ? "A fence agent or a quorum client that uses it is refused from now on." : "Clients that use it are admitted again."],
-  fields: text("certificate", "Its name or serial number", { value: given, example: "node1" }),
+  fields: text("certificate", "Its name or serial number", {
+    value: given?.name,
+    example: "node1",
+    help: given?.serial && "Give the one by which it was refused.",
+    offers: given?.serial ? [given.name, given.serial] : undefined,
+  }),
   submit: refuse ? "Refuse" : "Accept",
   danger: refuse,
   commands: (form) => [["certificate", refuse ? "refuse" : "accept", form.text("certificate")]],
@@ -153,7 +164,7 @@ export const addAlert = () => ({
   says: ["Problems are posted to a webhook: Slack, Teams, Discord, Telegram, ntfy, Alertmanager and others. Mail and other programs can be set up only on the storage machine."],
   fields: [
     text("name", "Name", { example: "chat" }),
-    text("url", "Webhook URL", { type: "url", example: "https://chat.example.com/hooks/…" }),
+    text("url", "Webhook URL", { type: "url", help: "As the receiver shows it. It must use https." }),
     select("from", "Report", [["warning", "Warnings and critical problems"], ["critical", "Only critical problems"]]),
     flag("fences", "Also report each fence"),
     advanced(

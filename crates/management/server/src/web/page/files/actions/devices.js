@@ -1,7 +1,7 @@
 // Changes of devices and jobs.
 
 import { call } from "../api.js";
-import { done } from "../dialog.js";
+import { done, unchanged } from "../dialog.js";
 import { advanced, flag, option, select, several, text } from "../form.js";
 import { count, exactSize, list, size } from "../format.js";
 import { go } from "../route.js";
@@ -27,10 +27,12 @@ function notOffered(disks) {
 }
 
 /**
- * Names that no device has: `disk1`, `disk2` and so on.
+ * Names that no device has: `disk1`, `disk2` and so on, or `HEAD-disk1`.
  * @param {number} wanted
+ * @param {string} [head]
  */
-function freeNames(wanted, prefix = "disk") {
+function freeNames(wanted, head) {
+  const prefix = head ? `${head}-disk` : "disk";
   const taken = state.summary?.devices.map((device) => device.name) ?? [];
   const all = Array.from({ length: taken.length + wanted }, (_, position) => `${prefix}${position + 1}`);
   return all.filter((name) => !taken.includes(name)).slice(0, wanted);
@@ -54,28 +56,34 @@ export const losses = ({ data, keys, configuration, quorum_devices }) => [
 export async function add(head) {
   const disks = await call("GET /disks", { head });
   const empty = disks.filter((disk) => !disk.content);
+  /** @type {Set<string>} The paths and names of disks that were added before another one failed. They are not added again. */
+  const added = new Set();
   /** @param {Form} form */
   const chosen = (form) => {
-    const names = freeNames(form.list("disk").length, form.text("prefix"));
-    return form.list("disk").map((path, position) => ({ path, name: names[position] }));
+    const [paths, given] = [form.list("disk"), form.list("names")];
+    const names = [...new Set([...given, ...freeNames(paths.length + given.length, head)])].filter((it) => !added.has(it));
+    return paths.filter((it) => !added.has(it)).map((path, position) => ({ path, name: names[position] }));
   };
   return {
     title: head ? `Add disks of ${head}` : "Add disks",
     says: [
-      "The pool takes each disk whole. With two disks, volumes can be mirrored. With three, the pool survives the loss of any one.",
+      "The pool takes each disk whole, and anything on it is lost. With two disks, volumes can be mirrored. With three, the pool survives the loss of any one.",
       notOffered(disks),
       "Files, iSCSI LUNs and Ceph images can be added only on the storage machine.",
     ],
     fields: [
       several("disk", "Empty disks", empty.map((disk) => [disk.path, describe(disk), disk.path])),
       advanced(
-        text("prefix", "Names begin with", { value: head ? `${head}-disk` : "disk" }),
+        text("names", "Names", { optional: true, help: "In the order of the disks, separated by commas. To restore a backup, use the names in it." }),
         flag("direct", "Bypass the page cache")),
     ],
     submit: "Add",
     commands: (form) => chosen(form).map(({ name, path }) => ["device", "add", name, path, option("--head", head), form.flag("direct") && "--direct"]),
     run: async (form) => {
-      for (const disk of chosen(form)) await call("POST /devices", { ...disk, head, direct: form.flag("direct") });
+      for (const disk of chosen(form)) {
+        await call("POST /devices", { ...disk, head, direct: form.flag("direct") });
+        added.add(disk.path).add(disk.name);
+      }
     },
   };
 }
@@ -87,16 +95,18 @@ export async function add(head) {
 export async function replace(name) {
   const old = await call("GET /devices/{name}", { name });
   const head = old.head ?? undefined;
-  const [disks, impact] = await Promise.all([call("GET /disks", { head }), call("GET /devices/{name}/impact", { name })]);
+  const disks = await call("GET /disks", { head });
+  const onIt = [...state.volumes.values()].filter((it) => it.devices.includes(name));
+  const stranded = ["failed", "missing"].includes(old.state) ? onIt.filter((it) => it.mirrors === 1).map((it) => it.name) : [];
   // The copies of a volume share no device.
-  const neighbours = new Set([...state.volumes.values()].filter((it) => it.mirrors > 1 && it.devices.includes(name)).flatMap((it) => it.devices));
+  const neighbours = new Set(onIt.filter((it) => it.mirrors > 1).flatMap((it) => it.devices));
   const inPool = usableDevices().filter((it) => it.name !== name && it.free_bytes >= old.used_bytes && !neighbours.has(it.name));
   /** @type {import("../form.js").Choice[]} */
   const choices = [];
   for (const disk of disks) if (!disk.content) choices.push([disk.path, describe(disk)]);
   for (const device of inPool) choices.push([device.name, `${device.name}, in the pool, ${size(device.free_bytes)} free`]);
   if (choices.length === 0) throw new Error(`there is no disk to replace ${name} with; install an empty one in the storage machine`);
-  const [fresh] = freeNames(1);
+  const [fresh] = freeNames(1, head);
   /** @type {string | undefined} A disk that was added before something failed is not added again. */
   let added;
   /** @param {Form} form */
@@ -105,7 +115,7 @@ export async function replace(name) {
     title: `Replace ${name}`,
     says: [
       `The contents of ${name} are copied to the other disk while guests keep running. Then ${name} leaves the pool.`,
-      ["failed", "missing"].includes(old.state) && impact.data.length > 0 && `${list(impact.data)} had no other copy. That data cannot be recovered.`,
+      stranded.length > 0 && `There is no other copy of ${list(stranded)}. This is refused until you bring ${name} back, or delete what was only on it.`,
       notOffered(disks),
     ],
     fields: [select("disk", "New disk", choices), advanced(rateField())],
@@ -157,7 +167,11 @@ export async function fail(name) {
     danger: true,
     confirm: force ? name : undefined,
     commands: () => [["device", "fail", name, force && "--force"]],
-    run: () => done(call("POST /devices/{name}/fail", { name, force })),
+    run: async () => {
+      // Without force, the daemon refuses by itself if something would be lost.
+      if (force) unchanged(`${losses(await call("GET /devices/{name}/impact", { name }))}` === `${lost}`, `what depends on ${name}`);
+      await call("POST /devices/{name}/fail", { name, force });
+    },
   };
 }
 
@@ -172,7 +186,7 @@ export const remove = (name) => ({
 });
 
 /** @type {(job: Api["Job"], action: "pause" | "resume" | "cancel") => Action} */
-export function steer({ volume, job }, action) {
+export function steer({ volume, job, id }, action) {
   const [verb, says] = {
     pause: ["Pause", "Copying stops until you resume the job, even after a restart. A volume that lacks a copy lacks it until then."],
     resume: ["Resume", "The job continues where it stopped."],
@@ -186,7 +200,10 @@ export function steer({ volume, job }, action) {
     submit: `${verb} the job`,
     danger: action === "cancel",
     commands: () => [["job", action, volume]],
-    run: () => done(call("POST /jobs/{volume}", { volume, action })),
+    run: async () => {
+      unchanged((await call("GET /jobs", {})).some((it) => it.id === id), `the job of ${volume}`);
+      await call("POST /jobs/{volume}", { volume, action });
+    },
   };
 }
 

@@ -1,7 +1,7 @@
 // Fence domains, their members, and fences.
 
 import { call } from "../api.js";
-import { done } from "../dialog.js";
+import { done, unchanged } from "../dialog.js";
 import { advanced, amount, option, select, several, text } from "../form.js";
 import { list, ownerOf } from "../format.js";
 import { go } from "../route.js";
@@ -62,7 +62,10 @@ export const create = () => ({
 /** @type {(domain: Domain) => Action} */
 export const remove = (domain) => ({
   title: `Delete the fence domain ${domain.name}`,
-  says: [`Its mailbox is deleted, and its members are no longer fenced together. The data of ${volumesOf(domain)} stays.`],
+  says: [
+    "The grants to the domain are removed. Members that have access only through them lose their disks at once.",
+    `Its mailbox is deleted, and its members are no longer fenced together. The data of ${volumesOf(domain)} stays.`,
+  ],
   submit: "Delete",
   danger: true,
   confirm: domain.name,
@@ -88,7 +91,9 @@ export const addVolume = (domain) => ({
   submit: "Add",
   commands: (form) => form.list("volumes").map((volume) => ["domain", "volume", "add", domain, volume]),
   run: async (form) => {
-    for (const volume of form.list("volumes")) await call("PUT /domains/{domain}/volumes/{volume}", { domain, volume });
+    // Some were added already if this is the second attempt.
+    const present = new Set((await call("GET /domains/{name}", { name: domain })).volumes.map((it) => it.volume));
+    for (const volume of form.list("volumes")) if (!present.has(volume)) await call("PUT /domains/{domain}/volumes/{volume}", { domain, volume });
   },
 });
 
@@ -102,6 +107,12 @@ export const removeVolume = (domain, volume) => ({
   run: () => done(call("DELETE /domains/{domain}/volumes/{volume}", { domain, volume })),
 });
 
+/**
+ * A name may itself have spaces and commas.
+ * @param {Form} form
+ */
+const initiatorsOf = (form) => form.text("initiators").replace(/InitiatorName=/gi, "").split(/[\s,]+(?=(?:iqn|eui|naa|nqn)\.|$)/i).filter(Boolean);
+
 /** @type {(domain: Domain) => Promise<Action>} */
 export const addMember = async ({ name, members }) => ({
   title: `Add a member to ${name}`,
@@ -111,6 +122,7 @@ export const addMember = async ({ name, members }) => ({
     text("initiators", "Initiators", {
       example: "iqn.2026-11.com.example:vm1",
       help: "Its iSCSI names and host NQNs, separated by commas.",
+      isList: true,
       offers: await candidates(name, members.flatMap((member) => member.initiators)),
     }),
     select("method", "Fence method", [["reservation", "Reservation: it loses the domain's volumes"], ["fabric", "Fabric: it cannot log in either"]], {
@@ -120,11 +132,11 @@ export const addMember = async ({ name, members }) => ({
   ],
   submit: "Add",
   commands: (form) => [[
-    "domain", "member", "add", name, form.text("member"), form.list("initiators").map((it) => ["--initiator", it]),
+    "domain", "member", "add", name, form.text("member"), initiatorsOf(form).map((it) => ["--initiator", it.replaceAll(",", ",,")]),
     "--method", form.text("method"), "--votes", form.text("votes"),
   ]],
   run: (form) => done(call("POST /domains/{domain}/members", {
-    domain: name, member: form.text("member"), initiators: form.list("initiators"), methods: [form.text("method")], votes: form.number("votes"),
+    domain: name, member: form.text("member"), initiators: initiatorsOf(form), methods: [form.text("method")], votes: form.number("votes"),
   })),
 });
 
@@ -144,48 +156,70 @@ export const removeMember = ({ domain, member }) => ({
  * @param {string[]} methods
  */
 async function fenceNow(domain, member, methods) {
-  const { proven } = await call("POST /domains/{domain}/members/{member}/fence", { domain, member, methods, wait_ms: PATIENCE_MS });
-  return `${member} is fenced, proven by ${proven}.`;
+  const { proven, not_served } = await call("POST /domains/{domain}/members/{member}/fence", { domain, member, methods, wait_ms: PATIENCE_MS });
+  return [`${member} is fenced, proven by ${proven}.`, not_served.length > 0 && ` On ${list(not_served)}, the fence applies as soon as it is served again.`];
 }
+
+/**
+ * The epoch in which a member was fenced, if it is fenced now.
+ * @param {string} domain
+ * @param {string} member
+ */
+const fencedIn = async (domain, member) => (await call("GET /domains/{domain}/members", { domain })).find((it) => it.member === member)?.fence?.epoch;
 
 /** @type {(domain: Domain, member: Member) => Action} */
 export const fence = (domain, { member, methods }) => ({
   title: `Fence ${member}`,
   says: [
     `${member} loses ${volumesOf(domain)} at once. When the fence is complete, none of its writes reaches the storage.`,
-    `Its methods: ${list(methods)}. It has no access until you unfence it.`,
+    `Its methods: ${list(methods)}. It has no access until it is unfenced.`,
+    methods.some((it) => it.startsWith("stonith")) && "The method stonith resets its machine, or powers it off.",
   ],
   submit: `Fence ${member}`,
   danger: true,
-  commands: () => [["fence", domain.name, member]],
+  commands: () => [["fence", domain.name, member, "--wait", `${PATIENCE_MS / 1000}s`]],
   run: () => fenceNow(domain.name, member, []),
 });
 
-/** @type {(domain: string, member: string) => Action} */
-export const confirmOff = (domain, member) => ({
-  title: `Confirm that ${member} is off`,
-  says: [
-    `${member} has lost its access, but nothing proves yet that its machine has stopped. The other members wait for that proof.`,
-    "Power the machine off, and check that it is off. When you confirm, the other members continue.",
-  ],
-  submit: "It is off",
-  danger: true,
-  commands: () => [["fence", domain, member, "--method", "reservation"]],
-  run: () => fenceNow(domain, member, ["reservation"]),
-});
+/** @type {(domain: string, member: string) => Promise<Action>} */
+export async function confirmOff(domain, member) {
+  const epoch = await fencedIn(domain, member);
+  if (epoch === undefined) throw new Error(`${member} is no longer fenced`);
+  return {
+    title: `Confirm that ${member} is off`,
+    says: [
+      `${member} has lost its access, but nothing proves yet that its machine has stopped. The other members wait for that proof.`,
+      "Power the machine off, and check that it is off. When you confirm, the other members continue.",
+    ],
+    submit: "It is off",
+    danger: true,
+    commands: () => [["fence", domain, member, "--method", "reservation"]],
+    run: async () => {
+      // A member that has restarted and rejoined meanwhile would be fenced again.
+      unchanged(await fencedIn(domain, member) === epoch, `the fence of ${member}`);
+      return fenceNow(domain, member, ["reservation"]);
+    },
+  };
+}
 
 /** @type {(domain: Domain, member: Member) => Action} */
-export const unfence = (domain, { member }) => ({
+export const unfence = (domain, { member, fence }) => ({
   title: `Unfence ${member}`,
   says: [
-    `${member} gets ${volumesOf(domain)} back.`,
+    `${member} gets ${volumesOf(domain)} back. It must register again.`,
     "Restart its machine first. Stale data in its memory could corrupt what the other members have written since the fence.",
   ],
   submit: `Unfence ${member}`,
   danger: true,
   commands: () => [["unfence", domain.name, member]],
-  run: () => done(call("POST /domains/{domain}/members/{member}/unfence", { domain: domain.name, member })),
+  run: async () => {
+    unchanged(await fencedIn(domain.name, member) === fence?.epoch, `the fence of ${member}`);
+    await call("POST /domains/{domain}/members/{member}/unfence", { domain: domain.name, member });
+  },
 });
+
+/** `crypto.randomUUID` does not exist on a page without TLS, unless its host is this machine. */
+const claimId = () => "xxxxxxxx-xxxx-4xxx-8xxx-xxxxxxxxxxxx".replace(/x/g, () => (crypto.getRandomValues(new Uint8Array(1))[0] % 16).toString(16));
 
 /** @type {(domain: Domain) => Action} */
 export const race = ({ name, members, epoch }) => ({
@@ -201,7 +235,7 @@ export const race = ({ name, members, epoch }) => ({
   commands: (form) => [["domain", "race", name, "--as", form.list("group")[0], option("--with", form.list("group").slice(1)), "--epoch", epoch]],
   run: async (form) => {
     const [member, ...others] = form.list("group");
-    const { winners, fenced } = await call("POST /domains/{domain}/race", { domain: name, member, with: others, epoch, id: crypto.randomUUID() });
+    const { winners, fenced } = await call("POST /domains/{domain}/race", { domain: name, member, with: others, epoch, id: claimId() });
     return `Winners: ${list(winners) || "nobody"}. Fenced: ${list(fenced) || "nobody"}.`;
   },
 });

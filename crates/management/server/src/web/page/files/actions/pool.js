@@ -4,8 +4,8 @@ import { call, send } from "../api.js";
 import { button, done } from "../dialog.js";
 import { h } from "../dom.js";
 import { flag, several, text } from "../form.js";
-import { count, list, sentence, size } from "../format.js";
-import { state } from "../store.js";
+import { count, exactTime, list, sentence, size } from "../format.js";
+import { state, volumes } from "../store.js";
 import { buttons, notice } from "../widgets.js";
 import { verified } from "./volumes.js";
 
@@ -16,7 +16,7 @@ const BACKUP_MAX_BYTES = 16 << 20;
 export const setRepair = () => ({
   title: "Automatic repair",
   says: ["When a device has been failed or missing for this long, its copies are rebuilt on other devices."],
-  fields: text("after", "Rebuild after", { value: "10m", help: "From 1s to 30d, or never." }),
+  fields: text("after", "Rebuild after", { value: exactTime(state.summary?.pool.repair?.after_s || 600), help: "From 1s to 30d, or never." }),
   submit: "Save",
   commands: (form) => [["pool", "set", "--repair-after", form.text("after")]],
   run: (form) => done(call("POST /pool/set", { repair_after: form.text("after") })),
@@ -25,7 +25,7 @@ export const setRepair = () => ({
 /** @type {() => Action} */
 export const suspendRepair = () => ({
   title: "Suspend automatic repair",
-  says: ["No lost copy is rebuilt until you resume it. Use this while you work on disks or cables."],
+  says: ["No new repair starts until you resume it. Those that are running continue. Use this while you work on disks or cables."],
   submit: "Suspend",
   commands: () => [["pool", "repair", "suspend"]],
   run: () => done(call("POST /pool/repair/suspend", {})),
@@ -43,15 +43,18 @@ export const resumeRepair = () => ({
 /** @type {() => Action} */
 export const verifyAll = () => ({
   title: "Verify all volumes",
-  says: ["The copies of every volume are read and compared, while guests keep running. This can take days. It continues if you close this dialog."],
+  says: [
+    "The copies of every volume are read and compared, while guests keep running. This can take days.",
+    "It continues if you close this dialog, but not if you close the page.",
+  ],
   fields: flag("repair", "Overwrite the copies that differ", "Checksums or the majority decide which copy is right."),
   submit: "Verify",
   commands: (form) => [["volume", "verify", "--all", form.flag("repair") && "--repair"]],
   run: async (form) => {
-    const { volumes, not_verified } = await call("POST /pool/verify", { repair: form.flag("repair") });
-    const differing = volumes.filter((it) => it.mismatched_bytes + it.skipped_bytes + it.keys_stale.length > 0);
+    const { volumes: all, not_verified } = await call("POST /pool/verify", { repair: form.flag("repair") });
+    const differing = all.filter((it) => it.mismatched_bytes + it.skipped_bytes + it.keys_stale.length > 0);
     return [
-      h("p", {}, `${count(volumes.length, "volume")} verified, ${differing.length} of them with findings.`),
+      h("p", {}, `${count(all.length, "volume")} verified, ${differing.length} of them with findings.`),
       differing.map(verified),
       not_verified.map(({ volume, reason }) => h("p", {}, `${volume} was not verified: ${reason}.`)),
     ];
@@ -121,7 +124,8 @@ export const checkBackup = () => ({
 export const exportPool = () => ({
   title: "Export the pool",
   says: [
-    `This machine stops serving all ${count(state.volumes.size, "volume")}, and releases the disks. Data and keys stay on them, for another machine to import.`,
+    `This machine stops serving its ${count(volumes().length, "volume")}, and guests lose their disks.`,
+    "It releases the devices. Data and keys stay on them, for another machine to import.",
   ],
   fields: flag("force", "Even if initiators are logged in"),
   submit: "Export",

@@ -71,17 +71,25 @@ export const switchTo = (head) => ({
 });
 
 /** @type {(head: string) => Action} */
-export const remove = (head) => ({
-  title: `Remove ${head}`,
-  role: "admin",
-  says: [`${head} no longer belongs to the pool, and can neither vote nor take over.`],
-  fields: flag("dead", "It is powered off and will stay off", "It is then not fenced. If it still runs, data can be corrupted."),
-  submit: "Remove",
-  danger: true,
-  confirm: head,
-  commands: (form) => [["head", "remove", head, form.flag("dead") && "--dead"]],
-  run: (form) => done(call("DELETE /heads/{head}", { head, dead: form.flag("dead") })),
-});
+export function remove(head) {
+  const hasOwnDisks = state.summary?.machines.some((it) => it.name === head);
+  return {
+    title: `Remove ${head}`,
+    role: "admin",
+    says: [
+      `${head} no longer belongs to the pool, and can neither vote nor take over.`,
+      hasOwnDisks
+        ? "Its devices leave the pool, and the copies on them are discarded. This is refused if a volume has no complete copy elsewhere."
+        : "It is fenced first. If its fence method is stonith, that powers it off.",
+    ],
+    fields: !hasOwnDisks && flag("dead", "It is powered off and will stay off", "It is then not fenced. If it still runs, data can be corrupted."),
+    submit: "Remove",
+    danger: true,
+    confirm: head,
+    commands: (form) => [["head", "remove", head, form.flag("dead") && "--dead"]],
+    run: (form) => done(call("DELETE /heads/{head}", { head, dead: form.flag("dead") })),
+  };
+}
 
 /** @type {(heads: string[]) => Action} */
 export const takeOver = (heads) => ({

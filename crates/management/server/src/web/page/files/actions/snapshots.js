@@ -1,8 +1,8 @@
 // Snapshots, clones and schedules.
 
 import { call } from "../api.js";
-import { done } from "../dialog.js";
-import { amount, flag, option, several, text } from "../form.js";
+import { done, unchanged } from "../dialog.js";
+import { advanced, amount, flag, option, several, text } from "../form.js";
 import { exactTime, list, moment } from "../format.js";
 import { go } from "../route.js";
 import { volumes } from "../store.js";
@@ -40,8 +40,13 @@ export const take = (subject) => ({
   run: (form) => done(call("POST /snapshots", { ...subjectOf(subject, form).fields, name: form.text("name"), reserve: form.flag("reserve") })),
 });
 
+/** @type {(volume: string, name: string, uuid: string) => Promise<void>} */
+async function isStill(volume, name, uuid) {
+  unchanged((await call("GET /volumes/{volume}/snapshots/{name}", { volume, name })).uuid === uuid, `the snapshot called ${volume}@${name}`);
+}
+
 /** @type {(snapshot: Api["Snapshot"]) => Action} */
-export const remove = ({ volume, name, time, used_by = [] }) => ({
+export const remove = ({ volume, name, uuid, time, used_by = [] }) => ({
   title: `Delete ${volume}@${name}`,
   role: "volumes",
   says: [`The state of ${moment(time)} is lost. ${volume} and its other snapshots do not change.`, used_by.length > 0 && `It is used by ${list(used_by)}.`],
@@ -49,11 +54,14 @@ export const remove = ({ volume, name, time, used_by = [] }) => ({
   submit: "Delete",
   danger: true,
   commands: (form) => [["snapshot", "delete", `${volume}@${name}`, form.flag("force") && "--force"]],
-  run: (form) => done(call("POST /snapshots/{name}/delete", { name, volumes: [volume], force: form.flag("force") })),
+  run: async (form) => {
+    await isStill(volume, name, uuid);
+    await call("POST /snapshots/{name}/delete", { name, volumes: [volume], force: form.flag("force") });
+  },
 });
 
 /** @type {(snapshot: Api["Snapshot"]) => Promise<Action>} */
-export async function rollBack({ volume, name, time, group }) {
+export async function rollBack({ volume, name, uuid, time, group }) {
   const together = group ? (await call("GET /snapshots", {})).filter((it) => it.group === group).map((it) => it.volume) : [volume];
   /** @param {Form} form */
   const chosen = (form) => (together.length > 1 ? form.list("volumes") : [volume]);
@@ -69,7 +77,10 @@ export async function rollBack({ volume, name, time, group }) {
     danger: true,
     confirm: volume,
     commands: (form) => [["snapshot", "rollback", `${chosen(form)}@${name}`]],
-    run: (form) => done(call("POST /snapshots/{name}/rollback", { name, volumes: chosen(form) })),
+    run: async (form) => {
+      await isStill(volume, name, uuid);
+      await call("POST /snapshots/{name}/rollback", { name, volumes: chosen(form) });
+    },
   };
 }
 
@@ -80,7 +91,9 @@ export const clone = ({ volume, name }) => ({
   says: ["The new volume can be used at once. It has no keys and no grants."],
   fields: [fresh.name(), flag("view", "Only a read-only view", "A view takes no space, and ignores the settings below."), fresh.fields()],
   submit: "Clone",
-  commands: (form) => [["volume", "create", form.text("name"), "--from", `${volume}@${name}`, form.flag("view") ? "--view" : fresh.words(form)]],
+  commands: (form) => (form.flag("view")
+    ? [["volume", "create", form.text("name"), "--from", `${volume}@${name}`, "--view"]]
+    : fresh.commands(form, ["--from", `${volume}@${name}`])),
   run: async (form) => {
     const view = form.flag("view");
     /** @type {Api["VolumeCreate"]} */
@@ -89,24 +102,56 @@ export const clone = ({ volume, name }) => ({
   },
 });
 
-/** @type {(subject: Subject, old?: Api["Schedule"]) => Action} */
-export const schedule = (subject, old) => ({
-  title: old ? `Change the schedule ${old.name}` : `Schedule snapshots${ofWhat(subject)}`,
+/** @param {Api["Schedule"]} [old] */
+const periodFields = (old) => [
+  text("every", "Every", { value: old ? exactTime(old.every_s) : "1h", help: "Like 15m, 1h or 1d." }),
+  amount("keep", "Snapshots to keep", { value: old?.keep ?? 24 }),
+];
+
+/** @type {(form: Form, of: ReturnType<typeof subjectOf>, name?: string) => Words[]} */
+const scheduleCommands = (form, of, name) =>
+  [["snapshot", "schedule", of.word, "--every", form.text("every"), "--keep", form.text("keep"), option("--name", name)]];
+
+/** @type {(form: Form, of: ReturnType<typeof subjectOf>, name?: string) => Promise<void>} */
+const saveSchedule = (form, of, name) =>
+  done(call("POST /schedules", { schedule: { ...of.fields, name, every: form.text("every"), keep: form.number("keep") ?? 0 } }));
+
+/** @type {(subject: Subject) => Action} */
+export const schedule = (subject) => ({
+  title: `Schedule snapshots${ofWhat(subject)}`,
   role: "volumes",
-  says: ["The schedule takes snapshots regularly, and deletes its oldest ones."],
-  fields: [
-    old && !old.domain ? several("volumes", "Volumes", volumes().map((it) => it.name), { chosen: old.volumes }) : subjectField(subject),
-    text("every", "Every", { value: old ? exactTime(old.every_s) : "1h", help: "Like 15m, 1h or 1d." }),
-    amount("keep", "Snapshots to keep", { value: old?.keep ?? 24 }),
-  ],
+  says: ["The schedule takes a snapshot now and in each period, and deletes its oldest ones."],
+  fields: [subjectField(subject), periodFields(), advanced(text("name", "Name", { optional: true, example: "hourly" }))],
   submit: "Save",
-  commands: (form) => [
-    ["snapshot", "schedule", subjectOf(subject, form).word, "--every", form.text("every"), "--keep", form.text("keep"), option("--name", old?.name)],
-  ],
-  run: (form) => done(call("POST /schedules", {
-    schedule: { ...subjectOf(subject, form).fields, name: old?.name, every: form.text("every"), keep: form.number("keep") ?? 0 },
-  })),
+  commands: (form) => scheduleCommands(form, subjectOf(subject, form), form.optional("name")),
+  run: async (form) => {
+    const [of, name, seconds] = [subjectOf(subject, form), form.optional("name"), form.seconds("every")];
+    // The daemon would change the schedule that has the name, and delete the snapshots that it then no longer keeps.
+    const usual = `${of.fields.domain ?? of.fields.volumes[0]}-`;
+    /** @param {Api["Schedule"]} it */
+    const isUsual = (it) => it.name.startsWith(usual) && /^(\d+[smhd])+$/.test(it.name.slice(usual.length)) && it.every_s === seconds;
+    const same = (await call("GET /schedules", {})).find((it) => (name ? it.name === name : isUsual(it)));
+    if (same) throw new Error(`the schedule ${same.name} exists; change that one, or give this one another name under "More options"`);
+    await saveSchedule(form, of, name);
+  },
 });
+
+/** @type {(old: Api["Schedule"]) => Action} */
+export function changeSchedule(old) {
+  const of = { word: old.domain ? `domain:${old.domain}` : old.volumes.join(","), fields: { domain: old.domain ?? undefined, volumes: old.volumes } };
+  return {
+    title: `Change the schedule ${old.name}`,
+    role: "volumes",
+    says: [
+      `It is for ${old.domain ? `the domain ${old.domain}` : list(old.volumes)}. For other volumes, add another schedule.`,
+      "If you keep fewer snapshots, the oldest ones are deleted.",
+    ],
+    fields: periodFields(old),
+    submit: "Save",
+    commands: (form) => scheduleCommands(form, of, old.name),
+    run: (form) => saveSchedule(form, of, old.name),
+  };
+}
 
 /** @type {(name: string) => Action} */
 export const unschedule = (name) => ({

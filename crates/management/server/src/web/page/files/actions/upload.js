@@ -42,9 +42,10 @@ export const upload = () => ({
   says: ["A raw disk image from this computer becomes a new volume. Keep this dialog open until it has arrived."],
   fields: [text("file", "Raw image", { type: "file" }), fresh.name(), fresh.fields()],
   submit: "Import",
-  commands: (form) => [["volume", "create", form.text("name"), "--from-file", form.text("file"), fresh.words(form)]],
+  commands: (form) => fresh.commands(form, ["--from-file", form.text("file"), "--format", "raw"]),
   run: async (form, progress) => {
     const file = form.file("file");
+    if (file.size === 0) throw new Error(`${file.name} is empty`);
     const start = binary((await read(file, 0)).subarray(0, 512));
     const [format] = Object.entries(FORMATS).find(([, magic]) => start.startsWith(magic)) ?? [];
     if (format) throw new Error(`${file.name} is a ${format} file; unpack it or convert it to a raw image (the command line also reads qcow2)`);
@@ -57,7 +58,8 @@ export const upload = () => ({
         await call("POST /volumes/{volume}/transfers/{id}/write", { volume, id, parts: [{ offset_bytes, length_bytes: part.length, base64 }] });
       }
     } catch (error) {
-      await call("DELETE /volumes/{volume}/transfers/{id}", { volume, id });
+      // The daemon also undoes a transfer by itself, and the first error is the one that tells why.
+      await call("DELETE /volumes/{volume}/transfers/{id}", { volume, id }).catch(() => {});
       throw error;
     }
     await call("POST /volumes/{volume}/transfers/{id}/finish", { volume, id });

@@ -1,7 +1,7 @@
 // Creating, changing and deleting volumes, and their copies.
 
 import { call } from "../api.js";
-import { done } from "../dialog.js";
+import { done, unchanged } from "../dialog.js";
 import { h } from "../dom.js";
 import { advanced, amount, flag, lines, option, select, several, text } from "../form.js";
 import { count, exactSize, exactTime, list, size } from "../format.js";
@@ -20,11 +20,13 @@ const REGISTRANTS = [["session", "Each session, as the standard says"], ["initia
 /** @returns {Choice[]} */
 const deviceChoices = () => usableDevices().map((it) => [it.name, it.name, [`${size(it.free_bytes)} free`, it.head].filter(Boolean).join(", in ")]);
 
-/** @param {number} value */
-function copies(value) {
-  const most = tenant() ? 4 : Math.min(4, Math.max(1, usableDevices().length));
-  const choices = ["1: no protection", "2: survives the loss of a disk", "3", "4"].slice(0, most);
-  return select("mirrors", "Copies", choices.map((label, position) => [String(position + 1), label]), { value: Math.min(value, most) });
+/** @param {number} [now] how many the volume has; that stays the default, even if there are too few devices for it */
+function copies(now) {
+  const most = Math.max(now ?? 1, tenant() ? 4 : Math.min(4, usableDevices().length));
+  const labels = ["1: no protection", "2: survives the loss of a disk"];
+  /** @type {Choice[]} */
+  const choices = Array.from({ length: most }, (_, position) => [String(position + 1), labels[position] ?? String(position + 1)]);
+  return select("mirrors", "Copies", choices, { value: now ?? Math.min(2, most) });
 }
 
 /** @param {{iops?: number | null, rate_bytes_per_second?: number | null}} now */
@@ -50,7 +52,7 @@ export function limitsOf(form, { rate_bytes_per_second: rate }) {
 export const fresh = {
   name: () => text("name", "Name", { example: "db-data", help: "Letters, digits, '-', '_' and '.'" }),
   fields: () => [
-    copies(2),
+    copies(),
     advanced(
       !tenant() && several("on", "Devices", deviceChoices(), { optional: true, help: "By default, the pool chooses." }),
       !tenant() && flag("striped", "Stripe each copy over several devices"),
@@ -60,12 +62,15 @@ export const fresh = {
       amount("lun", "LUN", { optional: true }),
       limitFields({})),
   ],
-  /** @param {Form} form */
-  words: (form) => [
-    option("--mirrors", form.text("mirrors")), option("--on", form.list("on")), form.flag("striped") && ["--layout", "striped"],
-    form.text("writes") === "cached" && ["--writes", "cached"], form.text("registrants") === "initiator" && ["--registrants", "initiator"],
-    form.flag("persist") && ["--persist", "always"], option("--lun", form.text("lun")), option("--iops", form.text("iops")),
-    option("--rate", form.sizeWord("rate")),
+  /** @type {(form: Form, source: Words) => Words[]} */
+  commands: (form, source) => [
+    [
+      "volume", "create", form.text("name"), source,
+      option("--mirrors", form.text("mirrors")), option("--on", form.list("on")), form.flag("striped") && ["--layout", "striped"],
+      form.text("writes") === "cached" && ["--writes", "cached"], form.flag("persist") && ["--persist", "always"],
+      option("--lun", form.text("lun")), option("--iops", form.text("iops")), option("--rate", form.sizeWord("rate")),
+    ],
+    ...(form.text("registrants") === "initiator" ? [["volume", "set", form.text("name"), "--registrants", "initiator"]] : []),
   ],
   /** @type {(form: Form, size_bytes: number) => Api["VolumeCreate"]} */
   request: (form, size_bytes) => ({
@@ -95,9 +100,7 @@ export const create = () => ({
     fresh.fields(),
   ],
   submit: "Create",
-  commands: (form) => [
-    ["volume", "create", form.text("name"), "--size", form.sizeWord("size"), form.text("block") === "4096" && ["--block-size", 4096], fresh.words(form)],
-  ],
+  commands: (form) => fresh.commands(form, ["--size", form.sizeWord("size"), form.text("block") === "4096" && ["--block-size", 4096]]),
   run: async (form) => go("volumes", (await call("POST /volumes", fresh.request(form, form.size("size")))).name),
 });
 
@@ -173,11 +176,12 @@ export const oneRegistrant = (name) => ({
 });
 
 /** @type {(volume: Volume) => Action} */
-export const remove = ({ name, size_bytes, in_use_by = [] }) => ({
+export const remove = ({ name, uuid, size_bytes, snapshots, in_use_by = [] }) => ({
   title: `Delete ${name}`,
   role: "volumes",
   says: [
     `All data of ${name} (${size(size_bytes)}) is lost, with its keys and grants. This cannot be undone.`,
+    Boolean(snapshots?.count) && "This is refused while it has snapshots: delete them first.",
     in_use_by.length > 0 && `It is in use by ${list(in_use_by)}.`,
   ],
   fields: flag("force", "Delete it even if initiators use it or are registered"),
@@ -185,7 +189,11 @@ export const remove = ({ name, size_bytes, in_use_by = [] }) => ({
   danger: true,
   confirm: name,
   commands: (form) => [["volume", "delete", name, form.flag("force") && "--force"]],
-  run: (form) => call("DELETE /volumes/{name}", { name, force: form.flag("force") }).then(() => go("volumes")),
+  run: async (form) => {
+    unchanged((await call("GET /volumes/{name}", { name })).uuid === uuid, `the volume called ${name}`);
+    await call("DELETE /volumes/{name}", { name, force: form.flag("force") });
+    go("volumes");
+  },
 });
 
 /** @type {(volume: Volume) => Action} */
@@ -202,13 +210,17 @@ export const addMirror = ({ name, size_bytes, devices }) => ({
 });
 
 /** @type {(volume: Volume, plex: Api["Plex"]) => Action} */
-export const removeMirror = ({ name, mirrors }, { plex, devices: [on] }) => ({
+export const removeMirror = ({ name, mirrors }, { plex, uuid, devices: [on] }) => ({
   title: `Remove copy ${plex} of ${name}`,
   says: [`The copy on ${on} is discarded. ${name} then has ${count(mirrors - 1, "copy", "copies")}.`, mirrors === 2 && "The loss of a disk then loses its data."],
   submit: "Remove the copy",
   danger: true,
   commands: () => [["volume", "remove-mirror", name, "--on", on]],
-  run: () => done(call("POST /volumes/{name}/remove-mirror", { name, on })),
+  run: async () => {
+    const now = await call("GET /volumes/{name}", { name });
+    unchanged(now.mirrors === mirrors && now.plexes.some((it) => it.uuid === uuid && it.devices.includes(on)), name);
+    await call("POST /volumes/{name}/remove-mirror", { name, on });
+  },
 });
 
 /** @type {(volume: Volume) => Action} */
@@ -245,7 +257,7 @@ const believeField = (name, label) => select("believe", "The copy that is right"
 /** @type {(name: string) => Action} */
 export const verify = (name) => ({
   title: `Verify ${name}`,
-  says: ["All copies are read and compared, while guests keep running. A large volume takes hours. It continues if you close this dialog."],
+  says: ["All copies are read and compared, while guests keep running. A large volume takes hours. It continues if you close this dialog, but not if you close the page."],
   fields: [flag("repair", "Overwrite the copies that differ"), believeField(name, "Decide by checksum or majority")],
   submit: "Verify",
   commands: (form) => [["volume", "verify", name, form.flag("repair") && ["--repair", option("--believe", form.text("believe"))]]],

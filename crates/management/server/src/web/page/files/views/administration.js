@@ -62,7 +62,7 @@ const chap = () => loaded(use("GET /chap", {}), (rows) => table({
   name: "accounts",
   rows,
   key: (it) => it.user,
-  text: (it) => `${it.user} ${it.initiator}`,
+  text: (it) => [it.user, it.initiator].join(" "),
   empty: tenant() ? "There are no accounts. Only initiators in the tenant's networks can log in." : "There are no accounts, so an initiator can log in under any name.",
   columns: [
     { title: "User", cell: (it) => it.user, by: (it) => it.user },
@@ -83,7 +83,7 @@ const certificates = () => loaded(use("GET /certificates", {}), (rows) => table(
     { title: "Seen at", cell: (it) => it.at },
     { title: "Expires", cell: (it) => it.ends && moment(it.ends), by: (it) => it.ends ?? "" },
   ],
-  actions: (it) => it.refused && button("Accept again", () => accounts.judgeCertificate(false, it.name)),
+  actions: (it) => it.refused && button("Accept again", () => accounts.judgeCertificate(false, it)),
 }));
 
 export const accessView = () => [

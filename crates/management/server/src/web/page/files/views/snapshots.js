@@ -1,6 +1,6 @@
 // Snapshots and their schedules.
 
-import { clone, remove, rollBack, schedule, take, unschedule } from "../actions/snapshots.js";
+import { changeSchedule, clone, remove, rollBack, schedule, take, unschedule } from "../actions/snapshots.js";
 import { button } from "../dialog.js";
 import { h } from "../dom.js";
 import { duration, list, moment, sentence, size } from "../format.js";
@@ -33,7 +33,7 @@ export const scheduleTable = (isWanted) => loaded(use("GET /schedules", {}), (al
   name: "schedules",
   rows: all.filter(isWanted),
   key: (it) => it.name,
-  text: (it) => `${it.name} ${it.volumes} ${it.domain}`,
+  text: (it) => [it.name, ...it.volumes, it.domain].join(" "),
   empty: "There are no schedules.",
   columns: [
     { title: "Name", cell: (it) => it.name, by: (it) => it.name },
@@ -42,7 +42,7 @@ export const scheduleTable = (isWanted) => loaded(use("GET /schedules", {}), (al
     { title: "Keeps", cell: (it) => it.keep, by: (it) => it.keep, numeric: true },
     { title: "Next", cell: (it) => (it.failure ? badge(it.failure, "bad") : moment(it.next)), by: (it) => it.next },
   ],
-  actions: (it) => [button("Change", () => schedule({ domain: it.domain ?? undefined }, it)), button("Remove", () => unschedule(it.name), "risky")],
+  actions: (it) => [button("Change", () => changeSchedule(it)), button("Remove", () => unschedule(it.name), "risky")],
 }));
 
 export const snapshotsView = () => [
