@@ -103,6 +103,9 @@ export const problemRow = (problem) => h("ul", { class: "problems" }, row(proble
  * @param {string} name
  */
 export const problemsOf = (kinds, name) => problemList((state.summary?.health.problems ?? []).filter(({ id }) => {
+  if (!kinds.test(id)) return false;
   const object = id.slice(id.indexOf(":") + 1);
-  return kinds.test(id) && (object === name || object.startsWith(`${name}/`));
+  // `acme/db` belongs to the tenant acme, and not to a volume or domain of that name.
+  if (id.startsWith("qemu-registrants:")) return volumeOf(object) === name;
+  return (/^(fence-not-proven|member-suspect):/.test(id) ? object.slice(0, object.lastIndexOf("/")) : object.split(":")[0]) === name;
 }));

@@ -9,7 +9,7 @@ const TONES = {
   good: ["good", "ok", "online", "active", "standby", "member", "attached", "current"],
   busy: ["resync", "running", "filling", "evacuating", "stale"],
   warn: ["warning", "degraded", "paused", "suspect", "moved", "unavailable"],
-  quiet: ["evacuated", "unknown", "cancelled"],
+  quiet: ["evacuated", "unknown", "cancelled", "unused"],
 };
 
 /**

@@ -9,38 +9,52 @@ import { tenant, use } from "../store.js";
 import { buttons, card, copyable, facts, loaded, notice, switcher } from "../widgets.js";
 
 const UNKNOWN = "STORAGE-ADDRESS";
+const CHAP = "Fill in the user and the secret of the guest's CHAP account.";
 
 /** @param {string} host */
 const isLoopback = (host) => /^(localhost|127\.|\[::1\])/.test(host);
 
+const ANY_HOST = /^(0\.0\.0\.0|\[::\])(?=:)/;
+
+/** A portal that listens on all addresses is probably reached where this page is, unless that is through a tunnel. */
+const guess = () => (isLoopback(location.hostname) ? UNKNOWN : location.hostname);
+
 /**
- * A portal that listens on all addresses is reached where this page is, unless that is through a tunnel.
- * @param {string} portal
+ * Where a guest connects to, each address once. A loopback portal counts only if there is no other.
+ * @param {string[]} portals
  */
-function reachable(portal) {
-  const [host, port] = [portal.slice(0, portal.lastIndexOf(":")), portal.slice(portal.lastIndexOf(":") + 1)];
-  const guess = isLoopback(location.hostname) ? UNKNOWN : location.hostname;
-  const name = ["0.0.0.0", "[::]"].includes(host) ? guess : host;
-  return { address: `${name}:${port}`, host: name.replace(/^\[|\]$/g, ""), port };
+function reachable(portals) {
+  const useful = portals.every(isLoopback) ? portals : portals.filter((it) => !isLoopback(it));
+  return [...new Set(useful.map((it) => it.replace(ANY_HOST, guess)))].map((address) => {
+    const colon = address.lastIndexOf(":");
+    return { address, host: address.slice(0, colon).replace(/^\[|\]$/g, ""), port: address.slice(colon + 1) };
+  });
 }
+
+/**
+ * One word for PowerShell, which also ends a string at a typographic quote.
+ * @param {string} word
+ */
+const forPowerShell = (word) => (/^\w[\w.:/-]*$/.test(word) ? word : `'${word.replace(/['\u2018-\u201b]/g, "$&$&")}'`);
 
 /**
  * @typedef {object} Way
  * @property {Api["Connection"]} connection
- * @property {string} initiator a name that is granted
+ * @property {ReturnType<typeof reachable>} portals those of the guest's protocol
+ * @property {string} initiator the name that is granted, if there is only one
  * @property {string} user the CHAP user for discovery
  */
 
-/** @type {Record<string, (way: Way) => {name: string, lines: (string | false)[]}>} */
+/** @type {Record<string, (way: Way) => {name: string, lines: (string | false)[], notes: (string | false)[]}>} */
 const GUESTS = {
-  Linux: ({ connection: { iscsi, authentication } }) => ({
+  Linux: ({ connection: { iscsi, authentication }, portals }) => ({
     name: "cat /etc/iscsi/initiatorname.iscsi",
     lines: [
-      ...iscsi.portals.map(reachable).flatMap(({ address }) => {
+      ...portals.flatMap(({ address }) => {
         const node = `iscsiadm -m node -T ${quoted(iscsi.target)} -p ${quoted(address)}`;
         return [
           `${node} -o new`,
-          authentication && `${node} -o update -n node.session.auth.authmethod -v CHAP -n node.session.auth.username -v USER -n node.session.auth.password -v SECRET`,
+          authentication && `${node} -o update -n node.session.auth.authmethod -v CHAP -n node.session.auth.username -v 'USER' -n node.session.auth.password -v 'SECRET'`,
           `${node} -o update -n node.startup -v automatic`,
           `${node} --login`,
         ];
@@ -48,61 +62,80 @@ const GUESTS = {
       "iscsiadm -m session --rescan; udevadm settle",
       `ls -l ${quoted(iscsi.device)}`,
     ],
+    notes: [
+      authentication && CHAP,
+      portals.length > 1 && "Each portal is one path to the same disk. Install multipath-tools first, and use its device.",
+      "A guest that is logged in to this target already needs only the last two lines.",
+    ],
   }),
-  Windows: ({ connection: { iscsi, authentication }, user }) => ({
+  Windows: ({ connection: { iscsi, authentication }, portals, user }) => ({
     name: "Start-Service MSiSCSI; (Get-InitiatorPort | Where-Object ConnectionType -eq iSCSI).NodeAddress",
     lines: [
       "Start-Service MSiSCSI; Set-Service MSiSCSI -StartupType Automatic",
-      iscsi.portals.length > 1 && "Enable-MSDSMAutomaticClaim -BusType iSCSI    # needs the feature Multipath-IO",
-      ...iscsi.portals.map(reachable).flatMap(({ host, port }) => {
+      portals.length > 1 && "Enable-MSDSMAutomaticClaim -BusType iSCSI    # needs the feature Multipath-IO",
+      ...portals.flatMap(({ host, port }) => {
         const portal = `-TargetPortalAddress ${host} -TargetPortalPortNumber ${port}`
-          + (authentication ? ` -AuthenticationType ONEWAYCHAP -ChapUsername ${user} -ChapSecret SECRET` : "");
+          + (authentication ? ` -AuthenticationType ONEWAYCHAP -ChapUsername '${user}' -ChapSecret 'SECRET'` : "");
         return [
           `New-IscsiTargetPortal ${portal}`,
-          `Connect-IscsiTarget -NodeAddress ${iscsi.target} ${portal} -IsPersistent $true${iscsi.portals.length > 1 ? " -IsMultipathEnabled $true" : ""}`,
+          `Connect-IscsiTarget -NodeAddress ${forPowerShell(iscsi.target)} ${portal} -IsPersistent $true${portals.length > 1 ? " -IsMultipathEnabled $true" : ""}`,
         ];
       }),
       "Update-HostStorageCache; Get-Disk",
     ],
+    notes: [
+      authentication && `${CHAP} Windows takes a secret of 12 to 16 characters.`,
+      iscsi.lun > 255 && `This volume has LUN ${iscsi.lun}. Many initiators support only LUNs below 256.`,
+      "A guest that is logged in to this target already needs only the last line.",
+    ],
   }),
-  QEMU: ({ connection: { iscsi, authentication }, initiator }) => ({
+  QEMU: ({ connection: { iscsi, authentication }, portals, initiator }) => ({
     name: "",
     lines: [[
       authentication && "-object secret,id=chap0,file=SECRET-FILE",
       `-iscsi ${quoted(`initiator-name=${initiator.replaceAll(",", ",,")}${authentication ? ",user=USER,password-secret=chap0" : ""}`)}`,
       "-device virtio-scsi-pci",
-      `-drive ${quoted(`if=none,id=lun${iscsi.lun},format=raw,cache=none,file=iscsi://${reachable(iscsi.portals[0]).address}/${iscsi.target}/${iscsi.lun}`)}`,
+      `-drive ${quoted(`if=none,id=lun${iscsi.lun},format=raw,cache=none,file=iscsi://${portals[0].address}/${iscsi.target.replaceAll(",", ",,")}/${iscsi.lun}`)}`,
       `-device scsi-block,drive=lun${iscsi.lun}`,
     ].filter(Boolean).join(" \\\n")],
+    notes: [authentication && "Fill in the user of the guest's CHAP account, and the file with its secret. The file must not end with a newline."],
   }),
-  NVMe: ({ connection: { nvme, authentication } }) => ({
+  NVMe: ({ connection: { nvme, authentication }, portals }) => ({
     name: "cat /etc/nvme/hostnqn",
     lines: nvme ? [
       "modprobe nvme-tcp",
-      ...nvme.portals.map(reachable).map(({ host, port }) =>
+      ...portals.map(({ host, port }) =>
         `nvme connect -t tcp -a ${host} -s ${port} -n ${quoted(nvme.nqn)} --reconnect-delay 1 --ctrl-loss-tmo -1${authentication ? " --dhchap-secret KEY" : ""}`),
       `udevadm settle; ls -l ${quoted(nvme.device)}`,
     ] : [],
+    notes: [
+      authentication && "Fill in the key of the guest's CHAP account, whose user is the host's NQN.",
+      "The connection lasts until the guest reboots. A guest that is connected already sees the volume by itself.",
+    ],
   }),
 };
 
 /**
  * @param {Api["Volume"]} volume
  * @param {string} guest
- * @param {Way} way
+ * @param {Omit<Way, "portals">} way
  */
 function instructions(volume, guest, way) {
-  const { name, lines } = GUESTS[guest](way);
-  const commands = lines.filter(Boolean).join("\n");
-  if (!commands) return notice("warn", "This storage has no NVMe portal. Add an address with NVMe under Installation, or start the daemon with --nvme.");
   const portals = (guest === "NVMe" ? way.connection.nvme : way.connection.iscsi)?.portals ?? [];
+  if (portals.length === 0) {
+    const remedy = guest === "NVMe" ? "Add an address with NVMe under Installation, or start the daemon with --nvme." : "Add an address under Installation.";
+    return notice("warn", `This storage has no ${guest === "NVMe" ? "NVMe" : "iSCSI"} portal. ${tenant() ? "Ask your provider." : remedy}`);
+  }
+  const { name, lines, notes } = GUESTS[guest]({ ...way, portals: reachable(portals) });
   return [
     portals.every(isLoopback) && notice("warn", "The daemon listens only on this machine. For other machines, set the portal in /etc/ringfence/ringfence.env."),
-    commands.includes(UNKNOWN) && notice("warn", `Replace ${UNKNOWN} with the address at which the guest reaches the storage.`),
+    portals.some((it) => ANY_HOST.test(it)) && notice("warn", guess() === UNKNOWN
+      ? `Replace ${UNKNOWN} with the address at which the guest reaches the storage.`
+      : `${guess()} is the address of this page. Replace it if that is a proxy, or if guests reach the storage over another network.`),
     name ? [h("p", {}, "The guest needs a grant. This shows its name:"), copyable(name), h("p", {}, "Then run in the guest, as the administrator:")]
       : h("p", {}, "Add these options to QEMU's command line. Give each guest its own initiator name, and grant it."),
-    copyable(commands),
-    way.connection.authentication && h("p", {}, "Fill in the user and the secret of the guest's CHAP account."),
+    copyable(lines.filter(Boolean).join("\n")),
+    notes.map((note) => note && h("p", {}, note)),
     guest === "QEMU" && volume.registrants === "session" && notice("warn",
       h("p", {}, "QEMU logs in as a new session after each reconnect, and would lose its registration."),
       buttons(button("Make each initiator one registrant", () => oneRegistrant(volume.name)))),
@@ -113,7 +146,9 @@ function instructions(volume, guest, way) {
 export function connectTab(volume) {
   const guest = Object.keys(GUESTS).find((it) => it === here().query.get("guest")) ?? "Linux";
   const grants = use("GET /volumes/{volume}/grants", { volume: volume.name }).data?.grants ?? [];
-  const initiator = grants.find((it) => it.access !== "none" && /^(iqn|eui|naa)\.[^*]*$/.test(it.initiator))?.initiator ?? "INITIATOR-NAME";
+  const granted = grants.filter((it) => it.access !== "none");
+  // Guests that were all started with the first name could not be fenced from each other.
+  const initiator = granted.length === 1 && /^(iqn|eui|naa)\.[^*]*$/.test(granted[0].initiator) ? granted[0].initiator : "INITIATOR-NAME";
   const owner = tenant() ?? ownerOf(volume.name);
   return loaded(use("GET /volumes/{name}/connection", { name: volume.name }), (connection) => [
     card("Connect a guest", switcher("Guest", Object.keys(GUESTS), guest, (it) => choose({ guest: it })),

@@ -30,12 +30,13 @@ const space = ({ role, used_bytes, free_bytes, size_bytes }) => (role === "witne
  */
 export function impactOf(name) {
   const { devices, pool, jobs } = state.summary ?? {};
-  const stamp = JSON.stringify([devices?.map((it) => [it.state, it.used_bytes]), pool?.state, pool?.config, jobs?.length, state.domains.size]);
+  const breaksTies = [...state.domains.values()].some((it) => it.quorum?.device === name);
+  const stamp = JSON.stringify([devices?.map((it) => [it.state, it.used_bytes]), pool?.state, pool?.config, jobs?.length, breaksTies]);
   return use("GET /devices/{name}/impact", { name }, { stamp, everyMs: 60_000 });
 }
 
 /** @param {Api["Machine"][]} machines */
-export function addButtons(machines) {
+function addButtons(machines) {
   const servers = machines.filter((it) => it.role === "server");
   return servers.length < 2
     ? button("Add disks", () => actions.add(), "primary")

@@ -12,6 +12,9 @@ import { badge, buttons, card, facts, heading, link, nothing, stateOf, toneOf } 
 import { recent } from "./events.js";
 import { volumeTable } from "./volumes.js";
 
+/** @type {Record<Api["MemberState"], string>} */
+const MARKS = { member: "", suspect: " suspect", fencing: " fence not proven", fenced: " fenced" };
+
 /** @param {Api["Domain"]} domain */
 const quorum = ({ quorum }) => (quorum ? [`${quorum.device ?? quorum.server} `, stateOf(quorum.state)] : "None");
 
@@ -27,7 +30,7 @@ export const domainsView = () => [
     columns: [
       { title: "Name", cell: (it) => link(it.name, "domains", it.name), by: (it) => it.name },
       { title: "State", cell: (it) => stateOf(it.state), by: (it) => it.state },
-      { title: "Members", cell: (it) => h("div", { class: "badges" }, it.members.map((member) => badge(member.member + (member.fence ? " fenced" : ""), toneOf(member.state)))) },
+      { title: "Members", cell: (it) => h("div", { class: "badges" }, it.members.map(({ member, state }) => badge(member + MARKS[state], toneOf(state)))) },
       { title: "Volumes", cell: (it) => list(it.volumes.map((volume) => volume.volume)), by: (it) => it.volumes.length },
       { title: "Quorum device", cell: quorum },
     ],
@@ -51,7 +54,7 @@ const memberCard = (domain, member) => h("li", { class: `party ${toneOf(member.s
   buttons(
     member.state === "fencing" && button("It is off", () => actions.confirmOff(domain.name, member.member), "risky"),
     member.fence ? button("Unfence", () => actions.unfence(domain, member)) : button("Fence", () => actions.fence(domain, member), "risky"),
-    button("Remove", () => actions.removeMember(member))));
+    !member.fence && button("Remove", () => actions.removeMember(member))));
 
 /** @param {string} name */
 export function domainView(name) {

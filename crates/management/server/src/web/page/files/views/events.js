@@ -7,12 +7,10 @@ import { table } from "../table.js";
 import { choose, here } from "../route.js";
 import { card, heading, loaded, nothing, quiet, switcher } from "../widgets.js";
 
-export const FENCES = "preempted,cleared,fenced,member-fenced,member-unfenced,fence,race,revoke-failed";
-
 /** @type {Record<string, string | undefined>} The kinds of events under each filter. */
 const KINDS = {
   All: undefined,
-  Fences: FENCES,
+  Fences: "preempted,cleared,fenced,member-fenced,member-unfenced,fence,race,revoke-failed",
   Reservations: "registered,unregistered,reserved,released,reservation,preempted,cleared,scsi2",
   Logins: "session,login-refused,not-granted,grant",
   Storage: "device,plex,quorum,job,repair,resync,keys,last-copy-fails",
@@ -39,7 +37,7 @@ export const recent = (selection, empty, isWanted = () => true) => loaded(use("G
 
 /** @param {string} [volume] */
 export function eventTable(volume) {
-  const chosen = here().query.get("kind") ?? "All";
+  const chosen = Object.keys(KINDS).find((it) => it === here().query.get("kind")) ?? "All";
   const events = use("GET /events", { last: "500", words: "true", kind: KINDS[chosen], volume });
   return card("The last 500 events", switcher("Kind of events", Object.keys(KINDS), chosen, (kind) => choose({ kind })), loaded(events, (rows) => table({
     name: "events",

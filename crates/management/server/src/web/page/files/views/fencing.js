@@ -10,7 +10,7 @@ import { badge, buttons, card, facts, loaded, nothing, notice, quiet } from "../
 import { recent } from "./events.js";
 
 const DAY_MS = 86_400_000;
-const HISTORY = "registered,unregistered,reserved,released,reservation,preempted,cleared,fenced,scsi2,grant";
+const HISTORY = "registered,unregistered,reserved,released,reservation,preempted,cleared,fenced,scsi2,grant,keys-recovered,lost-reservation";
 
 /** @type {Record<Api["ReservationType"], string>} */
 const RULES = {
@@ -22,19 +22,43 @@ const RULES = {
   "exclusive-access-all-registrants": "Only registered initiators may read and write.",
 };
 
-/** @param {Api["Fencing"]} fencing */
-function rule({ reservation, scsi2, initiators }) {
-  const holders = initiators.filter((it) => it.holder).map((it) => short(it.initiator));
-  const holds = h("strong", {}, `${list(holders)} ${holders.length === 1 ? "holds" : "hold"} the reservation. `);
+/** @typedef {(initiator: string) => string} Naming */
+
+/**
+ * Shortens the names of initiators, unless two of them would then look the same.
+ * @param {string[]} all
+ * @returns {Naming}
+ */
+function naming(all) {
+  /** @type {Map<string, number>} */
+  const uses = new Map();
+  for (const name of new Set(all)) uses.set(short(name), (uses.get(short(name)) ?? 0) + 1);
+  return (name) => (uses.get(short(name)) === 1 ? short(name) : name);
+}
+
+/**
+ * @param {Api["Fencing"]} fencing
+ * @param {Naming} named
+ */
+function rule({ reservation, scsi2, initiators }, named) {
+  const holders = initiators.filter((it) => it.holder).map((it) => named(it.initiator));
+  const holds = h("strong", {}, !scsi2 && reservation?.endsWith("all-registrants")
+    ? "Every registered initiator holds the reservation. "
+    : `${list(holders)} ${holders.length === 1 ? "holds" : "hold"} the reservation. `);
   if (scsi2) return [holds, "Only the holder may read and write. ", quiet("SCSI-2 RESERVE")];
   if (reservation) return [holds, `${RULES[reservation]} `, quiet(reservation)];
   return [h("strong", {}, "There is no reservation. "), "Every initiator with a grant may use the volume, unless a fence domain has fenced it."];
 }
 
-/** @param {LogEvent["by"]} by */
-function actor(by) {
-  if (by?.initiator) return short(by.initiator);
-  return by?.domain ? `the domain ${by.domain}` : by?.token ?? "an operator";
+/**
+ * Who took a key away, and when.
+ * @param {LogEvent} loss
+ * @param {Naming} named
+ */
+function story({ by, time }, named) {
+  if (!by) return moment(time);
+  const who = by.initiator ? named(by.initiator) : by.domain ? `the domain ${by.domain}` : by.token ?? by.certificate ?? "an operator";
+  return `by ${who}, ${moment(time)}`;
 }
 
 /**
@@ -50,17 +74,17 @@ function right(what, refused, paths) {
 /**
  * @param {string} volume
  * @param {Api["FencingInitiator"]} one
- * @param {LogEvent | undefined} loss when it last lost a key to somebody else
+ * @param {{loss?: LogEvent, isOut: boolean, named: Naming}} more when it last lost a key to somebody else, and whether that still keeps it out
  */
-function party(volume, { initiator, keys, holder, fenced, paths, reads_refused, writes_refused, read_only, conflicts }, loss) {
+function party(volume, { initiator, keys, holder, fenced, paths, reads_refused, writes_refused, read_only, conflicts }, { loss, isOut, named }) {
   const isRefused = reads_refused + writes_refused > 0;
   const [word, tone] = fenced ? ["Fenced", "bad"]
-    : holder ? ["Holds the reservation", "busy"]
+    : holder ? ["Holds the reservation", isRefused ? "warn" : "busy"]
       : keys.length > 0 ? ["Registered", isRefused ? "warn" : "good"]
-        : loss && (isRefused || paths === 0) ? ["Preempted", "bad"]
+        : isOut && (isRefused || paths === 0) ? ["Preempted", "bad"]
           : ["Not registered", isRefused ? "warn" : "quiet"];
   return h("li", { class: `party ${tone}`, "data-key": initiator },
-    h("div", { class: "top" }, h("h3", {}, short(initiator)), h("span", { class: `state ${tone}` }, word)),
+    h("div", { class: "top" }, h("h3", {}, named(initiator)), h("span", { class: `state ${tone}` }, word)),
     h("p", { class: "quiet name" }, initiator),
     h("div", { class: "badges" }, paths === 0 ? badge("not connected") : [
       right("read", reads_refused, paths),
@@ -68,8 +92,8 @@ function party(volume, { initiator, keys, holder, fenced, paths, reads_refused, 
     ]),
     facts({
       "Key": keys.length > 0 && h("code", {}, keys.map((key) => key.replace(/^0x0*(?=.)/, "0x")).join(", ")),
-      [loss?.event === "cleared" ? "Last cleared" : "Last preempted"]: loss && `by ${actor(loss.by)}, ${moment(loss.time)}`,
-      "Refused": conflicts > 0 && count(conflicts, "command"),
+      [loss?.event === "cleared" ? "Last cleared" : "Last preempted"]: loss && story(loss, named),
+      "Refused so far": conflicts > 0 && count(conflicts, "command"),
     }),
     keys.length > 0 && buttons(button("Remove its keys", () => removeKeys(volume, initiator), "risky")));
 }
@@ -78,32 +102,40 @@ function party(volume, { initiator, keys, holder, fenced, paths, reads_refused, 
  * @param {string} volume
  * @param {Api["Fencing"]} fencing
  * @param {LogEvent[]} losses
+ * @param {LogEvent[]} registrations
  */
-function parties(volume, fencing, losses) {
-  if (!fencing.known) return notice("bad", "The keys are not known, so the volume is not served. See Copies.");
-  const last = new Map(losses.map((loss) => [loss.party?.initiator ?? "", loss]));
+function parties(volume, fencing, losses, registrations) {
+  if (!fencing.known) return notice("bad", "The volume is not served, so no initiator can use it, and its keys are not shown. See Copies.");
+  // What happened before the volume got its name happened to another volume.
+  const own = losses.slice(losses.findLastIndex((it) => it.event.startsWith("volume-")) + 1);
+  const last = new Map(own.map((loss) => [loss.party?.initiator ?? "", loss]));
+  const registered = new Map(registrations.map((it) => [it.party?.initiator, it.sequence]));
+  /** @param {string} name A preempt keeps an initiator out only while there is a reservation, and until it registers again. */
+  const isOut = (name) => Boolean(fencing.reservation) && last.get(name)?.event === "preempted" && (last.get(name)?.sequence ?? 0) > (registered.get(name) ?? 0);
   const gone = [...last]
     .filter(([name, loss]) => Date.now() - Date.parse(loss.time) < DAY_MS && fencing.initiators.every((it) => it.initiator !== name))
     .map(([initiator]) => ({
       initiator, keys: [], holder: false, fenced: false, paths: 0, reads_refused: 0, writes_refused: 0, read_only: false, conflicts: 0,
     }));
   const all = [...fencing.initiators, ...gone];
+  const named = naming([...all.map((it) => it.initiator), ...own.flatMap((it) => it.by?.initiator ?? [])]);
   return [
-    h("p", { class: "rule" }, rule(fencing)),
+    h("p", { class: "rule" }, rule(fencing, named)),
     all.length === 0
       ? nothing("No guest uses this volume, and none is registered.")
-      : h("ul", { class: "parties" }, all.map((one) => party(volume, one, last.get(one.initiator)))),
+      : h("ul", { class: "parties" }, all.map((one) => party(volume, one, { loss: last.get(one.initiator), isOut: isOut(one.initiator), named }))),
   ];
 }
 
 /** @param {string} volume */
 export function fencingTab(volume) {
   const fencing = use("GET /volumes/{name}/fencing", { name: volume }, { everyMs: 0 });
-  const losses = use("GET /events", { volume, kind: "preempted,cleared", last: "100" });
+  const losses = use("GET /events", { volume, kind: "preempted,cleared,volume-created,volume-renamed", last: "100" });
+  const registrations = use("GET /events", { volume, kind: "registered", last: "100" });
   const hasKeys = fencing.data?.initiators.some((it) => it.keys.length > 0);
   return [
     card("Who may use it now", hasKeys && button("Clear all keys", () => removeKeys(volume), "risky"),
-      loaded(fencing, (now) => parties(volume, now, losses.data ?? []))),
+      loaded(fencing, (now) => parties(volume, now, losses.data ?? [], registrations.data ?? []))),
     card("Grants", null, loaded(use("GET /volumes/{volume}/grants", { volume }), ({ grants }) => table({
       name: "grants",
       // No access for all others is the default, and is listed even if nobody has set it.

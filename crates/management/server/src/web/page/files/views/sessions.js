@@ -11,6 +11,13 @@ import { recent } from "./events.js";
 /** @param {Api["Session"]} session */
 const protocol = ({ host_id, kind }) => (host_id ? "NVMe" : "iSCSI") + (kind === "discovery" ? " discovery" : "");
 
+/** @param {Api["Session"]} session */
+function fence({ member }) {
+  const [, domain, name] = /^(.*)\/(.*)$/.exec(member ?? "") ?? [];
+  const isProven = state.domains.get(domain)?.members.find((it) => it.member === name)?.state !== "fencing";
+  return badge(isProven ? "fenced" : "fence not proven", "bad");
+}
+
 export const sessionsView = () => [
   heading("Sessions", "A login alone gives no access. Each volume's page shows who may use it."),
   card("Logged in", null, table({
@@ -21,7 +28,7 @@ export const sessionsView = () => [
     filters: { iSCSI: (it) => !it.host_id, NVMe: (it) => Boolean(it.host_id), Fenced: (it) => it.fenced },
     empty: "Nobody is logged in.",
     columns: [
-      { title: "Initiator", cell: (it) => [it.initiator, " ", it.tenant && badge(it.tenant), it.fenced && badge("fenced", "bad")], by: (it) => it.initiator },
+      { title: "Initiator", cell: (it) => [it.initiator, " ", it.tenant && badge(it.tenant), it.fenced && fence(it)], by: (it) => it.initiator },
       { title: "Protocol", cell: protocol, by: protocol },
       { title: "From", cell: (it) => it.address, by: (it) => it.address },
       { title: "Portal", cell: (it) => it.portal, by: (it) => it.portal },

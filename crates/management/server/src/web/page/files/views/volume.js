@@ -23,6 +23,12 @@ import { scheduleTable, snapshotTable } from "./snapshots.js";
 export const limits = ({ iops, rate_bytes_per_second: rate }) =>
   [iops && `${number(iops)} IOPS`, rate && `${size(rate)}/s`].filter(Boolean).join(", ") || "None";
 
+/** @param {Api["KeysReplica"]} replica */
+function replicaState({ state }) {
+  const [word, ...reason] = state.split(": ");
+  return [stateOf(word), reason.length > 0 && h("p", { class: "quiet" }, sentence(reason.join(": ")))];
+}
+
 /** @param {Volume} volume */
 const keysCard = ({ name }) => card("Copies of the keys", null, loaded(use("GET /volumes/{volume}/keys", { volume: name }), (keys) => [
   keys.reason && notice("bad", sentence(keys.reason)),
@@ -35,7 +41,7 @@ const keysCard = ({ name }) => card("Copies of the keys", null, loaded(use("GET 
     rows: keys.replicas,
     key: (it) => it.device,
     empty: "",
-    columns: [{ title: "Device", cell: (it) => link(it.device, "devices", it.device) }, { title: "State", cell: (it) => stateOf(it.state) }],
+    columns: [{ title: "Device", cell: (it) => link(it.device, "devices", it.device) }, { title: "State", cell: replicaState }],
     actions: (it) => keys.reason && it.sequence !== null && button("Recover from this copy", () => recoverKeys(name, it.device), "risky"),
   }),
 ]));
