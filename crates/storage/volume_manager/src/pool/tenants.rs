@@ -50,7 +50,11 @@ fn stored(uuid: Uuid, name: &str, tenant: &TenantRecord) -> Change {
 }
 
 fn too_much(needed: u64, used: u64, quota: u64) -> String {
+    let is_taken = needed == 0;
     let [needed, used, quota] = [needed, used, quota].map(HumanSize);
+    if is_taken {
+        return format!("would use {used} of its quota of {quota}; all copies and snapshots count");
+    }
     format!(
         "uses {used} of its quota of {quota}, and this needs {needed} more; all copies and snapshots count"
     )
@@ -290,6 +294,14 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
+    fn is_promised(&self, record: &VolumeRecord, size_bytes: u64) -> bool {
+        let store = record
+            .store
+            .as_ref()
+            .filter(|_| StoreKind::of(record.lun) == Some(StoreKind::Snapshots));
+        store.is_some_and(|store| size_bytes <= self.keeper.promised_bytes(store.owner))
+    }
+
     /// Refuses to grow a volume or a store beyond its tenant's quota.
     pub(super) fn check_growth(
         &self,
@@ -306,6 +318,8 @@ impl<D: BlockDevice> Pool<D> {
                     problem: "cannot grow a mailbox".to_owned(),
                 })
             }
+            // A quota that is lowered must not take the data of a clone.
+            Some(_) if self.is_promised(record, size_bytes) => Ok(()),
             Some(_) => self.check_quota(
                 inner,
                 &VolumeRecord {

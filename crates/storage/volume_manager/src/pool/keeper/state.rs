@@ -99,6 +99,8 @@ pub(super) struct VolumeKeeper {
     pub(super) checksums: Backoff,
     /// Free space that is kept for the store of its snapshots, because clones depend on them, and its bytes for each copy.
     pub(super) earmark: Option<(Reserved, u64)>,
+    /// The size to which that store may have to grow for clones. No quota refuses it.
+    pub(super) promised_bytes: u64,
     /// Devices on which a new replica of the keys could not be made: others come first.
     pub(super) keys_refused: BTreeSet<Uuid>,
     pub(super) trouble: BTreeMap<Uuid, Trouble>,

@@ -106,6 +106,16 @@ impl<D: BlockDevice> Keeper<D> {
             .map(|(_, bytes)| *bytes)
     }
 
+    /// The size to which that store may have to grow for clones.
+    pub(in crate::pool) fn promised_bytes(&self, volume: Uuid) -> u64 {
+        self.volume(volume).promised_bytes
+    }
+
+    pub(in crate::pool) fn set_promised_bytes(&self, volume: Uuid, bytes: u64) {
+        self.volume(volume).promised_bytes =
+            bytes.next_multiple_of(crate::allocator::DATA_UNIT_BYTES);
+    }
+
     /// A job begins: what failed before is tried again at once.
     pub(in crate::pool) fn job_begins(&self, volume: Uuid) {
         let mut known = self.volume(volume);

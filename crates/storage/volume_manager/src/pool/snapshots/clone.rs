@@ -124,6 +124,8 @@ impl<D: BlockDevice> Pool<D> {
                     .into(),
                     error => error,
                 })?;
+                // The room that is kept counts, and is not checked again until the clone is filled.
+                self.check_wish(&*self.settled().await?, &request.name, 0)?;
             }
             Ok::<_, PoolError>(())
         };

@@ -105,10 +105,7 @@ impl<D: BlockDevice> Pool<D> {
             .next_multiple_of(DATA_UNIT_BYTES);
         while more_bytes > 0 {
             let size_bytes = record.size_bytes + more_bytes;
-            match self
-                .check_growth(&inner, &record, size_bytes)
-                .and_then(|()| crate::pool::grow::grow(&inner, &record, size_bytes))
-            {
+            match crate::pool::grow::grow(&inner, &record, size_bytes) {
                 Ok(grown) => {
                     self.keeper
                         .set_earmark(owner, Some((grown.reserved, more_bytes)));

@@ -72,6 +72,7 @@ impl<D: BlockDevice> Pool<D> {
         )
         .await;
         self.keeper.set_earmark(saver.owner.uuid(), None);
+        self.keeper.set_promised_bytes(saver.owner.uuid(), 0);
         // The volume may need a saver again by now, or have been opened again.
         saver.owner.mark_changed();
     }
@@ -337,6 +338,7 @@ impl<D: BlockDevice> Saver<'_, D> {
                 progress.await;
                 continue;
             };
+            self.follow_clones(&store, &mut earmark).await;
             let (wanted_bytes, must_allocate) = (
                 pool.wanted_growth(&self.owner, &store),
                 store.begin_allocation(),
@@ -368,20 +370,29 @@ impl<D: BlockDevice> Saver<'_, D> {
         }
     }
 
+    /// Finds out to which size the store may have to grow for clones.
+    async fn follow_clones(&self, store: &Store<D>, earmark: &mut Earmark) {
+        let points = self.owner.guard().look(|state| state.points());
+        if points != earmark.points {
+            let size_bytes = store.size_for_clones(&points).await;
+            if size_bytes != earmark.size_bytes {
+                earmark.renew_at = Duration::ZERO;
+            }
+            (earmark.size_bytes, earmark.points) = (size_bytes, points);
+            self.pool
+                .keeper
+                .set_promised_bytes(self.owner.uuid(), size_bytes);
+        }
+    }
+
     /// Keeps room in the pool for the snapshots that clones depend on. Returns why it cannot.
     async fn keep_earmark(&self, store: &Store<D>, earmark: &mut Earmark) -> Option<String> {
-        let (points, now) = (
-            self.owner.guard().look(|state| state.points()),
-            self.pool.clock.now(),
-        );
-        let before = (earmark.size_bytes, earmark.store_bytes);
-        if points != earmark.points {
-            (earmark.size_bytes, earmark.points) = (store.size_for_clones(&points).await, points);
-        }
+        self.follow_clones(store, earmark).await;
+        let (before, now) = (earmark.store_bytes, self.pool.clock.now());
         earmark.store_bytes = store.volume.size_bytes();
         // From time to time too, so that it follows the store to other devices.
-        let is_due = earmark.size_bytes > 0
-            && (before != (earmark.size_bytes, earmark.store_bytes) || now >= earmark.renew_at);
+        let is_due =
+            earmark.size_bytes > 0 && (before != earmark.store_bytes || now >= earmark.renew_at);
         if is_due {
             earmark.renew_at = now + IDLE_RETRY;
             let kept = self

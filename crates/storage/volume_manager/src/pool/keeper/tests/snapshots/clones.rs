@@ -135,6 +135,57 @@ fn the_room_that_is_kept_for_a_clone_outlasts_a_full_pool_and_is_given_back() {
 }
 
 #[test]
+fn a_clone_needs_the_quota_only_when_it_is_created() {
+    case(
+        &[144, 72],
+        1,
+        &["d0"],
+        async |Case { pool, world, .. }| {
+            let tenant = crate::config::TenantRecord {
+                volumes_max: 9,
+                ..Default::default()
+            };
+            pool.tenant_create("acme", &tenant).await.unwrap();
+            let set_quota = async |mib| {
+                pool.tenant_change("acme", |it| it.quota_bytes = mib * MIB)
+                    .await
+                    .unwrap()
+            };
+            set_quota(40).await;
+            let original = pool
+                .volume_create(request("acme/v", 16, 1, &["d0"]))
+                .await
+                .unwrap();
+            overwrite(&original, 1).await;
+            pool.snapshot_create(&names(&["acme/v"]), &new("s"))
+                .await
+                .unwrap();
+            let source = NewClone {
+                volume: "acme/v".into(),
+                snapshot: "s".into(),
+                reader: Reader::Clone,
+            };
+            let try_clone = async || {
+                pool.volume_clone(request("acme/c", 0, 1, &["d1"]), &source)
+                    .await
+            };
+            assert!(
+                matches!(try_clone().await, Err(PoolError::OverQuota { .. })),
+                "the room for the snapshot counts"
+            );
+            set_quota(60).await;
+            let clone = try_clone().await.unwrap();
+            pool.job_control("acme/c", JobControl::Pause).await.unwrap();
+            set_quota(1).await;
+            world.clock().sleep(Duration::from_secs(60)).await;
+            assert!(pool.origin_status(&clone).unwrap().filled_bytes < 8 * MIB);
+            overwrite(&original, 2).await;
+            assert!(live(&clone).await.unwrap().iter().all(|it| *it == 1));
+        },
+    );
+}
+
+#[test]
 fn a_clone_without_room_is_refused_or_loses_only_its_unfilled_part() {
     case(&[48, 72], 16, &["d0"], async |case| {
         case.take("s").await;
