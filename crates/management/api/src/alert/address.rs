@@ -154,13 +154,34 @@ pub fn hide(text: &str, mut secrets: Vec<String>) -> String {
     secrets.retain(|secret| !secret.is_empty());
     // The longest first: one may contain another.
     secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
-    let hide = |text: String, secret: &String| text.replace(secret, "...");
+    let hide = |text: String, secret: &String| match secret.len() < 4
+        && secret.chars().all(char::is_alphanumeric)
+    {
+        // A few letters are part of many words, so they are hidden only where they stand alone.
+        true => text
+            .split_inclusive(|c: char| !c.is_alphanumeric())
+            .map(|word| match word.strip_prefix(secret) {
+                Some(rest) if !rest.starts_with(char::is_alphanumeric) => format!("...{rest}"),
+                _ => word.to_owned(),
+            })
+            .collect(),
+        false => text.replace(secret, "..."),
+    };
     secrets.iter().fold(text.to_owned(), hide)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_short_secret_does_not_garble_other_words() {
+        let secrets = ["c", "abcd"].map(str::to_owned).into();
+        assert_eq!(
+            hide("no connection: c, xabcd c", secrets),
+            "no connection: ..., x... ..."
+        );
+    }
 
     #[test]
     fn only_scheme_host_and_port_are_shown() {
