@@ -95,13 +95,15 @@ fn operate(context: &Context, tour: &Tour) -> Result<String> {
     drop((sessions, daemon));
     heads::look(context, tour).context("heads")?;
     heads::grow(context, tour).context("servers")?;
-    // The browser also reports each request that finds no daemon, or that is refused on purpose. A malformed one is a fault.
+    // The browser also reports each request that finds no daemon, that is refused on purpose, or that comes just
+    // after a deletion. A malformed one is a fault.
     let is_expected = |line: &String| {
         line.contains("/api/v1/")
             && [
                 "net::ERR_CONNECTION_",
                 "net::ERR_EMPTY_RESPONSE",
                 "status of 401",
+                "status of 404",
                 "status of 409",
             ]
             .iter()
