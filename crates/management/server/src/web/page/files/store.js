@@ -38,6 +38,18 @@ export const tenant = () => state.visitor?.tenant ?? actingAs.get();
 /** The volumes that people use. Mailboxes belong to their fence domains. */
 export const volumes = () => [...state.volumes.values()].filter((volume) => !volume.mailbox);
 
+/** Whether guests would be left behind by a failover, because no address moves with the pool. */
+export const lacksAddress = () => Boolean(state.summary?.health.problems.some((it) => it.id === "heads-address"));
+
+/** The head whose page this is, if the pool has several and the answers leave no doubt. */
+export function thisHead() {
+  if (tenant() || (state.summary && state.summary.heads.length < 2)) return undefined;
+  const status = use("GET /status", {}, { stamp: "", everyMs: 60_000 }).data;
+  // Only the serving head runs reactors.
+  const possible = status?.heads.filter((it) => (status.reactors > 0 ? it.serving : !it.serving && it.state === "standby"));
+  return possible?.length === 1 ? possible[0].head : undefined;
+}
+
 /** The devices that can take new data. */
 export const usableDevices = () => state.summary?.devices.filter((it) => it.role === "data" && it.state === "online") ?? [];
 
@@ -144,10 +156,14 @@ async function poll() {
     else redraw();
   } catch (error) {
     state.trouble = asRefusal(error);
-    if (state.trouble.status === 401) {
-      Object.assign(state, { visitor: { role: null, name: null, tenant: null }, summary: undefined });
-      token.set(null);
-      cursor = undefined;
+    const { status, code } = state.trouble;
+    // With `try-again`, the token may be valid and the pool may still be here. The daemon cannot tell now.
+    if ([401, 409].includes(status) && code !== "try-again") {
+      state.summary = cursor = undefined;
+      if (status === 401) {
+        state.visitor = { role: null, name: null, tenant: null };
+        token.set(null);
+      }
     }
     redraw();
   }
