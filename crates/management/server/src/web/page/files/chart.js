@@ -62,7 +62,7 @@ function chart(kind, { start, step_s, points }) {
     h("div", { class: "y" }, [1, 0.5, 0].map((share) => h("span", {}, kind.text(share * end)))),
     svg("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", role: "img", "aria-label": peaks, onpointermove: point, onpointerleave: point },
       [0, 50, 100].map((y) => svg("line", { x1: 0, x2: 100, y1: y, y2: y })),
-      lines.filter(({ values }) => values.some(Boolean)).map(({ name, values }) => svg("g", { class: name.toLowerCase() },
+      lines.filter(({ name, values }) => name !== "Refused" || values.some(Boolean)).map(({ name, values }) => svg("g", { class: name.toLowerCase() },
         svg("polygon", { points: `0,100 ${path(values)} 100,100` }),
         svg("polyline", { points: path(values) }))),
       pointed !== undefined && svg("line", { class: "pointer", x1: x(chosen), x2: x(chosen), y1: 0, y2: 100 })),

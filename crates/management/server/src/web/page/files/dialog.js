@@ -1,7 +1,7 @@
 // Every change is made in a dialog. It says what will happen, shows the command line that does the same, and tells how it went.
 
 import { actingAs, asRefusal } from "./api.js";
-import { fill, h, update } from "./dom.js";
+import { fill, focusTitle, h, update } from "./dom.js";
 import { Form, text } from "./form.js";
 import { quoted } from "./format.js";
 import { changed, signIn, state } from "./store.js";
@@ -18,6 +18,16 @@ let clicks = 0;
 
 /** @param {Api["TokenRole"]} role */
 export const may = (role) => ROLES.indexOf(state.visitor?.role ?? "") >= ROLES.indexOf(role);
+
+/**
+ * Closes the dialog, because its view is gone. A new token or an invitation stays, since it cannot be shown again.
+ * @param {boolean} evenIfWorking Closing cancels an upload.
+ */
+export function dismiss(evenIfWorking) {
+  clicks += 1;
+  const stays = dialog.querySelector("[role=status] .copyable") || (!evenIfWorking && dialog.querySelector("[type=submit]:disabled"));
+  if (!stays) dialog.close();
+}
 
 /** @param {string} label */
 const closer = (label) => h("button", { type: "button", onclick: () => dialog.close() }, label);
@@ -72,8 +82,12 @@ function ask({ title, says, fields, submit, danger, confirm, commands, run }) {
     command,
     outcome,
     h("div", { class: "end" }, buttons(cancel, go)));
-  form.oninput = () => update(command, [h("small", {}, "On the command line"), copyable(commands(new Form(form, true)).map(commandLine).join("\n"))]);
-  form.dispatchEvent(new Event("input"));
+  const preview = () => update(command, [h("small", {}, "On the command line"), copyable(commands(new Form(form, true)).map(commandLine).join("\n"))]);
+  preview();
+  form.oninput = () => {
+    if (!go.disabled) fill(outcome);
+    preview();
+  };
   form.addEventListener("invalid", (event) => /** @type {Element} */ (event.target).closest("details")?.setAttribute("open", ""), true);
   const isShown = () => dialog.open && form.isConnected;
   /** @param {string} message */
@@ -104,6 +118,8 @@ function ask({ title, says, fields, submit, danger, confirm, commands, run }) {
     } finally {
       cancel.textContent = "Cancel";
       go.disabled = false;
+      // Steps that have succeeded are not repeated.
+      if (isShown()) preview();
       changed();
     }
   };
@@ -124,6 +140,7 @@ export function signInForm(form, role, cancel, then) {
     copyable(`ringfence token add YOUR-NAME --role ${role}`),
     outcome,
     h("div", { class: "end" }, buttons(cancel, h("button", { type: "submit", class: "primary" }, "Sign in")))));
+  form.oninput = () => fill(outcome);
   form.onsubmit = async (event) => {
     event.preventDefault();
     try {
@@ -144,7 +161,12 @@ export function askForToken(action) {
   const role = action ? action.role ?? "operate" : "admin";
   const now = state.visitor?.name ? `Your token has the role ${state.visitor.role}.` : "";
   const form = show("Sign in", action && h("p", {}, `"${action.title}" requires a token with the role ${role}. ${now}`));
-  signInForm(form, role, closer("Cancel"), () => (action ? open(action) : dialog.close())).querySelector("input")?.focus();
+  const then = () => {
+    if (action) return open(action);
+    dialog.close();
+    focusTitle();
+  };
+  signInForm(form, role, closer("Cancel"), then).querySelector("input")?.focus();
 }
 
 /** @param {Action} action */
@@ -166,7 +188,12 @@ export function button(label, make, kind) {
       if (click === clicks) tell(label, failure(asRefusal(error)));
     }
   };
-  return h("button", { type: "button", class: kind, "aria-haspopup": "dialog", "data-action": true, "data-key": label, onclick }, label);
+  // It still opens the dialog that asks for another token.
+  const isLocked = kind && state.visitor?.name && !may("volumes");
+  return h("button", {
+    type: "button", class: isLocked ? "locked" : kind, title: isLocked && "Your token can only read",
+    "aria-haspopup": "dialog", "data-action": true, "data-key": label, onclick,
+  }, label);
 }
 
 /**

@@ -64,6 +64,8 @@ export const svg = (tag, properties = {}, ...content) =>
  */
 export const fill = (parent, ...content) => parent.replaceChildren(...nodes(content));
 
+export const focusTitle = () => document.querySelector("h1")?.focus({ preventScroll: true });
+
 /** @param {Node} node */
 const identity = (node) => `${node.nodeName} ${node instanceof Element ? node.getAttribute("data-key") : ""}`;
 

@@ -1,5 +1,7 @@
 // Sizes, times and names as people read and type them.
 
+import { state } from "./store.js";
+
 const PREFIXES = ["", "K", "M", "G", "T", "P", "E"];
 
 /**
@@ -92,10 +94,32 @@ export function list(names, most = 4) {
 export const short = (initiator) => initiator.slice(initiator.lastIndexOf(":") + 1) || initiator;
 
 /**
- * A message of the daemon as a sentence.
+ * Shortens the names of initiators, unless two of them would then look the same.
+ * @param {string[]} all
+ * @returns {(initiator: string) => string}
+ */
+export function naming(all) {
+  /** @type {Map<string, number>} */
+  const uses = new Map();
+  for (const name of new Set(all)) uses.set(short(name), (uses.get(short(name)) ?? 0) + 1);
+  return (name) => (uses.get(short(name)) === 1 ? short(name) : name);
+}
+
+/** @param {string} text */
+function startsWithName(text) {
+  const [, word] = /^([a-z]+)[,:]?(?: |$)/.exec(text) ?? [];
+  if (!word || /^([b-z]\b|a (reports|serves|does|cannot|is|has)\b)/.test(text)) return true;
+  const { heads = [], machines = [], devices = [] } = state.summary ?? {};
+  // Many messages begin with the kind of an object, and the witness's device is called "witness".
+  if (/^(a|witness|server|head|device|volume|domain)$/.test(word)) return false;
+  return state.volumes.has(word) || state.domains.has(word) || heads.some((it) => it.head === word) || [...machines, ...devices].some((it) => it.name === word);
+}
+
+/**
+ * A message of the daemon as a sentence. A name at its start keeps its spelling.
  * @param {string} text
  */
-export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1) + (/[.?!]$/.test(text) ? "" : ".");
+export const sentence = (text) => (startsWithName(text) ? text : text.charAt(0).toUpperCase() + text.slice(1)) + (/[.?!]$/.test(text) ? "" : ".");
 
 /**
  * One word for a POSIX shell.
