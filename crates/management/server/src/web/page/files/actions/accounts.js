@@ -1,7 +1,7 @@
 // Tenants, tokens, CHAP accounts, certificates and alerts.
 
 import { actingAs, call } from "../api.js";
-import { done } from "../dialog.js";
+import { done, unchanged } from "../dialog.js";
 import { h } from "../dom.js";
 import { advanced, amount, flag, lines, option, select, text } from "../form.js";
 import { exactSize } from "../format.js";
@@ -82,16 +82,33 @@ export const addToken = () => ({
   },
 });
 
-/** @type {(name: string) => Action} */
-export const removeToken = (name) => ({
-  title: `Remove the token ${name}`,
-  role: "admin",
-  says: [name === state.visitor?.name && !actingAs.get() ? "You are signed in with this token, and will be signed out." : "Whoever uses it is refused from now on."],
-  submit: "Remove",
-  danger: true,
-  commands: () => [["token", "remove", name]],
-  run: () => done(call("DELETE /tokens/{name}", { name })),
-});
+/** @type {(name: string) => Promise<Action>} */
+export async function removeToken(name) {
+  const all = await call("GET /tokens", {});
+  /** @param {Api["Token"][]} tokens */
+  const named = (tokens) => tokens.filter((it) => it.name === name).length;
+  const many = named(all) > 1;
+  const admins = all.filter((it) => it.role === "admin" && !(it.expires && Date.parse(it.expires) < Date.now()));
+  const isLast = admins.length > 0 && named(admins) === admins.length;
+  return {
+    title: many ? `Remove ${named(all)} tokens called ${name}` : `Remove the token ${name}`,
+    role: "admin",
+    says: [
+      many && `${named(all)} tokens have this name, and all of them are removed.`,
+      name === state.visitor?.name && !actingAs.get()
+        ? `You are signed in with ${many ? "one of them" : "this token"}, and will be signed out.`
+        : `Whoever uses ${many ? "one of them" : "it"} is refused from now on.`,
+      isLast && `No token with the role admin is left then. ${tenant() ? "Only the provider can create a new one." : "A new one can be created only on the storage machine."}`,
+    ],
+    submit: many ? `Remove all ${named(all)}` : "Remove",
+    danger: true,
+    commands: () => [["token", "remove", name]],
+    run: async () => {
+      unchanged(named(await call("GET /tokens", {})) === named(all), `the number of tokens called ${name}`);
+      await call("DELETE /tokens/{name}", { name });
+    },
+  };
+}
 
 /** @type {() => Action} */
 export const addAccount = () => ({

@@ -1,6 +1,6 @@
 // Changes of devices and jobs.
 
-import { call } from "../api.js";
+import { Refusal, asRefusal, call } from "../api.js";
 import { done, unchanged } from "../dialog.js";
 import { advanced, flag, option, select, several, text } from "../form.js";
 import { count, exactSize, list, size } from "../format.js";
@@ -106,11 +106,13 @@ export async function replace(name) {
   for (const disk of disks) if (!disk.content) choices.push([disk.path, describe(disk)]);
   for (const device of inPool) choices.push([device.name, `${device.name}, in the pool, ${size(device.free_bytes)} free`]);
   if (choices.length === 0) throw new Error(`there is no disk to replace ${name} with; install an empty one in the storage machine`);
-  const [fresh] = freeNames(1, head);
-  /** @type {string | undefined} A disk that was added before something failed is not added again. */
-  let added;
+  const fresh = freeNames(choices.length, head);
+  /** @type {Map<string, string>} The names of disks that were added before something failed, by path. They are not added again. */
+  const added = new Map();
   /** @param {Form} form */
-  const isNew = (form) => form.text("disk").startsWith("/");
+  const isNew = (form) => form.text("disk").startsWith("/") && !added.has(form.text("disk"));
+  /** @param {Form} form */
+  const heir = (form) => (isNew(form) ? fresh[added.size] : added.get(form.text("disk")) ?? form.text("disk"));
   return {
     title: `Replace ${name}`,
     says: [
@@ -122,16 +124,22 @@ export async function replace(name) {
     submit: "Replace",
     danger: true,
     commands: (form) => [
-      ...(isNew(form) ? [["device", "add", fresh, form.text("disk"), option("--head", head)]] : []),
-      ["device", "replace", name, isNew(form) ? fresh : form.text("disk"), option("--rate", form.sizeWord("rate"))],
+      ...(isNew(form) ? [["device", "add", heir(form), form.text("disk"), option("--head", head)]] : []),
+      ["device", "replace", name, heir(form), option("--rate", form.sizeWord("rate"))],
     ],
     run: async (form) => {
-      const rate = rateOf(form);
-      if (isNew(form) && added !== form.text("disk")) {
-        await call("POST /devices", { name: fresh, path: form.text("disk"), head });
-        added = form.text("disk");
+      const [rate, path, to] = [rateOf(form), form.text("disk"), heir(form)];
+      if (isNew(form)) {
+        await call("POST /devices", { name: to, path, head });
+        added.set(path, to);
       }
-      return started(await call("POST /devices/{old}/replace", { old: name, new: isNew(form) ? fresh : form.text("disk"), ...rate }));
+      try {
+        return started(await call("POST /devices/{old}/replace", { old: name, new: to, ...rate }));
+      } catch (error) {
+        if (!added.has(path)) throw error;
+        const { status, code, message, advice } = asRefusal(error);
+        throw new Refusal(status, { code, advice, message: `the new disk was added to the pool as ${to}, and stays there. The next step failed: ${message}` });
+      }
     },
   };
 }

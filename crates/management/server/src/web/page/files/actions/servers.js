@@ -4,10 +4,17 @@ import { call } from "../api.js";
 import { commandLine, done } from "../dialog.js";
 import { h } from "../dom.js";
 import { advanced, amount, flag, lines, option, several, text } from "../form.js";
-import { moment } from "../format.js";
-import { state } from "../store.js";
+import { list, moment } from "../format.js";
+import { lacksAddress, state } from "../store.js";
 import { copyable } from "../widgets.js";
 import { rateField, rateOf, started } from "./devices.js";
+
+/** Which ports the machines need between them. The API lists the links only once there are machines. */
+function linkPorts() {
+  const ports = new Set(state.summary?.machines.flatMap((it) => it.links).map((it) => it.address.slice(it.address.lastIndexOf(":") + 1)));
+  const which = ports.size > 0 ? `The links of this pool use ${list([...ports])}.` : "It is 3264, unless the daemon's option --link names another.";
+  return `The TCP port of each machine's link must be open to the others. ${which}`;
+}
 
 /** @type {(witness: boolean) => Action} */
 export const invite = (witness) => ({
@@ -17,7 +24,7 @@ export const invite = (witness) => ({
     witness
       ? "A witness is a small third machine. It holds no data, and decides which server continues. It must not run on either server."
       : "The other server needs ringfence, an empty disk, and no pool of its own.",
-    "TCP port 3264 must be open between all machines.",
+    linkPorts(),
     (state.summary?.machines.length ?? 0) < 2 && "When the first machine joins, this daemon restarts, and all volumes get durable writes. Guests reconnect.",
   ],
   submit: "Create the invitation",
@@ -40,7 +47,10 @@ export function join() {
   return {
     title: "Join a pool",
     role: "admin",
-    says: ["This machine becomes a server or the witness of another machine's pool. Its daemon restarts. From then on, the pool's tokens apply here."],
+    says: [
+      "This machine becomes a server or the witness of another machine's pool. Its daemon restarts.",
+      "On a server, the pool's tokens apply from then on. A witness keeps its own.",
+    ],
     fields: lines("invitation", "Invitation", { example: "rf1-…", help: "Create it under Installation on the machine that has the pool." }),
     submit: "Join",
     commands: (form) => [["pool", "join", "--invitation", invitation(form)]],
@@ -60,10 +70,15 @@ export const leave = () => ({
   run: () => done(call("POST /pool/leave", {})),
 });
 
+/** @param {Api["Head"]} head */
+export const canSwitchTo = ({ state, problems }) => state === "standby" && !problems.some((it) => it.includes("could not open the pool"));
+
 /** @type {(head: string) => Action} */
 export const switchTo = (head) => ({
   title: `Switch to ${head}`,
-  says: [`${head} takes over the pool and its addresses. Guests pause for a few seconds, and keep their reservations.`],
+  says: lacksAddress()
+    ? [`${head} takes over the pool. The pool has no address that moves with it, so guests lose their disks until they connect to ${head}.`]
+    : [`${head} takes over the pool and its addresses. Guests at those addresses pause for a few seconds, and keep their reservations.`],
   submit: "Switch",
   danger: true,
   commands: () => [["head", "switch", head]],
@@ -114,13 +129,28 @@ export const protect = () => ({
   run: async (form) => started(await call("POST /pool/protect", rateOf(form))),
 });
 
+/** @param {string} typed `ADDRESS` or `ADDRESS/PREFIX` */
+function parseAddress(typed) {
+  const [, address = "", prefix] = /^([\da-f.:]+)(?:\/(\d+))?$/i.exec(typed) ?? [];
+  const isV4 = /^((25[0-5]|(2[0-4]|1\d|[1-9])?\d)(\.|$)){4}$/.test(address) && !address.endsWith(".");
+  if (!isV4 && !URL.canParse(`http://[${address}]`)) {
+    throw new Error(`"${typed}" is not an IP address; write it like 10.0.1.100 or 10.0.1.100/24, without a port`);
+  }
+  const bits = isV4 ? 32 : 128;
+  if (Number(prefix) > bits) throw new Error(`the prefix after the slash can be at most ${bits}`);
+  return { address, prefix: prefix ? Number(prefix) : undefined };
+}
+
 /** @type {() => Action} */
 export const addAddress = () => ({
   title: "Add an address of the pool",
   role: "admin",
   says: ["The address moves to whichever server serves the pool. Connect the guests to it. It must be free, in a network of all servers."],
   fields: [
-    text("address", "Address", { example: "10.0.1.100" }),
+    text("address", "Address", {
+      example: "10.0.1.100",
+      help: "An IPv4 or IPv6 address, without a port. If no interface of the server is in its network, add the prefix, as in 10.0.2.100/24, and name the interface under More options.",
+    }),
     flag("nvme", "Also serve NVMe/TCP"),
     advanced(
       text("interface", "Interface", { optional: true }),
@@ -132,17 +162,13 @@ export const addAddress = () => ({
     "pool", "address", "add", form.text("address"), form.flag("nvme") && "--nvme", option("--interface", form.text("interface")),
     form.text("port") !== "3260" && ["--tcp-port", form.text("port")], form.flag("force") && "--force",
   ]],
-  run: (form) => {
-    const [, address, prefix] = /^(.*?)(?:\/(\d+))?$/.exec(form.text("address")) ?? [];
-    return done(call("POST /pool/addresses", {
-      address,
-      prefix: prefix ? Number(prefix) : undefined,
-      interface: form.optional("interface"),
-      tcp_port: form.number("port") ?? 3260,
-      nvme_port: form.flag("nvme") ? 4420 : undefined,
-      force: form.flag("force"),
-    }));
-  },
+  run: (form) => done(call("POST /pool/addresses", {
+    ...parseAddress(form.text("address")),
+    interface: form.optional("interface"),
+    tcp_port: form.number("port") ?? 3260,
+    nvme_port: form.flag("nvme") ? 4420 : undefined,
+    force: form.flag("force"),
+  })),
 });
 
 /** @type {(address: string) => Action} */

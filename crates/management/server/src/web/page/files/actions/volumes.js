@@ -209,16 +209,26 @@ export const addMirror = ({ name, size_bytes, devices }) => ({
   run: (form) => done(call("POST /volumes/{name}/add-mirror", { name, on: form.list("on"), ...rateOf(form) })),
 });
 
+/** @param {Api["Plex"]} plex */
+export const isGood = (plex) => plex.state === "attached" && plex.stale_bytes === 0;
+
+/** @type {(plexes: Api["Plex"][], uuid: string) => number} How many good copies there are beside this one. */
+export const goodBeside = (plexes, uuid) => plexes.filter((it) => it.uuid !== uuid && isGood(it)).length;
+
 /** @type {(volume: Volume, plex: Api["Plex"]) => Action} */
-export const removeMirror = ({ name, mirrors }, { plex, uuid, devices: [on] }) => ({
+export const removeMirror = ({ name, mirrors, plexes }, { plex, uuid, devices: [on] }) => ({
   title: `Remove copy ${plex} of ${name}`,
-  says: [`The copy on ${on} is discarded. ${name} then has ${count(mirrors - 1, "copy", "copies")}.`, mirrors === 2 && "The loss of a disk then loses its data."],
+  says: [
+    `The copy on ${on} is discarded. ${name} then has ${count(goodBeside(plexes, uuid), "good copy", "good copies")}.`,
+    goodBeside(plexes, uuid) === 1 && "The loss of a disk then loses its data.",
+  ],
   submit: "Remove the copy",
   danger: true,
   commands: () => [["volume", "remove-mirror", name, "--on", on]],
   run: async () => {
     const now = await call("GET /volumes/{name}", { name });
-    unchanged(now.mirrors === mirrors && now.plexes.some((it) => it.uuid === uuid && it.devices.includes(on)), name);
+    const isAsSafe = goodBeside(now.plexes, uuid) >= goodBeside(plexes, uuid);
+    unchanged(isAsSafe && now.mirrors === mirrors && now.plexes.some((it) => it.uuid === uuid && it.devices.includes(on)), name);
     await call("POST /volumes/{name}/remove-mirror", { name, on });
   },
 });

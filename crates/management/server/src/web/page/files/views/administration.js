@@ -46,7 +46,7 @@ const forAdmin = (draw) => (may("admin")
 const tokens = () => loaded(use("GET /tokens", {}), (rows) => table({
   name: "tokens",
   rows,
-  key: (it) => it.name,
+  key: (it) => `${it.name} ${it.added}`,
   text: (it) => `${it.name} ${it.role}`,
   empty: "There are no tokens.",
   columns: [

@@ -128,7 +128,9 @@ function instructions(volume, guest, way) {
   }
   const { name, lines, notes } = GUESTS[guest]({ ...way, portals: reachable(portals) });
   return [
-    portals.every(isLoopback) && notice("warn", "The daemon listens only on this machine. For other machines, set the portal in /etc/ringfence/ringfence.env."),
+    portals.every(isLoopback) && notice("warn", tenant()
+      ? "Only guests on the storage machine can reach this address. Ask your provider for another one."
+      : "The daemon listens only on this machine. For other machines, set the portal in /etc/ringfence/ringfence.env."),
     portals.some((it) => ANY_HOST.test(it)) && notice("warn", guess() === UNKNOWN
       ? `Replace ${UNKNOWN} with the address at which the guest reaches the storage.`
       : `${guess()} is the address of this page. Replace it if that is a proxy, or if guests reach the storage over another network.`),

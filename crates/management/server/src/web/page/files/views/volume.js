@@ -51,6 +51,8 @@ function copiesTab(volume) {
   const jobs = state.summary?.jobs.filter((job) => job.volume === volume.name) ?? [];
   return [
     jobs.length > 0 && card("Job", null, jobTable(jobs)),
+    tenant() && card("Copies of the data", null, facts({ Copies: volume.mirrors, State: stateOf(volume.health) }),
+      h("p", { class: "quiet" }, "Your provider manages the disks that they are on.")),
     !tenant() && card("Copies of the data",
       [button("Verify", () => actions.verify(volume.name)), button("Move", () => actions.migrate(volume)), button("Add a copy", () => actions.addMirror(volume))],
       table({
@@ -63,9 +65,11 @@ function copiesTab(volume) {
           { title: "Devices", cell: (it) => links("devices", it.devices) },
           { title: "State", cell: (it) => [stateOf(it.state), it.reason && h("p", { class: "quiet" }, sentence(it.reason))] },
           { title: "Layout", cell: (it) => it.layout },
-          { title: "Up to date", cell: (it) => `${it.synced_percent}%`, numeric: true },
+          { title: "Up to date", cell: (it) => (it.state === "detached" ? quiet("not known") : `${it.synced_percent}%`), numeric: true },
         ],
-        actions: (it) => volume.mirrors > 1 && it.state !== "filling" && button("Remove", () => actions.removeMirror(volume, it), "risky"),
+        actions: (it) => volume.mirrors > 1 && it.state !== "filling" && (actions.goodBeside(volume.plexes, it.uuid) > 0
+          ? button("Remove", () => actions.removeMirror(volume, it), "risky")
+          : actions.isGood(it) && quiet("The only good copy")),
       })),
     keysCard(volume),
   ];
