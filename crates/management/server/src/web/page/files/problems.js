@@ -9,21 +9,52 @@ import { acceptOldData, oneRegistrant, verify } from "./actions/volumes.js";
 import { button } from "./dialog.js";
 import { h } from "./dom.js";
 import { moment, number, sentence } from "./format.js";
+import { here } from "./route.js";
 import { state, tenant } from "./store.js";
 import { buttons, linkButton, quiet } from "./widgets.js";
 
 /** More problems of one kind than this are counted. */
 const OF_KIND_MAX = 3;
 
+/** The kinds of problems that cause others. They are listed first, in this order. */
+const CAUSES = [/^machine:/, /^head-(silent|fenced|cut-off):/, /^machine-link:/, /^device-(failed|missing|hung|full):/];
+
+/** @param {...string} parts */
+const isAt = (...parts) => parts.every((part, position) => here().parts[position] === part);
+
 const toDevices = () => !tenant() && linkButton("Show devices", "devices");
-const toInstallation = () => linkButton("Show the installation", "installation");
+const toInstallation = () => state.summary && linkButton("Show the installation", "installation");
 const addDisks = () => !tenant() && button("Add disks", () => devices.add());
 
 /** @type {(tab: string) => (name: string) => Content} The store of a volume's snapshots is called `VOLUME:snapshots`. */
-const toVolume = (tab) => (name) => linkButton("Show the volume", "volumes", name.split(":")[0], tab);
+const toVolume = (tab) => (name) => {
+  const volume = ["volumes", name.split(":")[0]];
+  return !isAt(...volume, tab) && linkButton(isAt(...volume) ? `Show its ${tab}` : "Show the volume", ...volume, tab);
+};
 
 /** @param {string} name */
-const toDomain = (name) => linkButton("Show the domain", "domains", state.domains.has(name) ? name : name.slice(0, name.lastIndexOf("/")));
+function toDomain(name) {
+  const domain = ["domains", state.domains.has(name) ? name : name.slice(0, name.lastIndexOf("/"))];
+  return !isAt(...domain) && linkButton("Show the domain", ...domain);
+}
+
+/** What is missing for three votes. */
+function addVotes() {
+  const machines = state.summary?.machines ?? [];
+  const bare = machines.filter((it) => it.role === "server" && it.devices.length === 0 && it.state !== "unreachable");
+  return [
+    bare.map(({ name }) => button(`Add disks of ${name}`, () => devices.add(name))),
+    machines.length === 2 && button("Invite a witness", () => invite(true)),
+  ];
+}
+
+/** @param {string} name More copies help only if every machine is there, and the others would keep their majority. */
+function wouldCopiesHelp(name) {
+  const machines = state.summary?.machines ?? [];
+  return machines.every((it) => it.state !== "unreachable")
+    && machines.filter((it) => it.role === "server" && it.devices.length > 0).length > 1
+    && !machines.find((it) => it.name === name)?.at_risk?.includes("no majority");
+}
 
 /**
  * Splits `VOLUME/INITIATOR`. The volume's name may have a tenant in front.
@@ -36,7 +67,7 @@ const REMEDIES = [
   [/^device-(failed|missing)$/, (name) => [button("Bring online", () => devices.online(name)), button("Replace", () => devices.replace(name))]],
   [/^device-hung$/, (name) => button("Mark as failed", () => devices.fail(name), "risky")],
   [/^device-(full|deleted|risk)$/, (name) => button("Evacuate", () => devices.evacuate(name))],
-  [/^device-/, (name) => linkButton("Show the device", "devices", name)],
+  [/^device-/, (name) => !isAt("devices", name) && linkButton("Show the device", "devices", name)],
   [/^volume-rolled-back$/, (name) => [toDevices(), button("Accept the older data", () => acceptOldData(name), "risky")]],
   [/^volume-differs$/, (name) => button("Verify and repair", () => verify(name))],
   [/^(volume-|verify$|origin-|io-stuck$|keys-(lost|majority)$)/, toVolume("copies")],
@@ -55,11 +86,12 @@ const REMEDIES = [
   [/^(repair-no-|keys-copies$|heads-devices$)/, addDisks],
   [/^repair-/, () => linkButton("Show jobs", "jobs")],
   [/^heads-address$/, () => button("Add an address", addAddress)],
-  [/^machines-votes$/, () => [toInstallation(), button("Invite a witness", () => invite(true))]],
-  [/^machine-loss$/, () => [toInstallation(), button("Protect all volumes", protect)]],
+  [/^machines-votes$/, () => [toInstallation(), addVotes()]],
+  [/^machine-loss$/, (name) => [toInstallation(), wouldCopiesHelp(name) && button("Protect all volumes", protect)]],
   [/^(machine-removed|witness-file)$/, () => button("Leave the pool", leave, "risky")],
   [/^(head|machine|pool-|nvme$)/, toInstallation],
   [/^(open-to-tenants|no-logins)$/, () => button("Add a CHAP account", addAccount)],
+  [/^no-room-for-tenants$/, () => [linkButton("Show volumes", "volumes"), linkButton("Show snapshots", "snapshots")]],
   [/^nvme-unauthenticated$/, () => linkButton("Show sessions", "sessions")],
   [/^(grant-literal|over-quota)$/, () => linkButton("Show volumes", "volumes")],
   [/^alert/, (name) => button("Send a test", () => testAlert(name))],
@@ -79,10 +111,13 @@ function row({ id, level, what, since, advice }) {
 }
 
 /** @param {Api["Problem"][]} all */
+export const causesFirst = (all) => [...new Set([...CAUSES.flatMap((cause) => all.filter((it) => cause.test(it.id))), ...all])];
+
+/** @param {Api["Problem"][]} all */
 export function problemList(all) {
   /** @type {Map<string, Api["Problem"][]>} */
   const kinds = new Map();
-  for (const problem of all) {
+  for (const problem of causesFirst(all)) {
     const kind = problem.id.split(":")[0];
     kinds.get(kind)?.push(problem) ?? kinds.set(kind, [problem]);
   }

@@ -16,6 +16,20 @@ import { volumeTable } from "./volumes.js";
 /** @param {Device} device */
 export const isOut = (device) => ["failed", "missing"].includes(device.state);
 
+/** @param {Api["Summary"]} summary The space of the pool, without the devices that have failed or are missing. */
+export function spaceNow({ pool, devices }) {
+  const out = devices.filter((it) => it.role === "data" && isOut(it));
+  /** @param {"size_bytes" | "used_bytes" | "free_bytes"} field */
+  const sum = (field) => (out.length === 0 ? pool[field] : devices.reduce((sum, it) => sum + (it.role === "data" && !isOut(it) ? it[field] : 0), 0));
+  return { total: sum("size_bytes"), used: sum("used_bytes"), free: sum("free_bytes"), out: out.length };
+}
+
+/** @param {Api["Summary"]} summary */
+function freeSpace(summary) {
+  const { free, total, out } = spaceNow(summary);
+  return `${size(free)} of ${size(total)} are free${out > 0 ? `, not counting ${count(out, "device")} out of use` : ""}.`;
+}
+
 /** @param {Device} device */
 const errors = (device) => Object.values(device.errors).reduce((sum, some) => sum + some, 0);
 
@@ -44,11 +58,11 @@ function addButtons(machines) {
 }
 
 /** @param {Api["Summary"]} summary */
-export const devicesView = ({ devices, machines, pool }) => [
-  heading("Devices", devices.length > 0 && `${size(pool.free_bytes)} of ${size(pool.size_bytes)} are free.`, addButtons(machines)),
+export const devicesView = (summary) => [
+  heading("Devices", summary.devices.length > 0 && freeSpace(summary), addButtons(summary.machines)),
   h("div", { class: "card" }, table({
     name: "devices",
-    rows: devices,
+    rows: summary.devices,
     key: (it) => it.name,
     text: (it) => [it.name, it.path, it.head].join(" "),
     filters: { "Not online": (it) => it.state !== "online" },

@@ -10,13 +10,20 @@ import { state } from "../store.js";
 import { table } from "../table.js";
 import { badge, buttons, card, facts, heading, link, nothing, stateOf, toneOf } from "../widgets.js";
 import { recent } from "./events.js";
-import { volumeTable } from "./volumes.js";
+import { isDead, volumeTable } from "./volumes.js";
 
 /** @type {Record<Api["MemberState"], string>} */
 const MARKS = { member: "", suspect: " suspect", fencing: " fence not proven", fenced: " fenced" };
 
 /** @param {Api["Domain"]} domain */
 const quorum = ({ quorum }) => (quorum ? [`${quorum.device ?? quorum.server} `, stateOf(quorum.state)] : "None");
+
+/** @param {Api["Domain"]} domain Its own state is about fencing, and says nothing about the data of its volumes. */
+function condition(domain) {
+  const dead = [...domain.volumes, domain.mailbox].filter((it) => isDead(state.volumes.get(it.volume))).length;
+  if (dead === 0) return stateOf(domain.state);
+  return [domain.state !== "good" && [stateOf(domain.state), " "], h("span", { class: "state bad" }, `${count(dead, "volume")} out of service`)];
+}
 
 export const domainsView = () => [
   heading("Fence domains", "A fence domain fences a machine on all its volumes at once.", button("Create a fence domain", actions.create, "primary")),
@@ -29,7 +36,7 @@ export const domainsView = () => [
     empty: "There are no fence domains. Guests that fence each other with reservations need none.",
     columns: [
       { title: "Name", cell: (it) => link(it.name, "domains", it.name), by: (it) => it.name },
-      { title: "State", cell: (it) => stateOf(it.state), by: (it) => it.state },
+      { title: "State", cell: condition, by: (it) => it.state },
       { title: "Members", cell: (it) => h("div", { class: "badges" }, it.members.map(({ member, state }) => badge(member + MARKS[state], toneOf(state)))) },
       { title: "Volumes", cell: (it) => list(it.volumes.map((volume) => volume.volume)), by: (it) => it.volumes.length },
       { title: "Quorum device", cell: quorum },
@@ -62,7 +69,7 @@ export function domainView(name) {
   if (!domain) return [heading(name, link("All fence domains", "domains")), nothing("There is no such fence domain.")];
   const { verdict, members } = domain;
   return [
-    heading(name, [stateOf(domain.state), ` fence domain · ${count(members.length, "member")} · epoch ${domain.epoch}`],
+    heading(name, [condition(domain), ` fence domain · ${count(members.length, "member")} · epoch ${domain.epoch}`],
       button("Take a snapshot", () => take({ domain: name })), button("Add a schedule", () => schedule({ domain: name })),
       button("Delete", () => actions.remove(domain), "risky")),
     problemsOf(/^(domain|member|quorum|fence|nqn)/, name),
@@ -74,13 +81,15 @@ export function domainView(name) {
       (it) => button("Take out", () => actions.removeVolume(name, it.name), "risky"))),
     h("div", { class: "columns" },
       card("Votes", [button("Quorum device", () => actions.quorum(domain)), button("Start a race", () => actions.race(domain), "risky")], facts({
-        "To win a race": `${Math.floor(domain.votes_total / 2) + 1} of ${count(domain.votes_total, "vote")}`,
+        "To win a race": domain.votes_total === 0
+          ? "Nobody has a vote now. A member gets its votes when it registers."
+          : `${Math.floor(domain.votes_total / 2) + 1} of ${count(domain.votes_total, "vote")}`,
         "Quorum device": [quorum(domain), domain.quorum && `, ${count(domain.quorum.votes, "vote")}`],
         "Claims are collected for": duration(domain.window_ms / 1000),
         "Last race": verdict && (verdict.winners.length > 0 ? `${list(verdict.winners)} won with ${verdict.votes} of ${verdict.votes_total} votes` : "Nobody won"),
         "Mailbox": `LUN ${domain.mailbox.lun}`,
       })),
-      card("History", null, recent({ kind: "member,race,fence,quorum-device,revoke-failed", last: "300" }, "Nothing has happened lately.",
+      card("History", null, recent({ kind: "member,race,fence,quorum-device,revoke-failed", last: "300" }, "The log has nothing recent about it.",
         (event) => event.domain === name))),
   ];
 }

@@ -5,9 +5,9 @@ import * as actions from "../actions/servers.js";
 import { button } from "../dialog.js";
 import { h } from "../dom.js";
 import { count, list, sentence } from "../format.js";
-import { state, use, volumes } from "../store.js";
+import { lacksAddress, state, use, volumes } from "../store.js";
 import { table } from "../table.js";
-import { card, heading, link, loaded, stateOf, steps } from "../widgets.js";
+import { card, heading, link, loaded, quiet, stateOf, steps } from "../widgets.js";
 import { impactOf, isOut } from "./devices.js";
 import { picture } from "./picture.js";
 
@@ -20,13 +20,19 @@ const harmless = (...says) => ({ tone: "good", brief: "Safe to lose", says });
 /** @type {(brief: string, ...says: string[]) => Verdict} */
 const harmful = (brief, ...says) => ({ tone: "warn", brief, says });
 
+/** @type {(heir: string) => Verdict} */
+const takenOver = (heir) => (lacksAddress()
+  ? harmful("Guests lose their disks", `${heir} would take over, but the pool has no address that moves with it. Guests would lose their disks until they connect to that server.`)
+  : harmless(`${heir} would take over. Guests at an address of the pool would pause for a few seconds.`));
+
 /** @type {(device: Api["Device"]) => Verdict | undefined} */
 function ifDeviceFailed(device) {
   if (isOut(device)) return undefined;
   const { data, error } = impactOf(device.name);
   if (!data) return error && { tone: "quiet", brief: "Not known", says: [sentence(error.message)] };
-  if (losses(data).length === 0) return harmless("All volumes would continue.");
-  return harmful(data.data.length > 0 ? "Has the only copy" : "Needed for majority", ...losses(data));
+  if (losses(data).length === 0) return harmless("No volume would stop.");
+  const isNeeded = data.keys.length > 0 || data.configuration;
+  return harmful(data.data.length > 0 ? "Has the only copy" : isNeeded ? "Needed for majority" : "Needed to break ties", ...losses(data));
 }
 
 /** @type {(head: Api["Head"], all: Api["Head"][]) => Verdict | undefined} */
@@ -35,15 +41,20 @@ function ifHeadFailed(head, all) {
   if (["silent", "fenced"].includes(head.state)) return undefined;
   if (!head.serving) return harmless("Guests would continue.", heirs.length === 0 ? "No server would be left to take over." : "");
   return heirs.length > 0
-    ? harmless(`One of the standbys (${list(heirs)}) would take over. Guests would pause for a few seconds.`)
+    ? takenOver(`One of the standbys (${list(heirs)})`)
     : harmful("No failover", "No other server would serve every volume.");
 }
 
 /** @type {(machine: Api["Machine"]) => Verdict | undefined} */
-function ifMachineFailed({ state, survives_loss, serving, at_risk }) {
-  if (state === "unreachable") return undefined;
+function ifMachineFailed({ state: reached, survives_loss, serving, at_risk, devices }) {
+  if (reached === "unreachable") return undefined;
   if (!survives_loss) return harmful("Its loss stops volumes", sentence(at_risk ?? "volumes would stop"));
-  return harmless(serving ? "Another server would take over. Guests would pause for a few seconds." : "All volumes would continue.");
+  const own = serving ? takenOver("Another server") : harmless("No volume would stop.");
+  // Its devices fail with it.
+  const harms = (state.summary?.devices ?? []).filter((it) => devices.includes(it.name))
+    .flatMap((it) => ifDeviceFailed(it) ?? []).filter((it) => it.tone !== "good");
+  const worst = [own, ...harms].find((it) => it.tone === "warn") ?? harms[0] ?? own;
+  return { ...worst, says: [...new Set([own, ...harms].flatMap((it) => it.says))] };
 }
 
 /**
@@ -87,15 +98,16 @@ function whatIf({ machines, devices, heads }, all) {
   for (const { name, about, state, ifLost, isServing, isLinked } of all.filter((box) => box.name !== "Shared disks")) {
     const head = heads.find((it) => it.head === name);
     const own = isLinked && !isServing && [
-      head?.state === "standby" && button("Switch to it", () => actions.switchTo(name)),
+      head && state !== "unreachable" && actions.canSwitchTo(head) && button("Switch to it", () => actions.switchTo(name)),
       button("Remove", () => actions.remove(name), "risky"),
     ];
     rows.push({ name, kind: about, state, verdict: ifLost, notes: head?.problems, actions: own });
   }
   for (const machine of machines.length > 1 ? machines : []) {
     for (const { address, state } of machine.links) {
-      const hasOther = machine.links.some((it) => it.address !== address && it.state === "online");
-      const verdict = state === "unreachable" ? undefined : hasOther ? harmless("Another link would be used.") : ifMachineFailed(machine);
+      const others = machine.links.filter((it) => it.address !== address && it.state !== "unreachable");
+      const spare = harmless(others.some((it) => it.state === "online") ? "Another link would be used." : "Another link would be tried.");
+      const verdict = state === "unreachable" ? undefined : others.length > 0 ? spare : ifMachineFailed(machine);
       rows.push({ name: address, kind: `link of ${machine.name}`, state, verdict });
     }
   }
@@ -106,9 +118,13 @@ function whatIf({ machines, devices, heads }, all) {
     key: (it) => `${it.kind} ${it.name}`,
     empty: "",
     columns: [
-      { title: "Part", cell: (it) => (it.kind === "device" ? link(it.name, "devices", it.name) : it.name) },
+      { title: "Part", cell: (it) => (it.kind === "device" ? link(it.name, "devices", it.name) : h("span", { class: "address" }, it.name)) },
       { title: "Kind", cell: (it) => it.kind },
-      { title: "State", cell: (it) => [stateOf(it.state), it.notes?.map((note) => h("p", { class: "quiet" }, sentence(note)))] },
+      {
+        title: "State",
+        // The serving head checks the links of the others, and not its own.
+        cell: (it) => [it.state === "unknown" ? quiet("not checked") : stateOf(it.state), it.notes?.map((note) => h("p", { class: "quiet" }, sentence(note)))],
+      },
       { title: "If it failed now", cell: ({ verdict }) => verdict && h("span", { class: `event ${verdict.tone}` }, h("span", {}, verdict.says.join(" "))) },
     ],
     actions: (it) => it.actions,

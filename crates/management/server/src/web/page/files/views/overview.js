@@ -8,13 +8,15 @@ import { performance } from "../chart.js";
 import { button } from "../dialog.js";
 import { h } from "../dom.js";
 import { count, list, number, short, size } from "../format.js";
-import { problemList, problemRow } from "../problems.js";
+import { causesFirst, problemList, problemRow } from "../problems.js";
 import { href } from "../route.js";
-import { isCurrent, state, tenant, use, volumes } from "../store.js";
+import { isCurrent, lacksAddress, state, tenant, use, volumes } from "../store.js";
 import { table } from "../table.js";
 import { badge, card, heading, link, linkButton, meter, nothing, quiet, steps } from "../widgets.js";
+import { spaceNow } from "./devices.js";
 import { recent } from "./events.js";
 import { jobTable } from "./jobs.js";
+import { isDead } from "./volumes.js";
 
 const FENCES_MAX = 6;
 const NOTABLE = "preempted,cleared,member-fenced,member-unfenced,fence-proven,fence-not-proven,race-decided,device-failed,device-hung,"
@@ -57,19 +59,30 @@ function firstSteps({ devices }, first) {
  */
 const tile = (view, title, value, ...more) => h("a", { class: "tile", href: href(view) }, quiet(title), h("strong", {}, value), more);
 
+/** @param {Api["Head"][]} heads */
+function failoverTile(heads) {
+  const standbys = heads.filter((it) => !it.serving && it.automatic).map((it) => it.head);
+  const [value, more] = heads.length < 2 ? ["None", quiet("a single server")]
+    : standbys.length === 0 ? ["Not ready", quiet("no server would take over")]
+      : lacksAddress() ? ["No pool address", badge("guests would lose their disks", "warn")]
+        : ["Automatic", quiet(`to ${list(standbys)}`)];
+  return tile("installation", "Failover", value, more);
+}
+
 /** @param {Api["Summary"]} summary */
-function tiles({ pool, devices, heads }) {
+function tiles(summary) {
+  const { total, used, free, out } = spaceNow(summary);
+  const disks = summary.devices.filter((it) => it.role === "data").length;
   const all = volumes();
   const unwell = all.filter((it) => it.health !== "good").length;
   const initiators = new Set([...state.sessions.values()].filter((it) => it.kind === "normal").map((it) => it.initiator));
-  const standbys = heads.filter((it) => !it.serving && it.automatic).map((it) => it.head);
   return h("div", { class: "tiles" },
-    tile(tenant() ? "volumes" : "devices", tenant() ? "Quota" : `Space on ${count(devices.filter((it) => it.role === "data").length, "device")}`,
-      `${size(pool.free_bytes)} free`, meter(pool.used_bytes, pool.size_bytes, "Used"), quiet(`${size(pool.used_bytes)} of ${size(pool.size_bytes)} used`)),
-    tile("volumes", "Volumes", number(all.length), unwell > 0 ? badge(`${number(unwell)} not healthy`, "warn") : quiet(all.length > 0 && isCurrent() && "all healthy")),
+    tile(tenant() ? "volumes" : "devices", tenant() ? "Quota" : `Space on ${out > 0 ? `${disks - out} of ` : ""}${count(disks, "device")}`,
+      `${size(free)} free`, meter(used, total, "Used"), quiet(`${size(used)} of ${size(total)} used`)),
+    tile("volumes", "Volumes", number(all.length),
+      unwell > 0 ? badge(`${number(unwell)} not healthy`, all.some(isDead) ? "bad" : "warn") : quiet(all.length > 0 && isCurrent() && "all healthy")),
     tile("sessions", "Initiators logged in", number(initiators.size), quiet(count(state.sessions.size, "session"))),
-    !tenant() && tile("installation", "Failover", standbys.length > 0 ? "Automatic" : heads.length > 1 ? "Not ready" : "None",
-      quiet(standbys.length > 0 ? `to ${list(standbys)}` : heads.length > 1 ? "no server would take over" : "a single server")));
+    !tenant() && failoverTile(summary.heads));
 }
 
 function fences() {
@@ -105,7 +118,7 @@ export function overviewView(summary) {
       performance({}),
       h("div", { class: "columns" },
         fences(),
-        card("Recent fences and failures", link("All events", "events"), recent({ last: "5", kind: NOTABLE }, "There have been none."))),
+        card("Recent fences and failures", link("All events", "events"), recent({ last: "5", kind: NOTABLE }, "The log has none."))),
     ],
   ];
 }
@@ -115,7 +128,7 @@ export const problemsView = ({ health }) => [
   heading("Problems", isCurrent() && `${verdict(health)}.`),
   table({
     name: "problems",
-    rows: health.problems,
+    rows: causesFirst(health.problems),
     key: (it) => it.id,
     text: (it) => it.what,
     filters: { Critical: (it) => it.level === "critical" },

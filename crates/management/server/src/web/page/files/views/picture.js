@@ -3,6 +3,7 @@
 import { h, svg } from "../dom.js";
 import { count, list, number, size } from "../format.js";
 import { toneOf } from "../widgets.js";
+import { isDead } from "./volumes.js";
 
 /**
  * @typedef {object} Box A machine, or the disks that all heads share.
@@ -31,17 +32,23 @@ const GROUPS_MAX = 10;
 const label = (x, y, text, kind = "", most = 22) => svg("text", { x, y, class: kind }, text.length > most ? `${text.slice(0, most - 1)}…` : text);
 
 /**
- * The volumes by the devices that their copies are on, the largest group first.
+ * The volumes by the devices that their copies are on, the failed ones and then the largest group first.
  * @param {Api["VolumeSummary"][]} volumes
  */
 function groups(volumes) {
   /** @type {Map<string, Api["VolumeSummary"][]>} */
   const all = new Map();
   for (const volume of volumes.filter((it) => it.devices.length > 0)) {
-    const key = `${volume.mirrors} ${volume.devices.toSorted()}`;
+    const key = `${isDead(volume)} ${volume.mirrors} ${volume.devices.toSorted()}`;
     all.get(key)?.push(volume) ?? all.set(key, [volume]);
   }
-  return [...all.values()].sort((a, b) => b.length - a.length || a[0].name.localeCompare(b[0].name));
+  return [...all.values()].sort((a, b) => Number(isDead(b[0])) - Number(isDead(a[0])) || b.length - a.length || a[0].name.localeCompare(b[0].name));
+}
+
+/** @param {Api["VolumeSummary"][]} group */
+function caption(group) {
+  const which = group.length > 2 ? `${number(group.length)} volumes` : list(group.map((it) => it.name));
+  return `${isDead(group[0]) ? "Out of service" : count(group[0].mirrors, "copy", "copies")}: ${which}`;
 }
 
 /**
@@ -84,23 +91,24 @@ export function picture(boxes, volumes, guests, ifLost) {
   const all = groups(volumes);
   const shown = all.slice(0, GROUPS_MAX);
   const rowY = (/** @type {number} */ row) => BOX_BOTTOM + 26 + row * ROW;
-  const [width, height] = [right + (all.length > 0 ? 290 : 0), rowY(shown.length + Number(all.length > GROUPS_MAX)) - 8];
+  const letters = Math.max(all.length > GROUPS_MAX ? 24 : 0, ...shown.map((group) => Math.min(42, caption(group).length)));
+  const [width, height] = [right + letters * 7.5, rowY(shown.length + Number(all.length > GROUPS_MAX)) - 8];
 
   /** @type {(group: Api["VolumeSummary"][], row: number) => Content} */
   const drawGroup = (group, row) => {
     const { devices, mirrors } = group[0];
     const xs = devices.flatMap((name) => middles.get(name) ?? []);
-    const tone = group.some((it) => it.health !== "good") ? "warn" : mirrors > 1 ? "busy" : "quiet";
+    const tone = isDead(group[0]) ? "bad" : group.some((it) => it.health !== "good") ? "warn" : mirrors > 1 ? "busy" : "quiet";
     return svg("g", { class: `copies ${tone}` },
       svg("line", { x1: Math.max(LEFT, ...xs), x2: right - GAP, y1: rowY(row), y2: rowY(row), class: "guide" }),
       xs.length > 1 && svg("line", { x1: Math.min(...xs), x2: Math.max(...xs), y1: rowY(row), y2: rowY(row) }),
       xs.map((cx) => svg("circle", { cx, cy: rowY(row), r: 7 })),
-      label(right - GAP + 10, rowY(row) + 4,
-        `${count(mirrors, "copy", "copies")}: ${group.length > 2 ? `${number(group.length)} volumes` : list(group.map((it) => it.name))}`, "", 42));
+      label(right - GAP + 10, rowY(row) + 4, caption(group), tone === "bad" ? tone : "", 42));
   };
 
   return h("div", { class: "picture", tabindex: 0, role: "img", "aria-label": "The machines, their devices and the copies of the volumes. The table below has the same facts." },
-    svg("svg", { viewBox: `0 0 ${width} ${height}`, width, height },
+    // It shrinks to fit while its text can be read, and then scrolls.
+    svg("svg", { viewBox: `0 0 ${width} ${height}`, width, height, style: `min-width: ${Math.round(0.72 * width)}px` },
       [...middles.values()].map((x) => shown.length > 0 && svg("line", { x1: x, x2: x, y1: BOX_BOTTOM, y2: rowY(shown.length - 1), class: "guide" })),
       svg("line", { x1: serving.middle - 30, x2: serving.middle - 30, y1: GUESTS_Y + 40, y2: BOX_Y, class: "busy" }),
       svg("rect", { x: serving.x, y: GUESTS_Y, width: serving.width, height: 40, rx: 20 }),

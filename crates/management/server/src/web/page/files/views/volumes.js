@@ -11,6 +11,9 @@ import { h } from "../dom.js";
 
 const HEALTH = ["not-served", "failed", "degraded", "resync", "good"];
 
+/** @param {Api["VolumeSummary"] | undefined} volume */
+export const isDead = (volume) => volume?.health === "failed" || volume?.health === "not-served";
+
 /** @param {Api["VolumeSummary"]} volume */
 const reservation = ({ holders = [], refused = [], registered }) => h("div", { class: "badges" },
   holders.length > 0 && badge(`held by ${list(holders.map(short), 2)}`, "busy"),
