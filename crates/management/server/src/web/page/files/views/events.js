@@ -1,8 +1,8 @@
 // The event log.
 
 import { h } from "../dom.js";
-import { moment } from "../format.js";
-import { use } from "../store.js";
+import { list, moment, naming } from "../format.js";
+import { state, thisHead, use } from "../store.js";
 import { table } from "../table.js";
 import { choose, here } from "../route.js";
 import { card, heading, loaded, nothing, quiet, switcher } from "../widgets.js";
@@ -20,26 +20,75 @@ const KINDS = {
 const BAD = /^(preempted|cleared|fenced|member-fenced|fence-not-proven|.*-(failed|fails|hung|full|lost|unreachable|not-served|rolled-back))$/;
 const WARN = /^(not-granted|.*-(refused|detached|stalled|blocked|suspect|down|missed|at-risk))$/;
 
+/** An initiator in the words of an event, with its key, its session and its address. */
+const PARTY = /(\S+) \((?:key 0x0*(\w+), )?(?:host ID [^,)]+|all sessions|isid [^,)]+, port \d+)(?:, from [^)]+)?\)/g;
+
+/** A volume is followed through this many names. */
+const NAMES_MAX = 8;
+
+/**
+ * The events of a selection. The log knows a volume only by its name at the time, so this follows it back through its
+ * renames, and leaves out other volumes that had one of its names.
+ * @param {Arguments<"GET /events">} selection
+ * @returns {{data?: LogEvent[], error?: import("../api.js").Refusal}}
+ */
+export function useEvents(selection) {
+  if (!selection.volume) return use("GET /events", selection);
+  /** @type {LogEvent[]} */
+  const found = [];
+  let [volume, end] = [selection.volume, Infinity];
+  for (let names = 0; names < NAMES_MAX; names += 1) {
+    const changes = use("GET /events", { volume, kind: "volume-created,volume-renamed,volume-deleted", last: "100" });
+    // The latest events under an earlier name may be those of another volume.
+    const events = use("GET /events", { ...selection, volume, last: names === 0 ? selection.last : "1000" });
+    if (!changes.data || !events.data) return { error: changes.error ?? events.error };
+    const change = changes.data.findLast((it) => it.sequence < end);
+    const before = change?.event === "volume-renamed" && change.volume !== volume && change.volume;
+    const start = !change ? 0 : before || change.event === "volume-created" ? change.sequence : change.sequence + 1;
+    found.unshift(...events.data.filter((it) => it.sequence >= start && it.sequence < end));
+    if (!before) break;
+    [volume, end] = [before, start];
+  }
+  return { data: found.slice(-Number(selection.last)) };
+}
+
+/** Each server has its own log. */
+function whoseLog() {
+  const heads = state.summary?.heads.map((it) => it.head) ?? [];
+  if (heads.length < 2) return false;
+  const own = thisHead();
+  const others = heads.filter((it) => it !== own);
+  return h("p", { class: "quiet" }, own
+    ? `This is the log of ${own}. For what happened while another server served the pool, open the page of ${list(others)}.`
+    : `This is the log of this machine. Each server (${list(heads, 7)}) records only what happens while it serves the pool.`);
+}
+
 /** @param {LogEvent} entry */
 const words = ({ event, words }) => h("span", { class: `event ${BAD.test(event) ? "bad" : WARN.test(event) ? "warn" : "quiet"}` }, h("span", {}, words));
 
 /**
- * The last events of a selection, the newest first.
+ * The last events of a selection, the newest first, with short names for initiators.
  * @param {Arguments<"GET /events">} selection
  * @param {string} empty
  * @param {(event: LogEvent) => boolean} [isWanted]
  */
-export const recent = (selection, empty, isWanted = () => true) => loaded(use("GET /events", { ...selection, words: "true" }), (all) => {
+export const recent = (selection, empty, isWanted = () => true) => loaded(useEvents({ ...selection, words: "true" }), (all) => {
   const shown = all.filter(isWanted).reverse().slice(0, 12);
-  return shown.length === 0 ? nothing(empty) : h("ol", { class: "events" }, shown.map((event) =>
-    h("li", { "data-key": event.sequence }, h("time", { datetime: event.time }, moment(event.time)), words(event))));
+  const named = naming(shown.flatMap((event) => [...event.words.matchAll(PARTY)].map(([, initiator]) => initiator)));
+  /** @param {LogEvent} event */
+  const brief = (event) => ({ ...event, words: event.words.replace(PARTY, (_, initiator, key) => named(initiator) + (key ? ` (key 0x${key})` : "")) });
+  return [
+    shown.length === 0 ? nothing(empty) : h("ol", { class: "events" }, shown.map((event) =>
+      h("li", { "data-key": event.sequence, title: event.words }, h("time", { datetime: event.time }, moment(event.time)), words(brief(event))))),
+    whoseLog(),
+  ];
 });
 
 /** @param {string} [volume] */
 export function eventTable(volume) {
   const chosen = Object.keys(KINDS).find((it) => it === here().query.get("kind")) ?? "All";
-  const events = use("GET /events", { last: "500", words: "true", kind: KINDS[chosen], volume });
-  return card("The last 500 events", switcher("Kind of events", Object.keys(KINDS), chosen, (kind) => choose({ kind })), loaded(events, (rows) => table({
+  const events = useEvents({ last: "500", words: "true", kind: KINDS[chosen], volume });
+  return card("The last 500 events", switcher("Kind of events", Object.keys(KINDS), chosen, (kind) => choose({ kind })), whoseLog(), loaded(events, (rows) => table({
     name: "events",
     rows: rows.toReversed(),
     key: (event) => String(event.sequence),

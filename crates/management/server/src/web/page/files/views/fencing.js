@@ -3,14 +3,14 @@
 import { ACCESS, grant, removeGrant, removeKeys, whom } from "../actions/access.js";
 import { button } from "../dialog.js";
 import { h } from "../dom.js";
-import { count, list, moment, short } from "../format.js";
-import { use } from "../store.js";
+import { count, list, moment, naming } from "../format.js";
+import { state, use } from "../store.js";
 import { table } from "../table.js";
 import { badge, buttons, card, facts, loaded, nothing, notice, quiet } from "../widgets.js";
-import { recent } from "./events.js";
+import { recent, useEvents } from "./events.js";
 
 const DAY_MS = 86_400_000;
-const HISTORY = "registered,unregistered,reserved,released,reservation,preempted,cleared,fenced,scsi2,grant,keys-recovered,lost-reservation";
+const HISTORY = "registered,unregistered,reserved,released,reservation,preempted,cleared,fenced,scsi2,grant,keys-recovered,lost-reservation,volume-renamed";
 
 /** @type {Record<Api["ReservationType"], string>} */
 const RULES = {
@@ -23,18 +23,6 @@ const RULES = {
 };
 
 /** @typedef {(initiator: string) => string} Naming */
-
-/**
- * Shortens the names of initiators, unless two of them would then look the same.
- * @param {string[]} all
- * @returns {Naming}
- */
-function naming(all) {
-  /** @type {Map<string, number>} */
-  const uses = new Map();
-  for (const name of new Set(all)) uses.set(short(name), (uses.get(short(name)) ?? 0) + 1);
-  return (name) => (uses.get(short(name)) === 1 ? short(name) : name);
-}
 
 /**
  * @param {Api["Fencing"]} fencing
@@ -61,13 +49,17 @@ function story({ by, time }, named) {
   return `by ${who}, ${moment(time)}`;
 }
 
+/** @param {string} volume */
+const hasFailed = (volume) => state.volumes.get(volume)?.health === "failed";
+
 /**
+ * @param {string} volume
  * @param {string} what
  * @param {number} refused
  * @param {number} paths
  */
-function right(what, refused, paths) {
-  if (refused === 0) return badge(`may ${what}`, "good");
+function right(volume, what, refused, paths) {
+  if (refused === 0) return hasFailed(volume) ? badge(`${what}s can fail`, "bad") : badge(`may ${what}`, "good");
   return badge(refused < paths ? `cannot ${what} on ${refused} of ${paths} paths` : `cannot ${what}`, "bad");
 }
 
@@ -87,8 +79,8 @@ function party(volume, { initiator, keys, holder, fenced, paths, reads_refused, 
     h("div", { class: "top" }, h("h3", {}, named(initiator)), h("span", { class: `state ${tone}` }, word)),
     h("p", { class: "quiet name" }, initiator),
     h("div", { class: "badges" }, paths === 0 ? badge("not connected") : [
-      right("read", reads_refused, paths),
-      read_only ? badge("granted read only") : right("write", writes_refused, paths),
+      right(volume, "read", reads_refused, paths),
+      read_only ? badge("granted read only") : right(volume, "write", writes_refused, paths),
     ]),
     facts({
       "Key": keys.length > 0 && h("code", {}, keys.map((key) => key.replace(/^0x0*(?=.)/, "0x")).join(", ")),
@@ -106,9 +98,7 @@ function party(volume, { initiator, keys, holder, fenced, paths, reads_refused, 
  */
 function parties(volume, fencing, losses, registrations) {
   if (!fencing.known) return notice("bad", "The volume is not served, so no initiator can use it, and its keys are not shown. See Copies.");
-  // What happened before the volume got its name happened to another volume.
-  const own = losses.slice(losses.findLastIndex((it) => it.event.startsWith("volume-")) + 1);
-  const last = new Map(own.map((loss) => [loss.party?.initiator ?? "", loss]));
+  const last = new Map(losses.map((loss) => [loss.party?.initiator ?? "", loss]));
   const registered = new Map(registrations.map((it) => [it.party?.initiator, it.sequence]));
   /** @param {string} name A preempt keeps an initiator out only while there is a reservation, and until it registers again. */
   const isOut = (name) => Boolean(fencing.reservation) && last.get(name)?.event === "preempted" && (last.get(name)?.sequence ?? 0) > (registered.get(name) ?? 0);
@@ -118,8 +108,9 @@ function parties(volume, fencing, losses, registrations) {
       initiator, keys: [], holder: false, fenced: false, paths: 0, reads_refused: 0, writes_refused: 0, read_only: false, conflicts: 0,
     }));
   const all = [...fencing.initiators, ...gone];
-  const named = naming([...all.map((it) => it.initiator), ...own.flatMap((it) => it.by?.initiator ?? [])]);
+  const named = naming([...all.map((it) => it.initiator), ...losses.flatMap((it) => it.by?.initiator ?? [])]);
   return [
+    hasFailed(volume) && notice("bad", "The volume has failed, so even an initiator that is not kept out can get I/O errors. See Copies."),
     h("p", { class: "rule" }, rule(fencing, named)),
     all.length === 0
       ? nothing("No guest uses this volume, and none is registered.")
@@ -130,8 +121,8 @@ function parties(volume, fencing, losses, registrations) {
 /** @param {string} volume */
 export function fencingTab(volume) {
   const fencing = use("GET /volumes/{name}/fencing", { name: volume }, { everyMs: 0 });
-  const losses = use("GET /events", { volume, kind: "preempted,cleared,volume-created,volume-renamed", last: "100" });
-  const registrations = use("GET /events", { volume, kind: "registered", last: "100" });
+  const losses = useEvents({ volume, kind: "preempted,cleared", last: "100" });
+  const registrations = useEvents({ volume, kind: "registered", last: "100" });
   const hasKeys = fencing.data?.initiators.some((it) => it.keys.length > 0);
   return [
     card("Who may use it now", hasKeys && button("Clear all keys", () => removeKeys(volume), "risky"),
@@ -149,6 +140,6 @@ export function fencingTab(volume) {
       ],
       actions: (it) => [button("Change", () => grant(volume, it)), button("Remove", () => removeGrant(it), "risky")],
     }))),
-    card("How it came to this", null, recent({ volume, kind: HISTORY, last: "12" }, "Nothing has happened yet.")),
+    card("How it came to this", null, recent({ volume, kind: HISTORY, last: "12" }, "The log has no grants, registrations or reservations of this volume.")),
   ];
 }
