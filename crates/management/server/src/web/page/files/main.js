@@ -1,11 +1,11 @@
 // The frame of every view, and which view a URL shows.
 
 import { actingAs, token } from "./api.js";
-import { askForToken, signInForm } from "./dialog.js";
-import { h, svg, update } from "./dom.js";
+import { askForToken, dismiss, signInForm } from "./dialog.js";
+import { focusTitle, h, svg, update } from "./dom.js";
 import { moment, sentence } from "./format.js";
 import { here, href } from "./route.js";
-import { follow, isCurrent, redraw, startAgain, state, tenant } from "./store.js";
+import { follow, isCurrent, redraw, startAgain, state, tenant, thisHead } from "./store.js";
 import { accessView, alertsView, poolView, tenantsView } from "./views/administration.js";
 import { deviceView, devicesView } from "./views/devices.js";
 import { domainView, domainsView } from "./views/domains.js";
@@ -15,7 +15,7 @@ import { jobsView } from "./views/jobs.js";
 import { overviewView, problemsView, verdict } from "./views/overview.js";
 import { sessionsView } from "./views/sessions.js";
 import { snapshotsView } from "./views/snapshots.js";
-import { unservedView } from "./views/unserved.js";
+import { unservedBadge, unservedView } from "./views/unserved.js";
 import { volumeView } from "./views/volume.js";
 import { volumesView } from "./views/volumes.js";
 import { failure, heading, link, notice, quiet, toneOf } from "./widgets.js";
@@ -55,7 +55,6 @@ const VIEWS = [
 
 const app = /** @type {HTMLElement} */ (document.getElementById("app"));
 const brand = () => h("div", { class: "brand" }, h("img", { src: "page/icon.svg", alt: "", width: 24, height: 24 }), "ringfence");
-const focusTitle = () => document.querySelector("h1")?.focus({ preventScroll: true });
 
 /** The view that was drawn last. */
 let shown = "";
@@ -70,7 +69,7 @@ function content(view) {
   const { summary, trouble, updated } = state;
   const [, name, tab] = here().parts;
   if (trouble?.status === 409) return view?.part === "events" ? eventsView() : unservedView(trouble);
-  if (!summary) return [heading("ringfence", ""), trouble ? failure(trouble) : quiet("Loading…")];
+  if (!summary) return [heading("ringfence", ""), trouble ? [failure(trouble), quiet("This page keeps trying.")] : quiet("Loading…")];
   return [
     !isCurrent() && h("div", { role: trouble ? "alert" : "status", class: "outdated", "data-key": "outdated" },
       notice(trouble ? "bad" : "warn", `${sentence(trouble?.message ?? "the daemon is slow to respond")} What you see is from ${moment(updated)}.`)),
@@ -78,23 +77,33 @@ function content(view) {
   ];
 }
 
+/** @param {import("./api.js").Refusal} trouble */
+function troubleBadge({ status, code }) {
+  if (status === 409) return code === "try-again" ? ["The pool is slow", "warn"] : unservedBadge();
+  return status === 401 ? ["Unavailable", "bad"] : ["No connection", "warn"];
+}
+
 function header() {
   const { summary, trouble, visitor } = state;
+  const head = (summary || trouble?.status === 409) && thisHead();
+  const isSignedIn = visitor ? visitor.name : token.get();
   const isEmpty = summary?.pool.state === "empty" && summary.health.level === "ok";
-  const [word, tone] = trouble ? [trouble.code === "try-again" ? "The pool is slow" : trouble.status === 409 ? "Not serving" : "No connection", "warn"]
+  const [word, tone] = trouble ? troubleBadge(trouble)
     : !summary ? ["", "quiet"] : !isCurrent() ? ["Waiting for the daemon", "warn"] : isEmpty ? ["No storage yet", "quiet"] : [verdict(summary.health), toneOf(summary.health.level)];
   return h("header", {},
     h("div", { role: "status" }, word && h("a", { class: `badge ${tone}`, href: summary?.health.level === "ok" ? href() : href("problems") }, word)),
+    head && h("span", {}, "Server ", h("strong", {}, head)),
     tenant() && h("span", {}, "Tenant ", h("strong", {}, tenant())),
     actingAs.get() && h("button", { type: "button", onclick: () => startAgain(null) }, "Back to the provider"),
-    h("span", { class: "quiet who" }, visitor?.name ? `${visitor.name} · ${visitor.role}` : "read only"),
-    h("button", { type: "button", onclick: visitor?.name ? signOut : () => askForToken() }, visitor?.name ? "Sign out" : "Sign in"));
+    h("span", { class: "quiet who" }, visitor?.name ? `${visitor.name} · ${visitor.role}` : visitor && "read only"),
+    h("button", { type: "button", onclick: isSignedIn ? signOut : () => askForToken() }, isSignedIn ? "Sign out" : "Sign in"));
 }
 
 function draw() {
   if (state.visitor && !state.visitor.role) {
     if (shown === "sign-in") return;
     shown = "sign-in";
+    dismiss(true);
     document.title = "Sign in – ringfence";
     const form = signInForm(h("form", { class: "card" }, brand(), h("h1", {}, "Sign in"), state.trouble && failure(state.trouble)), "admin", null, redraw);
     app.replaceChildren(h("main", { class: "sign-in" }, form));
@@ -118,5 +127,8 @@ function draw() {
   shown = key;
 }
 
-addEventListener("hashchange", redraw);
+addEventListener("hashchange", () => {
+  dismiss(false);
+  redraw();
+});
 follow(draw);
