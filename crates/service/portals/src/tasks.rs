@@ -54,17 +54,56 @@ pub(crate) async fn any(listeners: &mut [EventListener]) {
     .await;
 }
 
-/// How often a read that a rate limit has released looks for room in the output.
+/// How often the first task that a rate limit has released looks for room.
 const ROOM_POLL: std::time::Duration = std::time::Duration::from_millis(2);
+/// How much data the released tasks and the output of a connection may hold before another task starts.
+const RELEASED_MAX_BYTES: usize = 16 << 20;
+/// The least that a released task counts as. So 128 of them run at once, as without a limit.
+const TASK_BYTES: usize = RELEASED_MAX_BYTES / 128;
 
-/// Waits for the rate limits of a task. A read has no buffer until then, so it also waits while its connection `is_full`.
-pub(crate) async fn wait_for_limits<D: BlockDevice>(
-    task: &mut Task<D>,
-    data: &[u8],
-    is_full: impl Fn() -> bool,
-) {
-    task.wait_for_limits(data).await;
-    while is_full() && task.may_wait_for_room() && !task.is_aborted() {
-        reactor::sleep(ROOM_POLL).await;
+/// The flow control for the tasks of a connection that a rate limit has released. The transport's own does not count them, so
+/// without this a fence would have to drain a whole backlog, and all its reads would take their buffers at once.
+#[derive(Default)]
+pub(crate) struct Released {
+    /// Only of tasks that wait for no other task, so it always falls again.
+    bytes: Cell<usize>,
+    /// Held by the task that is next.
+    queue: async_lock::Mutex<()>,
+}
+
+/// What a released task counts as, until this is dropped.
+pub(crate) struct Running<'a>(&'a Released, usize);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.0.bytes.set(self.0.bytes.get() - self.1);
+    }
+}
+
+impl Released {
+    /// Waits for the rate limits of a task, and then for room. Commands on reservations wait for neither.
+    pub(crate) async fn wait<D: BlockDevice>(
+        &self,
+        task: &mut Task<D>,
+        data: &[u8],
+        output_bytes: impl Fn() -> usize,
+    ) -> Option<Running<'_>> {
+        if !task.wait_for_limits(data).await {
+            return None;
+        }
+        task.turn().await;
+        let room = async {
+            let _next = self.queue.lock().await;
+            while self.bytes.get() + output_bytes() >= RELEASED_MAX_BYTES {
+                reactor::sleep(ROOM_POLL).await;
+            }
+        };
+        futures_lite::future::or(room, task.until_aborted()).await;
+        // The initiator may expect more than any command returns.
+        let bytes = (task.data_in_bytes() as usize)
+            .max(data.len())
+            .clamp(TASK_BYTES, RELEASED_MAX_BYTES);
+        self.bytes.set(self.bytes.get() + bytes);
+        Some(Running(self, bytes))
     }
 }

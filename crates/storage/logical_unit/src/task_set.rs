@@ -88,6 +88,8 @@ pub struct TaskSet {
     more: OnceLock<Table>,
     /// How many tasks are set aside.
     aside: AtomicUsize,
+    /// The write data that they hold.
+    aside_bytes: AtomicUsize,
     next_sequence: AtomicU64,
     /// When the first task had all its data.
     origin: OnceLock<Instant>,
@@ -109,6 +111,7 @@ impl Default for TaskSet {
             first: Table::new(TASKS_MAX),
             more: OnceLock::new(),
             aside: AtomicUsize::new(0),
+            aside_bytes: AtomicUsize::new(0),
             next_sequence: AtomicU64::new(1),
             origin: OnceLock::new(),
             barriers: AtomicU32::new(0),
@@ -171,16 +174,19 @@ impl TaskSet {
         self.tables().flat_map(|table| &table.slots)
     }
 
-    /// Makes room for one more task, until [`TaskSet::end_aside`]. False if there is room for [`ASIDE_MAX`] more already.
-    pub fn set_aside(&self) -> bool {
+    /// Makes room for one more task, until [`TaskSet::end_aside`]. Returns the bytes of all that are set aside, or `None` if
+    /// there are [`ASIDE_MAX`] already.
+    pub fn set_aside(&self, bytes: usize) -> Option<usize> {
         self.more();
         let one_more = |count| (count < ASIDE_MAX).then_some(count + 1);
-        self.aside.fetch_update(Relaxed, Relaxed, one_more).is_ok()
+        self.aside.fetch_update(Relaxed, Relaxed, one_more).ok()?;
+        Some(self.aside_bytes.fetch_add(bytes, Relaxed) + bytes)
     }
 
     /// A task that was set aside ends.
-    pub fn end_aside(&self) {
+    pub fn end_aside(&self, bytes: usize) {
         self.aside.fetch_sub(1, Relaxed);
+        self.aside_bytes.fetch_sub(bytes, Relaxed);
     }
 
     /// Notes that the task has waited only for this target from the time `since`.
@@ -361,7 +367,14 @@ impl TaskSet {
 
     /// Waits until the task is aborted.
     pub async fn until_aborted(&self, task: &TaskSlot) {
-        self.ended.until(|| self.aborted(task).is_some()).await;
+        // Not on `ended`, or the end of each task would wake all that wait for a rate limit.
+        loop {
+            let told = self.aborted.listen();
+            if self.aborted(task).is_some() {
+                return;
+            }
+            told.await;
+        }
     }
 
     /// Notified whenever tasks of this session were aborted.
@@ -394,15 +407,22 @@ mod tests {
     #[test]
     fn tasks_that_are_set_aside_make_room_and_are_aborted_like_others() {
         let set = TaskSet::default();
-        assert_eq!((0..5000).filter(|_| set.set_aside()).count(), ASIDE_MAX);
+        assert_eq!(
+            (0..5000).filter_map(|_| set.set_aside(1)).count(),
+            ASIDE_MAX
+        );
         let add = |tag| set.add(0, tag, TaskAttribute::Simple);
         let mut tasks: Vec<_> = (0..5000).filter_map(add).collect();
         assert_eq!(tasks.len(), TASKS_MAX + ASIDE_MAX);
         assert_eq!(set.abort(AbortedBy::Other, |_, tag| tag >= 1000), 280);
         assert_eq!(set.aborted(&tasks[1000]), Some(AbortedBy::Other));
         set.end(&mut tasks[1000]);
-        set.end_aside();
-        assert!(!set.contains(0, 1000) && set.contains(0, 1001) && set.set_aside());
+        set.end_aside(1);
+        assert!(
+            !set.contains(0, 1000)
+                && set.contains(0, 1001)
+                && set.set_aside(2) == Some(ASIDE_MAX + 1)
+        );
         assert_eq!(add(9999), Some(TaskSlot(1000)));
     }
 

@@ -57,6 +57,7 @@ impl Connection {
             next_r2t_sn: 0,
             fault: None,
             is_aside: false,
+            arrival: self.arrivals,
             charged: request.data.capacity(),
             buffer: request.data,
         };
@@ -65,6 +66,11 @@ impl Connection {
         } else {
             self.unsolicited_fault(&command, &mut task)
         };
+        self.has_barriers |= matches!(
+            TaskAttribute::from_code(command.flags() & ScsiCommand::ATTRIBUTE),
+            Some(TaskAttribute::Ordered | TaskAttribute::HeadOfQueue)
+        );
+        self.arrivals += 1;
         self.charged += task.charged;
         self.tasks.insert(command.itt(), task);
         if let Some(fault) = fault {
@@ -108,6 +114,13 @@ impl Connection {
             }
         }
         None
+    }
+
+    /// Whether the application has all the data of a task, and this connection keeps none of it.
+    pub fn may_set_aside(&self, itt: u32) -> bool {
+        self.tasks
+            .get(&itt)
+            .is_some_and(|task| task.buffer.capacity() == 0 && !task.sequence_open())
     }
 
     /// Takes a task that has all its data out of the command window and the data budget, so that later commands can pass it. The

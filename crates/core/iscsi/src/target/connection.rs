@@ -81,6 +81,10 @@ pub struct Connection {
     pub(super) charged: usize,
     /// How many of `tasks` are set aside.
     pub(super) aside: usize,
+    /// How many tasks have arrived.
+    pub(super) arrivals: u64,
+    /// The initiator uses task attributes that make later tasks wait for earlier ones.
+    pub(super) has_barriers: bool,
     pub(super) next_ttt: u32,
     pub(super) text: TextExchange,
     pub(super) last_heard: Instant,
@@ -120,6 +124,8 @@ impl Connection {
             waiting: VecDeque::new(),
             charged: 0,
             aside: 0,
+            arrivals: 0,
+            has_barriers: false,
             next_ttt: 0,
             text: TextExchange::default(),
             last_heard: now,

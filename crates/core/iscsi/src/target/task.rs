@@ -92,6 +92,8 @@ pub(super) struct Task {
     pub charged: usize,
     /// It counts neither in the command window nor in the data budget.
     pub is_aside: bool,
+    /// How many tasks have arrived before it.
+    pub arrival: u64,
 }
 
 impl Task {

@@ -188,12 +188,11 @@ impl Connection {
             };
             let more = (task.goal as usize).saturating_sub(task.charged);
             let fits = self.charged + more <= self.config.data_budget_bytes;
-            if !fits
-                && self
-                    .tasks
-                    .values()
-                    .any(|task| !task.is_aside && makes_progress(task))
-            {
+            let others = || self.tasks.values().filter(|other| !other.is_aside);
+            // With barriers, all later tasks may be waiting for the oldest.
+            let is_awaited =
+                || self.has_barriers && others().all(|other| other.arrival >= task.arrival);
+            if !fits && others().any(makes_progress) && !is_awaited() {
                 return;
             }
             self.waiting.pop_front();

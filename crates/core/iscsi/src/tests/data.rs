@@ -279,6 +279,49 @@ fn data_in_is_cut_as_agreed_and_carries_the_status() {
 }
 
 #[test]
+fn an_ordered_write_does_not_wait_for_the_budget_of_later_ones() {
+    let config = Config {
+        data_budget_bytes: 8192,
+        ..target_config()
+    };
+    let mut raw = Raw::logged_in(config, "InitialR2T=Yes ImmediateData=Yes");
+    assert_eq!(solicited(&mut raw, 1, 1, 8000).len(), 1);
+    let ordered = write(2, 2, 8000, true).set_flags(pdu::FINAL | pdu::ScsiCommand::WRITE | 2);
+    raw.send(ordered.0, &[]).unwrap();
+    raw.command();
+    raw.target.accept_write(2, 8000).unwrap();
+    raw.send(write(3, 3, 4096, true).0, &[7; 4096]).unwrap();
+    raw.command();
+    raw.target.accept_write(3, 4096).unwrap();
+    assert!(raw.data().len() == 4096 && raw.all().is_empty());
+    assert!(raw.target.abort_task(1));
+    assert_eq!(pdu::ReadyToTransfer(raw.one().header).itt(), 2);
+}
+
+#[test]
+fn a_task_that_is_set_aside_opens_the_window_unless_its_data_is_still_here() {
+    let config = Config {
+        command_window: 1,
+        ..target_config()
+    };
+    let mut raw = Raw::logged_in(config, "InitialR2T=Yes ImmediateData=Yes");
+    raw.send(write(1, 1, 512, true).0, &[7; 512]).unwrap();
+    raw.command();
+    assert!(!raw.target.may_set_aside(1));
+    raw.target.accept_write(1, 512).unwrap();
+    raw.data();
+    assert!(raw.target.may_set_aside(1));
+    raw.target.set_aside(1);
+    let nop = pdu::NopIn(raw.one().header);
+    // Bytes 32 to 35 are MaxCmdSN.
+    assert_eq!(
+        (nop.itt(), nop.ttt(), &nop.0[32..36]),
+        (pdu::RESERVED_TAG, pdu::RESERVED_TAG, &[0, 0, 0, 2][..])
+    );
+    assert_eq!(raw.target.buffered_bytes(), 0);
+}
+
+#[test]
 fn the_budget_is_kept() {
     let config = Config {
         data_budget_bytes: 64 * 1024,

@@ -27,7 +27,7 @@ use crate::leased::LeasedStream;
 use crate::registry::Entry;
 use crate::registry::challenge::Predecessor;
 use crate::signal::Signal;
-use crate::tasks::{Beside, Sending, any};
+use crate::tasks::{Beside, Released, Sending, any};
 use crate::withheld::Withheld;
 use crate::{Place, PortalInfo, Service};
 
@@ -136,6 +136,7 @@ struct Connection<D: BlockDevice> {
     starting: Cell<bool>,
     /// Bytes that running commands may still add to the output.
     reading_bytes: Cell<usize>,
+    released: Released,
     /// Since when what is being looked at waits for nobody but this target.
     received: Cell<Instant>,
     sending: Cell<bool>,
@@ -194,6 +195,7 @@ pub(crate) async fn serve<D: BlockDevice>(
         is_qemu: Cell::new(false),
         starting: Cell::new(false),
         reading_bytes: Cell::new(0),
+        released: Released::default(),
         received: Cell::new(Instant::now()),
         sending: Cell::new(false),
         send_began: Cell::new(Instant::now()),

@@ -131,6 +131,7 @@ pub(super) struct Connection<D: BlockDevice> {
     pub(super) batch: RefCell<Batch<D>>,
     /// The data of the commands that run and have not ended at once.
     pub(super) running_bytes: Cell<usize>,
+    pub(super) released: crate::tasks::Released,
     /// The reader is starting a command, and sends its response if that is ready at once.
     pub(super) starting: Cell<bool>,
     /// Since when what is being looked at waits for nobody but this target.
@@ -174,6 +175,7 @@ pub(super) async fn serve<D: BlockDevice>(
         fused_until: Cell::new(None),
         batch: RefCell::default(),
         running_bytes: Cell::new(0),
+        released: Default::default(),
         starting: Cell::new(false),
         received: Cell::new(Instant::now()),
         backoff: RefCell::default(),

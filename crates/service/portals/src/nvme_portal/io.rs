@@ -271,27 +271,26 @@ impl<D: BlockDevice> Connection<D> {
         predecessors: Vec<Arc<NexusSession<D>>>,
     ) {
         let (this, tag, since) = (self.clone(), task.tag(), self.received.get());
-        let held_bytes = if task.set_aside(&data) { 0 } else { data.len() };
-        // At most two transfers.
-        let bytes = task.data_in_bytes() as usize + held_bytes;
-        // A read that waits for a rate limit has no buffer yet. If it counted, a Preempt would wait behind it.
-        let is_deferred = task.is_limited() && task.may_wait_for_room();
-        if !is_deferred {
-            self.running_bytes.set(self.running_bytes.get() + bytes);
-        }
+        // A command that waits for a rate limit does not count, or a Preempt would wait behind it.
+        let is_limited = task.is_limited();
+        let bytes = match is_limited {
+            true if task.set_aside(&data) => 0,
+            true => data.len(),
+            // At most two transfers.
+            false => task.data_in_bytes() as usize + data.len(),
+        };
+        self.running_bytes.set(self.running_bytes.get() + bytes);
         self.starting.set(true);
         reactor::begin_detached(async move {
             for predecessor in predecessors {
                 futures_lite::future::or(predecessor.finished_running(&task), task.until_aborted())
                     .await;
             }
-            if is_deferred {
-                Box::pin(crate::tasks::wait_for_limits(&mut task, &data, || {
-                    this.is_busy()
-                }))
-                .await;
-                this.running_bytes.set(this.running_bytes.get() + bytes);
-            }
+            let output_bytes = || this.queue.borrow().output_bytes();
+            let _running = match is_limited {
+                true => Box::pin(this.released.wait(&mut task, &data, output_bytes)).await,
+                false => None,
+            };
             let mut completion = completion_of(task.execute(data, since).await);
             for later in then {
                 if completion.status == Status::SUCCESS {

@@ -20,6 +20,9 @@ const LOOK: Duration = Duration::from_millis(20);
 /// How much write data all sessions of a tenant, or of the provider, may have [set aside](Task::set_aside).
 const ASIDE_MAX_BYTES: usize = 512 << 20;
 
+/// How much a session may set aside in any case, so that the backlog of its victim cannot keep it from fencing.
+const ASIDE_OF_SESSION_BYTES: usize = 32 << 20;
+
 /// The share of a task in what may be set aside.
 pub(super) struct Aside<D: BlockDevice> {
     attached: Arc<Attached<D>>,
@@ -28,7 +31,7 @@ pub(super) struct Aside<D: BlockDevice> {
 
 impl<D: BlockDevice> Drop for Aside<D> {
     fn drop(&mut self) {
-        self.attached.nexus.tasks.end_aside();
+        self.attached.nexus.tasks.end_aside(self.bytes);
         self.attached
             .node
             .limiter
@@ -38,6 +41,11 @@ impl<D: BlockDevice> Drop for Aside<D> {
 }
 
 impl<D: BlockDevice> Attached<D> {
+    /// How often the nexus has lost the right to write here.
+    pub(crate) fn write_losses(&self) -> u32 {
+        self.nexus.write_losses.load(SeqCst)
+    }
+
     /// Whether a limit applies here. The heartbeats in a mailbox are never delayed.
     pub(crate) fn is_limited(&self) -> bool {
         (self.unit.limiter.is_on() || self.node.limiter.is_on())
@@ -55,36 +63,32 @@ impl<D: BlockDevice> Task<D> {
     /// for a limit then do not fill the command window, so a PREEMPT of the same session does not wait behind them.
     pub fn set_aside(&mut self, data: &BytesMut) -> bool {
         let attached = self.attached();
-        if !self.is_limited() || self.cost(data).is_none() || !attached.nexus.tasks.set_aside() {
+        if !self.is_limited() || self.cost(data).is_none() {
             return false;
         }
         let bytes = data.capacity();
-        let before = attached.node.limiter.aside_bytes.fetch_add(bytes, Relaxed);
+        let Some(of_session) = attached.nexus.tasks.set_aside(bytes) else {
+            return false;
+        };
+        let of_node = attached.node.limiter.aside_bytes.fetch_add(bytes, Relaxed) + bytes;
         let aside = Aside {
             attached: attached.clone(),
             bytes,
         };
-        self.aside = (bytes == 0 || before + bytes <= ASIDE_MAX_BYTES).then(|| Box::new(aside));
+        let fits = bytes == 0 || of_session <= ASIDE_OF_SESSION_BYTES || of_node <= ASIDE_MAX_BYTES;
+        self.aside = fits.then(|| Box::new(aside));
         self.aside.is_some()
     }
 
-    /// Whether it is a READ that may wait for room for its data. It may not while other tasks have to wait for its end.
-    pub fn may_wait_for_room(&self) -> bool {
-        matches!(self.cdb, Cdb::Read(_)) && self.attached().nexus.tasks.is_free_of_barriers()
-    }
-
     /// Waits until the rate limits let the task start, or until it is refused. [`Task::execute`] does this if the transport has
-    /// not.
-    pub async fn wait_for_limits(&mut self, data: &[u8]) {
-        if self.is_limited()
-            && let Some(cost) = self.cost(data)
-        {
-            let losses = |task: &Self| task.attached().nexus.write_losses.load(SeqCst);
-            let before = losses(self);
+    /// not. Returns false for a command that is free of limits.
+    pub async fn wait_for_limits(&mut self, data: &[u8]) -> bool {
+        let cost = self.cost(data);
+        if let Some(cost) = cost.filter(|_| self.is_limited()) {
             self.pay(self.attached(), cost).await;
-            self.was_fenced = losses(self) != before && self.row.writes_medium();
         }
         self.is_charged = true;
+        cost.is_some()
     }
 
     /// `None` for commands that do not touch the medium, such as all commands on reservations.

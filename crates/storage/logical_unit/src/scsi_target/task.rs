@@ -64,8 +64,8 @@ pub struct Task<D: BlockDevice> {
     pub(crate) change: Option<Box<reservation::Command>>,
     /// It has waited for the rate limits.
     pub(super) is_charged: bool,
-    /// Its nexus lost the right to write while it waited for a limit. It fails even if that right is back.
-    pub(super) was_fenced: bool,
+    /// How often its nexus had lost the right to write when it arrived.
+    write_losses: u32,
     /// See [`Task::set_aside`].
     pub(super) aside: Option<Box<super::limits::Aside<D>>>,
 }
@@ -135,7 +135,7 @@ impl<D: BlockDevice> Task<D> {
             data_in_bytes: request.data_in_bytes,
             change: None,
             is_charged: false,
-            was_fenced: false,
+            write_losses: attached.write_losses(),
             aside: None,
         })
     }
@@ -228,6 +228,12 @@ impl<D: BlockDevice> Task<D> {
             .set_held(slot, is_held, attached.unit.shared.runtime.now());
     }
 
+    /// Waits until its task attribute lets it start, or until it is aborted. From then on it waits for no later task.
+    pub async fn turn(&self) {
+        let place = &self.place;
+        place.attached.nexus.tasks.turn(&place.slot).await;
+    }
+
     /// Waits until the task is aborted.
     pub async fn until_aborted(&self) {
         let place = &self.place;
@@ -241,10 +247,7 @@ impl<D: BlockDevice> Task<D> {
             // Boxed, so that a task without limits has no room for it.
             Box::pin(self.wait_for_limits(&data)).await;
         }
-        let result = match self.was_fenced {
-            true => self.allowed().and(Err(Failure::Conflict)),
-            false => self.run(data).await,
-        };
+        let result = self.run(data).await;
         self.conclude(result, self.time_since(since))
     }
 
@@ -312,10 +315,16 @@ impl<D: BlockDevice> Task<D> {
     }
 
     async fn run(&self, data: BytesMut) -> Result<Reply, Failure> {
-        let place = &self.place;
-        place.attached.nexus.tasks.turn(&place.slot).await;
+        self.turn().await;
         if self.is_aborted() {
             return Err(Failure::Aborted);
+        }
+        // A write that a limit has kept waiting through a fence fails, even if its access is back.
+        if self.is_charged
+            && self.row.writes_medium()
+            && self.attached().write_losses() != self.write_losses
+        {
+            return self.allowed().and(Err(Failure::Conflict));
         }
         commands::dispatch(self, data).await
     }

@@ -102,17 +102,20 @@ impl<D: BlockDevice> Connection<D> {
     /// Makes a task of the reactor of a command that has to wait. It goes on whatever becomes of the connection.
     fn start(self: &Rc<Self>, mut task: Task<D>, data: BytesMut) {
         let (itt, received) = (task.tag(), self.received.get());
-        let reading = usize::try_from(task.data_in_bytes()).unwrap_or(usize::MAX);
+
         let serial = self.next_serial.get();
         self.next_serial.set(serial + 1);
         self.running.borrow_mut().insert(itt, serial);
         // A read that waits for a rate limit has no buffer yet. If it counted, a PREEMPT would wait behind it.
         let is_limited = task.is_limited();
-        if !is_limited {
-            self.reading_bytes
-                .set(self.reading_bytes.get().saturating_add(reading));
-        }
-        if task.set_aside(&data) {
+        let reading = if is_limited {
+            0
+        } else {
+            usize::try_from(task.data_in_bytes()).unwrap_or(usize::MAX)
+        };
+        self.reading_bytes
+            .set(self.reading_bytes.get().saturating_add(reading));
+        if is_limited && self.machine.borrow().may_set_aside(itt) && task.set_aside(&data) {
             self.machine.borrow_mut().set_aside(itt);
         }
         let predecessors = self.predecessors.borrow().clone();
@@ -122,12 +125,11 @@ impl<D: BlockDevice> Connection<D> {
             for predecessor in predecessors {
                 predecessor.out_of_the_way(&task).await;
             }
-            if is_limited {
-                let is_full = || this.outgoing_bytes() > super::OUTGOING_LIMIT_BYTES;
-                Box::pin(crate::tasks::wait_for_limits(&mut task, &data, is_full)).await;
-                this.reading_bytes
-                    .set(this.reading_bytes.get().saturating_add(reading));
-            }
+            let output_bytes = || this.machine.borrow().transmit_pending_bytes();
+            let _running = match is_limited {
+                true => Box::pin(this.released.wait(&mut task, &data, output_bytes)).await,
+                false => None,
+            };
             let outcome = task.execute(data, received).await;
             this.reading_bytes
                 .set(this.reading_bytes.get().saturating_sub(reading));

@@ -46,7 +46,7 @@ pub(crate) async fn extended_copy<D: BlockDevice>(
     list: Bytes,
 ) -> Result<Reply, Failure> {
     let list = task.data(list)?;
-    pay(task, &list).await;
+    pay(task, &list).await?;
     // In flight here too, so that what aborts or forbids the command on this logical unit waits for the part that is
     // being written, wherever that is.
     let admitted = task.admit()?;
@@ -90,11 +90,16 @@ pub(crate) async fn extended_copy<D: BlockDevice>(
 }
 
 /// Waits for the rate limits at both ends of each segment, before any gate is entered. What is wrong with the list is reported
-/// later.
-async fn pay<D: BlockDevice>(task: &Task<D>, list: &[u8]) {
+/// later. It fails if a destination has fenced the nexus meanwhile, even if its access is back.
+async fn pay<D: BlockDevice>(task: &Task<D>, list: &[u8]) -> Result<(), Failure> {
     let Ok(list) = CopyList::parse(list, &LIMITS) else {
-        return;
+        return Ok(());
     };
+    let destinations = list
+        .segments
+        .iter()
+        .filter_map(|segment| find(task, list.cscds.get(usize::from(segment.destination))).ok());
+    let losses: Vec<_> = destinations.map(|end| (end.write_losses(), end)).collect();
     for segment in &list.segments {
         let end = |index: u16| find(task, list.cscds.get(usize::from(index)));
         if let (
@@ -121,6 +126,13 @@ async fn pay<D: BlockDevice>(task: &Task<D>, list: &[u8]) {
                 task.pay(end, cost).await;
             }
         }
+    }
+    match losses
+        .iter()
+        .all(|(before, end)| end.write_losses() == *before)
+    {
+        true => Ok(()),
+        false => task.allowed().and(Err(Failure::Conflict)),
     }
 }
 
