@@ -175,6 +175,19 @@ fn the_new_space_of_a_device_that_grew_is_used() {
 }
 
 #[test]
+fn a_device_that_shrinks_fails_without_any_io() {
+    let daemon = with_data(&["d1"]);
+    let file = File::options()
+        .write(true)
+        .open(daemon.path("d1.img"))
+        .unwrap();
+    file.set_len(file.metadata().unwrap().len() - MIB).unwrap();
+    wait_for_event(&daemon, "device-failed");
+    let device = daemon.json(&["device", "show", "d1"]);
+    assert!(device["reason"].to_string().contains("shrunk"), "{device}");
+}
+
+#[test]
 fn what_a_fence_writes_to_has_its_space() {
     let mut daemon = with_data(&["d1"]);
     let path = daemon.path("d1.img");

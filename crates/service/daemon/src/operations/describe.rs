@@ -153,6 +153,14 @@ impl Operations {
             view: record.is_view(),
             trouble: status.trouble,
         });
+        // Otherwise the reason would name only the keys, which are the smaller loss.
+        let good = settled()
+            .filter(|plex| plex.state != PlexStatus::Detached && plex.reason.is_none())
+            .count();
+        let keys_behind = keys_behind.map(|keys| match settled().count() {
+            all if good < all => format!("{good} of {all} copies of the data and {keys}"),
+            _ => keys,
+        });
         let lost = no_whole_copy(settled()).or_else(|| origin.as_ref()?.trouble.clone());
 
         let domain = self.domains.of_volume(volume.uuid());

@@ -1,7 +1,7 @@
 //! What a device is kept on: its space, its place, its size.
 
 use crate::error::VolumeError;
-use block::{BlockDevice, Condition};
+use block::{BlockDevice, Changed, Condition};
 
 use super::Device;
 
@@ -16,13 +16,26 @@ impl<D: BlockDevice> Device<D> {
         result.map_err(|source| self.failure(&opened, "allocate", source))
     }
 
-    /// See [`BlockDevice::condition`].
+    /// See [`BlockDevice::condition`]. A device that has shrunk fails, because the data at its end is gone.
     ///
     /// # Errors
     /// [`VolumeError::Device`].
     pub async fn condition(&self) -> Result<Condition, VolumeError> {
         let opened = self.opened("look at")?;
-        let result = opened.inner.condition().await;
+        let known_bytes = opened.inner.size_bytes();
+        let result =
+            opened
+                .inner
+                .condition()
+                .await
+                .and_then(|now| match now.size_bytes < known_bytes {
+                    true => Err(Changed(format!(
+                        "it has shrunk from {known_bytes} to {} bytes",
+                        now.size_bytes
+                    ))
+                    .into()),
+                    false => Ok(now),
+                });
         result.map_err(|source| self.failure(&opened, "look at", source))
     }
 
