@@ -51,6 +51,8 @@ pub struct Tokens {
     /// Sorted by name.
     tokens: Mutex<Vec<Stored>>,
     suspended: AtomicBool,
+    /// The tokens of tenants were read from the pool, which only the serving head does.
+    knows_tenants: AtomicBool,
     /// The tokens of tenants by their hash, named `TENANT/NAME`; `None` while there is no tenant.
     of_tenants: Mutex<Option<std::collections::HashMap<String, Stored>>>,
 }
@@ -79,6 +81,7 @@ impl Tokens {
             path: state.join(FILE),
             tokens: Mutex::new(tokens),
             suspended: AtomicBool::new(false),
+            knows_tenants: AtomicBool::new(false),
         }
     }
 
@@ -146,6 +149,18 @@ impl Tokens {
                 .map(|token| (token.sha256.clone(), token))
                 .collect()
         });
+        self.knows_tenants.store(true, Ordering::SeqCst);
+    }
+
+    /// Why a token that is not found here may be valid all the same.
+    pub fn doubt(&self) -> Option<&'static str> {
+        if self.suspended.load(Ordering::SeqCst) {
+            return Some("this standby accepts no token until it knows which ones were removed");
+        }
+        let is_unsure = self.has_tenants() && !self.knows_tenants.load(Ordering::SeqCst);
+        is_unsure.then_some(
+            "this token is not known here, and a tenant's token works only on the serving head",
+        )
     }
 
     /// Whether there is a tenant. A program of this machine may then be a tenant's, and needs a token too.

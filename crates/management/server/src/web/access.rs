@@ -46,11 +46,14 @@ pub async fn check(
             next.run(request).await
         }
         Err(_) if is_nobody && request.uri().path() == VISITOR => next.run(request).await,
-        Err(failure) => Refusal::new(
-            StatusCode::UNAUTHORIZED,
-            failure.with_code(Code::NotPermitted),
-        )
-        .into_response(),
+        Err(failure) => {
+            let code = if failure.code == Code::TryAgain {
+                Code::TryAgain
+            } else {
+                Code::NotPermitted
+            };
+            Refusal::new(StatusCode::UNAUTHORIZED, failure.with_code(code)).into_response()
+        }
     }
 }
 
@@ -85,6 +88,8 @@ fn caller(
             .eq_ignore_ascii_case("bearer")
             .then_some(token.trim())
     });
+    // Before and after, because a doubt may begin or end meanwhile.
+    let doubt = tokens.doubt();
     match token.and_then(|token| tokens.find(token)) {
         Some(Token {
             name,
@@ -101,6 +106,9 @@ fn caller(
                 role: token.role,
             },
         }),
+        None if let Some(doubt) = doubt.or(tokens.doubt()) => Err(Failure::refused(doubt)
+            .with_code(Code::TryAgain)
+            .advise("try again in a moment, or use the pool's address")),
         None => Err(Failure::refused("this token is not known here")
             .advise("'ringfence token list' on the storage machine shows the existing tokens")),
     }
@@ -158,5 +166,15 @@ mod tests {
         ] {
             assert_eq!(role(peer, &[("authorization", authorization)]), expected);
         }
+        // A client must not throw a token away that a standby cannot judge yet.
+        let code = |token: &str| {
+            let headers = HeaderMap::from_iter([(header::AUTHORIZATION, token.parse().unwrap())]);
+            caller(&tokens, &headers, None, false)
+                .err()
+                .map(|failure| failure.code)
+        };
+        assert_ne!(code("Bearer nonsense"), Some(Code::TryAgain));
+        tokens.suspend(true);
+        assert_eq!(code(&bearer), Some(Code::TryAgain));
     }
 }
