@@ -483,18 +483,20 @@ fn a_tenant_leaves_room_in_the_configuration_for_fences_and_for_the_provider() {
     let grants: serde_json::Map<_, _> =
         (0..256).map(|number| (long(number), "rw".into())).collect();
     let rival = bearer(&daemon, "rival", "admin");
-    let refusal = (0..100).find_map(|number| {
+    let create = |number: usize| {
         let volume = json!({"name": format!("v{number}"), "size_bytes": 1 << 20, "grants": grants});
-        let (status, answer) = ask(
+        let key = number.to_string();
+        ask(
             &daemon,
             "POST",
             "/volumes",
-            &[("authorization", &rival)],
+            &[("authorization", &rival), ("idempotency-key", &key)],
             &volume,
-        );
-        (status != 200).then_some(answer)
-    });
-    assert_eq!(refusal.unwrap()["error"]["code"], "no-space");
+        )
+    };
+    let refused = (0..100).find(|number| create(*number).0 != 200).unwrap();
+    assert_eq!(create(refused).1["error"]["code"], "no-space");
+    assert_eq!(create(refused - 1).0, 200, "a retry gets its first answer");
     wait_until("the warning", || {
         String::from_utf8(daemon.run(&["health", "--json"]).stdout)
             .unwrap()
@@ -509,6 +511,11 @@ fn a_tenant_leaves_room_in_the_configuration_for_fences_and_for_the_provider() {
         );
     }
     fails(&daemon, 6, &format!("--tenant acme grant db {VM} none"));
+    fails(
+        &daemon,
+        6,
+        &format!("--tenant acme grant db {} rw", long(0)),
+    );
     for command in [
         "--tenant acme fence web a",
         "--tenant acme grant db * none",

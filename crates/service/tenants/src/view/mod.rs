@@ -11,7 +11,7 @@ mod requests;
 
 use api::commands::{self, Request};
 use api::events::Operator;
-use api::failure::{Code, Failure};
+use api::failure::{Code, Failure, FailureKind};
 use api::model::{Job, JobEnd, JobKind, JobOutcome};
 use api::protocol::{Answer, Command, Frame, Handler, NoFrames, Reply, Sink};
 use logical_unit::Cost;
@@ -90,8 +90,19 @@ impl View<'_> {
 
     fn carry_out(&self, mut request: Request, sink: &mut dyn Sink) -> Result<Answer, Failure> {
         let (tenants, name, by) = (self.tenants, self.name, self.operator);
-        if requests::takes_room(request.without_key()) {
-            tenants.check_room()?;
+        if requests::takes_room(request.without_key())
+            && let Err(no_room) = tenants.check_room()
+        {
+            // A retry still gets its first answer.
+            let Request::Keyed(keyed) = &mut request else {
+                return Err(no_room);
+            };
+            keyed.only_if_known = true;
+            self.translate(request.without_key_mut())?;
+            return match self.daemon.handle(request, by, &mut Progress(sink)) {
+                Err(failure) if failure.kind == FailureKind::NotFound => Err(no_room),
+                answer => self.answer(answer?),
+            };
         }
         Ok(match request {
             Request::Status(_) => self.status()?.into_answer(),

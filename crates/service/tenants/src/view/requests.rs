@@ -14,7 +14,7 @@ const GRANTS_MAX: usize = 256;
 /// The same for a grant that takes access away.
 const REVOKES_MAX: usize = 4 * GRANTS_MAX;
 
-/// How many grants that take access away a volume can always have. They fit into one page of the configuration.
+/// How many grants of `none` a volume can always have. They fit into one page of the configuration.
 const REVOKES_RESERVED: usize = 16;
 
 /// What a tenant calls its quorum device. The device itself is chosen for it.
@@ -216,18 +216,22 @@ impl View<'_> {
                     .map(|all| all.grants)
                     .unwrap_or_default();
                 let grantee = api::names::grantee(&it.initiator).unwrap_or_default();
-                let is_revoke = |access| access != AccessRight::ReadWrite;
+                let old = grants
+                    .iter()
+                    .find(|old| old.initiator == grantee)
+                    .map(|old| old.access);
                 let revokes = grants
                     .iter()
-                    .filter(|old| old.initiator != "*" && is_revoke(old.access));
-                if grants.iter().any(|old| old.initiator == grantee) {
-                    Ok(())
-                } else if grants.len() > most {
-                    Err(too_many_grants())
-                } else if is_revoke(it.access) && revokes.count() < REVOKES_RESERVED {
-                    Ok(())
-                } else {
-                    self.tenants.check_room()
+                    .filter(|old| old.initiator != "*" && old.access == AccessRight::None);
+                match (old, it.access) {
+                    // Otherwise the room that is kept for revokes could be used again and again.
+                    (Some(AccessRight::None), AccessRight::ReadOnly | AccessRight::ReadWrite) => {
+                        self.tenants.check_room()
+                    }
+                    (Some(_), _) => Ok(()),
+                    (None, _) if grants.len() > most => Err(too_many_grants()),
+                    (None, AccessRight::None) if revokes.count() < REVOKES_RESERVED => Ok(()),
+                    (None, _) => self.tenants.check_room(),
                 }
             }
             R::GrantRemove(it) => self

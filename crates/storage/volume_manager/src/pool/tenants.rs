@@ -249,7 +249,14 @@ impl<D: BlockDevice> Pool<D> {
     fn add_usage(&self, usage: &mut TenantUsage, record: &VolumeRecord) {
         let kept_bytes = match (&record.store, record.tenancy) {
             (Some(store), _) if StoreKind::of(record.lun) == Some(StoreKind::Snapshots) => {
-                self.keeper.earmarked_bytes(store.owner).unwrap_or(0)
+                let promised = self
+                    .keeper
+                    .promised_bytes(store.owner)
+                    .saturating_sub(record.size_bytes);
+                self.keeper
+                    .earmarked_bytes(store.owner)
+                    .unwrap_or(0)
+                    .max(promised)
             }
             (None, Some(tenancy)) if !tenancy.is_mailbox => {
                 usage.volumes += 1;
