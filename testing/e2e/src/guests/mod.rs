@@ -10,6 +10,7 @@ mod migration;
 pub mod multipath;
 pub mod nvme;
 mod persist;
+mod web;
 
 use std::time::Instant;
 
@@ -95,10 +96,15 @@ const SCENARIOS: &[Scenario] = &[
         "the CSI node: ext4, xfs, growth, clones, and two pods that fence each other",
         crate::kubernetes::node::run,
     ),
+    (
+        "web",
+        "the commands that the web UI shows for Linux and NVMe guests",
+        web::commands,
+    ),
 ];
 
 /// Those of each run of the tests: what a Linux initiator needs first. The others take four times as long.
-pub const SHORT: &[&str] = &["login", "chap", "actions", "fence", "nvme", "csi"];
+pub const SHORT: &[&str] = &["login", "chap", "actions", "fence", "nvme", "csi", "web"];
 
 /// The names of the scenarios.
 pub fn names() -> impl Iterator<Item = &'static str> {
@@ -123,7 +129,9 @@ pub fn run(context: &Context, only: &[impl AsRef<str>]) -> Result<String> {
         if !only.is_empty() && !only.iter().any(|wanted| wanted.as_ref() == *name) {
             continue;
         }
-        if (name.starts_with("nvme") || *name == "csi") && lab.target.ringfence().is_none() {
+        if (name.starts_with("nvme") || ["csi", "web"].contains(name))
+            && lab.target.ringfence().is_none()
+        {
             continue;
         }
         let start = Instant::now();

@@ -30,8 +30,8 @@ macro_rules! files {
 const FILES: &[(&str, &str, &str)] = files! {
     CSS: "style.css";
     SVG: "icon.svg";
-    SCRIPT: "api.js" "chart.js" "dialog.js" "dom.js" "form.js" "format.js" "main.js" "problems.js" "route.js" "store.js"
-        "table.js" "widgets.js";
+    SCRIPT: "api.js" "chart.js" "dialog.js" "dom.js" "form.js" "format.js" "main.js" "problems.js" "route.js" "shell.js"
+        "store.js" "table.js" "widgets.js";
     SCRIPT: "actions/access.js" "actions/accounts.js" "actions/devices.js" "actions/domains.js" "actions/pool.js"
         "actions/servers.js" "actions/snapshots.js" "actions/upload.js" "actions/volumes.js";
     SCRIPT: "views/administration.js" "views/connect.js" "views/devices.js" "views/domains.js" "views/events.js"

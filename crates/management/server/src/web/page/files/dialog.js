@@ -3,7 +3,7 @@
 import { actingAs, asRefusal } from "./api.js";
 import { fill, focusTitle, h, update } from "./dom.js";
 import { Form, text } from "./form.js";
-import { quoted } from "./format.js";
+import { quoted } from "./shell.js";
 import { changed, signIn, state } from "./store.js";
 import { buttons, copyable, failure, notice } from "./widgets.js";
 

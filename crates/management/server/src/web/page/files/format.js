@@ -122,12 +122,6 @@ function startsWithName(text) {
 export const sentence = (text) => (startsWithName(text) ? text : text.charAt(0).toUpperCase() + text.slice(1)) + (/[.?!]$/.test(text) ? "" : ".");
 
 /**
- * One word for a POSIX shell.
- * @param {string} word
- */
-export const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
-
-/**
  * The tenant of `TENANT/NAME`.
  * @param {string} name
  */
