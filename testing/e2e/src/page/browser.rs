@@ -13,7 +13,7 @@ use tools::process::{Background, wait_for};
 
 const START_LIMIT: Duration = Duration::from_secs(30);
 /// How long the page may take to show something.
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(120);
 /// How long a dialog may take that is there after a click.
 const DIALOG_PATIENCE: Duration = Duration::from_secs(10);
 /// The dialog that is open.

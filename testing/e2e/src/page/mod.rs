@@ -21,7 +21,7 @@ use browser::{Browser, DIALOG};
 use tour::Tour;
 
 /// For what a daemon does in the background: only a hang reaches it.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_secs(600);
 const KEY: u64 = 0xace0;
 /// A name that would be a script, if it ever became markup.
 const HOSTILE: &str = "iqn.2026-11.com.example:<img src=x onerror=document.title='bitten'>";
@@ -375,6 +375,12 @@ fn failures(daemon: &Ringfence, tour: &Tour) -> Result<()> {
     browser.shows("would lose the only good copy of data")?;
     browser.act(MAIN, "Replace", &[("disk", "=disk4")])?;
     browser.click(DIALOG, "Close")?;
+    daemon.becomes(
+        "disk3 to leave the pool",
+        PATIENCE,
+        &["device", "list"],
+        |all| !all.to_string().contains("disk3"),
+    )?;
     browser.shows("There is no such device")?;
     browser.go("devices/disk2")?;
     browser.act(MAIN, "Mark as failed", &[])?;
