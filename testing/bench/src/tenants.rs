@@ -18,7 +18,8 @@ const SPAN_BYTES: u64 = 64 << 20;
 const IOPS: f64 = 5000.0;
 const MIB_PER_SECOND: f64 = 100.0;
 
-fn cli(daemon: &Ringfence, command: &str) -> Result<String> {
+/// Runs a command whose words are separated by spaces.
+pub(crate) fn cli(daemon: &Ringfence, command: &str) -> Result<String> {
     daemon.cli_ok(&command.split(' ').collect::<Vec<_>>())
 }
 

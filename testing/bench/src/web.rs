@@ -12,6 +12,7 @@ use scsi::Lun;
 
 use crate::process_cost::{CpuTime, Source};
 use crate::table::{Bar, Row};
+use crate::tenants::cli;
 
 const VOLUMES: u16 = 10_000;
 /// How many commands create volumes at once.
@@ -25,10 +26,6 @@ const LARGEST_REFRESH: &str = "const sizes = [];
     new PerformanceObserver((list) => sizes.push(...list.getEntries().filter((it) => it.name.includes('/overview')).map((it) => it.transferSize)))
         .observe({ type: 'resource' });
     window.largestRefresh = new Promise((resolve) => setTimeout(() => resolve(Math.max(...sizes)), 3000));";
-
-fn cli(daemon: &Ringfence, command: &str) -> Result<String> {
-    daemon.cli_ok(&command.split(' ').collect::<Vec<_>>())
-}
 
 fn create_volumes(daemon: &Ringfence) -> Result<()> {
     let create = |first: u16| {

@@ -88,6 +88,12 @@ impl Browser {
         send(method, &format!("{}{path}", self.session), body)
     }
 
+    /// One command of Chromium's DevTools protocol.
+    fn devtools(&self, command: &str, parameters: &Value) -> Result<Value> {
+        let body = json!({ "cmd": command, "params": parameters });
+        self.ask("POST", "/goog/cdp/execute", &body)
+    }
+
     /// Opens a page.
     ///
     /// # Errors
@@ -288,8 +294,7 @@ impl Browser {
             ("Emulation.setDeviceMetricsOverride", size),
             ("Emulation.setEmulatedMedia", colours),
         ] {
-            let body = json!({ "cmd": command, "params": parameters });
-            self.ask("POST", "/goog/cdp/execute", &body)?;
+            self.devtools(command, &parameters)?;
         }
         Ok(())
     }
@@ -299,15 +304,8 @@ impl Browser {
     /// # Errors
     /// The browser refuses.
     pub fn processor_seconds(&self) -> Result<f64> {
-        let ask = |command: &str| {
-            self.ask(
-                "POST",
-                "/goog/cdp/execute",
-                &json!({ "cmd": command, "params": {} }),
-            )
-        };
-        ask("Performance.enable")?;
-        let all = ask("Performance.getMetrics")?;
+        self.devtools("Performance.enable", &json!({}))?;
+        let all = self.devtools("Performance.getMetrics", &json!({}))?;
         let mut metrics = all["metrics"].as_array().into_iter().flatten();
         let time = metrics.find(|metric| metric["name"] == "ProcessTime");
         time.and_then(|time| time["value"].as_f64())

@@ -66,8 +66,9 @@ impl Connection {
         } else {
             self.unsolicited_fault(&command, &mut task)
         };
+        let attribute = TaskAttribute::from_code(command.flags() & ScsiCommand::ATTRIBUTE);
         self.has_barriers |= matches!(
-            TaskAttribute::from_code(command.flags() & ScsiCommand::ATTRIBUTE),
+            attribute,
             Some(TaskAttribute::Ordered | TaskAttribute::HeadOfQueue)
         );
         self.arrivals += 1;
@@ -79,7 +80,7 @@ impl Connection {
         self.events.push_back(Event::Command(Command {
             itt: command.itt(),
             lun: command.lun(),
-            attribute: TaskAttribute::from_code(command.flags() & ScsiCommand::ATTRIBUTE),
+            attribute,
             cdb,
             cmd_sn: command.cmd_sn(),
             immediate: command.is_immediate(),

@@ -153,13 +153,12 @@ impl Operations {
             view: record.is_view(),
             trouble: status.trouble,
         });
+        let is_good = |plex: &&Plex| plex.state != PlexStatus::Detached && plex.reason.is_none();
+        let (good, copies) = (settled().filter(is_good).count(), settled().count());
         // Otherwise the reason would name only the keys, which are the smaller loss.
-        let good = settled()
-            .filter(|plex| plex.state != PlexStatus::Detached && plex.reason.is_none())
-            .count();
-        let keys_behind = keys_behind.map(|keys| match settled().count() {
-            all if good < all => format!("{good} of {all} copies of the data and {keys}"),
-            _ => keys,
+        let keys_behind = keys_behind.map(|keys| match good < copies {
+            true => format!("{good} of {copies} copies of the data and {keys}"),
+            false => keys,
         });
         let lost = no_whole_copy(settled()).or_else(|| origin.as_ref()?.trouble.clone());
 
@@ -182,8 +181,7 @@ impl Operations {
                 VolumeHealth::NotServed
             } else if lost.is_some() {
                 VolumeHealth::Failed
-            } else if settled()
-                .any(|plex| plex.state == PlexStatus::Detached || plex.reason.is_some())
+            } else if good < copies
                 || refusing.is_some()
                 || waiting.is_some()
                 || keys_behind.is_some()
@@ -211,7 +209,7 @@ impl Operations {
             layout: main.map_or(LayoutName::Linear, |plex| plex.layout),
             columns: main.map_or(1, |plex| plex.columns),
             stripe_unit_bytes: main.and_then(|plex| plex.stripe_unit_bytes),
-            mirrors: settled().count(),
+            mirrors: copies,
             persist: record.persist.into(),
             writes: record.writes.into(),
             in_use_by: unit.iter().flat_map(|unit| unit.users()).collect(),

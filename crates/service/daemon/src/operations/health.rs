@@ -17,7 +17,6 @@ use volume_manager::DeviceInfo;
 
 use super::chores::Wakeup;
 use super::device_state::describe_briefly;
-
 use super::unwell_volumes::UnwellVolumes;
 use super::{Operations, lock};
 
@@ -88,7 +87,6 @@ impl Operations {
         let this = Arc::clone(self);
         thread("inspections").spawn(move || {
             let mut unwell = UnwellVolumes::new(this.pool.watch_volumes());
-
             this.watch.inspections.serve(|| this.inspect(&mut unwell));
         })?;
         let this = Arc::clone(self);

@@ -1,7 +1,6 @@
 //! Tenants. The crate [`tenants`] does the work.
 
 use api::failure::{Code, Failure};
-
 use api::names::tenant;
 
 use super::Operations;

@@ -4,7 +4,6 @@ use api::commands;
 use api::failure::{Code, Failure};
 use api::model::{History, Overview, Summary};
 use api::names::tenant;
-
 use monitoring::feed::{Feed, Pace};
 
 use super::View;

@@ -23,20 +23,16 @@ impl<D: BlockDevice> Device<D> {
     pub async fn condition(&self) -> Result<Condition, VolumeError> {
         let opened = self.opened("look at")?;
         let known_bytes = opened.inner.size_bytes();
-        let result =
-            opened
-                .inner
-                .condition()
-                .await
-                .and_then(|now| match now.size_bytes < known_bytes {
-                    true => Err(Changed(format!(
-                        "it has shrunk from {known_bytes} to {} bytes",
-                        now.size_bytes
-                    ))
-                    .into()),
-                    false => Ok(now),
-                });
-        result.map_err(|source| self.failure(&opened, "look at", source))
+        let failure = |source| self.failure(&opened, "look at", source);
+        let now = opened.inner.condition().await.map_err(failure)?;
+        if now.size_bytes < known_bytes {
+            let why = format!(
+                "it has shrunk from {known_bytes} to {} bytes",
+                now.size_bytes
+            );
+            return Err(failure(Changed(why).into()));
+        }
+        Ok(now)
     }
 
     /// See [`BlockDevice::extend`]; for the present opening.

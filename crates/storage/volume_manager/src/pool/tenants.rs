@@ -60,6 +60,12 @@ fn too_much(needed: u64, used: u64, quota: u64) -> String {
     )
 }
 
+/// The volume whose snapshots this record stores, if it is such a store.
+fn snapshots_owner(record: &VolumeRecord) -> Option<Uuid> {
+    let store = record.store.as_ref()?;
+    (StoreKind::of(record.lun) == Some(StoreKind::Snapshots)).then_some(store.owner)
+}
+
 /// The document that makes older versions refuse a pool with tenants.
 fn need(config: &Config) -> Option<Uuid> {
     let mut documents = config.documents.values();
@@ -247,18 +253,18 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     fn add_usage(&self, usage: &mut TenantUsage, record: &VolumeRecord) {
-        let kept_bytes = match (&record.store, record.tenancy) {
-            (Some(store), _) if StoreKind::of(record.lun) == Some(StoreKind::Snapshots) => {
+        let kept_bytes = match (snapshots_owner(record), record.tenancy) {
+            (Some(owner), _) => {
                 let promised = self
                     .keeper
-                    .promised_bytes(store.owner)
+                    .promised_bytes(owner)
                     .saturating_sub(record.size_bytes);
                 self.keeper
-                    .earmarked_bytes(store.owner)
+                    .earmarked_bytes(owner)
                     .unwrap_or(0)
                     .max(promised)
             }
-            (None, Some(tenancy)) if !tenancy.is_mailbox => {
+            (None, Some(tenancy)) if record.store.is_none() && !tenancy.is_mailbox => {
                 usage.volumes += 1;
                 0
             }
@@ -302,11 +308,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     fn is_promised(&self, record: &VolumeRecord, size_bytes: u64) -> bool {
-        let store = record
-            .store
-            .as_ref()
-            .filter(|_| StoreKind::of(record.lun) == Some(StoreKind::Snapshots));
-        store.is_some_and(|store| size_bytes <= self.keeper.promised_bytes(store.owner))
+        snapshots_owner(record).is_some_and(|owner| size_bytes <= self.keeper.promised_bytes(owner))
     }
 
     /// Refuses to grow a volume or a store beyond its tenant's quota.

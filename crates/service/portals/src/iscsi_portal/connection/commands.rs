@@ -102,7 +102,6 @@ impl<D: BlockDevice> Connection<D> {
     /// Makes a task of the reactor of a command that has to wait. It goes on whatever becomes of the connection.
     fn start(self: &Rc<Self>, mut task: Task<D>, data: BytesMut) {
         let (itt, received) = (task.tag(), self.received.get());
-
         let serial = self.next_serial.get();
         self.next_serial.set(serial + 1);
         self.running.borrow_mut().insert(itt, serial);
