@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Operator;
 use crate::model::TokenRole;
+use crate::names::shell_word;
 
 /// How a daemon ended that did not stop by itself.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
@@ -232,17 +233,8 @@ fn of_tenant(tenant: &Option<String>) -> String {
         .map_or_else(String::new, |tenant| format!("tenant {tenant}: "))
 }
 
-/// A name as a word of a shell's command.
-fn quoted(name: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-._:".contains(c);
-    match name.chars().all(plain) {
-        true => name.to_owned(),
-        false => format!("'{}'", name.replace('\'', r"'\''")),
-    }
-}
-
 fn not_granted(initiator: &str, address: &str, lun: Option<u16>, volume: Option<&str>) -> String {
-    let who = quoted(initiator);
+    let who = shell_word(initiator);
     match (lun, volume) {
         // The usual command would be a grant to a prefix, which the initiator chose.
         (Some(_), Some(_)) | (None, _) if initiator.contains('*') => format!(
@@ -278,7 +270,7 @@ mod tests {
             text.ends_with(r"ringfence grant data 'iqn.x:sql server'\''s' rw"),
             "{text}"
         );
-        assert_eq!(quoted("iqn.x:a-1"), "iqn.x:a-1");
+        assert_eq!(shell_word("iqn.x:a-1"), "iqn.x:a-1");
         let text = not_granted("iqn.*", "10.0.0.7:4000", Some(3), Some("data"));
         assert!(!text.contains("ringfence grant"), "{text}");
     }

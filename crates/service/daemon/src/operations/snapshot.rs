@@ -9,7 +9,7 @@ use api::model::{
     ChangedRange, Rollback, SNAPSHOT_READ_BYTES, Snapshot, SnapshotChanges, SnapshotData,
     SnapshotState, VolumeSnapshots,
 };
-use api::names::{first_few, object_name};
+use api::names::{first_few, object_name, shell_word};
 use disks::disk::Disk;
 use jiff::Timestamp;
 use volume_manager::Volume;
@@ -212,7 +212,7 @@ impl Operations {
         let Some(first) = users.first() else {
             return Ok(());
         };
-        let name = &volume.record().name;
+        let (name, first) = (&volume.record().name, shell_word(first));
         Err(Failure::refused(format!("volume {name} cannot {what} while initiators with access to it are logged in: {}", first_few(users.iter().copied())))
             .with_code(Code::InUse)
             .advise(format!("unmount it in the guests, then log them out or take their access away: ringfence grant {name} {first} none")))

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use api::failure::{Code, Failure};
+use api::names::shell_word;
 use disks::disk::Disk;
 use volume_manager::Volume as PoolVolume;
 
@@ -32,7 +33,7 @@ impl Users {
     /// Why the volume `name` is not deleted, and what to do; `None` when nobody uses it.
     pub(super) fn refusal(&self, name: &str) -> Option<Failure> {
         let (mut uses, mut advice) = (Vec::new(), Vec::new());
-        if let Some(first) = self.disks.first() {
+        if let Some(first) = self.disks.first().map(|name| shell_word(name)) {
             let disks: Vec<&str> = self.disks.iter().map(String::as_str).collect();
             let have = if disks.len() == 1 { "has" } else { "have" };
             uses.push(format!("{} {have} it as a disk", disks.join(", ")));
@@ -90,6 +91,8 @@ mod tests {
             "{advice}"
         );
         assert!(advice.contains("ringfence keys clear v"), "{advice}");
+        let (_, advice) = refusal(&["iqn.x:a;reboot"], Some(0)).unwrap();
+        assert!(advice.contains("grant v 'iqn.x:a;reboot' none"), "{advice}");
         let (message, advice) = refusal(&[], None).unwrap();
         assert!(message.ends_with("cannot be read") && advice.contains("--force"));
     }

@@ -1,7 +1,7 @@
 //! Grants that do not do what they seem to.
 
 use api::health::Level;
-use api::names::first_few;
+use api::names::{first_few, shell_word};
 use volume_manager::pool::keeper::LiteralGrant;
 use volume_manager::pool::prefix_of;
 
@@ -21,10 +21,7 @@ pub(super) fn literal(grants: &[LiteralGrant]) -> Option<Finding> {
         let others = first_few(grants[1..].iter().map(|grant| grant.volume.as_str()));
         what = format!("{what}; there are more such grants on {others}");
     }
-    let command = format!(
-        "ringfence grant {volume} '{}'",
-        initiator.replace('\'', r"'\''")
-    );
+    let command = format!("ringfence grant {volume} {}", shell_word(initiator));
     let advice = match prefix_of(initiator) {
         Some(_) => format!(
             "make it a prefix with \"{command} {access}\", or remove it with \"{command} --remove\""
