@@ -298,7 +298,7 @@ pub enum Event {
         volume: String,
         /// The former registrant, with the old key.
         party: Party,
-        /// Who preempted; an operator with `keys remove`.
+        /// Who preempted; an operator with `keys remove` or `keys clear`.
         by: Option<Actor>,
     },
     /// A registration ended by CLEAR.
@@ -308,7 +308,7 @@ pub enum Event {
         volume: String,
         /// The former registrant, with the old key.
         party: Party,
-        /// Who cleared; an operator with `keys clear`.
+        /// The initiator that sent the CLEAR.
         by: Option<Actor>,
     },
     /// A reservation was established.

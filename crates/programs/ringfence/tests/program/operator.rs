@@ -121,6 +121,8 @@ fn all_keys_of_a_healthy_volume_are_cleared_by_clear_and_not_by_recover() {
         (&keys["registrations"], &keys["reservation"]),
         (&json!([]), &Value::Null)
     );
+    let event = daemon.json(&["events", "--kind", "preempted"]);
+    assert_eq!(event["party"]["key"], "0x00000000000000a1");
     // Again there is nothing to do, and nothing to complain of.
     daemon.json(&["keys", "clear", "v1"]);
 }
