@@ -54,6 +54,9 @@ fn addresses(lab: &mut Lab) -> Result<()> {
     ] {
         refused(head, &["pool", "address", "add", address], words)?;
     }
+    let loopback = head.cli_finish(&["pool", "address", "add", "127.0.0.9"])?;
+    let text = loopback.text();
+    ensure!(text.contains("it is a loopback address"), "{text}");
     head.cli_ok(&["pool", "address", "add", &POOL_ADDRESS_6.to_string()])?;
     // The pool address has the longest prefix in common with this one.
     let route = [

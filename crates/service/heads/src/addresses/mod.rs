@@ -205,6 +205,9 @@ fn not_taken(address: IpAddr, error: &io::Error) -> Failure {
         io::ErrorKind::PermissionDenied => {
             failure.advise("the daemon needs CAP_NET_ADMIN and CAP_NET_RAW for it")
         }
+        io::ErrorKind::InvalidInput if address.is_loopback() => failure.advise(
+            "it is a loopback address; choose an unused address in a network that the heads and the initiators share",
+        ),
         _ => failure,
     }
 }
