@@ -157,7 +157,16 @@ impl Connection {
             Stage::Accepted | Stage::Gathering if task.received >= task.goal => self.deliver(itt),
             Stage::Accepted => {
                 task.stage = Stage::Waiting;
-                self.waiting.push_back(itt);
+                let arrival = task.arrival;
+                // Keep the order of arrival, even if its unsolicited data ended late. An aborted task may have left this tag.
+                self.waiting.retain(|other| *other != itt);
+                let is_later = |other| {
+                    self.tasks
+                        .get(other)
+                        .is_some_and(|it| it.arrival > arrival && it.stage == Stage::Waiting)
+                };
+                let at = self.waiting.iter().position(is_later);
+                self.waiting.insert(at.unwrap_or(self.waiting.len()), itt);
                 self.grant_budget();
             }
             Stage::Gathering => self.send_r2ts(itt),

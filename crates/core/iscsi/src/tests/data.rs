@@ -299,6 +299,30 @@ fn an_ordered_write_does_not_wait_for_the_budget_of_later_ones() {
 }
 
 #[test]
+fn an_ordered_write_keeps_its_place_while_its_unsolicited_data_arrives() {
+    let config = Config {
+        data_budget_bytes: 8192,
+        ..target_config()
+    };
+    let mut raw = Raw::logged_in(
+        config,
+        "InitialR2T=No ImmediateData=Yes FirstBurstLength=4096",
+    );
+    let ordered = write(1, 1, 8000, false).set_flags(pdu::ScsiCommand::WRITE | 2);
+    raw.send(ordered.0, &[]).unwrap();
+    raw.command();
+    raw.target.accept_write(1, 8000).unwrap();
+    raw.send(write(2, 2, 4096, true).0, &[7; 4096]).unwrap();
+    raw.command();
+    raw.target.accept_write(2, 4096).unwrap();
+    raw.data();
+    assert!(solicited(&mut raw, 3, 3, 8000).is_empty());
+    raw.send(data_out(1, RESERVED_TAG, 0, 0, true).0, &[7; 4096])
+        .unwrap();
+    assert_eq!(pdu::ReadyToTransfer(raw.one().header).itt(), 1);
+}
+
+#[test]
 fn a_task_that_is_set_aside_opens_the_window_unless_its_data_is_still_here() {
     let config = Config {
         command_window: 1,
