@@ -91,19 +91,51 @@ impl Released {
         if !task.wait_for_limits(data).await {
             return None;
         }
-        task.turn().await;
-        let room = async {
-            let _next = self.queue.lock().await;
-            while self.bytes.get() + output_bytes() >= RELEASED_MAX_BYTES {
-                reactor::sleep(ROOM_POLL).await;
+        task.wait_behind(data, task.turn()).await;
+        task.wait_behind(data, self.room(output_bytes)).await;
+        Some(self.start((task.data_in_bytes() as usize).max(data.len())))
+    }
+
+    async fn room(&self, output_bytes: impl Fn() -> usize) {
+        let _next = self.queue.lock().await;
+        while self.bytes.get() + output_bytes() >= RELEASED_MAX_BYTES {
+            reactor::sleep(ROOM_POLL).await;
+        }
+    }
+
+    fn start(&self, data_bytes: usize) -> Running<'_> {
+        // The initiator may expect more than any command returns.
+        let bytes = data_bytes.clamp(TASK_BYTES, RELEASED_MAX_BYTES);
+        self.bytes.set(self.bytes.get() + bytes);
+        Running(self, bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::poll_once;
+
+    use super::*;
+
+    #[test]
+    fn a_backlog_is_released_only_as_far_as_there_is_room() {
+        let test = async {
+            for (data_bytes, output_bytes, at_once) in [
+                (512, 0, 128),
+                (1 << 20, 0, 16),
+                (1 << 20, 12 << 20, 4),
+                (usize::MAX, 0, 1),
+            ] {
+                let (released, mut running) = (Released::default(), Vec::new());
+                let has_room = async || poll_once(released.room(|| output_bytes)).await.is_some();
+                while running.len() < 1000 && has_room().await {
+                    running.push(released.start(data_bytes));
+                }
+                assert_eq!(running.len(), at_once);
+                running.pop();
+                assert!(has_room().await, "a task that ends makes room");
             }
         };
-        futures_lite::future::or(room, task.until_aborted()).await;
-        // The initiator may expect more than any command returns.
-        let bytes = (task.data_in_bytes() as usize)
-            .max(data.len())
-            .clamp(TASK_BYTES, RELEASED_MAX_BYTES);
-        self.bytes.set(self.bytes.get() + bytes);
-        Some(Running(self, bytes))
+        reactor::block_on(&reactor::Config::default(), test).unwrap();
     }
 }

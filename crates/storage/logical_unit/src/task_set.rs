@@ -91,6 +91,8 @@ pub struct TaskSet {
     /// The write data that they hold.
     aside_bytes: AtomicUsize,
     next_sequence: AtomicU64,
+    /// How often the session has lost the right to write, on any logical unit.
+    pub(crate) write_losses: AtomicU64,
     /// When the first task had all its data.
     origin: OnceLock<Instant>,
     /// ORDERED and HEAD OF QUEUE tasks present, for the fast path.
@@ -113,6 +115,7 @@ impl Default for TaskSet {
             aside: AtomicUsize::new(0),
             aside_bytes: AtomicUsize::new(0),
             next_sequence: AtomicU64::new(1),
+            write_losses: AtomicU64::new(0),
             origin: OnceLock::new(),
             barriers: AtomicU32::new(0),
             ended: Ends::default(),

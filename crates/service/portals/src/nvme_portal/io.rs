@@ -283,8 +283,7 @@ impl<D: BlockDevice> Connection<D> {
         self.starting.set(true);
         reactor::begin_detached(async move {
             for predecessor in predecessors {
-                futures_lite::future::or(predecessor.finished_running(&task), task.until_aborted())
-                    .await;
+                Box::pin(task.wait_behind(&data, predecessor.finished_running(&task))).await;
             }
             let output_bytes = || this.queue.borrow().output_bytes();
             let _running = match is_limited {

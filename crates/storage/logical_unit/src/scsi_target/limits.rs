@@ -1,12 +1,13 @@
 //! Where a task waits for the rate limits of its volume and of its tenant. It waits before the gate, so no fence waits for it.
 
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use block::BlockDevice;
 use bytes::BytesMut;
-use futures_lite::future::or;
+use futures_lite::future::{or, poll_once};
 use scsi::cdb::Cdb;
 
 use super::session::Attached;
@@ -41,11 +42,6 @@ impl<D: BlockDevice> Drop for Aside<D> {
 }
 
 impl<D: BlockDevice> Attached<D> {
-    /// How often the nexus has lost the right to write here.
-    pub(crate) fn write_losses(&self) -> u32 {
-        self.nexus.write_losses.load(SeqCst)
-    }
-
     /// Whether a limit applies here. The heartbeats in a mailbox are never delayed.
     pub(crate) fn is_limited(&self) -> bool {
         (self.unit.limiter.is_on() || self.node.limiter.is_on())
@@ -89,6 +85,23 @@ impl<D: BlockDevice> Task<D> {
         }
         self.is_charged = true;
         cost.is_some()
+    }
+
+    /// Waits for something that may in turn wait for a limit, such as an older session, or until the task is aborted. Meanwhile
+    /// a task that limits apply to counts as held back, so that no fence of a later session waits for it.
+    pub async fn wait_behind(&self, data: &[u8], other: impl Future<Output = ()>) {
+        let is_held = self.attached().is_limited() && self.cost(data).is_some();
+        let mut other = pin!(other);
+        if poll_once(other.as_mut()).await.is_some() {
+            return;
+        }
+        if is_held {
+            self.set_held(true);
+        }
+        or(other, self.until_aborted()).await;
+        if is_held {
+            self.set_held(false);
+        }
     }
 
     /// `None` for commands that do not touch the medium, such as all commands on reservations.

@@ -156,12 +156,23 @@ impl<D: BlockDevice> NexusSession<D> {
         self.tasks.has_begun(lun)
     }
 
-    /// Waits until no such command is left that `task`, of a later session, must not overtake. A command on reservations may
-    /// overtake those that wait for a rate limit, because they have not passed the gate.
+    /// Waits until no such command is left that `task`, of a later session, must not overtake. A fence may overtake those
+    /// that wait for a rate limit, because they have not passed the gate. So may the inquiries that initiators send before it.
     pub async fn finished_running(&self, task: &Task<D>) {
         let with_held = !matches!(
             task.cdb,
-            Cdb::PersistentReserveIn(_) | Cdb::PersistentReserveOut(_)
+            Cdb::PersistentReserveIn(_)
+                | Cdb::PersistentReserveOut(_)
+                | Cdb::Reserve(_)
+                | Cdb::TestUnitReady
+                | Cdb::RequestSense(_)
+                | Cdb::Inquiry(_)
+                | Cdb::ModeSense(_)
+                | Cdb::ReportLuns(_)
+                | Cdb::ReportTargetPortGroups(_)
+                | Cdb::ReportSupportedOperationCodes(_)
+                | Cdb::ReadCapacity10(_)
+                | Cdb::ReadCapacity16(_)
         );
         self.tasks.none_begun(task.lun(), with_held).await;
     }

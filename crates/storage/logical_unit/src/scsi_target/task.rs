@@ -64,8 +64,8 @@ pub struct Task<D: BlockDevice> {
     pub(crate) change: Option<Box<reservation::Command>>,
     /// It has waited for the rate limits.
     pub(super) is_charged: bool,
-    /// How often its nexus had lost the right to write when it arrived.
-    write_losses: u32,
+    /// How often its session had lost the right to write when it arrived.
+    write_losses: u64,
     /// See [`Task::set_aside`].
     pub(super) aside: Option<Box<super::limits::Aside<D>>>,
 }
@@ -95,6 +95,8 @@ impl<D: BlockDevice> Task<D> {
             // SAM-5 8.6.5: there is no ACA condition, ever.
             return Err(Sense::illegal_request(AdditionalSense::INVALID_MESSAGE_ERROR).into());
         }
+        // Before the gate is read, so that a fence shows in one of the two.
+        let write_losses = nexus.write_losses();
         let word = nexus.gate.word();
         let named = CommandId::of(request.cdb).map(|id| (id, access::row(id, request.cdb)));
         if word.has(GateWord::ATTENTION)
@@ -135,7 +137,7 @@ impl<D: BlockDevice> Task<D> {
             data_in_bytes: request.data_in_bytes,
             change: None,
             is_charged: false,
-            write_losses: attached.write_losses(),
+            write_losses,
             aside: None,
         })
     }
@@ -319,14 +321,18 @@ impl<D: BlockDevice> Task<D> {
         if self.is_aborted() {
             return Err(Failure::Aborted);
         }
-        // A write that a limit has kept waiting through a fence fails, even if its access is back.
-        if self.is_charged
-            && self.row.writes_medium()
-            && self.attached().write_losses() != self.write_losses
-        {
-            return self.allowed().and(Err(Failure::Conflict));
+        if self.is_charged && self.row.writes_medium() {
+            self.check_never_fenced(self.attached())?;
         }
         commands::dispatch(self, data).await
+    }
+
+    /// Fails if the nexus has lost the right to write to `destination` since the task arrived, even if its access is back.
+    pub(crate) fn check_never_fenced(&self, destination: &Attached<D>) -> Result<(), Failure> {
+        match destination.nexus.has_lost_write_since(self.write_losses) {
+            true => self.allowed().and(Err(Failure::Conflict)),
+            false => Ok(()),
+        }
     }
 
     /// Enters the gate: from here until the token is dropped the task counts as in flight.

@@ -17,6 +17,7 @@ mod exclusion;
 mod fence;
 mod hung;
 mod identity;
+mod limits;
 mod lost;
 mod mailbox;
 mod queued;

@@ -1,7 +1,7 @@
 //! What a logical unit keeps for one nexus that is up.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
 use figures::Counters;
 use parking_lot::Mutex;
@@ -31,8 +31,8 @@ pub(crate) struct NexusUnit {
     pub(crate) tasks: Arc<TaskSet>,
     /// What it does here.
     pub(crate) counters: Arc<Counters>,
-    /// How often it has lost the right to write.
-    pub(crate) write_losses: std::sync::atomic::AtomicU32,
+    /// The number of its latest loss of the right to write, among those of the whole session. 0 for none.
+    last_write_loss: AtomicU64,
     /// PREVENT ALLOW MEDIUM REMOVAL state of this nexus.
     pub(crate) prevents_removal: AtomicBool,
     /// Result of the last EXTENDED COPY, for RECEIVE COPY RESULTS.
@@ -62,9 +62,25 @@ impl NexusUnit {
             tasks,
             counters,
             prevents_removal: AtomicBool::new(false),
-            write_losses: 0.into(),
+            last_write_loss: 0.into(),
             copy_result: Mutex::new(None),
         }
+    }
+
+    /// Notes that it has lost the right to write. The gate must say so already.
+    pub(crate) fn note_write_loss(&self) {
+        let number = self.tasks.write_losses.fetch_add(1, SeqCst) + 1;
+        self.last_write_loss.fetch_max(number, SeqCst);
+    }
+
+    /// How often its session has lost the right to write, on any logical unit.
+    pub(crate) fn write_losses(&self) -> u64 {
+        self.tasks.write_losses.load(SeqCst)
+    }
+
+    /// Whether it has lost the right to write here since [`NexusUnit::write_losses`] returned `before`.
+    pub(crate) fn has_lost_write_since(&self, before: u64) -> bool {
+        self.last_write_loss.load(SeqCst) > before
     }
 
     /// Is the nexus down, or going down?

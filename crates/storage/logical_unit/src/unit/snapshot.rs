@@ -182,8 +182,7 @@ impl Access {
                 if after.grant() != Grant::ReadWrite
                     || !reservation::access::Rights::WRITE.permits(after.column())
                 {
-                    unit.write_losses
-                        .fetch_add(1, std::sync::atomic::Ordering::SeqCst);
+                    unit.note_write_loss();
                 }
                 narrowed.push(unit.clone());
             } else if let Some(next) = &self.next

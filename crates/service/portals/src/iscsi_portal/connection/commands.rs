@@ -122,7 +122,7 @@ impl<D: BlockDevice> Connection<D> {
         self.starting.set(true);
         begin_detached(async move {
             for predecessor in predecessors {
-                predecessor.out_of_the_way(&task).await;
+                Box::pin(task.wait_behind(&data, predecessor.out_of_the_way(&task))).await;
             }
             let output_bytes = || this.machine.borrow().transmit_pending_bytes();
             let _running = match is_limited {

@@ -90,16 +90,12 @@ pub(crate) async fn extended_copy<D: BlockDevice>(
 }
 
 /// Waits for the rate limits at both ends of each segment, before any gate is entered. What is wrong with the list is reported
-/// later. It fails if a destination has fenced the nexus meanwhile, even if its access is back.
+/// later. It fails if a destination has fenced the nexus since the command arrived, even if its access is back.
 async fn pay<D: BlockDevice>(task: &Task<D>, list: &[u8]) -> Result<(), Failure> {
     let Ok(list) = CopyList::parse(list, &LIMITS) else {
         return Ok(());
     };
-    let destinations = list
-        .segments
-        .iter()
-        .filter_map(|segment| find(task, list.cscds.get(usize::from(segment.destination))).ok());
-    let losses: Vec<_> = destinations.map(|end| (end.write_losses(), end)).collect();
+    let mut destinations = Vec::new();
     for segment in &list.segments {
         let end = |index: u16| find(task, list.cscds.get(usize::from(index)));
         if let (
@@ -125,15 +121,11 @@ async fn pay<D: BlockDevice>(task: &Task<D>, list: &[u8]) -> Result<(), Failure>
             {
                 task.pay(end, cost).await;
             }
+            destinations.push(destination);
         }
     }
-    match losses
-        .iter()
-        .all(|(before, end)| end.write_losses() == *before)
-    {
-        true => Ok(()),
-        false => task.allowed().and(Err(Failure::Conflict)),
-    }
+    let mut destinations = destinations.iter();
+    destinations.try_for_each(|destination| task.check_never_fenced(destination))
 }
 
 #[derive(Default)]
