@@ -90,6 +90,11 @@ impl Identity {
         &self.key
     }
 
+    /// Whether a tenant has sent it.
+    pub fn is_of_tenant(&self) -> bool {
+        self.tenant.is_some()
+    }
+
     /// The name of the document that has its receipt.
     pub fn document(&self) -> String {
         let count = if self.tenant.is_some() {

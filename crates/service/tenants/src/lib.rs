@@ -246,6 +246,19 @@ impl Tenants {
         }
     }
 
+    /// Refuses a tenant's new idempotency key, once receipts could use up the room that is kept for fences and repairs.
+    ///
+    /// # Errors
+    /// The pool's configuration is three quarters full.
+    pub fn check_room_for_key(&self) -> Result<(), Failure> {
+        match self.on_pool(async |pool| Ok(pool.has_room_for_keys_of_tenants().await))? {
+            true => Ok(()),
+            false => Err(Failure::refused("tenants cannot use new idempotency keys, because the pool's configuration is nearly full")
+                .with_code(Code::NoSpace)
+                .advise("send the request without a key")),
+        }
+    }
+
     /// Whether the pool has no tenant.
     pub fn is_empty(&self) -> bool {
         self.all().is_empty()

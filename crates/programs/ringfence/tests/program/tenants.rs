@@ -526,6 +526,42 @@ fn a_tenant_leaves_room_in_the_configuration_for_fences_and_for_the_provider() {
     ] {
         run(&daemon, command);
     }
+
+    let token = run(&daemon, "token add provider --role admin");
+    let provider = format!("Bearer {}", token["token"].as_str().unwrap());
+    let acme = bearer(&daemon, "acme", "admin");
+    for number in 0..refused / 2 + 3 {
+        let volume = json!({"name": format!("p{number}"), "size_bytes": 1 << 20, "grants": grants});
+        let answer = ask(
+            &daemon,
+            "POST",
+            "/volumes",
+            &[("authorization", &provider)],
+            &volume,
+        );
+        assert_eq!(answer.0, 200, "{}", answer.1);
+    }
+    let keyed = |method: &str, path: &str, body: Value| {
+        ask(
+            &daemon,
+            method,
+            path,
+            &[("authorization", &acme), ("idempotency-key", method)],
+            &body,
+        )
+    };
+    let deleted = keyed("DELETE", "/volumes/db", json!({}));
+    assert_eq!(
+        deleted.1["error"]["code"], "no-space",
+        "three quarters are full"
+    );
+    let revoke = keyed(
+        "PUT",
+        &format!("/volumes/db/grants/{}", long(0)),
+        json!({"access": "none"}),
+    );
+    assert_eq!(revoke.0, 200, "{}", revoke.1);
+    assert_eq!(create(refused - 1).0, 200, "a retry still gets its answer");
 }
 
 #[test]

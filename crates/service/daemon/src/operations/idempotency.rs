@@ -103,7 +103,11 @@ impl Operations {
                 let begun = self
                     .pool
                     .require(Feature::Receipts, "idempotency keys")
-                    .map_err(|error| explain(&error));
+                    .map_err(|error| explain(&error))
+                    .and_then(|()| match identity.is_of_tenant() && earlier.is_none() {
+                        true => self.tenants.check_room_for_key(),
+                        false => Ok(()),
+                    });
                 let begin = |ledger: &mut Ledger| {
                     ledger.begin(&identity, &request, before, Timestamp::now())
                 };

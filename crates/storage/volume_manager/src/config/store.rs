@@ -248,9 +248,9 @@ impl<D: BlockDevice> ConfigStore<D> {
         self.store.used_pages().last().map_or(0, |last| last + 1)
     }
 
-    /// Whether records take at least half of the room.
-    pub(crate) fn is_half_full(&self) -> bool {
-        self.store.used_pages().count() >= self.room_pages() as usize / 2
+    /// Whether records take at least this share of the room.
+    pub(crate) fn is_filled_to(&self, percent: usize) -> bool {
+        self.store.used_pages().count() >= self.room_pages() as usize * percent / 100
     }
 
     /// Whether a commit failed in a way that opening again must settle.

@@ -223,11 +223,20 @@ impl<D: BlockDevice> Pool<D> {
     /// Whether tenants may add to the configuration. They may until it is half full. Each record can then still grow by a page,
     /// which a revoke or a verdict may need.
     pub async fn has_room_for_tenants(&self) -> bool {
+        self.is_config_below(50).await
+    }
+
+    /// Whether tenants may use new idempotency keys. They may for longer, because they use keys to delete things too.
+    pub async fn has_room_for_keys_of_tenants(&self) -> bool {
+        self.is_config_below(75).await
+    }
+
+    async fn is_config_below(&self, percent: usize) -> bool {
         let inner = self.inner.lock().await;
         !inner
             .config
             .as_ref()
-            .is_some_and(|store| store.is_half_full())
+            .is_some_and(|store| store.is_filled_to(percent))
     }
 
     /// What one tenant has taken.
