@@ -255,7 +255,7 @@ impl Tenants {
             true => Ok(()),
             false => Err(Failure::refused("tenants cannot use new idempotency keys, because the pool's configuration is nearly full")
                 .with_code(Code::NoSpace)
-                .advise("send the request without a key")),
+                .advise("send the request without a key, or ask the provider to delete volumes or snapshots")),
         }
     }
 
