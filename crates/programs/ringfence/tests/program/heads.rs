@@ -370,7 +370,7 @@ fn a_tenants_twenty_clients_make_each_volume_once_through_a_takeover() {
                 }
             });
         }
-        wait_until("half of the volumes", || published.load(SeqCst) >= 100);
+        crate::common::wait_for_count("the next volume", &published, 100);
         a.daemon.kill();
     });
     let tenant = b.daemon.json(&["tenant", "show", "acme"]);

@@ -9,7 +9,7 @@ use relay::{Action, Relay};
 use serde_json::{Value, json};
 use tools::daemon::TARGET_NAME;
 
-use crate::common::{Daemon, events, text, wait_for, wait_until};
+use crate::common::{Daemon, events, text, wait_for, wait_for_count, wait_until};
 use crate::http::{HTTP, get, start, token, try_to_ask};
 use crate::nvme_commands::{self, VM1};
 
@@ -241,7 +241,7 @@ fn twenty_clients_that_send_everything_twice_make_each_volume_once_through_crash
             })
             .collect();
         for count in [10, 50, 100, 150] {
-            wait_until("progress", || published.load(SeqCst) >= count);
+            wait_for_count("the next volume", &published, count);
             // No client may reach another test's daemon at the old port.
             let mut address = address.lock();
             daemon.kill();

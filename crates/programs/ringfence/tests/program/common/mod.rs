@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -190,6 +191,13 @@ pub fn wait_for<T>(what: &str, is: impl FnMut() -> Option<T>) -> T {
 /// Waits until it is so.
 pub fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
     wait_for(what, || done().then_some(()));
+}
+
+/// Waits until a counter has reached `goal`. Each step has its own time limit, so a slow machine passes and a stall does not.
+pub fn wait_for_count(what: &str, counter: &AtomicUsize, goal: usize) {
+    for count in 1..=goal {
+        wait_until(what, || counter.load(SeqCst) >= count);
+    }
 }
 
 /// The events of a kind, oldest first.
