@@ -1,12 +1,16 @@
 //! `cargo test` of every crate, and which tests it was that failed.
 
-use anyhow::{Result, ensure};
+use std::time::Duration;
 
-use tools::checkout::{CARGO_LIMIT, TESTED, cargo, linting};
-use tools::process::{Finished, finish, tail};
+use anyhow::{Error, Result, anyhow, ensure};
+
+use tools::checkout::{TESTED, cargo, linting};
+use tools::process::{Finished, Late, finish, tail};
 
 /// Tests at once: many wait for a daemon.
 pub const THREADS: &str = "6";
+/// It ends a test that hangs. The time includes the wait for the build, and the tests share the processors with other steps.
+const LIMIT: Duration = Duration::from_secs(3000);
 const PROPTEST_SEED: &str = "PROPTEST_RNG_SEED";
 /// Lines that are shown of what failed.
 const SHOWN_LINES: usize = 120;
@@ -23,8 +27,18 @@ pub fn run(seed: u64) -> Result<String> {
         tests.env(PROPTEST_SEED, seed.to_string());
     }
     // As the programs for the real clients are built: nothing is built twice.
-    verdict(&finish(linting(&mut tests), CARGO_LIMIT)?)?;
+    verdict(&finish(linting(&mut tests), LIMIT).map_err(with_failures)?)?;
     Ok(String::new())
+}
+
+/// If the tests were ended at their limit, this adds which of them had failed and which still ran.
+fn with_failures(error: Error) -> Error {
+    let Some(Late { so_far, .. }) = error.downcast_ref() else {
+        return error;
+    };
+    let failed = tail(&failures(&so_far.stdout), SHOWN_LINES);
+    let last = tail(&so_far.stdout, 10);
+    anyhow!("{error}\n{failed}\nThe last output of the tests:\n{last}")
 }
 
 /// What came of tests that ran to their end.
@@ -60,6 +74,15 @@ fn failures(stdout: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failure_is_named_although_the_tests_did_not_end() {
+        let script = "printf 'failures:\\n    keys::%s\\ntest result: FAILED\\n' lost; seq 20; seq 100 >&2; exec sleep 600";
+        let mut tests = tools::process::command("sh", ["-c", script]);
+        let late = finish(&mut tests, Duration::from_secs(5)).unwrap_err();
+        assert!(!late.to_string().contains("keys::lost"));
+        assert!(with_failures(late).to_string().contains("keys::lost"));
+    }
 
     #[test]
     fn only_what_failed_is_shown() {
