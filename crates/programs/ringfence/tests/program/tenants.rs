@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tools::daemon::TARGET_NAME;
 
 use crate::common::{Daemon, text, wait_until};
-use crate::http::{ask, get};
+use crate::http::{ask, get, token};
 
 pub const OPTIONS: [&str; 6] = [
     "--portal",
@@ -527,8 +527,7 @@ fn a_tenant_leaves_room_in_the_configuration_for_fences_and_for_the_provider() {
         run(&daemon, command);
     }
 
-    let token = run(&daemon, "token add provider --role admin");
-    let provider = format!("Bearer {}", token["token"].as_str().unwrap());
+    let provider = format!("Bearer {}", token(&daemon, "provider", "admin"));
     let acme = bearer(&daemon, "acme", "admin");
     for number in 0..refused / 2 + 3 {
         let volume = json!({"name": format!("p{number}"), "size_bytes": 1 << 20, "grants": grants});

@@ -90,18 +90,21 @@ impl<D: BlockDevice> Task<D> {
     /// Waits for something that may in turn wait for a limit, such as an older session, or until the task is aborted. Meanwhile
     /// a task that limits apply to counts as held back, so that no fence of a later session waits for it.
     pub async fn wait_behind(&self, data: &[u8], other: impl Future<Output = ()>) {
-        let is_held = self.attached().is_limited() && self.cost(data).is_some();
         let mut other = pin!(other);
         if poll_once(other.as_mut()).await.is_some() {
             return;
         }
-        if is_held {
-            self.set_held(true);
+        match self.attached().is_limited() && self.cost(data).is_some() {
+            true => self.hold_until(other).await,
+            false => or(other, self.until_aborted()).await,
         }
-        or(other, self.until_aborted()).await;
-        if is_held {
-            self.set_held(false);
-        }
+    }
+
+    /// Counts as held back until `released` is ready or the task is aborted.
+    async fn hold_until(&self, released: impl Future<Output = ()>) {
+        self.set_held(true);
+        or(released, self.until_aborted()).await;
+        self.set_held(false);
     }
 
     /// `None` for commands that do not touch the medium, such as all commands on reservations.
@@ -156,8 +159,6 @@ impl<D: BlockDevice> Task<D> {
             let _tenant = attached.node.limiter.queue.lock().await;
             charge(&attached.node.limiter).await;
         };
-        self.set_held(true);
-        or(paid, self.until_aborted()).await;
-        self.set_held(false);
+        self.hold_until(pin!(paid)).await;
     }
 }
