@@ -43,20 +43,15 @@ const ALLOWED: &[(&str, &str)] = &[
     ("server", "api host tls"),
     ("tls", "api host"),
     // service
-    ("audit", "api event_log host portals logical_unit monitoring reservation volume_manager"),
-    ("certificates", "api disks event_log server tls volume_manager"),
     ("credentials", "api heads host iscsi monitoring"),
-    ("daemon", "api audit block certificates client credentials daemon_process disks domains event_log fencing heads host iscsi \
-        iscsi_name portals links logical_unit machines monitoring reactor receipts reservation server standby stonith \
-        tenants tls volume_manager"),
+    ("daemon", "api block client credentials daemon_process disks event_log fencing heads host iscsi iscsi_name portals links \
+        logical_unit machines monitoring reactor receipts reservation server stonith tenants tls volume_manager"),
     ("daemon_process", "api host reactor"),
     ("disks", "api block daemon_process host iscsi_disk iscsi_name links rbd_disk reactor scsi scsi_client volume_manager"),
-    ("domains", "api audit block client disks fencing portals logical_unit reactor stonith volume_manager"),
     ("heads", "api disks fencing host iscsi_name links reactor stonith volume_manager"),
     ("portals", "api block buffers host iscsi iscsi_name logical_unit nvme reactor reservation scsi volume_manager"),
     ("links", "api block host reactor"),
     ("machines", "api daemon_process disks event_log heads host links volume_manager"),
-    ("standby", "api block credentials daemon_process disks event_log heads host links monitoring reactor volume_manager"),
     ("receipts", "api host"),
     ("stonith", "host"),
     ("tenants", "api credentials disks event_log host logical_unit monitoring portals reactor volume_manager"),

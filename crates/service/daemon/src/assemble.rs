@@ -22,9 +22,9 @@ use super::machine::{Machine, PoolFiles};
 use super::operations::{Heads, Operations, Watch};
 use super::serving::Serving;
 use super::{runtime, target_name};
-use audit::Audit;
-use certificates::Certificates;
-use domains::Domains;
+use crate::audit::Audit;
+use crate::certificates::Certificates;
+use crate::domains::Domains;
 
 /// All that serves a pool; nobody can reach it yet.
 pub struct Assembled {
@@ -253,7 +253,7 @@ impl Units {
             Arc::clone(&audit) as Arc<_>,
         );
         let endings = Arc::new(Endings::default());
-        pool.set_events(audit::keeper::KeeperEvents {
+        pool.set_events(crate::audit::keeper::KeeperEvents {
             audit: Arc::clone(&audit),
             endings: Arc::clone(&endings),
         });

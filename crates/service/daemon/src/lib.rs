@@ -4,9 +4,10 @@
 //! [`running`] opens it to initiators and operators until an order ends it.
 
 mod assemble;
-
+mod audit;
+mod certificates;
 mod credentials;
-
+mod domains;
 mod identity;
 mod listen;
 mod listeners;
@@ -19,6 +20,7 @@ mod reload;
 mod running;
 mod runtime;
 mod serving;
+mod standby;
 mod standby_handler;
 mod target_name;
 mod wait_for_pool;

@@ -210,7 +210,7 @@ fn assemble(
         })
         .collect();
     let server = server.clone();
-    let counters = standby::counters::load(list.state());
+    let counters = crate::standby::counters::load(list.state());
     disks::on_reactor::on_reactor(control, move || async move {
         Pool::open_knowing(sources, server, None, counters, reactor::clock()).await
     })

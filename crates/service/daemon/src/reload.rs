@@ -13,7 +13,7 @@ use server::agent_port::Server as ApiServer;
 use server::web::server::Server as HttpServer;
 use tls::Identity;
 
-use certificates::Certificates;
+use crate::certificates::Certificates;
 
 /// The files named on the command line, and who uses them.
 pub struct Files<'a> {

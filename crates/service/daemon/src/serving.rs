@@ -21,8 +21,8 @@ use volume_manager::Pool;
 use volume_manager::config::STORE_LUNS;
 
 use super::locks::Locks;
-use audit::Audit;
-use domains::Domains;
+use crate::audit::Audit;
+use crate::domains::Domains;
 
 type Volume = Arc<volume_manager::Volume<Disk>>;
 
@@ -453,7 +453,7 @@ mod tests {
         silently(&serving, |serving| async move {
             let of_a_later_version = DocumentRecord {
                 uuid: Uuid::from_u128(7),
-                kind: domains::KIND.to_owned(),
+                kind: crate::domains::KIND.to_owned(),
                 name: "web".to_owned(),
                 extents: Vec::new(),
                 body: b"{}".to_vec(),

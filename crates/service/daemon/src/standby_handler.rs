@@ -24,12 +24,12 @@ use machines::probe::Probes;
 use machines::unserved;
 use monitoring::health::{Facts, with_alerts};
 use parking_lot::Mutex;
-use standby::{Orders, PoolOpener};
 
 use super::credentials::{Commands, Role};
 use super::operations::stream_events;
 use super::witness_handler::{leave_machines, metrics_without_pool, status_without_pool};
 use crate::credentials::handles_credentials;
+use crate::standby::{Orders, PoolOpener};
 
 /// Answers for a head that stands by.
 pub struct StandbyHandler {

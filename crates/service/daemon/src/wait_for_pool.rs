@@ -11,7 +11,6 @@ use disks::disk::Disk;
 use heads::notice::KnownHead;
 use jiff::Timestamp;
 use serde_json::json;
-use standby::{Standby, Turn};
 use volume_manager::Pool;
 
 use super::listeners::Listeners;
@@ -19,6 +18,7 @@ use super::standby_handler::StandbyHandler;
 use super::witness_handler::WitnessHandler;
 use super::{Ended, pool};
 use crate::machine::{Machine, PoolFiles};
+use crate::standby::{Standby, Turn};
 
 /// What came of waiting for the pool.
 pub enum Waited {
@@ -101,8 +101,8 @@ impl Machine<'_> {
         })
     }
 
-    fn as_standby(&self, files: &PoolFiles) -> standby::Daemon<'_> {
-        standby::Daemon {
+    fn as_standby(&self, files: &PoolFiles) -> crate::standby::Daemon<'_> {
+        crate::standby::Daemon {
             state: self.state,
             name: &self.name,
             key: files.membership.key,

@@ -16,7 +16,7 @@ use super::log_writer::LogWriter;
 use super::restart;
 
 /// The crates that `RUST_LOG` selects with the name `ringfence`.
-const PROGRAM: [&str; 16] = [
+const PROGRAM: [&str; 15] = [
     "api",
     "client",
     "credentials",
@@ -31,9 +31,11 @@ const PROGRAM: [&str; 16] = [
     "machines",
     "monitoring",
     "server",
-    "standby",
     "stonith",
 ];
+
+/// Modules of the crate `daemon` that `RUST_LOG` also selects by their own name, as it does in released versions.
+const IN_DAEMON: [&str; 4] = ["audit", "certificates", "domains", "standby"];
 
 /// Starts the log. `RUST_LOG` chooses what is logged; the default is `info` and above.
 pub fn start() {
@@ -73,11 +75,15 @@ fn filter(text: &str) -> Result<Targets, String> {
             Some(level) if level.is_empty() || level.starts_with('=') => {
                 directives.extend(PROGRAM.map(|name| format!("{name}{level}")));
             }
-            rest => directives.push(
-                rest.and_then(|rest| rest.strip_prefix("::"))
-                    .unwrap_or(directive)
-                    .to_owned(),
-            ),
+            rest => {
+                let named = rest.and_then(|rest| rest.strip_prefix("::"));
+                let named = named.unwrap_or(directive);
+                let first = named.split([':', '=']).next().unwrap_or_default();
+                directives.push(match IN_DAEMON.contains(&first) {
+                    true => format!("daemon::{named}"),
+                    false => named.to_owned(),
+                });
+            }
         }
     }
     if directives.is_empty() {
@@ -122,6 +128,9 @@ mod tests {
         let one = filter("ringfence::heads=trace").unwrap();
         assert!(one.would_enable("heads::talk", &Level::TRACE));
         assert!(!one.would_enable("daemon", &Level::ERROR));
+        let module = filter("standby=debug").unwrap();
+        assert!(module.would_enable("daemon::standby::speak", &Level::DEBUG));
+        assert!(!module.would_enable("daemon::domains", &Level::ERROR));
         assert!(filter("heads=loud").is_err());
     }
 

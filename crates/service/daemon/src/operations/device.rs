@@ -20,9 +20,9 @@ use volume_manager::{DeviceInfo, DeviceSource, PoolError};
 
 use super::chores::forget_gone;
 use super::{Operations, lock};
+use crate::audit::Audit;
 use crate::explain::explain;
 use crate::target_name;
-use audit::Audit;
 
 const NO_SUCH_FILE: &str = "name an existing file or block device, or give --size to create a file";
 

@@ -15,8 +15,8 @@ use volume_manager::pool::prefix_of;
 use volume_manager::{Access, Volume as PoolVolume};
 
 use super::Operations;
+use crate::audit::key_text;
 use crate::explain::explain;
-use audit::key_text;
 
 pub(super) fn right(access: Access) -> AccessRight {
     match access {

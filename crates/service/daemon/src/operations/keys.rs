@@ -9,7 +9,7 @@ use volume_manager::pool::{KeysCopy, KeysInspection, KeysReplicaStatus};
 
 use super::Operations;
 use super::describe::DeviceNames;
-use audit::{isid_text, key_text};
+use crate::audit::{isid_text, key_text};
 
 api::handles! { Operations (self, operator, sink):
     Keys { volume } => self.keys(&volume),
@@ -95,7 +95,7 @@ pub(super) fn registrations(state: &State) -> Vec<KeysRegistration> {
             key: key_text(registrant.key),
             initiator: nexus.initiator.name.to_string(),
             isid: isid_text(nexus.initiator.isid),
-            host_id: nexus.initiator.host.map(audit::host_id_text),
+            host_id: nexus.initiator.host.map(crate::audit::host_id_text),
             target_port: nexus.target_port,
             aptpl: state.aptpl,
             holder: holds(state, nexus),

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use api::events::Operator;
 use api::failure::Failure;
 use api::model::Volume;
-use standby::counters;
 use uuid::Uuid;
 use volume_manager::counter::{Counters, ROLLED_BACK};
 
 use super::{Operations, lock};
 use crate::explain::explain;
+use crate::standby::counters;
 
 /// How long a device that could not be brought online is left alone.
 const REST: Duration = Duration::from_secs(60);

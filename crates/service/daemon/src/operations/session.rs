@@ -7,7 +7,7 @@ use api::failure::Failure;
 use api::model::{Session, SessionKind};
 
 use super::Operations;
-use audit::{isid_text, party_of};
+use crate::audit::{isid_text, party_of};
 
 /// How long `session drop` waits for the end of the session: its I/O in flight is drained first.
 const DROP_PATIENCE: Duration = Duration::from_secs(30);
@@ -36,7 +36,9 @@ impl Operations {
                 id: session.id,
                 tenant: session.tenant,
                 isid: isid_text(session.isid),
-                host_id: session.nvme.map(|nvme| audit::host_id_text(nvme.host_id)),
+                host_id: session
+                    .nvme
+                    .map(|nvme| crate::audit::host_id_text(nvme.host_id)),
                 controller: session.nvme.map(|nvme| nvme.controller),
                 tsih: if session.nvme.is_some() {
                     0

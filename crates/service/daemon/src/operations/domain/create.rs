@@ -24,8 +24,8 @@ use super::super::grant::names::check_new;
 use super::super::volume::new_volume;
 use super::super::{Operations, lock};
 use super::{check_ended, check_methods, wrong};
+use crate::domains::{Running, document, policy};
 use crate::explain::explain;
-use domains::{Running, document, policy};
 
 /// The name of a domain's mailbox.
 fn mailbox_name(domain: &str) -> String {

@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::super::Operations;
 use super::super::describe::DeviceNames;
-use domains::Running;
+use crate::domains::Running;
 
 api::handles! { Operations (self, operator, sink):
     DomainList {} => self.domain_list(),

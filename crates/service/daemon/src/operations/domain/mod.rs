@@ -20,7 +20,7 @@ use uuid::Uuid;
 use volume_manager::Volume;
 
 use super::Operations;
-use domains::{Running, policy};
+use crate::domains::{Running, policy};
 
 /// How long a change of a domain may take: a commit of the configuration and the drain of those who lose access.
 const CHANGE_PATIENCE: Duration = Duration::from_secs(60);

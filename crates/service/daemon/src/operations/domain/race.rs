@@ -14,8 +14,8 @@ use uuid::Uuid;
 
 use super::super::Operations;
 use super::{CHANGE_PATIENCE, check_methods, no_claim, refused, unexpected, wait, wrong};
+use crate::domains::Running;
 use crate::explain::explain;
-use domains::Running;
 
 /// A race ends with its window and the fences of its losers, which go on until they are proven.
 const RACE_PATIENCE: Duration = Duration::from_secs(24 * 3600);

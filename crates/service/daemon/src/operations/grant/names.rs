@@ -109,7 +109,7 @@ impl Operations {
         if domain.is_fenced(member) {
             return Vec::new();
         }
-        let mut unknown = domains::policy::names_to_fence(domain, member);
+        let mut unknown = crate::domains::policy::names_to_fence(domain, member);
         let logged_in = self.names_logged_in(tenant::of(&domain.name));
         // What was probably meant counts instead of a mistaken name.
         unknown.retain(|name| !logged_in.contains(name) && mistake(name).is_none());

@@ -12,7 +12,7 @@ use disks::on_reactor::on_reactor;
 use volume_manager::counter::{self, Counters, Follower, Learned};
 use volume_manager::standby::{self, PROMPT};
 
-use crate::{Standby, counters};
+use crate::standby::{Standby, counters};
 
 /// Between two reads of the counters.
 const READ_EVERY: Duration = Duration::from_secs(2);

@@ -43,7 +43,7 @@ use uuid::Uuid;
 use volume_manager::config::DocumentRecord;
 use volume_manager::{Pool, PoolError, Volume as PoolVolume};
 
-use audit::Audit;
+use crate::audit::Audit;
 
 /// The kind of document that a domain is kept as.
 pub const KIND: &str = "domain";

@@ -16,7 +16,7 @@ use uuid::Uuid;
 use volume_manager::standby::STILL;
 
 use super::{Member, PoolOpener};
-use crate::Standby;
+use crate::standby::Standby;
 
 /// The devices of a notice, as the state directory records them.
 pub(super) fn known(pool: Uuid, notice: &Notice) -> Known {

@@ -21,7 +21,7 @@ use volume_manager::label::{Label, LabelError};
 use volume_manager::mark::Mark;
 use volume_manager::standby::{self, PROMPT, STILL};
 
-use crate::Standby;
+use crate::standby::Standby;
 
 /// Between two attempts to open a device.
 const OPEN_EVERY: Duration = Duration::from_secs(2);

@@ -16,7 +16,7 @@ use volume_manager::mark::Mark;
 use volume_manager::standby::Takeover;
 use volume_manager::{DeviceSource, Head as PoolHead, Pool};
 
-use crate::Standby;
+use crate::standby::Standby;
 
 /// How much longer each head waits than the one before it when they have to switch each other off.
 const AFTER_RIVAL: Duration = Duration::from_secs(60);

@@ -7,7 +7,7 @@ use monitoring::job_endings::{Ended, Ending, Endings};
 use volume_manager::pool::jobs::JobName;
 use volume_manager::pool::keeper::{PoolEvent, PoolEvents};
 
-use crate::Audit;
+use crate::audit::Audit;
 
 /// Writes what the keeper tells to the event log, and notes how jobs end.
 pub struct KeeperEvents {

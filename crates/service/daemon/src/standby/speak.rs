@@ -17,8 +17,8 @@ use host::secret;
 use host::state_file::room;
 use volume_manager::standby::PROMPT;
 
-use crate::Standby;
-use crate::members::Member;
+use crate::standby::Standby;
+use crate::standby::members::Member;
 
 /// Between two proofs.
 const SPEAK_EVERY: Duration = Duration::from_secs(1);

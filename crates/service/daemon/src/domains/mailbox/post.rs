@@ -11,7 +11,7 @@ use fencing::mailbox::{
 use fencing::{ClaimVerdict, Domain, SlotSet};
 use uuid::Uuid;
 
-use crate::running::Observed;
+use crate::domains::running::Observed;
 
 /// The slots of these members; who is no member has none.
 fn slots<'a>(domain: &Domain, names: impl IntoIterator<Item = &'a String>) -> SlotSet {
