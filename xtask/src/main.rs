@@ -78,8 +78,8 @@ fn run(task: &Task) -> Result<()> {
         Task::Fuzz(arguments) => fuzz::run_task(arguments),
         Task::Sim(passed) => sim::run(passed),
         Task::Bench(passed) => {
-            test::run_cargo(&["build", "-q", "--profile=dist", "--locked", "-p=bench"])?;
-            passed.run(&target_folder()?.join("dist/bench"), &[])
+            test::run_cargo(&["build", "-q", "--release", "--locked", "-p=bench"])?;
+            passed.run(&target_folder()?.join("release/bench"), &[])
         }
     }
 }

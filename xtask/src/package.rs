@@ -22,7 +22,7 @@ pub struct Arguments {
     #[arg(long, value_name = "VERSION")]
     version: Option<String>,
     /// The profile of cargo; `dev` is for trying the packages, not for use
-    #[arg(long, value_name = "NAME", default_value = "dist")]
+    #[arg(long, value_name = "NAME", default_value = "release")]
     profile: String,
 }
 
@@ -60,7 +60,7 @@ pub fn run_task(arguments: &Arguments) -> Result<()> {
     let pages = work.path().join("pages");
     let ringfence = linked.join("ringfence");
     let [for_deb, for_rpm] = match &*arguments.profile {
-        "dist" => COMPRESSED,
+        "release" | "dist" => COMPRESSED,
         _ => PLAIN,
     };
     run(command(&ringfence.to_string_lossy(), ["manual"]).arg(&pages))?;
@@ -200,7 +200,9 @@ impl<'a> Tree<'a> {
 
     fn program(&self, path: &str, source: &Path) -> Result<()> {
         self.put(path, source, 0o755)?;
-        run(&mut command("strip", [self.folder.join(path)])).map(drop)
+        // The line tables stay, so that a backtrace in a bug report has line numbers.
+        let mut compress = command("objcopy", ["--compress-debug-sections=zlib"]);
+        run(compress.arg(self.folder.join(path))).map(drop)
     }
 
     fn documents(&self) -> Result<()> {

@@ -148,19 +148,12 @@ impl Context {
     /// When it does not compile.
     pub fn static_node(&self) -> Result<PathBuf> {
         let triple = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
-        let arguments = [
-            "build",
-            "--profile=dist",
-            "--locked",
-            "-p",
-            "node",
-            "--target",
-        ];
+        let arguments = ["build", "--release", "--locked", "-p", "node", "--target"];
         let mut build = checkout::cargo(&arguments);
         build.arg(&triple);
         build.env("RUSTFLAGS", "-C target-feature=+crt-static");
         run_within(&mut build, checkout::CARGO_LIMIT)?;
-        let built = checkout::target_folder()?.join(triple).join("dist");
+        let built = checkout::target_folder()?.join(triple).join("release");
         Ok(built.join("ringfence-node"))
     }
 }

@@ -183,15 +183,9 @@ fn simulation(cargo: &mut Command) -> Result<PathBuf> {
 /// # Errors
 /// When it does not compile.
 pub fn build_shipped() -> Result<PathBuf> {
-    let build = [
-        "build",
-        "-q",
-        "--locked",
-        "--profile=dist",
-        "--bin=ringfence",
-    ];
+    let build = ["build", "-q", "--locked", "--release", "--bin=ringfence"];
     run_within(&mut cargo(&build), CARGO_LIMIT)?;
-    let path = target_folder()?.join("dist/ringfence");
+    let path = target_folder()?.join("release/ringfence");
     ensure!(path.exists(), "{} was not built", path.display());
     Ok(path)
 }
@@ -201,7 +195,7 @@ pub fn build_shipped() -> Result<PathBuf> {
 /// # Errors
 /// When it does not compile.
 pub fn build_uncounted(folder: &Path) -> Result<PathBuf> {
-    let mut build = cargo(&["build", "-q", "--locked", "--profile=dist", "-p=ringfence"]);
+    let mut build = cargo(&["build", "-q", "--locked", "--release", "-p=ringfence"]);
     build.args([
         "-p=figures",
         "--bin=ringfence",
@@ -209,7 +203,7 @@ pub fn build_uncounted(folder: &Path) -> Result<PathBuf> {
     ]);
     run_within(&mut build, CARGO_LIMIT)?;
     let path = folder.join("ringfence-uncounted");
-    std::fs::copy(target_folder()?.join("dist/ringfence"), &path)?;
+    std::fs::copy(target_folder()?.join("release/ringfence"), &path)?;
     // Its place is that of what is shipped.
     build_shipped()?;
     Ok(path)

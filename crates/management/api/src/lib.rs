@@ -25,6 +25,7 @@ pub mod serve;
 pub mod size;
 pub mod time;
 pub mod typed;
+pub mod version;
 pub mod web_address;
 
 pub use protocol::commands;

@@ -56,7 +56,7 @@ pub use program::{Program, Recovery};
 #[derive(Debug, Parser)]
 #[command(
     name = "ringfence",
-    version,
+    version = api::version::own(),
     propagate_version = false,
     max_term_width = 110,
     after_help = "First steps:

@@ -101,15 +101,16 @@ fn describe(status: &Status) -> String {
     }
     // A tenant is told nothing about the process.
     let is_tenant = status.pid == 0;
+    let version = api::version::describe(&status.version, status.unoptimized);
+    let daemon = format!("{version} (pid {})", status.pid);
     if status.reactors == 0 && !is_tenant {
         // It stands by, or is a witness.
-        let daemon = format!("{} (pid {})", status.version, status.pid);
         let state = status.state.display().to_string();
         let rows = [("Daemon", daemon), ("State", state)];
         return format!("{head}{}{tables}", fields(&rows));
     }
     let rows = [
-        ("Daemon", format!("{} (pid {})", status.version, status.pid)),
+        ("Daemon", daemon),
         ("State", status.state.display().to_string()),
         ("Target", status.target_name.clone()),
         (

@@ -50,6 +50,9 @@ use crate::wait_for_pool::Waited;
 /// Serves the pool of the state directory `state` until a signal ends it.
 pub fn run(state: &Path, args: ServeArgs, output: Output) -> Result<(), Failure> {
     logging::start();
+    if api::version::IS_UNOPTIMIZED {
+        tracing::warn!("{}", api::version::UNOPTIMIZED);
+    }
     open_files::raise();
     if args.exit_with_parent {
         exit_with_parent()?;

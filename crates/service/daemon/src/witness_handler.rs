@@ -153,7 +153,8 @@ pub fn leave_machines(state: &Path, links: &Links, probes: &Probes) -> Result<()
 /// The status of a daemon that does not serve.
 pub fn status_without_pool(state: &Path, health: Health) -> Status {
     Status {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: api::version::NUMBER.to_owned(),
+        unoptimized: api::version::IS_UNOPTIMIZED,
         pid: std::process::id(),
         state: state.to_owned(),
         target_name: String::new(),

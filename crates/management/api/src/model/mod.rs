@@ -89,6 +89,9 @@ words! {
 pub struct Status {
     /// Version of the daemon's build.
     pub version: String,
+    /// The daemon was built without optimization, and is not meant for real use. Omitted if it is false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unoptimized: bool,
     /// The process ID of the daemon.
     pub pid: u32,
     /// The state directory.

@@ -288,7 +288,8 @@ impl Operations {
     fn status(&self) -> Result<Status, Failure> {
         let health = self.health()?;
         Ok(Status {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: api::version::NUMBER.to_owned(),
+            unoptimized: api::version::IS_UNOPTIMIZED,
             pid: std::process::id(),
             state: self.state.clone(),
             target_name: self.target_name.clone(),

@@ -47,6 +47,7 @@ impl View<'_> {
         )?;
         Ok(Status {
             version: all.version,
+            unoptimized: all.unoptimized,
             pid: 0,
             state: Default::default(),
             target_name: own.target,
