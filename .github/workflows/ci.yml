@@ -1,0 +1,51 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  # An advisory can appear while the code stays the same.
+  schedule:
+    - cron: "17 4 * * 1"
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  test:
+    if: github.event_name != 'schedule'
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    # The tests need Debian 12 and root, with loop devices, FUSE, io_uring and network namespaces.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+      volumes:
+        - /dev:/dev
+        # The tests' disks are files in /tmp, which must be a real file system and not an overlay.
+        - /mnt:/tmp
+    steps:
+      - run: chmod 1777 /tmp
+      - uses: actions/checkout@v4
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-nextest
+      - run: .ci/run
+
+  dependencies:
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-deny
+      - run: cargo deny --locked check advisories bans licenses sources
