@@ -139,6 +139,20 @@ fn a_member_without_a_key_gets_no_access_from_a_race_that_its_group_wins() {
     play(5, 12_034_503_660_541_992_222, &faults);
 }
 
+/// Member 1 boots while member 0 is paused, and claims against it. The pause ends before the answer arrives, so member 1 changes
+/// its claim to both of them. That is more than 3 s after the boot, but only 0.2 s after the pause.
+#[test]
+fn a_claim_may_follow_a_pause_that_outlasts_a_later_boot() {
+    use Fault::{Boot, HealAll, Isolate, Pause};
+    let faults = [
+        (284, Isolate(0)),
+        (2138, HealAll),
+        (208, Pause(0, 3615)),
+        (556, Boot(1)),
+    ];
+    play(2, 1_531_619_926_868_885_924, &faults);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
     #[test]
