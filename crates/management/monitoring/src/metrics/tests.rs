@@ -1,5 +1,7 @@
 //! The texts as a whole. What Prometheus says to them is in the end-to-end step `metrics`.
 
+mod documentation;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
