@@ -84,9 +84,9 @@ use volume_manager::{Pool, Volume};
 use super::locks::Locks;
 use super::serving::{Held, Serving};
 use crate::audit::Audit;
+use crate::certificates::Certificates;
 use crate::domains::Domains;
 use crate::explain::explain;
-use ::certificates::Certificates;
 
 /// How long a change of the pool as a whole waits for others to end.
 const ALONE_PATIENCE: Duration = Duration::from_secs(3);
