@@ -84,7 +84,7 @@ fn the_page_tells_the_offsets_of_the_code() {
         ],
     );
     check(
-        "### Mark of the serving machine",
+        "### Mark of the active server",
         &[
             (0, "magic `RINGFSL\\0`"),
             (mark::OFFSET_VERSION, "version"),
@@ -94,8 +94,8 @@ fn the_page_tells_the_offsets_of_the_code() {
             (mark::OFFSET_DAEMON, "daemon"),
             (mark::OFFSET_OPENING, "number of the opening"),
             (mark::OFFSET_COUNTER, "counter"),
-            (mark::OFFSET_MACHINE_LENGTH, "length of the machine's name"),
-            (mark::OFFSET_MACHINE, "name of the machine"),
+            (mark::OFFSET_MACHINE_LENGTH, "length of the server's name"),
+            (mark::OFFSET_MACHINE, "name of the server"),
             (mark::OFFSET_KEY, "key"),
             (mark::OFFSET_HEIR, "heir"),
             (mark::OFFSET_NOTICE, "number of the notice"),
