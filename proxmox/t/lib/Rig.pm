@@ -9,6 +9,7 @@ use File::Path qw(make_path);
 use File::Temp qw(tempdir);
 use IPC::Open2 qw(open2);
 use JSON       qw(decode_json);
+use Socket     qw(AF_INET INADDR_ANY SOCK_STREAM SOL_SOCKET SO_REUSEADDR pack_sockaddr_in unpack_sockaddr_in);
 
 use Ringfence::Host;
 
@@ -38,7 +39,8 @@ sub write_file ( $path, $text ) {
 sub new ($class) {
     die "the tests would change this machine's /etc\n" if -e '/etc/passwd';
     my $folder = tempdir( DIR => untainted( $ENV{TMPDIR} ) );
-    my $self = bless { folder => $folder, binary => untainted( $ENV{RINGFENCE_BINARY} ), portal => 0, http => 0 }, $class;
+    my $self = bless { folder => $folder, binary => untainted( $ENV{RINGFENCE_BINARY} ) }, $class;
+    $self->{$_} = $self->hold_port for qw(portal http);
     make_path('/etc/pve/priv');
     $self->cli( qw(certificate init),  "$folder/tls" );
     $self->cli( qw(certificate issue), "$folder/tls", qw(head --role head --address 127.0.0.1) );
@@ -46,6 +48,15 @@ sub new ($class) {
     $self->cli( qw(device add), $_, "$folder/$_.img", qw(--size 1G) ) for qw(d1 d2);
     $self->{token} = $self->cli(qw(token add proxmox --role volumes))->{token};
     return $self;
+}
+
+# Returns a port that stays bound, so that nothing else gets it while the daemon restarts. The daemon can listen on it.
+sub hold_port ($self) {
+    socket my $socket, AF_INET, SOCK_STREAM, 0 or die "socket: $!\n";
+    bind $socket, pack_sockaddr_in( 0, INADDR_ANY ) or die "bind: $!\n";
+    setsockopt $socket, SOL_SOCKET, SO_REUSEADDR, 1 or die "setsockopt: $!\n";
+    push $self->{held}->@*, $socket;
+    return untainted( ( unpack_sockaddr_in( getsockname $socket ) )[0] );
 }
 
 sub cli ( $self, @arguments ) {
@@ -62,8 +73,6 @@ sub start ( $self, @options ) {
     $self->{pid} = open2( $self->{output}, my $input, $self->{binary}, "--state=$folder/state", 'serve', @options );
     while ( my $line = readline $self->{output} ) {
         return if $line =~ /\Aready/x;
-        my ( $listener, $port ) = $line =~ /\A(portal|http)\b.*?[.]\d+:(\d+)/x or next;
-        $self->{$listener} = $port;
     }
     die "the daemon did not start\n";
 }

@@ -1,6 +1,6 @@
 //! Two servers and a witness on loopback, set up with the commands of the guide.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ impl Pool {
         link: Link<'_>,
         device_mib: u64,
     ) -> Result<Self> {
-        let [a, b, c] = [free_addresses(1)?, free_addresses(2)?, free_addresses(3)?];
+        let [a, b, c] = [hold_addresses(1)?, hold_addresses(2)?, hold_addresses(3)?];
         let namespace = match link {
             // Server b has a network of its own. The relays listen at the addresses that are not in the caller's network.
             Link::Delayed(delay) => {
@@ -123,12 +123,11 @@ struct Addresses {
     link: SocketAddr,
 }
 
-/// Daemons restart when they join. No outgoing connection takes a port of this loopback address meanwhile.
-fn free_addresses(host: u8) -> Result<Addresses> {
-    let listen = || TcpListener::bind(SocketAddr::from(([127, 0, 35, host], 0)));
-    let (portal, link) = (listen()?, listen()?);
+/// Daemons restart when they join, so their ports are held.
+fn hold_addresses(host: u8) -> Result<Addresses> {
+    let hold = || tools::ports::hold_port([127, 0, 35, host]);
     Ok(Addresses {
-        portal: portal.local_addr()?,
-        link: link.local_addr()?,
+        portal: hold()?,
+        link: hold()?,
     })
 }

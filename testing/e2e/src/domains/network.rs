@@ -1,6 +1,6 @@
 //! The daemon over the network: the fence agent, a quorum server, and STONITH by an agent.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use super::lab::{Lab, Node};
 use crate::context::Context;
 use crate::targets::Target;
 use crate::targets::ringfence::Ringfence;
+use tools::ports::hold_port;
 use tools::process::{Finished, finish};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -76,15 +77,13 @@ impl Certificates {
     }
 }
 
-/// An address of the loopback that is free now.
-fn free_address() -> Result<SocketAddr> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
-}
-
 /// Everything, with a head and an arbiter.
 pub(super) fn run(context: &Context) -> Result<()> {
     let certificates = Certificates::make(context)?;
-    let (head_api, arbiter_api) = (free_address()?, free_address()?);
+    let (head_api, arbiter_api) = (
+        hold_port(Ipv4Addr::LOCALHOST)?,
+        hold_port(Ipv4Addr::LOCALHOST)?,
+    );
     let arguments = certificates.serve("arbiter", arbiter_api);
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let folder = context.folder("domains-arbiter")?;

@@ -29,6 +29,8 @@ const JOIN_TIMEOUT_MS: u64 = 6_000;
 const LIMIT: Duration = Duration::from_secs(120);
 
 type Cuts = Arc<Mutex<[bool; 3]>>;
+/// Where each member listens. It binds port 0, and sends its heartbeats from there.
+type Addresses = Arc<Mutex<[Option<SocketAddr>; 3]>>;
 
 struct Cluster<'a> {
     context: &'a Context,
@@ -37,7 +39,6 @@ struct Cluster<'a> {
     children: [Option<Child>; 3],
     bridges: Vec<Bridge>,
     volume: String,
-    listen: [SocketAddr; 3],
     /// The way from one member to another.
     ways: Vec<Vec<SocketAddr>>,
     /// Members that are cut off.
@@ -236,19 +237,11 @@ fn paused_and_killed(cluster: &mut Cluster) -> Result<()> {
 impl<'a> Cluster<'a> {
     fn new(context: &'a Context, volume: String) -> Result<Self> {
         let folder = context.folder("domains-nodes")?;
-        let mut listen = [SocketAddr::from(([127, 0, 0, 1], 0)); 3];
-        let sockets: Vec<UdpSocket> = listen
-            .iter()
-            .map(UdpSocket::bind)
-            .collect::<io::Result<_>>()?;
-        for (address, socket) in listen.iter_mut().zip(&sockets) {
-            *address = socket.local_addr()?;
-        }
-        drop(sockets);
+        let addresses = Addresses::default();
         let cuts = Cuts::default();
         let mut ways = Vec::new();
         for from in 0..3 {
-            let way = |to: usize| way(from, to, listen[to], Arc::clone(&cuts));
+            let way = |to: usize| way(from, to, Arc::clone(&addresses), Arc::clone(&cuts));
             ways.push((0..3).map(way).collect::<Result<Vec<_>>>()?);
         }
         Ok(Self {
@@ -257,7 +250,6 @@ impl<'a> Cluster<'a> {
             children: [None, None, None],
             bridges: Vec::new(),
             volume,
-            listen,
             ways,
             cuts,
             boots: [0; 3],
@@ -281,7 +273,7 @@ impl<'a> Cluster<'a> {
         let mut node = Command::new(self.context.ringfence()?);
         node.arg("node")
             .args(["--member", name])
-            .args(["--listen", &self.listen[member].to_string()])
+            .args(["--listen", "127.0.0.1:0"])
             .arg("--domain-disk")
             .arg(disks.join("mailbox"))
             .arg("--by-id")
@@ -404,18 +396,20 @@ impl Drop for Cluster<'_> {
 }
 
 /// Carries datagrams unless one of the two is cut off.
-fn way(from: usize, to: usize, address: SocketAddr, cuts: Cuts) -> Result<SocketAddr> {
+fn way(from: usize, to: usize, addresses: Addresses, cuts: Cuts) -> Result<SocketAddr> {
     let socket = UdpSocket::bind(("127.0.0.1", 0))?;
     let own = socket.local_addr()?;
     // It lives as long as the process: it costs nothing when nothing comes.
     thread::spawn(move || {
         let mut buffer = [0; 2048];
         loop {
-            let Ok(length) = socket.recv(&mut buffer) else {
+            let Ok((length, sender)) = socket.recv_from(&mut buffer) else {
                 continue;
             };
             let cut = cuts.lock().unwrap_or_else(PoisonError::into_inner);
-            if !cut[from] && !cut[to] {
+            let mut addresses = addresses.lock().unwrap_or_else(PoisonError::into_inner);
+            addresses[from] = Some(sender);
+            if let Some(address) = addresses[to].filter(|_| !cut[from] && !cut[to]) {
                 let _ = socket.send_to(&buffer[..length], address);
             }
         }

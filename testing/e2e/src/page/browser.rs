@@ -1,6 +1,5 @@
 //! Debian's Chromium without a window, steered through its ChromeDriver (<https://www.w3.org/TR/webdriver2/>).
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -52,7 +51,7 @@ impl Browser {
     /// # Errors
     /// There is none, or it does not start.
     pub fn start_with(folder: &Path, options: &[&str]) -> Result<Self> {
-        let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+        let port = tools::ports::hold_port([127, 0, 0, 1])?.port();
         let mut driver = Command::new("chromedriver");
         driver.arg(format!("--port={port}"));
         let driver = Background::start(&driver, &folder.join("chromedriver.log"))?;

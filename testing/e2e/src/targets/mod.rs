@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::{Context as _, Result};
 use rustix::process::Signal;
-use tools::ports::free_port;
+use tools::ports::hold_port;
 
 /// Which target a run uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -79,7 +79,7 @@ pub trait Target {
     }
 }
 
-/// `count` portals on the loopback interface, in turn of IPv4 and IPv6, each with a free port.
+/// `count` portals on the loopback interface, in turn of IPv4 and IPv6, each with a port that this process holds.
 ///
 /// # Errors
 /// When the kernel has none.
@@ -89,9 +89,6 @@ pub fn loopback_portals(count: usize) -> Result<Vec<SocketAddr>> {
         IpAddr::from(Ipv6Addr::LOCALHOST),
     ];
     (0..count)
-        .map(|index| {
-            let address = addresses[index % 2];
-            Ok(SocketAddr::new(address, free_port(address)?))
-        })
+        .map(|index| hold_port(addresses[index % 2]))
         .collect()
 }

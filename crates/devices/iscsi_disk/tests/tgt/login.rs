@@ -10,7 +10,7 @@ use scsi::Cdb;
 use scsi::cdb::{PersistentReserveIn, PersistentReserveInAction};
 use scsi_client::Ask;
 
-use crate::tgtd::{NAME, SIZE_BYTES, Tgtd, free_port};
+use crate::tgtd::{NAME, SIZE_BYTES, Tgtd};
 use crate::{exercise, open, open_as, pattern, read, relayed, run};
 
 #[test]
@@ -105,7 +105,7 @@ fn a_redirect_of_tgt_is_followed() {
             }
         };
         // tgt does not redirect to the address that the login came to, whatever the port.
-        let there = std::net::SocketAddr::from(([127, 0, 0, 2], free_port().port()));
+        let there = tools::ports::hold_port([127, 0, 0, 2]).unwrap();
         member.admin(&format!("--op new --mode portal --param portal={there}"));
         redirect(there);
         exercise(&open(&group.url(), &home).await.unwrap(), 1).await;

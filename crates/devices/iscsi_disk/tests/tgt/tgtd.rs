@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use tools::ports::hold_port;
 use tools::process::{Background, command, run, succeeds, wait_for};
 
 pub const NAME: &str = "iqn.2026-11.dev.ringfence:tgt";
@@ -23,7 +24,7 @@ impl Tgtd {
         let mut tgtd = Tgtd {
             process: None,
             folder: tempfile::tempdir().unwrap(),
-            portal: free_port(),
+            portal: hold_port(Ipv4Addr::LOCALHOST).unwrap(),
         };
         tgtd.restart("a", "");
         tgtd
@@ -99,10 +100,4 @@ impl Tgtd {
 /// The address of the LUN at a portal.
 pub fn url(portal: SocketAddr) -> String {
     format!("iscsi://{portal}/{NAME}/1")
-}
-
-/// No other test gets this port, even while its tgtd restarts.
-pub fn free_port() -> SocketAddr {
-    let address = Ipv4Addr::LOCALHOST.into();
-    SocketAddr::new(address, tools::ports::free_port(address).unwrap())
 }

@@ -3,11 +3,10 @@
 mod templates;
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 
 use initiator::{Config, ReservationType, Session};
-use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use scsi::Lun;
@@ -226,11 +225,7 @@ fn no_secret_of_a_webhook_is_shown_and_a_receiver_that_refuses_is_a_problem() {
 #[test]
 fn a_dead_receiver_is_noticed_before_it_is_needed() {
     let daemon = Daemon::start();
-    // A port that is ours, and on which nobody listens.
-    let (kind, flags) = (SocketType::STREAM, SocketFlags::CLOEXEC);
-    let socket = rustix::net::socket_with(AddressFamily::INET, kind, flags, None).unwrap();
-    rustix::net::bind(&socket, &SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
-    let address = SocketAddr::try_from(rustix::net::getsockname(&socket).unwrap()).unwrap();
+    let address = tools::ports::hold_port([127, 0, 0, 1]).unwrap();
     daemon.json(&[
         "alert",
         "add",
@@ -241,7 +236,7 @@ fn a_dead_receiver_is_noticed_before_it_is_needed() {
     wait_until("the problem", || {
         problems(&daemon) == ["alert-undelivered:dead"]
     });
-    rustix::net::listen(&socket, 8).unwrap();
+    let _receiver = TcpListener::bind(address).unwrap();
     wait_until("its end", || problems(&daemon).is_empty());
 }
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 use tools::daemon::TARGET_NAME;
 
 use crate::alerts::{Receiver, WITH_HTTP, http, problems};
-use crate::common::{Daemon, events, text, wait_until};
+use crate::common::{Daemon, events, held_address, text, wait_until};
 
 const SECRET: &str = "correct-horse-battery";
 
@@ -205,18 +205,10 @@ struct Head {
 
 impl Head {
     fn start(name: &'static str, number: u8) -> Self {
-        let [_, high, low, lowest] = std::process::id().to_be_bytes();
-        let address = |port: u16| {
-            format!(
-                "127.{}.{low}.{number}:{}",
-                1 + high,
-                port + u16::from(lowest)
-            )
-        };
         let mut head = Head {
             name,
-            portal: address(3000),
-            http: address(4000),
+            portal: held_address(number),
+            http: held_address(number),
             daemon: Daemon::without_process(),
         };
         head.restart();

@@ -11,25 +11,13 @@ use scsi::Lun;
 use serde_json::{Value, json};
 use tools::daemon::TARGET_NAME;
 
-use crate::common::{Daemon, events, wait_until};
+use crate::common::{Daemon, events, held_address, wait_until};
 
 const VM: &str = "iqn.2026-11.com.example:vm1";
 const KEY: u64 = 0x1234;
 const BLOCK: u32 = 512;
 /// What a guest works towards and has not come after so long never comes.
 const NEVER: Duration = Duration::from_secs(300);
-
-/// An address that no other test has: a head is there again when it starts anew.
-fn address(number: u8, first_port: u16) -> String {
-    let [_, high, low, lowest] = std::process::id().to_be_bytes();
-    format!(
-        "127.{}.{}.{}:{}",
-        1 + high,
-        low,
-        number,
-        first_port + u16::from(lowest)
-    )
-}
 
 pub(crate) struct Head {
     name: &'static str,
@@ -42,8 +30,8 @@ impl Head {
     pub(crate) fn start(name: &'static str, number: u8) -> Self {
         let mut head = Head {
             name,
-            portal: address(number, 3000),
-            http: address(number, 4000),
+            portal: held_address(number),
+            http: held_address(number),
             daemon: Daemon::without_process(),
         };
         head.restart();

@@ -9,7 +9,7 @@ use relay::{Action, Relay};
 use serde_json::{Value, json};
 use tools::daemon::TARGET_NAME;
 
-use crate::common::{Daemon, events, text, wait_for, wait_for_count, wait_until};
+use crate::common::{Daemon, events, held_address, text, wait_for, wait_for_count, wait_until};
 use crate::http::{HTTP, get, start, token, try_to_ask};
 use crate::nvme_commands::{self, VM1};
 
@@ -212,6 +212,9 @@ fn a_late_retry_of_an_interrupted_grant_does_not_undo_a_revoke() {
 #[test]
 fn twenty_clients_that_send_everything_twice_make_each_volume_once_through_crashes() {
     let (mut daemon, client) = with_pool("1G");
+    let options = ["--portal", "127.0.0.1:0", "--http", &held_address(1)];
+    daemon.kill();
+    daemon.restart(&options);
     let (address, published) = (Mutex::new(daemon.http.clone()), AtomicUsize::new(0));
     let twice = |key: &str, call: &str, body: &Value| {
         let [first, second] = [(); 2].map(|()| {
@@ -242,11 +245,10 @@ fn twenty_clients_that_send_everything_twice_make_each_volume_once_through_crash
             .collect();
         for count in [10, 50, 100, 150] {
             wait_for_count("the next volume", &published, count);
-            // No client may reach another test's daemon at the old port.
-            let mut address = address.lock();
+            // New requests wait until the daemon is ready.
+            let _restarting = address.lock();
             daemon.kill();
-            daemon.restart(&HTTP);
-            address.clone_from(&daemon.http);
+            daemon.restart(&options);
         }
         clients
             .into_iter()

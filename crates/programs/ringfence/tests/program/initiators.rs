@@ -39,7 +39,7 @@ fn write(session: &mut Session, byte: u8) -> Result<(), Error> {
 
 /// A daemon with the volume `v1`, granted to `vm1` and `vm2`.
 fn daemon() -> Daemon {
-    let daemon = Daemon::start();
+    let daemon = Daemon::start_at_held_port();
     daemon.add_device("d1", "64M");
     let volume = daemon.json(&["volume", "create", "v1", "--size", "16M"]);
     assert_eq!(volume["lun"], 0);

@@ -16,7 +16,7 @@ const BLOCKS: u32 = 128;
 
 /// A daemon with a volume that is to be a disk, and its address.
 fn storage(options: &[&str]) -> (Daemon, String) {
-    let daemon = Daemon::start();
+    let daemon = Daemon::start_at_held_port();
     daemon.add_device("d1", "512M");
     daemon.json(&[&["volume", "create", "disk", "--size", "256M"], options].concat());
     daemon.json(&["grant", "disk", "*", "rw"]);

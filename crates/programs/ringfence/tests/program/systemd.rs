@@ -2,11 +2,10 @@
 
 mod environment;
 
-use std::net::TcpListener;
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
-use crate::common::{Daemon, wait_until};
+use crate::common::{Daemon, held_address, wait_until};
 
 /// The messages up to and including the next one that is `last`.
 fn messages_until(socket: &UnixDatagram, last: &str) -> Vec<String> {
@@ -29,9 +28,7 @@ fn a_daemon_that_restarts_does_not_say_that_it_stops() {
         socket
             .set_read_timeout(Some(Duration::from_secs(60)))
             .unwrap();
-        // No outgoing connection takes a port of this address while the daemon restarts.
-        let free = [(); 2].map(|()| TcpListener::bind(format!("127.0.36.{host}:0")).unwrap());
-        let [portal, link] = free.map(|it| it.local_addr().unwrap().to_string());
+        let (portal, link) = (held_address(host), held_address(host));
         let mut serve = daemon.serve(&["--head", name, "--portal", &portal, "--link", &link]);
         serve.env("NOTIFY_SOCKET", path);
         daemon.start_with(serve);

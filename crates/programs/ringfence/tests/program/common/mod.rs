@@ -33,6 +33,13 @@ impl Daemon {
         daemon
     }
 
+    /// The same at a portal that stays reserved while the daemon is down.
+    pub fn start_at_held_port() -> Self {
+        let mut daemon = Self::without_process();
+        daemon.restart(&["--portal", &held_address(1)]);
+        daemon
+    }
+
     /// Only the files.
     pub fn without_process() -> Self {
         let directory = tempfile::tempdir().unwrap();
@@ -176,6 +183,12 @@ impl Drop for Daemon {
             eprintln!("the daemon said:\n{}", self.daemon.log_tail());
         }
     }
+}
+
+/// An address 127.0.0.`host` with a port that no other test gets, for a daemon that restarts there.
+pub fn held_address(host: u8) -> String {
+    let address = tools::ports::hold_port([127, 0, 0, host]);
+    address.unwrap().to_string()
 }
 
 /// A path as text.

@@ -1,16 +1,12 @@
 //! A deleted file in a pool of two servers, where the server that lends it may still have it open.
 
-use std::net::TcpListener;
-
-use crate::common::{Daemon, text, wait_until};
+use crate::common::{Daemon, held_address, text, wait_until};
 
 #[test]
 fn a_replacement_at_the_path_of_a_deleted_file_says_that_it_does_not_exist() {
     let start = |name: &str, host: u8| {
         let mut daemon = Daemon::without_process();
-        // No outgoing connection takes a port of this address while the daemon restarts.
-        let free = [(); 2].map(|()| TcpListener::bind(format!("127.0.93.{host}:0")).unwrap());
-        let [portal, link] = free.map(|it| it.local_addr().unwrap().to_string());
+        let (portal, link) = (held_address(host), held_address(host));
         daemon.restart(&["--head", name, "--portal", &portal, "--link", &link]);
         daemon
     };

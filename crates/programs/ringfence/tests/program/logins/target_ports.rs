@@ -2,24 +2,21 @@
 
 use std::fs::{self, File};
 use std::path::Path;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use initiator::{Config, ReservationType, Session};
 use scsi::Lun;
 use serde_json::json;
 use tools::daemon::TARGET_NAME;
+use tools::ports::hold_port;
 
 use crate::common::{Daemon, text};
 
-/// A portal that no other test has.
+/// A portal that no other test has. A number always gives the same one.
 fn portal(number: u8) -> String {
-    let [_, high, low, lowest] = std::process::id().to_be_bytes();
-    format!(
-        "127.{}.{low}.{}:{}",
-        1 + high,
-        200 + number,
-        5000 + u16::from(lowest)
-    )
+    static PORT: LazyLock<u16> = LazyLock::new(|| hold_port([127, 0, 0, 1]).unwrap().port());
+    format!("127.0.0.{number}:{}", *PORT)
 }
 
 fn start(daemon: &mut Daemon, numbers: &[u8]) {
