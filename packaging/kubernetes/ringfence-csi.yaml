@@ -191,7 +191,7 @@ metadata: {name: ringfence}
 provisioner: csi.ringfence.dev
 allowVolumeExpansion: true
 ---
-# For the shared disks of clustered virtual machines.
+# For the shared disks of clustered guests.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata: {name: ringfence-shared}

@@ -2,7 +2,7 @@
 groups:
   - name: ringfence
     rules:
-      # Also when the whole machine is gone.
+      # Also when the whole server is gone.
       - alert: RingfenceDown
         expr: up{job="ringfence"} == 0
         for: 1m
@@ -10,14 +10,14 @@ groups:
           severity: critical
         annotations:
           summary: "ringfence on {{ $labels.instance }} does not answer"
-          description: "Guests cannot use its volumes unless another machine serves them. On it: systemctl status ringfence"
+          description: "Guests cannot use its volumes unless another server serves them. On it: systemctl status ringfence"
 
       # What 'ringfence health' finds, an alert for each, with the severity that it has there: critical or warning.
       - alert: RingfenceProblem
         expr: ringfence_problem_start_timestamp_seconds
         annotations:
           summary: "{{ $labels.problem }} on {{ $labels.instance }}"
-          description: "'ringfence status' on that machine says what is wrong and what to do."
+          description: "'ringfence status' on that server says what is wrong and what to do."
 
       # The daemon's own alerts cannot report that they do not arrive.
       - alert: RingfenceAlertUndelivered
@@ -27,14 +27,14 @@ groups:
           severity: warning
         annotations:
           summary: "The alert {{ $labels.alert }} of {{ $labels.instance }} cannot be delivered"
-          description: "'ringfence alert list' on that machine shows the receiver's answer."
+          description: "'ringfence alert list' on that server shows the receiver's answer."
 
       - alert: RingfenceFenced
         expr: increase(ringfence_fences_total[10m]) > 0
         labels:
           severity: info
         annotations:
-          summary: "A virtual machine was fenced on {{ $labels.instance }}"
+          summary: "A guest was fenced on {{ $labels.instance }}"
           description: "Who and by whom: ringfence events --since 10m --kind fenced,member-fenced"
 
       # Who is fenced and goes on, or uses a volume of a cluster without having joined it.

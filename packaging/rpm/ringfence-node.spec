@@ -11,7 +11,7 @@ License: Apache-2.0
 URL: https://ringfence.dev/
 
 %description
-This package is for virtual machines that share ringfence volumes.
+This package is for guests that share ringfence volumes.
 ringfence-node monitors the other members of a fence domain. When it loses
 contact with them, it races for its group through the shared disk.
 fence_ringfence is the fence agent for Pacemaker.

@@ -12,12 +12,12 @@ URL: https://ringfence.dev/
 Recommends: tzdata
 
 %description
-ringfence creates volumes from files, block devices and LUNs of other machines,
+ringfence creates volumes from files, block devices and LUNs of other storage,
 and exports them over iSCSI. It stores the SCSI-3 persistent reservations of
 each volume on the devices, so that they survive crashes and disk failures.
 It is for clustered guests, such as Pacemaker with GFS2.
 
-This package is for the storage machine. Install ringfence-node on members of
+This package is for the servers. Install ringfence-node on members of
 fence domains, and on Pacemaker nodes that use fence_ringfence.
 
 %install

@@ -58,7 +58,7 @@ subtest 'mistakes change nothing' => sub {
     like pve(qw(share nas:quorum --size 8 101)),           qr/not[ ]a[ ]size/x;
     like pve(qw(share local:quorum --size 8M 101)),        qr/not[ ]a[ ]storage/x;
     like pve(qw(share nas:vm-101-disk-0 --size 8M 101)),   qr/ordinary/x;
-    like pve(qw(share nas:quorum --size 8M 101 999)),      qr/no[ ]virtual[ ]machine[ ]999/x;
+    like pve(qw(share nas:quorum --size 8M 101 999)),      qr/no[ ]VM[ ]999/x;
     like pve(qw(share nas:quorum --size 8M 101 110)),      qr/--keep-hookscript/x;
     like pve(qw(share nas:quorum --size 8M 101 111)),      qr/template/x;
     is_deeply $rig->cli(qw(volume list)), [];

@@ -44,7 +44,7 @@ sub _guests (@vmids) {
     my @guests;
     for my $vmid ( uniq @vmids ) {
         my $found = first { $_->{vmid} eq $vmid && $_->{type} eq 'qemu' } @{$all};
-        die "there is no virtual machine $vmid\n" if !$found;
+        die "there is no VM $vmid\n" if !$found;
         my $path   = "/nodes/$found->{node}/qemu/$vmid/config";
         my $config = decode_json( _pvesh( get => $path, qw(--output-format json) ) );
         die "VM $vmid is locked ($config->{lock}); try again when that task has ended\n" if $config->{lock};

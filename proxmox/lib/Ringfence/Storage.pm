@@ -23,7 +23,7 @@ my $LOGOUT_S   = 15;
 my $INQUIRY_S  = 20;
 my $SERIAL_VPD = 128;
 
-# QEMU's default initiator name. Every machine has it.
+# QEMU's default initiator name. Every QEMU has it.
 my $ANY_QEMU = 'iqn.2008-11.org.linux-kvm';
 
 # How an older daemon refuses a size in sectors, and an argument that it does not know.

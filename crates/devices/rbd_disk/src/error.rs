@@ -21,7 +21,7 @@ pub enum OpenError {
     },
     /// The cluster does not let this user in, or the user has no key here.
     #[error(
-        "the cluster rejects client.{user}: {source}; this machine has {}",
+        "the cluster rejects client.{user}: {source}; this server has {}",
         library_name()
     )]
     Refused {

@@ -193,7 +193,7 @@ impl<'a> Holder<'a> {
             return Err(io::Error::new(
                 io::ErrorKind::ResourceBusy,
                 format!(
-                    "the client at {} writes to the image and is not ringfence: it is a virtual machine or a mapped device",
+                    "the client at {} writes to the image and is not ringfence: it is a guest or a mapped device",
                     place(&owner.address)
                 ),
             ));

@@ -21,7 +21,7 @@ pub(crate) struct Required {
 pub(crate) const PLUGINS: Required = Required {
     name: "rbd_plugins",
     value: "",
-    risk: "a plugin can keep acknowledged writes on this machine",
+    risk: "a plugin can keep acknowledged writes on this server",
     is_safe: |value| {
         let mut plugins = value.split([',', ' ']);
         plugins.all(|plugin| matches!(plugin, "" | "parent_cache"))

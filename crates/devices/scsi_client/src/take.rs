@@ -168,7 +168,7 @@ async fn try_preemption(path: &impl Ask, own: u64) -> io::Result<()> {
         _ if Taken::is_cause_of(&error) || code == Some(INVALID_PARAMETER) => Ok(()),
         io::ErrorKind::Unsupported => Err(io::Error::new(
             io::ErrorKind::Unsupported,
-            "the disk has persistent reservations but no PREEMPT AND ABORT, so it cannot fence another head",
+            "the disk has persistent reservations but no PREEMPT AND ABORT, so it cannot fence another server",
         )),
         _ => Err(error),
     }

@@ -56,7 +56,7 @@ impl Caller {
             Rights::Anonymous | Rights::Token { .. } => self.may_over_http(request.innermost()),
             Rights::Certificate { name, role, domain } => match request.for_certificates() {
                 None => Err(denied(
-                    "this request is not available over the network: use the command line on the head itself",
+                    "this request is not available over the network: use the command line on the server itself",
                 )),
                 Some((needed, _)) if needed != *role => Err(denied(format!(
                     "the certificate of {name} is for the role {role}, but this request requires {needed}"
@@ -74,7 +74,7 @@ impl Caller {
     fn may_over_http(&self, request: &Request) -> Result<(), Failure> {
         match (request.definition().role, request.only_local()) {
             (Role::Local(what), _) | (_, Some(what)) => {
-                Err(denied(format!("{what} only on the storage machine"))
+                Err(denied(format!("{what} only on the server"))
                     .advise("run the command there, as root"))
             }
             (Role::Certificate, None) => Err(denied(
@@ -115,7 +115,7 @@ impl Caller {
             Rights::Token { role, .. } if roles.contains(role) => return Ok(()),
             _ if self.tenant().is_some() => "ask your provider for one".to_owned(),
             _ => format!(
-                "make one on the storage machine with 'ringfence token add NAME --role {}'",
+                "make one on the server with 'ringfence token add NAME --role {}'",
                 roles[0]
             ),
         };

@@ -12,7 +12,7 @@ pub const DEFAULT_PORT: u16 = 3260;
 /// The port of an NVMe/TCP portal that names none. Discovery is there too.
 pub const DEFAULT_NVME_PORT: u16 = 4420;
 
-/// The most NVMe portals of one machine. The pool's addresses can have as many more.
+/// The most NVMe portals of one server. The pool's addresses can have as many more.
 pub const NVME_PORTALS_MAX: u16 = 16;
 
 /// The port where none is named.
@@ -21,7 +21,7 @@ pub const DEFAULT_API_PORT: u16 = 3262;
 /// The port where none is named.
 pub const DEFAULT_HTTP_PORT: u16 = 3263;
 
-/// The port of the links between machines, where none is named.
+/// The port of the links between servers, where none is named.
 pub const DEFAULT_LINK_PORT: u16 = 3264;
 
 /// The folder of the state directory with the event logs of tenants.

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use volume_manager::pool::jobs::ByteRange;
 
 use crate::schemas;
+use crate::server_path::for_people;
 
 /// The class of a failure. It decides the exit code, which is part of the interface and never changes its
 /// meaning (3 is for a lost race of a fence domain alone).
@@ -67,9 +68,9 @@ pub enum Code {
     TryAgain,
     /// The caller lacks the right to do this.
     NotPermitted,
-    /// This head is a standby. Send the request to the serving head.
+    /// This server is a standby. Send the request to the active server.
     Standby,
-    /// A head of the pool runs a version without this feature.
+    /// A server of the pool runs a version without this feature.
     HeadTooOld,
     /// The first request with this idempotency key did not finish, and is not repeated. Look at the object, and use a new key.
     Interrupted,
@@ -139,7 +140,7 @@ impl Failure {
                 FailureKind::Busy => Code::InUse,
                 _ => Code::Other,
             },
-            message: message.into(),
+            message: for_people(&message.into()).into_owned(),
             advice: None,
             would_lose: Vec::new(),
         }
@@ -188,7 +189,7 @@ impl Failure {
 
     /// The same with a word on what to do.
     pub fn advise(mut self, advice: impl Into<String>) -> Self {
-        self.advice = Some(advice.into());
+        self.advice = Some(for_people(&advice.into()).into_owned());
         self
     }
 

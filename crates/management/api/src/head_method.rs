@@ -6,7 +6,7 @@ use serde::{Deserialize, Deserializer};
 /// How images of Ceph do it: the client is put on the blocklist.
 pub const CEPH: &str = "ceph";
 
-/// Reads how a head is to be fenced. `ceph` is what images have for reservations.
+/// Reads how a server is to be fenced. `ceph` is what images have for reservations.
 ///
 /// # Errors
 /// It is no method.

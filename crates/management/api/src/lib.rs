@@ -22,6 +22,7 @@ pub mod plain;
 pub mod protocol;
 pub mod schemas;
 pub mod serve;
+pub mod server_path;
 pub mod size;
 pub mod time;
 pub mod typed;

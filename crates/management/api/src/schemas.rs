@@ -33,7 +33,7 @@ pub struct Mismatch {
     offset_bytes: u64,
     /// Length in bytes.
     length_bytes: u64,
-    /// Positions of the plexes that differ from the one that was trusted.
+    /// Positions of the copies that differ from the one that was trusted.
     plexes: Vec<usize>,
     /// What was found, for people.
     problem: String,

@@ -34,7 +34,7 @@ detail). On SIGTERM or SIGINT it stops cleanly: it asks sessions to log out, the
 reloads the CHAP file and the certificates without ending sessions.
 
 Each line of the CHAP file is 'user secret [mutual-user mutual-secret] [initiator=NAME]'. Secrets must have at least 12 \
-characters. Other users must not be able to read the file (chmod 600). See docs/operators/chap.md.")]
+characters. Other users must not be able to read the file (chmod 600). See docs/operators/access.md.")]
 // Its comments are the help text.
 #[allow(rustdoc::broken_intra_doc_links, rustdoc::bare_urls)]
 pub struct ServeArgs {
@@ -56,11 +56,11 @@ pub struct ServeArgs {
     /// for a new pool]
     #[arg(long, value_name = "IQN", value_parser = iscsi_name, env = "RINGFENCE_TARGET_NAME", hide_env_values = true)]
     pub target_name: Option<String>,
-    /// Name of this machine among the heads that share its pool [default: its host name]
-    #[arg(long, value_name = "NAME", value_parser = object_name)]
+    /// Name of this server in its pool [default: its host name]
+    #[arg(long = "server", alias = "head", value_name = "NAME", value_parser = object_name)]
     pub head: Option<String>,
-    /// Address at which the other servers and the witness reach this machine: ADDR or ADDR:PORT. Repeat it for a second link,
-    /// which is used when the first fails [default: port 3264 of all addresses, once a machine is invited]
+    /// Address at which the other servers and the witness reach this one: ADDR or ADDR:PORT. Repeat it for a second link,
+    /// which is used when the first fails [default: port 3264 of all addresses, once an invitation exists]
     #[arg(long = "link", value_name = "ADDR:PORT", value_parser = link)]
     pub links: Vec<SocketAddr>,
     /// Require CHAP, with the secrets in this file
@@ -70,11 +70,11 @@ pub struct ServeArgs {
     /// name that an account is bound to still needs CHAP
     #[arg(long, value_name = "NETWORK", value_parser = network, value_delimiter = ',')]
     pub no_chap_from: Vec<IpNet>,
-    /// Also listen for fence agents and other heads at this address, over mutual TLS: ADDR or ADDR:PORT [default port: 3262]
+    /// Also listen for fence agents and other servers at this address, over mutual TLS: ADDR or ADDR:PORT [default port: 3262]
     #[arg(long, value_name = "ADDR:PORT", value_parser = api, requires = "tls_cert")]
     pub api: Option<SocketAddr>,
     /// Also serve the web UI and the HTTP API at this address, repeatable: ADDR or ADDR:PORT [default port: 3263]. 127.0.0.1 and
-    /// [::1] are reachable only from this machine. Any other address requires a certificate (--tls-cert)
+    /// [::1] are reachable only from this computer. Any other address requires a certificate (--tls-cert)
     #[arg(long, value_name = "ADDR:PORT", value_parser = http)]
     pub http: Vec<SocketAddr>,
     /// The URL at which a reverse proxy shows the web UI, such as https://admin.example.com/storage/. All HTTP clients then need
@@ -137,7 +137,7 @@ fn rate(text: &str) -> Result<NonZeroU64, String> {
 /// Parses a portal address.
 fn portal(text: &str) -> Result<SocketAddr, String> {
     listen_address(text, DEFAULT_PORT).ok_or_else(|| {
-        "a portal is an IP address of this machine with an optional port: 10.0.0.5, 10.0.0.5:3260, [::1]:3260"
+        "a portal is an IP address of this server with an optional port: 10.0.0.5, 10.0.0.5:3260, [::1]:3260"
             .to_owned()
     })
 }
@@ -145,7 +145,7 @@ fn portal(text: &str) -> Result<SocketAddr, String> {
 /// Parses the address of an NVMe portal.
 fn nvme(text: &str) -> Result<SocketAddr, String> {
     listen_address(text, crate::defaults::DEFAULT_NVME_PORT).ok_or_else(|| {
-        "an NVMe portal is an IP address of this machine with an optional port: 10.0.0.5, 10.0.0.5:4420, [::1]:4420".to_owned()
+        "an NVMe portal is an IP address of this server with an optional port: 10.0.0.5, 10.0.0.5:4420, [::1]:4420".to_owned()
     })
 }
 
@@ -154,14 +154,14 @@ fn link(text: &str) -> Result<SocketAddr, String> {
     // The others must find it again after a restart, so the port cannot be left to chance.
     let address = listen_address(text, DEFAULT_LINK_PORT).filter(|address| address.port() != 0);
     address.ok_or_else(|| {
-        "a link is an IP address of this machine with an optional port: 10.0.0.5, 10.0.0.5:3264, [fd00::5]:3264".to_owned()
+        "a link is an IP address of this server with an optional port: 10.0.0.5, 10.0.0.5:3264, [fd00::5]:3264".to_owned()
     })
 }
 
 /// Parses the address of the API.
 fn api(text: &str) -> Result<SocketAddr, String> {
     listen_address(text, DEFAULT_API_PORT).ok_or_else(|| {
-        "the API address must be an IP address of this machine with an optional port: 10.0.0.5, 10.0.0.5:3262, [::1]:3262"
+        "the API address must be an IP address of this server with an optional port: 10.0.0.5, 10.0.0.5:3262, [::1]:3262"
             .to_owned()
     })
 }
@@ -169,7 +169,7 @@ fn api(text: &str) -> Result<SocketAddr, String> {
 /// Parses an address for HTTP.
 fn http(text: &str) -> Result<SocketAddr, String> {
     listen_address(text, DEFAULT_HTTP_PORT).ok_or_else(|| {
-        "the HTTP address must be an IP address of this machine with an optional port: 127.0.0.1, 10.0.0.5:3263, [::1]"
+        "the HTTP address must be an IP address of this server with an optional port: 127.0.0.1, 10.0.0.5:3263, [::1]"
             .to_owned()
     })
 }

@@ -25,7 +25,7 @@ pub struct WebAddress {
 impl WebAddress {
     /// Reads `HOST`, `HOST:PORT` or a URL. The URL may be that of the web UI, of the API or of the metrics.
     ///
-    /// A URL without a port has the port of its scheme. Without a scheme, the port is 3263, and only this machine is asked
+    /// A URL without a port has the port of its scheme. Without a scheme, the port is 3263, and only this computer is asked
     /// without TLS.
     ///
     /// # Errors
@@ -83,7 +83,7 @@ impl WebAddress {
         }
     }
 
-    /// Whether the host is this machine.
+    /// Whether the host is this computer.
     pub fn is_local(&self) -> bool {
         is_local(&self.host)
     }

@@ -49,7 +49,7 @@ impl HttpClient {
         let address = WebAddress::parse(host).map_err(Failure::usage)?;
         if !address.is_encrypted && !address.is_local() {
             return Err(Failure::usage(format!(
-                "{address} is another machine, and http:// would send the token unencrypted"
+                "{address} is another computer, and http:// would send the token unencrypted"
             ))
             .advise("use https://, or localhost through ssh -L 3263:localhost:3263"));
         }

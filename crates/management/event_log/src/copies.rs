@@ -132,7 +132,7 @@ impl Copies {
             if length > BATCH_BYTES {
                 tracing::warn!(
                     sequence,
-                    "an event is too long to be copied to the other heads"
+                    "an event is too long to be copied to the other servers"
                 );
             } else if bytes + length > BATCH_BYTES || read > READ_MAX {
                 batch.is_partial = true;

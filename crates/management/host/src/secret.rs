@@ -21,7 +21,7 @@ fn read_at_most(path: &Path, what: &str, max_bytes: u64) -> Result<Vec<u8>, Fail
     let metadata = std::fs::metadata(path).map_err(unreadable)?;
     if metadata.mode() & 0o007 != 0 {
         return Err(Failure::refused(format!(
-            "{what} {} is open to every user of this machine (mode {:04o})",
+            "{what} {} is open to every user of this computer (mode {:04o})",
             path.display(),
             metadata.mode() & 0o7777
         ))

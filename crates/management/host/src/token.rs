@@ -159,7 +159,7 @@ impl Tokens {
         }
         let is_unsure = self.has_tenants() && !self.knows_tenants.load(Ordering::SeqCst);
         is_unsure.then_some(
-            "this token is not known here, and a tenant's token works only on the serving head",
+            "this token is not known here, and a tenant's token works only on the active server",
         )
     }
 

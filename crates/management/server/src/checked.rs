@@ -69,11 +69,11 @@ fn only_unused_disks(
     let unused = Vec::<AvailableDisk>::from_answer(answer)?;
     match paths.iter().find(|path| !unused.iter().any(|disk| disk.path == **path)) {
         None => Ok(()),
-        Some(path) => Err(Failure::refused(format!("{} is not an unused disk of the storage machine", path.display()))
+        Some(path) => Err(Failure::refused(format!("{} is not an unused disk of the server", path.display()))
             .with_code(Code::NotPermitted)
             .advise(
-                "'ringfence device available' lists the unused disks; files and disks of other machines can be added only on the storage \
-                 machine itself",
+                "'ringfence device available' lists the unused disks; files and disks of other servers can be added only on the server \
+                 itself",
             )),
     }
 }

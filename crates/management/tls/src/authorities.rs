@@ -8,7 +8,7 @@ pub fn authorities() -> Result<RootCerts, String> {
     if found.certs.is_empty() {
         let why = found.errors.first().map(|error| format!(" ({error})"));
         return Err(format!(
-            "this machine has no list of trusted CAs{}: install ca-certificates",
+            "this computer has no list of trusted CAs{}: install ca-certificates",
             why.unwrap_or_default()
         ));
     }

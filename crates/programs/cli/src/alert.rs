@@ -43,9 +43,9 @@ pub enum AlertCommand {
 
 Alerts report the same problems as 'ringfence health'. Undelivered messages are retried, even after a restart.
 
-A webhook is stored in the pool and works on every head. Only the host part of its URL is ever shown.
+A webhook is stored in the pool and works on every server. Only the host part of its URL is ever shown.
 
-A command alert applies to this machine only. The command receives the JSON on standard input. Its environment has \
+A command alert applies to this server only. The command receives the JSON on standard input. Its environment has \
 RINGFENCE_ALERT (firing, resolved, heartbeat, test), RINGFENCE_LEVEL and RINGFENCE_TEXT.")]
 pub struct AddArgs {
     /// A name for the alert
@@ -60,7 +60,7 @@ pub struct AddArgs {
     /// Also send a heartbeat this often, so that the receiver can raise an alarm when it stops
     #[arg(long, value_name = "TIME", value_parser = heartbeat)]
     pub heartbeat: Option<u64>,
-    /// Also send a message when a domain or a PREEMPT fences a machine
+    /// Also send a message when a domain or a PREEMPT fences a guest
     #[arg(long)]
     pub fences: bool,
     /// The format that the webhook expects [default: detected from its URL, otherwise json]
@@ -107,7 +107,7 @@ impl Args for CaFile {
                 .long("ca-file")
                 .value_name("FILE")
                 .value_parser(clap::value_parser!(PathBuf))
-                .help("The CA of the webhook's certificate, PEM; the alert keeps a copy. With --host: the CA of that machine"),
+                .help("The CA of the webhook's certificate, PEM; the alert keeps a copy. With --host: the CA of that server"),
         )
     }
 

@@ -23,13 +23,13 @@ use super::output::table;
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Examples:
   ringfence certificate init /etc/ringfence/tls
-  ringfence certificate issue /etc/ringfence/tls head1 --role head \\
-      --address head1.example --address 10.0.0.5
+  ringfence certificate issue /etc/ringfence/tls storage1 --role server \\
+      --address storage1.example --address 10.0.0.5
   ringfence certificate issue /etc/ringfence/tls vm1 --role fence --domain prod
-  ringfence serve --api 10.0.0.5 --tls-cert /etc/ringfence/tls/head1.pem \\
-      --tls-key /etc/ringfence/tls/head1.key --tls-ca /etc/ringfence/tls/ca.pem
+  ringfence serve --api 10.0.0.5 --tls-cert /etc/ringfence/tls/storage1.pem \\
+      --tls-key /etc/ringfence/tls/storage1.key --tls-ca /etc/ringfence/tls/ca.pem
 
-Each machine needs its own NAME.pem and NAME.key, and ca.pem. Keep ca.key on the machine that issues certificates.
+Each server and guest needs its own NAME.pem and NAME.key, and ca.pem. Keep ca.key on the computer that issues certificates.
 
 Certificates from another CA also work. The subject of a client certificate must have CN=NAME, and OU=fence or OU=quorum. \
 O=DOMAIN restricts the certificate to that domain.")]
@@ -38,7 +38,7 @@ pub enum CertificateCommand {
     Init(InitArgs),
     /// Issue a certificate from the CA in DIR: DIR/NAME.pem and DIR/NAME.key
     Issue(IssueArgs),
-    /// Renew DIR/NAME.pem with the same key. Then copy it to its machine and, on a head, run 'systemctl reload ringfence'
+    /// Renew DIR/NAME.pem with the same key. Then copy it to its owner and, on a server, run 'systemctl reload ringfence'
     Renew(RenewArgs),
     /// Show the names, serial numbers and expiry dates of certificates in files
     Show(ShowArgs),
@@ -95,6 +95,7 @@ pub struct InitArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum CertificateRole {
     /// For a daemon, to accept connections and to connect to its quorum server
+    #[value(name = "server", alias = "head")]
     Head,
     /// For a fence agent, which may view a domain, fence and unfence
     Fence,
@@ -114,7 +115,7 @@ pub struct IssueArgs {
     /// The certificate's role
     #[arg(long, value_enum)]
     pub role: CertificateRole,
-    /// Host name or IP address that clients use to reach the head, repeatable
+    /// Host name or IP address that clients use to reach the server, repeatable
     #[arg(long = "address", value_name = "NAME|IP")]
     pub addresses: Vec<String>,
     /// Restrict a client to this fence domain
@@ -246,13 +247,13 @@ fn purpose(args: &IssueArgs) -> Result<Purpose, Failure> {
         CertificateRole::Head => {
             if args.addresses.is_empty() {
                 return Err(Failure::usage(
-                    "a head's certificate requires the names or addresses that clients use to reach it",
+                    "a server's certificate requires the names or addresses that clients use to reach it",
                 )
                 .advise("add --address NAME|IP for each of them"));
             }
             if args.domain.is_some() {
                 return Err(Failure::usage(
-                    "a head's certificate cannot be restricted to a domain",
+                    "a server's certificate cannot be restricted to a domain",
                 ));
             }
             return Ok(Purpose::Head(args.addresses.clone()));
@@ -262,7 +263,7 @@ fn purpose(args: &IssueArgs) -> Result<Purpose, Failure> {
     };
     if !args.addresses.is_empty() {
         return Err(Failure::usage(
-            "--address applies only to a head's certificate: clients are identified by name",
+            "--address applies only to a server's certificate: clients are identified by name",
         ));
     }
     Ok(Purpose::Client {

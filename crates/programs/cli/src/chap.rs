@@ -33,7 +33,7 @@ pub enum ChapCommand {
   ringfence chap add vm1 --secret-file /root/new.secret --replace
   ringfence chap add nqn.2026-11.com.example:vm2 --secret-file /root/vm2.key
 
-The account is stored in the pool, so it works on every head. A secret file has one line of 12 to 255 characters, and must \
+The account is stored in the pool, so it works on every server. A secret file has one line of 12 to 255 characters, and must \
 be readable only by its owner. The file is not needed afterwards. The secret of an NVMe host is what \
 'nvme gen-dhchap-key' prints.")]
 pub struct AddArgs {

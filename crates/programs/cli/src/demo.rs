@@ -16,7 +16,7 @@ pub struct DemoArgs {
     /// Do not pause between the steps
     #[arg(long)]
     pub fast: bool,
-    /// Show two servers and a witness instead: the serving one is killed, and the other continues with all data and keys
+    /// Show two servers and a witness instead: the active one is killed, and the other continues with all data and keys
     #[arg(long)]
     pub failover: bool,
 }

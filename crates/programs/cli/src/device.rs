@@ -1,7 +1,7 @@
 //! `ringfence device ...`.
 
 use std::io::IsTerminal;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use api::commands;
 use api::failure::Failure;
@@ -16,6 +16,7 @@ use super::Context;
 use super::confirm::confirm;
 use super::job::{self, StartArgs};
 use super::output::{fields, names, table};
+use super::place;
 use super::progress::Meter;
 
 /// The commands on devices.
@@ -25,7 +26,7 @@ pub enum DeviceCommand {
     Add(AddArgs),
     /// List the devices of the pool
     List,
-    /// List a machine's unused disks, which could be added to the pool
+    /// List a server's unused disks, which could be added to the pool
     Available(AvailableArgs),
     /// Show a device and the volumes that use it
     Show(NameArgs),
@@ -47,6 +48,7 @@ pub enum DeviceCommand {
   ringfence device add disk1 /srv/ringfence/disk1.img --size 100G   a new sparse file
   ringfence device add disk2 /dev/disk/by-id/nvme-XYZ --direct      a whole disk, no page cache
   ringfence device add disk3 iscsi://san1/iqn.2001-05.com.example:disk3/0     a network disk
+  ringfence device add disk4 b:/dev/disk/by-id/nvme-ABC             a disk in server b
 
 The daemon writes a label and a copy of the pool's configuration to the device, and opens it at every start. Name block \
 devices by /dev/disk/by-id/..., which does not change between boots.")]
@@ -56,7 +58,7 @@ pub struct AddArgs {
     /// A name for the device: letters, digits, '-', '_', '.'
     #[arg(value_parser = object_name)]
     pub name: String,
-    /// The file or block device, or iscsi://[USER@]HOST[:PORT]/TARGET/LUN, or rbd://[USER@]POOL/IMAGE (Ceph)
+    /// The file or block device, or SERVER:/path, or iscsi://[USER@]HOST[:PORT]/TARGET/LUN, or rbd://[USER@]POOL/IMAGE (Ceph)
     pub path: PathBuf,
     /// Create PATH as a sparse file of this size first (K, M, G, T are powers of 1024; KB, MB, ... are powers of 1000)
     #[arg(long, value_parser = parse_capacity, group = "new_size")]
@@ -77,8 +79,8 @@ pub struct AddArgs {
     /// File with the secret (one line) for USER in an iscsi://USER@... address
     #[arg(long, value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
-    /// The server that PATH is on, in a pool of several [default: this one]
-    #[arg(long, value_name = "NAME", value_parser = object_name)]
+    /// The server that PATH is on; the same as SERVER:/path [default: this one]
+    #[arg(long = "server", alias = "head", value_name = "NAME", value_parser = object_name)]
     pub head: Option<String>,
 }
 
@@ -86,7 +88,7 @@ pub struct AddArgs {
 #[derive(Debug, Args)]
 pub struct AvailableArgs {
     /// The server, in a pool of several [default: this one]
-    #[arg(long, value_name = "NAME", value_parser = object_name)]
+    #[arg(long = "server", alias = "head", value_name = "NAME", value_parser = object_name)]
     pub head: Option<String>,
 }
 
@@ -119,7 +121,7 @@ pub struct EvacuateArgs {
 With --path, the new disk is added first. It must be in the same server as the old one, and may have the old one's path.
 
 When everything is copied, the old device is removed from the pool. You can also replace a dead device: its contents are \
-then copied from the mirrors.")]
+then copied from the other copies.")]
 pub struct ReplaceArgs {
     /// The device to replace
     #[arg(value_parser = object_name)]
@@ -192,13 +194,24 @@ pub struct NameArgs {
 pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
     match command {
         DeviceCommand::Add(args) => {
-            if args.head.is_some() && args.path.is_relative() {
-                return Err(Failure::usage("with --head, the path must be absolute"));
+            let (head, path) = match args.head {
+                Some(server) => {
+                    let why = format!("--server names {server}");
+                    let path = place::on_server(&args.path, Some(&server), &why)?;
+                    (Some(server), path)
+                }
+                None => {
+                    let (server, path) = place::split(&args.path);
+                    (server.map(str::to_owned), path)
+                }
+            };
+            if head.is_some() && path.is_relative() {
+                return Err(Failure::usage("with --server, the path must be absolute"));
             }
             let request = commands::DeviceAdd {
-                head: args.head,
+                head,
                 name: args.name,
-                path: context.absolute(&args.path)?,
+                path: context.absolute(path)?,
                 size_bytes: args.size.or(args.capacity),
                 preallocate: args.preallocate,
                 direct: args.direct,
@@ -275,12 +288,16 @@ pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
             path,
             secret_file,
         }) => {
+            let path = match path.as_deref() {
+                Some(path) if place::split(path).0.is_some() => {
+                    let name = name.clone();
+                    Some(beside(&context.ask(commands::DeviceShow { name })?, path)?)
+                }
+                path => path,
+            };
             let request = commands::DeviceOnline {
                 name,
-                path: path
-                    .as_deref()
-                    .map(|path| context.absolute(path))
-                    .transpose()?,
+                path: path.map(|path| context.absolute(path)).transpose()?,
                 secret_file: secret_file
                     .as_deref()
                     .map(|path| context.absolute(path))
@@ -291,11 +308,20 @@ pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
                 format!(
                     "device {} at {} is in use again",
                     device.name,
-                    device.path.display()
+                    place(device)
                 )
             })
         }
     }
+}
+
+/// `path` without its server, which must be the one that `device` is in.
+fn beside<'a>(device: &Device, path: &'a Path) -> Result<&'a Path, Failure> {
+    let why = match &device.head {
+        Some(server) => format!("device {} is in {server}", device.name),
+        None => "the pool is not made of the local disks of several servers".to_owned(),
+    };
+    place::on_server(path, device.head.as_deref(), &why)
 }
 
 /// The name of the device that takes the old one's place. With `--path` it is added, unless an earlier attempt has done that.
@@ -308,11 +334,12 @@ fn replacement(context: &Context, args: &ReplaceArgs) -> Result<String, Failure>
     let old = context.ask(commands::DeviceShow { name })?;
     if old.role == DeviceRole::Witness {
         return Err(Failure::refused(format!(
-            "device {} is a witness, and holds no data",
+            "device {} only holds a vote, keys and the configuration",
             old.name
         ))
         .advise("'ringfence health' says what to do about it"));
     }
+    let path = beside(&old, path)?;
     if old.head.is_some() && path.is_relative() {
         return Err(Failure::usage(
             "in a pool of several servers, the path must be absolute",
@@ -407,7 +434,7 @@ fn warn(context: &Context, device: &Device) {
 
 fn available(disks: &[AvailableDisk]) -> String {
     if disks.is_empty() {
-        return "every disk of the machine is in use".to_owned();
+        return "every disk of the server is in use".to_owned();
     }
     let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
     let rows = disks.iter().map(|disk| {
@@ -452,10 +479,18 @@ fn list(devices: &[Device]) -> String {
     )
 }
 
-/// The path, with the machine that it is on.
+/// The path, with the server that it is on.
 fn place(device: &Device) -> String {
     let head = device.head.as_ref().map(|head| format!("{head}:"));
     format!("{}{}", head.unwrap_or_default(), device.path.display())
+}
+
+fn role(device: &Device) -> &'static str {
+    match (device.role, &device.head) {
+        (DeviceRole::Data, _) => "data",
+        (DeviceRole::Witness, Some(_)) => "the file of a witness",
+        (DeviceRole::Witness, None) => "tiebreaker",
+    }
 }
 
 fn describe(device: &Device) -> String {
@@ -475,7 +510,7 @@ fn describe(device: &Device) -> String {
     let warnings = device.warnings.iter();
     rows.extend(warnings.map(|warning| ("Warning", warning.clone())));
     rows.extend([
-        ("Role", device.role.to_string()),
+        ("Role", role(device).to_owned()),
         ("Size", HumanSize(device.size_bytes).to_string()),
         ("Used", HumanSize(device.used_bytes).to_string()),
         ("Free", HumanSize(device.free_bytes).to_string()),

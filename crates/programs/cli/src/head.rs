@@ -1,4 +1,4 @@
-//! `ringfence head ...`.
+//! The commands of `ringfence server` that were released as `ringfence head ...`, which still works and prints the same tables.
 
 use api::commands;
 use api::failure::Failure;
@@ -11,48 +11,52 @@ use super::Context;
 use super::confirm::{confirm, show_first};
 use super::output::{fields, table};
 
-/// The commands on heads.
+/// What a list says if it is empty.
+pub(crate) const ALONE: &str = "no other server shares the pool; to add one, run 'ringfence server invite' here, or on shared \
+    disks 'ringfence server join PATH...' there";
+
+/// The commands of the hidden group `head`.
 #[derive(Debug, Subcommand)]
 pub enum HeadCommand {
-    /// List the heads: which one serves, which are standbys, and which would take over
+    /// Like 'server list', without the witness and the local disks
     List,
-    /// Show one head, and anything that prevents it from taking over
+    /// Like 'server show', without the local disks
     Show(NameArgs),
-    /// Switch the pool to another head, once that head has proven that it can serve. Guests see a short pause and no error
+    /// The same as 'server switch'
     Switch(NameArgs),
-    /// Invite another server, or a witness, to a pool of local disks. Prints one line to run on that machine
+    /// The same as 'server invite'
     Invite(InviteArgs),
-    /// Remove a head that is permanently gone, or a server or witness of a pool of local disks
+    /// The same as 'server remove'
     Remove(RemoveArgs),
-    /// Choose how a head is fenced from the devices before another head takes over
+    /// The same as 'server fence-by'
     FenceBy(FenceByArgs),
-    /// Make this head take over the pool when no method can prove that the other heads are off
+    /// The same as 'server take-over'
     TakeOver(TakeOverArgs),
 }
 
-/// `head invite`.
+/// `server invite`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  ringfence head invite               a second server, with its own disks
-  ringfence head invite --witness     a small third machine that only votes
-  ringfence head invite --replace a   the server a was reinstalled, and still has its disks
+  ringfence server invite               a second server, with its own disks
+  ringfence server invite --witness     a small third computer that only votes
+  ringfence server invite --replace a   the server a was reinstalled, and still has its disks
 
 The invitation works once. Keep it secret: a server that joins has full control of the pool and of the disks of the other \
-servers. The machines reach each other at TCP port 3264, or at the addresses of 'serve --link'.
+servers. The servers and the witness reach each other at TCP port 3264, or at the addresses of 'serve --link'.
 
-When the first machine joins, all volumes get durable writes, and this daemon restarts. Guests see a short pause. See \
+When the first one joins, all volumes get durable writes, and this daemon restarts. Guests see a short pause. See \
 docs/operators/servers.md.")]
 pub struct InviteArgs {
-    /// The machine only votes: it holds the configuration and keys, no data, and never serves
+    /// Invite a witness, which only votes: it holds the configuration and keys, no data, and never serves
     #[arg(long)]
     pub witness: bool,
     /// How long the invitation is valid, at most 1d
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = seconds)]
     pub valid: u64,
-    /// Do not encrypt the data between the machines. Only for the first invitation, and only on a network that you trust
+    /// Do not encrypt the data between the servers. Only for the first invitation, and only on a network that you trust
     #[arg(long)]
     pub no_encryption: bool,
-    /// The machine takes the place of this server, which was reinstalled. The data on its disks is kept
+    /// The new server takes the place of this server, which was reinstalled. The data on its disks is kept
     #[arg(long, value_name = "NAME", conflicts_with_all = ["witness", "no_encryption"])]
     pub replace: Option<String>,
 }
@@ -61,40 +65,40 @@ fn seconds(text: &str) -> Result<u64, String> {
     api::time::parse_seconds(text).ok_or_else(|| "write a time such as 10m, 1h or 1d".to_owned())
 }
 
-/// `head remove`.
+/// `server remove`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  ringfence head remove storage2
-  ringfence head remove storage2 --dead     it cannot be fenced, and you checked that it is off
+  ringfence server remove storage2
+  ringfence server remove storage2 --dead     it cannot be fenced, and you checked that it is off
 
-Run this on the serving head. The head to be removed is fenced first, by its methods ('ringfence head fence-by'). Its key \
-and the secret that it knew are revoked. To remove a head that is still running, run 'ringfence pool leave' on it instead.
+Run this on the active server. On shared disks, the other server is fenced first, by its methods ('ringfence server \
+fence-by'). Its key and the secret that it knew are revoked. If it is still running, run 'ringfence server leave' on it instead.
 
-In a pool of local disks, the machine may be running or gone, and needs no fence. Its copies, its devices and its vote are \
+In a pool of local disks, the server or witness may be running or gone, and needs no fence. Its copies, its devices and its vote are \
 removed. The command is refused if a volume has no complete copy elsewhere.")]
 pub struct RemoveArgs {
-    /// The head's name
+    /// The server's name
     pub name: String,
-    /// Do not fence the head, because you know that it is off and will stay off
+    /// Do not fence the server, because you know that it is off and will stay off
     #[arg(long)]
     pub dead: bool,
 }
 
-/// `head fence-by`.
+/// `server fence-by`.
 #[derive(Debug, Args)]
 pub struct FenceByArgs {
-    /// The head's name
+    /// The server's name
     pub name: String,
-    /// The methods, tried in this order until one succeeds: reservation or ceph (the disks block the head), or
-    /// stonith:AGENT?KEY=VALUE&... (the head is powered off)
+    /// The methods, tried in this order until one succeeds: reservation or ceph (the disks block the server), or
+    /// stonith:AGENT?KEY=VALUE&... (the server is powered off)
     #[arg(value_name = "METHOD", required = true, value_delimiter = ',', value_parser = method)]
     pub methods: Vec<Method>,
 }
 
-/// `head take-over`.
+/// `server take-over`.
 #[derive(Debug, Args)]
 pub struct TakeOverArgs {
-    /// A head that you have checked is powered off (repeat the option for several)
+    /// A server that you have checked is powered off (repeat the option for several)
     #[arg(long, value_name = "NAME", required = true)]
     pub dead: Vec<String>,
     /// Do not ask for confirmation
@@ -102,10 +106,10 @@ pub struct TakeOverArgs {
     pub yes: bool,
 }
 
-/// A head by its name.
+/// A server by its name.
 #[derive(Debug, Args)]
 pub struct NameArgs {
-    /// The head's name
+    /// The server's name
     pub name: String,
 }
 
@@ -115,62 +119,31 @@ pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
         HeadCommand::List => {
             let heads = context.ask(commands::HeadList {})?;
             context.output.show(&heads, |heads| match heads.is_empty() {
-                true => {
-                    "no other machine shares the pool; to add one, run 'ringfence head invite' here, or on shared disks 'ringfence pool join' there"
-                        .to_owned()
-                }
+                true => ALONE.to_owned(),
                 false => list(heads),
             })
         }
         HeadCommand::Show(NameArgs { name }) => {
             let heads = context.ask(commands::HeadList {})?;
             let head = heads.into_iter().find(|head| head.head == name);
-            let head = head.ok_or_else(|| {
-                Failure::not_found(format!("there is no head named {name}"))
-                    .advise("'ringfence head list' lists the heads")
-            })?;
+            let head = head.ok_or_else(|| unknown(&name))?;
             context.output.show(&head, describe)
         }
         HeadCommand::Switch(NameArgs { name }) => {
             let request = commands::HeadSwitch { head: name.clone() };
             let heads = context.ask(request)?;
             context.output.show(&heads, |_| {
-                format!("{name} will serve the pool in a moment; check with 'ringfence head list' on that head")
+                format!("{name} will serve the pool in a moment; check with 'ringfence server list' there")
             })
         }
-        HeadCommand::Invite(InviteArgs {
-            witness,
-            valid,
-            no_encryption,
-            replace,
-        }) => {
-            let request = commands::HeadInvite {
-                witness,
-                valid_seconds: valid,
-                unencrypted: no_encryption,
-                replaces: replace,
-            };
-            let invitation = context.ask(request)?;
-            if !context.output.json {
-                let valid = api::time::seconds_text(valid);
-                eprintln!(
-                    "Run this line on the new {} within {valid}. It works once; keep it secret.",
-                    invitation.role
-                );
-            }
-            context.output.show(&invitation, |it| {
-                format!("ringfence pool join --invitation {}", it.invitation)
-            })
-        }
+        // Scripts may expect the released line.
+        HeadCommand::Invite(args) => invite(context, args, "pool join"),
         HeadCommand::Remove(RemoveArgs { name, dead }) => {
             let head = name.clone();
             let heads = context.ask(commands::HeadRemove { head, dead })?;
-            let has_machines = heads
-                .iter()
-                .any(|head| head.methods.iter().any(|method| method == "machines"));
-            context.output.show(&heads, |_| match has_machines {
+            context.output.show(&heads, |heads| match has_local_disks(heads) {
                 true => format!(
-                    "{name} was removed; if it still runs, run 'ringfence pool leave' there"
+                    "{name} was removed; if it still runs, run 'ringfence server leave' there"
                 ),
                 false => format!(
                     "{name} was removed; also revoke its access to the disks on the storage system"
@@ -194,27 +167,65 @@ pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
             show_first(
                 context,
                 &format!(
-                    "If {names} is still running, two machines will write to the same disks and destroy the pool. A head that does \
+                    "If {names} is still running, two servers will write to the same disks and destroy the pool. A server that does \
                      not respond may only be disconnected, or may hang and later resume. Make sure that it is powered off, and that \
-                     it stays off until 'ringfence head list' shows that this head serves the pool."
+                     it stays off until 'ringfence server list' shows that this server is active."
                 ),
             );
             if !yes {
-                confirm("the name of each head that is off", &names)?;
+                confirm("the name of each server that is off", &names)?;
             }
             let heads = context.ask(commands::HeadTakeOver { dead })?;
             context.output.show(&heads, |_| {
-                "this head will take over the pool as soon as no device shows a heartbeat; 'ringfence head list' shows when it serves"
+                "this server will take over the pool as soon as no device shows a heartbeat; 'ringfence server list' shows when it is active"
                     .to_owned()
             })
         }
     }
 }
 
-fn seen(head: &Head) -> String {
-    match head.seen_ms {
+/// Creates an invitation, and prints it as an argument of the command `join`.
+pub(crate) fn invite(context: &Context, args: InviteArgs, join: &str) -> Result<(), Failure> {
+    let invitation = context.ask(commands::HeadInvite {
+        witness: args.witness,
+        valid_seconds: args.valid,
+        unencrypted: args.no_encryption,
+        replaces: args.replace,
+    })?;
+    if !context.output.json {
+        let valid = api::time::seconds_text(args.valid);
+        eprintln!(
+            "Run this line on the new {} within {valid}. It works once; keep it secret.",
+            invitation.role
+        );
+    }
+    context.output.show(&invitation, |it| {
+        format!("ringfence {join} --invitation {}", it.invitation)
+    })
+}
+
+pub(crate) fn unknown(name: &str) -> Failure {
+    Failure::not_found(format!("there is no server named {name}"))
+        .advise("'ringfence server list' lists the servers")
+}
+
+/// Whether these servers have a pool of local disks. Such a pool has a fence method of its own.
+pub(crate) fn has_local_disks(heads: &[Head]) -> bool {
+    let mut methods = heads.iter().flat_map(|head| &head.methods);
+    methods.any(|method| method == "machines")
+}
+
+/// Says which of the active server's features the server `name` lacks, if any.
+pub(crate) fn withheld(name: &str, offered: &[String], known: &[String]) -> Option<String> {
+    let missing = offered.iter().filter(|feature| !known.contains(feature));
+    let missing = Vec::from_iter(missing.map(String::as_str)).join(", ");
+    (!missing.is_empty()).then(|| format!("Withheld until {name} is upgraded: {missing}"))
+}
+
+pub(crate) fn seen(seen_ms: Option<u64>, is_active: bool) -> String {
+    match seen_ms {
         None => "-".to_owned(),
-        Some(_) if head.serving => "now".to_owned(),
+        Some(_) if is_active => "now".to_owned(),
         Some(ms) => format!("{} s ago", ms / 1000),
     }
 }
@@ -230,32 +241,29 @@ fn takes_over(head: &Head) -> String {
 }
 
 /// The heads as a table.
-pub fn list(heads: &[Head]) -> String {
+fn list(heads: &[Head]) -> String {
     let rows = heads.iter().map(|head| {
         vec![
             head.head.clone(),
             head.state.to_string(),
-            seen(head),
+            seen(head.seen_ms, head.serving),
             takes_over(head),
         ]
     });
     let mut text = table(&["HEAD", "STATE", "SEEN", "TAKES OVER"], &[], rows);
     let serving = heads.iter().find(|head| head.serving);
+    let offered = serving.map_or(&[][..], |it| &it.features);
     for head in heads {
-        let offered = serving.iter().flat_map(|serving| &serving.features);
-        let missing = offered.filter(|feature| !head.features.contains(feature));
-        let missing: Vec<&str> = missing.map(String::as_str).collect();
-        if !missing.is_empty() {
-            let (name, missing) = (&head.head, missing.join(", "));
-            text += &format!("\n\nWithheld until {name} is upgraded: {missing}");
+        if let Some(withheld) = withheld(&head.head, offered, &head.features) {
+            text += &format!("\n\n{withheld}");
         }
     }
     text
 }
 
-fn fenced_by(head: &Head) -> String {
-    let methods = head.methods.join(", ");
-    match head.tried_ms {
+pub(crate) fn fenced_by(methods: &[String], tried_ms: Option<u64>) -> String {
+    let methods = methods.join(", ");
+    match tried_ms {
         Some(ms) => format!("{methods}, tried {} s ago", ms / 1000),
         None => methods,
     }
@@ -273,9 +281,9 @@ fn describe(head: &Head) -> String {
     fields(&[
         ("Head", head.head.clone()),
         ("State", head.state.to_string()),
-        ("Seen", seen(head)),
+        ("Seen", seen(head.seen_ms, head.serving)),
         ("Takes over", takes_over(head)),
-        ("Fenced by", fenced_by(head)),
+        ("Fenced by", fenced_by(&head.methods, head.tried_ms)),
         ("Features", features),
         ("Problems", problems),
     ])

@@ -21,7 +21,7 @@ const INTERRUPTED: i32 = 130;
 /// The commands on jobs.
 #[derive(Debug, Subcommand)]
 #[command(
-    after_help = "A job is a long-running operation on a volume: a migration, a new mirror, or the evacuation or \
+    after_help = "A job is a long-running operation on a volume: a migration, a new copy, or the evacuation or \
 replacement of a device. Jobs run in the daemon. A job continues if you end the command that started it, and after a \
 restart. A volume has one job at a time.
 

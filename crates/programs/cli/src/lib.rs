@@ -10,6 +10,7 @@ pub mod device;
 pub mod domain;
 pub mod events;
 pub mod grant;
+mod groups;
 mod habits;
 pub mod head;
 pub mod health;
@@ -21,9 +22,12 @@ pub mod manual;
 mod new_volume;
 pub mod node;
 pub mod output;
+mod place;
 pub mod pool;
 mod program;
 pub mod progress;
+pub mod server;
+mod server_table;
 pub mod session;
 pub mod snapshot;
 pub mod status;
@@ -48,10 +52,10 @@ use client::http::HttpClient;
 use host::output::Output;
 pub use program::{Program, Recovery};
 
-/// Shared virtual disks for clusters of virtual machines, with I/O fencing that can be trusted.
+/// Shared virtual disks for clustered guests, with I/O fencing that can be trusted.
 ///
 /// ringfence exports volumes over iSCSI and NVMe/TCP. Volumes are stored on files or block devices (the pool). Each volume keeps
-/// its SCSI-3 persistent reservations in a private region beside the data, so a fenced machine stays fenced after a crash or
+/// its SCSI-3 persistent reservations in a private region beside the data, so a fenced guest stays fenced after a crash or
 /// restart.
 #[derive(Debug, Parser)]
 #[command(
@@ -60,12 +64,16 @@ pub use program::{Program, Recovery};
     propagate_version = false,
     max_term_width = 110,
     after_help = "First steps:
-  ringfence demo                 run a 20-second demo
-  ringfence serve &              start the daemon (or: systemctl start ringfence)
+  ringfence demo                          run a 20-second demo
+  ringfence serve --http 127.0.0.1 &      start the daemon (or: systemctl start ringfence)
+  ringfence token add me --role admin     print a token for the web UI
+
+Then open the web UI at http://localhost:3263, or continue here:
   ringfence device add disk1 /srv/disk1.img --size 100G
   ringfence volume create shared --size 20G
   ringfence grant shared iqn.2026-11.com.example:vm1 rw
-  ringfence keys shared          show the registrations and the reservation
+
+'ringfence COMMAND --help' explains a command. The manual begins at docs/operators/start.md.
 
 Exit codes: 0 success, 1 failed, 2 usage error, 3 race lost, 4 no daemon, 5 no such object, 6 refused in the current state \
 (in use, already exists, no space), 7 the state directory or device belongs to another daemon."
@@ -80,6 +88,11 @@ pub struct Cli {
 }
 
 impl Cli {
+    /// The commands as people use them: grouped in the help, and with the names that they know from other tools.
+    fn definition() -> clap::Command {
+        groups::with_groups(habits::with_habits(Self::command()))
+    }
+
     /// Reads a command line, with the names that people know from other tools.
     ///
     /// # Errors
@@ -87,7 +100,7 @@ impl Cli {
     pub fn read(
         arguments: impl IntoIterator<Item = impl Into<OsString> + Clone>,
     ) -> Result<Self, clap::Error> {
-        let mut command = habits::with_habits(Self::command());
+        let mut command = Self::definition();
         let mut matches = command.try_get_matches_from_mut(arguments)?;
         Self::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
     }
@@ -119,7 +132,7 @@ pub struct GlobalArgs {
         display_order = 901
     )]
     pub state: PathBuf,
-    /// Connect to a daemon on another machine that runs with --http: HOST, HOST:PORT or the URL of its web UI [default port:
+    /// Connect to the daemon of another server, which runs with --http: HOST, HOST:PORT or the URL of its web UI [default port:
     /// 3263]
     #[arg(
         long,
@@ -130,10 +143,10 @@ pub struct GlobalArgs {
         display_order = 902
     )]
     pub host: Option<String>,
-    /// With --host: file with a token from 'ringfence token add' on that machine. Without this option, RINGFENCE_TOKEN is used
+    /// With --host: file with a token from 'ringfence token add' on that server. Without this option, RINGFENCE_TOKEN is used
     #[arg(long, global = true, value_name = "FILE", display_order = 903)]
     pub token_file: Option<PathBuf>,
-    /// With --host: the CA of that machine's certificate, PEM [default: the CAs that this machine trusts]
+    /// With --host: the CA of that server's certificate, PEM [default: the CAs that this computer trusts]
     #[arg(
         long,
         global = true,
@@ -151,11 +164,11 @@ pub struct GlobalArgs {
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run the daemon: serve all volumes of the pool over iSCSI and NVMe/TCP
+    /// Run the daemon, which serves the volumes over iSCSI and NVMe/TCP
     Serve(Box<serve::ServeArgs>),
-    /// Show what the running daemon serves, and on which addresses
+    /// Show what the daemon serves, its addresses and its web UI
     Status,
-    /// Report health in one line, with the exit status of a monitoring plugin
+    /// Report health in one line, as a monitoring plugin does
     #[command(
         after_help = "Exit status: 0 OK, 1 WARNING, 2 CRITICAL (also when no daemon responds), 3 UNKNOWN. Use it with cron, \
 Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
@@ -164,14 +177,17 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
     /// Manage alerts, which report problems to a webhook or a program
     #[command(subcommand)]
     Alert(alert::AlertCommand),
-    /// Manage the pool (all devices together): show it, or move it to another machine
+    /// Manage the pool (all devices together), its addresses and backups
     #[command(subcommand)]
     Pool(pool::PoolCommand),
-    /// Manage heads, the machines that share the pool: one serves it, and another takes over if it fails
+    /// Manage the servers and the witness of the pool, and failover
     #[command(subcommand)]
+    Server(server::ServerCommand),
+    /// The released name of 'server'
+    #[command(subcommand, hide = true)]
     Head(head::HeadCommand),
-    /// Show the servers and the witness of a pool that is made of local disks
-    #[command(subcommand)]
+    /// The released name of 'server', for a pool of local disks
+    #[command(subcommand, hide = true)]
     Machine(machine::MachineCommand),
     /// Manage the devices that store volumes
     #[command(subcommand)]
@@ -179,26 +195,26 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
     /// Manage volumes (virtual disks)
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
-    /// Manage snapshots of volumes: take them, copy them to image files, and roll volumes back
+    /// Take snapshots, send them to image files, and roll volumes back
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
-    /// Manage long-running jobs: migrations, new mirrors, device evacuations and replacements, resyncs
+    /// Manage long-running jobs, such as migrations and new copies
     #[command(subcommand)]
     Job(job::JobCommand),
-    /// Manage fence domains, which fence a virtual machine from several volumes at once and decide who wins a cluster split
+    /// Manage fence domains, which fence a guest from several volumes
     #[command(subcommand)]
     Domain(domain::DomainCommand),
-    /// Block a virtual machine's access to all volumes of a fence domain
+    /// Block a guest's access to all volumes of a fence domain
     Fence(domain::race::FenceArgs),
-    /// Restore a fenced virtual machine's access
+    /// Restore a fenced guest's access
     Unfence(domain::race::UnfenceArgs),
-    /// Set the access of an initiator, or of a fence domain's members, to a volume
+    /// Set the access of an initiator or a fence domain to a volume
     Grant(grant::GrantArgs),
     /// List the grants of one volume or of all volumes
     Grants(grant::GrantsArgs),
     /// Revoke an initiator's access to all volumes
     Revoke(grant::RevokeArgs),
-    /// Give an initiator a name that people recognize, or list those names
+    /// Give an initiator a readable name, or list those names
     Alias(alias::AliasArgs),
     /// Show or remove a volume's registrations and reservation
     Keys(keys::KeysArgs),
@@ -207,11 +223,11 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
     Session(session::SessionCommand),
     /// Show live I/O rates and latency by volume, initiator and device
     Top(top::TopArgs),
-    /// Show the audit trail: who registered, reserved or preempted, and who was fenced by whom
+    /// Show the audit trail: who registered, reserved and fenced whom
     Events(events::EventsArgs),
-    /// Run inside a member of a fence domain: monitor the other members, and start a race when they stop responding
+    /// Run in a guest: start a race when other members stop responding
     Node(Box<::node::NodeArgs>),
-    /// Manage tenants: customers with their own volumes, quota and rate limits
+    /// Manage tenants, which have their own volumes, quota and limits
     #[command(subcommand)]
     Tenant(tenant::TenantCommand),
     /// Manage access tokens for the HTTP API and the web UI
@@ -220,10 +236,10 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
     /// Manage the CHAP accounts that initiators log in with
     #[command(subcommand)]
     Chap(chap::ChapCommand),
-    /// Manage the certificates that fence agents and quorum servers use to talk to the daemon over the network
+    /// Manage the certificates of servers and fence agents
     #[command(subcommand)]
     Certificate(certificate::CertificateCommand),
-    /// Run a demo with three initiators, a split, a fence and a crash, in under 20 seconds
+    /// Run a 20-second demo with a split, a fence and a crash
     Demo(demo::DemoArgs),
     /// Write man pages and completions for bash, zsh and fish
     #[command(hide = true)]
@@ -241,6 +257,13 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
         /// What else to do.
         #[command(subcommand)]
         command: Option<device::DeviceCommand>,
+    },
+    /// Alias of 'server list', or of 'server' when a command follows
+    #[command(hide = true)]
+    Servers {
+        /// What else to do.
+        #[command(subcommand)]
+        command: Option<server::ServerCommand>,
     },
     /// Alias of 'session list', or of 'session' when a command follows
     #[command(hide = true)]
@@ -269,7 +292,7 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
 pub struct Context {
     /// The state directory, absolute.
     pub state: PathBuf,
-    /// The daemon of another machine, where one was named.
+    /// The daemon of another server, where one was named.
     pub host: Option<HttpClient>,
     /// The tenant that the command acts as.
     pub tenant: Option<String>,
@@ -353,7 +376,7 @@ pub fn run(cli: Cli, program: &'static dyn Program) -> Result<ExitCode, Failure>
     carry_out(&context, cli.command).map(|()| ExitCode::SUCCESS)
 }
 
-/// The daemon of another machine, where one is named and the command asks a daemon.
+/// The daemon of another server, where one is named and the command asks a daemon.
 fn host(cli: &Cli) -> Result<Option<HttpClient>, Failure> {
     let Some(host) = &cli.global.host else {
         return Ok(None);
@@ -372,10 +395,8 @@ fn host(cli: &Cli) -> Result<Option<HttpClient>, Failure> {
             )
     );
     if is_of_this_machine {
-        return Err(
-            Failure::usage("this command works only on the local machine")
-                .advise("omit --host, and unset RINGFENCE_HOST"),
-        );
+        return Err(Failure::usage("this command works only on this computer")
+            .advise("omit --host, and unset RINGFENCE_HOST"));
     }
     let token = match &cli.global.token_file {
         Some(path) => host::saved_text::read_token(path)?,
@@ -395,6 +416,7 @@ fn carry_out(context: &Context, command: Command) -> Result<(), Failure> {
         Command::Status => status::run(context),
         Command::Alert(command) => alert::run(context, command),
         Command::Pool(command) => pool::run(context, command),
+        Command::Server(command) => server::run(context, command),
         Command::Head(command) => head::run(context, command),
         Command::Machine(command) => machine::run(context, &command),
         Command::Device(command) => device::run(context, command),
@@ -425,6 +447,9 @@ fn carry_out(context: &Context, command: Command) -> Result<(), Failure> {
         ),
         Command::Devices { command } => {
             device::run(context, command.unwrap_or(device::DeviceCommand::List))
+        }
+        Command::Servers { command } => {
+            server::run(context, command.unwrap_or(server::ServerCommand::List))
         }
         Command::Sessions { command } => {
             session::run(context, command.unwrap_or(session::SessionCommand::List))

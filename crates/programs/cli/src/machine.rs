@@ -1,36 +1,39 @@
-//! `ringfence machine ...`.
+//! `ringfence server address`, and the hidden group `ringfence machine`, which still works and prints the same table.
 
 use std::net::SocketAddr;
 
 use api::commands;
 use api::defaults::DEFAULT_LINK_PORT;
 use api::failure::Failure;
-use api::model::{Machine, Reachability};
+use api::model::{Link, Machine, Reachability};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::Context;
 use super::output::{names, table};
 
-/// The commands on machines.
+/// The note below a list if the links are not encrypted.
+pub(crate) const UNENCRYPTED: &str = "The data on the links is not encrypted.";
+
+/// The commands of the hidden group `machine`.
 #[derive(Debug, Subcommand)]
 pub enum MachineCommand {
-    /// List the servers and the witness: their votes, their links, and whether every volume would survive the loss of each
+    /// Like 'server list', without the state of failover
     List,
-    /// Tell this machine the new address of another one. It works while no head serves the pool
+    /// The same as 'server address'
     Address(AddressArgs),
 }
 
-/// `machine address`.
+/// `server address`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  ringfence machine address b 10.0.2.2
+  ringfence server address b 10.0.2.2
 
-One machine that changes its address tells the others itself. This command is for two machines that have both changed. Run it \
-on a server, for each machine that it does not reach. The other machines then learn all new addresses. The command is refused \
-unless that machine answers at one of the addresses.")]
+A server or witness that changes its address tells the others itself. This command is needed when two have changed at once. \
+Run it on a server, for each one that it does not reach. The others then learn all new addresses. The command is refused \
+unless NAME answers at one of the addresses.")]
 pub struct AddressArgs {
-    /// The other machine's name
+    /// The name of the other server, or of the witness
     pub name: String,
     /// Its new address: ADDR or ADDR:PORT
     #[arg(required = true, value_name = "ADDRESS", value_parser = link)]
@@ -61,18 +64,29 @@ pub fn run(context: &Context, command: &MachineCommand) -> Result<(), Failure> {
     }
     let machines = context.ask(commands::MachineList {})?;
     context.output.show(&machines, |machines| match machines.is_empty() {
-        true => "the pool has no other machine with local disks; to add one, run 'ringfence head invite'".to_owned(),
+        true => "the pool has no other server with local disks; to add one, run 'ringfence server invite'".to_owned(),
         false => list(machines),
     })
 }
 
-/// The machines as a table.
-pub fn list(machines: &[Machine]) -> String {
+pub(crate) fn links(links: &[Link]) -> String {
+    let links = links.iter().map(|link| match link.state {
+        Reachability::Unreachable => format!("{} (down)", link.address),
+        _ => link.address.to_string(),
+    });
+    names(&links.collect::<Vec<_>>())
+}
+
+pub(crate) fn if_it_fails(at_risk: Option<&str>, is_unreachable: bool) -> String {
+    let otherwise = match is_unreachable {
+        true => "it is away already",
+        false => "all volumes continue",
+    };
+    at_risk.unwrap_or(otherwise).to_owned()
+}
+
+fn list(machines: &[Machine]) -> String {
     let rows = machines.iter().map(|machine| {
-        let links = machine.links.iter().map(|link| match link.state {
-            Reachability::Unreachable => format!("{} (down)", link.address),
-            _ => link.address.to_string(),
-        });
         vec![
             machine.name.clone(),
             machine.role.to_string(),
@@ -83,12 +97,8 @@ pub fn list(machines: &[Machine]) -> String {
             },
             if machine.votes { "yes" } else { "no" }.to_owned(),
             names(&machine.devices),
-            names(&links.collect::<Vec<_>>()),
-            match (&machine.at_risk, &machine.reason) {
-                (Some(at_risk), _) => at_risk.clone(),
-                (None, Some(_)) => "it is away already".to_owned(),
-                (None, None) => "all volumes continue".to_owned(),
-            },
+            links(&machine.links),
+            if_it_fails(machine.at_risk.as_deref(), machine.reason.is_some()),
         ]
     });
     let mut text = table(
@@ -105,7 +115,7 @@ pub fn list(machines: &[Machine]) -> String {
         rows,
     );
     if machines.iter().any(|machine| !machine.encrypted) {
-        text += "\n\nThe data on the links is not encrypted.";
+        text += &format!("\n\n{UNENCRYPTED}");
     }
     text
 }

@@ -39,13 +39,31 @@ fn write(folder: &Path, agent_help: &str) -> io::Result<()> {
     for command in [Cli::command(), ::node::Cli::command()] {
         let name = command.get_name().to_owned();
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
-            clap_complete::generate_to(shell, &mut command.clone(), &name, &completions)?;
+            clap_complete::generate_to(shell, &mut visible(&command), &name, &completions)?;
         }
         let mut command = command.disable_help_subcommand(true);
         command.build();
         pages(&command, &man)?;
     }
     fs::write(man.join("fence_ringfence.8"), agent_page(agent_help)?)
+}
+
+/// `command` without its hidden commands, which clap_complete would offer too.
+fn visible(command: &Command) -> Command {
+    // clap keeps names as static text. The process ends when the files are written.
+    let name: &'static str = command.get_name().to_owned().leak();
+    let below = command.get_subcommands().filter(|sub| !sub.is_hide_set());
+    let mut copy = Command::new(name)
+        .args(command.get_arguments())
+        .groups(command.get_groups())
+        .subcommands(below.map(visible));
+    if let Some(about) = command.get_about() {
+        copy = copy.about(about.clone());
+    }
+    if let Some(version) = command.get_version() {
+        copy = copy.version(&*version.to_owned().leak());
+    }
+    copy
 }
 
 /// The page of a command and those of the commands below it.
@@ -136,7 +154,15 @@ mod tests {
         let agent = read("man/fence_ringfence.8");
         assert!(agent.contains("fence_ringfence \\- fences"), "{agent}");
         assert!(agent.contains("power\\-timeout"), "{agent}");
-        assert!(read("completions/ringfence.bash").contains("add-mirror"));
+        for file in ["ringfence.bash", "_ringfence", "ringfence.fish"] {
+            let completion = read(&format!("completions/{file}")).replace("{{machine}}", "");
+            assert!(completion.contains("add-copy") && completion.contains("take-over"));
+            for released in ["add-mirror", "machine", "--mirrors", "plex"] {
+                assert!(!completion.contains(released), "{file}: {released}");
+            }
+        }
+        assert!(folder.path().join("man/ringfence-server-join.8").exists());
+        assert!(!folder.path().join("man/ringfence-head.8").exists());
         assert!(read("completions/_ringfence-node").contains("watchdog"));
         assert!(!folder.path().join("man/ringfence-manual.8").exists());
     }

@@ -21,7 +21,7 @@ pub struct ShapeArgs {
     #[arg(long, value_name = "SIZE", value_parser = stripe_unit)]
     pub stripe_unit: Option<u64>,
     /// Number of copies of the data, each on separate devices [default for a new volume: 1, or 2 if two servers have disks]
-    #[arg(long, value_name = "N", value_parser = mirrors)]
+    #[arg(long = "copies", alias = "mirrors", value_name = "N", value_parser = mirrors)]
     pub mirrors: Option<usize>,
 }
 
@@ -77,13 +77,14 @@ pub struct NewVolumeArgs {
     /// The LUN, 0 to 16383. Many initiators support only LUNs below 256 [default: an unused one]
     #[arg(long, value_name = "N", value_parser = lun)]
     pub lun: Option<u16>,
-    /// Keep reservations across a reboot of this machine, even if they were registered without APTPL
+    /// Keep reservations across a reboot of this server, even if they were registered without APTPL
     #[arg(long, value_name = "WHEN")]
     pub persist: Option<Persist>,
     /// When writes are acknowledged
     #[arg(long, value_name = "WHEN", default_value = "durable")]
     pub writes: Writes,
-    /// Compare and repair its copies this often, like 30d. A mirror then keeps checksums of its data at rest [default: never]
+    /// Compare and repair its copies this often, like 30d. A mirrored volume then keeps checksums of its data at rest [default:
+    /// never]
     #[arg(long, value_name = "TIME", value_parser = period)]
     pub verify_every: Option<String>,
     /// A label, which programs can find the volume by. Repeat the option for more

@@ -1,11 +1,17 @@
 //! Tables and lists of fields, for people.
 
 use api::plain::plain;
+use api::server_path::for_people;
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
+
+/// Safe for a terminal, and with the paths of other servers as people write them.
+fn shown(text: &str) -> String {
+    plain(&for_people(text)).into_owned()
+}
 
 /// Tells the operator something that does not make the command fail. It goes to stderr, so that it is seen with `--json` too.
 pub fn warn(text: &str) {
-    eprintln!("warning: {}", plain(text));
+    eprintln!("warning: {}", shown(text));
 }
 
 /// A table with `header`; the columns named in `right` are numbers.
@@ -20,7 +26,7 @@ pub fn table(
         .set_content_arrangement(ContentArrangement::Disabled)
         .set_header(header.iter().copied());
     for row in rows {
-        table.add_row(row.iter().map(|cell| plain(cell)));
+        table.add_row(row.iter().map(|cell| shown(cell)));
     }
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
@@ -38,7 +44,7 @@ pub fn fields(rows: &[(&str, String)]) -> String {
     let width = rows.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     let lines = rows
         .iter()
-        .map(|(name, value)| format!("{name:<width$}  {}", plain(value)));
+        .map(|(name, value)| format!("{name:<width$}  {}", shown(value)));
     let lines = lines.map(|line| line.trim_end().to_owned());
     lines.collect::<Vec<_>>().join("\n")
 }

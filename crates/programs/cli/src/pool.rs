@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use api::commands;
 use api::failure::Failure;
-use api::model::{Pool, Status};
+use api::model::{Pool, Server, Status};
 use api::size::HumanSize;
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -18,6 +18,7 @@ use serde_json::json;
 use super::Context;
 use super::job::{self, StartArgs};
 use super::output::{fields, names};
+use super::place;
 
 /// How long the restarts after a join may take.
 const JOIN_PATIENCE: Duration = Duration::from_secs(60);
@@ -32,17 +33,19 @@ pub enum PoolCommand {
     /// Suspend automatic repair for maintenance, and resume it
     #[command(subcommand)]
     Repair(repair::RepairCommand),
-    /// Import a pool from the devices of another machine, or a pool that was exported here
+    /// Import a pool from the devices of another server, or a pool that was exported here
     Import(ImportArgs),
-    /// Stop serving the pool and release its devices, so that another machine can import it
+    /// Stop serving the pool and release its devices, so that another server can import it
     Export(ExportArgs),
-    /// Join the pool of another machine: with an invitation, or as a standby for a pool on shared disks
+    /// The same as 'server join'
+    #[command(hide = true)]
     Join(JoinArgs),
     /// Give every volume that is on one server a copy on another server, while guests use it
     Protect(StartArgs),
-    /// Stop sharing the pool with other machines
+    /// The same as 'server leave'
+    #[command(hide = true)]
     Leave,
-    /// Manage the pool's IP addresses, which move to the head that serves it
+    /// Manage the pool's IP addresses, which move to the active server
     #[command(subcommand)]
     Address(address::AddressCommand),
     /// Recover the pool from devices that have no majority, when the others are permanently lost
@@ -72,24 +75,24 @@ pub struct ImportArgs {
     pub secret_file: Option<PathBuf>,
 }
 
-/// `pool join`.
+/// `server join`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  ringfence pool join --invitation rf1-...      the line that 'ringfence head invite' printed
-  ringfence pool join iscsi://san/iqn.2026-11.com.example:disks/0 \\
+  ringfence server join --invitation rf1-...      the line that 'ringfence server invite' printed
+  ringfence server join iscsi://san/iqn.2026-11.com.example:disks/0 \\
       iscsi://san/iqn.2026-11.com.example:disks/1
 
-With an invitation, the machine becomes a server or a witness of a pool of local disks. See docs/operators/servers.md.
+With an invitation, this computer becomes a server or a witness of a pool of local disks. See docs/operators/servers.md.
 
-On shared disks, this is the only command that the second machine needs. Both machines must reach the devices. The \
-machine becomes a standby now and after every restart. See 'ringfence head list' and docs/operators/heads.md.
+On shared disks, this is the only command that the second server needs. Both servers must reach the devices. This \
+server becomes a standby now and after every restart. See 'ringfence server list' and docs/operators/shared-disks.md.
 
 On a standby, the command adds the path or the secret of a device that was added to the pool later.")]
 pub struct JoinArgs {
     /// The devices of a pool on shared disks
     #[arg(required_unless_present = "invitation")]
     pub paths: Vec<PathBuf>,
-    /// The invitation from 'ringfence head invite'
+    /// The invitation from 'ringfence server invite'
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["paths", "secret_file"])]
     pub invitation: Option<String>,
     /// File with the secret (one line) for USER in an iscsi://USER@... address
@@ -137,14 +140,14 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
             wait_until_joined(context)?;
             context.output.show(&machines, |machines| {
                 let all: Vec<String> = machines.iter().map(|it| format!("{} ({})", it.name, it.role)).collect();
-                format!("this machine has joined the pool, which has {}; 'ringfence machine list' on a server shows its state", all.join(", "))
+                format!("this computer has joined the pool, which has {}; 'ringfence server list' on a server shows its state", all.join(", "))
             })
         }
         PoolCommand::Join(args) => {
             let paths = args
                 .paths
                 .iter()
-                .map(|path| context.absolute(path))
+                .map(|path| place::own(context, path))
                 .collect::<Result<_, _>>()?;
             let request = commands::PoolJoin {
                 paths,
@@ -156,23 +159,23 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
             };
             let heads = context.ask(request)?;
             context.output.show(&heads, |heads| match heads.is_empty() {
-                true => "this machine is now a standby; no head serves the pool, so it will take over in a moment"
+                true => "this server is now a standby; no server is active, so it will take over in a moment"
                     .to_owned(),
-                false => format!("this machine is now a standby\n\n{}", super::head::list(heads)),
+                false => format!("this server is now a standby\n\n{}", super::server_table::list(&Server::list(heads, &[]))),
             })
         }
         PoolCommand::Address(command) => address::run(context, command),
         PoolCommand::Leave => {
             context.ask(commands::PoolLeave {})?;
             context.output.show(&json!({ "left": true }), |_| {
-                "this machine no longer shares a pool with other machines".to_owned()
+                "this computer no longer shares a pool with other servers".to_owned()
             })
         }
         PoolCommand::Import(args) => {
             let paths = args
                 .paths
                 .iter()
-                .map(|path| context.absolute(path))
+                .map(|path| place::own(context, path))
                 .collect::<Result<_, _>>()?;
             let request = commands::PoolImport {
                 paths,
@@ -209,7 +212,7 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
     }
 }
 
-/// After a join this daemon restarts, and at the first join the serving head does too. The next command needs both.
+/// After a join this daemon restarts, and at the first join the active server does too. The next command needs both.
 fn wait_until_joined(context: &Context) -> Result<(), Failure> {
     let deadline = Instant::now() + JOIN_PATIENCE;
     loop {
@@ -228,9 +231,9 @@ fn wait_until_joined(context: &Context) -> Result<(), Failure> {
             _ if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(100)),
             _ => {
                 return Err(Failure::failed(
-                    "this machine has joined the pool, but does not reach the serving head",
+                    "this computer has joined the pool, but does not reach the active server",
                 )
-                .advise("check 'ringfence health' on both machines; do not join again"));
+                .advise("check 'ringfence health' here and on that server; do not join again"));
             }
         }
     }

@@ -4,7 +4,7 @@ use api::commands;
 use api::failure::Failure;
 use api::health::incident::is_volume_effect;
 use api::health::{Health, Problem};
-use api::model::{Status, StatusWrites, Writes};
+use api::model::{Server, Status, StatusWrites, Writes};
 
 use super::Context;
 use super::output::{fields, names, table};
@@ -31,9 +31,19 @@ fn nvme_fields(nvme: &api::model::NvmeStatus) -> String {
             "nvme connect-all -t tcp -a {address} -s {} --reconnect-delay 1 --ctrl-loss-tmo -1",
             portal.port()
         );
-        ("In a Linux host", command)
+        ("In a Linux guest", command)
     }));
     fields(&rows)
+}
+
+fn web_ui(urls: &[String]) -> String {
+    match urls.is_empty() {
+        true => "off; 'ringfence serve --http 127.0.0.1' turns it on".to_owned(),
+        false => format!(
+            "{} (for a token: ringfence token add NAME --role admin)",
+            urls.join(", ")
+        ),
+    }
 }
 
 /// How many volumes answer when, with what that means.
@@ -93,11 +103,9 @@ fn describe(status: &Status) -> String {
         head = format!("{line}\n{}\n", other_problems(health));
     }
     let mut tables = String::new();
-    if !status.heads.is_empty() {
-        tables += &format!("\n\n{}", super::head::list(&status.heads));
-    }
-    if !status.machines.is_empty() {
-        tables += &format!("\n\n{}", super::machine::list(&status.machines));
+    let servers = Server::list(&status.heads, &status.machines);
+    if !servers.is_empty() {
+        tables += &format!("\n\n{}", super::server_table::list(&servers));
     }
     // A tenant is told nothing about the process.
     let is_tenant = status.pid == 0;
@@ -120,7 +128,10 @@ fn describe(status: &Status) -> String {
         ("Writes", writes(status.writes)),
     ];
     let is_shown = |(name, _): &(&str, String)| !is_tenant || ["Target", "Writes"].contains(name);
-    head += &fields(&rows.into_iter().filter(is_shown).collect::<Vec<_>>());
+    let web = status.web.as_deref().map(|urls| ("Web UI", web_ui(urls)));
+    head += &fields(&Vec::from_iter(
+        rows.into_iter().chain(web).filter(is_shown),
+    ));
     let portals = status
         .portals
         .iter()

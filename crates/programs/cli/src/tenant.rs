@@ -23,7 +23,7 @@ pub enum TenantCommand {
   ringfence --tenant acme token add ci --role volumes
   ringfence --tenant acme volume create db --size 100G
 
-Once there is a tenant, programs on this machine need a token for HTTP too.")]
+Once there is a tenant, programs on this server need a token for HTTP too.")]
     #[command(mut_arg("quota", |quota| quota.required(true)))]
     Create(SettingsArgs),
     /// Change a tenant. A lower quota takes nothing away that the tenant has

@@ -1,12 +1,15 @@
 //! What the command line accepts, and what `--help` says (as snapshots, so that a change is seen).
 
+mod reference;
+mod released;
+mod words;
+
 use std::path::Path;
 
 use api::model::Writes;
 use api::protocol::Growth;
 use clap::CommandFactory;
 
-use super::habits::with_habits;
 use super::{Cli, Command};
 use crate::device::DeviceCommand;
 use crate::domain::DomainCommand;
@@ -19,16 +22,21 @@ fn parse(line: &str) -> Result<Cli, clap::Error> {
 
 #[test]
 fn clap_finds_no_contradictions() {
-    with_habits(Cli::command()).debug_assert();
+    Cli::definition().debug_assert();
 }
 
 #[test]
 fn help_teaches() {
-    let mut command = Cli::command();
+    insta::assert_snapshot!("help", all_help());
+}
+
+/// The help of every visible command.
+fn all_help() -> String {
+    let mut command = Cli::definition();
     command.build();
     let mut pages = Vec::new();
     collect(&mut command, "", &mut pages);
-    insta::assert_snapshot!("help", pages.join("\n"));
+    pages.join("\n")
 }
 
 fn collect(command: &mut clap::Command, parent: &str, pages: &mut Vec<String>) {

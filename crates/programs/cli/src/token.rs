@@ -17,7 +17,7 @@ pub enum TokenCommand {
     Add(AddArgs),
     /// List the tokens by name
     List,
-    /// Remove a token from all heads
+    /// Remove a token from all servers
     Remove(RemoveArgs),
 }
 
@@ -29,7 +29,7 @@ pub enum TokenCommand {
   ringfence token add proxmox --role volumes --expires 365d
 
 Use the token under 'Sign in' in the web UI, in a program's 'Authorization: Bearer TOKEN' header, or in RINGFENCE_TOKEN \
-for 'ringfence --host'. Only a hash of the token is stored. The hash is in the pool, so the token works on every head.")]
+for 'ringfence --host'. Only a hash of the token is stored. The hash is in the pool, so the token works on every server.")]
 pub struct AddArgs {
     /// Name of the token's owner. The event log records actions under this name
     #[arg(value_parser = object_name)]

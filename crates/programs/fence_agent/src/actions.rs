@@ -309,7 +309,7 @@ fn ask_one(head: &mut dyn Head, request: &Request, limit: Duration) -> Result<An
             }),
         ) if failure.message.contains("unknown field `boot`") => {
             eprintln!(
-                "fence_ringfence: {} runs an older version: it restores the access of {member} whether or not the machine was restarted",
+                "fence_ringfence: {} runs an older version: it restores the access of {member} whether or not the guest was restarted",
                 head.name()
             );
             let request = Request::Unfence(commands::Unfence {

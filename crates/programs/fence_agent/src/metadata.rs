@@ -56,7 +56,7 @@ pub(super) const PARAMETERS: &[Parameter] = &[
         ..parameter(
             "ip",
             "string",
-            "Comma-separated heads that serve the domain's volumes, as HOST or HOST:PORT (default port 3262). The fence must succeed on all of them, but heads of one pool count as one. If it is not given, the local daemon is used",
+            "Comma-separated servers that serve the domain's volumes, as HOST or HOST:PORT (default port 3262). The fence must succeed on all of them, but servers of one pool count as one. If it is not given, the local daemon is used",
         )
     },
     parameter(
@@ -72,7 +72,7 @@ pub(super) const PARAMETERS: &[Parameter] = &[
     parameter(
         "tls_ca",
         "string",
-        "PEM file with the CA of the heads' certificates",
+        "PEM file with the CA of the servers' certificates",
     ),
     Parameter {
         default: Some(api::defaults::DEFAULT_STATE),
@@ -100,7 +100,7 @@ pub(super) const PARAMETERS: &[Parameter] = &[
         ..parameter(
             "login_timeout",
             "second",
-            "How long to wait for any other response from a head",
+            "How long to wait for any other response from a server",
         )
     },
 ];

@@ -155,7 +155,7 @@ impl Options {
                 key: key.clone(),
                 authority: authority.clone(),
             }),
-            _ => Err("the option ip requires the options tls_cert, tls_key and tls_ca (PEM files); to create the files, run 'ringfence certificate issue DIR NAME --role fence' on a head".into()),
+            _ => Err("the option ip requires the options tls_cert, tls_key and tls_ca (PEM files); to create the files, run 'ringfence certificate issue DIR NAME --role fence' on a server".into()),
         }
     }
 }

@@ -23,7 +23,7 @@ pub struct Cli {
 #[derive(Debug, Clone, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct NodeArgs {
-    /// Query the node that runs on this machine
+    /// Query the node that runs in this guest
     #[command(subcommand)]
     pub command: Option<NodeCommand>,
     /// The domain's mailbox disk. Use a stable name, such as /dev/disk/by-id/wwn-0x...
@@ -48,20 +48,20 @@ pub struct NodeArgs {
     /// Time to wait for a member that has a key but has never been seen, before starting a race, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 30_000, value_parser = clap::value_parser!(u64).range(100..=3_600_000))]
     pub join_timeout: u64,
-    /// Time without a heartbeat from the head on the mailbox disk after which this member has lost, in milliseconds
+    /// Time without a heartbeat from the server on the mailbox disk after which this member has lost, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 30_000, value_parser = clap::value_parser!(u64).range(1_000..=3_600_000))]
     pub storage_timeout: u64,
     /// Command to run when this member's group wins and the others are fenced (run by sh -c, with RINGFENCE_* in the environment)
     #[arg(long, value_name = "COMMAND")]
     pub on_won: Option<String>,
-    /// Command to run when this member has lost. It must stop all I/O. With a watchdog and without this option, the machine
+    /// Command to run when this member has lost. It must stop all I/O. With a watchdog and without this option, the guest
     /// reboots immediately
     #[arg(long, value_name = "COMMAND")]
     pub on_lost: Option<String>,
     /// Command to run when this member was fenced without a race
     #[arg(long, value_name = "COMMAND")]
     pub on_fenced: Option<String>,
-    /// How long a hook may run before it is killed, in milliseconds. With a watchdog, the machine reboots if on-lost or on-fenced
+    /// How long a hook may run before it is killed, in milliseconds. With a watchdog, the guest reboots if on-lost or on-fenced
     /// is killed
     #[arg(long, value_name = "MS", default_value_t = 60_000, value_parser = clap::value_parser!(u64).range(100..=3_600_000))]
     pub hook_timeout: u64,

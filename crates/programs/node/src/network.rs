@@ -29,7 +29,7 @@ impl Network {
         for address in listen {
             if address.ip().is_unspecified() {
                 return Err(NodeError::Usage(format!(
-                    "--listen {address} is not an address that other members can reach: give this machine's address on the cluster's \
+                    "--listen {address} is not an address that other members can reach: give this guest's address on the cluster's \
                      network"
                 )));
             }

@@ -108,7 +108,7 @@ impl Registrar {
                 log::line(
                     5,
                     &format!(
-                        "volume {naa} is not attached to this machine, so no key is registered on it"
+                        "volume {naa} is not attached to this guest, so no key is registered on it"
                     ),
                 );
                 continue;

@@ -360,9 +360,9 @@ impl Runner {
                 )
             }
             Event::StorageLost { silent_ms } => {
-                format!("the head has not been seen for {silent_ms} ms")
+                format!("the server has not been seen for {silent_ms} ms")
             }
-            Event::StorageBack => "the head is seen again".into(),
+            Event::StorageBack => "the server is seen again".into(),
             Event::Waits { slots } if slots.is_empty() => {
                 log::notify("STATUS=starting");
                 "registering a key: no longer waiting for other members".into()

@@ -132,7 +132,7 @@ impl StatusReport {
             Status::Left => "left",
         };
         let mut text = format!(
-            "{} in domain {}: {}, {}\nepoch {}, head seen {} ms ago\n",
+            "{} in domain {}: {}, {}\nepoch {}, server seen {} ms ago\n",
             self.member,
             self.domain,
             name(self.status),

@@ -49,10 +49,7 @@ impl Watchdog {
     /// It is not petted any more; it resets the machine when its time is up. The file stays open.
     pub fn give_up(&mut self) {
         if self.open.is_some() && !self.given_up {
-            log::line(
-                3,
-                "the watchdog is no longer fed: it will reset this machine",
-            );
+            log::line(3, "the watchdog is no longer fed: it will reset this guest");
         }
         self.given_up = true;
     }

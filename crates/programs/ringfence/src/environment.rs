@@ -84,22 +84,37 @@ pub fn add_options(arguments: &mut Vec<OsString>) -> Result<Vec<String>, Failure
         let Some(long) = option.get_long() else {
             continue;
         };
-        let name = long.to_uppercase().replace('-', "_");
-        let value = variables.remove(&name).filter(|value| !value.is_empty());
-        let is_given = arguments
-            .iter()
-            .any(|it| it.to_string_lossy().split('=').next() == Some(&format!("--{long}")));
-        match value {
-            Some(_) if is_given => warnings.push(format!(
+        // The released name of an option comes first, so its variable still has the effect that it had.
+        let mut longs = option.get_all_aliases().unwrap_or_default();
+        longs.push(long);
+        let given = longs.iter().find(|long| {
+            let is_it = |it: &OsString| {
+                it.to_string_lossy().split('=').next() == Some(&format!("--{long}"))
+            };
+            arguments.iter().any(is_it)
+        });
+        let mut set = longs.iter().filter_map(|long| {
+            let name = variable_name(long);
+            let value = variables.remove(&name).filter(|value| !value.is_empty())?;
+            Some((name, value))
+        });
+        let first = set.next();
+        warnings.extend(set.zip(&first).map(|((second, _), (first, _))| {
+            format!(
+                "{PREFIX}{second} is ignored, because {PREFIX}{first} is set; remove one of them"
+            )
+        }));
+        match (first, given) {
+            (Some((name, _)), Some(long)) => warnings.push(format!(
                 "{PREFIX}{name} is ignored, because {PREFIX}OPTIONS or the command line has --{long}; remove one of them"
             )),
             // clap reads these variables itself. A pool may keep a target name with a comment, so the daemon checks that.
-            Some(value) if option.get_env().is_none() => {
+            (Some((name, value)), None) if option.get_env().is_none() => {
                 arguments.extend(as_arguments(serve, option, &name, &value)?.into_iter().map(OsString::from));
             }
             _ => {}
         }
-        known.push(name);
+        known.push(variable_name(long));
     }
     for name in variables
         .keys()
@@ -116,6 +131,11 @@ pub fn add_options(arguments: &mut Vec<OsString>) -> Result<Vec<String>, Failure
         ));
     }
     Ok(warnings)
+}
+
+/// `CHAP_FILE` for `chap-file`.
+fn variable_name(long: &str) -> String {
+    long.to_uppercase().replace('-', "_")
 }
 
 /// Whether each word of `options` is on the command line. systemd removes quotes and backslashes.

@@ -118,7 +118,7 @@ impl Credentials {
                 Ok(false)
             }
             None => Err(Failure::refused(format!(
-                "alert {name} runs a program, and can be removed only on the storage machine"
+                "alert {name} runs a program, and can be removed only on the server"
             ))
             .advise("run the command there, as root")),
         }

@@ -35,7 +35,7 @@ pub fn ask(route: &Route, secret: &str, offer: &Offer) -> Reply {
     let answer = CREDENTIALS.ask::<Reply>(route, secret, offer, ANSWER);
     answer.map_err(|failure| {
         Failure::refused(failure.message)
-            .advise("'ringfence head list' shows whether a head serves the pool")
+            .advise("'ringfence server list' shows whether a server is active")
     })?
 }
 

@@ -33,7 +33,7 @@ impl Credentials {
     ) -> Result<(Document, Vec<String>), Failure> {
         if saved.has_secrets() && matches!(by, Operator::Token { .. }) {
             return Err(Failure::refused(
-                "a backup with webhooks or CHAP accounts can be restored only on the storage machine",
+                "a backup with webhooks or CHAP accounts can be restored only on the server",
             )
             .advise("run the command there, as root"));
         }

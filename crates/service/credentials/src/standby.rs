@@ -114,9 +114,9 @@ impl Credentials {
             }) => (*key, serving.clone()),
             _ => {
                 return Err(Failure::refused(
-                    "this head does not know yet which head serves the pool",
+                    "this server does not know yet which server is active",
                 )
-                .advise("try again when 'ringfence head list' shows one"));
+                .advise("try again when 'ringfence server list' shows one"));
             }
         };
         if serving.digests.is_none() {

@@ -157,6 +157,7 @@ pub fn all(
         chores: Default::default(),
         turns: Default::default(),
         noted: Default::default(),
+        web: Default::default(),
     });
     operations
         .service

@@ -64,9 +64,9 @@ pub struct Commands<'a> {
 
 /// The failure while credentials cannot be stored in the pool.
 pub fn older_head() -> Failure {
-    Failure::refused("a head of the pool runs a version that does not share credentials")
+    Failure::refused("a server of the pool runs a version that does not share credentials")
         .with_code(api::failure::Code::HeadTooOld)
-        .advise("upgrade all heads ('ringfence head list')")
+        .advise("upgrade all servers ('ringfence server list')")
 }
 
 api::handles! { Commands<'_> (self, operator, sink):
@@ -177,15 +177,15 @@ impl Commands<'_> {
                 knows_templates: true,
             } => Ok(()),
             Role::Serving { .. } => Err(Failure::refused(
-                "a head of the pool runs a version without templates for alerts",
+                "a server of the pool runs a version without templates for alerts",
             )
             .with_code(api::failure::Code::HeadTooOld)
-            .advise("upgrade all heads ('ringfence head list')")),
+            .advise("upgrade all servers ('ringfence server list')")),
             Role::Standby => Err(Failure::refused(
-                "an alert with a template can be added only on the serving head",
+                "an alert with a template can be added only on the active server",
             )
             .advise(
-                "'ringfence head list' shows which head serves; the alert then works on every head",
+                "'ringfence server list' shows which server is active; the alert then works on every server",
             )),
         }
     }
@@ -207,8 +207,8 @@ impl Commands<'_> {
             Err(failure) => failure,
         };
         if other_heads_need_it && self.role != Role::Alone {
-            return Err(Failure::failed(format!("the change is in force on this head only: {failure}"))
-                .advise("the change reaches the pool automatically when the cause is fixed; until then, run the command on each head"));
+            return Err(Failure::failed(format!("the change is in force on this server only: {failure}"))
+                .advise("the change reaches the pool automatically when the cause is fixed; until then, run the command on each server"));
         }
         self.credentials.check_saved()
     }

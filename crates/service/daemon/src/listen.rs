@@ -177,7 +177,7 @@ fn cannot_bind(address: SocketAddr, protocol: Protocol, error: &std::io::Error) 
             Protocol::Nvme => "another portal or program (the kernel's nvmet?) is listening there; choose another address or port for --nvme",
         }),
         std::io::ErrorKind::AddrNotAvailable => Failure::failed(message)
-            .advise("the address must belong to this machine: see 'ip address'"),
+            .advise("the address must belong to this server: see 'ip address'"),
         std::io::ErrorKind::PermissionDenied => Failure::failed(message)
             .advise("ports below 1024 need root or CAP_NET_BIND_SERVICE"),
         _ => Failure::failed(message),

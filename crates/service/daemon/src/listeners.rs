@@ -82,6 +82,24 @@ impl Listeners {
         Ok(listeners)
     }
 
+    /// Where a browser finds the web UI.
+    pub fn web_urls(&self, args: &ServeArgs) -> Vec<String> {
+        let Some(http) = &self.http else {
+            return Vec::new();
+        };
+        if let Some(public) = &args.public_url {
+            return vec![format!("{}{}/", public.origin(), public.prefix)];
+        }
+        let urls = http
+            .addresses()
+            .iter()
+            .map(|address| match address.ip().is_loopback() {
+                true => format!("http://{address}/"),
+                false => format!("https://{address}/"),
+            });
+        urls.collect()
+    }
+
     /// Has `handler` answer from now on.
     pub fn hand_to(&self, handler: Arc<dyn Handler>) {
         self.relay.hand_to(handler);

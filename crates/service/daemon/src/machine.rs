@@ -99,7 +99,7 @@ impl<'a> Machine<'a> {
             listen: args.links.clone(),
             reactors: data.reactors(),
             open_file: disks::opener::open_to_lend,
-            on_fenced: || restart::start_again("another head has fenced this machine"),
+            on_fenced: || restart::start_again("another server has fenced this server"),
         })?;
         // A runtime has at least one reactor.
         let (own, reactor) = (Opener::new(data.reactors(), &server), &control.handles()[0]);
@@ -120,7 +120,7 @@ impl<'a> Machine<'a> {
             .filter(|(wanted, name)| wanted != name)
         {
             tracing::warn!(
-                "--head {wanted} is ignored: this machine has joined its pool as {name}; to rename it, remove it and let it join again"
+                "--server {wanted} is ignored: this server has joined its pool as {name}; to rename it, remove it and let it join again"
             );
         }
         let machine = Self {

@@ -59,6 +59,9 @@ impl<'a> Running<'a> {
         if let Some(failure) = &listeners.without_http {
             operations.without_http(failure);
         }
+        operations
+            .web
+            .get_or_init(|| listeners.web_urls(machine.args));
         let start_api = |(address, identity)| {
             let handler = Arc::clone(&operations) as Arc<_>;
             let guard = Arc::clone(&operations.certificates) as Arc<_>;

@@ -97,7 +97,7 @@ impl StandbyHandler {
             && view.serving.as_ref() != Some(&command.machine)
             && let Err(failure) = self.ask_serving(command)
         {
-            tracing::warn!(%failure, "the serving head was not told the new address");
+            tracing::warn!(%failure, "the active server was not told the new address");
         }
         Ok(())
     }
@@ -112,7 +112,7 @@ impl StandbyHandler {
             return Err(Failure::refused(format!(
                 "{serving} has just written a heartbeat to the devices, so it is not lost"
             ))
-            .advise("'ringfence machine list' shows the machines; a daemon that has just started needs 3 s to tell"));
+            .advise("'ringfence server list' shows the servers; a daemon that has just started needs 3 s to tell"));
         }
         let server = crate::recovery::server::Server {
             state: &self.state,
@@ -229,17 +229,17 @@ impl StandbyHandler {
                 );
             }
             Some(head) if !self.links.is_in_pool() && self.view().unserved_since.is_none() => {
-                format!("head {head} serves the pool")
+                format!("server {head} serves the pool")
             }
-            _ => "no head serves the pool, as far as this head can tell".to_owned(),
+            _ => "no server is active, as far as this one can tell".to_owned(),
         };
         if self.probes.is_removed() {
-            return Err(Failure::refused("this machine was removed from its pool")
+            return Err(Failure::refused("this server was removed from its pool")
                 .with_code(Code::Standby)
-                .advise("run 'ringfence pool leave' here"));
+                .advise("run 'ringfence server leave' here"));
         }
-        let failure = Failure::refused(format!("this head stands by, and {who}"));
-        let elsewhere = "run the command on the serving head; 'ringfence head list' shows the heads, and 'ringfence head switch NAME' \
+        let failure = Failure::refused(format!("this server stands by, and {who}"));
+        let elsewhere = "run the command on the active server; 'ringfence server list' shows the servers, and 'ringfence server switch NAME' \
              switches to another one";
         let advice = self.way_back().unwrap_or_else(|| elsewhere.to_owned());
         Err(failure.with_code(Code::Standby).advise(advice))
@@ -253,7 +253,7 @@ impl StandbyHandler {
         }
         let told = self.view().ask(Ask::Leave);
         if let Err(failure) = told {
-            tracing::warn!(%failure, "the serving head could not be notified, and lists this head until it is");
+            tracing::warn!(%failure, "the active server could not be notified, and lists this server until it is");
         }
         DeviceList::load(&self.state)?
             .clear()
@@ -312,7 +312,7 @@ api::handles! { StandbyHandler (self, operator, sink):
     },
     PoolJoin { paths, secret_file } => {
         if self.links.is_in_pool() {
-            return Err(Failure::refused("this head is a server of a pool that is made of local disks, and finds its devices automatically"));
+            return Err(Failure::refused("this server belongs to a pool that is made of local disks, and finds its devices automatically"));
         }
         self.devices
             .list(&self.state, paths, secret_file.as_deref())?;

@@ -57,19 +57,18 @@ impl WitnessHandler {
         let found = if self.probes.is_removed() {
             Some(problem(
                 "machine-removed",
-                "this machine was removed from its pool",
-                "run 'ringfence pool leave' here",
+                "this computer was removed from its pool",
+                "run 'ringfence server leave' here",
             ))
         } else if !self.links.witness_file().exists() {
-            let advice =
-                "remove this witness ('ringfence head remove' on a server), and let it join again";
+            let advice = "remove this witness ('ringfence server remove' on a server), and let it join again";
             Some(problem(
                 "witness-file",
                 "the file of this witness is missing, so it has no vote",
                 advice,
             ))
         } else {
-            let what = "no head serves the pool, as far as this witness can tell";
+            let what = "no server is active, as far as this witness can tell";
             let ago = self.probes.serving().map(|(_, ago)| ago);
             let since = ago
                 .and_then(|ago| Timestamp::now().checked_sub(ago).ok())
@@ -124,11 +123,11 @@ impl Handler for WitnessHandler {
                 Ok(Answer::Done)
             }
             _ if self.probes.is_removed() => {
-                Err(Failure::refused("this machine was removed from its pool")
-                    .advise("run 'ringfence pool leave' here"))
+                Err(Failure::refused("this computer was removed from its pool")
+                    .advise("run 'ringfence server leave' here"))
             }
             _ => Err(Failure::refused(
-                "this machine is a witness, and gives no commands to its pool",
+                "this computer is a witness, and gives no commands to its pool",
             )
             .with_code(Code::Standby)
             .advise("run the command on one of the servers")),
@@ -140,8 +139,8 @@ impl Handler for WitnessHandler {
 pub fn leave_machines(state: &Path, links: &Links, probes: &Probes) -> Result<(), Failure> {
     probes.check_all();
     if let Some(me) = links.me().filter(|_| !probes.is_removed()) {
-        return Err(Failure::refused("this machine is still a member of the pool, and may have a vote or the only copy of some data")
-            .advise(format!("remove it first: run 'ringfence head remove {}' on a server", me.name)));
+        return Err(Failure::refused("this computer still belongs to the pool, and may have a vote or the only copy of some data")
+            .advise(format!("remove it first: run 'ringfence server remove {}' on a server", me.name)));
     }
     machines::member::leave(
         links,
@@ -168,6 +167,7 @@ pub fn status_without_pool(state: &Path, health: Health) -> Status {
         health: Some(health),
         heads: Vec::new(),
         machines: Vec::new(),
+        web: None,
     }
 }
 

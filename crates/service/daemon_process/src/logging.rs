@@ -3,6 +3,7 @@
 use std::fmt;
 
 use api::plain::plain;
+use api::server_path::for_people;
 use tracing::field::Field;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::field::MakeExt;
@@ -100,6 +101,7 @@ fn fields() -> impl for<'writer> FormatFields<'writer> + Send + Sync + 'static {
     debug_fn(
         |writer: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug| {
             let value = format!("{value:?}");
+            let value = for_people(&value);
             match field.name() {
                 // What the `log` crate adds for itself.
                 name if name.starts_with("log.") => Ok(()),

@@ -19,16 +19,16 @@ pub(super) fn explain(address: &Address, error: &OpenError) -> Failure {
         OpenError::Libraries(_) => Failure::failed(message)
             .advise("install the libraries of Ceph 16 or later: 'apt install librbd1', 'dnf install librbd1'"),
         OpenError::Configuration(_) => Failure::not_found(message)
-            .advise("copy /etc/ceph/ceph.conf from a machine of the cluster ('ceph config generate-minimal-conf')"),
+            .advise("copy /etc/ceph/ceph.conf from a Ceph node ('ceph config generate-minimal-conf')"),
         OpenError::Keyring { .. } => Failure::refused(message).advise(
             "a key that begins with 'Ag' has the type aes256k, which needs librbd 19.2.6, 20.2.4 or later: upgrade librbd1 on \
-             this machine, or use a key of the type aes. If all keys in the file begin with 'AQ', the file is damaged",
+             this server, or use a key of the type aes. If all keys in the file begin with 'AQ', the file is damaged",
         ),
         OpenError::Refused { .. } => Failure::refused(message).advise(format!(
-            "install its key on this machine: ceph auth get-or-create client.{user} {caps} -o /etc/ceph/ceph.client.{user}.keyring"
+            "install its key on this server: ceph auth get-or-create client.{user} {caps} -o /etc/ceph/ceph.client.{user}.keyring"
         )),
         OpenError::Unreachable => Failure::not_found(message)
-            .advise("'ceph status' on this machine shows whether the cluster can be reached"),
+            .advise("'ceph status' on this server shows whether the cluster can be reached"),
         OpenError::NoPool(_) => {
             Failure::not_found(message).advise("'ceph osd pool ls' lists the pools")
         }
@@ -39,20 +39,20 @@ pub(super) fn explain(address: &Address, error: &OpenError) -> Failure {
             "check the pool and the namespace, or give it access: ceph auth caps client.{user} {caps}"
         )),
         OpenError::NoLock => Failure::refused(message).advise(format!(
-            "without that lock, several machines can write at once; enable it: 'rbd feature enable {image} exclusive-lock'"
+            "without that lock, several servers can write at once; enable it: 'rbd feature enable {image} exclusive-lock'"
         )),
         OpenError::Setting { name, safe, .. } => Failure::refused(message).advise(format!(
             "override it for this image: rbd config image set {image} {name} '{safe}'"
         )),
         OpenError::Unsupported => Failure::refused(message).advise(format!(
-            "on a machine of the cluster, 'rbd info {image}' shows its features. If 'rbd config image list {image}' shows a value \
+            "on a Ceph node, 'rbd info {image}' shows its features. If 'rbd config image list {image}' shows a value \
              for rbd_plugins, override it: rbd config image set {image} rbd_plugins ''"
         )),
         OpenError::DirtyCache => Failure::refused(message).advise(format!(
-            "'rbd status {image}' names the machine with the cache: stop the client there, and run 'rbd persistent-cache flush {image}'"
+            "'rbd status {image}' names the computer with the cache: stop the client there, and run 'rbd persistent-cache flush {image}'"
         )),
         OpenError::MayNotFence(_) => Failure::refused(message).advise(format!(
-            "a failed machine cannot be fenced without that permission; grant it: ceph auth caps client.{user} {caps}"
+            "a failed server cannot be fenced without that permission; grant it: ceph auth caps client.{user} {caps}"
         )),
         OpenError::MayNotList(_) => Failure::refused(message).advise(format!(
             "ceph auth caps client.{user} {caps}. If 'rbd info {image}' shows a data_pool, add the same profile for that pool"

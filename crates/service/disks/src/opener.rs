@@ -183,7 +183,7 @@ impl Opener {
     fn open_lent(&self, address: &links::Address) -> Result<Disk, Failure> {
         let links = self.links.as_ref().ok_or_else(|| {
             Failure::usage(format!("{address} can be opened only by a daemon"))
-                .advise("name the path of a disk in this machine")
+                .advise("name the path of a disk in this server")
         })?;
         Ok(Disk::lent(
             links.open(address)?,
@@ -218,7 +218,7 @@ impl Opener {
             NetworkError::NotReady(_) => Failure::refused(message)
                 .advise("bring the LUN online at its target, or name a portal that serves it"),
             NetworkError::Unsuitable(_) => Failure::refused(message)
-                .advise("check the LUN, and that this machine may write to it"),
+                .advise("check the LUN, and that this server may write to it"),
         }
     }
 }

@@ -22,7 +22,7 @@ impl SharedPool {
     pub fn lost(&self, device: &dyn Display) {
         if self.is_head.load(Ordering::SeqCst) {
             restart::start_again(&format!(
-                "this head no longer holds {device}: another head has taken it, or the device has lost its reservation"
+                "this server no longer holds {device}: another server has taken it, or the device has lost its reservation"
             ));
         }
     }

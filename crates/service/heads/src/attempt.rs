@@ -26,10 +26,10 @@ impl Attempt {
             (true, _) => "a firewall seems to block the port".to_owned(),
             (false, Some(other)) => {
                 format!(
-                    "it reaches {other}, so check the serving head's cable, switch port and VLAN"
+                    "it reaches {other}, so check the active server's cable, switch port and VLAN"
                 )
             }
-            (false, None) => "check the cables, switch ports and VLANs of both heads".to_owned(),
+            (false, None) => "check the cables, switch ports and VLANs of both servers".to_owned(),
         };
         let address = self.address;
         (!self.answers)

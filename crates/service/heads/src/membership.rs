@@ -38,7 +38,7 @@ impl Membership {
         let path = state.join(NAME);
         let damaged = |why: String| {
             Failure::failed(format!("{} cannot be used: {why}", path.display())).advise(
-                "it records the pool for which this head is a standby; remove it, restart the daemon, and join with 'ringfence pool join'",
+                "it records the pool for which this server is a standby; remove it, restart the daemon, and join with 'ringfence server join'",
             )
         };
         let content = match std::fs::read(&path) {

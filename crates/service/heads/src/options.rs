@@ -64,12 +64,10 @@ pub fn differences(ours: &Digests, theirs: &Digests) -> Vec<String> {
             .into_iter()
             .filter_map(|option| match (ours.get(option), theirs.get(option)) {
                 (Some(ours), Some(theirs)) if ours != theirs => {
-                    Some(format!("its {option} is not that of the head that serves"))
+                    Some(format!("its {option} is not that of the active server"))
                 }
-                (Some(_), None) => Some(format!("it has no {option}, as the head that serves has")),
-                (None, Some(_)) => Some(format!(
-                    "it has {option}, and the head that serves has none"
-                )),
+                (Some(_), None) => Some(format!("it has no {option}, as the active server has")),
+                (None, Some(_)) => Some(format!("it has {option}, and the active server has none")),
                 _ => None,
             });
     differ.collect()
@@ -144,10 +142,10 @@ mod tests {
         assert_eq!(
             told,
             [
-                "it has no --api, as the head that serves has",
-                "its --chap-file is not that of the head that serves",
-                "it has --tls-ca, and the head that serves has none",
-                "its alert ops is not that of the head that serves",
+                "it has no --api, as the active server has",
+                "its --chap-file is not that of the active server",
+                "it has --tls-ca, and the active server has none",
+                "its alert ops is not that of the active server",
             ]
         );
     }

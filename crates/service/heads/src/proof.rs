@@ -204,7 +204,7 @@ pub fn judge(
     let version = env!("CARGO_PKG_VERSION");
     if says.version != version {
         problems.push(format!(
-            "it runs version {}, the head that serves {version}",
+            "it runs version {}, the active server {version}",
             says.version
         ));
     }
@@ -221,7 +221,8 @@ pub fn judge(
 pub fn loss(subject: &str, forecast: &Forecast) -> Option<String> {
     if !forecast.opens {
         return Some(format!(
-            "{subject} lacks a majority of the devices, and could not open the pool"
+            "{subject} lacks a majority of the devices, and {}",
+            api::model::Head::CANNOT_OPEN
         ));
     }
     let describe = |(volume, lack): &(String, Lack)| match lack {

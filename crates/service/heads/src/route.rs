@@ -14,7 +14,7 @@ use crate::notice::Notice;
 
 /// How long a portal may take to accept.
 const CONNECT: Duration = Duration::from_secs(3);
-const INVALID: &str = "the answer is not from a head of this pool";
+const INVALID: &str = "the answer is not from a server of this pool";
 
 /// The way to the serving head.
 #[derive(Clone, Debug)]
@@ -55,15 +55,15 @@ impl Route {
                 return open(answer.as_bytes()).ok_or_else(|| Failure::failed(INVALID));
             }
         };
-        let mut failure = Failure::failed("the serving head has not published its address");
+        let mut failure = Failure::failed("the active server has not published its address");
         for portal in portals {
             let answer = ask_at(portal, line, patience);
             match answer.and_then(|answer| open(&answer).ok_or_else(|| io::Error::other(INVALID))) {
                 Ok(answer) => return Ok(answer),
                 Err(error) => {
-                    let message = format!("the serving head does not answer at {portal}: {error}");
+                    let message = format!("the active server does not answer at {portal}: {error}");
                     failure = Failure::new(FailureKind::Unreachable, message).advise(
-                        "heads reach each other at the addresses of 'serve --portal': check that no firewall blocks them",
+                        "servers reach each other at the addresses of 'serve --portal': check that no firewall blocks them",
                     );
                 }
             }

@@ -85,7 +85,7 @@ impl View {
     /// What is wrong with this head: what the serving head concludes, and what it knows itself.
     fn own_problems(&self) -> Vec<String> {
         if self.is_removed {
-            return vec!["it was removed from the pool, and will never take over: run 'ringfence pool leave' here".to_owned()];
+            return vec!["it was removed from the pool, and will never take over: run 'ringfence server leave' here".to_owned()];
         }
         let mut judged = self.judged().into_iter().flatten();
         let own = judged.find(|head| head.head == self.name);
@@ -96,7 +96,7 @@ impl View {
             }
         }
         if own.is_none() && problems.is_empty() {
-            problems.push("no serving head has confirmed that it can take over".to_owned());
+            problems.push("no active server has confirmed that it can take over".to_owned());
         }
         problems
     }
@@ -156,10 +156,10 @@ impl View {
             } else {
                 Level::Critical
             };
-            let what = "no head serves the pool, as far as this head can tell".to_owned();
+            let what = "no server is active, as far as this server can tell".to_owned();
             problems.push(Problem {
                 advice: Some(
-                    "'ringfence head list' shows why this head does not take over".to_owned(),
+                    "'ringfence server list' shows why this server does not take over".to_owned(),
                 ),
                 since,
                 ..problem("pool-not-served".to_owned(), level, what)
@@ -173,7 +173,7 @@ impl View {
             .find(|head| head.serving);
         if let Some(head) = serving.filter(|head| !head.problems.is_empty()) {
             let what = format!(
-                "head {} serves, and {}",
+                "server {} is active, and {}",
                 head.head,
                 head.problems.join("; ")
             );
@@ -185,10 +185,10 @@ impl View {
         }
         let own = self.own_problems();
         if !own.is_empty() {
-            let what = format!("this head stands by, and {}", own.join("; "));
+            let what = format!("this server stands by, and {}", own.join("; "));
             problems.push(problem("head".to_owned(), Level::Warning, what));
         }
-        let serving = self.serving.as_deref().unwrap_or("another head");
+        let serving = self.serving.as_deref().unwrap_or("another server");
         Health::new(problems, &format!("standing by; {serving} serves the pool"))
     }
 
@@ -201,11 +201,11 @@ impl View {
             return Err(Failure::refused(format!(
                 "{serving} serves the pool, and has just written a heartbeat to the devices"
             ))
-            .advise("'ringfence head switch NAME' switches to another head"));
+            .advise("'ringfence server switch NAME' switches to another server"));
         }
         if let Some(unknown) = heads.iter().find(|head| !self.others.contains(head)) {
             return Err(Failure::not_found(format!(
-                "{unknown} is not one of the other heads: {}",
+                "{unknown} is not one of the other servers: {}",
                 match self.others.is_empty() {
                     true => "none is known".to_owned(),
                     false => format!("they are {}", self.others.join(", ")),
@@ -219,10 +219,8 @@ impl View {
     /// Asks the head that serves.
     pub fn ask(&self, ask: Ask) -> Reply {
         let Some((route, secret, request)) = &self.talk else {
-            return Err(
-                Failure::refused("this head reaches no head that serves the pool")
-                    .advise("'ringfence head list' shows when one does"),
-            );
+            return Err(Failure::refused("this server reaches no active server")
+                .advise("'ringfence server list' shows when one does"));
         };
         let request = Request {
             ask,

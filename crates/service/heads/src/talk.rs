@@ -115,7 +115,7 @@ pub fn respond(
         && now.signs.contains(&request.counter);
     let reply = if !is_fresh {
         Err(Failure::refused(
-            "the head has seen an old heartbeat; it asks again",
+            "the server has seen an old heartbeat; it asks again",
         ))
     } else {
         answer(request)

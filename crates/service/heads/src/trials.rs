@@ -76,7 +76,7 @@ fn problem(head: &KnownHead, reserved: bool) -> Option<String> {
         .err()?,
     };
     Some(format!(
-        "nothing would prove that {name} is off ({why}); see 'ringfence head fence-by {name}'",
+        "nothing would prove that {name} is off ({why}); see 'ringfence server fence-by {name}'",
         name = head.name
     ))
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-const SCHEME: &str = "head://";
+use api::server_path::STORED_PREFIX as SCHEME;
 
 /// A file or block device of a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl FromStr for Address {
                 machine: machine.to_owned(),
                 path: path.into(),
             }),
-            _ => Err("a disk of another head is written head://NAME/PATH"),
+            _ => Err("a disk of another server is written SERVER:/path"),
         }
     }
 }

@@ -129,7 +129,7 @@ impl Channel {
             ClientConnection::new(Arc::clone(&identity.client), name).map_err(io::Error::other)?;
         match Self::handshake(connection.into(), socket)? {
             (channel, shown) if shown == *expected => Ok(channel),
-            _ => Err(io::Error::other("another machine answers there")),
+            _ => Err(io::Error::other("another computer answers there")),
         }
     }
 
@@ -249,7 +249,7 @@ impl Channel {
     /// The socket, without timeouts, and the state of TLS. Nothing may have arrived after the last line.
     pub(crate) fn into_parts(self) -> io::Result<(TcpStream, Connection)> {
         if !self.reader.buffer().is_empty() {
-            return Err(io::Error::other("the other machine sent data too early"));
+            return Err(io::Error::other("the other server sent data too early"));
         }
         let Tls { connection, socket } = self.reader.into_inner();
         socket.set_read_timeout(None)?;
@@ -279,9 +279,9 @@ fn plainly(error: io::Error) -> io::Error {
 pub fn unknown_request(error: &serde_json::Error) -> Failure {
     let version = env!("CARGO_PKG_VERSION");
     let message = format!(
-        "the other machine runs ringfence {version}, and does not know this request ({error})"
+        "the other server runs ringfence {version}, and does not know this request ({error})"
     );
-    Failure::refused(message).advise("nothing was changed; upgrade that machine, and try again")
+    Failure::refused(message).advise("nothing was changed; upgrade that server, and try again")
 }
 
 /// The failure when `machine` cannot be asked.

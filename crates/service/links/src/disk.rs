@@ -106,7 +106,7 @@ impl LentDisk {
     fn term(&self) -> io::Result<Ballot> {
         self.lender
             .term()
-            .ok_or_else(|| io::Error::other("this head does not serve"))
+            .ok_or_else(|| io::Error::other("this server does not serve"))
     }
 
     async fn read_as(

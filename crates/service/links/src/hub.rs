@@ -122,8 +122,8 @@ impl Links {
         let identity = Arc::new(Identity::load(state, is_new)?);
         let fence = FenceFile::open(state, is_new).map_err(|error| {
             Failure::failed(format!("{} cannot be used: {error}", state.join(fence::NAME).display())).advise(
-                "it records which head may write to this machine's disks, and must not be restored from a backup; move the \
-                 state directory away, and join again as a reinstalled machine does (docs/operators/servers.md)",
+                "it records which server may write to this server's disks, and must not be restored from a backup; move the \
+                 state directory away, and join again as a reinstalled server does (docs/operators/recovery.md)",
             )
         })?;
         let lender = Arc::new(Lender::new(
@@ -147,8 +147,8 @@ impl Links {
 
     fn started(&self) -> Result<&Started, Failure> {
         self.started.get().ok_or_else(|| {
-            Failure::refused("this daemon is not in a pool of several machines")
-                .advise("'ringfence head invite' lets another machine join")
+            Failure::refused("this daemon is not in a pool of several servers")
+                .advise("'ringfence server invite' lets another server join")
         })
     }
 
@@ -187,8 +187,8 @@ impl Links {
             .as_ref()
             .and_then(|roster| roster.named(name).cloned());
         peer.ok_or_else(|| {
-            Failure::not_found(format!("the pool has no machine named {name}"))
-                .advise("'ringfence machine list' shows them")
+            Failure::not_found(format!("the pool has no server or witness named {name}"))
+                .advise("'ringfence server list' shows them")
         })
     }
 
@@ -236,7 +236,7 @@ impl Links {
             .begin_term(self.seen_epoch.load(SeqCst), key);
         begun.map_err(|error| {
             Failure::failed(format!(
-                "the fence of this machine cannot be written: {error}"
+                "the fence of this server cannot be written: {error}"
             ))
         })
     }
@@ -251,7 +251,7 @@ impl Links {
     pub fn raise_fence(&self, ballot: Ballot) -> Result<(), Failure> {
         self.started()?.lender.raise(ballot).map_err(|error| {
             Failure::failed(format!(
-                "the fence of this machine cannot be written: {error}"
+                "the fence of this server cannot be written: {error}"
             ))
         })
     }
@@ -401,9 +401,9 @@ impl Links {
                     |own: Roster| own.pool == roster.pool && own.revision > roster.revision;
                 channel.send(&match caller.member() {
                     // Only a newer roster proves that. A machine with an older one, or with none, has missed a change itself.
-                    Err(_) if self.roster().is_some_and(is_newer) => {
-                        Err(Failure::not_found("this machine was removed from the pool"))
-                    }
+                    Err(_) if self.roster().is_some_and(is_newer) => Err(Failure::not_found(
+                        "this computer was removed from the pool",
+                    )),
                     Err(failure) => Err(failure),
                     Ok(peer) if peer.is_witness => Ok(()),
                     Ok(_) => self.adopt(roster),
@@ -451,7 +451,7 @@ impl Links {
             Some(me) if !me.is_witness && path.is_absolute() => Ok(path),
             Some(me) if me.is_witness && path == Path::new(WITNESS_PATH) => Ok(self.witness_file()),
             _ => Err(Failure::refused(format!(
-                "that machine does not lend {}",
+                "that server does not lend {}",
                 path.display()
             ))),
         }

@@ -53,8 +53,8 @@ impl Identity {
         let identity = pem.map_err(Into::into).and_then(|pem| Self::from_pem(&pem));
         identity.map_err(|error| {
             Failure::failed(format!("{} cannot be used: {error}", path.display())).advise(
-                "it is the key by which the other machines know this one; restore it, or replace this machine as \
-                 docs/operators/servers.md describes",
+                "it is the key by which the other servers know this one; restore it, or replace this one as \
+                 docs/operators/recovery.md describes",
             )
         })
     }

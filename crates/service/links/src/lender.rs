@@ -326,7 +326,7 @@ impl Lender {
         }
         match writer.token != NO_WRITER && writer.ballot < self.fence() {
             true => Err(Taken.into()),
-            false => Err(io::Error::other("this head has not taken the disk")),
+            false => Err(io::Error::other("this server has not taken the disk")),
         }
     }
 }

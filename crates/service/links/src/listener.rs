@@ -30,7 +30,7 @@ impl Caller {
     /// The machine, if it belongs to the pool.
     pub fn member(&self) -> Result<&Peer, Failure> {
         self.peer.as_ref().ok_or_else(|| {
-            Failure::refused("it does not know this machine as a member of its pool")
+            Failure::refused("it does not know this computer as a part of its pool")
                 .with_code(Code::NotPermitted)
         })
     }
@@ -73,7 +73,7 @@ pub(crate) fn listen(
                 _ => Failure::failed(message),
             };
             failure.advise(
-                "name a free port on an address of this machine: ringfence serve --link ADDR:PORT",
+                "name a free port on an address of this server: ringfence serve --link ADDR:PORT",
             )
         })
     };

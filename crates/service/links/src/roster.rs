@@ -64,7 +64,7 @@ impl Roster {
         let path = state.join(NAME);
         state_file::read_json(&path).map_err(|why| {
             Failure::failed(format!("{} cannot be used: {why}", path.display()))
-                .advise("it lists the machines of the pool, and is the same on each: copy it from another machine")
+                .advise("it lists the servers and the witness of the pool, and is the same on each: copy it from another server")
         })
     }
 }

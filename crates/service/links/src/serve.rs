@@ -189,7 +189,7 @@ impl Connection {
             }
             Kind::Unknown => Err(io::Error::new(
                 io::ErrorKind::Unsupported,
-                "the machine runs an older version, which does not know this request",
+                "the server runs an older version, which does not know this request",
             )),
             _ => self
                 .change(request)

@@ -418,7 +418,7 @@ fn only_heads_use_disks_and_a_witness_lends_only_its_file() {
     a.links.adopt(roster).unwrap();
     let failure = a.try_open("b", &b.file("1")).err().unwrap();
     assert!(
-        failure.message.contains("another machine answers"),
+        failure.message.contains("another computer answers"),
         "{failure}"
     );
 }
@@ -543,7 +543,7 @@ fn openssl_needs_tls_1_3_and_the_key_of_a_head() {
         line
     };
     assert!(answer("-tls1_3", Some(&a)).contains(&format!("\"size_bytes\":{DISK_BYTES}")));
-    assert!(answer("-tls1_3", Some(&stranger)).contains("does not know this machine"));
+    assert!(answer("-tls1_3", Some(&stranger)).contains("does not know this computer"));
     assert_eq!(answer("-tls1_3", None), "");
     assert_eq!(answer("-tls1_2", Some(&a)), "");
 }

@@ -28,12 +28,13 @@ pub fn machines(
         let state = states.iter().find(|state| state.name == peer.name);
         let reason = found.as_ref().and_then(|found| found.unreachable());
         let at_risk = match state.map(|state| &state.without_it) {
-            _ if roster.machines.len() == 1 => Some("the pool has no other machine".to_owned()),
+            _ if roster.machines.len() == 1 => Some("the pool has no other server".to_owned()),
             Some(forecast) if !forecast.opens => {
-                Some("the other machines would have no majority".to_owned())
+                Some(format!("the others would have {}", Machine::NO_MAJORITY))
             }
             Some(forecast) if forecast.unserved > 0 => loss("the pool", forecast),
-            _ => (is_serving && !has_standby).then(|| "no other head would take over".to_owned()),
+            _ => (is_serving && !has_standby)
+                .then(|| format!("no other server {}", Machine::NO_STANDBY)),
         };
         let link = |address: &std::net::SocketAddr| Link {
             address: *address,

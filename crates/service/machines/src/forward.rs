@@ -54,7 +54,7 @@ pub fn send(
     relay().unwrap_or_else(|error: io::Error| {
         let message = format!("the connection to {head} was lost before it answered ({error})");
         let failure = Failure::new(FailureKind::Unreachable, message)
-            .advise("the command may or may not have been carried out: list the object when a head serves again");
+            .advise("the command may or may not have been carried out: list the object when a server is active again");
         Err(channel.unanswered(head, failure))
     })
 }

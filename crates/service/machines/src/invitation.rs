@@ -73,7 +73,7 @@ impl FromStr for Invitation {
         let bytes = encoded.and_then(|encoded| URL_SAFE_NO_PAD.decode(encoded).ok());
         bytes.as_deref().and_then(decode).ok_or_else(|| {
             Failure::usage("the invitation is incomplete or mistyped")
-                .advise(format!("paste the whole line that 'ringfence head invite' printed; the invitation begins with {PREFIX}"))
+                .advise(format!("paste the whole line that 'ringfence server invite' printed; the invitation begins with {PREFIX}"))
         })
     }
 }
@@ -144,7 +144,7 @@ fn load(state: &Path, now: Timestamp) -> Result<Vec<Issued>, Failure> {
     let path = state.join(NAME);
     let issued: Option<Vec<Issued>> = state_file::read_json(&path).map_err(|why| {
         Failure::failed(format!("{} cannot be used: {why}", path.display()))
-            .advise("remove it, and invite the machine again")
+            .advise("remove it, and invite the server or witness again")
     })?;
     Ok(issued
         .into_iter()
@@ -218,11 +218,11 @@ fn find(
     let is_open =
         |it: &Issued| it.digest == digest && it.used_by.as_ref().is_none_or(|user| user == machine);
     let Some(at) = issued.iter().position(is_open) else {
-        return Err(
-            Failure::refused("the invitation has expired, or another machine has used it")
-                .with_code(Code::NotPermitted)
-                .advise("create a new one with 'ringfence head invite'"),
-        );
+        return Err(Failure::refused(
+            "the invitation has expired, or another computer has used it",
+        )
+        .with_code(Code::NotPermitted)
+        .advise("create a new one with 'ringfence server invite'"));
     };
     Ok((issued, at))
 }

@@ -54,7 +54,7 @@ pub fn describe(
     }
     if all.is_empty() {
         return Err(
-            Failure::refused("this machine has no address at which others can reach it")
+            Failure::refused("this computer has no address at which others can reach it")
                 .advise("connect it to a network, or name an address: ringfence serve --link ADDR"),
         );
     }
@@ -89,7 +89,7 @@ pub fn join(
         // Sparse: it takes only the space of what is put on it.
         new_file::create(&links.witness_file(), WITNESS_BYTES, Space::Sparse)?;
     }
-    let name = "the machine that made the invitation".to_owned();
+    let name = "the server that made the invitation".to_owned();
     let inviter = Peer {
         name,
         fingerprint,

@@ -12,8 +12,8 @@ use crate::probe::Probes;
 pub fn name_address(links: &Links, name: &str, to: Vec<SocketAddr>) -> Result<(), Failure> {
     let peer = links.peer(name)?;
     if peer.fingerprint == links.fingerprint()? {
-        return Err(Failure::usage(format!("{name} is this machine"))
-            .advise("run the command on a machine that does not reach it; 'ringfence serve --link' chooses where this one listens"));
+        return Err(Failure::usage(format!("{name} is this computer"))
+            .advise("run the command on a server that does not reach it; 'ringfence serve --link' chooses where this one listens"));
     }
     if !(1..=MOST_LINKS).contains(&to.len()) {
         return Err(Failure::usage(format!("name 1 to {MOST_LINKS} addresses")));
@@ -27,7 +27,7 @@ pub(crate) fn announced(links: &Links, probes: &Probes, known: &Peer, to: &[Sock
     if is_lost && to.iter().all(|link| !known.links.contains(link)) {
         let to = to.iter().copied().take(MOST_LINKS).collect();
         if let Err(failure) = links.note_move(known, to) {
-            tracing::debug!(%failure, "a machine does not answer where it says that it listens");
+            tracing::debug!(%failure, "a server or witness does not answer where it says that it listens");
         }
     }
 }

@@ -228,7 +228,9 @@ impl Probes {
         let is_disowned = is_disowned || self.links.is_disowned() == Some(true);
         self.links.set_disowned(is_disowned);
         if is_disowned && self.links.term().is_some() {
-            restart::start_again("another server says that this machine was removed from the pool");
+            restart::start_again(
+                "another server says that this computer was removed from the pool",
+            );
         }
     }
 

@@ -61,9 +61,9 @@ impl Requests {
             .map(|head| &**head)
             .filter(|head| !head.is_restarting());
         serving.ok_or_else(|| {
-            Failure::refused("that machine does not serve the pool at this moment")
+            Failure::refused("that server is not active at this moment")
                 .with_code(Code::TryAgain)
-                .advise("try again in a few seconds; an invitation works only while the head that made it serves")
+                .advise("try again in a few seconds; an invitation works only while the server that made it is active")
         })
     }
 
@@ -74,7 +74,7 @@ impl Requests {
             .links
             .upgrade()
             .filter(|links| links.me().is_some_and(|me| !me.is_witness));
-        links.ok_or_else(|| Failure::refused("that machine is not a server of the pool"))
+        links.ok_or_else(|| Failure::refused("that computer is not a server of the pool"))
     }
 }
 
@@ -123,7 +123,7 @@ impl Service for Requests {
             Call::HeadLine(line) => channel.send(&caller.head().and_then(|_| {
                 let answer = self.serving()?.head_line(line.as_bytes());
                 let answer = answer.ok_or_else(|| {
-                    Failure::refused("the serving head has a newer secret; it is asked again")
+                    Failure::refused("the active server has a newer secret; it is asked again")
                 })?;
                 Ok(String::from_utf8_lossy(&answer).into_owned())
             })),

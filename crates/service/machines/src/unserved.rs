@@ -35,7 +35,7 @@ pub fn machines(links: &Links, probes: &Probes, votes: &Votes) -> Vec<Machine> {
             links: peer.links.iter().map(link).collect(),
             encrypted: roster.encrypted,
             survives_loss: false,
-            at_risk: Some("no head serves the pool".to_owned()),
+            at_risk: Some("no server is active".to_owned()),
             resync_source: false,
         }
     };
@@ -56,19 +56,19 @@ pub fn advice(links: &Links, probes: &Probes, votes: &Votes) -> Option<String> {
         .collect();
     let lost = others.join(",");
     let recover = format!(
-        "if the disks of another server still exist, they may have newer data than this one: see docs/operators/servers.md; only if \
-         all other machines are lost for good: 'ringfence pool recover --lost {lost}'"
+        "if the disks of another server still exist, they may have newer data than this one: see docs/operators/recovery.md; only if \
+         all other servers are lost for good: 'ringfence pool recover --lost {lost}'"
     );
     if silent.is_empty() {
         return Some(format!(
-            "attach the missing disks ('ringfence head list' names them); {recover}"
+            "attach the missing disks ('ringfence server list' names them); {recover}"
         ));
     }
     let commands = silent
         .iter()
-        .map(|name| format!("'ringfence machine address {name} ADDRESS'"));
+        .map(|name| format!("'ringfence server address {name} ADDRESS'"));
     Some(format!(
-        "check this machine's network, because the others may serve the pool without it; start ringfence on {}; if a machine has \
+        "check this server's network, because the others may serve the pool without it; start ringfence on {}; if one has \
          a new address: {}; {recover}",
         silent.join(" or "),
         commands.collect::<Vec<_>>().join(", ")
@@ -78,7 +78,7 @@ pub fn advice(links: &Links, probes: &Probes, votes: &Votes) -> Option<String> {
 /// Refuses a takeover that cannot happen. No word of an operator replaces a majority.
 pub fn check_take_over(links: &Links, probes: &Probes, votes: &Votes) -> Result<(), Failure> {
     if votes.is_waiting {
-        return Err(Failure::refused("this head still waits for the heartbeat of another one")
+        return Err(Failure::refused("this server still waits for the heartbeat of another one")
             .with_code(Code::TryAgain)
             .advise("with a majority it takes over by itself; otherwise 'ringfence health' says what to do in a few seconds"));
     }
@@ -92,5 +92,5 @@ pub fn check_take_over(links: &Links, probes: &Probes, votes: &Votes) -> Result<
             votes.reached
         ),
     };
-    Err(Failure::refused(format!("this head cannot take over: {why}")).advise(advice))
+    Err(Failure::refused(format!("this server cannot take over: {why}")).advise(advice))
 }

@@ -74,7 +74,7 @@ fn parse(options: &Options) -> Result<Settings<'_>, MethodFailure> {
         .filter(|path| path.is_absolute());
     let socket = socket.ok_or_else(|| {
         MethodFailure::Option(
-            "stonith:qmp needs socket=PATH, the absolute path of the machine's QMP socket".into(),
+            "stonith:qmp needs socket=PATH, the absolute path of the guest's QMP socket".into(),
         )
     })?;
     let wrong = |name: &str, given: &str, all: &str| {
@@ -321,7 +321,7 @@ fn does_not_run(monitor: &mut Monitor, socket: &Path) -> Result<Proof, MethodFai
     } else {
         Err(MethodFailure::Refused {
             what: "QMP query-status".into(),
-            reason: "QEMU reports that the machine is running".into(),
+            reason: "QEMU reports that the guest is running".into(),
         })
     }
 }

@@ -86,7 +86,7 @@ pub(super) fn fence(
         Some(STATUS_OFF) => Ok(Proof(format!("{agent} says that it is off"))),
         Some(0) => Err(MethodFailure::Refused {
             what: format!("{agent} off"),
-            reason: "it reported success, but its status shows that the machine is on".into(),
+            reason: "it reported success, but its status shows that the computer is on".into(),
         }),
         _ => Err(MethodFailure::Refused {
             what: format!("{agent} status"),
@@ -200,7 +200,7 @@ mod tests {
         let agent = agent(directory.path(), "test $o_action = off && exit 0");
         let failure = fence(&agent, &Options::new(), "vm1", LONG).unwrap_err();
         assert!(
-            failure.to_string().contains("the machine is on"),
+            failure.to_string().contains("the computer is on"),
             "{failure}"
         );
     }

@@ -136,7 +136,7 @@ impl PlexMap {
             PlexLayout::Linear => {
                 if plex.columns.len() != 1 {
                     let count = plex.columns.len();
-                    return Err(layout(format!("a linear plex with {count} columns")));
+                    return Err(layout(format!("a linear copy with {count} columns")));
                 }
                 None
             }
@@ -149,7 +149,7 @@ impl PlexMap {
                     )));
                 }
                 if plex.columns.is_empty() {
-                    return Err(layout("a striped plex without columns".into()));
+                    return Err(layout("a striped copy without columns".into()));
                 }
                 Some(stripe_unit_bytes)
             }
@@ -172,7 +172,7 @@ impl PlexMap {
             lengths.push(length);
         }
         let backed_bytes = capacity_bytes(plex.layout, lengths.into_iter())
-            .ok_or_else(|| layout("a plex with more bytes than can be counted".into()))?;
+            .ok_or_else(|| layout("a copy with more bytes than can be counted".into()))?;
         if backed_bytes < size_bytes {
             return Err(MapError::TooShort {
                 backed_bytes,
@@ -262,7 +262,7 @@ impl Map {
     /// [`MapError`] when the record is not one that can be served.
     pub fn new(record: &VolumeRecord) -> Result<Map, MapError> {
         if record.plexes.is_empty() || record.plexes.len() > MAX_PLEXES {
-            let problem = format!("{} plexes", record.plexes.len());
+            let problem = format!("{} copies", record.plexes.len());
             return Err(MapError::Layout { problem });
         }
         if record.keys.is_empty() {

@@ -46,9 +46,9 @@ fn refused(daemon: &Daemon, arguments: &[&str], words: &str) -> Result<()> {
 fn addresses(lab: &mut Lab) -> Result<()> {
     let head = &lab.heads[A];
     for (address, words) in [
-        ("10.79.0.12", "head b"),
-        ("fd79::12", "head b"),
-        ("10.79.1.11", "this machine"),
+        ("10.79.0.12", "server b"),
+        ("fd79::12", "server b"),
+        ("10.79.1.11", "this server"),
         ("10.79.0.1", "hardware address"),
         ("fd79::1", "hardware address"),
     ] {
@@ -106,7 +106,7 @@ fn late_carrier(lab: &mut Lab) -> Result<()> {
                 && said.serving == Some(A)
                 && said
                     .words
-                    .contains("head a serves, and its interface front")
+                    .contains("server a is active, and its interface front")
         })?;
     }
     lab.network.plug(NAMES[B], &["front"], true)?;
@@ -136,7 +136,7 @@ fn on_tgt(lab: &mut Lab) -> Result<()> {
     lab.use_volumes()?;
     lab.heads[A].kill()?;
     lab.wait_until(B, "CRITICAL", |said| {
-        said.level == "critical" && said.words.contains("no head serves the pool, as far")
+        said.level == "critical" && said.words.contains("no server is active, as far")
     })?;
     lab.heads[B].cli_ok(&["head", "take-over", "--dead", NAMES[A], "--yes"])?;
     lab.use_volumes()?;

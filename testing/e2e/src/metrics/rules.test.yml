@@ -19,7 +19,7 @@ tests:
           - exp_labels: { job: ringfence, instance: a, severity: critical }
             exp_annotations:
               summary: "ringfence on a does not answer"
-              description: "Guests cannot use its volumes unless another machine serves them. On it: systemctl status ringfence"
+              description: "Guests cannot use its volumes unless another server serves them. On it: systemctl status ringfence"
       - alertname: RingfenceProblem
         eval_time: 0m
         exp_alerts: []
@@ -29,7 +29,7 @@ tests:
           - exp_labels: { instance: a, problem: "device-failed:disk1", severity: warning }
             exp_annotations:
               summary: "device-failed:disk1 on a"
-              description: "'ringfence status' on that machine says what is wrong and what to do."
+              description: "'ringfence status' on that server says what is wrong and what to do."
 
   - interval: 1m
     input_series:
@@ -48,7 +48,7 @@ tests:
         exp_alerts:
           - exp_labels: { instance: a, of: member, severity: info }
             exp_annotations:
-              summary: "A virtual machine was fenced on a"
+              summary: "A guest was fenced on a"
               description: "Who and by whom: ringfence events --since 10m --kind fenced,member-fenced"
       - alertname: RingfenceFenced
         eval_time: 25m
@@ -101,4 +101,4 @@ tests:
           - exp_labels: { instance: a, alert: chat, severity: warning }
             exp_annotations:
               summary: "The alert chat of a cannot be delivered"
-              description: "'ringfence alert list' on that machine shows the receiver's answer."
+              description: "'ringfence alert list' on that server shows the receiver's answer."

@@ -183,7 +183,7 @@ impl Lab {
     fn leave(&mut self, machine: usize) -> Result<()> {
         eventually("the removed machine to notice", || {
             let health = self.health(machine)?;
-            ensure!(health.to_string().contains("pool leave"), "{health}");
+            ensure!(health.to_string().contains("server leave"), "{health}");
             Ok(())
         })?;
         self.machines[machine].cli_ok(&["pool", "leave"])?;

@@ -146,7 +146,7 @@ pub enum Event {
         /// The epoch that begins with this event.
         epoch: u64,
     },
-    /// A member has access again, but it is not known whether its machine has rebooted since it was fenced.
+    /// A member has access again, but it is not known whether its guest has rebooted since it was fenced.
     #[display(
         "domain {domain}: WARNING: it is not known whether {member} has rebooted since it was fenced; if it has not, its pending writes \
          now reach the volumes"

@@ -296,7 +296,7 @@ pub enum RequestError {
     /// The machine that asks for its access is still in the boot in which it lost it.
     #[error(
         "{member} has not rebooted since it was fenced, so its pending writes would overwrite the data of the other members; restart the \
-         machine"
+         guest"
     )]
     SameBoot {
         /// The member.

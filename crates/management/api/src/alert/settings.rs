@@ -83,7 +83,7 @@ pub struct Alert {
     /// Its other settings.
     #[serde(flatten)]
     pub options: Options,
-    /// The identifier of a webhook, the same on all heads.
+    /// The identifier of a webhook, the same on all servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
     /// Why the receiver cannot be reached; null when no failure is known.
@@ -202,7 +202,7 @@ impl Alert {
         address::hide(text, secrets)
     }
 
-    /// Forgets the problems that another head reports from now on. Returns whether there were any.
+    /// Forgets the problems that another server reports from now on. Returns whether there were any.
     pub fn forget(&mut self, now: Timestamp) -> bool {
         // A start that failed is this machine's own problem.
         let forgotten = self.told.extract_if(.., |id, _| id != NOT_STARTED);

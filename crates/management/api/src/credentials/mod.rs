@@ -16,7 +16,7 @@ pub use chap::{ChapAccount, ChapUser};
 /// The shortest secret in bytes: 96 bits (RFC 7143 9.2.1).
 pub const SECRET_MIN_BYTES: usize = 12;
 
-/// A webhook. The type has no room for a program, so a pool cannot make a machine run one.
+/// A webhook. The type has no room for a program, so a pool cannot make a server run one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Webhook {
@@ -85,7 +85,7 @@ impl Saved {
     }
 }
 
-/// What the serving head writes on the devices, so that a standby can tell whether its copy is current.
+/// What the active server writes on the devices, so that a standby can tell whether its copy is current.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digests {
     /// Of the whole document.

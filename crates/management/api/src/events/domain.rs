@@ -57,7 +57,7 @@ pub enum DomainEvent {
         /// Who requested it.
         by: Operator,
     },
-    /// A virtual machine became a member.
+    /// A guest became a member.
     #[display("domain {domain}: member {member} ({}, votes {votes}, fenced by {}) added by {by}", initiators.join(", "), methods.join(", "))]
     MemberAdded {
         /// The domain.
@@ -73,7 +73,7 @@ pub enum DomainEvent {
         /// Who requested it.
         by: Operator,
     },
-    /// A virtual machine is no longer a member.
+    /// A guest is no longer a member.
     #[display("domain {domain}: member {member} removed by {by}")]
     MemberRemoved {
         /// The domain.

@@ -29,7 +29,7 @@ pub enum Event {
         pid: u32,
         /// The bound portals.
         portals: Vec<String>,
-        /// How the previous daemon ended: `daemon` if only the daemon died, `machine` if the whole machine went down; missing
+        /// How the previous daemon ended: `daemon` if only the daemon died, `machine` if the whole server went down; missing
         /// after a clean shutdown.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         after_crash: Option<Crash>,
@@ -496,7 +496,7 @@ pub enum Event {
         by: Operator,
     },
     /// A copy was removed from a mirrored volume.
-    #[display("{volume}: mirror on {} removed by {by}", devices.join(", "))]
+    #[display("{volume}: copy on {} removed by {by}", devices.join(", "))]
     MirrorRemoved {
         /// The volume.
         volume: String,
@@ -505,7 +505,7 @@ pub enum Event {
         /// Who requested it.
         by: Operator,
     },
-    /// The plexes and the replicas of the keys were compared.
+    /// The copies of the data and of the keys were compared.
     #[display("{volume}: verified by {by}, {}", differences(*mismatched_bytes, *repaired_bytes))]
     VolumeVerified {
         /// The volume.
@@ -527,21 +527,21 @@ pub enum Event {
         /// Who requested it.
         by: Operator,
     },
-    /// The daemon added a witness to a pool with two devices, as a third place for configuration and keys.
-    #[display("witness {device} ({path}) added beside two devices")]
+    /// The daemon added a tiebreaker to a pool with two devices, as a third place for configuration and keys.
+    #[display("tiebreaker {device} ({path}) added beside two devices")]
     WitnessAdded {
         /// The device.
         device: String,
         /// The path of the device.
         path: String,
     },
-    /// A witness is not needed any more.
-    #[display("witness {device} removed")]
+    /// A tiebreaker is not needed any more.
+    #[display("tiebreaker {device} removed")]
     WitnessRemoved {
         /// The device.
         device: String,
     },
-    /// An operator chose one replica of the keys over the quorum.
+    /// An operator chose one copy of the keys over the quorum.
     #[display("{volume}: keys RECOVERED from {device} (sequence {copy_sequence}){} by {by}", lost_until(*until))]
     KeysRecovered {
         /// The volume.
@@ -594,7 +594,7 @@ pub enum Event {
     /// Events of schedules of snapshots.
     #[serde(untagged)]
     Schedule(super::schedule::ScheduleEvent),
-    /// Events of heads that share the pool.
+    /// Events of servers that share the pool.
     #[serde(untagged)]
     Head(HeadEvent),
 }

@@ -6,140 +6,137 @@ use serde::{Deserialize, Serialize};
 use super::Operator;
 use super::text::after;
 
-/// What happened among the heads.
+/// What happened among the servers.
 #[derive(Clone, Debug, Display, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum HeadEvent {
-    /// A head became a standby for the pool.
-    #[display("head {head} is now a standby for the pool")]
+    /// A server became a standby for the pool.
+    #[display("server {head} is now a standby for the pool")]
     HeadJoined {
-        /// The head.
+        /// The server.
         head: String,
     },
-    /// A head is no longer a standby.
-    #[display("head {head} is no longer a standby")]
+    /// A server is no longer a standby.
+    #[display("server {head} is no longer a standby")]
     HeadLeft {
-        /// The head.
+        /// The server.
         head: String,
     },
-    /// An operator removed a head that is permanently gone.
+    /// An operator removed a server that is permanently gone.
     #[display(
-        "head {head} was removed{}, by {by}",
+        "server {head} was removed{}, by {by}",
         if *declared_dead { " and declared dead" } else { "" }
     )]
     HeadRemoved {
-        /// The head.
+        /// The server.
         head: String,
         /// The operator declared that it is off, so it was not fenced.
         declared_dead: bool,
         /// Who removed it.
         by: Operator,
     },
-    /// The serving head hands the pool over, because initiators cannot reach it at a pool address.
-    #[display("head {head} hands the pool over to {to}: {reason}")]
+    /// The active server hands the pool over, because initiators cannot reach it at a pool address.
+    #[display("server {head} hands the pool over to {to}: {reason}")]
     HeadHandsOver {
-        /// This head.
+        /// This server.
         head: String,
-        /// The head that takes over.
+        /// The server that takes over.
         to: String,
         /// What is wrong with the link.
         reason: String,
     },
-    /// This head serves the pool now. The previous head was first blocked from the devices.
-    #[display(
-        "head {head} SERVES the pool now{}",
-        after(" in the place of ", before)
-    )]
+    /// This server serves the pool now. The previous server was first blocked from the devices.
+    #[display("server {head} is ACTIVE now{}", after(" in the place of ", before))]
     HeadServes {
-        /// This head.
+        /// This server.
         head: String,
-        /// The head that served before; null if it was this head.
+        /// The server that served before; null if it was this server.
         before: Option<String>,
     },
-    /// This head has stopped serving and stands by.
-    #[display("head {head} stands by: {reason}")]
+    /// This server has stopped serving and stands by.
+    #[display("server {head} stands by: {reason}")]
     HeadStandsBy {
-        /// This head.
+        /// This server.
         head: String,
         /// The reason.
         reason: String,
     },
-    /// A fence agent powered a head off, so that another head can take over.
-    #[display("head {head} is off: {proof}")]
+    /// A fence agent powered a server off, so that another server can take over.
+    #[display("server {head} is off: {proof}")]
     HeadFenced {
-        /// The head.
+        /// The server.
         head: String,
         /// The proof.
         proof: String,
     },
-    /// There is no proof that a head has stopped writing to the devices, so another head cannot take over.
-    #[display("head {head} COULD NOT BE FENCED: {reason}")]
+    /// There is no proof that a server has stopped writing to the devices, so another server cannot take over.
+    #[display("server {head} COULD NOT BE FENCED: {reason}")]
     HeadNotFenced {
-        /// The head.
+        /// The server.
         head: String,
         /// The reason.
         reason: String,
     },
-    /// An operator declared that a head is off.
-    #[display("head {head} is off, says {by}")]
+    /// An operator declared that a server is off.
+    #[display("server {head} is off, says {by}")]
     HeadDeclaredDead {
-        /// The head.
+        /// The server.
         head: String,
         /// Who declared it.
         by: Operator,
     },
-    /// An operator chose how a head is fenced.
-    #[display("head {head} is fenced by {} from now on, by {by}", methods.join(", "))]
+    /// An operator chose how a server is fenced.
+    #[display("server {head} is fenced by {} from now on, by {by}", methods.join(", "))]
     HeadMethodsSet {
-        /// The head.
+        /// The server.
         head: String,
         /// The methods, without the options of agents.
         methods: Vec<String>,
         /// Who chose.
         by: Operator,
     },
-    /// An operator created an invitation for a machine.
+    /// An operator created an invitation for a server or a witness.
     #[display("an invitation for a {role} was created, by {by}")]
     MachineInvited {
-        /// What the machine becomes: `server` or `witness`.
+        /// What the invited computer becomes: `server` or `witness`.
         role: String,
         /// Who created it.
         by: Operator,
     },
-    /// A machine has joined the pool with an invitation.
+    /// A server or a witness has joined the pool with an invitation.
     #[display("{machine} has joined the pool as a {role}")]
     MachineJoined {
-        /// The machine.
+        /// The server or the witness.
         machine: String,
         /// What it is: `server` or `witness`.
         role: String,
     },
     /// An operator removed a server or a witness.
-    #[display("machine {machine} was removed, by {by}")]
+    #[display("{machine} was removed from the pool, by {by}")]
     MachineRemoved {
-        /// The machine.
+        /// The server or the witness.
         machine: String,
         /// Who removed it.
         by: Operator,
     },
-    /// A machine of the pool does not answer on any link.
-    #[display("machine {machine} is UNREACHABLE: {reason}")]
+    /// A server or witness of the pool does not answer on any link.
+    #[display("{machine} is UNREACHABLE: {reason}")]
     MachineUnreachable {
-        /// The machine.
+        /// The server or the witness.
         machine: String,
         /// The reason.
         reason: String,
     },
-    /// A machine that was unreachable answers again.
-    #[display("machine {machine} answers again")]
+    /// A server or witness that was unreachable answers again.
+    #[display("{machine} answers again")]
     MachineBack {
-        /// The machine.
+        /// The server or the witness.
         machine: String,
     },
-    /// A machine does not answer on one of its links, but does on another.
+    /// A server or witness does not answer on one of its links, but does on another.
     #[display("the link {address} to {machine} is DOWN")]
     LinkDown {
-        /// The machine.
+        /// The server or the witness.
         machine: String,
         /// The link.
         address: String,
@@ -147,7 +144,7 @@ pub enum HeadEvent {
     /// A link that was down works again.
     #[display("the link {address} to {machine} works again")]
     LinkUp {
-        /// The machine.
+        /// The server or the witness.
         machine: String,
         /// The link.
         address: String,
@@ -155,13 +152,13 @@ pub enum HeadEvent {
     /// A shutdown waits, because another server is copying data that only this one has.
     #[display("the shutdown of {machine} waits until the other copies are current")]
     ShutdownWaits {
-        /// This machine.
+        /// This server.
         machine: String,
     },
-    /// An operator requested a switch to another head.
-    #[display("head {head} is to serve, by {by}")]
+    /// An operator requested a switch to another server.
+    #[display("server {head} is to become active, by {by}")]
     HeadSwitched {
-        /// The head that takes over.
+        /// The server that takes over.
         head: String,
         /// Who requested it.
         by: Operator,

@@ -38,7 +38,7 @@ pub struct LogEntry {
     /// What happened.
     #[serde(flatten)]
     pub event: Event,
-    /// Set if another head has recorded the event.
+    /// Set if another server has recorded the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copied_from: Option<CopiedFrom>,
 }
@@ -46,9 +46,9 @@ pub struct LogEntry {
 /// Where an event was recorded first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopiedFrom {
-    /// The name of the head.
+    /// The name of the server.
     pub head: String,
-    /// The event's sequence number in the log of that head.
+    /// The event's sequence number in the log of that server.
     pub sequence: u64,
 }
 
@@ -77,7 +77,7 @@ pub enum Operator {
         /// Where it called from.
         peer: String,
     },
-    /// At another head of the pool, or that head by itself.
+    /// At another server of the pool, or that server by itself.
     Head {
         /// Its name.
         head: String,

@@ -12,11 +12,11 @@ use crate::names::shell_word;
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Crash {
-    /// It was killed or died, while the machine kept running.
+    /// It was killed or died, while the server kept running.
     #[display("after a crash: the previous daemon was killed or died")]
     Daemon,
-    /// The machine went down with it.
-    #[display("after a crash: the machine went down while the daemon served")]
+    /// The server went down with it.
+    #[display("after a crash: the server went down while the daemon served")]
     Machine,
 }
 

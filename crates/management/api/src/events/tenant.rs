@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::Event;
 use crate::names::{DOMAIN_PREFIX, tenant};
 
-/// What a tenant is told instead of a reason that may name devices or machines.
+/// What a tenant is told instead of a reason that may name devices or servers.
 pub const WITHHELD: &str = "the storage has a problem; ask your provider";
 
 const KINDS: &str = "boot-unknown chap-added chap-removed cleared domain-created domain-deleted domain-volume-added \

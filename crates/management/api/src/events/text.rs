@@ -5,6 +5,7 @@ use std::fmt;
 use super::{Actor, LogEntry, Operator, Party};
 use crate::model::LostUntil;
 use crate::plain::plain;
+use crate::server_path::for_people;
 use crate::size::HumanSize;
 
 impl fmt::Display for Operator {
@@ -17,7 +18,7 @@ impl fmt::Display for Operator {
                 peer,
             }
             | Self::Token { token: name, peer } => write!(f, "{name} ({peer})"),
-            Self::Head { head } => write!(f, "head {head}"),
+            Self::Head { head } => write!(f, "server {head}"),
             Self::Schedule { schedule } => write!(f, "schedule {schedule}"),
         }
     }
@@ -71,7 +72,7 @@ impl fmt::Display for LogEntry {
             Some(from) => format!("on {}: {}", from.head, self.event),
             None => self.event.to_string(),
         };
-        write!(f, "{:.3}  {}", self.time, plain(&words))
+        write!(f, "{:.3}  {}", self.time, plain(&for_people(&words)))
     }
 }
 

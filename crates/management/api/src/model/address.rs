@@ -12,7 +12,7 @@ pub struct PoolAddress {
     pub address: IpAddr,
     /// The prefix length of its network.
     pub prefix: u8,
-    /// The network interface on every head. Null means the interface that is in the address's network.
+    /// The network interface on every server. Null means the interface that is in the address's network.
     pub interface: Option<String>,
     /// The TCP port that initiators connect to.
     pub tcp_port: u16,

@@ -25,7 +25,7 @@ pub struct Connection {
 pub struct IscsiConnection {
     /// The name of the target.
     pub target: String,
-    /// The portals, as `HOST:PORT`. If the pool has addresses, only those. `0.0.0.0` and `[::]` mean any address of the machine.
+    /// The portals, as `HOST:PORT`. If the pool has addresses, only those. `0.0.0.0` and `[::]` mean any address of the server.
     pub portals: Vec<String>,
     /// The LUN.
     pub lun: u16,

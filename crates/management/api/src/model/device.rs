@@ -44,7 +44,7 @@ pub struct Device {
     pub name: String,
     /// The path at which it was opened.
     pub path: PathBuf,
-    /// The machine that it is in, if the pool is made of the local disks of several. `path` is a path of that machine.
+    /// The server or witness that it is in, if the pool is made of the local disks of several. `path` is a path there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub head: Option<String>,
     /// UUID in its label.
@@ -93,7 +93,7 @@ words! {
     pub enum DeviceRole {
         /// The device stores volume data.
         Data => "data",
-        /// The device stores only the configuration and keys.
+        /// The device stores only the configuration and keys. It is a tiebreaker, or the file of a witness.
         Witness => "witness",
     }
 }

@@ -19,7 +19,7 @@ pub struct Domain {
     pub epoch: u64,
     /// Its volumes, by LUN.
     pub volumes: Vec<DomainVolume>,
-    /// The volume where members write their claims if they have no other connection to the head.
+    /// The volume where members write their claims if they have no other connection to the server.
     pub mailbox: DomainVolume,
     /// Its members, by name.
     pub members: Vec<DomainMember>,

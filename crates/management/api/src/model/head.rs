@@ -8,46 +8,53 @@ use serde::{Deserialize, Serialize};
 use super::words::words;
 
 words! {
-    /// The state of a head.
+    /// The state of a server.
     pub enum HeadState {
         /// It serves the pool.
         Active => "active",
-        /// It is running, and takes over when the active head fails.
+        /// It is running, and takes over when the active server fails.
         Standby => "standby",
         /// It has sent no heartbeat for some time.
         Silent => "silent",
-        /// Another head took over the pool from it, and it has sent no heartbeat since.
+        /// Another server took over the pool from it, and it has sent no heartbeat since.
         Fenced => "fenced",
     }
 }
 
-/// A head.
+/// A server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Head {
     /// Its name.
     pub head: String,
-    /// The state of the head.
+    /// The state of the server.
     pub state: HeadState,
     /// Milliseconds since its last heartbeat. Null if it has sent none since the pool was opened.
     pub seen_ms: Option<u64>,
     /// Its fence methods, in the order in which they are tried.
     pub methods: Vec<String>,
-    /// Milliseconds since the head that would take over verified that the fence agents for this head work. Null if no agent is
-    /// needed.
+    /// Milliseconds since the server that would take over verified that the fence agents for this server work. Null if no agent
+    /// is needed.
     #[serde(default)]
     pub tried_ms: Option<u64>,
     /// Whether it serves the pool.
     pub serving: bool,
-    /// Whether it has proven in the last 5 s that it would take over and serve every volume. For the active head: whether another
-    /// head has.
+    /// Whether it has proven in the last 5 s that it would take over and serve every volume. For the active server: whether
+    /// another server has.
     pub automatic: bool,
-    /// The addresses of its machine.
+    /// Its IP addresses.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
-    /// The features of the pool format that its version understands. A feature is used only when every head understands it.
+    /// The features of the pool format that its version understands. A feature is used only when every server understands it.
     #[serde(default)]
     pub features: Vec<String>,
-    /// Its problems: what prevents it from taking over, and how it differs from the active head.
+    /// Its problems: what prevents it from taking over, and how it differs from the active server.
     #[serde(default)]
     pub problems: Vec<String>,
+}
+
+impl Head {
+    /// Part of the problem of a server that is not in the network of a pool address. Released versions use the same words.
+    pub const NO_INTERFACE: &str = "no interface in the network";
+    /// Part of the problem of a standby that cannot become active. The web UI looks for these words too.
+    pub const CANNOT_OPEN: &str = "could not open the pool";
 }

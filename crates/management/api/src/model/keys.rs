@@ -35,9 +35,9 @@ pub struct Keys {
     pub reservation: Option<KeysReservation>,
     /// Registrants by initiator, ISID and target port.
     pub registrations: Vec<KeysRegistration>,
-    /// The replicas of the region.
+    /// The copies of the region.
     pub replicas: Vec<KeysReplica>,
-    /// Whether enough of the replicas are good.
+    /// Whether enough of the copies are good.
     pub quorum: Quorum,
 }
 
@@ -77,7 +77,7 @@ pub struct KeysRegistration {
     pub recovered: bool,
 }
 
-/// One replica of a private region.
+/// One copy of a private region.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KeysReplica {
     /// The device.
@@ -116,7 +116,7 @@ pub struct KeysRecovery {
     pub chosen: KeysCopy,
     /// The other versions, which would be lost.
     pub others: Vec<KeysCopy>,
-    /// The replicas that cannot be read, with device and reason. Their contents may be newer, and would be lost.
+    /// The copies that cannot be read, with device and reason. Their contents may be newer, and would be lost.
     pub unreadable: Vec<KeysReplica>,
     /// Identifies the state that was shown. `keys recover` does nothing if it finds a different state.
     pub proof: u64,

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use super::words::words;
 
 words! {
-    /// What a machine does for its pool.
+    /// Whether a computer of the pool is a server or a witness.
     pub enum MachineRole {
-        /// It is a head, and may have disks.
+        /// It is a server, and may have disks.
         Server => "server",
         /// It only votes. It holds the configuration and keys, no data, and never serves.
         Witness => "witness",
@@ -19,7 +19,7 @@ words! {
 }
 
 words! {
-    /// Whether a machine or a link can be reached from the serving head.
+    /// Whether a server, a witness or a link can be reached from the active server.
     pub enum Reachability {
         /// It answers.
         Online => "online",
@@ -30,7 +30,7 @@ words! {
     }
 }
 
-/// A machine of the pool.
+/// A server or a witness of a pool of local disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Machine {
     /// Its name.
@@ -47,33 +47,40 @@ pub struct Machine {
     pub votes: bool,
     /// Its devices, by name.
     pub devices: Vec<String>,
-    /// Where it listens for the other machines, the preferred link first.
+    /// Where it listens for the other servers, the preferred link first.
     pub links: Vec<Link>,
     /// Whether the data that it sends and receives is encrypted.
     pub encrypted: bool,
-    /// Whether every volume would still be served if this machine failed now.
+    /// Whether every volume would still be served if it failed now.
     pub survives_loss: bool,
     /// What its failure would stop. Null if nothing.
     pub at_risk: Option<String>,
-    /// Whether another machine is copying data that only this one has. A shutdown waits for that.
+    /// Whether another server is copying data that only this one has. A shutdown waits for that.
     pub resync_source: bool,
 }
 
-/// An address at which a machine listens for the others.
+impl Machine {
+    /// How `at_risk` ends if too few votes would remain. Released versions and the web UI use the same words.
+    pub const NO_MAJORITY: &str = "no majority";
+    /// How `at_risk` ends if no standby is ready. Released versions use the same words.
+    pub const NO_STANDBY: &str = "would take over";
+}
+
+/// An address at which a server or a witness listens for the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Link {
     /// The address and port.
     pub address: SocketAddr,
-    /// Whether the machine answers there.
+    /// Whether it answers there.
     pub state: Reachability,
 }
 
-/// Lets one machine join the pool.
+/// Lets one server or witness join the pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Invitation {
-    /// The text for `pool join --invitation`. It is a secret, and works once.
+    /// The text for `server join --invitation`. It is a secret, and works once.
     pub invitation: String,
-    /// What the machine becomes.
+    /// What the invited computer becomes.
     pub role: MachineRole,
     /// When it expires.
     pub expires: Timestamp,
@@ -86,7 +93,7 @@ pub struct ServerRecovery {
     pub pool: String,
     /// The server that continues.
     pub server: String,
-    /// The machines that are removed.
+    /// The servers and witnesses that are removed.
     pub lost: Vec<String>,
     /// False for a dry run.
     pub recovered: bool,
@@ -98,7 +105,7 @@ pub struct ServerRecovery {
     pub devices: Vec<String>,
     /// The server's own devices that were not found, or have failed.
     pub devices_missing: Vec<String>,
-    /// The devices of the lost machines. They leave the pool.
+    /// The devices of the lost servers. They leave the pool.
     pub devices_lost: Vec<String>,
     /// The addresses of the pool, which stay.
     pub addresses: Vec<IpAddr>,

@@ -17,6 +17,7 @@ mod pool;
 mod registrants;
 mod repair;
 mod schedule;
+mod server;
 mod setting;
 mod snapshot;
 mod tenant;
@@ -52,6 +53,7 @@ pub use repair::{Repair, RepairMode, VolumeRepair, VolumeRepairState, repair_aft
 pub use schedule::{At, Calendar, NewSchedule, Schedule, schedule_period, verify_period};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+pub use server::{Failover, LocalDisks, Server, ServerState};
 pub use setting::Writes;
 pub use snapshot::{
     ChangedRange, Origin, Rollback, SNAPSHOT_READ_BYTES, Snapshot, SnapshotChanges, SnapshotData,
@@ -120,12 +122,15 @@ pub struct Status {
     /// The health of the daemon. Null if the daemon does not report it.
     #[serde(default)]
     pub health: Option<Health>,
-    /// The heads that share the pool, sorted by name. Empty if the pool is not shared.
+    /// The servers that share the pool, sorted by name. Empty if the pool is not shared.
     #[serde(default)]
     pub heads: Vec<Head>,
-    /// The machines, if the pool is made of the local disks of several.
+    /// The servers and the witness, if the pool is made of the local disks of several servers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub machines: Vec<Machine>,
+    /// The URLs of the web UI. Empty if the daemon does not serve it. Only the active server reports them, and not to a tenant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub web: Option<Vec<String>>,
 }
 
 /// A certificate that the daemon knows, or refuses.
@@ -150,7 +155,7 @@ pub struct CertificateInfo {
 pub struct StatusWrites {
     /// Volumes that acknowledge a write when it is on the disk.
     pub durable: usize,
-    /// Volumes that acknowledge a write when the machine has received it.
+    /// Volumes that acknowledge a write when the server has received it.
     pub cached: usize,
 }
 

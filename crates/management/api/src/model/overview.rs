@@ -40,9 +40,9 @@ pub struct Summary {
     pub devices: Vec<Device>,
     /// The jobs in progress.
     pub jobs: Vec<Job>,
-    /// The heads, without the times that they were last seen.
+    /// The servers, without the times that they were last seen.
     pub heads: Vec<Head>,
-    /// The machines, if the pool is made of local disks.
+    /// The servers and the witness, if the pool is made of local disks.
     pub machines: Vec<Machine>,
 }
 

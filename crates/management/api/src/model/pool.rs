@@ -67,7 +67,7 @@ pub struct MissingDevice {
     pub device: String,
     /// Its last known path.
     pub path: String,
-    /// Whether that path exists on this machine.
+    /// Whether that path exists on this server.
     pub exists: bool,
 }
 

@@ -106,7 +106,7 @@ words! {
         Suspended => "suspended",
         /// An older version created the pool. Automatic repair is disabled until an operator chooses a setting.
         Unset => "unset",
-        /// Automatic repair is enabled, but waits until every head is upgraded.
+        /// Automatic repair is enabled, but waits until every server is upgraded.
         OldHead => "old-head",
     }
 }
@@ -130,7 +130,7 @@ words! {
         Suspended => "suspended",
         /// An operator cancelled the repair job.
         Cancelled => "cancelled",
-        /// A head of the pool runs a version that does not support repair.
+        /// A server of the pool runs a version that does not support repair.
         OldHead => "old-head",
         /// Too few devices are left to record a job.
         NoQuorum => "no-quorum",

@@ -146,7 +146,7 @@ pub struct NewSchedule {
     /// The local time of the snapshots, like `02:00`, or like `Sun 02:00` if the period is whole weeks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
-    /// The time zone of `at`, like `Europe/Berlin`. The default is that of the serving head.
+    /// The time zone of `at`, like `Europe/Berlin`. The default is that of the active server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
     /// How many of its snapshots each volume keeps, from 1 to 200.

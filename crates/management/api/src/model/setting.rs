@@ -9,7 +9,7 @@ words! {
         /// When it is on the disk. A power cut loses no acknowledged write, but each write waits for the disk
         #[default]
         Durable => "durable",
-        /// When this machine has received it. This is fast, but a power cut loses writes that the guest has not flushed
+        /// When this server has received it. This is fast, but a power cut loses writes that the guest has not flushed
         Cached => "cached",
     }
 }
@@ -22,7 +22,7 @@ impl Writes {
                 "durable (a power cut loses no acknowledged write; each write waits for the disk)"
             }
             Self::Cached => {
-                "cached (fast; a power cut of this machine loses writes that guests have not flushed)"
+                "cached (fast; a power cut of this server loses writes that guests have not flushed)"
             }
         }
     }

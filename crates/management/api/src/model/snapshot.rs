@@ -13,7 +13,7 @@ words! {
     pub enum SnapshotState {
         /// It can be read.
         Good => "good",
-        /// Its volume or its store cannot be read at the moment.
+        /// Its volume or its snapshot store cannot be read at the moment.
         Unavailable => "unavailable",
         /// It can never be read again, and can only be deleted.
         Lost => "lost",
@@ -41,7 +41,7 @@ pub struct Snapshot {
     pub group: Option<String>,
     /// Whether room is kept for all of its data.
     pub reserved: bool,
-    /// How much of its data is in the store, because the volume has changed there. Null unless it is good.
+    /// How much of its data is in the snapshot store, because the volume has changed there. Null unless it is good.
     pub saved_bytes: Option<u64>,
     /// The part of that which no other snapshot reads. Deleting the snapshot frees it. Null unless it is good.
     pub own_bytes: Option<u64>,
@@ -57,22 +57,22 @@ pub struct Snapshot {
     pub last_sent: bool,
 }
 
-/// The snapshots of a volume, and the store that holds their data.
+/// The snapshots of a volume, and the snapshot store that holds their data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct VolumeSnapshots {
     /// How many there are, including the lost ones.
     pub count: usize,
     /// The names of the lost ones.
     pub lost: Vec<String>,
-    /// The size of one copy of the store.
+    /// The size of one copy of the snapshot store.
     pub store_bytes: u64,
-    /// The free part of the store. Null while that is not known.
+    /// The free part of the snapshot store. Null while that is not known.
     pub free_bytes: Option<u64>,
     /// The part of the free space that is kept for reserved snapshots.
     pub reserved_bytes: u64,
-    /// Why the store cannot be used. Null if it can.
+    /// Why the snapshot store cannot be used. Null if it can.
     pub trouble: Option<String>,
-    /// Why the store cannot grow as it should. Null if it can.
+    /// Why the snapshot store cannot grow as it should. Null if it can.
     pub shortage: Option<String>,
     /// The rollback that is under way. Null if there is none.
     pub rollback: Option<Rollback>,

@@ -16,7 +16,7 @@ words! {
         Volumes => "volumes",
         /// Also change devices, fence domains, keys and the pool
         Operate => "operate",
-        /// Also manage tenants, tokens, CHAP accounts, heads and addresses. No token can name a program to run
+        /// Also manage tenants, tokens, CHAP accounts, servers and addresses. No token can name a program to run
         Admin => "admin",
     }
 }

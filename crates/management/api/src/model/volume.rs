@@ -26,7 +26,7 @@ pub struct Volume {
     pub state: VolumeState,
     /// Why the volume is not served or has failed, or why it is degraded if `plexes` does not show the cause.
     pub reason: Option<String>,
-    /// Whether the volume is not served because a device reverted to an older state. `volume accept-rollback` serves the older
+    /// Whether the volume is not served because a device reverted to an older state. `volume accept-older-data` serves the older
     /// data.
     #[serde(default)]
     pub rolled_back: bool,
@@ -51,7 +51,7 @@ pub struct Volume {
     pub mirrors: usize,
     /// The condition of its copies.
     pub health: VolumeHealth,
-    /// Whether its keys survive a reboot of the machine.
+    /// Whether its keys survive a reboot of the server.
     pub persist: PersistMode,
     /// When a write is acknowledged. If a daemon does not report this field, it is `cached`.
     #[serde(default = "Volume::writes_untold")]
@@ -61,7 +61,7 @@ pub struct Volume {
     pub registrants: Registrants,
     /// Devices with an extent of it, in the order of addresses.
     pub devices: Vec<String>,
-    /// Devices with a replica of its private region.
+    /// Devices with a copy of its private region.
     pub keys_on: Vec<String>,
     /// The copies of its keys; null while they cannot be read.
     #[serde(default)]
@@ -108,8 +108,8 @@ pub struct Volume {
     /// Its scheduled verification. Omitted if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<VerifySchedule>,
-    /// The volume whose snapshots, clone map or checksums it stores. Omitted unless it is such a store, which is not listed and
-    /// not served.
+    /// The volume whose snapshots, clone map or checksums it stores. Omitted unless it is such a hidden volume, which is not
+    /// listed and not served.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store_of: Option<String>,
     /// Risks to the volume, and what to do about them. Only replies about a single volume include them.
@@ -173,9 +173,9 @@ pub struct VolumeMap {
 pub struct MapEntry {
     /// The region that the extent belongs to.
     pub region: MapRegion,
-    /// The number of the plex or replica, starting at 0.
+    /// The number of the copy of the data or of the keys, starting at 0.
     pub copy: u16,
-    /// The column of a striped plex, from 0; null otherwise.
+    /// The column of a striped copy, from 0; null otherwise.
     pub column: Option<usize>,
     /// Offset in the region, or in the column where there is one.
     pub offset_bytes: u64,
@@ -200,13 +200,14 @@ pub struct Verified {
     pub mismatched_bytes: u64,
     /// The number of those bytes that were repaired.
     pub repaired_bytes: u64,
-    /// The number of differing bytes for which no majority or checksum shows which copy is correct. Use `believe` to repair them.
+    /// The number of differing bytes for which no majority or checksum shows which copy is correct. Use `believe` to repair
+    /// them.
     #[serde(default)]
     pub undecided_bytes: u64,
     /// The first mismatches, sorted by offset.
     #[schemars(with = "Vec<schemas::Mismatch>")]
     pub mismatches: Vec<Mismatch>,
-    /// Replicas of the keys that were not current.
+    /// Copies of the keys that were not current.
     pub keys_stale: Vec<String>,
     /// How many of those were repaired.
     pub keys_repaired: usize,
@@ -269,7 +270,7 @@ words! {
 }
 
 words! {
-    /// Whether the keys of a volume survive a reboot of the machine.
+    /// Whether the keys of a volume survive a reboot of the server.
     pub enum PersistMode {
         /// They survive if they were registered with APTPL.
         Aptpl => "aptpl",

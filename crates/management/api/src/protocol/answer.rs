@@ -120,13 +120,13 @@ answers! {
     Restore(Restore),
     /// Addresses of the pool.
     Addresses(Vec<PoolAddress>),
-    /// The heads that share the pool, by name.
+    /// The servers that share the pool, by name.
     Heads(Vec<Head>),
-    /// The machines of the pool, by name.
+    /// The servers and the witness of the pool, by name.
     Machines(Vec<Machine>),
     /// What the recovery of a pool on one server does.
     ServerRecovery(crate::model::ServerRecovery),
-    /// An invitation for a machine.
+    /// An invitation for a server or a witness.
     Invitation(Invitation),
     /// One job.
     Job(Job),

@@ -124,7 +124,7 @@ impl MetricsFormat {
     }
 }
 
-/// Whether the method runs a program or controls a machine.
+/// Whether the method runs a program or controls a guest's power.
 pub(super) fn is_stonith(method: &Method) -> bool {
     matches!(method, Method::Stonith { .. })
 }

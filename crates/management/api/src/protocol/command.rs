@@ -38,7 +38,7 @@ pub trait Command: Into<Request> {
         None
     }
 
-    /// The paths in the arguments. With a token, each must be an unused disk of the machine.
+    /// The paths in the arguments. With a token, each must be an unused disk of the server.
     fn disks(&self) -> &[PathBuf] {
         &[]
     }
@@ -120,7 +120,7 @@ pub enum Role {
     Operate,
     /// A token with the role `admin`.
     Admin,
-    /// Nobody. The text says what is possible only on the storage machine.
+    /// Nobody. The text says what is possible only on the server.
     Local(&'static str),
     /// Nobody. The command is for other daemons, at the agent port.
     Certificate,
@@ -131,7 +131,7 @@ pub enum Role {
 pub enum CertificateRole {
     /// To look at domains, and to fence and unfence their members: a fence agent.
     Fence,
-    /// To ask for the votes of this daemon as a quorum device: another head.
+    /// To ask for the votes of this daemon as a quorum device: the server of another pool.
     Quorum,
 }
 
@@ -158,21 +158,21 @@ impl FromStr for CertificateRole {
     }
 }
 
-/// Which heads carry a command out.
+/// Which servers carry a command out.
 pub trait RunsOn {
-    /// Whether a serving head withholds the answer once it may have lost the pool.
+    /// Whether an active server withholds the answer once it may have lost the pool.
     const NEEDS_LEASE: bool = true;
 }
 
-/// Only the head that serves the pool. A standby refuses the command.
+/// Only the server that serves the pool. A standby refuses the command.
 #[derive(Debug)]
 pub enum Serving {}
 
-/// The serving head and the standbys.
+/// The active server and the standbys.
 #[derive(Debug)]
 pub enum AnyHead {}
 
-/// Any head, about itself. The answer is true even if the head has lost the pool.
+/// Any server, about itself. The answer is true even if the server has lost the pool.
 #[derive(Debug)]
 pub enum ThisHead {}
 
@@ -300,12 +300,12 @@ macro_rules! requests {
                 match self { $(Self::$name(command) => command.disks(),)* }
             }
 
-            /// Has the serving head carry it out. That head must handle every command.
+            /// Has the active server carry it out. That server must handle every command.
             pub fn dispatch<H: $(Handle<$name> +)* Sized>(self, head: &H, call: Call<'_>) -> Result<Answer, Failure> {
                 match self { $(Self::$name(command) => head.carry_out(command, call).map(Reply::into_answer),)* }
             }
 
-            /// Has a standby carry it out; `None` if the command runs only on the serving head. The standby must handle all
+            /// Has a standby carry it out; `None` if the command runs only on the active server. The standby must handle all
             /// others.
             pub fn dispatch_on_standby<H>(self, head: &H, call: Call<'_>) -> Option<Result<Answer, Failure>>
             where

@@ -18,6 +18,7 @@ use api::model::{
     CertificateInfo, Device, DeviceStatus, Domain, Head, Machine, MemberState, Pool, QuorumState,
     Volume, VolumeHealth,
 };
+use api::server_path::for_people;
 pub use heads::Sharing;
 use jiff::{SignedDuration, Timestamp};
 pub use keys_room::keys_shortage;
@@ -108,7 +109,7 @@ impl Finding {
         Finding {
             id,
             level,
-            what,
+            what: for_people(&what).into_owned(),
             advice: None,
             grace: Duration::ZERO,
             since: None,
@@ -118,7 +119,7 @@ impl Finding {
     /// The same, with what to do.
     pub fn advise(self, advice: impl Into<String>) -> Finding {
         Finding {
-            advice: Some(advice.into()),
+            advice: Some(for_people(&advice.into()).into_owned()),
             ..self
         }
     }
@@ -303,7 +304,7 @@ fn device(device: &Device) -> Vec<Finding> {
         DeviceStatus::Hung => Some(
             one("device-hung", Level::Warning, said("does not answer"))
                 .advise(format!("check the disk and its path; 'ringfence device fail {name}' continues without it; in a shared pool, \
-                     another head may still reach it"))
+                     another server may still reach it"))
                 .after(Duration::from_secs(10)),
         ),
         // What to do is in the reason.
@@ -354,7 +355,7 @@ fn volume(volume: &Volume) -> Option<Finding> {
         VolumeHealth::NotServed if volume.rolled_back => Some(
             one("volume-rolled-back", Level::Critical, format!("volume {name} is not served{}", reason())).advise(format!(
                 "if a missing device has a current copy, bring it back; otherwise stop the guests and discard the later writes with \
-                 'ringfence volume accept-rollback {name}'"
+                 'ringfence volume accept-older-data {name}'"
             )),
         ),
         VolumeHealth::NotServed => Some(

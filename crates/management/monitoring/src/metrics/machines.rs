@@ -20,17 +20,20 @@ impl Metrics {
             })
         };
         families.gauge(
-            name("machine_up", "1 when a machine answers the serving head."),
+            name(
+                "machine_up",
+                "1 when a server or witness answers the active server.",
+            ),
             each(|machine| machine.state != Reachability::Unreachable),
         )?;
         families.gauge(
-            name("machine_votes", "1 when a machine has a vote."),
+            name("machine_votes", "1 when a server or witness has a vote."),
             each(|machine| machine.votes),
         )?;
         families.gauge(
             name(
                 "machine_loss_survivable",
-                "1 when every volume would still be served if the machine failed now.",
+                "1 when every volume would still be served if the server or witness failed now.",
             ),
             each(|machine| machine.survives_loss),
         )?;
@@ -50,7 +53,7 @@ impl Metrics {
         families.gauge(
             name(
                 "link_up",
-                "1 when a machine answers at a link that was named with --link.",
+                "1 when a server or witness answers at a link that was named with --link.",
             ),
             links,
         )

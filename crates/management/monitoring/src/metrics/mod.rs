@@ -343,7 +343,7 @@ impl Metrics {
             name_in(
                 Unit::Bytes,
                 "snapshot_store_size",
-                "Size of one copy of the store that holds the volume's snapshots.",
+                "Size of one copy of the volume's snapshot store.",
             ),
             all().map(|(volume, it)| ([("volume", volume)], it.store_bytes)),
         )?;
@@ -351,7 +351,7 @@ impl Metrics {
             name_in(
                 Unit::Bytes,
                 "snapshot_store_free",
-                "Free space in that store, without what is kept for reserved snapshots.",
+                "Free space in the snapshot store, without what is kept for reserved snapshots.",
             ),
             all().filter_map(|(volume, it)| {
                 Some((

@@ -77,7 +77,7 @@ fn caller(
                 operator: operator("none"),
             }),
             false => Err(Failure::refused("this request requires a token").advise(
-                "make one on the storage machine with 'ringfence token add NAME --role read', and send it as 'Authorization: \
+                "make one on the server with 'ringfence token add NAME --role read', and send it as 'Authorization: \
                  Bearer TOKEN'",
             )),
         };
@@ -98,7 +98,7 @@ fn caller(
         }) if expires <= Timestamp::now() => Err(Failure::refused(format!(
             "token {name} expired at {expires:.0}"
         ))
-        .advise("make a new one on the storage machine with 'ringfence token add'")),
+        .advise("make a new one on the server with 'ringfence token add'")),
         Some(token) => Ok(Caller {
             operator: operator(&token.name),
             rights: Rights::Token {
@@ -110,7 +110,7 @@ fn caller(
             .with_code(Code::TryAgain)
             .advise("try again in a moment, or use the pool's address")),
         None => Err(Failure::refused("this token is not known here")
-            .advise("'ringfence token list' on the storage machine shows the existing tokens")),
+            .advise("'ringfence token list' on the server shows the existing tokens")),
     }
 }
 

@@ -77,7 +77,7 @@ impl Server {
             && tls.is_none()
         {
             return Err(Failure::usage(format!(
-                "HTTP at {open} requires a certificate, because other machines can reach that address"
+                "HTTP at {open} requires a certificate, because other computers can reach that address"
             ))
             .advise(
                 "add --tls-cert, --tls-key and --tls-ca ('ringfence certificate' makes them), or serve it at 127.0.0.1 and connect \
@@ -150,7 +150,7 @@ fn cannot_bind(address: SocketAddr, error: &io::Error) -> Failure {
             "another program is listening there; choose another port with --http ADDR:PORT",
         ),
         io::ErrorKind::AddrNotAvailable => {
-            failure.advise("the address must belong to this machine: see 'ip address'")
+            failure.advise("the address must belong to this server: see 'ip address'")
         }
         _ => failure,
     }

@@ -35,7 +35,7 @@ fn is_welcome(request: &Request) -> Result<(), Failure> {
     let is_own_name = is_encrypted || is_address_or_localhost(&host);
     if !is_own_name && public.is_none_or(|url| name_of(&host) != url.host.trim_end_matches('.')) {
         return Err(Failure::refused(format!(
-            "this machine does not answer to the name {:?} here",
+            "this server does not answer to the name {:?} here",
             name_of(&host)
         ))
         .advise(

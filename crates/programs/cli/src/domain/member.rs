@@ -14,7 +14,7 @@ use crate::Context;
 /// The commands on members.
 #[derive(Debug, Subcommand)]
 pub enum MemberCommand {
-    /// Add a virtual machine to a domain
+    /// Add a guest to a domain
     Add(AddArgs),
     /// Remove a member from a domain
     Remove(RemoveArgs),
@@ -46,10 +46,10 @@ pub struct AddArgs {
     /// The domain's name
     #[arg(value_parser = owned_name)]
     pub domain: String,
-    /// A name for the member. 'ringfence node' in the virtual machine uses the same name
+    /// A name for the member. 'ringfence node' in the guest uses the same name
     #[arg(value_parser = object_name)]
     pub member: String,
-    /// An iSCSI name or host NQN of the virtual machine. Repeat the option for more names. Write a comma in a name as two commas
+    /// An iSCSI name or host NQN of the guest. Repeat the option for more names. Write a comma in a name as two commas
     #[arg(long = "initiator", required = true, value_name = "NAME", value_parser = iscsi_names)]
     pub initiators: Vec<Vec<String>>,
     /// The member's number of votes

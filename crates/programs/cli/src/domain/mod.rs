@@ -24,7 +24,7 @@ use super::Context;
 /// The commands on fence domains.
 #[derive(Debug, Subcommand)]
 #[command(
-    after_help = "A fence domain is a set of volumes that are fenced together, and the virtual machines (members) of the \
+    after_help = "A fence domain is a set of volumes that are fenced together, and the guests (members) of the \
 cluster that uses them. When the cluster splits, the members' votes decide which group continues. The other members lose \
 access to all of the volumes at once. Only then are the winners notified.
 
@@ -45,7 +45,7 @@ pub enum DomainCommand {
     Show(NameArgs),
     /// Delete a domain and its mailbox. Its volumes and their data are kept
     Delete(NameArgs),
-    /// Manage the virtual machines of a domain
+    /// Manage the guests of a domain
     #[command(subcommand)]
     Member(MemberCommand),
     /// Manage the volumes of a domain
@@ -93,7 +93,7 @@ pub struct VolumeArgs {
   ringfence domain quorum web --none           more than half of the members must see each other
 
 The command is refused while a member is fenced or a race is in progress. It is also refused for a domain with a quorum \
-server, because other heads may rely on that server.")]
+server, because other pools may rely on that quorum server.")]
 pub struct QuorumArgs {
     /// The domain's name
     #[arg(value_parser = owned_name)]
@@ -146,7 +146,7 @@ has the members' votes minus one, so a single survivor can win. With one vote, i
 device, more than half of the members must see each other.
 
 The mailbox, NAME-mailbox, is a small volume through which members enter a race without a network connection to this \
-machine. It is created and deleted with the domain.")]
+server. It is created and deleted with the domain.")]
 pub struct CreateArgs {
     /// A name for the domain: letters, digits, '-', '_', '.'
     #[arg(value_parser = owned_name)]

@@ -109,7 +109,7 @@ pub fn describe(keys: &Keys) -> String {
         let sequence = replica.sequence.map_or("-".to_owned(), |s| s.to_string());
         vec![replica.device.clone(), replica.state.clone(), sequence]
     });
-    let copies = table(&["REPLICA ON", "STATE", "SEQUENCE"], &[2], replicas);
+    let copies = table(&["COPY ON", "STATE", "SEQUENCE"], &[2], replicas);
     let next = match &keys.reason {
         None => String::new(),
         Some(_) => format!(

@@ -24,7 +24,7 @@ use super::{describe, registrations, reservation};
 Use this only for a volume that is not served because too few copies of its keys remain, or because the copies conflict. \
 First try to bring the missing devices back ('ringfence device online'), because then nothing is lost.
 
-Any registration, reservation or fence that the chosen copy does not have is lost. Make sure that no machine that was \
+Any registration, reservation or fence that the chosen copy does not have is lost. Make sure that no guest that was \
 fenced from the volume writes to it.
 
 After the recovery, each initiator receives PERSISTENT RESERVATION INFORMATION LOST until it registers again. Registering \

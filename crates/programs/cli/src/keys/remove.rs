@@ -17,10 +17,10 @@ use super::{describe, registrations, reservation};
   ringfence keys remove shared 0x00000000000000a1
   ringfence keys remove shared iqn.2026-11.com.example:vm1      all keys of this initiator
 
-Use this for a machine that is dead and cannot unregister itself. Its reservation is released. The command returns when \
+Use this for a guest that is dead and cannot unregister itself. Its reservation is released. The command returns when \
 all in-flight I/O from the owners of these keys has ended. After that, none of that I/O reaches the volume.
 
-A machine that is still running can register again. To block it, run 'ringfence grant VOLUME INITIATOR none'.")]
+A guest that is still running can register again. To block it, run 'ringfence grant VOLUME INITIATOR none'.")]
 pub struct RemoveArgs {
     /// The volume's name
     #[arg(value_parser = owned_name)]

@@ -14,7 +14,7 @@ use crate::output::table;
 /// The commands on addresses.
 #[derive(Debug, Subcommand)]
 pub enum AddressCommand {
-    /// Add an address at which initiators reach the pool, whichever head serves it
+    /// Add an address at which initiators reach the pool, whichever server is active
     Add(AddArgs),
     /// List the addresses of the pool
     List,
@@ -29,14 +29,14 @@ pub enum AddressCommand {
   ringfence pool address add 10.0.1.100 --nvme                  for NVMe hosts too
   ringfence pool address add 10.0.2.100/24 --interface eth1     a second path for multipath
 
-The daemon holds the address while it serves the pool, and releases it otherwise. Do not put the address in any head's own \
+The daemon holds the address while it serves the pool, and releases it otherwise. Do not put the address in any server's own \
 network configuration. An address that was a portal ('serve --portal') keeps its target port, and therefore its \
 registrations.")]
 pub struct AddArgs {
-    /// The address. Add /PREFIX if no interface of this machine is in its network
+    /// The address. Add /PREFIX if no interface of this server is in its network
     #[arg(value_name = "ADDRESS[/PREFIX]", value_parser = network)]
     pub address: (IpAddr, Option<u8>),
-    /// The interface for the address, which must be the same on every head [default: the interface in the address's network]
+    /// The interface for the address, which must be the same on every server [default: the interface in the address's network]
     #[arg(long, value_name = "INTERFACE")]
     pub interface: Option<String>,
     /// The TCP port that initiators connect to
@@ -96,9 +96,9 @@ pub fn run(context: &Context, command: AddressCommand) -> Result<(), Failure> {
     };
     if wants_nvme && addresses.iter().any(|address| address.nvme.is_none()) {
         return Err(Failure::refused(
-            "the address was added without NVMe, which the serving head does not support",
+            "the address was added without NVMe, which the active server does not support",
         )
-        .advise("upgrade all heads, and run the command again"));
+        .advise("upgrade all servers, and run the command again"));
     }
     context.output.show(&addresses, |addresses| list(addresses))
 }

@@ -6,12 +6,14 @@ use std::path::PathBuf;
 
 use api::failure::Failure;
 use api::model::PoolRecovery;
+use api::server_path::STORED_PREFIX;
 use clap::Args;
 use volume_manager::pool::{RecoveryVersion, RecoveryVolume};
 
 use super::super::Context;
 use super::super::confirm::{confirm, show_first};
 use super::super::output::{fields, table};
+use super::super::place;
 
 /// What has to be typed.
 const WORD: &str = "recover";
@@ -24,23 +26,23 @@ const WORD: &str = "recover";
   ringfence pool recover --lost a,c                            on the last of several servers
 
 With --lost, the running daemon recovers a pool of several servers on this one. It shows what it will do, and then does all \
-steps. The target's name and the pool's addresses stay. See docs/operators/servers.md.
+steps. The target's name and the pool's addresses stay. See docs/operators/recovery.md.
 
 Without --lost, use this only when the pool cannot be opened because more than half of its devices are permanently lost. First try to \
 bring the missing devices back, because then nothing is lost. The command works without a daemon, since the daemon exits \
 when it cannot open its pool.
 
 Changes recorded only on the missing devices are lost: revoked grants, fenced members and detached copies of data. No \
-machine may serve the missing devices any more. A device that returns later is never trusted; it is overwritten with the \
+server may serve the missing devices any more. A device that returns later is never trusted; it is overwritten with the \
 current state.
 
-Afterwards, start the daemon, or import the pool on another machine ('ringfence pool import'). A volume is not served \
+Afterwards, start the daemon, or import the pool on another server ('ringfence pool import'). A volume is not served \
 until you choose its keys with 'ringfence keys recover VOLUME --from DEV'.")]
 pub struct RecoverArgs {
     /// All remaining files or block devices of the pool. With --lost, they are needed only after a reinstallation
     #[arg(required_unless_present = "lost")]
     pub paths: Vec<PathBuf>,
-    /// All other machines of a pool of several servers, separated by commas. They are removed, and must stay off
+    /// All other servers and the witness, separated by commas. They are removed, and must stay off
     #[arg(long, value_name = "NAMES", value_delimiter = ',', conflicts_with_all = ["from", "direct", "secret_file"])]
     pub lost: Vec<String>,
     /// Keep the snapshots, although one that was deleted or lost just before the failure may return with wrong data
@@ -68,19 +70,12 @@ pub struct RecoverArgs {
 
 /// Carries `pool recover` out.
 pub(super) fn run(context: &Context, args: &RecoverArgs) -> Result<(), Failure> {
-    let paths: Vec<PathBuf> = args
-        .paths
-        .iter()
-        .map(|path| context.absolute(path))
-        .collect::<Result<_, _>>()?;
     if !args.lost.is_empty() {
-        return server::run(context, args, paths);
+        return server::run(context, args);
     }
-    let from = args
-        .from
-        .as_deref()
-        .map(|path| context.absolute(path))
-        .transpose()?;
+    let own = |path: &PathBuf| place::own(context, path);
+    let paths: Vec<PathBuf> = args.paths.iter().map(own).collect::<Result<_, _>>()?;
+    let from = args.from.as_ref().map(own).transpose()?;
     let secret_file = args
         .secret_file
         .as_deref()
@@ -104,7 +99,7 @@ pub(super) fn run(context: &Context, args: &RecoverArgs) -> Result<(), Failure> 
     recovery.recovered = true;
     context.output.show(&recovery, |recovery| {
         format!(
-            "pool {} recovered from {}; now start the daemon, or run on another machine: ringfence pool import PATH...",
+            "pool {} recovered from {}; now start the daemon, or run on another server: ringfence pool import PATH...",
             recovery.pool,
             recovery.chosen.paths.join(", ")
         )
@@ -150,11 +145,11 @@ fn describe(recovery: &PoolRecovery) -> String {
     if recovery
         .missing
         .iter()
-        .any(|it| it.path.starts_with("head://"))
+        .any(|it| it.path.starts_with(STORED_PREFIX))
     {
         parts.push(
             "THESE DISKS BELONG TO A POOL OF SEVERAL SERVERS. If another server still serves it, do not recover it: run\n\
-             'ringfence head invite --replace NAME' there, and this server keeps its data. If the other machines are lost,\n\
+             'ringfence server invite --replace NAME' there, and this server keeps its data. If all others are lost,\n\
              start the daemon and add --lost with their names: the target's name and the pool's addresses then stay."
                 .to_owned(),
         );
@@ -168,7 +163,7 @@ fn describe(recovery: &PoolRecovery) -> String {
     }
     parts.push(
         "A missing device may hold later changes. THOSE CHANGES ARE LOST: revoked grants, fenced members and detached\n\
-         copies. The remaining data may then be older than the last acknowledged write. No machine may serve the\n\
+         copies. The remaining data may then be older than the last acknowledged write. No server may serve the\n\
          missing devices any more.\n\n\
          AFTERWARDS a volume is not served until you choose its keys. First check 'ringfence grants VOLUME' and\n\
          'ringfence domain list'. Then run 'ringfence keys recover VOLUME --from DEV'."
@@ -245,7 +240,7 @@ mod tests {
         solo    NOT COMPLETE: needs d2
 
         A missing device may hold later changes. THOSE CHANGES ARE LOST: revoked grants, fenced members and detached
-        copies. The remaining data may then be older than the last acknowledged write. No machine may serve the
+        copies. The remaining data may then be older than the last acknowledged write. No server may serve the
         missing devices any more.
 
         AFTERWARDS a volume is not served until you choose its keys. First check 'ringfence grants VOLUME' and

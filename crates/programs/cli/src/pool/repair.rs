@@ -77,7 +77,7 @@ pub fn rows(repair: &Repair) -> Vec<(&'static str, String)> {
             "{setting}; SUSPENDED since {since}; resume with: ringfence pool repair resume"
         );
     } else if repair.state == RepairMode::OldHead {
-        setting.push_str(", once every head is upgraded");
+        setting.push_str(", once every server is upgraded");
     }
     let mut rows = vec![("Automatic repair", setting)];
     rows.extend(repair.by_state().into_iter().map(|(state, volumes)| {

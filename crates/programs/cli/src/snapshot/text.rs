@@ -132,13 +132,13 @@ pub(crate) fn of_volume(
         snapshots
             .trouble
             .iter()
-            .map(|why| ("Store fails", why.clone())),
+            .map(|why| ("Snapshot store fails", why.clone())),
     );
     rows.extend(
         snapshots
             .shortage
             .iter()
-            .map(|why| ("Store cannot grow", why.clone())),
+            .map(|why| ("Snapshot store is full", why.clone())),
     );
     rows.extend(snapshots.rollback.iter().map(|rollback| {
         let stalled = rollback

@@ -25,7 +25,7 @@ use crate::snapshot::name::{self, One};
 )]
 #[command(after_help = "Examples:
   ringfence volume create shared --size 20G
-  ringfence volume create db --size 1T --mirrors 2 --layout striped --columns 4
+  ringfence volume create db --size 1T --copies 2 --layout striped --columns 4
   ringfence volume create log --size 10G --on disk1,disk2 --keys-on disk1,disk2,disk3 \\
       --block-size 4096
   ringfence volume create quorum --size 1G --persist always
@@ -92,7 +92,7 @@ pub struct ImportArgs {
     #[arg(long, value_enum, hide_possible_values = true, value_name = "raw|qcow2|vmdk", requires = "from_file", help_heading = STORAGE)]
     pub format: Option<Format>,
     /// Open the files that the image names: the backing files of qcow2, or the data of a flat VMDK. An image can name any file of
-    /// this machine, so use it only for images that you trust
+    /// this computer, so use it only for images that you trust
     #[arg(long, requires = "from_file", help_heading = STORAGE)]
     pub linked_files: bool,
     /// Do not check an image of 'snapshot send' against its checksums, because QEMU has changed it, as 'qemu-img commit' does

@@ -11,11 +11,11 @@ use super::super::Context;
 use super::super::job::{self, StartArgs};
 use crate::new_volume::ShapeArgs;
 
-/// `volume add-mirror`.
+/// `volume add-copy`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  ringfence volume add-mirror shared
-  ringfence volume add-mirror shared --on disk3,disk4 --rate 200M")]
+  ringfence volume add-copy shared
+  ringfence volume add-copy shared --on disk3,disk4 --rate 200M")]
 pub struct AddMirrorArgs {
     /// The volume's name
     #[arg(value_parser = owned_name)]
@@ -28,20 +28,20 @@ pub struct AddMirrorArgs {
     pub start: StartArgs,
 }
 
-/// `volume remove-mirror`.
+/// `volume remove-copy`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  ringfence volume remove-mirror shared --on disk3
-  ringfence volume remove-mirror shared --plex 1      as numbered by 'ringfence volume show'
+  ringfence volume remove-copy shared --on disk3
+  ringfence volume remove-copy shared --copy 1      as numbered by 'ringfence volume show'
 
-Without --plex or --on, the command removes a detached copy if there is one, and otherwise the last copy in the list. It \
+Without --copy or --on, the command removes a detached copy if there is one, and otherwise the last copy in the list. It \
 never removes the only good copy.")]
 pub struct RemoveMirrorArgs {
     /// The volume's name
     #[arg(value_parser = owned_name)]
     pub name: String,
     /// Remove the copy with this number
-    #[arg(long, value_name = "N", conflicts_with = "on")]
+    #[arg(long = "copy", alias = "plex", value_name = "N", conflicts_with = "on")]
     pub plex: Option<usize>,
     /// Remove the copy on this device
     #[arg(long, value_name = "DEV", value_parser = object_name)]
@@ -52,7 +52,7 @@ pub struct RemoveMirrorArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   ringfence volume migrate shared --to disk5,disk6
-  ringfence volume migrate shared --to disk5,disk6,disk7,disk8 --layout striped --mirrors 2 \\
+  ringfence volume migrate shared --to disk5,disk6,disk7,disk8 --layout striped --copies 2 \\
       --rate 500M
   ringfence volume migrate shared --pause
 

@@ -46,14 +46,17 @@ pub enum VolumeCommand {
     /// Rename a volume; its LUN and identity do not change
     Rename(RenameArgs),
     /// Add a copy of the data while the volume is in use
+    #[command(name = "add-copy", alias = "add-mirror")]
     AddMirror(AddMirrorArgs),
     /// Remove a copy of the data while the volume is in use
+    #[command(name = "remove-copy", alias = "remove-mirror")]
     RemoveMirror(RemoveMirrorArgs),
     /// Move a volume and its keys to other devices or another layout while it is in use
     Migrate(MigrateArgs),
     /// Compare the copies of a volume's data and keys while it is in use
     Verify(VerifyArgs),
-    /// Serve the older data of a volume whose device was rolled back to a snapshot
+    /// Serve the older data of a volume whose disk was reverted to an older state
+    #[command(name = "accept-older-data", alias = "accept-rollback")]
     AcceptRollback(AcceptRollbackArgs),
     /// Show where each range of a volume's data and keys is stored: device, offset and length
     Map(MapArgs),

@@ -1,4 +1,4 @@
-//! `volume accept-rollback`.
+//! `volume accept-older-data`.
 
 use api::commands;
 use api::failure::Failure;
@@ -10,10 +10,10 @@ use clap::Args;
 use super::super::Context;
 use super::super::confirm::{confirm, show_first};
 
-/// `volume accept-rollback`.
+/// `volume accept-older-data`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A volume is not served when a device was rolled back to an older state, such as a snapshot, and no other \
+    after_help = "A volume is not served when a disk was reverted to an older state, such as a snapshot, and no other \
 complete copy is available. If a missing device has a current copy, bring that device back instead. The volume is then \
 served automatically.
 
@@ -21,7 +21,7 @@ This command discards everything that was written after the older state. Stop th
 not match the older data. A volume that was created, grown or moved after the snapshot holds whatever was in its place \
 then, possibly data of a deleted volume. Delete such a volume instead.
 
-If the keys were rolled back too, run 'ringfence keys recover' next."
+If the keys were reverted too, run 'ringfence keys recover' next."
 )]
 pub struct AcceptRollbackArgs {
     /// The volume's name

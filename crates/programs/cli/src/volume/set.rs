@@ -35,7 +35,7 @@ pub struct Settings {
     /// What counts as one registrant for persistent reservations
     #[arg(long, value_name = "WHO")]
     pub registrants: Option<Registrants>,
-    /// Compare and repair its copies this often, like 30d, or 'never'. A mirror then keeps checksums of its data at rest
+    /// Compare and repair its copies this often, like 30d, or 'never'. A mirrored volume then keeps checksums of its data at rest
     #[arg(long, value_name = "TIME", value_parser = crate::new_volume::period)]
     pub verify_every: Option<String>,
     /// At most this many commands per second, or 'none'

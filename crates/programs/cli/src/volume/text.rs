@@ -181,12 +181,12 @@ fn state(volume: &Volume) -> String {
     }
 }
 
-/// `linear`, `striped 4x64 KiB`, `2 mirrors, linear`.
+/// `linear`, `striped 4x64 KiB`, `2 copies, linear`.
 fn layout(volume: &Volume) -> String {
     let shape = shape(volume.layout, volume.columns, volume.stripe_unit_bytes);
     match volume.mirrors {
         0 | 1 => shape,
-        mirrors => format!("{mirrors} mirrors, {shape}"),
+        mirrors => format!("{mirrors} copies, {shape}"),
     }
 }
 
@@ -210,7 +210,7 @@ fn plexes(plexes: &[Plex]) -> String {
         ]
     });
     table(
-        &["PLEX", "STATE", "SYNCED", "LAYOUT", "DEVICES", "WHY"],
+        &["COPY", "STATE", "SYNCED", "LAYOUT", "DEVICES", "WHY"],
         &[0, 2],
         rows,
     )
@@ -239,7 +239,7 @@ pub(super) fn verified(found: &Verified) -> String {
     lines.extend(found.mismatches.iter().map(|mismatch| {
         let plexes: Vec<String> = mismatch.plexes.iter().map(usize::to_string).collect();
         format!(
-            "  {} bytes at {} in plex {}: {}{}",
+            "  {} bytes at {} in copy {}: {}{}",
             mismatch.length_bytes,
             mismatch.offset_bytes,
             plexes.join(", "),

@@ -41,7 +41,7 @@ impl Machine {
     }
 
     fn start<'a>(&self, stage: &'a Stage) -> Result<Daemon<'a>, Failure> {
-        let options = ["--head", self.name, "--link", &self.link.to_string()];
+        let options = ["--server", self.name, "--link", &self.link.to_string()];
         Daemon::start_with(stage, self.name, self.portal, &options)
     }
 }
@@ -49,8 +49,8 @@ impl Machine {
 /// Tells the story.
 pub fn tell(narrator: &Narrator, stage: &Stage) -> Result<(), Failure> {
     narrator.say(
-        "Two servers, a and b, have one local disk each and share nothing. A small third machine, c, is the witness.\nHere they are \
-         three daemons on this machine.",
+        "Two servers, a and b, have one local disk each and share nothing. A small third computer, c, is the witness.\nHere they are \
+         three daemons on this computer.",
     );
     let machines = [
         Machine::new("a", 1)?,
@@ -71,7 +71,7 @@ pub fn tell(narrator: &Narrator, stage: &Stage) -> Result<(), Failure> {
     a.kill()?;
     wait_until(&b, "b to take over", |all| {
         all.iter()
-            .any(|it| it["name"] == "b" && it["serving"] == true)
+            .any(|it| it["name"] == "b" && it["state"] == "active")
     })?;
     narrator.say(&format!(
         "   After {:.1} s, b has fenced its own disks and the witness against a, and serves the pool.",
@@ -87,7 +87,7 @@ pub fn tell(narrator: &Narrator, stage: &Stage) -> Result<(), Failure> {
     let _a = machines[0].start(stage)?;
     wait_until_protected(&b)?;
     run(narrator, &b, &["volume", "verify", VOLUME])?;
-    run(narrator, &b, &["machine", "list"])
+    run(narrator, &b, &["server", "list"])
 }
 
 fn set_up(narrator: &Narrator, stage: &Stage, [a, b, c]: [&Daemon<'_>; 3]) -> Result<(), Failure> {
@@ -99,8 +99,8 @@ fn set_up(narrator: &Narrator, stage: &Stage, [a, b, c]: [&Daemon<'_>; 3]) -> Re
         &["device", "add", "a1", &disk("a1"), "--size", "128M"],
     )?;
     for (name, joining, invite) in [
-        ("b", b, &["head", "invite"][..]),
-        ("c", c, &["head", "invite", "--witness"]),
+        ("b", b, &["server", "invite"][..]),
+        ("c", c, &["server", "invite", "--witness"]),
     ] {
         let line = a.command(invite)?;
         narrator.command(invite, &line);
@@ -111,30 +111,22 @@ fn set_up(narrator: &Narrator, stage: &Stage, [a, b, c]: [&Daemon<'_>; 3]) -> Re
             &line.split_whitespace().skip(1).collect::<Vec<_>>(),
         )?;
     }
+    let on_b = format!("b:{}", disk("b1"));
     run(
         narrator,
         a,
-        &[
-            "device",
-            "add",
-            "b1",
-            &disk("b1"),
-            "--size",
-            "128M",
-            "--head",
-            "b",
-        ],
+        &["device", "add", "b1", &on_b, "--size", "128M"],
     )?;
     run(narrator, a, &["volume", "create", VOLUME, "--size", "16M"])?;
     for index in 0..KEYS.len() {
         a.command(&["grant", VOLUME, &Vm::initiator_name(index), "rw"])?;
     }
     wait_until_protected(a)?;
-    run(narrator, a, &["machine", "list"])
+    run(narrator, a, &["server", "list"])
 }
 
 fn fence(narrator: &Narrator, a: &Daemon<'_>) -> Result<(), Failure> {
-    narrator.chapter("Two VMs register at server a, and vm1 fences vm2");
+    narrator.chapter("Two guests register at server a, and vm1 fences vm2");
     let log_in = |index| Vm::log_in(a.portal(), index, KEYS[index], LUN);
     let mut vms = [log_in(0)?, log_in(1)?];
     for (vm, key) in vms.iter_mut().zip(KEYS) {
@@ -160,7 +152,7 @@ fn fence(narrator: &Narrator, a: &Daemon<'_>) -> Result<(), Failure> {
 }
 
 fn continue_at(narrator: &Narrator, b: &Daemon<'_>) -> Result<(), Failure> {
-    narrator.chapter("The VMs reconnect. On a real network, the pool's address has moved to b");
+    narrator.chapter("The guests reconnect. On a real network, the pool's address has moved to b");
     let log_in = |index| Vm::log_in(b.portal(), index, KEYS[index], LUN);
     let (mut vm1, mut vm2) = (log_in(0)?, log_in(1)?);
     if vm1.read_record(vm1.block())? != 1 {
@@ -179,11 +171,18 @@ fn continue_at(narrator: &Narrator, b: &Daemon<'_>) -> Result<(), Failure> {
 }
 
 fn wait_until_protected(head: &Daemon<'_>) -> Result<(), Failure> {
-    let is_protected =
-        |it: &Value| it["votes"] == true && it["survives_loss"] == true && it["state"] == "online";
-    wait_until(head, "the pool to survive the loss of any machine", |all| {
-        all.iter().all(is_protected)
-    })
+    let is_protected = |it: &Value| {
+        let local = &it["local_disks"];
+        let is_there = ["active", "standby", "online"]
+            .iter()
+            .any(|state| it["state"] == *state);
+        is_there && local["votes"] == true && local["survives_loss"] == true
+    };
+    wait_until(
+        head,
+        "the pool to survive the loss of any server or the witness",
+        |all| all.iter().all(is_protected),
+    )
 }
 
 /// Waits until the list of machines is as wanted.
@@ -194,7 +193,7 @@ fn wait_until(
 ) -> Result<(), Failure> {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        match head.json(&["machine", "list"]) {
+        match head.json(&["server", "list"]) {
             Ok(Value::Array(machines)) if is_so(&machines) => return Ok(()),
             last if Instant::now() > deadline => {
                 return Err(Failure::failed(format!(

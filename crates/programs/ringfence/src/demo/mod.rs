@@ -35,8 +35,15 @@ pub fn run(output: Output, options: &DemoArgs) -> Result<(), Failure> {
         false => story::tell(&narrator, &stage)?,
     }
     drop(stage);
+    // After 'cargo demo', the program is not in the PATH.
+    let program = std::env::args_os().next().unwrap_or("ringfence".into());
+    let program = program.display();
     narrator.say(&format!(
-        "\nDone in {:.1} s; nothing is running any more, and all files are removed.\nYour turn: ringfence --help, and docs/operators/README.md.",
+        "\nDone in {:.1} s; nothing is running any more, and all files are removed.\n\n\
+         Your turn. Start a daemon, and open its web UI at http://localhost:3263 with the token that the second line prints:\n\n  \
+         {program} --state ./trial serve --http 127.0.0.1 &\n  \
+         {program} --state ./trial token add me --role admin\n\n\
+         docs/operators/start.md leads from there to a fenced disk on two servers.",
         begun.elapsed().as_secs_f32()
     ));
     Ok(())

@@ -21,7 +21,7 @@ pub fn tell(
     mut victim: Vm,
     its_key: u64,
 ) -> Result<(), Failure> {
-    narrator.chapter("vm4 connects over NVMe/TCP, and fences a VM that uses iSCSI");
+    narrator.chapter("vm4 connects over NVMe/TCP, and fences a guest that uses iSCSI");
     run(narrator, daemon, &["grant", volume, NQN, "rw"])?;
     let status = daemon.json(&["status"])?;
     let portal = status["nvme"]["portals"][0]

@@ -17,7 +17,7 @@ const VOLUME: &str = "shared";
 /// Tells the story.
 pub fn tell(narrator: &Narrator, stage: &Stage) -> Result<(), Failure> {
     narrator.say(
-        "Three virtual machines share one disk, as in a failover cluster. When the cluster splits, the side that continues\nmust be \
+        "Three guests share one disk, as in a failover cluster. When the cluster splits, the side that continues\nmust be \
          certain that the other side cannot write any more. ringfence enforces that at the disk.",
     );
     let daemon = Daemon::start(stage, ([127, 0, 0, 1], 0).into())?;
@@ -27,7 +27,7 @@ pub fn tell(narrator: &Narrator, stage: &Stage) -> Result<(), Failure> {
     show_keys(
         narrator,
         &daemon,
-        "The keys are in the volume's private region, beside the data, where no VM can write:",
+        "The keys are in the volume's private region, beside the data, where no guest can write:",
     )?;
     split(narrator, &mut vms)?;
     show_keys(
@@ -87,7 +87,7 @@ fn make_volume(narrator: &Narrator, stage: &Stage, daemon: &Daemon<'_>) -> Resul
 }
 
 fn log_in(narrator: &Narrator, daemon: &Daemon<'_>, lun: u16) -> Result<Vec<Vm>, Failure> {
-    narrator.chapter("Three VMs log in over iSCSI, register their keys, and write");
+    narrator.chapter("Three guests log in over iSCSI, register their keys, and write");
     let mut vms = Vec::new();
     for (index, key) in KEYS.into_iter().enumerate() {
         let mut vm = Vm::log_in(daemon.portal(), index, key, lun)?;
@@ -277,7 +277,7 @@ fn crash<'a>(
 }
 
 fn after(narrator: &Narrator, daemon: &Daemon<'_>, vms: Vec<Vm>, lun: u16) -> Result<(), Failure> {
-    narrator.chapter("The VMs log in again and do not need to re-register");
+    narrator.chapter("The guests log in again and do not need to re-register");
     for (vm, index) in vms.into_iter().zip(0..) {
         let key = KEYS[index];
         drop(vm);

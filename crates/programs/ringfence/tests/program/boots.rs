@@ -40,7 +40,7 @@ fn the_boot_that_was_fenced_is_refused_also_after_restarts_of_the_daemon() {
     daemon.json(&["fence", "web", "vm1"]);
     restart(&mut daemon);
     let refused = come_back(&daemon, first).unwrap_err();
-    assert!(refused.contains("restart the machine"), "{refused}");
+    assert!(refused.contains("restart the guest"), "{refused}");
     assert!(is_fenced(&daemon));
     come_back(&daemon, second).unwrap();
     assert!(!is_fenced(&daemon));

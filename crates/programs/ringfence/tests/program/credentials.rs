@@ -100,7 +100,7 @@ fn a_token_cannot_remove_an_alert_that_runs_a_program() {
             Some(&token),
         )
     };
-    assert!(remove("mail").1.contains("only on the storage machine"));
+    assert!(remove("mail").1.contains("only on the server"));
     remove("hook");
     assert_eq!(names(&daemon, "alert"), ["mail"]);
 }

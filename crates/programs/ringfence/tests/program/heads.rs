@@ -213,7 +213,7 @@ fn the_pool_goes_on_without_the_head_that_served_it() {
     a.restart();
     wait_until("a would take over", || b.state("a")["automatic"] == true);
     let refused = a.daemon.fails(6, &["volume", "list"]);
-    assert!(refused.contains("head b serves"), "{refused}");
+    assert!(refused.contains("server b serves"), "{refused}");
     b.daemon.json(&["head", "switch", "a"]);
     let value = guest.work(value, || a.serves());
     assert_eq!(keys(&a), before);
@@ -223,7 +223,7 @@ fn the_pool_goes_on_without_the_head_that_served_it() {
     // Whoever serves tells what is wrong, so that both must know whom.
     let alert = ["alert", "add", "ops", "--command", "/bin/true"];
     a.daemon.json(&alert);
-    let lacks = ["it has no alert ops, as the head that serves has"];
+    let lacks = ["it has no alert ops, as the active server has"];
     wait_until("b lacks the alert", || {
         a.state("b")["problems"] == json!(lacks)
     });

@@ -131,7 +131,7 @@ fn the_only_device_of_a_pool_waits_for_an_operator() {
     let health = daemon.run(&["health"]);
     let said = String::from_utf8_lossy(&health.stdout);
     assert_eq!(health.status.code(), Some(2), "{said}");
-    assert!(said.contains("volume accept-rollback v"), "{said}");
+    assert!(said.contains("volume accept-older-data v"), "{said}");
 
     assert!(
         !daemon

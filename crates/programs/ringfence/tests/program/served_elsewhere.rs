@@ -79,16 +79,16 @@ fn a_pool_that_another_machine_serves_is_refused_by_its_name() {
     let other = Daemon::start();
     let elsewhere = Elsewhere::serve(&path);
     let refused = other.fails(6, &["pool", "import", text(&path)]);
-    assert!(refused.contains("machine stor7 is serving"), "{refused}");
+    assert!(refused.contains("server stor7 is serving"), "{refused}");
     let refused = other.fails(6, &["device", "add", "d1", text(&path), "--force"]);
-    assert!(refused.contains("machine stor7 is serving"), "{refused}");
+    assert!(refused.contains("server stor7 is serving"), "{refused}");
     let recover = ["pool", "recover", text(&path), "--dry-run"];
     let refused = other.fails(6, &recover);
-    assert!(refused.contains("machine stor7 is serving"), "{refused}");
+    assert!(refused.contains("server stor7 is serving"), "{refused}");
     let started = daemon.serve(&PORTAL).output().unwrap();
     let said = String::from_utf8_lossy(&started.stderr);
     assert!(
-        !started.status.success() && said.contains("machine stor7 is serving"),
+        !started.status.success() && said.contains("server stor7 is serving"),
         "{said}"
     );
 

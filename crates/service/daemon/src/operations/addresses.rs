@@ -215,19 +215,19 @@ impl Operations {
         let ip = address.address;
         let in_use =
             |by: String| Failure::refused(format!("{ip} is in use by {by}")).with_code(Code::InUse);
-        let another = "choose an address that no machine has";
+        let another = "choose an address that no computer has";
         if addresses::configured_here(std::slice::from_ref(address)).is_some() && !ip.is_loopback()
         {
-            return Err(in_use("this machine".to_owned()).advise(another));
+            return Err(in_use("this server".to_owned()).advise(another));
         }
         let heads = lock(&self.heads.record).heads.clone();
         if let Some(head) = heads.iter().find(|head| head.addresses.contains(&ip)) {
-            return Err(in_use(format!("head {}", head.name)).advise(another));
+            return Err(in_use(format!("server {}", head.name)).advise(another));
         }
         match force {
             true => Ok(()),
             false => addresses::user_of(address)?.map_or(Ok(()), |mac| {
-                Err(in_use(format!("the machine with the hardware address {mac}")).advise(format!(
+                Err(in_use(format!("the computer with the hardware address {mac}")).advise(format!(
                     "{another}; add --force if the network answers for every address (proxy ARP)"
                 )))
             }),
@@ -271,7 +271,7 @@ impl Operations {
                 "the portal {wanted} cannot be opened, because this daemon has that port on all addresses (--portal {})",
                 own.address
             ))
-            .advise("restart it with this machine's own address in --portal, or give the pool address another --tcp-port"));
+            .advise("restart it with this server's own address in --portal, or give the pool address another --tcp-port"));
         }
         self.heads.addresses.take(address)?;
         let is_open = |portal: &PortalInfo| {
@@ -315,7 +315,7 @@ impl Operations {
                 && let Ok(Some(mac)) = addresses::user_of(&address)
             {
                 problems.push(format!(
-                    "the machine with the hardware address {mac} has the pool address {ip}: stop ringfence there, or take the address \
+                    "the computer with the hardware address {mac} has the pool address {ip}: stop ringfence there, or take the address \
                      anyway with 'ringfence pool address add {ip} --force'"
                 ));
                 continue;
@@ -379,7 +379,7 @@ impl Operations {
                 let what =
                     format!("initiators cannot rely on the pool address {ip}: it is {special}");
                 found.push(Finding::new("pool-address-special", &ip, Level::Warning, what).advise(format!(
-                    "remove it ('ringfence pool address remove {ip}'), and add the address of a single machine"
+                    "remove it ('ringfence pool address remove {ip}'), and add the address of a single computer"
                 )));
             }
         }

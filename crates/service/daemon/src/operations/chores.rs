@@ -136,7 +136,7 @@ impl Operations {
             }
             next = now + LOOK;
             if let Err(failure) = self.look_whose_devices() {
-                tracing::warn!(%failure, "cannot check whether this head still holds the devices");
+                tracing::warn!(%failure, "cannot check whether this server still holds the devices");
             }
             if let Err(failure) = self.watch_devices() {
                 tracing::warn!(%failure, "the devices could not be checked");
@@ -254,7 +254,7 @@ impl Operations {
             let info = added.map_err(|error| explain(&error))?;
             if let Err(error) = list.put(entry(false)) {
                 // The pool has it: its file must stay, and the next start settles it.
-                tracing::warn!(failure = %unwritten(&error), "a new witness could not be recorded in the device list");
+                tracing::warn!(failure = %unwritten(&error), "a new tiebreaker could not be recorded in the device list");
             }
             Ok(info)
         });
@@ -288,7 +288,7 @@ impl Operations {
         if super::pool::is_witness(&self.state, path)
             && let Err(error) = std::fs::remove_file(path)
         {
-            tracing::warn!(path = %path.display(), %error, "an old witness was left behind");
+            tracing::warn!(path = %path.display(), %error, "an old tiebreaker was left behind");
         }
         self.audit.log().record(Event::WitnessRemoved {
             device: name.to_owned(),

@@ -123,7 +123,7 @@ impl Operations {
         exchange::respond(secret, line, |offer| {
             let heads = lock(&self.heads.record).heads.clone();
             let Some(head) = heads.into_iter().find(|head| head.key == offer.key) else {
-                return Err(Failure::refused("the pool does not know this head"));
+                return Err(Failure::refused("the pool does not know this server"));
             };
             if !self.pool.may_write(Feature::PoolCredentials) {
                 return Err(older_head());

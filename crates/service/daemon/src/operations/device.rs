@@ -263,7 +263,7 @@ impl Operations {
     /// Does what the new number of devices asks for at once, so that the command's end is the end of it.
     fn tidy_up(&self) {
         if let Err(failure) = self.witness_and_list() {
-            tracing::warn!(%failure, "the witness could not be updated");
+            tracing::warn!(%failure, "the tiebreaker could not be updated");
         }
     }
 

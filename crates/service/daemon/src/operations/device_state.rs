@@ -40,7 +40,7 @@ pub(super) fn path_lost(info: &DeviceInfo, condition: &Condition) -> Option<Stri
                 lent(Path::new(path)).filter(|it| it.path == Path::new(links::WITNESS_PATH)) =>
         {
             Some(format!(
-                "the file of the witness was deleted or moved, and its vote ends with its next start: run 'ringfence head remove {}', and let it \
+                "the file of the witness was deleted or moved, and its vote ends with its next start: run 'ringfence server remove {}', and let it \
              join again",
                 witness.machine
             ))
@@ -77,18 +77,18 @@ pub(super) fn warnings(info: &DeviceInfo, condition: &Condition) -> Vec<String> 
     let name = &info.name;
     let below = condition.below.map(|below| match below {
         Below::Memory => {
-            "its file is in memory: it is lost with all volumes when the machine restarts".to_owned()
+            "its file is in memory: it is lost with all volumes when the server restarts".to_owned()
         }
         Below::CopyOnWrite {
             file_system: "btrfs",
         } => format!(
-            "its file is copy-on-write: when btrfs is full, no node can be fenced or registered. Move the data to a file that is \
+            "its file is copy-on-write: when btrfs is full, no guest can be fenced or registered. Move the data to a file that is \
              overwritten in place: 'ringfence device add NEW PATH --size {}' creates one, and 'ringfence device replace {name} NEW' \
              moves everything",
             exact(info.size_bytes)
         ),
         Below::CopyOnWrite { file_system } => format!(
-            "{file_system} is copy-on-write: when it is full, no node can be fenced or registered. Reserve space for the file there"
+            "{file_system} is copy-on-write: when it is full, no guest can be fenced or registered. Reserve space for the file there"
         ),
     });
     let promised = condition
@@ -241,11 +241,12 @@ pub(super) fn describe_briefly(info: DeviceInfo, condition: Option<&Condition>) 
     let mut warnings = condition.map_or_else(Vec::new, |condition| warnings(&info, condition));
     warnings.extend(trouble(&info));
     let lent = lent(Path::new(&info.path));
+    let shown = |text: String| api::server_path::for_people(&text).into_owned();
     Device {
         head: lent.as_ref().map(|it| it.machine.clone()),
         direct: false,
-        reason,
-        warnings,
+        reason: reason.map(shown),
+        warnings: warnings.into_iter().map(shown).collect(),
         role: info.role.into(),
         errors: info.errors,
         name: info.name,

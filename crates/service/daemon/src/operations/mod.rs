@@ -146,6 +146,8 @@ pub struct Operations {
     pub(super) chores: Wakeup,
     pub(super) turns: Turns,
     pub(super) noted: Noted,
+    /// The URLs of the web UI, once the listeners are open.
+    pub(super) web: std::sync::OnceLock<Vec<String>>,
 }
 
 /// The locks that guard no data, only the order of work.
@@ -311,6 +313,7 @@ impl Operations {
             health: Some(health),
             heads: self.head_list()?,
             machines: self.machine_list()?,
+            web: self.web.get().cloned(),
         })
     }
 }

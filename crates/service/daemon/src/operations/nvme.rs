@@ -54,10 +54,10 @@ impl Operations {
         }
         let too_old = self.require_nvme().err().map(|_| {
             let what =
-                "NVMe hosts cannot connect, because a head of the pool runs a version without NVMe"
+                "NVMe hosts cannot connect, because a server of the pool runs a version without NVMe"
                     .to_owned();
             Finding::new("nvme", "", Level::Warning, what)
-                .advise("upgrade all heads ('ringfence head list')")
+                .advise("upgrade all servers ('ringfence server list')")
         });
         let ways = domains.iter().filter_map(|domain| {
             self.way_around(domain, true)

@@ -232,12 +232,12 @@ impl Operations {
     /// Stops serving all volumes and lets go of the pool.
     pub(super) fn pool_export(&self, force: bool, operator: &Operator) -> Result<Pool, Failure> {
         if self.links.is_in_pool() {
-            return Err(Failure::refused("the pool is made of the disks of several machines")
-                .advise("remove the other machines ('ringfence head remove NAME'), and run 'ringfence pool leave' first"));
+            return Err(Failure::refused("the pool is made of the disks of several servers")
+                .advise("remove the other servers and the witness ('ringfence server remove NAME'), and run 'ringfence server leave' first"));
         }
         if self.heads.are_there() {
-            return Err(Failure::refused("the pool is shared with other heads").advise(
-                "switch to another head ('ringfence head switch NAME'), or stop sharing the pool ('ringfence pool leave')",
+            return Err(Failure::refused("the pool is shared with other servers").advise(
+                "switch to another server ('ringfence server switch NAME'), or stop sharing the pool ('ringfence server leave')",
             ));
         }
         // The pool must not leave without a removal that it could not store earlier.
@@ -245,7 +245,7 @@ impl Operations {
             tracing::warn!(%failure, "the pool may be missing changes to tokens, webhooks or CHAP accounts");
         }
         if let Err(failure) = self.remember_target_ports() {
-            tracing::warn!(%failure, "the pool may be missing the target ports of this machine's portals");
+            tracing::warn!(%failure, "the pool may be missing the target ports of this server's portals");
         }
         let _alone = self.alone()?;
         let before = self.pool_show()?;
@@ -311,7 +311,7 @@ impl Operations {
                 return Err(Failure::failed(format!(
                     "the pool is exported, but I/O on {path} has not completed and keeps the device open"
                 ))
-                .advise("stop the daemon before another machine imports the pool"));
+                .advise("stop the daemon before another server imports the pool"));
             }
         }
         Ok(before)

@@ -264,19 +264,16 @@ fn how_to_add(device: &BackupDevice, links: &links::Links) -> String {
     let BackupDevice { name, path, .. } = device;
     let in_server = lent(path);
     let path = in_server.as_ref().map_or(path, |it| &it.path);
-    let mut command = format!("ringfence device add {name} {}", path.display());
+    let server = in_server.as_ref().map(|it| &it.machine);
+    let server = server.filter(|server| links.peer(server).is_ok());
+    let server = server.map_or_else(String::new, |server| format!("{server}:"));
+    let mut command = format!("ringfence device add {name} {server}{}", path.display());
     let is_disk = path.starts_with("/dev") || address(path).is_ok_and(|there| there.is_some());
     if !is_disk && !path.exists() {
         command += &format!(
             " --size {}",
             device.needs_bytes.unwrap_or(device.size_bytes)
         );
-    }
-    if let Some(address) = in_server
-        .as_ref()
-        .filter(|it| links.peer(&it.machine).is_ok())
-    {
-        command += &format!(" --head {}", address.machine);
     }
     if device.direct {
         command += " --direct";

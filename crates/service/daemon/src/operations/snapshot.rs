@@ -403,7 +403,7 @@ impl Operations {
         let is_low = pool.free_bytes < LOW_BYTES.min(pool.size_bytes / 100 * LOW_PERCENT);
         (is_low && self.pool.has_snapshots()).then(|| {
             let what = format!(
-                "the pool has only {} of {} free, and snapshots are lost when their stores cannot grow",
+                "the pool has only {} of {} free, and snapshots are lost when their snapshot stores cannot grow",
                 HumanSize(pool.free_bytes),
                 HumanSize(pool.size_bytes)
             );

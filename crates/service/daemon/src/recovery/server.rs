@@ -99,7 +99,7 @@ impl Server<'_> {
         let rosters = [self.links.roster(), record.roster].into_iter().flatten();
         let roster = rosters.max_by_key(|roster| roster.revision);
         let roster = roster
-            .ok_or_else(|| Failure::refused("the pool on these disks has no list of machines"))?;
+            .ok_or_else(|| Failure::refused("the pool on these disks has no list of servers"))?;
         let others: Vec<&Peer> = roster
             .machines
             .iter()
@@ -183,8 +183,8 @@ impl Server<'_> {
             return open_all(self.opener, named);
         }
         let me = self.links.me().filter(|_| !self.probes.is_removed()).ok_or_else(|| {
-            Failure::refused("this machine was removed from its pool, which continues elsewhere with newer data")
-                .advise("run 'ringfence pool leave' here")
+            Failure::refused("this server was removed from its pool, which continues elsewhere with newer data")
+                .advise("run 'ringfence server leave' here")
         })?;
         let listed = list.entries().iter().filter_map(|entry| lent(&entry.path));
         let mut paths: Vec<PathBuf> = listed
@@ -217,12 +217,12 @@ impl Server<'_> {
     fn check_lost(&self, others: &[&Peer], lost: &[String]) -> Result<(), Failure> {
         let names: Vec<&str> = others.iter().map(|it| it.name.as_str()).collect();
         if names.is_empty() {
-            return Err(Failure::refused("the pool has no other machine"));
+            return Err(Failure::refused("the pool has no other server or witness"));
         }
         if lost.iter().any(|it| !names.contains(&it.as_str()))
             || others.iter().any(|it| !lost.contains(&it.name))
         {
-            return Err(Failure::usage(format!("the other machines of the pool are {}", names.join(", "))).advise(format!(
+            return Err(Failure::usage(format!("the other servers and witnesses of the pool are {}", names.join(", "))).advise(format!(
                 "the recovery removes all of them; if that is what you want, repeat the command with --lost {}",
                 names.join(",")
             )));
@@ -240,8 +240,8 @@ impl Server<'_> {
         };
         let name = &running.name;
         Err(Failure::refused(format!("the server {name} is running, so it is not lost")).advise(format!(
-            "if it serves the pool, nothing needs to be recovered, and a reinstalled server joins again with 'ringfence head invite \
-             --replace NAME'; otherwise stop ringfence on {name}, and see docs/operators/servers.md for which server has the newer data"
+            "if it serves the pool, nothing needs to be recovered, and a reinstalled server joins again with 'ringfence server invite \
+             --replace NAME'; otherwise stop ringfence on {name}, and see docs/operators/recovery.md for which server has the newer data"
         )))
     }
 }
@@ -257,7 +257,7 @@ fn check_older(plan: &ServerRecovery, is_accepted: bool) -> Result<(), Failure> 
         more => format!(" and {more} more"),
     };
     Err(Failure::refused(format!("this server has missed writes to volume {}{more}; nothing was changed", first.volume)).advise(format!(
-        "if the disks with the newer data still exist, use them: see docs/operators/servers.md; only if they are lost for good: \
+        "if the disks with the newer data still exist, use them: see docs/operators/recovery.md; only if they are lost for good: \
          'ringfence pool recover --lost {} --accept-older-data'",
         plan.lost.join(",")
     )))

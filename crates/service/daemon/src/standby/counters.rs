@@ -19,7 +19,7 @@ pub fn load(state: &Path) -> Counters {
     let read = std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
     read.unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
-            tracing::warn!(path = %path.display(), %error, "not used: a rollback of all devices at once is not noticed at this start");
+            tracing::warn!(path = %path.display(), %error, "not used: if all disks were reverted at once, that is not noticed at this start");
         }
         Counters::new()
     })

@@ -99,7 +99,7 @@ impl Member {
         match &self.failing {
             Some((_, error)) => Some(error.clone()),
             None if !has_answered => Some("the device does not answer in time".to_owned()),
-            None if self.is_write_protected => Some("this head may only read it".to_owned()),
+            None if self.is_write_protected => Some("this server may only read it".to_owned()),
             None => None,
         }
     }

@@ -72,7 +72,7 @@ impl Standby {
         let learned = follower.observe(read.into_iter().flatten().collect());
         if learned == Learned::History {
             tracing::warn!(
-                "the serving head has another history of the pool; this head follows it"
+                "the active server has another history of the pool; this server follows it"
             );
         }
         if learned != Learned::Values {

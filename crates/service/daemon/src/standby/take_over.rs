@@ -173,7 +173,7 @@ impl Standby {
     fn not_taken_over(&mut self, error: &dyn Display) -> Option<Arc<Pool<Disk>>> {
         let failed = Some(format!("it could not take the pool over: {error}"));
         if self.failed != failed {
-            tracing::warn!(%error, "the pool was not taken over; this head keeps trying");
+            tracing::warn!(%error, "the pool was not taken over; this server keeps trying");
         }
         self.links.end_term();
         self.failed = failed;

@@ -205,7 +205,7 @@ fn names_below(folder: &Path) -> io::Result<Vec<PathBuf>> {
         .all(|disk| disk.join("device/scsi_level").exists())
     {
         return Err(unsupported(
-            "it is not a SCSI disk, so it has no reservations that could block other machines",
+            "it is not a SCSI disk, so it has no reservations that could block other servers",
         ));
     }
     let mut names: Vec<PathBuf> = below

@@ -196,7 +196,7 @@ impl<'a> Disks<'a> {
             // Opening it tells what is wrong with it.
             [] if there.is_err() => Ok(path.to_owned()),
             [] => Err(Failure::not_found(format!(
-                "{} does not have the device's label, and neither does any other disk of this machine",
+                "{} does not have the device's label, and neither does any other disk of this server",
                 path.display()
             ))
             .advise("attach the disk; 'ringfence device available' shows the disks and their labels")),
@@ -386,7 +386,7 @@ impl Disks<'_> {
             // Opening it tells what is wrong with it.
             None if is_ours || there.is_err() => Ok(entry.clone()),
             None => Err(Failure::not_found(format!(
-                "{} has no label of the pool, and no other disk of this machine is a missing device of the pool",
+                "{} has no label of the pool, and no other disk of this server is a missing device of the pool",
                 entry.path.display()
             ))),
         }

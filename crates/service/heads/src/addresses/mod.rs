@@ -60,13 +60,13 @@ fn find_interface<'a>(
         }),
     };
     found.ok_or_else(|| match &address.interface {
-        Some(name) => Failure::not_found(format!("this machine has no interface {name}"))
+        Some(name) => Failure::not_found(format!("this server has no interface {name}"))
             .advise("'ip link' shows its interfaces"),
         None => Failure::not_found(format!(
-            "no interface of this machine is in the network of {}",
+            "no interface of this server is in the network of {}",
             address.address
         ))
-        .advise("name an interface that every head has with --interface, or give this machine its own address in that network"),
+        .advise("name an interface that every server has with --interface, or give this server its own address in that network"),
     })
 }
 
@@ -86,7 +86,7 @@ pub fn prefix_for(address: IpAddr, interface: Option<&str>) -> Result<u8, Failur
         .map(|(_, prefix)| *prefix)
         .ok_or_else(|| {
             Failure::usage(format!(
-                "the size of the network of {address} is not known on this machine"
+                "the size of the network of {address} is not known on this server"
             ))
             .advise(format!("give the prefix length, for example {address}/24"))
         })
@@ -212,7 +212,7 @@ fn not_taken(address: IpAddr, error: &io::Error) -> Failure {
             failure.advise("the daemon needs CAP_NET_ADMIN and CAP_NET_RAW for it")
         }
         io::ErrorKind::InvalidInput if address.is_loopback() => failure.advise(
-            "it is a loopback address; choose an unused address in a network that the heads and the initiators share",
+            "it is a loopback address; choose an unused address in a network that the servers and the initiators share",
         ),
         _ => failure,
     }
@@ -246,7 +246,7 @@ impl Held {
 pub fn of_this_machine(pool: &[PoolAddress]) -> Vec<IpAddr> {
     let interfaces = Netlink::open().and_then(|mut netlink| netlink.interfaces());
     let interfaces = interfaces.unwrap_or_else(|error| {
-        tracing::warn!(%error, "the addresses of this machine cannot be listed");
+        tracing::warn!(%error, "the addresses of this server cannot be listed");
         Vec::new()
     });
     let all = interfaces.iter().flat_map(|one| &one.addresses);

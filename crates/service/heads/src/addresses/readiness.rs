@@ -103,7 +103,8 @@ fn link_problem(address: &PoolAddress, interfaces: &[Interface]) -> Option<Strin
             "it has no interface {name} for the pool address {ip}"
         )),
         (Err(_), None) => Some(format!(
-            "it has no interface in the network of the pool address {ip}"
+            "it has {} of the pool address {ip}",
+            api::model::Head::NO_INTERFACE
         )),
     }
 }

@@ -39,7 +39,7 @@ impl Moved {
     pub(super) fn load(state: &Path) -> Self {
         let path = state.join(NAME);
         let moves: Option<Vec<Move>> = state_file::read_json(&path).unwrap_or_else(|why| {
-            tracing::warn!(path = %path.display(), why, "not used; 'ringfence machine address' names the addresses again");
+            tracing::warn!(path = %path.display(), why, "not used; 'ringfence server address' names the addresses again");
             None
         });
         Self {
@@ -65,7 +65,7 @@ impl Moved {
                 .is_some_and(|peer| peer.links == it.from)
         };
         if let Err(failure) = self.change(|moves| moves.retain(is_needed)) {
-            tracing::warn!(%failure, "old addresses of machines are still tried");
+            tracing::warn!(%failure, "old addresses of servers are still tried");
         }
     }
 

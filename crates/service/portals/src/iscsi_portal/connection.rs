@@ -74,7 +74,7 @@ enum End {
     Dropped,
     #[error("replaced by a new session, or the target was reset")]
     Stopped,
-    #[error("another head has asked")]
+    #[error("another server has asked")]
     OfHead,
 }
 

@@ -252,7 +252,7 @@ impl<D: BlockDevice> Connection<D> {
         }
         if !is_discovery && !(subsystem.is_understood)() {
             return Err(Refusal::passing(
-                "a head of the pool runs a version without NVMe; upgrade it",
+                "a server of the pool runs a version without NVMe; upgrade it",
             ));
         }
         if is_discovery

@@ -67,6 +67,7 @@ impl View<'_> {
             health: Some(health),
             heads: Vec::new(),
             machines: Vec::new(),
+            web: None,
         })
     }
 

@@ -34,7 +34,7 @@ impl SnapshotState {
             Self::Good => None,
             Self::NoRoom => Some("there was no room for the old data of a write"),
             Self::Failed => Some("the old data of a write could not be saved"),
-            Self::Damaged => Some("its store is damaged"),
+            Self::Damaged => Some("its snapshot store is damaged"),
             Self::WentBack => {
                 Some("the pool was recovered, or a device went back to an older state")
             }

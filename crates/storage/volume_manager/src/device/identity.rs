@@ -72,7 +72,7 @@ pub(crate) fn rolled_back(value: u64, recorded: u64) -> String {
 pub(crate) fn diverged() -> String {
     format!(
         "{DIVERGED}, or the other devices were restored from a snapshot and served without it; keep the disk, because it may \
-         have the only copy of some data, and see docs/operators/rollback.md"
+         have the only copy of some data, and see docs/operators/copied-pools.md"
     )
 }
 

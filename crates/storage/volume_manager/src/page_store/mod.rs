@@ -180,7 +180,7 @@ pub enum StoreError {
         detail: String,
     },
     /// A replica to which nothing may be written now.
-    #[error("the replica on device {device} cannot be repaired now: {why}")]
+    #[error("the copy on device {device} cannot be repaired now: {why}")]
     NotRepairable {
         /// Its device's name.
         device: String,
@@ -188,7 +188,7 @@ pub enum StoreError {
         why: String,
     },
     /// The last replica cannot be removed.
-    #[error("it is the last replica")]
+    #[error("it is the last copy")]
     LastMember,
     /// A commit reached some replicas but not enough; it may or may not be found later.
     #[error(

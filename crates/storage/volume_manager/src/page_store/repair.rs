@@ -33,7 +33,7 @@ impl<D: BlockDevice> PageStore<D> {
             let why = if self.content.members.contains(&uuid) {
                 "it is not there"
             } else {
-                "it holds no replica"
+                "it holds no copy"
             };
             return Err(StoreError::NotRepairable {
                 device: String::new(),

@@ -77,7 +77,7 @@ impl<D: BlockDevice> ReplicaState<D> {
     pub(super) fn missed(&mut self, store: Uuid, why: String) {
         if self.is_current() {
             let device = self.replica.device.name();
-            tracing::warn!(%store, device, %why, "a replica is not written any more until it is repaired");
+            tracing::warn!(%store, device, %why, "a copy of the keys or the configuration is not written any more until it is repaired");
         }
         self.health = ReplicaHealth::Stale(why);
     }

@@ -76,7 +76,7 @@ pub enum PoolError {
     },
     /// A feature that an older head of the pool does not understand.
     #[error(
-        "not every head of this pool understands {feature}: upgrade all heads first (`ringfence head list`)"
+        "not every server of this pool understands {feature}: upgrade all servers first (`ringfence server list`)"
     )]
     HeadTooOld {
         /// The feature, in words.
@@ -119,7 +119,7 @@ pub enum PoolError {
     /// A device of another pool.
     #[error(
         "{path} belongs to pool {pool} (as device {name}). If this is a reinstalled server of that pool, keep its data: run \
-         'ringfence head invite --replace SERVER' on the other server. Otherwise remove the device there, or if nobody needs that \
+         'ringfence server invite --replace SERVER' on the other server. Otherwise remove the device there, or if nobody needs that \
          pool, add it with --force, which erases it"
     )]
     OtherPool {
@@ -151,7 +151,7 @@ pub enum PoolError {
     },
     /// Another machine serves the pool of a device.
     #[error(
-        "machine {machine} is serving the pool on {path}, and a second writer would destroy it; stop ringfence there first, or release \
+        "server {machine} is serving the pool on {path}, and a second writer would destroy it; stop ringfence there first, or release \
          the pool there with `ringfence pool export`"
     )]
     Served {
@@ -162,7 +162,7 @@ pub enum PoolError {
     },
     /// Whether another machine serves the pool of a device cannot be told.
     #[error(
-        "another machine may be serving the pool on {path}, and the device responds too slowly to check; make sure that no other machine \
+        "another server may be serving the pool on {path}, and the device responds too slowly to check; make sure that no other server \
          serves it, then try again"
     )]
     MaybeServed {
@@ -170,7 +170,7 @@ pub enum PoolError {
         path: String,
     },
     /// Heads share devices that others can be kept from.
-    #[error("other machines cannot be blocked from writing to {path}: {reason}")]
+    #[error("other servers cannot be blocked from writing to {path}: {reason}")]
     NotTaken {
         /// The device.
         path: String,
@@ -295,7 +295,7 @@ pub enum PoolError {
     },
     /// The same device was named twice for replicas that must be apart.
     #[error(
-        "device {name} is named twice for the private region; its replicas belong on different devices"
+        "device {name} is named twice for the private region; its copies belong on different devices"
     )]
     KeysTwice {
         /// The device.
@@ -456,7 +456,7 @@ pub enum PoolError {
     /// The devices come from copies of the pool that were served separately, and nothing shows which one counts.
     #[error(
         "the devices come from copies of the pool that were served separately: {histories}; use the devices of only one history, \
-         and detach the others or leave them out (docs/operators/rollback.md)"
+         and detach the others or leave them out (docs/operators/copied-pools.md)"
     )]
     Diverged {
         /// The devices of each history, in words.

@@ -156,8 +156,8 @@ async fn check_enough_trusted_votes<D: BlockDevice>(
             .is_some()
     {
         let problem = format!(
-            "a disk of {} went back to an older state, so the pool waits for the machine that is missing; if that is gone for good, see \
-             docs/operators/servers.md",
+            "a disk of {} went back to an older state, so the pool waits for the server or witness that is missing; if that is gone for good, see \
+             docs/operators/recovery.md",
             machine.name
         );
         return Err(PoolError::Machines { problem });

@@ -214,7 +214,7 @@ impl Machines {
     pub(super) fn check_named_keys(&self, named: &[String]) -> Result<(), PoolError> {
         if self.exist() && !named.is_empty() {
             let problem =
-                "the keys go to the machines that vote, so no devices can be named for them".into();
+                "the keys go to the servers and the witness that vote, so no devices can be named for them".into();
             return Err(PoolError::Machines { problem });
         }
         Ok(())
@@ -230,11 +230,11 @@ impl Machines {
                         false => "server",
                     };
                     format!(
-                        "the keys of a mirror require three machines, and {role} {name} is unreachable or has no working disk; \
-                         bring it back, see `ringfence machine list`"
+                        "the keys of a mirrored volume require two servers and a witness, or three servers, and {role} {name} is unreachable or has no working disk; \
+                         bring it back, see `ringfence server list`"
                     )
                 }
-                None => "the keys of a mirror require three machines, and the third has no usable device with room".into(),
+                None => "the keys of a mirrored volume require two servers and a witness, or three servers, and the third has no usable device with room".into(),
             };
             return Err(PoolError::Machines { problem });
         }

@@ -193,7 +193,7 @@ impl<D: BlockDevice> Inner<D> {
             if role.is_some_and(|role| role != record.role) {
                 return Err(PoolError::DeviceUnusable {
                     name: name.clone(),
-                    problem: "a witness holds no data".into(),
+                    problem: "a tiebreaker or witness holds no data".into(),
                 });
             }
             self.check_usable(record.uuid)?;

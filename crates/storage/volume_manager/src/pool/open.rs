@@ -149,7 +149,7 @@ impl<D: BlockDevice> Pool<D> {
         labelled.retain(|labelled| had.contains(&labelled.label.device));
         for offer in &mut offers {
             if matches!(&offer.says, Ok(says) if !had.contains(&says.device)) {
-                offer.says = Err("other machines cannot be blocked from it".into());
+                offer.says = Err("other servers cannot be blocked from it".into());
             }
         }
         let handles: Vec<_> = labelled.iter().map(|l| l.device.clone()).collect();

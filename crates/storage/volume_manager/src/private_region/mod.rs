@@ -292,7 +292,7 @@ impl<D: BlockDevice> PrivateRegion<D> {
             volume = %self.volume,
             before = before.persistent.registrants.len(),
             after = after.registrants.len(),
-            "the machine was rebooted since the registrations were made"
+            "the server was rebooted since the registrations were made"
         );
         self.commit_locked(&mut inner, &after).await
     }

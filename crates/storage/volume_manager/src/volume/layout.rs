@@ -104,7 +104,7 @@ impl<D: BlockDevice> Layout<D> {
                 Some(tracker) => Some(
                     tracker
                         .slot(plex.uuid)
-                        .ok_or_else(|| format!("the region log does not know plex {position}"))?,
+                        .ok_or_else(|| format!("the region log does not know copy {position}"))?,
                 ),
                 None => None,
             };
@@ -117,7 +117,7 @@ impl<D: BlockDevice> Layout<D> {
         if tracker.is_none() {
             if record.plexes.len() != 1 || plexes.len() != 1 {
                 return Err(format!(
-                    "{} plexes without a region log",
+                    "{} copies without a region log",
                     record.plexes.len()
                 ));
             }
@@ -132,7 +132,7 @@ impl<D: BlockDevice> Layout<D> {
             return Err("the region log is for another size".into());
         }
         if plexes.is_empty() {
-            return Err("no plex is attached".into());
+            return Err("no copy is attached".into());
         }
         let is_remote = |plex: &PlexView| {
             let device = devices.get(&record.plexes[plex.position].log.device);

@@ -324,7 +324,7 @@ impl<D: BlockDevice> Volume<D> {
                 tracing::warn!(
                     volume = %self.uuid, %plex, detail, offset_bytes = range.start,
                     length_bytes = range.end - range.start, repaired = written.is_ok(),
-                    "a read failed and was served from another plex"
+                    "a read failed and was served from another copy"
                 );
             }
             return;

@@ -40,7 +40,7 @@ pub fn two_lost(scene: &mut Scene) -> Result<()> {
     scene.write()?;
     scene.switch_on(&[A, C])?;
     for machine in [A, C] {
-        scene.advised(machine, "pool leave")?;
+        scene.advised(machine, "server leave")?;
     }
     ensure!(
         !scene.lab.serves(A)?,
@@ -48,16 +48,16 @@ pub fn two_lost(scene: &mut Scene) -> Result<()> {
     );
     scene.read()?;
     eventually("the removed server to refuse commands as such", || {
-        command_in(&scene.refused(A, &["volume", "list"])?, "pool leave")
+        command_in(&scene.refused(A, &["volume", "list"])?, "server leave")
     })?;
     for machine in [A, C] {
-        scene.follow(machine, "pool leave")?;
+        scene.follow(machine, "server leave")?;
         eventually("a machine without a pool", || {
             scene.run(machine, &["device", "list"])
         })?;
     }
     scene.lab.join(B, A, &[])?;
-    scene.paste(C, &scene.follow(B, "head invite --witness")?)?;
+    scene.paste(C, &scene.follow(B, "server invite --witness")?)?;
     // The disk that the recovery gave up is taken only by force.
     let disk = scene.file(A).display().to_string();
     let add = filled(
@@ -99,12 +99,12 @@ pub fn only_current_copy_lost(scene: &mut Scene) -> Result<()> {
     scene.newest = older;
     scene.switch_on(&[B])?;
     scene.wait_until_stale(B)?;
-    let refusal = scene.refused(B, &scene.advised(B, "head remove a")?)?;
+    let refusal = scene.refused(B, &scene.advised(B, "server remove a")?)?;
     let refusal = scene.refused(B, &with(&command_in(&refusal, "pool recover")?, &["--yes"]))?;
     ensure!(refusal.contains("has missed writes"), "{refusal}");
     scene.run(B, &with(&command_in(&refusal, "pool recover")?, &["--yes"]))?;
     clear_keys(scene, B)?;
-    scene.follow(C, "pool leave")?;
+    scene.follow(C, "server leave")?;
     scene.grow(B)
 }
 

@@ -153,7 +153,7 @@ impl Scene {
         self.run(on, &self.advised(on, start)?)
     }
 
-    /// Runs the line that `head invite` has printed.
+    /// Runs the line that `server invite` has printed.
     pub fn paste(&self, on: usize, line: &str) -> Result<()> {
         let words: Vec<&str> = line.split_whitespace().skip(1).collect();
         self.run(on, &words).map(drop)
@@ -201,7 +201,7 @@ impl Scene {
     pub fn grow(&self, on: usize) -> Result<()> {
         let other = self.lab.other_server(on);
         self.lab.join(on, other, &[])?;
-        self.paste(C, &self.follow(on, "head invite --witness")?)?;
+        self.paste(C, &self.follow(on, "server invite --witness")?)?;
         self.add_advised_disk(on, other)
     }
 
@@ -209,7 +209,9 @@ impl Scene {
     pub fn add_advised_disk(&self, on: usize, server: usize) -> Result<()> {
         let (name, file) = (format!("{}1", NAMES[server]), self.file(server));
         let words = self.advised(on, "device add")?;
-        let mut words = filled(words, &[("NAME", &name), ("PATH", &file.to_string_lossy())]);
+        let on_server = |path: &str| format!("{}:{path}", NAMES[server]);
+        let (place, disk) = (on_server("/path"), on_server(&file.to_string_lossy()));
+        let mut words = filled(words, &[("NAME", &name), (&place, &disk)]);
         words.extend(["--size".to_owned(), "256M".to_owned()]);
         self.run(on, &words)?;
         self.follow(on, "pool protect").map(drop)

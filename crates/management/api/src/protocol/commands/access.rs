@@ -69,7 +69,7 @@ commands! { $
     } -> Vec<model::Alias>,
     route: PUT "/aliases/{initiator}", role: Operate, runs_on: Serving;
 
-    /// Shows the registrations and the reservation, as read from the replicas.
+    /// Shows the registrations and the reservation, as read from the copies.
     Keys {
         /// The volume.
         volume: String,

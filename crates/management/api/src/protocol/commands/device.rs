@@ -24,7 +24,7 @@ commands! { $
         /// Add the device even if it contains other data.
         #[serde(default)]
         force: bool,
-        /// The absolute path, on the daemon's machine, of the file with the secret for a network disk.
+        /// The absolute path, on the server, of the file with the secret for a network disk.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         secret_file: Option<PathBuf>,
         /// The server that the disk is in. The default is the one that receives the command.
@@ -47,7 +47,7 @@ commands! { $
         }
     };
 
-    /// Lists the unused disks of a machine.
+    /// Lists the unused disks of a server.
     DeviceAvailable {
         /// The server. The default is the one that receives the command.
         #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -96,7 +96,7 @@ commands! { $
     } -> model::Domain,
     route: PUT "/domains/{domain}/quorum", role: Operate, runs_on: Serving;
 
-    /// Adds a virtual machine to a domain.
+    /// Adds a guest to a domain.
     MemberAdd {
         /// The domain.
         domain: String,
@@ -198,7 +198,7 @@ commands! { $
         domain: String,
         /// The member.
         member: String,
-        /// The boot ID of the member's machine (`/proc/sys/kernel/random/boot_id`), if that machine sends the request. A request
+        /// The boot ID of the member's guest (`/proc/sys/kernel/random/boot_id`), if that guest sends the request. A request
         /// from the boot that was fenced is refused.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         boot: Option<Uuid>,

@@ -17,47 +17,48 @@ commands! { $
         #[serde(default, skip_serializing_if = "Option::is_none")]
         secret_file: Option<PathBuf>,
     } -> Vec<model::Head>,
-    role: Local("heads and addresses can be configured"), runs_on: AnyHead;
+    role: Local("servers and addresses can be configured"), runs_on: AnyHead;
 
-    /// Creates an invitation with which one other machine can join the pool with its local disks.
+    /// Creates an invitation with which one other computer can join the pool with its local disks.
     HeadInvite {
-        /// The machine becomes a witness.
+        /// The invited computer becomes a witness.
         #[serde(default)]
         witness: bool,
         /// How long the invitation is valid, in seconds: at most one day.
         valid_seconds: u64,
-        /// Do not encrypt the data between the machines. This can be chosen only for the first invitation.
+        /// Do not encrypt the data between the servers. This can be chosen only for the first invitation.
         #[serde(default)]
         unencrypted: bool,
-        /// The name of a server that was reinstalled. The machine that joins takes its place, and keeps the data on its disks.
+        /// The name of a server that was reinstalled. The one that joins takes its place, and keeps the data on its disks.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         replaces: Option<String>,
     } -> model::Invitation,
     route: POST "/invitations", role: Admin, runs_on: Serving;
 
-    /// Joins the pool of the machine that created an invitation. The daemon must have no pool. The reply lists the machines.
+    /// Joins the pool of the server that created an invitation. The daemon must have no pool. The reply lists the servers and
+    /// the witness.
     PoolAccept {
         /// The invitation.
         invitation: String,
     } -> Vec<model::Machine>,
     route: POST "/pool/accept", role: Admin, runs_on: Serving;
 
-    /// Lists the machines of a pool that is made of local disks, by name.
+    /// Lists the servers and the witness of a pool that is made of local disks, by name.
     MachineList {} -> Vec<model::Machine>,
     route: GET "/machines", role: Read, runs_on: Serving;
 
-    /// Tells this machine where another one is now. It works while no head serves the pool.
+    /// Tells this server or witness where another one is now. It works while no server is active.
     MachineAddress {
-        /// The other machine's name.
+        /// The name of the other server, or of the witness.
         machine: String,
         /// Where it listens.
         links: Vec<SocketAddr>,
     } -> (),
-    role: Local("the addresses of machines can be changed"), runs_on: AnyHead;
+    role: Local("the addresses of servers can be changed"), runs_on: AnyHead;
 
-    /// Makes this server the only machine of its pool, because the others are lost. The daemon restarts to do that.
+    /// Makes this server the only one of its pool, because the others are lost. The daemon restarts to do that.
     ServerRecover {
-        /// All other machines. The operator confirms that they stay off.
+        /// All other servers, and the witness. The operator confirms that they stay off.
         lost: Vec<String>,
         /// The server's disks. They are needed only if the daemon has no pool, because the server was reinstalled.
         #[serde(default)]
@@ -86,11 +87,11 @@ commands! { $
     PoolLeave {} -> (),
     route: POST "/pool/leave", role: Admin, runs_on: AnyHead;
 
-    /// Adds an address that moves with the pool from head to head. The reply has the new address.
+    /// Adds an address that moves with the pool from server to server. The reply has the new address.
     PoolAddressAdd {
         /// The address.
         address: IpAddr,
-        /// The prefix length of its network. By default it is the same as on this machine.
+        /// The prefix length of its network. By default it is the same as on this server.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         prefix: Option<u8>,
         /// The network interface. The default is the interface that is in the address's network.
@@ -104,7 +105,7 @@ commands! { $
         /// Also serve NVMe/TCP, at this TCP port. This can be added to an address that the pool has already.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         nvme_port: Option<u16>,
-        /// Add the address even if another machine on the network responds to it.
+        /// Add the address even if another computer on the network responds to it.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         force: bool,
     } -> Vec<model::PoolAddress>,
@@ -121,7 +122,7 @@ commands! { $
     } -> Vec<model::PoolAddress>,
     route: DELETE "/pool/addresses/{address}", role: Admin, runs_on: Serving;
 
-    /// Lists the heads that share the pool, by name.
+    /// Lists the servers that share the pool, by name.
     HeadList {} -> Vec<model::Head>,
     route: GET "/heads", role: Read, runs_on: ThisHead, rules: {
         // A fence agent learns from it which of its addresses belong to one pool.
@@ -130,24 +131,24 @@ commands! { $
         }
     };
 
-    /// Makes another head serve the pool. The reply shows the heads before the switch.
+    /// Makes another server serve the pool. The reply shows the servers before the switch.
     HeadSwitch {
         /// Its name.
         head: String,
     } -> Vec<model::Head>,
     route: POST "/heads/{head}/switch", role: Operate, runs_on: AnyHead;
 
-    /// Removes a head that is permanently gone, or a server or witness of a pool that is made of local disks.
+    /// Removes a server that is permanently gone, or a server or witness of a pool that is made of local disks.
     HeadRemove {
         /// Its name.
         head: String,
-        /// The operator confirms that the head is powered off, so it is not fenced.
+        /// The operator confirms that the server is powered off, so it is not fenced.
         #[serde(default)]
         dead: bool,
     } -> Vec<model::Head>,
     route: DELETE "/heads/{head}", role: Admin, runs_on: Serving;
 
-    /// Sets how a head is fenced before another one takes over.
+    /// Sets how a server is fenced before another one takes over.
     HeadFenceBy {
         /// Its name.
         head: String,
@@ -156,11 +157,11 @@ commands! { $
         #[serde(deserialize_with = "crate::head_method::methods")]
         methods: Vec<Method>,
     } -> Vec<model::Head>,
-    role: Local("the fencing of heads can be configured"), runs_on: Serving;
+    role: Local("the fencing of servers can be configured"), runs_on: Serving;
 
-    /// Makes this standby take over when no fence can prove that the other heads are off.
+    /// Makes this standby take over when no fence can prove that the other servers are off.
     HeadTakeOver {
-        /// The heads that the operator confirms are powered off.
+        /// The servers that the operator confirms are powered off.
         dead: Vec<String>,
     } -> Vec<model::Head>,
     route: POST "/pool/take-over", role: Admin, runs_on: AnyHead;

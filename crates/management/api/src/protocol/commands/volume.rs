@@ -24,7 +24,7 @@ commands! { $
         /// Logical block size in bytes, 512 or 4096.
         #[serde(default = "usual::block_size_bytes")]
         block_size_bytes: u32,
-        /// Keep reservations over a reboot of the machine even when registered with APTPL=0.
+        /// Keep reservations over a reboot of the server even when registered with APTPL=0.
         #[serde(default)]
         persist_always: bool,
         /// When a write is acknowledged.

@@ -41,14 +41,13 @@ pub(super) fn alerts(facts: &Facts) -> Vec<Finding> {
         add(damaged.since, finding.advise(advice));
     }
     if let Some((since, why)) = &facts.unsaved {
-        let what =
-            format!("tokens, alerts and CHAP accounts are not saved on this machine ({why})");
+        let what = format!("tokens, alerts and CHAP accounts are not saved on this server ({why})");
         let finding = Finding::new("credentials-not-saved", "", Level::Warning, what);
         add(*since, finding.advise("make room in the state directory"));
     }
     if let Some((since, why)) = &facts.unshared {
         let what = format!(
-            "the tokens, webhooks or CHAP accounts of this head differ from the pool's ({why})"
+            "the tokens, webhooks or CHAP accounts of this server differ from the pool's ({why})"
         );
         let finding = Finding::new("credentials-not-shared", "", Level::Warning, what);
         add(
@@ -66,7 +65,7 @@ pub(super) fn alerts(facts: &Facts) -> Vec<Finding> {
             Level::Critical,
             what.to_owned(),
         );
-        add(since, finding.advise("upgrade this head"));
+        add(since, finding.advise("upgrade this server"));
     }
     found
 }

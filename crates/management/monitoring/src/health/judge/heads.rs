@@ -29,12 +29,12 @@ pub(super) fn sharing(sharing: &Sharing) -> Vec<Finding> {
         let what = "the shared pool has two devices, and stops if either of them fails".to_owned();
         found.push(
             Finding::new("heads-devices", "", Level::Warning, what).advise(
-                "add a third LUN that all heads reach ('ringfence device add'); it may be small",
+                "add a third LUN that all servers reach ('ringfence device add'); it may be small",
             ),
         );
     }
     if sharing.heads > 1 && sharing.addresses == 0 {
-        let what = "the pool has no address that moves to the head that takes over".to_owned();
+        let what = "the pool has no address that moves to the server that takes over".to_owned();
         found.push(
             Finding::new("heads-address", "", Level::Warning, what).advise(
                 "add one with 'ringfence pool address add', and connect the initiators to it",
@@ -43,7 +43,7 @@ pub(super) fn sharing(sharing: &Sharing) -> Vec<Finding> {
     }
     if !sharing.unreachable.is_empty() {
         let what = format!(
-            "this machine serves, and {}",
+            "this server is active, and {}",
             sharing.unreachable.join("; ")
         );
         found.push(Finding::new("pool-address", "", Level::Critical, what));
@@ -62,11 +62,11 @@ pub(super) fn heads(heads: &[Head], needs_standby: bool) -> Vec<Finding> {
         let name = &head.head;
         let one = |kind: &str, level, what| Finding::new(kind, name, level, what);
         let problems = head.problems.join("; ");
-        let if_gone = format!("if it is permanently gone: 'ringfence head remove {name}'");
+        let if_gone = format!("if it is permanently gone: 'ringfence server remove {name}'");
         found.extend(match head.state {
             HeadState::Active if problems.is_empty() => None,
-            HeadState::Active if problems.contains("no interface in the network") => Some(
-                one("head", Level::Critical, format!("head {name} serves, and {problems}")).advise(
+            HeadState::Active if problems.contains(Head::NO_INTERFACE) => Some(
+                one("head", Level::Critical, format!("server {name} is active, and {problems}")).advise(
                     "check its interfaces; if the guests' network has changed, add an address there ('ringfence pool address \
                      add'), and remove the old one ('ringfence pool address remove')",
                 ),
@@ -74,21 +74,21 @@ pub(super) fn heads(heads: &[Head], needs_standby: bool) -> Vec<Finding> {
             HeadState::Active => Some(one(
                 "head",
                 Level::Critical,
-                format!("head {name} serves, and {problems}"),
+                format!("server {name} is active, and {problems}"),
             )),
             HeadState::Silent if head.seen_ms == Some(0) => Some(one(
                 "head-cut-off",
                 Level::Critical,
-                format!("head {name} serves no initiator: {problems}"),
+                format!("server {name} serves no initiator: {problems}"),
             )),
             HeadState::Silent => Some(
                 one(
                     "head-silent",
                     Level::Warning,
-                    format!("head {name} does not report"),
+                    format!("server {name} does not report"),
                 )
                 .advise(format!(
-                    "check that it is running and can reach the devices and this machine; {if_gone}"
+                    "check that it is running and can reach the devices and this server; {if_gone}"
                 ))
                 .after(grace(head)),
             ),
@@ -96,7 +96,7 @@ pub(super) fn heads(heads: &[Head], needs_standby: bool) -> Vec<Finding> {
                 one(
                     "head-fenced",
                     Level::Warning,
-                    format!("head {name} served the pool and has not come back"),
+                    format!("server {name} served the pool and has not come back"),
                 )
                 .advise(format!(
                     "it becomes a standby again as soon as it runs; {if_gone}"
@@ -108,7 +108,7 @@ pub(super) fn heads(heads: &[Head], needs_standby: bool) -> Vec<Finding> {
                 one(
                     "head-standby",
                     Level::Warning,
-                    format!("head {name} stands by, and {problems}"),
+                    format!("server {name} stands by, and {problems}"),
                 )
                 .after(if head.automatic {
                     FOLLOWING
@@ -122,12 +122,12 @@ pub(super) fn heads(heads: &[Head], needs_standby: bool) -> Vec<Finding> {
         && !heads.is_empty()
         && !heads.iter().any(|head| !head.serving && head.automatic)
     {
-        let what = "no other head would serve every volume if this one failed".to_owned();
+        let what = "no other server would serve every volume if this one failed".to_owned();
         found.push(
             Finding::new("heads", "", Level::Warning, what)
                 .advise(
-                    "'ringfence head list' shows why; 'ringfence head invite' or, on shared disks, 'ringfence pool join' adds a head, and \
-                     'ringfence pool leave' on the last head ends the sharing",
+                    "'ringfence server list' shows why; 'ringfence server invite' or, on shared disks, 'ringfence server join' adds a server, and \
+                     'ringfence server leave' on the last server ends the sharing",
                 )
                 .after(heads.iter().map(grace).max().unwrap_or_default()),
         );

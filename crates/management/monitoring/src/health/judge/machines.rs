@@ -15,16 +15,17 @@ pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
             _ if machines.len() < 3
                 && machines.iter().any(|it| it.role == MachineRole::Witness) =>
             {
-                "add a second server: 'ringfence head invite'".to_owned()
+                "add a second server: 'ringfence server invite'".to_owned()
             }
             _ if machines.len() < 3 => {
-                "add a third machine: 'ringfence head invite --witness'".to_owned()
+                "add a witness: 'ringfence server invite --witness'".to_owned()
             }
             Some(empty) => format!(
-                "add a disk of {0}: 'ringfence device add NAME PATH --head {0}'",
+                "add a disk of {0}: 'ringfence device add NAME {0}:/path'",
                 empty.name
             ),
-            None => "the votes move when three machines are online".to_owned(),
+            None => "the votes move when two servers and a witness, or three servers, are online"
+                .to_owned(),
         };
         found.push(Finding::new("machines-votes", "", Level::Warning, what).advise(advice));
     }
@@ -34,13 +35,13 @@ pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
         if let Some(reason) = &machine.reason {
             let reinstalled = match role {
                 MachineRole::Server => format!(
-                    "if it was reinstalled and still has its disks: 'ringfence head invite --replace {name}'; "
+                    "if it was reinstalled and still has its disks: 'ringfence server invite --replace {name}'; "
                 ),
                 MachineRole::Witness => String::new(),
             };
             found.push(one("machine", format!("{role} {name} is unreachable ({reason})")).advise(format!(
-                "check that ringfence runs there; if it has a new address: 'ringfence machine address {name} ADDRESS'; {reinstalled}if it \
-                 is permanently gone: 'ringfence head remove {name}'"
+                "check that ringfence runs there; if it has a new address: 'ringfence server address {name} ADDRESS'; {reinstalled}if it \
+                 is permanently gone: 'ringfence server remove {name}'"
             )));
             continue;
         }
@@ -64,15 +65,17 @@ pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
             let finding = one("machine-loss", format!("if {name} failed now, {at_risk}"));
             let advice = match machine.resync_source {
                 true => {
-                    "wait for the resync ('ringfence job list'), and do not stop this machine until then"
+                    "wait for the resync ('ringfence job list'), and do not stop this server until then"
                 }
                 false if machines.iter().any(|other| other.reason.is_some()) => {
-                    "bring the unreachable machine back"
+                    "bring the unreachable server or witness back"
                 }
-                false if at_risk.ends_with("no majority") => {
-                    "check the devices that vote ('ringfence machine list', 'ringfence device list')"
+                false if at_risk.ends_with(Machine::NO_MAJORITY) => {
+                    "check the devices that vote ('ringfence server list', 'ringfence device list')"
                 }
-                false if at_risk.ends_with("would take over") => "'ringfence head list' shows why",
+                false if at_risk.ends_with(Machine::NO_STANDBY) => {
+                    "'ringfence server list' shows why"
+                }
                 false => {
                     "check the devices; if a volume is on one server only, 'ringfence pool protect' mirrors it"
                 }

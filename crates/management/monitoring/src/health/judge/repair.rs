@@ -56,7 +56,7 @@ fn held_up(repair: &Repair, state: State, volumes: &[&VolumeRepair]) -> Option<F
         State::BlockedByJob => {
             format!("let that job finish, or cancel it: 'ringfence job show {volume}'")
         }
-        State::OldHead => "upgrade every head ('ringfence head list')".to_owned(),
+        State::OldHead => "upgrade every server ('ringfence server list')".to_owned(),
         State::Failed | State::Stalled => {
             "it is retried automatically; look at 'ringfence device list'".to_owned()
         }

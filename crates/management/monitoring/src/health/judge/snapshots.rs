@@ -48,7 +48,7 @@ pub(super) fn once_each(findings: impl Iterator<Item = Finding>) -> impl Iterato
 
 fn at_risk(owner: &str, reason: &str) -> Finding {
     let what = format!(
-        "the store of the snapshots of volume {owner} is failing, and writes to the volume may lose them ({reason})"
+        "the snapshot store of volume {owner} is failing, and writes to the volume may lose them ({reason})"
     );
     Finding::new(AT_RISK, owner, Level::Warning, what)
         .advise("bring its devices back ('ringfence device list')")

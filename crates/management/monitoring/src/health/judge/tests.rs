@@ -58,7 +58,7 @@ fn a_volume_that_went_back_names_the_command_that_accepts_it() {
         (found.id.as_str(), found.level),
         ("volume-rolled-back:v", Level::Critical)
     );
-    assert!(found.advice.unwrap().contains("volume accept-rollback v"));
+    assert!(found.advice.unwrap().contains("volume accept-older-data v"));
 }
 
 fn domain(state: &str, changes: Value) -> Domain {

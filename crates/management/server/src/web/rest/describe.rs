@@ -118,7 +118,7 @@ pub fn document() -> Value {
         "info": {
             "title": "ringfence",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "The commands of ringfence over HTTP. Without a token, only programs on the storage machine may read. With the header `Ringfence-Tenant: NAME`, the provider acts as that tenant. With the header `Ringfence-Pool: UUID`, a daemon without that pool refuses the request with the code `pool-absent`.",
+            "description": "The commands of ringfence over HTTP. Without a token, only programs on the server may read. With the header `Ringfence-Tenant: NAME`, the provider acts as that tenant. With the header `Ringfence-Pool: UUID`, a daemon without that pool refuses the request with the code `pool-absent`.",
             "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
         },
         "servers": [{ "url": "/api/v1" }],
@@ -299,7 +299,7 @@ fn events() -> Value {
                         "event": { "type": "string", "description": "Its kind." },
                         "copied_from": {
                             "type": "object",
-                            "description": "Only in an event that another head has recorded: its name, and the sequence number there.",
+                            "description": "Only in an event that another server has recorded: its name, and the sequence number there.",
                             "required": ["head", "sequence"],
                             "properties": { "head": { "type": "string" }, "sequence": { "type": "integer" } },
                         },

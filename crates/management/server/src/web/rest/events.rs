@@ -7,6 +7,7 @@ use api::events::filter::Selection;
 use api::failure::Failure;
 use api::plain::plain;
 use api::protocol::{Frame, Request};
+use api::server_path::for_people;
 use api::time::parse_since;
 use axum::extract::{Extension, RawQuery, State};
 use axum::response::Response;
@@ -22,7 +23,7 @@ use crate::web::ask::Daemon;
 pub const CHOICES: &[(&str, &str)] = &[
     (
         "since",
-        "Only from this time on: RFC 3339, a date or time in the storage machine's time zone, or how long ago (90s, 10m, 2h30m, 7d).",
+        "Only from this time on: RFC 3339, a date or time in the server's time zone, or how long ago (90s, 10m, 2h30m, 7d).",
     ),
     ("follow", "Go on with what happens: true or false."),
     ("last", "Of the past events, only the last so many."),
@@ -108,7 +109,7 @@ pub async fn events(
     let show = move |entry: &LogEntry| {
         let mut shown = json!(entry);
         if wanted.words {
-            shown["words"] = plain(&entry.event.to_string()).into();
+            shown["words"] = plain(&for_people(&entry.event.to_string())).into();
         }
         shown
     };

@@ -12,17 +12,17 @@ use super::RecoverArgs;
 use crate::Context;
 use crate::confirm::{confirm, show_first};
 use crate::output::{fields, names, table};
+use crate::place;
 
 /// How long the restart and the recovery of the keys may take.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// How long the lost devices may take to leave after that. One that a volume or a domain still needs stays.
 const DEVICES_PATIENCE: Duration = Duration::from_secs(15);
 
-pub(super) fn run(
-    context: &Context,
-    args: &RecoverArgs,
-    paths: Vec<PathBuf>,
-) -> Result<(), Failure> {
+pub(super) fn run(context: &Context, args: &RecoverArgs) -> Result<(), Failure> {
+    let paths = args.paths.iter();
+    let paths = paths.map(|path| context.absolute(place::split(path).1));
+    let paths: Vec<PathBuf> = paths.collect::<Result<_, _>>()?;
     let ask = |dry_run| {
         context.ask(commands::ServerRecover {
             lost: args.lost.clone(),
@@ -33,6 +33,11 @@ pub(super) fn run(
         })
     };
     let plan = ask(true)?;
+    // The dry run has changed nothing, and has found this server's name.
+    let why = format!("the pool would continue on {}", plan.server);
+    for path in &args.paths {
+        place::on_server(path, Some(&plan.server), &why)?;
+    }
     if args.dry_run {
         return context.output.show(&plan, describe);
     }
@@ -43,7 +48,7 @@ pub(super) fn run(
     if !args.yes && !is_refused {
         let lost = plan.lost.join(",");
         confirm(
-            &format!("the names of the machines that stay off ({lost})"),
+            &format!("the names of the servers and the witness that stay off ({lost})"),
             &lost,
         )?;
     }
@@ -74,7 +79,7 @@ pub(super) fn run(
                 done.devices.first().map_or("NAME", String::as_str)
             );
         }
-        text + "\nLet new machines join with 'ringfence head invite', and then run 'ringfence pool protect'."
+        text + "\nLet a new server and a witness join with 'ringfence server invite', and then run 'ringfence pool protect'."
     })
 }
 
@@ -113,7 +118,7 @@ fn describe(plan: &ServerRecovery) -> String {
             format!("{} with {}", plan.server, names(&plan.devices)),
         ),
         ("Configuration", format!("sequence {}", plan.sequence)),
-        ("Machines removed", names(&plan.lost)),
+        ("Removed", names(&plan.lost)),
         ("Devices removed", names(&plan.devices_lost)),
         ("Addresses kept", names(&addresses)),
     ];
@@ -141,11 +146,11 @@ fn describe(plan: &ServerRecovery) -> String {
         parts.push(
             "If the pool was served while this server was away, THOSE WRITES, REVOKED GRANTS AND FENCES ARE LOST, and this\n\
              server cannot tell. If the disks of another server still exist, compare their sequence first: see\n\
-             docs/operators/servers.md. The keys are marked as recovered, so guests get errors until they register again."
+             docs/operators/recovery.md. The keys are marked as recovered, so guests get errors until they register again."
                 .to_owned(),
         );
     }
-    parts.push("The other servers must stay off. Together with a third machine, one could serve the pool a second time.".to_owned());
+    parts.push("The other servers must stay off. Together with the witness or a third server, one could serve the pool a second time.".to_owned());
     parts.join("\n\n")
 }
 

@@ -114,7 +114,7 @@ impl Operations {
         };
         let mut found = Vec::new();
         if let Some(risk) = self.risk_to_local_guests() {
-            let what = format!("if another head took over, {risk}");
+            let what = format!("if another server took over, {risk}");
             let advice =
                 format!("{connect}; 'ringfence session list' shows where each one is logged in");
             found.push(
@@ -125,11 +125,11 @@ impl Operations {
         if let Some(LocalGuest { head, .. }) = missed.first() {
             let names: Vec<String> = missed.iter().map(|guest| guest.name.clone()).collect();
             let what = format!(
-                "guests were logged in only at an address of {head}, and have no disks since this head serves: {}",
+                "guests were logged in only at an address of {head}, and have no disks since this server became active: {}",
                 list(&names)
             );
             let advice = format!(
-                "{connect}, or switch back ('ringfence head switch {head}'); this warning clears when they log in, or after an hour"
+                "{connect}, or switch back ('ringfence server switch {head}'); this warning clears when they log in, or after an hour"
             );
             found.push(Finding::new("guests-left-behind", "", Level::Warning, what).advise(advice));
         }

@@ -395,7 +395,7 @@ impl Operations {
                 }
             ))
             .advise(format!(
-                "stop the fenced machine, then run: ringfence unfence {name} {first}"
+                "stop the fenced guest, then run: ringfence unfence {name} {first}"
             )));
         }
         if !self.domains.stop(&running, false) {

@@ -79,7 +79,7 @@ impl Operations {
                     CHANGE_PATIENCE.as_secs()
                 ))
                 .advise("a device is hung: 'ringfence device list' shows which. I/O that the kernel has started cannot be cancelled: \
-                     bring the device back, or detach it from this machine so that the kernel fails the I/O. The event member-io-ended \
+                     bring the device back, or detach it from this server so that the kernel fails the I/O. The event member-io-ended \
                      reports when the I/O has ended"))
             }
             Some(Reply::Refused(error)) => Err(refused(&error)),

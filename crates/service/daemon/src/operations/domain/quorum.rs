@@ -23,7 +23,7 @@ fn nobody_is_fenced(domain: &Domain) -> Result<(), Failure> {
             "{member} is fenced in domain {name}, and the fence may depend on the quorum device"
         ))
         .advise(format!(
-            "stop the fenced machine, then run: ringfence unfence {name} {member}"
+            "stop the fenced guest, then run: ringfence unfence {name} {member}"
         )))
     })
 }
@@ -47,9 +47,9 @@ impl Operations {
             let old = before.quorum.as_ref();
             if old.is_some_and(|old| matches!(old.place, QuorumPlace::Server { .. })) {
                 return Err(Failure::refused(format!(
-                    "domain {name} has a quorum server, and fences on another head may depend on it"
+                    "domain {name} has a quorum server, and fences in another pool may depend on it"
                 ))
-                .advise("delete the domain on all heads, and create it again"));
+                .advise("delete the domain in all pools, and create it again"));
             }
             let quorum = self.quorum_place(wish.as_ref())?.map(|place| Quorum {
                 place,

@@ -225,6 +225,6 @@ fn commented_target(name: &str) -> Option<Finding> {
     let what = format!("the target's name, {name:?}, ends with the comment {comment:?}");
     Some(Finding::new("target-name", "", Level::Warning, what).advise(
         "guests know the target by this name, so it is kept; to change it, log the guests out, remove the comment from \
-         RINGFENCE_TARGET_NAME in /etc/ringfence/ringfence.env on every head, restart the daemon, and let the guests discover the target again",
+         RINGFENCE_TARGET_NAME in /etc/ringfence/ringfence.env on every server, restart the daemon, and let the guests discover the target again",
     ))
 }

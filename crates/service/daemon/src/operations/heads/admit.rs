@@ -99,10 +99,10 @@ impl Operations {
             return Ok(());
         }
         Err(Failure::refused(format!(
-            "{} is a file of this machine, and the other heads of the pool cannot reach it",
+            "{} is a file of this server, and the other servers of the pool cannot reach it",
             path.display()
         ))
-        .advise("add a disk that all heads reach; --force adds the file anyway, and overwrites what is in it"))
+        .advise("add a disk that all servers reach; --force adds the file anyway, and overwrites what is in it"))
     }
 }
 

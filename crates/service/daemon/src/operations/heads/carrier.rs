@@ -86,7 +86,7 @@ impl Operations {
         for listener in &outage.listeners {
             for stream in listener.incoming().map_while(Result::ok).take(ANSWERS) {
                 if let Err(error) = self.answer_at(stream) {
-                    tracing::debug!(%error, "cannot answer another head");
+                    tracing::debug!(%error, "cannot answer another server");
                 }
             }
         }

@@ -88,7 +88,7 @@ impl Operations {
         let old = self.links.peer(name)?;
         if old.is_witness {
             return Err(Failure::refused(format!("{name} is a witness, and has no data to keep"))
-                .advise(format!("run 'ringfence head remove {name}', and then 'ringfence head invite --witness'")));
+                .advise(format!("run 'ringfence server remove {name}', and then 'ringfence server invite --witness'")));
         }
         if by_witness {
             return Err(Failure::usage(
@@ -97,7 +97,7 @@ impl Operations {
         }
         if name == self.heads.name || self.links.call(&old).is_ok() {
             return Err(Failure::refused(format!("{name} is running, and is still a member of the pool"))
-                .advise("--replace is for a server that has lost its state directory; for another machine, omit it"));
+                .advise("--replace is for a server that has lost its state directory; for another server, omit it"));
         }
         Ok(Replaced {
             name: old.name,
@@ -126,16 +126,16 @@ impl Operations {
             .iter()
             .find(|device| !matches!(address(device.path.as_ref()), Ok(None)));
         if let Some(device) = network.filter(|device| lent(device.path.as_ref()).is_some()) {
-            return Err(Failure::refused(format!("device {} is left over from a machine that is gone", device.name))
-                .advise("remove its copies ('ringfence volume remove-mirror'), and then the device ('ringfence device remove')"));
+            return Err(Failure::refused(format!("device {} is left over from a server that is gone", device.name))
+                .advise("remove its copies ('ringfence volume remove-copy'), and then the device ('ringfence device remove')"));
         }
         if self.heads.are_there() || network.is_some() {
             return Err(Failure::refused("an invitation is for a pool of local disks, and this pool is on shared disks")
-                .advise("run 'ringfence pool join DISK...' on the other machine, or move the pool to local disks first"));
+                .advise("run 'ringfence server join DISK...' on the other server, or move the pool to local disks first"));
         }
         object_name(&self.heads.name).map_err(|why| {
-            Failure::refused(format!("the name of this machine cannot be used: {why}"))
-                .advise("give it one: ringfence serve --head NAME")
+            Failure::refused(format!("the name of this computer cannot be used: {why}"))
+                .advise("give it one: ringfence serve --server NAME")
         })?;
         self.links.start()?;
         // A first join that was interrupted may have left one in the pool.
@@ -166,7 +166,7 @@ impl Operations {
         let was_single = !self.links.is_in_pool();
         reply(self.admit_now(join));
         if was_single && self.links.is_in_pool() {
-            let reason = "its disks are lent to other machines from now on".to_owned();
+            let reason = "its disks are lent to other servers from now on".to_owned();
             self.heads.order(Order::StartAgain {
                 reason,
                 heir: self.heads.key(),
@@ -194,7 +194,7 @@ impl Operations {
                     "this version of ringfence cannot take the place of {}",
                     old.name
                 ))
-                .advise("upgrade ringfence on this machine, and use the same invitation again"));
+                .advise("upgrade ringfence on this computer, and use the same invitation again"));
             }
             // The addresses of its disks contain the name.
             (peer.name, head.name) = (old.name.clone(), old.name.clone());
@@ -203,7 +203,7 @@ impl Operations {
                 roster.machines.retain(|other| other.name != old.name);
             }
         }
-        let rename = "give this machine another name (ringfence serve --head NAME), and use the same invitation again";
+        let rename = "give this computer another name (ringfence serve --server NAME), and use the same invitation again";
         object_name(&peer.name).map_err(|why| Failure::usage(why).advise(rename))?;
         let same = |other: &&Peer| other.name == peer.name || other.fingerprint == peer.fingerprint;
         match roster.machines.iter().find(same) {
@@ -213,8 +213,8 @@ impl Operations {
                 if (&known.name, &known.fingerprint, known.is_witness)
                     == (&peer.name, &peer.fingerprint, peer.is_witness) => {}
             Some(known) if known.fingerprint == peer.fingerprint => {
-                return Err(Failure::exists(format!("this machine has the key of {}", known.name)).advise(format!(
-                    "remove {} from the pool first; if this machine is a clone, stop ringfence, delete link.pem in the state directory, \
+                return Err(Failure::exists(format!("this computer has the key of {}", known.name)).advise(format!(
+                    "remove {} from the pool first; if this computer is a clone, stop ringfence, delete link.pem in the state directory, \
                      start it, and use a new invitation",
                     known.name
                 )));
@@ -223,15 +223,15 @@ impl Operations {
                 let name = &known.name;
                 let advice = match known.is_witness {
                     true => format!(
-                        "remove the old one ('ringfence head remove {name}' on a server), or {rename}"
+                        "remove the old one ('ringfence server remove {name}' on a server), or {rename}"
                     ),
                     false => format!(
-                        "if this machine is {name} after a reinstallation, keep the data on its disks with the invitation of 'ringfence \
-                         head invite --replace {name}'; otherwise {rename}"
+                        "if this computer is {name} after a reinstallation, keep the data on its disks with the invitation of 'ringfence \
+                         server invite --replace {name}'; otherwise {rename}"
                     ),
                 };
                 return Err(Failure::exists(format!(
-                    "the pool has a machine named {} already",
+                    "the pool has a server or witness named {} already",
                     known.name
                 ))
                 .advise(advice));
@@ -311,13 +311,13 @@ impl Operations {
             || self.links.is_in_pool()
         {
             return Err(Failure::exists(
-                "this machine has made the invitation, or is in a pool of several machines already",
+                "this computer has made the invitation, or is in a pool of several servers already",
             )
-            .advise("paste the line on the machine that is to join"));
+            .advise("paste the line on the server or witness that is to join"));
         }
         if !self.device_infos()?.is_empty() {
             return Err(Failure::exists("the daemon already has a pool").advise(
-                "a machine that joins must have none: remove its devices ('ringfence device remove'), and add them to the other pool \
+                "a server or witness that joins must have none: remove its devices ('ringfence device remove'), and add them to the other pool \
                  afterwards",
             ));
         }
@@ -344,9 +344,9 @@ impl Operations {
 fn check_room(roster: &Roster) -> Result<(), Failure> {
     match roster.machines.len() < MOST_MACHINES {
         true => Ok(()),
-        false => Err(
-            Failure::refused(format!("a pool can have at most {MOST_MACHINES} machines"))
-                .advise("remove one with 'ringfence head remove NAME'; for more servers, use Ceph"),
-        ),
+        false => Err(Failure::refused(format!(
+            "a pool can have at most {MOST_MACHINES} servers and witnesses"
+        ))
+        .advise("remove one with 'ringfence server remove NAME'; for more servers, use Ceph")),
     }
 }

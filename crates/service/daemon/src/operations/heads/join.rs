@@ -61,8 +61,9 @@ impl Operations {
         let Some(pool) = pool.filter(|first| members.iter().all(|((pool, _), ..)| pool == first))
         else {
             return Err(
-                Failure::usage("the devices do not all belong to the same pool")
-                    .advise("name only devices of the pool for which this head will be a standby"),
+                Failure::usage("the devices do not all belong to the same pool").advise(
+                    "name only devices of the pool for which this server will be a standby",
+                ),
             );
         };
         let disks = members.iter().map(|(_, _, disk)| disk.clone()).collect();
@@ -124,13 +125,13 @@ impl Operations {
         let of_pool = text.as_ref().map_or(&[][..], |notice| &notice.addresses);
         if let Some(address) = addresses::configured_here(of_pool) {
             return Err(Failure::refused(format!(
-                "this machine has the pool address {address} in its own network configuration"
+                "this server has the pool address {address} in its own network configuration"
             ))
-            .advise("give the machine another address: only the serving head may have this one"));
+            .advise("give the server another address: only the active server may have this one"));
         }
         let asked = match &text {
             None => Err(Failure::refused(format!(
-                "machine {} serves the pool, and its version does not support multiple heads",
+                "server {} serves the pool, and its version does not support multiple servers",
                 mark.server.machine
             ))
             .advise("upgrade it first")),
@@ -173,7 +174,9 @@ impl Operations {
     /// This head alone has the pool again.
     pub(in crate::operations) fn pool_leave(&self) -> Result<(), Failure> {
         if !self.heads.are_there() {
-            return Err(Failure::refused("the pool is not shared with another head"));
+            return Err(Failure::refused(
+                "the pool is not shared with another server",
+            ));
         }
         if self.links.is_in_pool() {
             return self.become_single();
@@ -187,12 +190,12 @@ impl Operations {
             .collect();
         if !others.is_empty() {
             return Err(Failure::refused(format!(
-                "this head serves the pool, and {} may take it over",
+                "this server serves the pool, and {} may take it over",
                 others.join(", ")
             ))
             .advise(
-                "switch to another head first ('ringfence head switch'), or make the other heads leave; 'ringfence head remove NAME' \
-                 removes a head that is permanently gone",
+                "switch to another server first ('ringfence server switch'), or make the other servers leave; 'ringfence server remove NAME' \
+                 removes a server that is permanently gone",
             ));
         }
         self.change_record(|record| record.heads.clear())?;
@@ -218,8 +221,9 @@ impl Operations {
         let (pool, key) = (Arc::clone(&self.pool), self.heads.key());
         self.run(move || async move { pool.share(key).await })?
             .map_err(|error| {
-                explain(&error)
-                    .advise("all heads must reach the shared disks; check that this disk responds")
+                explain(&error).advise(
+                    "all servers must reach the shared disks; check that this disk responds",
+                )
             })?;
         if let Err(failure) = self.admit(with) {
             let pool = Arc::clone(&self.pool);

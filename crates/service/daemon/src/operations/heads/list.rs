@@ -19,12 +19,12 @@ use super::{Operations, SILENT, lock};
 use crate::operations::domain::check_methods;
 
 /// What is wrong with a head that has lost its lease.
-const CUT_OFF: &str = "it does not reach a majority of the devices, and serves no initiator until it does: another head may have taken \
+const CUT_OFF: &str = "it does not reach a majority of the devices, and serves no initiator until it does: another server may have taken \
      over";
 
 pub(super) fn unknown(head: &str) -> Failure {
-    Failure::not_found(format!("there is no head named {head}"))
-        .advise("'ringfence head list' shows them")
+    Failure::not_found(format!("there is no server named {head}"))
+        .advise("'ringfence server list' shows them")
 }
 
 api::handles! { Operations (self, operator, sink):
@@ -200,7 +200,7 @@ impl Operations {
             |method: &Method| matches!(method, Method::Reservation | Method::Stonith { .. });
         if let Some(method) = methods.iter().find(|method| !fences(method)) {
             return Err(Failure::usage(format!(
-                "{method} fences members of a domain; a head is fenced by reservation, ceph or stonith:AGENT"
+                "{method} fences members of a domain; a server is fenced by reservation, ceph or stonith:AGENT"
             )));
         }
         check_methods(&methods)?;

@@ -92,7 +92,9 @@ impl Operations {
                 .name(name.to_owned())
                 .spawn(move || work(&this));
             started.map_err(|error| {
-                Failure::failed(format!("cannot start a thread for the machines: {error}"))
+                Failure::failed(format!(
+                    "cannot start a thread that watches the other servers: {error}"
+                ))
             })
         };
         start("majority", Self::restart_without_majority)?;
@@ -103,7 +105,9 @@ impl Operations {
     fn restart_without_majority(&self) {
         while !self.chores.has_stopped() {
             if self.pool.lease().has_ended() {
-                restart::start_again("it has lost the connection to a majority of the machines");
+                restart::start_again(
+                    "it has lost the connection to a majority of the servers and witnesses",
+                );
             }
             std::thread::sleep(LOOK_EVERY);
         }
@@ -122,7 +126,7 @@ impl Operations {
                 self.give_way();
             }
             if let Err(failure) = self.take_devices_back(&mut rests) {
-                tracing::warn!(%failure, "the devices of the machines could not be checked");
+                tracing::warn!(%failure, "the devices of the other servers could not be checked");
             }
             std::thread::sleep(LOOK_EVERY);
         }
@@ -311,7 +315,7 @@ impl Operations {
         let machine = lent(self.device_info(device)?.path.as_ref()).map(|it| it.machine);
         match machine.filter(|name| self.links.peer(name).is_ok_and(|peer| peer.is_witness)) {
             Some(name) => Err(Failure::refused(format!("device {device} is the vote of the witness {name}")).advise(format!(
-                "to replace the witness, let another one join ('ringfence head invite --witness'), then run 'ringfence head remove {name}'"
+                "to replace the witness, let another one join ('ringfence server invite --witness'), then run 'ringfence server remove {name}'"
             ))),
             None => Ok(()),
         }
@@ -327,7 +331,7 @@ impl Operations {
         })?;
         if copies < 2 {
             return Err(Failure::refused("only one server has disks in the pool")
-                .advise("let another join ('ringfence head invite'), and add its disks ('ringfence device add --head')"));
+                .advise("let another join ('ringfence server invite'), and add its disks ('ringfence device add NAME SERVER:/path')"));
         }
         // A volume that is restricted to devices of its server may use these too.
         let mut devices = self.device_infos()?;

@@ -176,9 +176,9 @@ impl Operations {
         while !lease.is_in_force(reactor::now()) {
             if Instant::now() > limit {
                 return Err(Failure::refused(
-                    "this head does not reach a majority of the devices, so its information may be out of date",
+                    "this server does not reach a majority of the devices, so its information may be out of date",
                 )
-                .advise("use the serving head: run 'ringfence head list' on the other heads to find it"));
+                .advise("use the active server: run 'ringfence server list' on the other servers to find it"));
             }
             std::thread::sleep(LOOK_AGAIN);
         }
@@ -192,7 +192,7 @@ impl Operations {
         if self.heads.are_there() {
             self.list_devices()?;
             if let Err(failure) = self.know(&self.heads.me()) {
-                tracing::warn!(%failure, "the pool does not know this head yet");
+                tracing::warn!(%failure, "the pool does not know this server yet");
             }
             let before = self.heads.before.as_ref().map(|head| head.name.clone());
             self.audit.log().record(Event::Head(HeadEvent::HeadServes {
@@ -340,7 +340,7 @@ impl Operations {
     pub(super) fn check_writes(&self, writes: Option<Writes>) -> Result<(), Failure> {
         match writes {
             Some(Writes::Cached) if self.heads.are_there() => Err(Failure::refused(
-                "a pool with heads requires durable writes: guests keep running when this machine fails, and could not tell that cached \
+                "a pool with several servers requires durable writes: guests keep running when this server fails, and could not tell that cached \
                  writes were lost",
             )
             .advise("omit --writes")),

@@ -43,17 +43,17 @@ impl Operations {
             .ok_or_else(|| unknown(name))?;
         if head.key == self.heads.key() {
             return Err(Failure::refused(format!("{name} serves the pool")).advise(format!(
-                "switch to another head ('ringfence head switch'), then run 'ringfence pool leave' on {name}"
+                "switch to another server ('ringfence server switch'), then run 'ringfence server leave' on {name}"
             )));
         }
         if self.still_reports(name) {
             return Err(Failure::refused(format!("{name} is running"))
-                .advise(format!("run 'ringfence pool leave' on {name}")));
+                .advise(format!("run 'ringfence server leave' on {name}")));
         }
         if !dead {
             self.fence_head(&head).map_err(|why| {
                 Failure::refused(format!("{name} is not fenced: {why}")).advise(format!(
-                    "set a fence agent ('ringfence head fence-by {name}'); or make sure that it is off and stays off, then add --dead"
+                    "set a fence agent ('ringfence server fence-by {name}'); or make sure that it is off and stays off, then add --dead"
                 ))
             })?;
         }
@@ -122,7 +122,7 @@ impl Operations {
         match lost.map_err(|failure| failure.to_string())?.as_slice() {
             [] => Ok(()),
             lost => Err(format!(
-                "this head does not hold the reservation of {}",
+                "this server does not hold the reservation of {}",
                 lost.join(", ")
             )),
         }

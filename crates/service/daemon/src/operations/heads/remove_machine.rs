@@ -31,7 +31,7 @@ impl Operations {
         let peer = self.links.peer(name)?;
         if name == self.heads.name {
             return Err(Failure::refused(format!("{name} serves the pool"))
-                .advise("switch to another head first: 'ringfence head switch NAME'"));
+                .advise("switch to another server first: 'ringfence server switch NAME'"));
         }
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         let released = self.run(move || async move { pool.machine_release(&owned).await })?;
@@ -72,7 +72,7 @@ impl Operations {
                 .to_owned();
         }
         format!(
-            "bring {name} back; if it was reinstalled, or its disks are in another machine now: 'ringfence head invite --replace {name}'; \
+            "bring {name} back; if it was reinstalled, or its disks are in another server now: 'ringfence server invite --replace {name}'; \
              a quorum device is moved with 'ringfence domain quorum'; only if the disks of {name} are lost for good: 'ringfence pool \
              recover --lost {}'",
             machines::describe::others(&self.links).join(",")
@@ -93,10 +93,12 @@ impl Operations {
             .collect();
         if !others.is_empty() {
             return Err(Failure::refused(format!(
-                "this head serves the pool, which also has {}",
+                "this server serves the pool, which also has {}",
                 others.join(", ")
             ))
-            .advise("remove the other machines first: 'ringfence head remove NAME'"));
+            .advise(
+                "remove the other servers and the witness first: 'ringfence server remove NAME'",
+            ));
         }
         self.need_machines(false)?;
         self.change_record(|record| (record.heads, record.roster) = Default::default())?;

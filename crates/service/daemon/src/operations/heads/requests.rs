@@ -42,8 +42,8 @@ impl Operations {
         };
         match request.ask {
             Ask::Join | Ask::Leave if self.links.is_in_pool() => {
-                return Err(Failure::refused("the pool is made of the local disks of its machines")
-                    .advise("a machine joins with 'ringfence head invite', and leaves with 'ringfence head remove'"));
+                return Err(Failure::refused("the pool is made of the local disks of its servers")
+                    .advise("a server joins with 'ringfence server invite', and leaves with 'ringfence server remove'"));
             }
             Ask::Join => {
                 let taken = |other: &KnownHead| other.name == head.name && other.key != head.key;
@@ -54,10 +54,10 @@ impl Operations {
                     .is_some_and(|heard| heard.at.elapsed() < SILENT);
                 if is_mine || is_used && is_heard {
                     return Err(Failure::exists(format!(
-                        "there is a head named {} already",
+                        "there is a server named {} already",
                         head.name
                     ))
-                    .advise("give it another name: ringfence serve --head NAME"));
+                    .advise("give it another name: ringfence serve --server NAME"));
                 }
                 let needs_restart = self.share(&from)?;
                 let me = self.heads.me();
@@ -85,10 +85,10 @@ impl Operations {
             _ if !known => {
                 return Err(Failure::new(
                     FailureKind::NotFound,
-                    format!("the pool knows no head {}", head.name),
+                    format!("the pool knows no server {}", head.name),
                 )
                 .advise(
-                    "have it join again: 'ringfence pool leave', then 'ringfence pool join' there",
+                    "have it join again: 'ringfence server leave', then 'ringfence server join' there",
                 ));
             }
             Ask::Here => {

@@ -18,7 +18,7 @@ const FAULT_PATIENCE: Duration = Duration::from_secs(3);
 
 api::handles! { Operations (self, operator, sink):
     HeadSwitch { head } => self.head_switch(&head, operator),
-    HeadTakeOver { .. } => Err(Failure::refused("this head serves the pool")),
+    HeadTakeOver { .. } => Err(Failure::refused("this server serves the pool")),
 }
 
 impl Operations {
@@ -41,11 +41,11 @@ impl Operations {
         };
         let heir = proven.map_err(|why| {
             Failure::refused(format!("{to} cannot serve the pool: {why}"))
-                .advise("'ringfence head list' shows when it can")
+                .advise("'ringfence server list' shows when it can")
         })?;
         let heads = self.head_list()?;
         if let Err(failure) = self.record_local_guests() {
-            tracing::warn!(%failure, "the next head may not report the guests that lose their disks");
+            tracing::warn!(%failure, "the next server may not report the guests that lose their disks");
         }
         self.audit
             .log()

@@ -111,7 +111,7 @@ fn fit_one_server(backup: &mut Backup, devices: &[DeviceInfo]) -> Vec<String> {
     }
     let lowered = limit_copies(backup, |_| 1).map(|which| {
         format!(
-            "one copy instead of a copy on each server: {which}. Let the other machines join ('ringfence head invite'), and then run \
+            "one copy instead of a copy on each server: {which}. Let the other servers join ('ringfence server invite'), and then run \
              'ringfence pool protect'"
         )
     });

@@ -44,13 +44,15 @@ pub(super) fn of(new: &NewSchedule, period: Period) -> Result<Option<Calendar>, 
     let zone = match &new.time_zone {
         Some(name) => TimeZone::get(name.trim()).map_err(|_| {
             format!(
-                "the storage machine does not know the time zone {name:?}: give a name from 'timedatectl list-timezones', like \
+                "the server does not know the time zone {name:?}: give a name from 'timedatectl list-timezones', like \
                  Europe/Berlin, or install the package tzdata there"
             )
         })?,
         None => TimeZone::system(),
     };
-    let name = zone.iana_name().ok_or("the storage machine's time zone has no name: give one with --time-zone, like Europe/Berlin or UTC")?;
+    let name = zone.iana_name().ok_or(
+        "the server's time zone has no name: give one with --time-zone, like Europe/Berlin or UTC",
+    )?;
     Ok(Some(Calendar {
         months,
         at,
@@ -62,7 +64,7 @@ pub(super) fn of(new: &NewSchedule, period: Period) -> Result<Option<Calendar>, 
 pub(super) fn trouble(calendar: &Calendar) -> Option<String> {
     let name = &calendar.time_zone;
     (name != "UTC" && TimeZone::get(name).is_err()).then(|| {
-        format!("this head does not know the time zone {name}, and uses UTC instead; install the package tzdata")
+        format!("this server does not know the time zone {name}, and uses UTC instead; install the package tzdata")
     })
 }
 

@@ -145,7 +145,7 @@ pub(in crate::pool) fn complete(
             if comes {
                 return Err(PoolError::DeviceUnusable {
                     problem: format!(
-                        "its machine is being removed; `ringfence device online {}` takes it into use again",
+                        "its server is being removed; `ringfence device online {}` takes it into use again",
                         record.name
                     ),
                     name: record.name,

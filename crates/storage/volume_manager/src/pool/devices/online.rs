@@ -148,7 +148,7 @@ impl<D: BlockDevice> Pool<D> {
         if record.machine.is_some()
             && offered.machine().map(|machine| machine.name) != record.machine
         {
-            return Err(wrong("it is in another machine than before".into()).into());
+            return Err(wrong("it is in another server than before".into()).into());
         }
         offered.report_to(&self.lease());
         let offered = Arc::new(offered);

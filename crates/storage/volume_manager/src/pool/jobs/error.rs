@@ -66,7 +66,7 @@ pub enum JobError {
         ranges: String,
     },
     /// No plex of that description.
-    #[error("volume {volume} has no plex {which}; `ringfence volume show {volume}` lists them")]
+    #[error("volume {volume} has no copy {which}; `ringfence volume show {volume}` lists them")]
     NoSuchPlex {
         /// The volume.
         volume: String,
@@ -74,7 +74,7 @@ pub enum JobError {
         which: String,
     },
     /// Too many plexes.
-    #[error("volume {volume} would have {plexes} plexes meanwhile; at most {max} are possible")]
+    #[error("volume {volume} would have {plexes} copies meanwhile; at most {max} are possible")]
     TooManyPlexes {
         /// The volume.
         volume: String,
@@ -217,7 +217,7 @@ pub enum JobError {
     },
     /// A device that was rolled back cannot help to record that.
     #[error(
-        "device {device} went back to an older state, such as a snapshot, and the other devices are too few to record that. Put its current state back, or bring other devices online first. To continue with the older state, restart the daemon: volumes that have no other copy then wait for `ringfence volume accept-rollback`"
+        "device {device} went back to an older state, such as a snapshot, and the other devices are too few to record that. Put its current state back, or bring other devices online first. To continue with the older state, restart the daemon: volumes that have no other copy then wait for `ringfence volume accept-older-data`"
     )]
     RolledBackWithoutQuorum {
         /// The device.
@@ -225,7 +225,7 @@ pub enum JobError {
     },
     /// The data comes before the keys.
     #[error(
-        "the data of volume {volume} went back to an older state: accept it first with `ringfence volume accept-rollback {volume}`"
+        "the data of volume {volume} went back to an older state: accept it first with `ringfence volume accept-older-data {volume}`"
     )]
     RollbackNotAccepted {
         /// The volume.

@@ -213,17 +213,17 @@ impl<D: BlockDevice> Pool<D> {
         if record.plexes.iter().filter(|p| p.is_attached()).count() == 1 && plex.is_attached() {
             return Err(JobError::LastCopy {
                 volume: volume.into(),
-                what: "that plex".into(),
+                what: "that copy".into(),
                 ranges: "everything".into(),
                 advice: match record.plexes.len() {
-                    1 => "add another mirror first, or delete the volume",
+                    1 => "add another copy first, or delete the volume",
                     _ => "bring the other copies back first",
                 },
             }
             .into());
         }
         plexes
-            .check_others_answer(&[plex.uuid], "that plex")
+            .check_others_answer(&[plex.uuid], "that copy")
             .await?;
         plexes
             .commit(|record| {

@@ -119,7 +119,7 @@ impl<D: BlockDevice> Pool<D> {
                 tracing::warn!(
                     volume = record.name,
                     error,
-                    "a plex could not be attached yet"
+                    "a copy could not be attached yet"
                 );
             }
         }

@@ -16,8 +16,8 @@ use crate::HumanSize;
 #[derive(Clone, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum PoolEvent {
-    /// A plex takes no part any more: what it holds is not believed.
-    #[display("{volume}: plex {plex} on {} DETACHED: {reason}", devices.join(", "))]
+    /// A copy of the data was detached. It is no longer read or written.
+    #[display("{volume}: copy {plex} on {} DETACHED: {reason}", devices.join(", "))]
     PlexDetached {
         /// The volume.
         volume: String,
@@ -28,8 +28,8 @@ pub enum PoolEvent {
         /// Why.
         reason: String,
     },
-    /// A plex takes part again; what it missed is being copied to it.
-    #[display("{volume}: plex {plex} on {} attached again", devices.join(", "))]
+    /// A copy of the data is attached again, and receives the writes that it missed.
+    #[display("{volume}: copy {plex} on {} attached again", devices.join(", "))]
     PlexAttached {
         /// The volume.
         volume: String,
@@ -84,7 +84,7 @@ pub enum PoolEvent {
         /// The devices of the copy that it continues with.
         devices: Vec<String>,
     },
-    /// What plexes miss, or may differ in after a crash, is being copied.
+    /// What copies miss, or may differ in after a crash, is being copied.
     #[display("{volume}: resync of {} began", HumanSize(*size_bytes))]
     ResyncStarted {
         /// The volume.
@@ -92,7 +92,7 @@ pub enum PoolEvent {
         /// How much there is to copy.
         size_bytes: u64,
     },
-    /// All plexes are the same again.
+    /// All copies are the same again.
     #[display("{volume}: resync done")]
     ResyncDone {
         /// The volume.
@@ -195,7 +195,7 @@ pub enum PoolEvent {
         /// Identity of the pool.
         pool: String,
     },
-    /// A replica of the keys is not current any more.
+    /// A copy of the keys is not current any more.
     #[display("{volume}: keys on {device} LOST: {reason}")]
     KeysReplicaLost {
         /// The volume.
@@ -205,7 +205,7 @@ pub enum PoolEvent {
         /// What is wrong with it.
         reason: String,
     },
-    /// There is a new replica of the keys.
+    /// There is a new copy of the keys.
     #[display("{volume}: keys are on {device} now")]
     KeysReplicaRebuilt {
         /// The volume.
@@ -213,7 +213,7 @@ pub enum PoolEvent {
         /// The device it is on.
         device: String,
     },
-    /// A replica of the keys that was behind is current again.
+    /// A copy of the keys that was behind is current again.
     #[display("{volume}: keys on {device} are current again")]
     KeysReplicaRepaired {
         /// The volume.
@@ -227,7 +227,7 @@ pub enum PoolEvent {
         /// The device it is on.
         device: String,
     },
-    /// Other devices vote now, in a pool of machines.
+    /// Other devices vote now, in a pool of local disks.
     #[display("the voting devices are now {}", devices.join(", "))]
     VotersChanged {
         /// The devices that vote.
@@ -249,7 +249,7 @@ pub enum PoolEvent {
         volume: Option<String>,
     },
     /// The only copy of a part of a volume gives errors.
-    #[display("{volume}: plex {plex}, the LAST COPY, FAILS: {reason}")]
+    #[display("{volume}: copy {plex}, the LAST COPY, FAILS: {reason}")]
     LastCopyFails {
         /// The volume.
         volume: String,
@@ -264,7 +264,7 @@ pub enum PoolEvent {
         /// The volume.
         volume: String,
     },
-    /// A snapshot cannot be read any more. It was given up so that writes could continue, or its store is damaged.
+    /// A snapshot cannot be read any more. It was given up so that writes could continue, or its snapshot store is damaged.
     #[display("{volume}: snapshot {snapshot} LOST: {reason}")]
     SnapshotLost {
         /// The volume.

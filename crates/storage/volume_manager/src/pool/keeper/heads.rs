@@ -197,7 +197,10 @@ impl Life {
         match take(device, key, &self.unreserved, PATIENCE).await {
             Ok(()) => {}
             Err(error) if Taken::is_cause_of(&error) => {
-                return Err(not_taken(device, "another head takes it at the same time"));
+                return Err(not_taken(
+                    device,
+                    "another server takes it at the same time",
+                ));
             }
             Err(error) => {
                 tracing::warn!(path = device.path(), %error, "a device cannot be taken");
@@ -344,7 +347,7 @@ impl<D: BlockDevice> Pool<D> {
 
 /// A notice has no room for the text.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("messages between heads on the devices are limited to {MAX_TEXT_BYTES} bytes")]
+#[error("messages between servers on the devices are limited to {MAX_TEXT_BYTES} bytes")]
 pub struct TooLong;
 
 /// Takes a device. What does not answer in time cannot be had.

@@ -478,7 +478,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         let mut there = keys_replicas(&devices, record, &map_of(record)?).into_iter();
         let replica = there.find(|replica| replica.uuid == uuid);
         let replica = replica.ok_or_else(|| PoolError::Inconsistent {
-            problem: format!("the device of the new replica {uuid} of the keys is missing"),
+            problem: format!("the device of the new copy {uuid} of the keys is missing"),
         })?;
         Ok(self.private_region()?.add_replica(replica).await?)
     }

@@ -258,7 +258,7 @@ impl Life {
             }
             Ok(()) => {}
             Err(error) => {
-                tracing::debug!(device = device.name(), %error, "the mark of the serving machine cannot be written");
+                tracing::debug!(device = device.name(), %error, "the mark of the active server cannot be written");
             }
         }
     }

@@ -138,7 +138,7 @@ impl<D: BlockDevice> Survivor<D> {
         let mut machines: BTreeSet<Option<String>> = records.map(|it| it.machine.clone()).collect();
         let (Some(Some(machine)), true) = (machines.pop_first(), machines.is_empty()) else {
             return Err(refused(
-                "these are not the disks of one server of a pool of several machines",
+                "these are not the disks of one server of a pool of several servers",
             ));
         };
         let paths: BTreeMap<Uuid, String> =

@@ -124,7 +124,7 @@ impl<D: BlockDevice> Pool<D> {
                         volume: new.volume.clone(),
                         what: "the snapshot",
                         reason: format!(
-                            "until the clone is filled, the store of snapshots must be able to grow to {} on the devices that the volume \
+                            "until the clone is filled, the snapshot store must be able to grow to {} on the devices that the volume \
                              may use; make room there, or use \
                              --no-reserve and risk the clone if the pool fills up meanwhile",
                             HumanSize(needed_bytes)

@@ -49,7 +49,7 @@ pub enum SnapshotError {
     },
     /// The name is that of a store.
     #[error(
-        "{name} is a hidden store that belongs to a volume, and follows that volume; name the volume instead"
+        "{name} is hidden storage that belongs to a volume, and follows that volume; name the volume instead"
     )]
     IsStore {
         /// The name.

@@ -195,7 +195,7 @@ impl<D: BlockDevice> Pool<D> {
         for volume in &change.volumes {
             // The keeper tries again if this fails.
             if let Err(error) = self.delete_unused_store(volume).await {
-                tracing::warn!(volume = volume.record().name, %error, "the store of its snapshots is not deleted yet");
+                tracing::warn!(volume = volume.record().name, %error, "its snapshot store is not deleted yet");
             }
         }
         Ok(())

@@ -71,7 +71,7 @@ impl<D: BlockDevice> Need<D> {
 
     fn refusal_by_pool(&self) -> PoolError {
         self.refusal(format!(
-            "its store needs {} more for each copy; delete snapshots, or add a device",
+            "its snapshot store needs {} more for each copy; delete snapshots, or add a device",
             HumanSize(self.lacking_bytes())
         ))
     }

@@ -85,7 +85,7 @@ impl<D: BlockDevice> Pool<D> {
         self.retire(PendingFree::perhaps_of(store.clone(), ends));
         // If the commit has happened all the same, settling takes it back.
         if let Err(error) = self.settle(&mut inner).await {
-            tracing::warn!(store = name, %error, "it is not known yet whether a store has shrunk");
+            tracing::warn!(store = name, %error, "it is not known yet whether a snapshot store has shrunk");
         }
         if let Err(error) = store.cancel_grow(resizing).await {
             tracing::warn!(store = name, %error, "the region log has two sizes");

@@ -47,7 +47,7 @@ fn it_holds_keys_and_no_data_and_one_of_three_may_be_lost() {
             .err()
             .unwrap()
             .to_string();
-        assert!(error.contains("a witness holds no data"), "{error}");
+        assert!(error.contains("witness holds no data"), "{error}");
         let uuid = pool.device("witness").await.unwrap().uuid;
         for record in &volumes {
             assert!(record.plexes.iter().all(|plex| !plex.is_on(uuid)));

@@ -59,7 +59,7 @@ impl<D: BlockDevice> Volume<D> {
                 return self.fits_checksums(&store).then_some(store);
             }
             if self.checksums.awaited_for(self.clock.now()) >= OPEN_PATIENCE {
-                self.warn_unchecked("their store is not open");
+                self.warn_unchecked("their storage is not open");
                 return None;
             }
             self.clock.sleep(LOOK).await;
@@ -87,7 +87,7 @@ impl<D: BlockDevice> Volume<D> {
         let bytes = tracker.bytes_of(region, self.size_bytes());
         let place = self.place_of_checksums(&store, &pin)?;
         let Some(stored) = store.read_unnoticed(&place).await else {
-            self.warn_unchecked("their store cannot be read");
+            self.warn_unchecked("their storage cannot be read");
             return None;
         };
         Some(RegionSums {

@@ -74,13 +74,13 @@ pub(crate) enum SyncError {
     #[error(transparent)]
     Volume(#[from] VolumeError),
     /// No plex has valid data there.
-    #[error("no plex has valid data in region {0}")]
+    #[error("no copy has valid data in region {0}")]
     NoCopy(u32),
     /// Something that nobody waits for may still land on a plex that is to be filled.
-    #[error("operations are still in flight on plex {0}")]
+    #[error("operations are still in flight on copy {0}")]
     Abandoned(Uuid),
     /// Plexes failed or hung; they are reported.
-    #[error("plexes failed: {}", failures(.0))]
+    #[error("copies failed: {}", failures(.0))]
     Failed(Vec<Failure>),
 }
 

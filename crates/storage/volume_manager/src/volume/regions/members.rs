@@ -13,7 +13,7 @@ use block::BlockDevice;
 #[derive(Debug, Error)]
 pub(crate) enum DetachError {
     /// It has the only valid copy of some regions.
-    #[error("plex {plex} has the only copy of {} regions", regions.count_ones())]
+    #[error("copy {plex} is the only valid one in {} regions", regions.count_ones())]
     LastCopy {
         /// The plex.
         plex: Uuid,
@@ -21,7 +21,7 @@ pub(crate) enum DetachError {
         regions: Regions,
     },
     /// Other plexes failed or hung while their logs were written; they are reported.
-    #[error("the region log of {} other plexes could not be written", .0.len())]
+    #[error("the region log of {} other copies could not be written", .0.len())]
     Logs(Vec<(Uuid, String)>),
 }
 

@@ -208,7 +208,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             let Some((device, offset_bytes)) = found else {
                 return Err(VolumeError::NotServed {
                     volume: next.name.clone(),
-                    reason: format!("a device of plex {position} is missing"),
+                    reason: format!("a device of copy {position} is missing"),
                 });
             };
             let mut set = match stale.iter().find(|(uuid, _)| *uuid == plex.uuid) {
@@ -240,7 +240,7 @@ impl<D: BlockDevice> RegionTracker<D> {
                 Some(member) => member.page,
                 None => free_page(&image).ok_or_else(|| VolumeError::NotServed {
                     volume: next.name.clone(),
-                    reason: format!("a volume has at most {MAX_PLEXES} plexes"),
+                    reason: format!("a volume has at most {MAX_PLEXES} copies"),
                 })?,
             };
             let known = image

@@ -34,7 +34,7 @@ pub enum SnapshotReadError {
     #[error("the snapshot is lost, because {0}")]
     Lost(&'static str),
     /// Its store cannot be used now, and why.
-    #[error("the snapshot's store is not available: {0}")]
+    #[error("the snapshot store is not available: {0}")]
     Unavailable(String),
     /// A saved chunk is not what was saved.
     #[error("the saved data at byte {offset_bytes} of the snapshot fails its checksum")]

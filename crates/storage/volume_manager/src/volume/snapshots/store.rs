@@ -37,7 +37,7 @@ pub(crate) enum StoreError {
     #[error("{error}")]
     Volume { chunk: u32, error: VolumeError },
     /// The store's content may be older than the volume's.
-    #[error("the store may have gone back to an older state")]
+    #[error("the snapshot store may have gone back to an older state")]
     WentBack,
     /// What was read cannot be right.
     #[error("the table of the snapshots is damaged: {0}")]

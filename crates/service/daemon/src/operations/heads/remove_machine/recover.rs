@@ -31,9 +31,9 @@ impl Operations {
         let _turn = lock(&self.turns.machines);
         if self.links.is_in_pool() && self.pool.volumes().iter().all(|it| it.fault().is_none()) {
             return Err(Failure::refused(
-                "this head serves all volumes, so there is nothing to recover",
+                "this server serves all volumes, so there is nothing to recover",
             )
-            .advise("remove a lost machine with 'ringfence head remove NAME'"));
+            .advise("remove a lost server or witness with 'ringfence server remove NAME'"));
         }
         let server = Server {
             state: &self.state,

@@ -87,7 +87,7 @@ fn claims() {
         ("left behind by an addition", label(OURS, STRANGER),    None,   true,  "free", "free"),
         ("given up by a recovery",     label(OURS, GIVEN_UP),    None,   true,  "may have newer writes", "free"),
         ("of another pool",            label(THEIRS, STRANGER),  None,   true,  "belongs to pool", "erase"),
-        ("of a pool, the first",       label(THEIRS, STRANGER),  None,   false, "head invite --replace", "erase"),
+        ("of a pool, the first",       label(THEIRS, STRANGER),  None,   false, "server invite --replace", "erase"),
         ("a damaged label",            Err(LabelError::Torn),    ext4(), true,  "damaged in both copies", "erase"),
         ("a later version's",          Err(LabelError::Unsupported { version: 9 }), ext4(), true, "version 9", "erase"),
         ("smaller than it was",        Err(shrunk()),            None,   true,  "2 when it was added", "erase"),

@@ -34,7 +34,7 @@ pub(in crate::pool) fn not_served(volume: &str, hold: &RolledBack) -> String {
     if hold.diverged {
         return format!(
             "{} came from a copy of the pool that was served separately, so the volume's data, grants and fences are not those \
-             that this machine served; stop the daemon and put the right disks back, or run `ringfence volume accept-rollback \
+             that this server served; stop the daemon and put the right disks back, or run `ringfence volume accept-older-data \
              {volume}` to serve what is on the devices now",
             devices.join(", ")
         );
@@ -44,7 +44,7 @@ pub(in crate::pool) fn not_served(volume: &str, hold: &RolledBack) -> String {
         false => "and no other complete copy of the volume is there",
     };
     format!(
-        "{} went back to an older state, {what}; `ringfence volume accept-rollback {volume}` serves the older data",
+        "{} went back to an older state, {what}; `ringfence volume accept-older-data {volume}` serves the older data",
         devices.join(", ")
     )
 }

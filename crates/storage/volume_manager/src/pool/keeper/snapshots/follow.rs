@@ -93,7 +93,7 @@ impl<D: BlockDevice> Pool<D> {
         match done {
             Ok(()) => known.store.worked(),
             Err(error) => {
-                tracing::warn!(store = store.record().name, ?step, %error, "a store cannot follow its volume yet");
+                tracing::warn!(store = store.record().name, ?step, %error, "a snapshot store cannot follow its volume yet");
                 known.store.failed(self.clock.now());
             }
         }

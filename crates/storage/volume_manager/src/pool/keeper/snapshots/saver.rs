@@ -229,8 +229,8 @@ impl<D: BlockDevice> Saver<'_, D> {
         match points.iter().min_by_key(|point| point.worth) {
             Some(oldest) => {
                 let shortage = self.owner.guard().look(|state| state.shortage.clone());
-                let detail =
-                    shortage.unwrap_or_else(|| "the store could not take more data".into());
+                let detail = shortage
+                    .unwrap_or_else(|| "the snapshot store could not take more data".into());
                 self.give_up(loss, &detail, |generation| generation == oldest.generation)
                     .await;
             }
@@ -357,8 +357,12 @@ impl<D: BlockDevice> Saver<'_, D> {
                 && !guard.is_restoring()
                 && self.store_hangs_alone().await
             {
-                self.give_up(SnapshotState::Failed, "the store does not answer", |_| true)
-                    .await;
+                self.give_up(
+                    SnapshotState::Failed,
+                    "the snapshot store does not answer",
+                    |_| true,
+                )
+                .await;
                 guard.change(|state| state.store = None);
             }
             if is_late {

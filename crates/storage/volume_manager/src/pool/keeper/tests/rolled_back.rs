@@ -123,7 +123,7 @@ pub(super) fn waits(pool: &TestPool) {
         .fault()
         .expect("old data is served");
     assert!(
-        fault.starts_with('d') && fault.contains("volume accept-rollback v"),
+        fault.starts_with('d') && fault.contains("volume accept-older-data v"),
         "{fault}"
     );
 }

@@ -89,7 +89,7 @@ impl<D: BlockDevice> Saver<'_, D> {
         self.end_at(None);
         self.owner.mark_changed();
         if let Err(error) = &shrunk {
-            tracing::debug!(store = store.volume.record().name, %error, "a store cannot shrink yet");
+            tracing::debug!(store = store.volume.record().name, %error, "a snapshot store cannot shrink yet");
         }
         shrunk.is_err()
     }

@@ -1,0 +1,147 @@
+//! The servers and the witness of a pool, as `ringfence server list` shows them. The client builds them from two replies.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::Serialize;
+
+use super::words::words;
+use super::{Head, HeadState, Link, Machine, MachineRole, Reachability};
+
+words! {
+    /// The state of a server or a witness.
+    pub enum ServerState {
+        /// It serves the pool.
+        Active => "active",
+        /// It is running, and takes over when the active server fails.
+        Standby => "standby",
+        /// It has sent no heartbeat for some time.
+        Silent => "silent",
+        /// Another server took over the pool from it, and it has sent no heartbeat since.
+        Fenced => "fenced",
+        /// It does not answer on its links.
+        Unreachable => "unreachable",
+        /// It answers. It is a witness, or a server that has sent no heartbeat since it joined.
+        Online => "online",
+        /// It has not been checked.
+        Unknown => "unknown",
+    }
+}
+
+/// A server or a witness.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Server {
+    /// Its name.
+    pub name: String,
+    /// Whether it is a server or a witness.
+    pub role: MachineRole,
+    /// Its state.
+    pub state: ServerState,
+    /// `None` for a witness.
+    pub failover: Option<Failover>,
+    /// `None` in a pool on shared disks.
+    pub local_disks: Option<LocalDisks>,
+}
+
+/// Whether a server would take over, and how it is fenced.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Failover {
+    /// See [`Head::automatic`].
+    pub automatic: bool,
+    /// See [`Head::problems`].
+    pub problems: Vec<String>,
+    /// See [`Head::seen_ms`].
+    pub seen_ms: Option<u64>,
+    /// See [`Head::methods`].
+    pub methods: Vec<String>,
+    /// See [`Head::tried_ms`].
+    pub tried_ms: Option<u64>,
+    /// See [`Head::addresses`].
+    pub addresses: Vec<IpAddr>,
+    /// See [`Head::features`].
+    pub features: Vec<String>,
+}
+
+/// What a server or a witness contributes to a pool of local disks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct LocalDisks {
+    /// See [`Machine::reason`].
+    pub reason: Option<String>,
+    /// See [`Machine::votes`].
+    pub votes: bool,
+    /// See [`Machine::devices`].
+    pub devices: Vec<String>,
+    /// See [`Machine::links`].
+    pub links: Vec<Link>,
+    /// See [`Machine::encrypted`].
+    pub encrypted: bool,
+    /// See [`Machine::survives_loss`].
+    pub survives_loss: bool,
+    /// See [`Machine::at_risk`].
+    pub at_risk: Option<String>,
+    /// See [`Machine::resync_source`].
+    pub resync_source: bool,
+}
+
+impl Server {
+    /// One entry for each name in either list, sorted by name.
+    pub fn list(heads: &[Head], machines: &[Machine]) -> Vec<Self> {
+        let mut both: BTreeMap<&str, (Option<&Head>, Option<&Machine>)> = BTreeMap::new();
+        for head in heads {
+            both.entry(&head.head).or_default().0 = Some(head);
+        }
+        for machine in machines {
+            both.entry(&machine.name).or_default().1 = Some(machine);
+        }
+        let servers = both.into_iter().map(|(name, (head, machine))| Self {
+            name: name.to_owned(),
+            role: machine.map_or(MachineRole::Server, |it| it.role),
+            state: state(head, machine),
+            failover: head.cloned().map(Failover::from),
+            local_disks: machine.cloned().map(LocalDisks::from),
+        });
+        servers.collect()
+    }
+}
+
+fn state(head: Option<&Head>, machine: Option<&Machine>) -> ServerState {
+    match (head.map(|it| it.state), machine.map(|it| it.state)) {
+        (_, Some(Reachability::Unreachable)) => ServerState::Unreachable,
+        (Some(HeadState::Active), _) => ServerState::Active,
+        (Some(HeadState::Standby), _) => ServerState::Standby,
+        (Some(HeadState::Silent), _) => ServerState::Silent,
+        (Some(HeadState::Fenced), _) => ServerState::Fenced,
+        (None, _) if machine.is_some_and(|it| it.serving) => ServerState::Active,
+        (None, Some(Reachability::Online)) => ServerState::Online,
+        (None, Some(Reachability::Unknown) | None) => ServerState::Unknown,
+    }
+}
+
+impl From<Head> for Failover {
+    fn from(head: Head) -> Self {
+        Self {
+            automatic: head.automatic,
+            problems: head.problems,
+            seen_ms: head.seen_ms,
+            methods: head.methods,
+            tried_ms: head.tried_ms,
+            addresses: head.addresses,
+            features: head.features,
+        }
+    }
+}
+
+impl From<Machine> for LocalDisks {
+    fn from(machine: Machine) -> Self {
+        Self {
+            reason: machine.reason,
+            votes: machine.votes,
+            devices: machine.devices,
+            links: machine.links,
+            encrypted: machine.encrypted,
+            survives_loss: machine.survives_loss,
+            at_risk: machine.at_risk,
+            resync_source: machine.resync_source,
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! `ringfence server ...`. The groups `head` and `machine`, `pool join` and `pool leave` are its released names.
+
+use api::commands;
+use api::failure::{Code, Failure, FailureKind};
+use api::model::Server;
+use clap::Subcommand;
+
+use super::Context;
+use super::head::{self, FenceByArgs, HeadCommand, InviteArgs, NameArgs, RemoveArgs, TakeOverArgs};
+use super::machine::{self, AddressArgs, MachineCommand};
+use super::pool::{self, JoinArgs, PoolCommand};
+use super::server_table::{describe, list};
+
+/// The commands on servers.
+#[derive(Debug, Subcommand)]
+pub enum ServerCommand {
+    /// List the servers and the witness: which one is active, which would take over, and what the loss of each would stop
+    List,
+    /// Show one server, and anything that prevents it from taking over
+    Show(NameArgs),
+    /// Invite another server, or a witness, to a pool of local disks. Prints one line to run there
+    Invite(InviteArgs),
+    /// Join the pool of another server: with an invitation, or as a standby for a pool on shared disks
+    Join(JoinArgs),
+    /// Make another server the active one, once it has proven that it can serve. Guests see a short pause and no error
+    Switch(NameArgs),
+    /// Remove another server, or the witness, from the pool
+    Remove(RemoveArgs),
+    /// Stop sharing the pool with other servers
+    Leave,
+    /// Tell this server or witness the new address of another one. It works while no server is active
+    Address(AddressArgs),
+    /// Choose how a server is fenced from shared disks before another one takes over
+    FenceBy(FenceByArgs),
+    /// Make this server take over the pool when no method can prove that the other servers are off
+    TakeOver(TakeOverArgs),
+}
+
+/// Carries a server command out.
+pub fn run(context: &Context, command: ServerCommand) -> Result<(), Failure> {
+    match command {
+        ServerCommand::List => {
+            context
+                .output
+                .show(&ask(context)?, |servers| match servers.is_empty() {
+                    true => head::ALONE.to_owned(),
+                    false => list(servers),
+                })
+        }
+        ServerCommand::Show(NameArgs { name }) => {
+            let server = ask(context)?.into_iter().find(|it| it.name == name);
+            let server = server.ok_or_else(|| head::unknown(&name))?;
+            context.output.show(&server, describe)
+        }
+        ServerCommand::Invite(args) => head::invite(context, args, "server join"),
+        ServerCommand::Join(args) => pool::run(context, PoolCommand::Join(args)),
+        ServerCommand::Switch(args) => head::run(context, HeadCommand::Switch(args)),
+        ServerCommand::Remove(args) => head::run(context, HeadCommand::Remove(args)),
+        ServerCommand::Leave => pool::run(context, PoolCommand::Leave),
+        ServerCommand::Address(args) => machine::run(context, &MachineCommand::Address(args)),
+        ServerCommand::FenceBy(args) => head::run(context, HeadCommand::FenceBy(args)),
+        ServerCommand::TakeOver(args) => head::run(context, HeadCommand::TakeOver(args)),
+    }
+}
+
+fn ask(context: &Context) -> Result<Vec<Server>, Failure> {
+    let heads = context.ask(commands::HeadList {})?;
+    let machines = match context.ask(commands::MachineList {}) {
+        // A standby on shared disks refuses the request, and a daemon from before local disks does not know it.
+        Err(failure)
+            if !head::has_local_disks(&heads)
+                && (failure.code == Code::Standby || failure.kind == FailureKind::Usage) =>
+        {
+            Vec::new()
+        }
+        machines => machines?,
+    };
+    Ok(Server::list(&heads, &machines))
+}
