@@ -1,4 +1,4 @@
-//! The commands of `docs/operators/servers.md`, one after the other as a script would give them.
+//! The setup of `docs/operators/start.md`, one command after the other as a script would give them.
 
 use anyhow::{Context as _, Result, ensure};
 
