@@ -73,6 +73,7 @@ pub const STEPS: &[(&str, Step)] = &[
     ("heads-off", heads::run_switched_off),
     ("heads-ceph", heads::run_on_ceph),
     ("heads-lio", heads::run_on_lio),
+    ("start", servers::run_first_page),
     ("servers", servers::run),
     ("servers-back", servers::run_ways_back),
     ("servers-hard-disks", servers::run_on_hard_disks),

@@ -15,6 +15,8 @@ const START_LIMIT: Duration = Duration::from_secs(30);
 const PATIENCE: Duration = Duration::from_secs(120);
 /// How long a dialog may take that is there after a click.
 const DIALOG_PATIENCE: Duration = Duration::from_secs(10);
+/// A folder for a picture of each view. The one in the README is `healthy-volumes-sql-data.png`.
+pub(super) const PICTURES: &str = "RINGFENCE_PICTURES";
 /// The dialog that is open.
 pub const DIALOG: &str = "//dialog[@open]";
 /// The name of an element's identity in answers of WebDriver.
@@ -179,7 +181,7 @@ impl Browser {
     }
 
     /// Waits for an element that can be seen; `path` is XPath.
-    pub(super) fn find(&self, path: &str) -> Result<String> {
+    pub(crate) fn find(&self, path: &str) -> Result<String> {
         let wanted = json!({ "using": "xpath", "value": path });
         let found = wait_for(path, PATIENCE, || {
             let all = self.ask("POST", "/elements", &wanted).ok()?;
@@ -211,7 +213,8 @@ impl Browser {
         ))
     }
 
-    fn press(&self, path: &str) -> Result<()> {
+    /// Clicks the element that the XPath `path` selects.
+    pub(crate) fn press(&self, path: &str) -> Result<()> {
         // What is shown anew just then is looked for again.
         wait_for(path, PATIENCE, || {
             let id = self.find(path).ok()?;
@@ -246,7 +249,12 @@ impl Browser {
     /// # Errors
     /// There is none.
     pub fn fill(&self, name: &str, text: &str) -> Result<()> {
-        let id = self.find(&format!("//form//*[@name='{name}']"))?;
+        self.type_into(&format!("//form//*[@name='{name}']"), text)
+    }
+
+    /// Types into the field that the XPath `path` selects.
+    pub(crate) fn type_into(&self, path: &str, text: &str) -> Result<()> {
+        let id = self.find(path)?;
         self.ask("POST", &format!("/element/{id}/clear"), &json!({}))?;
         self.ask(
             "POST",
@@ -310,6 +318,15 @@ impl Browser {
         let time = metrics.find(|metric| metric["name"] == "ProcessTime");
         time.and_then(|time| time["value"].as_f64())
             .context("the processor time")
+    }
+
+    /// Saves a picture of the window, if [`PICTURES`] names a folder.
+    pub(crate) fn save_picture(&self, name: &str) -> Result<()> {
+        if let Some(folder) = std::env::var_os(PICTURES) {
+            let file = format!("{}.png", name.replace(['/', ' '], "-"));
+            std::fs::write(Path::new(&folder).join(file), self.picture()?)?;
+        }
+        Ok(())
     }
 
     /// A picture of what is in the window, as PNG.

@@ -1,4 +1,4 @@
-//! The web UI of pools with several machines.
+//! The web UI of pools with several servers.
 
 use anyhow::Result;
 
@@ -8,7 +8,7 @@ use crate::context::Context;
 use crate::targets::ringfence::Ringfence;
 use crate::targets::{Target, loopback_portals};
 
-/// Opens the page of the serving head and that of the standby.
+/// Opens the page of the active server and that of the standby.
 pub(super) fn look(context: &Context, tour: &Tour) -> Result<()> {
     let (browser, folder) = (tour.browser, tour.folder);
     let start = |name: &str| -> Result<(Ringfence, String)> {
@@ -18,7 +18,7 @@ pub(super) fn look(context: &Context, tour: &Tour) -> Result<()> {
             &folder.join(name),
             loopback_portals(1)?,
         )?;
-        let mut daemon = daemon.with_arguments(&["--head", name, "--http", &http]);
+        let mut daemon = daemon.with_arguments(&["--server", name, "--http", &http]);
         daemon.start()?;
         Ok((daemon, format!("http://{http}/")))
     };
@@ -35,17 +35,19 @@ pub(super) fn look(context: &Context, tour: &Tour) -> Result<()> {
         first.cli_ok(&["device", "add", &name, &disk])?;
         disks.push(disk);
     }
-    let mut join = vec!["pool", "join"];
+    let mut join = vec!["server", "join"];
     join.extend(disks.iter().map(String::as_str));
     second.cli_ok(&join)?;
 
     browser.open(&first_page)?;
+    // Bookmarks may have the earlier name of the view.
     browser.go("installation")?;
+    browser.find("//h1[.='Servers']")?;
     browser.shows("(second) would take over")?;
-    tour.views("heads", &["installation"])?;
+    tour.views("heads", &["servers"])?;
     browser.open(&second_page)?;
     browser.shows("takes over automatically")?;
-    browser.shows("The pool is not shown here: this head stands by")?;
+    browser.shows("The pool is not shown here: this server stands by")?;
     tour.views("standby", &[""])
 }
 
@@ -63,7 +65,7 @@ pub(super) fn grow(context: &Context, tour: &Tour) -> Result<()> {
             loopback_portals(1)?,
         )?;
         let mut daemon = daemon.with_arguments(&[
-            "--head",
+            "--server",
             name,
             "--http",
             &addresses[0],
@@ -71,7 +73,7 @@ pub(super) fn grow(context: &Context, tour: &Tour) -> Result<()> {
             &addresses[1],
         ]);
         daemon.start()?;
-        let page = format!("http://{}/#/installation", addresses[0]);
+        let page = format!("http://{}/#/servers", addresses[0]);
         browser.open(&page)?;
         browser.sign_in(&daemon, "admin")?;
         Ok((daemon, page))
@@ -96,14 +98,12 @@ pub(super) fn grow(context: &Context, tour: &Tour) -> Result<()> {
         browser.shows(name)?;
     }
     browser.shows("Add disks of storage2")?;
-    tour.views("servers-begun", &["installation"])?;
-    let file = tour.folder.join("disk2.img").display().to_string();
-    first.cli_ok(&[
-        "device", "add", "disk2", &file, "--size", "512M", "--head", "storage2",
-    ])?;
+    tour.views("servers-begun", &["servers"])?;
+    let file = format!("storage2:{}", tour.folder.join("disk2.img").display());
+    first.cli_ok(&["device", "add", "disk2", &file, "--size", "512M"])?;
     browser.act("//ol", "Protect all volumes", &[])?;
     browser.click(DIALOG, "Close")?;
     browser.shows("Another server would take over")?;
-    tour.views("servers", &["installation"])?;
-    tour.dialogs(&["installation"]).map(drop)
+    tour.views("servers", &["servers"])?;
+    tour.dialogs(&["servers"]).map(drop)
 }

@@ -1,4 +1,4 @@
-//! The web UI in a real browser: from an empty machine to a working disk, fences, failures and tenants.
+//! The web UI in a real browser: from an empty server to a working disk, fences, failures and tenants.
 
 pub mod browser;
 mod checks;
@@ -42,7 +42,7 @@ const VIEWS: [&str; 20] = [
     "sessions",
     "devices",
     "devices/disk1",
-    "installation",
+    "servers",
     "jobs",
     "events",
     "alerts",
@@ -192,7 +192,7 @@ fn from_nothing(daemon: &Ringfence, tour: &Tour) -> Result<()> {
     cli(daemon, "pool export --force").map(drop)
 }
 
-/// Three machines that share volumes; the first holds the reservation of one.
+/// Three guests that share volumes; the first holds the reservation of one.
 fn furnish(daemon: &Ringfence) -> Result<Vec<Session>> {
     for (device, size) in [
         ("disk1", "1200M"),
@@ -208,13 +208,9 @@ fn furnish(daemon: &Ringfence) -> Result<Vec<Session>> {
     create(
         "sql-data",
         "480M",
-        &["--mirrors", "2", "--on", "disk1,disk2"],
+        &["--copies", "2", "--on", "disk1,disk2"],
     )?;
-    create(
-        "sql-log",
-        "180M",
-        &["--mirrors", "2", "--on", "disk1,disk2"],
-    )?;
+    create("sql-log", "180M", &["--copies", "2", "--on", "disk1,disk2"])?;
     create("web", "240M", &["--on", "disk3"])?;
     create("backup", "320M", &["--on", "disk3", "--writes", "cached"])?;
     daemon.cli_ok(&["domain", "create", "sql", "--volumes", "sql-data,sql-log"])?;
@@ -389,9 +385,9 @@ fn failures(daemon: &Ringfence, tour: &Tour) -> Result<()> {
     browser.go("")?;
     browser.shows("Device disk2 has failed")?;
     browser.shows("related problem")?;
-    browser.go("installation")?;
+    browser.go("servers")?;
     browser.shows("1 of 2 copies good")?;
-    tour.views("failing", &["installation", "volumes/sql-data/copies", ""])?;
+    tour.views("failing", &["servers", "volumes/sql-data/copies", ""])?;
     browser.act("//ul[@class='problems']", "Bring online", &[])?;
     daemon.becomes(
         "disk2 to be back",

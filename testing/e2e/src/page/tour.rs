@@ -1,16 +1,13 @@
 //! What must hold for every view and every dialog.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use serde_json::json;
 use tools::process::{command, finish};
 
-use super::browser::Browser;
-
-/// A folder for a picture of each view. The one in the README is `healthy-volumes-sql-data.png`.
-const PICTURES: &str = "RINGFENCE_PICTURES";
+use super::browser::{Browser, PICTURES};
 
 const VIOLATIONS: &str = "return axe.run({ resultTypes: ['violations'] }).then(({ violations }) => violations
     .filter((it) => ['serious', 'critical'].includes(it.impact)).map((it) => `${it.id}: ${it.nodes[0].html}`))";
@@ -57,14 +54,10 @@ impl Tour<'_> {
     }
 
     pub(super) fn picture(&self, name: &str) -> Result<()> {
-        if let Some(pictures) = std::env::var_os(PICTURES) {
+        if std::env::var_os(PICTURES).is_some() {
             self.browser.run(&format!("for (const it of document.querySelectorAll('.path')) it.textContent = it.textContent.replace('{}', '/srv')", self.folder.display()))?;
-            std::fs::write(
-                PathBuf::from(pictures).join(format!("{}.png", name.replace(['/', ' '], "-"))),
-                self.browser.picture()?,
-            )?;
         }
-        Ok(())
+        self.browser.save_picture(name)
     }
 
     /// Each view is accessible, in a wide and light window and in a narrow and dark one, and fits into it.

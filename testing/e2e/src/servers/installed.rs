@@ -1,5 +1,5 @@
-//! Three Debian machines with systemd install the package, and run the commands of `docs/operators/servers.md` as they stand
-//! there. The witness is also the initiator. Before that, the same machines serve a disk with DRBD under LIO, for comparison.
+//! Debian computers with systemd run the commands of `docs/operators/start.md` as they stand there. The witness is also the first
+//! guest. Before that, the same computers serve a disk with DRBD under LIO, for comparison.
 
 mod client;
 mod drbd;
@@ -13,27 +13,27 @@ use tools::guest_image::Image;
 use tools::process::{command, run as run_command, run_within};
 
 use self::client::Client;
+use super::first_page::page::{
+    self, DISK_MIB, GUESTS, POOL_ADDRESS, SERVERS, WORKSTATION, disk_of,
+};
+use super::first_page::reader::{Computers, Reader};
 use crate::context::Context;
 use crate::vm::accelerator;
 use crate::vm::guest::{Guest, GuestDisk};
 use crate::vm::network::{Network, Seat};
 use crate::vm::writer::Writer;
 
-const GUIDE: &str = include_str!("../../../../docs/operators/servers.md");
-/// The guide's names of the machines.
-const NAMES: [&str; 3] = ["a", "b", "c"];
-const POOL_ADDRESS: &str = "10.0.1.100";
-/// The guide's name of an initiator.
-const INITIATOR: &str = "iqn.2026-11.org.example:node1";
-/// The servers' disks are sparse. They hold the guide's volume of 20 GiB.
-const DISK_BYTES: u64 = 21 << 30;
+/// The host names. The page's `guest1` is `c`.
+const NAMES: [&str; 4] = ["a", "b", "c", GUESTS[1]];
+/// Names a `.deb` to test instead of building one.
+const PACKAGE: &str = "RINGFENCE_PACKAGE";
 const LIMIT: Duration = Duration::from_secs(120);
-const CLUE: &str = "ringfence health; ringfence machine list; journalctl -u ringfence | tail -n 40";
+const CLUE: &str = "ringfence health; ringfence server list; journalctl -u ringfence | tail -n 40";
 
 /// Reports the write rates of both products, and what a failover does to a reservation.
 ///
 /// # Errors
-/// A command of the guide fails, or ringfence loses a write or a reservation.
+/// A command of the page fails, or ringfence loses a write or a reservation.
 pub fn run(context: &Context) -> Result<String> {
     let folder = context.folder("servers-installed")?;
     let package = package(&folder)?;
@@ -41,7 +41,7 @@ pub fn run(context: &Context) -> Result<String> {
     let mut machines = boot(&network, &folder, &package)?;
     let drbd = drbd::measure(&mut machines).context("DRBD under LIO")?;
     println!("{drbd}");
-    let ringfence = follow_guide(&mut machines).and_then(|()| measure(&mut machines));
+    let ringfence = follow_first_page(&mut machines).and_then(|()| measure(&mut machines));
     let ringfence = ringfence.with_context(|| {
         let said = |machine: &mut Guest| {
             machine
@@ -54,37 +54,40 @@ pub fn run(context: &Context) -> Result<String> {
 }
 
 /// The package as it is shipped. An unoptimized program encrypts too slowly for an emulated processor.
-fn package(folder: &Path) -> Result<PathBuf> {
+fn build_package() -> Result<PathBuf> {
     let made = run_within(&mut cargo(&["xtask", "package"]), CARGO_LIMIT)?;
     let deb = made
         .lines()
         .find(|line| line.contains("/ringfence_") && line.ends_with(".deb"));
-    std::fs::copy(
-        deb.context("the package ringfence")?,
-        folder.join("ringfence.deb"),
-    )?;
+    Ok(deb.context("the package ringfence")?.into())
+}
+
+/// An archive with the package.
+fn package(folder: &Path) -> Result<PathBuf> {
+    let deb = std::env::var_os(PACKAGE).map_or_else(build_package, |path| Ok(path.into()))?;
+    std::fs::copy(deb, folder.join("ringfence_test.deb"))?;
     let tar = folder.join("package.tar");
     run_command(
         command("tar", ["-cf"])
             .arg(&tar)
             .arg("-C")
             .arg(folder)
-            .arg("ringfence.deb"),
+            .arg("ringfence_test.deb"),
     )?;
     Ok(tar)
 }
 
-/// The machines, with the guide's names and network. Each has the package at `/dev/vdb`. Each server has a disk for ringfence and
+/// The computers, with the page's names and network. Each has the package in `/srv`. Each server has a disk for ringfence and
 /// one for DRBD.
-fn boot(network: &Network, folder: &Path, package: &Path) -> Result<[Guest; 3]> {
+fn boot(network: &Network, folder: &Path, package: &Path) -> Result<[Guest; 4]> {
     let image = Image::obtain()?.with_systemd();
     let accelerator = accelerator::choose(&image, folder);
     network.add_cluster()?;
     let mut machines = Vec::new();
     for (number, name) in (1..).zip(NAMES) {
         let mut disks = vec![GuestDisk::Archive(package.to_owned())];
-        if name != "c" {
-            for (disk, size_bytes) in [("pool", DISK_BYTES), ("drbd", drbd::DISK_BYTES)] {
+        if SERVERS[..2].contains(&name) {
+            for (disk, size_bytes) in [("pool", DISK_MIB << 20), ("drbd", drbd::DISK_BYTES)] {
                 let path = folder.join(format!("{name}-{disk}.img"));
                 std::fs::File::create(&path)?.set_len(size_bytes)?;
                 disks.push(GuestDisk::Raw(path));
@@ -107,21 +110,11 @@ fn boot(network: &Network, folder: &Path, package: &Path) -> Result<[Guest; 3]> 
         // The image keeps services from starting while it is built, and multipath would take the disks.
         machine.ok(&format!(
             "set -e; hostname {name}; rm -f /usr/sbin/policy-rc.d; systemctl -q mask --now multipathd.service multipathd.socket; \
-             mkdir -p /dev/disk/by-id; [ ! -b /dev/vdc ] || ln -s /dev/vdc /dev/disk/by-id/nvme-{}",
-            name.to_uppercase()
+             tar -C /srv -xf /dev/vdb; mkdir -p /dev/disk/by-id; [ ! -b /dev/vdc ] || ln -s /dev/vdc {}",
+            disk_of(name)
         ))?;
     }
-    machines.try_into().ok().context("three machines")
-}
-
-/// The lines of the guide's first block of commands, each with the number of its machine.
-fn commands() -> Vec<(usize, &'static str)> {
-    let parse = |line: &'static str| {
-        let (command, name) = line.split_once("# on ")?;
-        Some((NAMES.iter().position(|it| *it == name)?, command.trim()))
-    };
-    let block = GUIDE.split("```").nth(1).unwrap_or_default();
-    block.lines().filter_map(parse).collect()
+    machines.try_into().ok().context("four computers")
 }
 
 fn run_long(machine: &mut Guest, script: &str) -> Result<String> {
@@ -135,33 +128,41 @@ fn run_long(machine: &mut Guest, script: &str) -> Result<String> {
     Ok(answer.text)
 }
 
-fn follow_guide(machines: &mut [Guest; 3]) -> Result<()> {
-    for machine in machines.iter_mut() {
-        run_long(
-            machine,
-            "tar -C /srv -xf /dev/vdb && DEBIAN_FRONTEND=noninteractive dpkg -i /srv/ringfence.deb",
-        )?;
+/// A shell on each computer.
+struct Shells<'a> {
+    machines: &'a mut [Guest; 4],
+    /// Each command has a new shell, so it repeats the assignment of `DISK`.
+    assignments: [String; 4],
+}
+
+impl Computers for Shells<'_> {
+    fn run(&mut self, computer: &str, command: &str) -> Result<(bool, String)> {
+        let name = if computer == GUESTS[0] { "c" } else { computer };
+        let number = NAMES.iter().position(|it| *it == name);
+        let number = number.with_context(|| format!("no computer is called {computer}"))?;
+        let (machine, assignment) = (&mut self.machines[number], &mut self.assignments[number]);
+        if command.starts_with("DISK=") {
+            // A reader types more slowly than udev makes the link.
+            machine.wait_for_path("/dev/disk/by-path/*-lun-0")?;
+            command.clone_into(assignment);
+        }
+        let answer = machine.run_within(&format!("cd /srv\n{assignment}\n{command}"), LIMIT)?;
+        Ok((answer.code == 0, answer.text))
     }
-    let mut printed = String::new();
-    for (machine, line) in commands() {
-        let line = match line.strip_suffix("...") {
-            Some(start) => printed
-                .lines()
-                .map(str::trim)
-                .find(|it| it.starts_with(start))
-                .with_context(|| format!("no line to paste: {printed}"))?,
-            None => line,
-        };
-        println!("{}# {line:.60}", NAMES[machine]);
-        printed = run_long(&mut machines[machine], line)?;
-    }
-    wait_until_protected(&mut machines[0])?;
-    let grant = GUIDE
-        .lines()
-        .find(|line| line.starts_with("ringfence grant"));
-    machines[0]
-        .ok(grant.context("the guide's grant")?)
-        .map(drop)
+}
+
+/// Runs every command but the tunnel for the browser.
+fn follow_first_page(machines: &mut [Guest; 4]) -> Result<()> {
+    let mut shells = Shells {
+        machines,
+        assignments: Default::default(),
+    };
+    let mut reader = Reader::default();
+    let steps = page::steps(page::TEXT)?;
+    let lines = steps.iter().flat_map(|step| &step.lines);
+    lines
+        .filter(|line| line.computer != WORKSTATION)
+        .try_for_each(|line| reader.follow(&mut shells, *line))
 }
 
 fn wait_until_protected(server: &mut Guest) -> Result<()> {
@@ -169,9 +170,9 @@ fn wait_until_protected(server: &mut Guest) -> Result<()> {
     server.wait_until("ringfence health || ! sleep 2", 60, CLUE)
 }
 
-/// Measures the volume. Then the serving head is stopped, and after its return the other server loses power.
-fn measure([a, b, c]: &mut [Guest; 3]) -> Result<String> {
-    let client = Client::log_in(c, POOL_ADDRESS)?;
+/// Measures the volume. Then the active server is stopped, and after its return the other server loses power.
+fn measure([a, b, c, _]: &mut [Guest; 4]) -> Result<String> {
+    let client = Client::at(c, POOL_ADDRESS)?;
     let rates = client.write_rates(c)?;
     println!("ringfence: {rates}");
     let reserved = client.reserve(c)?;
@@ -195,21 +196,4 @@ fn measure([a, b, c]: &mut [Guest; 3]) -> Result<String> {
     Ok(format!(
         "ringfence: {rates}, the reservation is kept at the loss of each server"
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_guide_has_eight_commands_with_the_names_of_this_test() {
-        let commands = commands();
-        assert_eq!(commands.len(), 8, "{commands:?}");
-        assert!(
-            commands
-                .iter()
-                .any(|(_, line)| line.ends_with(POOL_ADDRESS))
-        );
-        assert!(GUIDE.contains(&format!("ringfence grant shared {INITIATOR} rw")));
-    }
 }

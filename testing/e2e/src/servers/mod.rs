@@ -5,6 +5,7 @@
 mod cuts;
 mod disks;
 mod faults;
+mod first_page;
 mod hard_disks;
 mod idle;
 mod installed;
@@ -28,6 +29,7 @@ use random::Random;
 
 use self::disks::Disks;
 use self::faults::{Fault, How, Swap};
+pub use self::first_page::run as run_first_page;
 pub use self::hard_disks::run as run_on_hard_disks;
 pub use self::installed::run as run_installed;
 use self::lab::Role;

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::{INITIATOR, run_long};
+use super::run_long;
 use crate::vm::guest::Guest;
 
 /// Block size and queue depth of the measurements.
@@ -20,10 +20,13 @@ impl Client {
     /// Logs in at a portal.
     pub fn log_in(guest: &mut Guest, address: &str) -> Result<Self> {
         guest.ok(&format!(
-            "set -e; iscsiadm -m iface -I guide -o new || true; \
-             iscsiadm -m iface -I guide -o update -n iface.initiatorname -v {INITIATOR}; \
-             iscsiadm -m discovery -t sendtargets -p {address} -I guide; iscsiadm -m node -p {address} --login"
+            "iscsiadm -m discovery -t sendtargets -p {address} && iscsiadm -m node -p {address} --login"
         ))?;
+        Self::at(guest, address)
+    }
+
+    /// The session that the guest has at a portal.
+    pub fn at(guest: &mut Guest, address: &str) -> Result<Self> {
         let pattern = format!("/dev/disk/by-path/ip-{address}:3260-iscsi-*-lun-0");
         guest.wait_for_path(&pattern)?;
         let disk = guest.ok(&format!("echo {pattern}"))?.trim().to_owned();

@@ -13,7 +13,7 @@ const SCRIPT: &str = include_str!("../../../vm/drbd.sh");
 const ADDRESS: &str = "10.0.1.101";
 
 /// Reports the write rates, and the reservation after the target has moved to the other server. It leaves nothing running.
-pub fn measure([a, b, c]: &mut [Guest; 3]) -> Result<String> {
+pub fn measure([a, b, c, _]: &mut [Guest; 4]) -> Result<String> {
     for server in [&mut *a, &mut *b] {
         server.put("/usr/sbin/rf-drbd", "755", SCRIPT)?;
         run_long(server, "rf-drbd prepare")?;

@@ -35,7 +35,7 @@ const FILES: &[(&str, &str, &str)] = files! {
     SCRIPT: "actions/access.js" "actions/accounts.js" "actions/devices.js" "actions/domains.js" "actions/pool.js"
         "actions/servers.js" "actions/snapshots.js" "actions/upload.js" "actions/volumes.js";
     SCRIPT: "views/administration.js" "views/connect.js" "views/devices.js" "views/domains.js" "views/events.js"
-        "views/fencing.js" "views/installation.js" "views/jobs.js" "views/overview.js" "views/picture.js"
+        "views/fencing.js" "views/jobs.js" "views/overview.js" "views/picture.js" "views/servers.js"
         "views/sessions.js" "views/snapshots.js" "views/unserved.js" "views/volume.js" "views/volumes.js";
 };
 

@@ -139,7 +139,7 @@ export function signInForm(form, role, cancel, then) {
   const outcome = h("div");
   form.append(h("div", {},
     text("token", "Token", { type: "password", help: "The browser keeps it until you close this tab." }),
-    h("p", { class: "quiet" }, "Ask your provider for a token, or create one as root on the storage machine:"),
+    h("p", { class: "quiet" }, "Ask your provider for a token, or create one as root on the server:"),
     copyable(`ringfence token add YOUR-NAME --role ${role}`),
     outcome,
     h("div", { class: "end" }, buttons(cancel, h("button", { type: "submit", class: "primary" }, "Sign in")))));

@@ -127,7 +127,7 @@ function startsWithName(text) {
   if (!word || /^([b-z]\b|a (reports|serves|does|cannot|is|has)\b)/.test(text)) return true;
   const { heads = [], machines = [], devices = [] } = state.summary ?? {};
   // Many messages begin with the kind of an object, and the witness's device is called "witness".
-  if (/^(a|witness|server|head|device|volume|domain)$/.test(word)) return false;
+  if (/^(a|witness|server|guest|device|volume|domain)$/.test(word)) return false;
   return state.volumes.has(word) || state.domains.has(word) || heads.some((it) => it.head === word) || [...machines, ...devices].some((it) => it.name === word);
 }
 
@@ -142,3 +142,9 @@ export const sentence = (text) => (startsWithName(text) ? text : text.charAt(0).
  * @param {string} name
  */
 export const ownerOf = (name) => (name.includes("/") ? name.split("/")[0] : undefined);
+
+/**
+ * A path as the command line takes it: `SERVER:/path` in a pool of several servers.
+ * @type {(server: string | null | undefined, path: string | null | undefined) => string}
+ */
+export const onServer = (server, path) => (server && path ? `${server}:${path}` : path ?? "");

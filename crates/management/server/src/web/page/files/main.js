@@ -5,14 +5,14 @@ import { askForToken, dismiss, signInForm } from "./dialog.js";
 import { focusTitle, h, svg, update } from "./dom.js";
 import { moment, sentence } from "./format.js";
 import { here, href } from "./route.js";
-import { follow, isCurrent, redraw, startAgain, state, tenant, thisHead } from "./store.js";
+import { follow, isCurrent, redraw, startAgain, state, tenant, thisServer } from "./store.js";
 import { accessView, alertsView, poolView, tenantsView } from "./views/administration.js";
 import { deviceView, devicesView } from "./views/devices.js";
 import { domainView, domainsView } from "./views/domains.js";
 import { eventsView } from "./views/events.js";
-import { installationView } from "./views/installation.js";
 import { jobsView } from "./views/jobs.js";
 import { overviewView, problemsView, verdict } from "./views/overview.js";
+import { serversView } from "./views/servers.js";
 import { sessionsView } from "./views/sessions.js";
 import { snapshotsView } from "./views/snapshots.js";
 import { unservedBadge, unservedView } from "./views/unserved.js";
@@ -44,7 +44,7 @@ const VIEWS = [
     part: "devices", title: "Devices", icon: "M3 14l3-9h12l3 9v5H3zM3 14h18M7 16.5h2", isProviders: true,
     draw: (summary, name) => (name ? deviceView(summary, name) : devicesView(summary)),
   },
-  { part: "installation", title: "Installation", icon: "M9 3h6v5H9zM3 16h6v5H3zM15 16h6v5h-6zM12 8v4M6 16v-4h12v4", isProviders: true, draw: installationView },
+  { part: "servers", title: "Servers", icon: "M9 3h6v5H9zM3 16h6v5H3zM15 16h6v5h-6zM12 8v4M6 16v-4h12v4", isProviders: true, draw: serversView },
   { part: "jobs", title: "Jobs", icon: "M20 12a8 8 0 1 1-3-6.2M20 4v4h-4", draw: jobsView },
   { part: "events", title: "Events", icon: "M9 6h11M9 12h11M9 18h11M4 6h1M4 12h1M4 18h1", draw: eventsView },
   { part: "alerts", title: "Alerts", icon: "M4 17h16l-2-3v-4a6 6 0 0 0-12 0v4zM10 20h4", isProviders: true, draw: alertsView },
@@ -85,14 +85,14 @@ function troubleBadge({ status, code }) {
 
 function header() {
   const { summary, trouble, visitor } = state;
-  const head = (summary || trouble?.status === 409) && thisHead();
+  const server = (summary || trouble?.status === 409) && thisServer();
   const isSignedIn = visitor ? visitor.name : token.get();
   const isEmpty = summary?.pool.state === "empty" && summary.health.level === "ok";
   const [word, tone] = trouble ? troubleBadge(trouble)
     : !summary ? ["", "quiet"] : !isCurrent() ? ["Waiting for the daemon", "warn"] : isEmpty ? ["No storage yet", "quiet"] : [verdict(summary.health), toneOf(summary.health.level)];
   return h("header", {},
     h("div", { role: "status" }, word && h("a", { class: `badge ${tone}`, href: summary?.health.level === "ok" ? href() : href("problems") }, word)),
-    head && h("span", {}, "Server ", h("strong", {}, head)),
+    server && h("span", {}, "Server ", h("strong", {}, server)),
     tenant() && h("span", {}, "Tenant ", h("strong", {}, tenant())),
     actingAs.get() && h("button", { type: "button", onclick: () => startAgain(null) }, "Back to the provider"),
     h("span", { class: "quiet who" }, visitor?.name ? `${visitor.name} · ${visitor.role}` : visitor && "read only"),

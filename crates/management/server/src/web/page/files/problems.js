@@ -20,10 +20,10 @@ const OF_KIND_MAX = 3;
 const isAt = (...parts) => parts.every((part, position) => here().parts[position] === part);
 
 const toDevices = () => !tenant() && linkButton("Show devices", "devices");
-const toInstallation = () => state.summary && linkButton("Show the installation", "installation");
+const toServers = () => state.summary && linkButton("Show servers", "servers");
 const addDisks = () => !tenant() && button("Add disks", () => devices.add());
 
-/** @type {(tab: string) => (name: string) => Content} The store of a volume's snapshots is called `VOLUME:snapshots`. */
+/** @type {(tab: string) => (name: string) => Content} A volume's snapshot store is called `VOLUME:snapshots`. */
 const toVolume = (tab) => (name) => {
   const volume = ["volumes", name.split(":")[0]];
   return !isAt(...volume, tab) && linkButton(isAt(...volume) ? `Show its ${tab}` : "Show the volume", ...volume, tab);
@@ -45,7 +45,7 @@ function addVotes() {
   ];
 }
 
-/** @param {string} name More copies help only if every machine is there, and the others would keep their majority. */
+/** @param {string} name More copies help only if every server and the witness are there, and the others would keep their majority. */
 function wouldCopiesHelp(name) {
   const machines = state.summary?.machines ?? [];
   return machines.every((it) => it.state !== "unreachable")
@@ -84,10 +84,10 @@ const REMEDIES = [
   [/^(repair-no-|keys-copies$|heads-devices$)/, addDisks],
   [/^repair-/, () => linkButton("Show jobs", "jobs")],
   [/^heads-address$/, () => button("Add an address", addAddress)],
-  [/^machines-votes$/, () => [toInstallation(), addVotes()]],
-  [/^machine-loss$/, (name) => [toInstallation(), wouldCopiesHelp(name) && button("Protect all volumes", protect)]],
+  [/^machines-votes$/, () => [toServers(), addVotes()]],
+  [/^machine-loss$/, (name) => [toServers(), wouldCopiesHelp(name) && button("Protect all volumes", protect)]],
   [/^(machine-removed|witness-file)$/, () => button("Leave the pool", leave, "risky")],
-  [/^(head|machine|pool-|nvme$)/, toInstallation],
+  [/^(head|machine|pool-|nvme$)/, toServers],
   [/^(open-to-tenants|no-logins)$/, () => button("Add a CHAP account", addAccount)],
   [/^no-room-for-tenants$/, () => [linkButton("Show volumes", "volumes"), linkButton("Show snapshots", "snapshots")]],
   [/^nvme-unauthenticated$/, () => linkButton("Show sessions", "sessions")],

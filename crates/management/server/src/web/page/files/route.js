@@ -12,7 +12,10 @@ function decode(part) {
 
 export function here() {
   const [path, ...query] = location.hash.slice(1).split("?");
-  return { parts: path.split("/").filter(Boolean).map(decode), query: new URLSearchParams(query.join("?")) };
+  const parts = path.split("/").filter(Boolean).map(decode);
+  // Bookmarks may have the earlier name of this view.
+  if (parts[0] === "installation") parts[0] = "servers";
+  return { parts, query: new URLSearchParams(query.join("?")) };
 }
 
 /** @param {...string} parts */

@@ -41,11 +41,11 @@ export const volumes = () => [...state.volumes.values()].filter((volume) => !vol
 /** Whether guests would be left behind by a failover, because no address moves with the pool. */
 export const lacksAddress = () => Boolean(state.summary?.health.problems.some((it) => it.id === "heads-address"));
 
-/** The head whose page this is, if the pool has several and the answers leave no doubt. */
-export function thisHead() {
+/** The server whose page this is, if the pool has several and the answers leave no doubt. */
+export function thisServer() {
   if (tenant() || (state.summary && state.summary.heads.length < 2)) return undefined;
   const status = use("GET /status", {}, { stamp: "", everyMs: 60_000 }).data;
-  // Only the serving head runs reactors.
+  // Only the active server runs reactors.
   const possible = status?.heads.filter((it) => (status.reactors > 0 ? it.serving : !it.serving && it.state === "standby"));
   return possible?.length === 1 ? possible[0].head : undefined;
 }

@@ -61,7 +61,7 @@ export async function grant(volume, old) {
       : "Guests that have tried to log in are offered. A guest can claim any name unless CHAP is on."],
     fields: [
       !old && text("initiator", "Initiator", {
-        example: "iqn.2026-11.com.example:vm1",
+        example: "iqn.2026-11.com.example:guest1",
         help: "From the guest's /etc/iscsi/initiatorname.iscsi or /etc/nvme/hostnqn. PREFIX* stands for all names that begin so.",
         offers,
       }),
@@ -145,7 +145,7 @@ export async function recoverKeys(volume, from) {
       ...others.map((copy) => `The copy on ${list(copy.devices)} (number ${copy.sequence}) is discarded. ${contents(copy)}`),
       unreadable.length > 0 && `The keys on ${list(unreadable.map((it) => it.device))} cannot be read, and are discarded. They may record later fences.`,
       !chosen.reservation && "This copy has no reservation. When the errors end, every initiator with a grant can write.",
-      "First make sure that no fenced machine can write: power it off, or take its grant away.",
+      "First make sure that no fenced guest can write: power it off, or take its grant away.",
     ],
     fields: select("until", "Initiators get errors until", [["registered", "each has registered again"], ["replaced", "one sends REPLACE LOST RESERVATION"]]),
     submit: "Recover",

@@ -28,7 +28,7 @@ export function saveTenant(old) {
     role: "admin",
     says: [old
       ? "A lower limit takes nothing away that the tenant has."
-      : "A tenant has its own target, names, tokens and events. Once there is one, every program needs a token, even on the storage machine."],
+      : "A tenant has its own target, names, tokens and events. Once there is one, every program needs a token, even on the server."],
     fields: [
       !old && text("name", "Name", { example: "acme", help: "Lower-case letters, digits and '-'." }),
       text("quota", "Quota", { kind: "size", example: "2T", value: old && exactSize(old.quota_bytes), help: "All copies and snapshots count." }),
@@ -102,7 +102,7 @@ export async function removeToken(name) {
       name === state.visitor?.name && !actingAs.get()
         ? `You are signed in with ${many ? "one of them" : "this token"}, and will be signed out.`
         : `Whoever uses ${many ? "one of them" : "it"} is refused from now on.`,
-      isLast && `No token with the role admin is left then. ${tenant() ? "Only the provider can create a new one." : "A new one can be created only on the storage machine."}`,
+      isLast && `No token with the role admin is left then. ${tenant() ? "Only the provider can create a new one." : "A new one can be created only on the command line of the server."}`,
     ],
     submit: many ? `Remove all ${named(all)}` : "Remove",
     danger: true,
@@ -122,7 +122,7 @@ export const addAccount = () => ({
     ? "An initiator needs an account unless it is in one of the tenant's networks."
     : "Once there is an account, every new login needs CHAP. Add the accounts of all guests before one reconnects."],
   fields: [
-    text("user", "User", { example: "vm1", help: "For an NVMe host, its NQN." }),
+    text("user", "User", { example: "guest1", help: "For an NVMe host, its NQN." }),
     text("secret", "Secret", { type: "password", help: "Windows takes 12 to 16 characters. An NVMe host needs a key from nvme gen-dhchap-key." }),
     advanced(
       text("initiator", "Only for this initiator", { kind: "initiators", optional: true }),
@@ -183,7 +183,7 @@ export const judgeCertificate = (refuse, given) => ({
 /** @type {() => Action} */
 export const addAlert = () => ({
   title: "Add an alert",
-  says: ["Problems are posted to a webhook: Slack, Teams, Discord, Telegram, ntfy, Alertmanager and others. Mail and other programs can be set up only on the storage machine."],
+  says: ["Problems are posted to a webhook: Slack, Teams, Discord, Telegram, ntfy, Alertmanager and others. Mail and other programs can be set up only on the command line of the server."],
   fields: [
     text("name", "Name", { example: "chat" }),
     text("url", "Webhook URL", { type: "url", help: "As the receiver shows it. It must use https." }),

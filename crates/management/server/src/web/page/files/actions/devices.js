@@ -3,7 +3,7 @@
 import { Refusal, asRefusal, call } from "../api.js";
 import { done, unchanged } from "../dialog.js";
 import { advanced, flag, option, select, several, text } from "../form.js";
-import { count, exactSize, list, size } from "../format.js";
+import { count, exactSize, list, onServer, size } from "../format.js";
 import { go } from "../route.js";
 import { state, usableDevices } from "../store.js";
 
@@ -28,7 +28,7 @@ function notOffered(disks) {
 }
 
 /**
- * Names that no device has: `disk1`, `disk2` and so on, or `HEAD-disk1`.
+ * Names that no device has: `disk1`, `disk2` and so on, or `SERVER-disk1`.
  * @param {number} wanted
  * @param {string} [head]
  */
@@ -68,9 +68,10 @@ export async function add(head) {
   return {
     title: head ? `Add disks of ${head}` : "Add disks",
     says: [
-      "The pool takes each disk whole, and anything on it is lost. With two disks, volumes can be mirrored. With three, the pool survives the loss of any one.",
+      "The pool takes each disk whole, and anything on it is lost.",
+      !head && "With two disks, volumes can be mirrored. With three, the pool survives the loss of any one.",
       notOffered(disks),
-      "Files, iSCSI LUNs and Ceph images can be added only on the storage machine.",
+      "Files, iSCSI LUNs and Ceph images can be added only on the command line of the server.",
     ],
     fields: [
       several("disk", "Empty disks", empty.map((disk) => [disk.path, describe(disk), disk.path])),
@@ -79,7 +80,7 @@ export async function add(head) {
         flag("direct", "Bypass the page cache")),
     ],
     submit: "Add",
-    commands: (form) => chosen(form).map(({ name, path }) => ["device", "add", name, path, option("--head", head), form.flag("direct") && "--direct"]),
+    commands: (form) => chosen(form).map(({ name, path }) => ["device", "add", name, onServer(head, path), form.flag("direct") && "--direct"]),
     run: async (form) => {
       for (const disk of chosen(form)) {
         await call("POST /devices", { ...disk, head, direct: form.flag("direct") });
@@ -106,7 +107,7 @@ export async function replace(name) {
   const choices = [];
   for (const disk of disks) if (!disk.content) choices.push([disk.path, describe(disk)]);
   for (const device of inPool) choices.push([device.name, `${device.name}, in the pool, ${size(device.free_bytes)} free`]);
-  if (choices.length === 0) throw new Error(`there is no disk to replace ${name} with; install an empty one in the storage machine`);
+  if (choices.length === 0) throw new Error(`there is no disk to replace ${name} with; install an empty one in the server`);
   const fresh = freeNames(choices.length, head);
   /** @type {Map<string, string>} The names of disks that were added before something failed, by path. They are not added again. */
   const added = new Map();
@@ -125,7 +126,7 @@ export async function replace(name) {
     submit: "Replace",
     danger: true,
     commands: (form) => [
-      ...(isNew(form) ? [["device", "add", heir(form), form.text("disk"), option("--head", head)]] : []),
+      ...(isNew(form) ? [["device", "add", heir(form), onServer(head, form.text("disk"))]] : []),
       ["device", "replace", name, heir(form), option("--rate", form.sizeWord("rate"))],
     ],
     run: async (form) => {
@@ -187,7 +188,7 @@ export async function fail(name) {
 /** @type {(name: string) => Action} */
 export const remove = (name) => ({
   title: `Remove ${name}`,
-  says: [`${name} leaves the pool, and can then be taken out of the machine. This is refused while it holds anything: evacuate it first.`],
+  says: [`${name} leaves the pool, and can then be taken out of the server. This is refused while it holds anything: evacuate it first.`],
   submit: "Remove",
   danger: true,
   commands: () => [["device", "remove", name]],

@@ -35,7 +35,7 @@ function quorumOf(form) {
 /** @type {() => Action} */
 export const create = () => ({
   title: "Create a fence domain",
-  says: ["A fence domain fences a machine on all its volumes at once, and decides by votes who survives a split."],
+  says: ["A fence domain fences a guest on all its volumes at once, and decides by votes who survives a split."],
   fields: [
     text("name", "Name", { example: "sql" }),
     several("volumes", "Volumes", volumes().filter((it) => !it.domain).map((it) => it.name)),
@@ -116,7 +116,7 @@ const initiatorsOf = (form) => form.initiatorWord("initiators").split(/[\s,]+(?=
 /** @type {(domain: Domain) => Promise<Action>} */
 export const addMember = async ({ name, members }) => ({
   title: `Add a member to ${name}`,
-  says: ["A member is one machine of the cluster. Name all its initiators, or a fence will miss one."],
+  says: ["A member is one guest of the cluster. Name all its initiators, or a fence will miss one."],
   fields: [
     text("member", "Name", { example: "vm1" }),
     text("initiators", "Initiators", {
@@ -127,7 +127,7 @@ export const addMember = async ({ name, members }) => ({
       offers: await candidates(name, members.flatMap((member) => member.initiators)),
     }),
     select("method", "Fence method", [["reservation", "Reservation: it loses the domain's volumes"], ["fabric", "Fabric: it cannot log in either"]], {
-      help: "Methods that power a machine off can be chosen only on the storage machine.",
+      help: "Methods that power a guest off can be chosen only on the command line of the server.",
     }),
     amount("votes", "Votes", { value: 1 }),
   ],
@@ -180,7 +180,7 @@ export const fence = (domain, { member, methods }) => ({
   says: [
     `${member} loses ${volumesOf(domain)} at once. When the fence is complete, none of its writes reaches the storage.`,
     `Its methods: ${list(methods)}. It has no access until it is unfenced.`,
-    methods.some((it) => it.startsWith("stonith")) && "The method stonith resets its machine, or powers it off.",
+    methods.some((it) => it.startsWith("stonith")) && "The method stonith resets the guest, or powers it off.",
   ],
   submit: `Fence ${member}`,
   danger: true,
@@ -195,8 +195,8 @@ export async function confirmOff(domain, member) {
   return {
     title: `Confirm that ${member} is off`,
     says: [
-      `${member} has lost its access, but nothing proves yet that its machine has stopped. The other members wait for that proof.`,
-      "Power the machine off, and check that it is off. When you confirm, the other members continue.",
+      `${member} has lost its access, but nothing proves yet that it has stopped. The other members wait for that proof.`,
+      "Power the guest off, and check that it is off. When you confirm, the other members continue.",
     ],
     submit: "It is off",
     danger: true,
@@ -214,7 +214,7 @@ export const unfence = (domain, { member, fence }) => ({
   title: `Unfence ${member}`,
   says: [
     `${member} gets ${volumesOf(domain)} back. It must register again.`,
-    "Restart its machine first. Stale data in its memory could corrupt what the other members have written since the fence.",
+    "Restart the guest first. Stale data in its memory could corrupt what the other members have written since the fence.",
   ],
   submit: `Unfence ${member}`,
   danger: true,
@@ -225,7 +225,7 @@ export const unfence = (domain, { member, fence }) => ({
   },
 });
 
-/** `crypto.randomUUID` does not exist on a page without TLS, unless its host is this machine. */
+/** `crypto.randomUUID` does not exist on a page without TLS, unless it comes from localhost. */
 const claimId = () => "xxxxxxxx-xxxx-4xxx-8xxx-xxxxxxxxxxxx".replace(/x/g, () => (crypto.getRandomValues(new Uint8Array(1))[0] % 16).toString(16));
 
 /** @type {(domain: Domain) => Action} */

@@ -80,7 +80,7 @@ export function backUp() {
 
 /** @param {File} file */
 async function readBackup(file) {
-  if (file.size > BACKUP_MAX_BYTES) throw new Error(`${file.name} has more than ${size(BACKUP_MAX_BYTES)}; restore it on the storage machine`);
+  if (file.size > BACKUP_MAX_BYTES) throw new Error(`${file.name} has more than ${size(BACKUP_MAX_BYTES)}; restore it on the command line of the server`);
   const bytes = new Uint8Array(await file.arrayBuffer());
   // As editors on Windows save it.
   const encoding = bytes[0] === 0xff ? "utf-16le" : bytes[0] === 0xfe ? "utf-16be" : "utf-8";
@@ -124,8 +124,8 @@ export const checkBackup = () => ({
 export const exportPool = () => ({
   title: "Export the pool",
   says: [
-    `This machine stops serving its ${count(volumes().length, "volume")}, and guests lose their disks.`,
-    "It releases the devices. Data and keys stay on them, for another machine to import.",
+    `This server stops serving its ${count(volumes().length, "volume")}, and guests lose their disks.`,
+    "It releases the devices. Data and keys stay on them, for another server to import.",
   ],
   fields: flag("force", "Even if initiators are logged in"),
   submit: "Export",
@@ -140,7 +140,7 @@ export async function importPool() {
   const disks = (await call("GET /disks", {})).filter((disk) => disk.content?.includes("ringfence"));
   return {
     title: "Import a pool",
-    says: ["This machine serves a pool from disks that another machine has used. That machine must no longer use them."],
+    says: ["This server serves a pool from disks that another server has used. That server must no longer use them."],
     fields: several("paths", "Its disks", disks.map((disk) => [disk.path, `${disk.kernel_name}, ${size(disk.size_bytes)}`, disk.content ?? ""])),
     submit: "Import",
     commands: (form) => [["pool", "import", form.list("paths")]],

@@ -1,4 +1,4 @@
-// Servers, witnesses, heads and the pool's addresses.
+// Servers, the witness and the pool's addresses.
 
 import { call } from "../api.js";
 import { commandLine, done } from "../dialog.js";
@@ -9,19 +9,18 @@ import { lacksAddress, state } from "../store.js";
 import { copyable } from "../widgets.js";
 import { rateField, rateOf, started } from "./devices.js";
 
-/** Which ports the machines need between them. The API lists the links only once there are machines. */
+/** Which ports the servers and the witness need between them. The API lists the links only after the first invitation. */
 function linkPorts() {
   const ports = new Set(state.summary?.machines.flatMap((it) => it.links).map((it) => it.address.slice(it.address.lastIndexOf(":") + 1)));
   const which = ports.size > 0 ? `The links of this pool use ${list([...ports])}.` : "It is 3264, unless the daemon's option --link names another.";
-  return `The TCP port of each machine's link must be open to the others. ${which}`;
+  return `The TCP port of each link must be open between the servers and the witness. ${which}`;
 }
 
 /** @param {Api["Invitation"]} created */
 const howToJoin = ({ invitation, expires }) => [
-  h("p", {}, `Open the web UI of the other machine, choose Installation and "Join a pool", and paste this. It works once, until ${moment(expires)}. Keep it secret.`),
-  copyable(invitation),
-  h("p", {}, "Or run there:"),
-  copyable(commandLine(["pool", "join", "--invitation", invitation])),
+  h("p", {}, `Run this line as root on the computer that joins. It works once, until ${moment(expires)}. Keep it secret.`),
+  copyable(commandLine(["server", "join", "--invitation", invitation])),
+  h("p", {}, 'Or open the web UI of that computer, choose Servers and "Join a pool", and paste the line there.'),
 ];
 
 /** @type {(witness: boolean) => Action} */
@@ -30,13 +29,13 @@ export const invite = (witness) => ({
   role: "admin",
   says: [
     witness
-      ? "A witness is a small third machine. It holds no data, and decides which server continues. It must not run on either server."
+      ? "A witness is a small third computer. It holds no data, and decides which server continues. It must not run on either server."
       : "The other server needs ringfence, an empty disk, and no pool of its own.",
     linkPorts(),
-    (state.summary?.machines.length ?? 0) < 2 && "When the first machine joins, this daemon restarts, and all volumes get durable writes. Guests reconnect.",
+    (state.summary?.machines.length ?? 0) < 2 && "When the first server or witness joins, this daemon restarts, and all volumes get durable writes. Guests reconnect.",
   ],
   submit: "Create the invitation",
-  commands: () => [["head", "invite", witness && "--witness"]],
+  commands: () => [["server", "invite", witness && "--witness"]],
   run: async () => howToJoin(await call("POST /invitations", { witness, valid_seconds: 3600 })),
 });
 
@@ -45,11 +44,11 @@ export const inviteAgain = (name) => ({
   title: `Invite ${name} again`,
   role: "admin",
   says: [
-    `This is for a server that was reinstalled, and still has its disks. The machine that joins takes the place of ${name}, and keeps the data on those disks.`,
+    `This is for a server that was reinstalled, and still has its disks. The server that joins takes the place of ${name}, and keeps the data on those disks.`,
     `The old certificate of ${name} is refused from then on.`,
   ],
   submit: "Create the invitation",
-  commands: () => [["head", "invite", "--replace", name]],
+  commands: () => [["server", "invite", "--replace", name]],
   run: async () => howToJoin(await call("POST /invitations", { replaces: name, valid_seconds: 3600 })),
 });
 
@@ -61,13 +60,13 @@ export function join() {
     title: "Join a pool",
     role: "admin",
     says: [
-      "This machine becomes a server or the witness of another machine's pool. Its daemon restarts.",
+      "This computer becomes a server or the witness of the pool that invited it. Its daemon restarts.",
       "On a server, the pool's tokens apply from then on. A witness keeps its own.",
     ],
-    fields: lines("invitation", "Invitation", { example: "rf1-…", help: "Create it under Installation on the machine that has the pool." }),
+    fields: lines("invitation", "Invitation", { example: "rf1-…", help: "Create it under Servers on the server that has the pool." }),
     submit: "Join",
-    commands: (form) => [["pool", "join", "--invitation", invitation(form)]],
-    run: (form) => call("POST /pool/accept", { invitation: invitation(form) }).then(() => "This machine has joined. Continue on the machine that invited it."),
+    commands: (form) => [["server", "join", "--invitation", invitation(form)]],
+    run: (form) => call("POST /pool/accept", { invitation: invitation(form) }).then(() => "This computer has joined. Continue on the server that invited it."),
   };
 }
 
@@ -75,11 +74,11 @@ export function join() {
 export const leave = () => ({
   title: "Leave the pool",
   role: "admin",
-  says: ["This machine stops sharing the pool, and can no longer take over. On the last head, this ends the sharing."],
+  says: ["This computer leaves the pool, and can neither vote nor take over. On the last server, this ends the sharing."],
   submit: "Leave",
   danger: true,
   confirm: "leave",
-  commands: () => [["pool", "leave"]],
+  commands: () => [["server", "leave"]],
   run: () => done(call("POST /pool/leave", {})),
 });
 
@@ -94,7 +93,7 @@ export const switchTo = (head) => ({
     : [`${head} takes over the pool and its addresses. Guests at those addresses pause for a few seconds, and keep their reservations.`],
   submit: "Switch",
   danger: true,
-  commands: () => [["head", "switch", head]],
+  commands: () => [["server", "switch", head]],
   run: () => done(call("POST /heads/{head}/switch", { head })),
 });
 
@@ -114,7 +113,7 @@ export function remove(head) {
     submit: "Remove",
     danger: true,
     confirm: head,
-    commands: (form) => [["head", "remove", head, form.flag("dead") && "--dead"]],
+    commands: (form) => [["server", "remove", head, form.flag("dead") && "--dead"]],
     run: (form) => done(call("DELETE /heads/{head}", { head, dead: form.flag("dead") })),
   };
 }
@@ -123,12 +122,12 @@ export function remove(head) {
 export const takeOver = (heads) => ({
   title: "Take over the pool",
   role: "admin",
-  says: ["This head serves the pool without fencing the heads that you name. If one of them still runs, both write, and data is corrupted."],
-  fields: several("dead", "Heads that you have checked are powered off", heads),
+  says: ["This server serves the pool without fencing the servers that you name. If one of them still runs, both write, and data is corrupted."],
+  fields: several("dead", "Servers that you have checked are powered off", heads),
   submit: "Take over",
   danger: true,
   confirm: "off",
-  commands: (form) => [["head", "take-over", form.list("dead").map((head) => ["--dead", head])]],
+  commands: (form) => [["server", "take-over", form.list("dead").map((head) => ["--dead", head])]],
   run: (form) => done(call("POST /pool/take-over", { dead: form.list("dead") })),
 });
 
@@ -158,7 +157,7 @@ function parseAddress(typed) {
 export const addAddress = () => ({
   title: "Add an address of the pool",
   role: "admin",
-  says: ["The address moves to whichever server serves the pool. Connect the guests to it. It must be free, in a network of all servers."],
+  says: ["The address moves to whichever server is active. Connect the guests to it. It must be free, in a network of all servers."],
   fields: [
     text("address", "Address", {
       example: "10.0.1.100",
@@ -168,7 +167,7 @@ export const addAddress = () => ({
     advanced(
       text("interface", "Interface", { optional: true }),
       amount("port", "TCP port of iSCSI", { value: 3260 }),
-      flag("force", "Even if another host responds for the address")),
+      flag("force", "Even if another computer responds for the address")),
   ],
   submit: "Add",
   commands: (form) => [[

@@ -63,7 +63,7 @@ export const fresh = {
       !tenant() && flag("striped", "Stripe each copy over several devices"),
       select("writes", "Writes are acknowledged", WRITES),
       select("registrants", "One registrant is", REGISTRANTS),
-      flag("persist", "Keep all registrations when the storage machine reboots"),
+      flag("persist", "Keep all registrations when the server reboots"),
       amount("lun", "LUN", { optional: true }),
       limitFields({})),
   ],
@@ -71,7 +71,7 @@ export const fresh = {
   commands: (form, source) => [
     [
       "volume", "create", form.text("name"), source,
-      option("--mirrors", form.text("mirrors")), option("--on", form.list("on")), form.flag("striped") && ["--layout", "striped"],
+      option("--copies", form.text("mirrors")), option("--on", form.list("on")), form.flag("striped") && ["--layout", "striped"],
       form.text("writes") === "cached" && ["--writes", "cached"], form.flag("persist") && ["--persist", "always"],
       option("--lun", form.text("lun")), option("--iops", form.text("iops")), option("--rate", form.sizeWord("rate")),
     ],
@@ -202,7 +202,7 @@ export const remove = ({ name, uuid, size_bytes, snapshots, in_use_by = [] }) =>
 });
 
 /** @type {(volume: Volume) => Action} */
-export const addMirror = ({ name, size_bytes, devices }) => ({
+export const addCopy = ({ name, size_bytes, devices }) => ({
   title: `Add a copy of ${name}`,
   says: [`The copy takes ${size(size_bytes)} on other devices, and is filled while guests keep running.`],
   fields: [
@@ -210,7 +210,7 @@ export const addMirror = ({ name, size_bytes, devices }) => ({
     rateField(),
   ],
   submit: "Add the copy",
-  commands: (form) => [["volume", "add-mirror", name, option("--on", form.list("on")), option("--rate", form.sizeWord("rate"))]],
+  commands: (form) => [["volume", "add-copy", name, option("--on", form.list("on")), option("--rate", form.sizeWord("rate"))]],
   run: (form) => done(call("POST /volumes/{name}/add-mirror", { name, on: form.list("on"), ...rateOf(form) })),
 });
 
@@ -221,7 +221,7 @@ export const isGood = (plex) => plex.state === "attached" && plex.stale_bytes ==
 export const goodBeside = (plexes, uuid) => plexes.filter((it) => it.uuid !== uuid && isGood(it)).length;
 
 /** @type {(volume: Volume, plex: Api["Plex"]) => Action} */
-export const removeMirror = ({ name, mirrors, plexes }, { plex, uuid, devices: [on] }) => ({
+export const removeCopy = ({ name, mirrors, plexes }, { plex, uuid, devices: [on] }) => ({
   title: `Remove copy ${plex} of ${name}`,
   says: [
     `The copy on ${on} is discarded. ${name} then has ${count(goodBeside(plexes, uuid), "good copy", "good copies")}.`,
@@ -229,7 +229,7 @@ export const removeMirror = ({ name, mirrors, plexes }, { plex, uuid, devices: [
   ],
   submit: "Remove the copy",
   danger: true,
-  commands: () => [["volume", "remove-mirror", name, "--on", on]],
+  commands: () => [["volume", "remove-copy", name, "--on", on]],
   run: async () => {
     const now = await call("GET /volumes/{name}", { name });
     const isAsSafe = goodBeside(now.plexes, uuid) >= goodBeside(plexes, uuid);
@@ -245,7 +245,7 @@ export const migrate = ({ name, mirrors, layout }) => ({
   fields: [several("to", "Devices", deviceChoices()), copies(mirrors), select("layout", "Layout", ["linear", "striped"], { value: layout }), rateField()],
   submit: "Move",
   commands: (form) => [[
-    "volume", "migrate", name, option("--to", form.list("to")), "--mirrors", form.text("mirrors"), "--layout", form.text("layout"),
+    "volume", "migrate", name, option("--to", form.list("to")), "--copies", form.text("mirrors"), "--layout", form.text("layout"),
     option("--rate", form.sizeWord("rate")),
   ]],
   run: async (form) => started(await call("POST /volumes/{name}/migrate", {
@@ -285,13 +285,13 @@ export const verify = (name) => ({
 export const acceptOldData = (name) => ({
   title: `Accept the older data of ${name}`,
   says: [
-    "A device went back to an older state. If you accept it, all later writes are lost for good, and the volume is served again.",
+    "A disk has reverted to an older state. If you accept it, all later writes are lost for good, and the volume is served again.",
     "Stop the guests first. If a missing device has a current copy, bring that back instead.",
   ],
   fields: believeField(name, "One that was complete"),
   submit: "Accept the older data",
   danger: true,
   confirm: name,
-  commands: (form) => [["volume", "accept-rollback", name, option("--believe", form.text("believe"))]],
+  commands: (form) => [["volume", "accept-older-data", name, option("--believe", form.text("believe"))]],
   run: (form) => done(call("POST /volumes/{name}/accept-rollback", { name, believe: form.optional("believe") })),
 });

@@ -117,7 +117,7 @@ const REPAIR = {
   "off": () => "Automatic repair is off.",
   "unset": () => "Automatic repair is not set up.",
   "suspended": () => "Automatic repair is suspended.",
-  "old-head": () => "Automatic repair waits until every head is upgraded.",
+  "old-head": () => "Automatic repair waits until every server is upgraded.",
 };
 
 /** @param {Api["Summary"]} summary */
@@ -131,7 +131,7 @@ export function poolView({ pool: { uuid, state, config, repair } }) {
       "iSCSI target": status?.target_name,
       "Portals": status?.portals.map((it) => it.address).join(", "),
       "NVMe subsystem": status?.nvme?.nqn,
-      "Version": status?.version,
+      "Version": status && `${status.version}${status.unoptimized ? " (unoptimized build)" : ""}`,
       "UUID": uuid,
     })),
     repair && card("Repair", [

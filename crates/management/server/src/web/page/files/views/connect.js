@@ -39,14 +39,14 @@ function reachable(portals) {
 function instructions(volume, guest, way) {
   const portals = (guest === "NVMe" ? way.connection.nvme : way.connection.iscsi)?.portals ?? [];
   if (portals.length === 0) {
-    const remedy = guest === "NVMe" ? "Add an address with NVMe under Installation, or start the daemon with --nvme." : "Add an address under Installation.";
+    const remedy = guest === "NVMe" ? "Add an address with NVMe under Servers, or start the daemon with --nvme." : "Add an address under Servers.";
     return notice("warn", `This storage has no ${guest === "NVMe" ? "NVMe" : "iSCSI"} portal. ${tenant() ? "Ask your provider." : remedy}`);
   }
   const { name, lines, notes } = GUESTS[guest]({ ...way, portals: reachable(portals) });
   return [
     portals.every(isLoopback) && notice("warn", tenant()
-      ? "Only guests on the storage machine can reach this address. Ask your provider for another one."
-      : "The daemon listens only on this machine. For other machines, set the portal in /etc/ringfence/ringfence.env."),
+      ? "Only guests on the server itself can reach this address. Ask your provider for another one."
+      : "Guests cannot reach this address. Add an address of the pool under Servers, or set the portal in /etc/ringfence/ringfence.env."),
     portals.some((it) => ANY_HOST.test(it)) && notice("warn", guess() === UNKNOWN
       ? `Replace ${UNKNOWN} with the address at which the guest reaches the storage.`
       : `${guess()} is the address of this page. Replace it if that is a proxy, or if guests reach the storage over another network.`),

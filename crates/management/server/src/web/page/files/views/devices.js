@@ -4,7 +4,7 @@ import * as actions from "../actions/devices.js";
 import { performance } from "../chart.js";
 import { button } from "../dialog.js";
 import { h } from "../dom.js";
-import { count, sentence, size } from "../format.js";
+import { count, onServer, sentence, size } from "../format.js";
 import { problemsOf } from "../problems.js";
 import { state, use, volumes } from "../store.js";
 import { table } from "../table.js";
@@ -72,7 +72,7 @@ export const devicesView = (summary) => [
       { title: "State", cell: (it) => stateOf(it.state), by: (it) => it.state },
       { title: "Used", cell: space, by: (it) => it.used_bytes },
       { title: "Errors", cell: errors, by: errors, numeric: true },
-      { title: "Where", cell: (it) => [it.head && `${it.head}: `, h("span", { class: "quiet path" }, it.path)], by: (it) => `${it.head} ${it.path}` },
+      { title: "Where", cell: (it) => h("span", { class: "quiet path" }, onServer(it.head, it.path)), by: (it) => `${it.head} ${it.path}` },
     ],
     actions: (it) => it.role === "data" && [
       isOut(it) && button("Bring online", () => actions.online(it.name)),
@@ -89,7 +89,7 @@ export function deviceView({ devices }, name) {
   const device = devices.find((it) => it.name === name);
   if (!device) return [heading(name, link("All devices", "devices")), nothing("There is no such device.")];
   return [
-    heading(name, [stateOf(device.state), ` ${device.role === "witness" ? "witness" : size(device.size_bytes)}`, device.head && ` in ${device.head}`],
+    heading(name, [stateOf(device.state), ` ${device.role === "witness" ? "tiebreaker" : size(device.size_bytes)}`, device.head && ` in ${device.head}`],
       device.state !== "online" && button("Bring online", () => actions.online(name)),
       device.role === "data" && [button("Replace", () => actions.replace(name)), button("Evacuate", () => actions.evacuate(name))],
       !isOut(device) && button("Mark as failed", () => actions.fail(name), "risky"),
@@ -97,7 +97,7 @@ export function deviceView({ devices }, name) {
     problemsOf(/^device-/, name),
     h("div", { class: "columns" },
       card("Device", null, facts({
-        Path: h("span", { class: "path" }, device.path),
+        Path: h("span", { class: "path" }, onServer(device.head, device.path)),
         Used: space(device),
         Errors: Object.entries(device.errors).filter(([, some]) => some > 0).map(([kind, some]) => count(some, kind)).join(", ") || "None",
         State: device.reason && sentence(device.reason),

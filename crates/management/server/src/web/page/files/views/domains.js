@@ -26,7 +26,7 @@ function condition(domain) {
 }
 
 export const domainsView = () => [
-  heading("Fence domains", "A fence domain fences a machine on all its volumes at once.", button("Create a fence domain", actions.create, "primary")),
+  heading("Fence domains", "A fence domain fences a guest on all its volumes at once.", button("Create a fence domain", actions.create, "primary")),
   h("div", { class: "card" }, table({
     name: "domains",
     rows: [...state.domains.values()],

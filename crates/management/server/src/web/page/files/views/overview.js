@@ -66,7 +66,7 @@ function failoverTile(heads) {
     : standbys.length === 0 ? ["Not ready", quiet("no server would take over")]
       : lacksAddress() ? ["No pool address", badge("guests would lose their disks", "warn")]
         : ["Automatic", quiet(`to ${list(standbys)}`)];
-  return tile("installation", "Failover", value, more);
+  return tile("servers", "Failover", value, more);
 }
 
 /** @param {Api["Summary"]} summary */
@@ -108,7 +108,7 @@ export function overviewView(summary) {
   const isEmpty = pool.state === "empty";
   const isNew = all.length <= 1 && all.every((it) => it.users === 0);
   return [
-    heading("Overview", isEmpty ? "This machine has no storage yet." : health.level === "ok" && isCurrent() && "All is well.",
+    heading("Overview", isEmpty ? "This server has no storage yet." : health.level === "ok" && isCurrent() && "All is well.",
       !isNew && button("Create a volume", create, "primary")),
     incidentList(health),
     isNew && firstSteps(summary, all[0]),

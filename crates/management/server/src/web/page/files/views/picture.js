@@ -1,4 +1,4 @@
-// A drawing of the installation: machines side by side with their devices, the links above them, and the copies of volumes below.
+// A drawing of the pool: the servers and the witness side by side with their devices, the links above them, and the copies of volumes below.
 
 import { h, svg } from "../dom.js";
 import { count, list, number, size } from "../format.js";
@@ -6,7 +6,7 @@ import { toneOf } from "../widgets.js";
 import { copiesOf, isDead } from "./volumes.js";
 
 /**
- * @typedef {object} Box A machine, or the disks that all heads share.
+ * @typedef {object} Box A server, the witness, or the disks that all servers share.
  * @property {string} name
  * @property {string} about
  * @property {string} state
@@ -106,7 +106,7 @@ export function picture(boxes, volumes, guests, ifLost) {
       label(right - GAP + 10, rowY(row) + 4, caption(group), tone === "bad" ? tone : "", 42));
   };
 
-  return h("div", { class: "picture", tabindex: 0, role: "img", "aria-label": "The machines, their devices and the copies of the volumes. The table below has the same facts." },
+  return h("div", { class: "picture", tabindex: 0, role: "img", "aria-label": "The servers, their devices and the copies of the volumes. The table below has the same facts." },
     // It shrinks to fit while its text can be read, and then scrolls.
     svg("svg", { viewBox: `0 0 ${width} ${height}`, width, height, style: `min-width: ${Math.round(0.72 * width)}px` },
       [...middles.values()].map((x) => shown.length > 0 && svg("line", { x1: x, x2: x, y1: BOX_BOTTOM, y2: rowY(shown.length - 1), class: "guide" })),

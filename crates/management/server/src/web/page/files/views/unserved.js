@@ -19,22 +19,22 @@ const isOutage = (health) => Boolean(health?.problems.some((it) => it.id === "po
 export function unservedBadge() {
   const health = useHealth().data;
   if (!health) return ["Not serving", "quiet"];
-  if (isOutage(health)) return [health.level === "critical" ? "Critical: no serving head" : "No serving head", "bad"];
+  if (isOutage(health)) return [health.level === "critical" ? "Critical: no active server" : "No active server", "bad"];
   return [health.level === "ok" ? "Standing by" : verdict(health), toneOf(health.level)];
 }
 
 /** @param {Api["Head"][]} heads */
 const hasLocalDisks = (heads) => heads.some((it) => it.methods.includes("machines"));
 
-/** @param {Api["Head"][]} heads A witness knows none. A head that has just started knows only itself, and not the kind of pool. */
+/** @param {Api["Head"][]} heads A witness knows none. A server that has just started knows only itself, and not the kind of pool. */
 function whatToDo(heads) {
-  if (heads.length === 0) return ["Check that the servers run and can reach this machine. Their pages show why they do not serve."];
+  if (heads.length === 0) return ["Check that the servers run and can reach this witness. Their pages show why they do not serve."];
   const isLocal = hasLocalDisks(heads);
   return [
-    "Start the machines that are down, or repair the links to them.",
-    (isLocal || heads.length === 1) && "A pool of local disks needs a majority of its machines. If they are gone for good, it can be recovered "
+    "Start the servers or the witness that are down, or repair the links to them.",
+    (isLocal || heads.length === 1) && "A pool of local disks needs a majority of its servers and its witness. If they are gone for good, it can be recovered "
       + "from the disks of this server: see 'ringfence pool recover --help'. The data may then be older than the last writes.",
-    !isLocal && "With shared disks, take over only after you have checked that the other heads are powered off ('ringfence head take-over').",
+    !isLocal && "With shared disks, take over only after you have checked that the other servers are powered off ('ringfence server take-over').",
   ].filter(Boolean);
 }
 
@@ -43,10 +43,10 @@ export function unservedView(why) {
   const [health, status] = [useHealth(), use("GET /status", {}, { everyMs: 0 })];
   const heads = status.data?.heads ?? [];
   const isDown = isOutage(health.data);
-  // A standby is running, and this head is one of them.
+  // A standby is running, and this server is one of them.
   const suspects = heads.filter((it) => it.state !== "standby").map((it) => it.head);
   return [
-    heading("This machine", `The pool is not shown here: ${why.message}.`,
+    heading("This computer", `The pool is not shown here: ${why.message}.`,
       // A pool that is only slow is still served here.
       why.code !== "try-again" && [
         isDown && suspects.length > 0 && !hasLocalDisks(heads) && button("Take over", () => takeOver(suspects), "risky"),
@@ -54,13 +54,13 @@ export function unservedView(why) {
       ]),
     isDown && notice("bad", h("strong", {}, "What to do"), whatToDo(heads).map((step) => h("p", {}, step))),
     loaded(health, (it) => incidentList(it) || (why.code !== "try-again" && h("p", {}, it.line))),
-    heads.length > 0 && card("Heads", null, table({
+    heads.length > 0 && card("Servers", null, table({
       name: "heads",
       rows: heads,
       key: (it) => it.head,
       empty: "",
       columns: [
-        { title: "Head", cell: (it) => it.head },
+        { title: "Server", cell: (it) => it.head },
         { title: "State", cell: (it) => [stateOf(it.state), it.problems.map((problem) => h("p", { class: "quiet" }, sentence(problem)))] },
         { title: "Failover", cell: (it) => (it.serving ? "serves the pool" : it.automatic ? "takes over automatically" : "does not take over automatically") },
       ],

@@ -55,7 +55,7 @@ function copiesTab(volume) {
     tenant() && card("Copies of the data", null, facts({ Copies: volume.mirrors, State: stateOf(volume.health) }),
       h("p", { class: "quiet" }, "Your provider manages the disks that they are on.")),
     !tenant() && card("Copies of the data",
-      [button("Verify", () => actions.verify(volume.name)), button("Move", () => actions.migrate(volume)), button("Add a copy", () => actions.addMirror(volume))],
+      [button("Verify", () => actions.verify(volume.name)), button("Move", () => actions.migrate(volume)), button("Add a copy", () => actions.addCopy(volume))],
       table({
         name: "copies",
         rows: volume.plexes,
@@ -69,7 +69,7 @@ function copiesTab(volume) {
           { title: "Up to date", cell: (it) => (it.state === "detached" ? quiet("not known") : `${it.synced_percent}%`), numeric: true },
         ],
         actions: (it) => volume.mirrors > 1 && it.state !== "filling" && (actions.goodBeside(volume.plexes, it.uuid) > 0
-          ? button("Remove", () => actions.removeMirror(volume, it), "risky")
+          ? button("Remove", () => actions.removeCopy(volume, it), "risky")
           : actions.isGood(it) && quiet("The only good copy")),
       })),
     keysCard(volume),

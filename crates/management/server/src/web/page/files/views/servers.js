@@ -81,7 +81,7 @@ function boxes({ machines, heads, devices }) {
   if (machines.length > 1) {
     return machines.map((machine) => ({
       name: machine.name,
-      about: [machine.role, machine.state === "unreachable" ? "unreachable" : machine.serving ? "serving" : machine.role === "server" && "standby"].filter(Boolean).join(", "),
+      about: [machine.role, machine.state === "unreachable" ? "unreachable" : machine.serving ? "active" : machine.role === "server" && "standby"].filter(Boolean).join(", "),
       state: machine.state,
       devices: devices.filter((it) => machine.devices.includes(it.name)),
       isServing: machine.serving,
@@ -93,14 +93,14 @@ function boxes({ machines, heads, devices }) {
   const alone = { state: "online", devices, links: [] };
   if (heads.length === 0 || machines.length === 1) {
     const ifLost = harmful("No failover", "All volumes would be unavailable until it is back. Their data and keys stay on the devices.");
-    return [{ ...alone, name: machines[0]?.name ?? "This server", about: "server, serving", isServing: true, isLinked: false, ifLost }];
+    return [{ ...alone, name: machines[0]?.name ?? "This server", about: "server, active", isServing: true, isLinked: false, ifLost }];
   }
   return [
     ...heads.map((head) => ({
-      name: head.head, about: `head, ${head.serving ? "serving" : head.state}`, state: head.state, devices: [], isServing: head.serving,
+      name: head.head, about: `server, ${head.serving ? "active" : head.state}`, state: head.state, devices: [], isServing: head.serving,
       isLinked: true, links: [head.state], ifLost: ifHeadFailed(head, heads),
     })),
-    { ...alone, name: "Shared disks", about: "all heads reach them", isServing: false, isLinked: true },
+    { ...alone, name: "Shared disks", about: "all servers reach them", isServing: false, isLinked: true },
   ];
 }
 
@@ -139,7 +139,7 @@ function whatIf({ machines, devices, heads }, all) {
       { title: "Kind", cell: (it) => it.kind },
       {
         title: "State",
-        // The serving head checks the links of the others, and not its own.
+        // The active server checks the links of the others, and not its own.
         cell: (it) => [it.state === "unknown" ? quiet("not checked") : stateOf(it.state), it.notes?.map((note) => h("p", { class: "quiet" }, sentence(note)))],
       },
       { title: "If it failed now", cell: ({ verdict }) => verdict && h("span", { class: `event ${verdict.tone}` }, h("span", {}, verdict.says.join(" "))) },
@@ -167,7 +167,7 @@ function failoverSteps({ machines, heads, devices }, addresses) {
     },
     {
       title: "Add a witness",
-      about: "A small third machine decides which server continues.",
+      about: "A small third computer decides which server continues.",
       done: machines.length > 2,
       action: servers.length > 1 && button("Invite a witness", () => actions.invite(true), "primary"),
     },
@@ -194,7 +194,7 @@ function failoverSteps({ machines, heads, devices }, addresses) {
 }
 
 /** @param {Api["Summary"]} summary */
-export function installationView(summary) {
+export function serversView(summary) {
   const all = boxes(summary);
   const addresses = use("GET /pool/addresses", {});
   const { moving, local } = guests();
@@ -203,13 +203,13 @@ export function installationView(summary) {
     ? `${count(moving.length, "guest")} at ${addresses.data[0].address}${elsewhere}`
     : count(moving.length + local.length, "guest");
   return [
-    heading("Installation", "What the pool is made of, and what the failure of each part would do.",
+    heading("Servers", "What the pool is made of, and what the failure of each part would do.",
       summary.devices.length === 0 && button("Join a pool", actions.join),
       summary.machines.length > 1 && [button("Invite a server", () => actions.invite(false)), button("Protect all volumes", actions.protect)],
       summary.heads.length > 0 && button("Leave the pool", actions.leave, "risky")),
     h("div", { class: "card" }, picture(all, volumes(), who, ifDeviceFailed)),
-    card("If a part failed", null, whatIf(summary, all)),
     addresses.data && failoverSteps(summary, addresses.data),
+    card("If a part failed", null, whatIf(summary, all)),
     card("Addresses of the pool", button("Add an address", actions.addAddress), loaded(addresses, (rows) => table({
       name: "addresses",
       rows,
