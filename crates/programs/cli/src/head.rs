@@ -15,6 +15,9 @@ use super::output::{fields, table};
 pub(crate) const ALONE: &str = "no other server shares the pool; to add one, run 'ringfence server invite' here, or on shared \
     disks 'ringfence server join PATH...' there";
 
+/// The fence method of a pool of local disks, as JSON names it.
+pub(crate) const BY_LOCAL_DISKS: &str = "machines";
+
 /// The commands of the hidden group `head`.
 #[derive(Debug, Subcommand)]
 pub enum HeadCommand {
@@ -212,7 +215,7 @@ pub(crate) fn unknown(name: &str) -> Failure {
 /// Whether these servers have a pool of local disks. Such a pool has a fence method of its own.
 pub(crate) fn has_local_disks(heads: &[Head]) -> bool {
     let mut methods = heads.iter().flat_map(|head| &head.methods);
-    methods.any(|method| method == "machines")
+    methods.any(|method| method == BY_LOCAL_DISKS)
 }
 
 /// Says which of the active server's features the server `name` lacks, if any.

@@ -88,6 +88,14 @@ fn local_cells(local: &LocalDisks) -> [String; 4] {
     ]
 }
 
+fn fenced_by(failover: &Failover) -> String {
+    let methods = failover.methods.iter().map(|method| match method.as_str() {
+        head::BY_LOCAL_DISKS => "the other servers and the witness".to_owned(),
+        _ => method.clone(),
+    });
+    head::fenced_by(&Vec::from_iter(methods), failover.tried_ms)
+}
+
 /// One server, with all that is known about it.
 pub fn describe(server: &Server) -> String {
     let mut rows = vec![
@@ -99,10 +107,7 @@ pub fn describe(server: &Server) -> String {
         rows.extend([
             ("Seen", seen(server)),
             ("Takes over", takes_over(server)),
-            (
-                "Fenced by",
-                head::fenced_by(&failover.methods, failover.tried_ms),
-            ),
+            ("Fenced by", fenced_by(failover)),
             ("Features", names(&failover.features)),
         ]);
     }

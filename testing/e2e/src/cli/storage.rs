@@ -126,7 +126,7 @@ fn layouts(daemon: &Ringfence) -> Result<()> {
     ] {
         expect_exit(daemon, USAGE, &args)?;
     }
-    let apart = ["volume", "create", "x", "--size", "1M", "--mirrors", "4"];
+    let apart = ["volume", "create", "x", "--size", "1M", "--copies", "4"];
     expect_exit(daemon, REFUSED, &apart)?;
     daemon.cli_ok(&["volume", "rename", "s1", "s2"])?;
     expect_exit(daemon, NOT_FOUND, &["volume", "show", "s1"])?;
@@ -141,9 +141,9 @@ fn layouts(daemon: &Ringfence) -> Result<()> {
 fn jobs(daemon: &Ringfence) -> Result<()> {
     expect_exit(daemon, NOT_FOUND, &["job", "show", "m1"])?;
     expect_exit(daemon, NOT_FOUND, &["job", "cancel", "nosuch"])?;
-    daemon.cli_ok(&["volume", "remove-mirror", "m1", "--plex", "1"])?;
+    daemon.cli_ok(&["volume", "remove-copy", "m1", "--copy", "1"])?;
     expect_exit(daemon, REFUSED, &["volume", "remove-mirror", "m1"])?;
-    jobs_done(daemon, &["volume", "add-mirror", "m1"])?;
+    jobs_done(daemon, &["volume", "add-copy", "m1"])?;
     daemon.cli_ok(&["volume", "remove-mirror", "m1"])?;
     let begun = daemon.cli_json(&["volume", "add-mirror", "m1", "--rate", "1M", "--detach"])?;
     expect_fields(

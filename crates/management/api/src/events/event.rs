@@ -527,8 +527,8 @@ pub enum Event {
         /// Who requested it.
         by: Operator,
     },
-    /// The daemon added a tiebreaker to a pool with two devices, as a third place for configuration and keys.
-    #[display("tiebreaker {device} ({path}) added beside two devices")]
+    /// The daemon added a device without data: the file of a witness, or a tiebreaker in a pool with two devices.
+    #[display("device {device} ({path}) added to hold a vote, keys and the configuration")]
     WitnessAdded {
         /// The device.
         device: String,

@@ -32,6 +32,7 @@ fn it_ends_well_and_leaves_nothing_behind() {
         "kill -9",
         "The same keys",
         "Preempt and Abort",
+        "web UI at http://",
     ] {
         assert!(told.contains(word), "nothing of {word}:\n{told}");
     }
@@ -53,6 +54,7 @@ fn the_failover_ends_well_and_leaves_nothing_behind() {
         String::from_utf8_lossy(&output.stderr)
     );
     assert!(told.contains("still fenced"), "{told}");
+    assert!(told.contains("web UI at http://"), "{told}");
     assert!(is_empty(&directory) && !daemon_of(&directory));
 }
 
