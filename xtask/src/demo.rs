@@ -1,33 +1,36 @@
-//! The README's first command: the demo in a release build.
-
-use std::time::{Duration, Instant};
+//! The two ways to build the program that the README names: `cargo demo` and the release build.
 
 use anyhow::{Result, ensure};
-use tools::checkout::{CARGO_LIMIT, cargo, target_folder};
-use tools::process::{command, finish, run_within};
+use tools::checkout::{CARGO_LIMIT, cargo};
+use tools::process::run_within;
 
-const LIMIT: Duration = Duration::from_secs(60);
-
-/// `cargo run` in the checkout is ringfence, as the README has it, and the demo of the release build ends well. What the
-/// demo tells is a test of the crate `ringfence`.
+/// Runs the demo with both builds. Only the quick build may say that it is unoptimized. What the demo prints is tested in the
+/// crate `ringfence`.
 ///
 /// # Errors
-/// When it does not.
+/// When a demo fails, or a build describes itself wrongly.
 pub fn run() -> Result<String> {
-    let version = ["run", "-q", "--release", "--locked", "--", "--version"];
-    let version = run_within(&mut cargo(&version), CARGO_LIMIT)?;
-    ensure!(
-        version.starts_with("ringfence "),
-        "cargo run is not ringfence but {version}"
-    );
-    let binary = target_folder()?.join("release/ringfence");
-    let start = Instant::now();
-    let finished = finish(&mut command(&binary.to_string_lossy(), ["demo"]), LIMIT)?;
-    ensure!(
-        finished.code == 0,
-        "exit code {}:\n{}",
-        finished.code,
-        finished.text()
-    );
-    Ok(format!("{:.1} s", start.elapsed().as_secs_f32()))
+    run_within(&mut cargo(&["demo"]), CARGO_LIMIT)?;
+    let run = |profile: &str, argument: &str| {
+        let arguments = [
+            "run",
+            "-q",
+            "--locked",
+            "--profile",
+            profile,
+            "--",
+            argument,
+        ];
+        run_within(&mut cargo(&arguments), CARGO_LIMIT)
+    };
+    let number = env!("CARGO_PKG_VERSION");
+    for (profile, remark) in [("demo", " (unoptimized build)"), ("release", "")] {
+        let version = run(profile, "--version")?;
+        ensure!(
+            version == format!("ringfence {number}{remark}\n"),
+            "the profile {profile} prints the version {version}"
+        );
+    }
+    run("release", "demo")?;
+    Ok(String::new())
 }

@@ -3,13 +3,13 @@
 mod check;
 mod demo;
 mod fuzz;
+mod nextest;
 mod package;
 mod results;
 mod sim;
 mod test;
 #[cfg(test)]
 mod tidy;
-mod unit;
 
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -27,9 +27,9 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Tell within two minutes whether a change is sound: format, lints, and the tests that it can break
-    Check(check::Arguments),
-    /// Run every check: format, lints, unit tests, simulations, and the end-to-end tests with real clients
+    /// Check format and lints, and run a fixed set of tests that covers every crate: five minutes after the build
+    Check,
+    /// Run the checks of `check`, the simulations, and the end-to-end tests with real clients
     Test(test::Arguments),
     /// Build the guest image and boot a guest, or run a command in one
     #[command(disable_help_flag = true)]
@@ -41,7 +41,7 @@ enum Task {
     /// Run histories that follow from a seed: the volume manager on simulated disks, or races of fence domains
     #[command(disable_help_flag = true)]
     Sim(Passed),
-    /// Measure ringfence beside tgt and beside a responder that touches no disk
+    /// Measure ringfence beside its peers
     #[command(disable_help_flag = true)]
     Bench(Passed),
 }
@@ -71,7 +71,7 @@ impl Passed {
 
 fn run(task: &Task) -> Result<()> {
     match task {
-        Task::Check(arguments) => check::run(arguments),
+        Task::Check => check::run(),
         Task::Test(arguments) => test::run(arguments),
         Task::Vm(passed) => passed.run(&build_tested()?.join("e2e"), &["vm"]),
         Task::Package(arguments) => package::run_task(arguments),

@@ -3,14 +3,14 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 /// A step that has ended.
-pub struct Outcome {
-    pub name: String,
-    pub time: Duration,
+struct Outcome {
+    name: String,
+    time: Duration,
     /// Why it failed; `None` if it passed.
-    pub error: Option<String>,
+    error: Option<String>,
 }
 
 /// Outcomes as they come.
@@ -35,20 +35,34 @@ impl Results {
         passed
     }
 
-    /// In the order in which they ended.
-    pub fn outcomes(self) -> Vec<Outcome> {
-        self.0.into_inner().unwrap_or_else(PoisonError::into_inner)
+    /// Prints the time of each step, the slowest first, and then `N passed, N failed`.
+    ///
+    /// # Errors
+    /// When a step has failed.
+    pub fn conclude(self, start: Instant, seed: u64) -> Result<()> {
+        let mut outcomes = self.0.into_inner().unwrap_or_else(PoisonError::into_inner);
+        outcomes.sort_by_key(|outcome| std::cmp::Reverse(outcome.time));
+        println!("\nThe slowest steps first. Some ran at the same time:");
+        for outcome in &outcomes {
+            println!("{:<18} {:>6.0} s", outcome.name, outcome.time.as_secs_f32());
+        }
+        println!("{:<18} {:>6.0} s\n", "all", start.elapsed().as_secs_f32());
+        print!("{}", causes(&outcomes));
+        let failed = outcomes.iter().filter(|outcome| outcome.error.is_some());
+        let failed: Vec<&str> = failed.map(|outcome| outcome.name.as_str()).collect();
+        let passed = outcomes.len() - failed.len();
+        println!("{passed} passed, {} failed", failed.len());
+        ensure!(
+            failed.is_empty(),
+            "failed: {} (seed {seed})",
+            failed.join(", ")
+        );
+        Ok(())
     }
 }
 
-/// The names of those that failed.
-pub fn failed(outcomes: &[Outcome]) -> Vec<&str> {
-    let failed = outcomes.iter().filter(|outcome| outcome.error.is_some());
-    failed.map(|outcome| outcome.name.as_str()).collect()
-}
-
 /// The start of each failure's message. A log that shows only the end of a run then has the causes too.
-pub fn causes(outcomes: &[Outcome]) -> String {
+fn causes(outcomes: &[Outcome]) -> String {
     const LINES: usize = 8;
     let mut text = String::new();
     for Outcome { name, error, .. } in outcomes {

@@ -11,8 +11,9 @@ use tools::guest_image::Image;
 use tools::packages::ensure_installed;
 use tools::process::{command, finish, run_within, tail};
 
-use crate::results::{Results, causes, failed};
-use crate::{demo, fuzz, sim, unit};
+use crate::nextest::{self, Set};
+use crate::results::Results;
+use crate::{demo, fuzz, sim};
 
 /// Steps with real clients that run at the same time: they mostly wait.
 const CLIENTS_AT_ONCE: usize = 5;
@@ -119,11 +120,10 @@ fn cargo_steps<'a>(simulation_seed: Option<u64>, seed: u64) -> Vec<Step<'a>> {
             "new bytes for everything that comes from outside; the kept ones are a unit test",
             Box::new(fuzz::run_step),
         ),
-        // Made by now, for the steps with real clients.
         step(
             "unit",
-            "cargo test of every crate but the simulations",
-            Box::new(move || packages().and_then(|_| unit::run(seed))),
+            "the tests of every crate, with nextest",
+            Box::new(move || unit(seed)),
         ),
         step(
             "doc",
@@ -137,17 +137,26 @@ fn cargo_steps<'a>(simulation_seed: Option<u64>, seed: u64) -> Vec<Step<'a>> {
         ),
         step(
             "demo",
-            "the release build, and ringfence demo with it",
+            "cargo demo, and the demo of the release build",
             Box::new(demo::run),
         ),
     ]
 }
 
-/// Installs what is missing, or waits until another step has.
-fn packages() -> Result<String> {
+fn unit(seed: u64) -> Result<String> {
+    packages()?;
+    nextest::ensure_every_crate_is_covered()?;
+    Ok(nextest::run(Set::All, seed)?.summary())
+}
+
+/// Installs the programs that the tests need, or waits until another step has.
+///
+/// # Errors
+/// When one is missing and cannot be installed.
+pub fn packages() -> Result<String> {
     static APT: Mutex<()> = Mutex::new(());
     let _alone = APT.lock().unwrap_or_else(PoisonError::into_inner);
-    ensure_installed(PACKAGES)
+    Ok(ensure_installed(PACKAGES)? + &nextest::ensure_installed()?)
 }
 
 /// Whether all code is formatted.
@@ -182,7 +191,7 @@ pub fn run_cargo(args: &[&str]) -> Result<String> {
 /// Runs the steps and prints `N passed, N failed` as the last line.
 ///
 /// # Errors
-/// When there is no such step. When one failed it ends the program.
+/// When there is no such step, or when a step fails.
 pub fn run(arguments: &Arguments) -> Result<()> {
     let clock = SystemTime::now().duration_since(UNIX_EPOCH)?;
     let seed = arguments
@@ -255,24 +264,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     });
     // Emulated guests need all processors.
     work(&long_steps);
-    let mut outcomes = results.outcomes();
-    outcomes.sort_by_key(|outcome| std::cmp::Reverse(outcome.time));
-    println!("\nThe time of each step, of which some ran beside others:");
-    for outcome in &outcomes {
-        println!("{:<14} {:>6.0} s", outcome.name, outcome.time.as_secs_f32());
-    }
-    println!("{:<14} {:>6.0} s", "all", start.elapsed().as_secs_f32());
-    let failed = failed(&outcomes);
-    if !failed.is_empty() {
-        print!("\n{}", causes(&outcomes));
-        println!("failed: {} (seed {seed})", failed.join(", "));
-    }
-    let passed = outcomes.len() - failed.len();
-    println!("{passed} passed, {} failed", failed.len());
-    if !failed.is_empty() {
-        std::process::exit(1);
-    }
-    Ok(())
+    results.conclude(start, seed)
 }
 
 /// Builds what the steps with real clients need, with all tests and lints, and gives these.

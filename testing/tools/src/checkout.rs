@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use crate::process::{command, finish, run, run_within, succeeds, tail};
 
-/// How long a command of cargo may take.
-pub const CARGO_LIMIT: Duration = Duration::from_secs(1800);
+/// How long a command of cargo may take. The longest is the release build.
+pub const CARGO_LIMIT: Duration = Duration::from_secs(3600);
 
 /// The root of the checkout.
 pub fn root() -> &'static Path {
@@ -67,20 +67,12 @@ pub fn build_tested() -> Result<PathBuf> {
 /// # Errors
 /// When something does not compile, or a lint warns.
 pub fn build_linted() -> Result<PathBuf> {
-    linted_artifacts()?;
+    build_all(linting(&mut cargo(BUILD)))?;
     programs()
 }
 
-/// As [`build_linted`], but gives cargo's messages, one for each thing that is built.
-///
-/// # Errors
-/// As for [`build_linted`].
-pub fn linted_artifacts() -> Result<Vec<Value>> {
-    build_all(linting(&mut cargo(BUILD)))
-}
-
-/// The tests of the workspace, and with them the programs that are shipped. The simulations are built once, optimized.
-pub const TESTED: &[&str] = &["--workspace", "--exclude=simulation", "--tests"];
+/// The tests of the workspace, and with them the programs that are shipped.
+pub const TESTED: &[&str] = &["--workspace", "--tests"];
 
 const BUILD: &[&str] = &[
     "build",
@@ -91,15 +83,11 @@ const BUILD: &[&str] = &[
     "--bin=ringfence-csi",
 ];
 
-fn build_all(build: &mut Command) -> Result<Vec<Value>> {
+fn build_all(build: &mut Command) -> Result<()> {
     // With the tests, so that `cargo test` finds everything made: alone the programs would be built of other parts.
-    build.args(TESTED);
-    build.arg("--message-format=json-render-diagnostics");
-    let finished = finish(build, CARGO_LIMIT)?;
-    // Not with its standard output, which is for programs.
+    let finished = finish(build.args(TESTED), CARGO_LIMIT)?;
     ensure!(finished.code == 0, "{}", tail(&finished.stderr, 120));
-    let messages = finished.stdout.lines().map(serde_json::from_str);
-    Ok(messages.collect::<Result<_, _>>()?)
+    Ok(())
 }
 
 /// What static programs are built for, so that they need no library of the system.
@@ -162,14 +150,12 @@ pub fn build_simulation() -> Result<PathBuf> {
     simulation(&mut cargo(&["build"]))
 }
 
-/// The same with [`linting`], and runs their own tests.
+/// The same, and runs those of their tests that need an optimized build.
 ///
 /// # Errors
-/// When it does not compile, a lint warns, or a test fails.
+/// When it does not compile, or a test fails.
 pub fn test_simulation() -> Result<PathBuf> {
-    // What they use has been looked at, and is built as by rustc. The word between the two is how clippy separates arguments.
-    let arguments = "-Dwarnings__CLIPPY_HACKERY__--no-deps";
-    simulation(linting(&mut cargo(&["test", "--tests"])).env("CLIPPY_ARGS", arguments))
+    simulation(&mut cargo(&["test", "--test=*"]))
 }
 
 fn simulation(cargo: &mut Command) -> Result<PathBuf> {

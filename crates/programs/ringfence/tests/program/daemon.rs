@@ -347,3 +347,23 @@ fn chap_files_that_others_can_read_are_refused() {
     assert_eq!(output.status.code(), Some(6));
     assert!(String::from_utf8_lossy(&output.stderr).contains("chmod 600"));
 }
+
+#[test]
+fn an_unoptimized_daemon_says_so_in_its_version_status_and_log() {
+    // The profiles that have debug assertions are those that do not optimize the program.
+    let is_unoptimized = cfg!(debug_assertions);
+    let daemon = Daemon::start();
+    let printed = |argument| String::from_utf8(daemon.run(&[argument]).stdout).unwrap();
+    let number = env!("CARGO_PKG_VERSION");
+    let remark = format!("{number} (unoptimized build)");
+    assert_eq!(printed("--version").contains(&remark), is_unoptimized);
+    assert_eq!(printed("status").contains(&remark), is_unoptimized);
+    let status = daemon.json(&["status"]);
+    assert_eq!(status["version"], number);
+    assert_eq!(status["unoptimized"] == true, is_unoptimized);
+    if is_unoptimized {
+        wait_until("the warning in the log", || {
+            daemon.log_tail().contains("built without optimization")
+        });
+    }
+}

@@ -161,6 +161,11 @@ impl Daemon {
         self.daemon.add_device(name, size).unwrap()
     }
 
+    /// The last lines of its log.
+    pub fn log_tail(&self) -> String {
+        self.daemon.log_tail()
+    }
+
     /// Its process.
     pub fn pid(&self) -> u32 {
         self.daemon.pid().unwrap()
