@@ -5,6 +5,7 @@ use v5.36;
 use JSON qw(encode_json);
 use IO::Socket::SSL::Utils qw(PEM_file2cert CERT_asHash);
 use Test::More;
+use Time::HiRes qw(sleep);
 
 use PVE::QemuServer;
 use PVE::QemuServer::Cloudinit;
@@ -20,6 +21,7 @@ my $plugin = 'PVE::Storage::Custom::RingfencePlugin';
 my $rig    = Rig->new;
 my $san    = $rig->settings( 'volume-mirrors' => 2 );
 my $MIB    = 1 << 20;
+my $POLL_S = 0.2;
 my $node;
 
 sub on_node ($name) {
@@ -59,7 +61,7 @@ sub guest ( $name, @more ) {
 
 sub filled ($name) {
     my $volume = "$san->{'volume-prefix'}.$name";
-    sleep 1 while $rig->cli( qw(volume show), $volume )->{origin};
+    sleep $POLL_S while $rig->cli( qw(volume show), $volume )->{origin};
     return;
 }
 
@@ -174,7 +176,7 @@ subtest 'a running guest' => sub {
     on_node('b');
     my $destination = guest( $name, '-incoming', $socket );
     is $source->migrate_to($socket), 'completed';
-    sleep 1 while !$destination->qmp('query-status')->{running};
+    sleep $POLL_S while !$destination->qmp('query-status')->{running};
     undef $source;
     on_node('a');
     $plugin->deactivate_volume( 'san', $san, $name );

@@ -228,6 +228,7 @@ fn slow_login(field: &Field) -> Result<Vec<TcpStream>> {
     identity.isid[5] = 9;
     for byte in login_request(&identity, &field.target).bytes() {
         stream.write_all(&[byte])?;
+        // The pause makes each byte arrive alone.
         std::thread::sleep(Duration::from_millis(2));
     }
     let answer = Pdu::read(&mut stream).context("a slow login is still a login")?;

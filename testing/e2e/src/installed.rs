@@ -130,7 +130,11 @@ fn upgrade_under_load(guest: &mut Guest) -> Result<()> {
         60,
         "ringfence status",
     )?;
-    guest.ok("sleep 2; touch /tmp/enough")?;
+    guest.wait_for_writes(
+        "/dev/disk/by-path/ip-127.0.0.1:3260-iscsi-*-lun-0",
+        "tail /tmp/load.log; dmesg | tail",
+    )?;
+    guest.ok("touch /tmp/enough")?;
     guest.wait_until(
         "grep -q -x well /tmp/load.log",
         60,

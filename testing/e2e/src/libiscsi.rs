@@ -87,6 +87,36 @@ pub fn run(context: &Context, runs: &[Run]) -> Result<String> {
 }
 
 fn conformance(context: &Context, layout: Layout, block_size_bytes: u32) -> Result<String> {
+    std::thread::scope(|scope| {
+        // It sleeps for a minute and a half, so it runs beside the whole suite.
+        let sanitize = (block_size_bytes == 512)
+            .then(|| scope.spawn(|| sanitize_with_one_portal(context, layout)));
+        let whole = whole_suite(context, layout, block_size_bytes);
+        if let Some(thread) = sanitize {
+            thread
+                .join()
+                .map_err(|_| anyhow::anyhow!("the thread of Sanitize panicked"))??;
+        }
+        whole
+    })
+}
+
+/// With two portals Sanitize.Reservations leaves the volume reserved by its second one (see the faults).
+fn sanitize_with_one_portal(context: &Context, layout: Layout) -> Result<()> {
+    let folder = context.folder(&format!("libiscsi-{}-sanitize", layout.name()))?;
+    let mut target = context.start_target(&folder, 1, layout)?;
+    let lun = target.create_volume("suite", SIZE_MIB, 512)?;
+    let sanitize = run_part(target.as_ref(), lun, &folder, "ALL.Sanitize");
+    target.check_running()?;
+    let sanitize = sanitize?;
+    ensure!(
+        sanitize.tests > 8 && sanitize.failed.is_empty(),
+        "with one portal: {sanitize:?}"
+    );
+    Ok(())
+}
+
+fn whole_suite(context: &Context, layout: Layout, block_size_bytes: u32) -> Result<String> {
     let folder = context.folder(&format!("libiscsi-{}-{block_size_bytes}", layout.name()))?;
     let io = (block_size_bytes == 4096).then_some("epoll");
     let mut target = context.start_target_on(&folder, 2, layout, io)?;
@@ -94,14 +124,6 @@ fn conformance(context: &Context, layout: Layout, block_size_bytes: u32) -> Resu
     let report = run_suite(target.as_ref(), lun, &folder);
     target.check_running()?;
     let mut report = report?;
-    // With two portals Sanitize.Reservations leaves the volume reserved by its second one (see the faults).
-    if block_size_bytes == 512 {
-        let sanitize = run_part(target.as_ref(), lun, &folder, "ALL.Sanitize")?;
-        ensure!(
-            sanitize.tests > 8 && sanitize.failed.is_empty(),
-            "with one portal: {sanitize:?}"
-        );
-    }
     // The one suite for disks that are write-protected, with a grant that makes this one so.
     target.make_read_only("suite")?;
     let read_only = run_part(target.as_ref(), lun, &folder, "ALL.ReadOnly")?;

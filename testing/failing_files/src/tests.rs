@@ -49,9 +49,7 @@ fn files_fail_hang_and_recover_when_told() {
     files.set("disk", Fault::Hangs);
     let writer = file.try_clone().unwrap();
     let late = std::thread::spawn(move || writer.write_all_at(b"late!!", 8192));
-    while files.hanging("disk") == 0 {
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    soon("the hang", || files.hanging("disk") > 0);
     files.set("disk", Fault::None);
     assert_eq!(&read(8192).unwrap(), &[0; 6], "it has not landed");
     assert_eq!(files.release("disk", Release::Late), 1);
@@ -92,6 +90,7 @@ fn soon(what: &str, mut done: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(20);
     while !done() {
         assert!(Instant::now() < deadline, "{what} does not happen");
+        // The pace of this poll.
         std::thread::sleep(Duration::from_millis(2));
     }
 }

@@ -246,12 +246,25 @@ pub fn signal(pid: u32, signal: Signal) -> Result<()> {
     Ok(kill_process(pid, signal)?)
 }
 
-/// Calls `probe` until it returns a value: every 20 ms, and less often where it takes long, so that what is waited for has
-/// the processors.
+/// Calls `probe` until it returns a value. It begins with a call every 20 ms. A slow probe or a long wait lengthens the pause
+/// up to 250 ms, which leaves the processors to the work that is awaited.
 ///
 /// # Errors
 /// When it has returned none within `limit`.
-pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Option<T>) -> Result<T> {
+pub fn wait_for<T>(what: &str, limit: Duration, probe: impl FnMut() -> Option<T>) -> Result<T> {
+    wait_paced(what, limit, Duration::from_millis(20), probe)
+}
+
+/// [`wait_for`] with at least `pace` between two calls, for a probe that is expensive.
+///
+/// # Errors
+/// As for [`wait_for`].
+pub fn wait_paced<T>(
+    what: &str,
+    limit: Duration,
+    pace: Duration,
+    mut probe: impl FnMut() -> Option<T>,
+) -> Result<T> {
     let start = Instant::now();
     loop {
         let begun = Instant::now();
@@ -263,8 +276,8 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Optio
             "waited {} s in vain for {what}",
             limit.as_secs()
         );
-        let pause = begun.elapsed() * 3;
-        std::thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_millis(250)));
+        let pause = (begun.elapsed() * 3).max(start.elapsed() / 10);
+        std::thread::sleep(pause.min(Duration::from_millis(250)).max(pace));
     }
 }
 

@@ -15,6 +15,9 @@ use reactor::{Config, Runtime};
 use scsi::Cdb;
 use target::{Target, unit_attention};
 
+/// The pace at which a condition is checked.
+const POLL: Duration = Duration::from_millis(20);
+
 /// Runs a test on a reactor of two, so that the disk's session may live on the other one.
 fn run<F: Future<Output = ()> + 'static>(test: impl FnOnce(reactor::Handle) -> F + Send + 'static) {
     let runtime = Runtime::start(&Config {
@@ -174,7 +177,7 @@ fn a_silent_target_is_left() {
             let before = connections();
             // It comes back when it has been given up.
             while connections() == before {
-                reactor::sleep(Duration::from_millis(20)).await;
+                reactor::sleep(POLL).await;
             }
             world.lock().unwrap().silent = false;
         }));
@@ -248,7 +251,9 @@ fn what_waited_is_not_written_when_the_disk_is_not_taken_any_more() {
             target.closed.store(true, SeqCst);
             let write = disk.write(0, pattern(1, 512));
             let back = async {
-                reactor::sleep(Duration::from_millis(300)).await;
+                while disk.unreachable().is_none() {
+                    reactor::sleep(POLL).await;
+                }
                 if forgets {
                     (target.lock().key, target.lock().reserved) = (None, false);
                 }

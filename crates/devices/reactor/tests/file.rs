@@ -314,6 +314,7 @@ fn dropped_operations_do_no_harm() {
         // Whatever happened, later operations are served; what was given up may land until it has ended.
         device.flush().await.unwrap();
         while device.abandoned() > 0 {
+            // The pace of this poll.
             reactor::sleep(std::time::Duration::from_millis(1)).await;
         }
         let mut data = aligned_buffer(65_536);
@@ -423,6 +424,7 @@ fn what_is_given_up_is_counted_until_it_has_ended() {
                 None => later.await.unwrap(),
             }
             while device.abandoned() > 0 {
+                // The pace of this poll.
                 reactor::sleep(std::time::Duration::from_millis(1)).await;
             }
             assert_eq!(device.in_flight(), 0);

@@ -94,6 +94,7 @@ fn a_flush_that_was_given_up_fails_the_next_one() {
                     reactor::sleep(Duration::from_micros(200)).await;
                 }
                 while device.abandoned() > 0 {
+                    // The pace of this poll.
                     reactor::sleep(Duration::from_millis(1)).await;
                 }
                 assert!(device.flush().await.is_err(), "in a thread: {in_thread}");

@@ -13,6 +13,9 @@ use reactor::{TcpListener, TcpStream, sleep, spawn_local, timeout};
 use rustix::net::{AddressFamily, SocketType, bind, getsockname, socket};
 use support::{loopback, on_both, pattern, recv_exact, with_both};
 
+/// During any sleep the reactor runs its other tasks, and exchanges operations with the kernel. The length does not matter.
+const ONE_TURN: Duration = Duration::from_millis(1);
+
 async fn echo(stream: TcpStream) {
     stream.set_nodelay(true).unwrap();
     loop {
@@ -120,7 +123,7 @@ fn dropped_reception_loses_no_bytes() {
                 .0
                 .unwrap();
             if round % 2 == 0 {
-                sleep(Duration::from_millis(1)).await;
+                sleep(ONE_TURN).await;
             }
             let mut got = Vec::new();
             while got.len() < data.len() {
@@ -141,7 +144,7 @@ fn dropped_reception_keeps_the_end_of_the_stream() {
         let waiting = server.recv(BytesMut::with_capacity(4096));
         assert!(timeout(Duration::from_millis(1), waiting).await.is_err());
         drop(client);
-        sleep(Duration::from_millis(2)).await;
+        sleep(ONE_TURN).await;
         let (result, _) = server.recv(BytesMut::with_capacity(4096)).await;
         assert_eq!(result.unwrap(), 0);
     });
@@ -176,7 +179,7 @@ fn abort_of_a_receiving_task_closes() {
             let (result, _) = server.recv(BytesMut::with_capacity(64)).await;
             result.unwrap()
         });
-        sleep(Duration::from_millis(1)).await;
+        sleep(ONE_TURN).await;
         task.abort();
         assert_eq!(task.await, Err(reactor::JoinError::Cancelled));
         let (result, _) = client.recv(BytesMut::with_capacity(16)).await;
@@ -205,6 +208,7 @@ fn slow_reader_gets_everything_in_order() {
             result.unwrap();
             assert!(emptied.is_empty());
         });
+        // Nobody receives for this long, so the sender must not finish.
         sleep(Duration::from_millis(20)).await;
         assert!(!sender.is_finished(), "24 MiB fit into a socket's buffer");
         let mut got = Vec::new();
@@ -213,6 +217,7 @@ fn slow_reader_gets_everything_in_order() {
             assert_ne!(result.unwrap(), 0);
             got.extend_from_slice(&buf);
             if got.len() % 7 == 0 {
+                // A receiver that is slow at times.
                 sleep(Duration::from_micros(50)).await;
             }
         }
@@ -252,7 +257,7 @@ fn shutdown_ends_a_waiting_reception() {
             let (result, buf) = receiver.recv(BytesMut::with_capacity(64)).await;
             (result.unwrap(), buf.len())
         });
-        sleep(Duration::from_millis(1)).await;
+        sleep(ONE_TURN).await;
         server.shutdown(Shutdown::Both).unwrap();
         assert_eq!(task.await.unwrap(), (0, 0));
         let sent = server.send_vectored(vec![Bytes::from_static(b"x")]).await;
@@ -310,7 +315,7 @@ fn second_receiver_is_refused() {
         let server = Rc::new(server);
         let receiver = server.clone();
         let waiting = spawn_local(async move { receiver.recv(BytesMut::with_capacity(8)).await.0 });
-        sleep(Duration::from_millis(1)).await;
+        sleep(ONE_TURN).await;
         let (result, _) = server.recv(BytesMut::with_capacity(8)).await;
         assert_eq!(result.unwrap_err().kind(), std::io::ErrorKind::ResourceBusy);
         waiting.abort();

@@ -104,6 +104,7 @@ fn what_begins_at_once_goes_as_far_as_it_can() {
         step(Duration::from_millis(1));
         assert_eq!(steps.get(), 2);
         while steps.get() < 12 {
+            // The pace of this poll.
             sleep(Duration::from_millis(1)).await;
         }
         // One that wakes itself at once is not lost either.

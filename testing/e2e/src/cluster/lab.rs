@@ -247,6 +247,7 @@ impl Cluster {
                 "waited {} s in vain for {what}",
                 limit.as_secs()
             );
+            // The pace of this poll.
             std::thread::sleep(Duration::from_millis(200));
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use tools::process::wait_for;
+use tools::process::{wait_for, wait_paced};
 
 use super::backend::Backend;
 use super::guest::Guest;
@@ -100,14 +100,9 @@ impl<'a, B: Backend> Lab<'a, B> {
 
     /// Waits until `device show` says this about the backend's disk.
     pub fn wait_until(&self, what: &str, is_so: impl Fn(&Value) -> bool) -> Result<Value> {
-        let found = wait_for(what, PATIENCE, || {
-            let found = self.subject().ok().filter(&is_so);
-            if found.is_none() {
-                // The daemon looks at its devices only every few seconds.
-                std::thread::sleep(Duration::from_millis(300));
-            }
-            found
-        });
+        // The daemon looks at its devices only every few seconds.
+        let pace = Duration::from_millis(550);
+        let found = wait_paced(what, PATIENCE, pace, || self.subject().ok().filter(&is_so));
         found.with_context(|| {
             format!(
                 "the device is {:?}",

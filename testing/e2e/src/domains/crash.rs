@@ -40,6 +40,7 @@ pub(super) fn run(lab: &mut Lab, seed: u64) -> Result<String> {
         }
         let fence = lab.begin(&["fence", "many", "b"])?;
         let share = random.below(1000) as u32;
+        // The kill comes at a random moment of the fence.
         std::thread::sleep(whole * share / 1000);
         lab.daemon.kill()?;
         let (code, _) = fence.end()?;

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use scsi::Lun;
 use scsi::cdb::{Cdb, WriteAtomic16};
 
-use super::lab::{AREA_BLOCKS, BLOCK_BYTES, Lab, Node, key_of, lun, until};
+use super::lab::{AREA_BLOCKS, BLOCK_BYTES, Lab, Node, key_of, lun, named, until};
 use super::writer::Writer;
 use crate::context::Context;
 use crate::targets::Target;
@@ -100,6 +100,7 @@ fn round(
         true => Some(lab.begin(&["fence", "web", "b"])?),
         false => None,
     };
+    // The signal comes at a random moment of the hang.
     std::thread::sleep(Duration::from_millis(random.below(600)));
     let stops = stops(lab)?;
     let begun = Instant::now();
@@ -166,8 +167,9 @@ fn round(
 /// Brings devices that have failed online, and waits until all is repaired: what a fault does depends on what it finds.
 fn wait_until_whole(lab: &Lab) -> Result<()> {
     until("devices and volumes to be well", || {
+        let devices = lab.daemon.cli_json(&["device", "list"])?;
         for device in DEVICES {
-            let shown = lab.daemon.cli_json(&["device", "show", device])?;
+            let shown = named(&devices, device)?;
             if shown["state"] == "failed" {
                 lab.daemon.cli_ok(&["device", "online", device])?;
             }
@@ -175,8 +177,9 @@ fn wait_until_whole(lab: &Lab) -> Result<()> {
                 return Ok(false);
             }
         }
+        let volumes = lab.daemon.cli_json(&["volume", "list"])?;
         for volume in ["both", "single", "web-mailbox"] {
-            if lab.daemon.cli_json(&["volume", "show", volume])?["health"] != "good" {
+            if named(&volumes, volume)?["health"] != "good" {
                 return Ok(false);
             }
         }

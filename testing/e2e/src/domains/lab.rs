@@ -188,6 +188,13 @@ pub(super) fn lun(value: &Value) -> Result<Lun> {
         .ok_or_else(|| anyhow!("{value} is no LUN"))
 }
 
+/// The item of a JSON list that has this name.
+pub(super) fn named<'a>(list: &'a Value, name: &str) -> Result<&'a Value> {
+    let all = list.as_array().context("a list")?;
+    let found = all.iter().find(|item| item["name"] == name);
+    found.with_context(|| format!("no {name} in {list}"))
+}
+
 /// A command under way.
 #[derive(Debug)]
 pub(super) struct Running {

@@ -13,7 +13,7 @@ mod races;
 mod volumes;
 mod writer;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 
 use crate::context::Context;
 use crate::targets::Target;
@@ -24,6 +24,18 @@ use lab::Lab;
 /// # Errors
 /// When a loser can write, a winner cannot, or somebody is told something else than what is so.
 pub fn run(context: &Context) -> Result<String> {
+    // If the program must be built first, only one thread does that.
+    context.ringfence()?;
+    std::thread::scope(|scope| {
+        // This part mostly waits for the daemon's timeouts, so it runs beside the others.
+        let hanging = scope.spawn(|| hanging::run(context).context("hanging"));
+        let others = on_working_devices(context);
+        let stops = hanging.join().map_err(|_| anyhow!("a thread panicked"))?;
+        Ok(format!("{}; {}", others?, stops?))
+    })
+}
+
+fn on_working_devices(context: &Context) -> Result<String> {
     let mut lab = Lab::start(context, "domains-races")?;
     let races = races::run(&lab).with_context(|| said(&lab, "races"))?;
     lab.daemon.terminate()?;
@@ -35,11 +47,10 @@ pub fn run(context: &Context) -> Result<String> {
     let crashes = crash::run(&mut lab, context.seed).with_context(|| said(&lab, "crash"))?;
     lab.daemon.terminate()?;
     carried::run(context).context("carried")?;
-    let stops = hanging::run(context).context("hanging")?;
     let mut lab = Lab::start(context, "domains-volumes")?;
     let joined = volumes::run(&mut lab, context.seed).with_context(|| said(&lab, "volumes"))?;
     lab.daemon.terminate()?;
-    Ok(format!("{races}; {crashes}; {stops}; {joined}"))
+    Ok(format!("{races}; {crashes}; {joined}"))
 }
 
 fn said(lab: &Lab, part: &str) -> String {

@@ -15,10 +15,11 @@ use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use scsi::Lun;
 use serde_json::{Value, json};
+use tools::process::{tail, wait_for};
 use uuid::Uuid;
 
 use super::bridge::Bridge;
-use super::lab::{Lab, TYPE, lun};
+use super::lab::{Lab, TYPE, lun, named};
 use crate::context::Context;
 
 const NAMES: [&str; 3] = ["na", "nb", "nc"];
@@ -94,12 +95,6 @@ pub(super) fn run(lab: &Lab, context: &Context) -> Result<String> {
         "ringfence node: a partition is decided in {:.1} s",
         decided.as_secs_f64()
     ))
-}
-
-fn named<'a>(volumes: &'a Value, name: &str) -> Result<&'a Value> {
-    let all = volumes.as_array().context("volumes")?;
-    let found = all.iter().find(|volume| volume["name"] == name);
-    found.with_context(|| format!("no {name} in {volumes}"))
 }
 
 /// The one that will lose holds a reservation.
@@ -189,6 +184,7 @@ fn fenced(lab: &Lab, cluster: &mut Cluster) -> Result<()> {
     cluster.wait("the same boot of nc stays out", |cluster| {
         Ok(cluster.status(2)?["status"] == "fenced")
     })?;
+    // Several heartbeats of the same boot must not end the fence.
     thread::sleep(Duration::from_secs(2));
     ensure!(is_fenced()?, "nc is let in, and was not booted");
     cluster.kill(2)
@@ -202,6 +198,7 @@ fn back_into_the_partition(lab: &Lab, cluster: &mut Cluster) -> Result<()> {
     })?;
     // The head's: the members hear of it a moment later.
     let epoch = lab.epoch("net")?;
+    // No race may begin, even after both timeouts.
     thread::sleep(Duration::from_millis(JOIN_TIMEOUT_MS + TIMEOUT_MS + 2_000));
     let nc = lab.shown("net", "nc")?;
     ensure!(
@@ -369,21 +366,16 @@ impl<'a> Cluster<'a> {
     }
 
     fn wait(&self, what: &str, is_so: impl Fn(&Self) -> Result<bool>) -> Result<()> {
-        let begun = Instant::now();
-        while !is_so(self)? {
-            if begun.elapsed() > LIMIT {
-                let mut said = String::new();
-                for (member, name) in NAMES.iter().enumerate() {
-                    let log =
-                        fs::read_to_string(self.folder.join(name).join("log")).unwrap_or_default();
-                    let tail: Vec<_> = log.lines().rev().take(12).collect();
-                    said += &format!("\n{name}: {}\n{}", self.status(member)?, tail.join("\n"));
-                }
-                bail!("not so after {LIMIT:?}: {what}{said}");
+        let probe = || is_so(self).map(|is| is.then_some(())).transpose();
+        wait_for(what, LIMIT, probe).or_else(|late| {
+            let mut said = String::new();
+            for (member, name) in NAMES.iter().enumerate() {
+                let log =
+                    fs::read_to_string(self.folder.join(name).join("log")).unwrap_or_default();
+                said += &format!("\n{name}: {}\n{}", self.status(member)?, tail(&log, 12));
             }
-            thread::sleep(Duration::from_millis(100));
-        }
-        Ok(())
+            bail!("{late}{said}")
+        })?
     }
 }
 

@@ -161,6 +161,7 @@ fn killed(lab: &mut Lab, late: Lun, seed: u64) -> Result<usize> {
         let running = lab.begin(&join)?;
         if round > 0 {
             let share = random.below(1000) as u32;
+            // The kill comes at a random moment of the command.
             std::thread::sleep(whole * share / 1000);
             lab.daemon.kill()?;
         }

@@ -23,8 +23,10 @@ pub fn kill_during_io(lab: &mut Lab) -> Result<()> {
          --ioengine=libaio --iodepth=8 --thread --rate_iops=250; echo exit $?) >/tmp/fio.log 2>&1 &"
     ))?;
     for _ in 0..2 {
-        lab.guests[0].ok("sleep 2; ! grep ^exit /tmp/fio.log || { cat /tmp/fio.log; exit 1; }")?;
+        lab.guests[0].wait_for_writes(path, "cat /tmp/fio.log")?;
+        lab.guests[0].ok("! grep ^exit /tmp/fio.log || { cat /tmp/fio.log; exit 1; }")?;
         lab.target.common().kill()?;
+        // The daemon stays down for this long.
         lab.guests[0].ok("sleep 1")?;
         lab.target.common().start()?;
     }

@@ -34,7 +34,9 @@ pub fn fence_scsi(lab: &mut Lab) -> Result<()> {
             index * 256
         ))?;
     }
-    lab.guests[1].ok("sleep 1")?;
+    for guest in &mut lab.guests {
+        guest.wait_for_writes(path, "tail -5 /tmp/writer.log")?;
+    }
     lab.guests[1].ok(&agent("off", "a1"))?;
     // fence_scsi has returned: from here on not one write of the fenced node lands.
     ensure!(
@@ -46,7 +48,8 @@ pub fn fence_scsi(lab: &mut Lab) -> Result<()> {
         20,
         "tail -5 /tmp/writer.log",
     )?;
-    lab.guests[1].ok("sleep 1; touch /tmp/stop")?;
+    lab.guests[1].wait_for_writes(path, "tail -5 /tmp/writer.log")?;
+    lab.guests[1].ok("touch /tmp/stop")?;
     lab.guests[1].wait_until(
         "grep -qE '^(stopped|failed)' /tmp/writer.log",
         20,

@@ -283,6 +283,20 @@ impl Guest {
         self.ok("udevadm settle").map(drop)
     }
 
+    /// Waits until the guest has completed twenty more writes to a disk.
+    ///
+    /// # Errors
+    /// When it does not within a minute; the message has the output of `clue`.
+    pub fn wait_for_writes(&mut self, path: &str, clue: &str) -> Result<()> {
+        let stat = self.ok(&format!(
+            "echo /sys/block/$(basename $(readlink -f {path}))/stat"
+        ))?;
+        let read = format!("read -r _ _ _ _ writes _ < {}", stat.trim());
+        let before = self.ok(&format!("{read} && echo $writes"))?;
+        let enough = before.trim().parse::<u64>()? + 20;
+        self.wait_until(&format!("{read} && [ $writes -ge {enough} ]"), 60, clue)
+    }
+
     /// The SCSI generic node of a disk; unlike the block node, opening it for writing makes no udev rule probe the disk.
     ///
     /// # Errors

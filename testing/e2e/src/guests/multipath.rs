@@ -50,7 +50,9 @@ pub fn two_portals(lab: &mut Lab) -> Result<()> {
         "nothing is reserved, yet the write fails"
     );
     for guest in &mut lab.guests {
-        guest.ok("multipathd shutdown; sleep 1; multipath -F")?;
+        guest.run("multipathd shutdown")?;
+        guest.wait_until("! killall -q -0 multipathd", 20, "multipathd show daemon")?;
+        guest.ok("multipath -F")?;
     }
     Ok(())
 }
@@ -84,7 +86,7 @@ fn lose_a_path(lab: &mut Lab, map: &str) -> Result<()> {
         "(fio --name=job --filename={map} --size=8m --bs=4k --rw=randwrite --verify=crc32c --do_verify=1 --direct=1 \
          --ioengine=libaio --iodepth=4 --thread --rate_iops=100; echo exit $?) >/tmp/fio.log 2>&1 &"
     ))?;
-    guest.ok("sleep 2")?;
+    guest.wait_for_writes(map, "cat /tmp/fio.log")?;
     lab.network.set_link(1, 0, false)?;
     let noticed = lab.guests[0].wait_until(
         "multipathd show paths format '%d %t %T' | grep -q faulty",

@@ -286,6 +286,7 @@ pub(super) fn kill_during_io(lab: &mut Lab) -> Result<()> {
     let mut writer = Writer::start(&mut lab.guests[0], &path)?;
     for _ in 0..3 {
         lab.target.common().kill()?;
+        // The daemon stays down for this long.
         lab.guests[0].ok("sleep 1")?;
         lab.target.common().start()?;
         writer.longest_pause(&mut lab.guests[0])?;

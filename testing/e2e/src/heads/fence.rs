@@ -116,6 +116,7 @@ fn fence(
         refused.as_ref().is_err_and(Error::is_reservation_conflict),
         "after the fence a write was answered with {refused:?}"
     );
+    // The refused write must not land later either.
     std::thread::sleep(Duration::from_millis(100));
     let now = number_in(&look()?);
     ensure!(

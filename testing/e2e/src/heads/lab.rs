@@ -13,7 +13,7 @@ use bytes::Bytes;
 use scsi::Lun;
 use serde_json::Value;
 use tools::daemon::Daemon;
-use tools::process::{through, wait_for};
+use tools::process::{through, wait_paced};
 
 use super::guest::{BLOCK, TARGET, block_with, disk, number_in};
 use super::network::{Network, POOL_ADDRESS};
@@ -247,18 +247,11 @@ impl Lab {
     /// Waits until a head says something of which `is` holds.
     pub fn wait_until(&self, head: usize, what: &str, is: impl Fn(&Said) -> bool) -> Result<Said> {
         let mut last = None;
-        let found = wait_for(what, PATIENCE, || {
-            let said = last
-                .insert(self.ask(head))
-                .as_ref()
-                .ok()
-                .filter(|said| is(said))
-                .cloned();
-            if said.is_none() {
-                // Asking costs two processes.
-                std::thread::sleep(Duration::from_millis(500));
-            }
-            said
+        // Asking costs two processes.
+        let pace = Duration::from_millis(750);
+        let found = wait_paced(what, PATIENCE, pace, || {
+            let said = last.insert(self.ask(head)).as_ref().ok();
+            said.filter(|said| is(said)).cloned()
         });
         found.with_context(|| format!("{} says {last:?}", NAMES[head]))
     }

@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use rustix::process::Signal;
 
 use self::fence::Fence;
@@ -48,6 +48,12 @@ const DEVICES: [&str; 3] = ["san0", "san1", "san2"];
 const RATE: &str = "6M";
 /// How long a head is frozen, where that is not left to chance.
 const FROZEN: Duration = Duration::from_secs(8);
+/// How long a server stalls. It is shorter than its lease.
+const STALL: Duration = Duration::from_secs(1);
+/// How long a cable stays out at least. The server's sessions with its disks time out meanwhile.
+const UNPLUGGED: Duration = Duration::from_secs(8);
+/// How long the disks stand still. It is longer than a standby waits before it takes over.
+const DISKS_STILL: Duration = Duration::from_secs(6);
 /// Nobody takes over from a head that is away for less than this: its lease.
 const SHORT: Duration = Duration::from_secs(2);
 /// The longest by chance, in seconds.
@@ -250,23 +256,13 @@ impl Cluster {
 
     /// Waits until one serves and the other one would take over.
     fn wait_until_well(&self) -> Result<usize> {
-        let limit = Instant::now() + PATIENCE;
-        loop {
-            if let Some(number) = self.serving() {
-                return Ok(number);
-            }
-            if Instant::now() > limit {
-                let lists = self.heads.iter().map(|head| {
-                    let listed = head.cli_finish(&["status"]);
-                    listed.map_or_else(|error| error.to_string(), |listed| listed.text())
-                });
-                bail!(
-                    "no pair of heads after {PATIENCE:?}:\n{}",
-                    lists.collect::<Vec<_>>().join("\n")
-                );
-            }
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        process::wait_for("a pair of servers", PATIENCE, || self.serving()).with_context(|| {
+            let lists = self.heads.iter().map(|head| {
+                let listed = head.cli_finish(&["status"]);
+                listed.map_or_else(|error| error.to_string(), |listed| listed.text())
+            });
+            lists.collect::<Vec<_>>().join("\n")
+        })
     }
 
     /// Waits until the other head says that it serves in the place of this one.
@@ -318,23 +314,20 @@ impl Cluster {
         if let Some(fence) = fence {
             return fence.end().context("the fence");
         }
-        let limit = Instant::now() + PATIENCE;
-        loop {
+        let mut last = String::new();
+        let mut finished = || -> Result<Option<serde_json::Value>> {
             let head = &self.heads[self.wait_until_well()?];
             let jobs = head.cli_json(&["job", "list"])?;
             let volume = head.cli_json(&["volume", "show", "v"])?;
+            last = format!("the jobs are {jobs}, and the volume is {volume}");
             let is_done = jobs.as_array().is_some_and(Vec::is_empty);
-            if is_done && volume["state"] == "online" {
-                let copies = volume["plexes"].as_array().map(Vec::len);
-                ensure!(copies == Some(2), "not two copies: {volume}");
-                return Ok(());
-            }
-            ensure!(
-                Instant::now() < limit,
-                "it does not end: {jobs}, and the volume is {volume}"
-            );
-            std::thread::sleep(Duration::from_millis(200));
-        }
+            Ok((is_done && volume["state"] == "online").then_some(volume))
+        };
+        let volume = process::wait_for("the jobs to end", PATIENCE, || finished().transpose());
+        let volume = volume.context(last)??;
+        let copies = volume["plexes"].as_array().map(Vec::len);
+        ensure!(copies == Some(2), "not two copies: {volume}");
+        Ok(())
     }
 
     /// Does it to the head that serves, right after `begin`, and makes it good again.
@@ -358,7 +351,7 @@ impl Cluster {
             }
             Blow::Stall => {
                 self.signal(head, Signal::STOP)?;
-                std::thread::sleep(Duration::from_secs(1));
+                std::thread::sleep(STALL);
                 self.signal(head, Signal::CONT)?;
             }
             Blow::Freeze => {
@@ -369,13 +362,13 @@ impl Cluster {
             }
             Blow::CutOff => {
                 self.network.plug(name, &["front", "san"], false)?;
-                std::thread::sleep(Duration::from_secs(8));
+                std::thread::sleep(UNPLUGGED);
                 self.wait_for_takeover(head)?;
                 self.network.plug(name, &["front", "san"], true)?;
             }
             Blow::LoseDisks => {
                 self.network.plug(name, &["san"], false)?;
-                std::thread::sleep(Duration::from_secs(8));
+                std::thread::sleep(UNPLUGGED);
                 self.wait_for_takeover(head)?;
                 self.network.plug(name, &["san"], true)?;
             }
@@ -385,14 +378,16 @@ impl Cluster {
             }
             Blow::DisksStandStill => {
                 self.storage.stand_still(true)?;
-                std::thread::sleep(Duration::from_secs(6));
+                std::thread::sleep(DISKS_STILL);
                 self.storage.stand_still(false)?;
             }
             Blow::KillAndFreeze => {
                 self.signal(1 - head, Signal::STOP)?;
                 self.heads[head].kill()?;
+                // The lease runs out while the standby is frozen.
                 std::thread::sleep(Duration::from_secs(4));
                 self.signal(1 - head, Signal::CONT)?;
+                // The killed server returns at about the time when the standby takes over.
                 std::thread::sleep(Duration::from_secs(2));
                 self.heads[head].start()?;
             }
@@ -485,6 +480,7 @@ fn run_on(context: &Context, name: &str, kind: Kind, blows: &[Blow]) -> Result<S
             cluster.strike(blow, || {
                 if let Some(fence) = &fence {
                     fence.begin();
+                    // The fault comes at a random moment of the fence.
                     std::thread::sleep(moment);
                 }
             })?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
-use tools::process::{Background, command, run, run_within, wait_for};
+use tools::process::{Background, command, run, run_within, wait_paced};
 
 use crate::vm::network::portal;
 
@@ -128,8 +128,9 @@ impl ControlPlane {
 
     /// Waits until `is_done`. An error has the cluster's events.
     pub fn until(&self, what: &str, mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
-        let waited = wait_for(what, PATIENCE, || {
-            std::thread::sleep(Duration::from_secs(2));
+        // Asking costs a run of kubectl.
+        let pace = Duration::from_secs(2);
+        let waited = wait_paced(what, PATIENCE, pace, || {
             is_done().map(|done| done.then_some(())).transpose()
         });
         waited

@@ -53,6 +53,7 @@ grep -q "refused" said || fail "no reason for a mail server that is down"
 aiosmtpd -n -l 127.0.0.2:2525 -c aiosmtpd.handlers.Mailbox mails &
 for _ in $(seq 600); do
     ss -Hltn | grep -q :2525 && break
+    # The pace of this poll.
     sleep 0.1
 done
 send admins@example.com "remote mail" || fail "mail to the mail server failed"

@@ -62,6 +62,7 @@ impl Load {
                 holder.synchronize_cache(lun)?;
                 let refused = other.write(lun, 0, data.clone(), BLOCK_BYTES, false);
                 ensure!(refused.is_err(), "a reservation lets others write");
+                // The pace of the load.
                 std::thread::sleep(Duration::from_millis(20));
             }
             Ok(())

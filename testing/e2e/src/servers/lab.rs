@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use rustix::process::Signal;
 use serde_json::Value;
 use tools::daemon::Daemon;
-use tools::process::{self, wait_for};
+use tools::process::{self, wait_paced};
 
 use super::disks::Disks;
 use crate::context::Context;
@@ -353,13 +353,10 @@ pub fn items(array: &Value) -> impl Iterator<Item = &Value> {
 /// Waits until `probe` succeeds; the error has its last one.
 pub fn eventually<T>(what: &str, mut probe: impl FnMut() -> Result<T>) -> Result<T> {
     let mut last = String::new();
-    let found = wait_for(what, PATIENCE, || {
-        let found = probe().map_err(|error| last = format!("{error:#}")).ok();
-        if found.is_none() {
-            // Asking costs processes.
-            std::thread::sleep(Duration::from_millis(150));
-        }
-        found
+    // Asking costs processes.
+    let pace = Duration::from_millis(400);
+    let found = wait_paced(what, PATIENCE, pace, || {
+        probe().map_err(|error| last = format!("{error:#}")).ok()
     });
     found.context(last)
 }

@@ -97,6 +97,7 @@ impl Trial {
         self.guest.expect_errors(fault.may_stop_volumes());
         if let Some(fence) = &fence {
             fence.begin();
+            // The fault comes at a random moment of the fence.
             std::thread::sleep(Duration::from_millis(self.random.below(20)));
         }
         let expected = self.strike(fault, before)?;
@@ -142,6 +143,7 @@ impl Trial {
     pub fn stands_still(&mut self, wait: impl FnOnce(&mut Lab) -> Result<()>) -> Result<()> {
         let before = self.guest.written();
         wait(&mut self.lab)?;
+        // The guest keeps trying for this long, and must not succeed.
         std::thread::sleep(Duration::from_secs(1));
         // One answer may have been on its way.
         let written = self.guest.written() - before;

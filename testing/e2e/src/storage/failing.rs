@@ -229,6 +229,7 @@ fn slow(lab: &Lab, files: &FailingFiles, world: &mut World) -> Result<()> {
     let before = lab.events("plex-detached")?.len();
     world.under_load(lab, |load| {
         files.set("d2", Fault::Slow(Duration::from_millis(40)));
+        // The device stays slow for this long, and must not be given up meanwhile.
         std::thread::sleep(Duration::from_secs(3));
         load.goes_on()?;
         files.set("d2", Fault::None);

@@ -140,7 +140,8 @@ fn one_round(
             finished.code,
             finished.text()
         );
-        std::thread::sleep(Duration::from_millis(150));
+        // The client writes without the device, so that its copy falls behind.
+        load.goes_on()?;
     }
     let mover = start_move(lab, next.as_ref());
     std::thread::sleep(Duration::from_millis(random.below(KILL_WITHIN_MS)));

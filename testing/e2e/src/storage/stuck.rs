@@ -62,6 +62,7 @@ fn scenario(lab: &Lab, files: &FailingFiles) -> Result<()> {
         // It holds the pool's lock while its commit hangs.
         scope.spawn(|| lab.cli(&["grant", "data", "iqn.2026-11.com.example:other", "rw"]));
         let seen = (|| {
+            // The write must be reported as stuck after this time.
             std::thread::sleep(Duration::from_secs(30));
             let seen = health()?;
             ensure!(is_stuck(&seen), "after 30 s health is {seen}");

@@ -58,6 +58,7 @@ async fn assert_refused(disk: &IscsiDisk, tgtd: &Tgtd, why: &str) {
 
 fn swap_lun(tgtd: &Tgtd, file: &str) {
     tgtd.admin("--op delete --mode logicalunit --tid 1 --lun 1");
+    // A session with tgt checks the disk again after it was idle for 2 ms.
     std::thread::sleep(std::time::Duration::from_millis(10));
     tgtd.add_lun(1, file, "");
 }
@@ -121,6 +122,7 @@ fn a_label_that_its_user_erases_is_no_change() {
     run(|home| async move {
         let (_tgtd, _relay, disk) = relayed(&home).await;
         label(&disk).await;
+        // Long enough for the session to count as idle.
         let idle = || reactor::sleep(std::time::Duration::from_millis(100));
         idle().await;
         disk.write(512, pattern(1, 1024)).await.unwrap();

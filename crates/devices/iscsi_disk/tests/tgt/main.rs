@@ -82,6 +82,7 @@ async fn relayed(home: &Handle) -> (Tgtd, Relay, IscsiDisk) {
 /// Waits for a condition, while other futures of the test run.
 async fn until(condition: impl Fn() -> bool) {
     while !condition() {
+        // The pace of this poll.
         reactor::sleep(Duration::from_millis(10)).await;
     }
 }

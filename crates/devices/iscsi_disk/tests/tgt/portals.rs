@@ -265,6 +265,7 @@ fn a_slow_write_ends_although_the_target_answers_no_ping_meanwhile() {
         let (_tgtd, relay, disk) = relayed(&home).await;
         relay.on_command(|command| {
             if command.opcode() == WRITE_16 {
+                // The target is silent for longer than a session usually accepts.
                 std::thread::sleep(std::time::Duration::from_secs(6));
             }
             Action::Forward

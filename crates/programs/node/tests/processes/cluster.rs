@@ -23,6 +23,8 @@ pub const INTERVAL_MS: u64 = 200;
 pub const TIMEOUT_MS: u64 = 2_000;
 const DOMAIN: Uuid = Uuid::from_u128(77);
 const WINDOW: Duration = Duration::from_millis(600);
+/// The pace at which the mailbox is read, and at which a condition is checked.
+const POLL: Duration = Duration::from_millis(50);
 
 type Cuts = Arc<Mutex<Vec<Vec<bool>>>>;
 
@@ -106,7 +108,7 @@ impl Cluster {
             while let Some(head) = weak.upgrade() {
                 head.lock().unwrap().poll();
                 drop(head);
-                thread::sleep(Duration::from_millis(50));
+                thread::sleep(POLL);
             }
         });
         let cuts = Arc::new(Mutex::new(vec![vec![false; nodes]; nodes]));
@@ -272,14 +274,12 @@ impl Cluster {
     pub fn wait(&self, what: &str, is_so: impl Fn(&Self) -> bool) {
         let start = Instant::now();
         while !is_so(self) {
-            let all: Vec<_> = (0..self.nodes.len())
-                .map(|node| self.status(node))
-                .collect();
             assert!(
                 start.elapsed() < Duration::from_secs(90),
-                "not so: {what}; {all:#?}"
+                "not so: {what}; {:#?}",
+                Vec::from_iter((0..self.nodes.len()).map(|node| self.status(node)))
             );
-            thread::sleep(Duration::from_millis(50));
+            thread::sleep(POLL);
         }
     }
 }

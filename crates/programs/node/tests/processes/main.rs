@@ -82,6 +82,7 @@ fn partition_pause_kill_and_stop() {
 
     // A stop in order: nobody races. A kill: somebody does.
     cluster.stop(2);
+    // No race may begin, even after the timeout.
     std::thread::sleep(Duration::from_millis(2 * cluster::TIMEOUT_MS));
     assert_eq!(cluster.races(), beats + 1);
     assert!(cluster.closed(2), "the watchdog is stopped in order");

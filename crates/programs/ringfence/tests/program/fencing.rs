@@ -327,6 +327,7 @@ fn fence<By: Client, Victim: Client>() {
             }
             take::<By, Victim>(&daemon, &mut by, fence);
             let at_answer = content(&file, offset);
+            // The fenced keep writing for this long, and nothing of it may land.
             thread::sleep(Duration::from_millis(20));
             stop.store(true, SeqCst);
             at_answer

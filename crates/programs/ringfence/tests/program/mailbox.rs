@@ -1,7 +1,5 @@
 //! A member without any other way to the head races, is answered and comes back through the mailbox alone.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use fencing::SlotSet;
 use fencing::mailbox::{AnswerVerdict, CopyWrite, HEAD, HeadArea, MemberSlot, SlotClaim, Status};
@@ -144,8 +142,11 @@ fn a_race_and_a_return_through_the_mailbox() {
 
     // The boot that was fenced stays fenced; the next one comes back.
     b.say(|said| said.wants_unfence = true);
-    std::thread::sleep(Duration::from_millis(800));
-    assert!(b.hears("anything", |head| Some(head.members[&1].fenced.is_some())));
+    // The first beat may follow an earlier reading of the slots. The second follows the request, and the third its effect.
+    let beat = b.hears("anything", |head| Some(head.beat));
+    assert!(b.hears("three more beats", |head| {
+        (head.beat >= beat + 3).then(|| head.members[&1].fenced.is_some())
+    }));
     b.say(|said| said.incarnation = Uuid::new_v4());
     b.hears("that b has access again", |head| {
         head.members.get(&1)?.fenced.is_none().then_some(())

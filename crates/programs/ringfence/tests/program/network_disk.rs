@@ -1,6 +1,6 @@
 //! Devices over the network: the disks of one daemon are volumes of another one, which is killed, comes late and says no.
 
-use std::time::Duration;
+use std::sync::mpsc;
 
 use bytes::Bytes;
 use initiator::{Config, Session};
@@ -67,8 +67,12 @@ fn a_killed_storage_is_a_pause() {
         daemon.json(&["grant", "v", VM, "rw"]);
         let mut session = log_in(&daemon);
         for round in 0..3 {
+            let (tell, under_way) = mpsc::channel();
             let writer = std::thread::spawn(move || {
                 for chunk in 0..200 {
+                    if chunk == 10 + 30 * round {
+                        tell.send(()).unwrap();
+                    }
                     let lba = chunk * u64::from(BLOCKS);
                     let data = pattern(round, chunk);
                     session
@@ -77,7 +81,7 @@ fn a_killed_storage_is_a_pause() {
                 }
                 session
             });
-            std::thread::sleep(Duration::from_millis(20 + 30 * round));
+            under_way.recv().unwrap();
             storage.kill();
             storage.restart(&["--portal", &portal]);
             session = writer.join().unwrap();

@@ -150,6 +150,7 @@ fn a_daemon_that_was_stopped_drops_what_came_meanwhile() {
     // On a slow machine the association has ended already.
     let _ = host.admin.submit(Command::new(opcode::KEEP_ALIVE, 0), &[]);
     let _ = host.io.submit(blocks(opcode::WRITE, 1, 0, 1), &[1; 512]);
+    // Longer than the keep-alive time.
     std::thread::sleep(Duration::from_millis(1200));
     signal(daemon.pid(), Signal::CONT).unwrap();
     assert!(is_closed(&mut host.io) && is_closed(&mut host.admin));

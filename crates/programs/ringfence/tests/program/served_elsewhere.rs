@@ -45,6 +45,7 @@ impl Elsewhere {
                 mark.counter += 1;
                 file.write_all_at(&mark.encode(), MARK_OFFSET_BYTES)
                     .unwrap();
+                // The pace at which the other server shows that it is alive.
                 std::thread::sleep(Duration::from_millis(300));
             }
         });

@@ -63,6 +63,7 @@ fn a_schedule_survives_a_crash_and_deletes_only_its_own_snapshots() {
         snapshots(&daemon, "log"),
     );
     daemon.kill();
+    // The daemon is down for several periods of the schedule.
     std::thread::sleep(Duration::from_secs(3));
     daemon.restart(&["--portal", "127.0.0.1:0"]);
     wait_until("the gap is reported", || {

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use tools::daemon::Daemon;
-use tools::process::wait_for;
+use tools::process::wait_paced;
 
 use self::Expect::{Automatic, Either, HandedOver, Manual, Stuck};
 use self::faults::Fault::{self, *};
@@ -182,9 +182,9 @@ pub fn run(context: &Context) -> Result<String> {
 /// Waits until the problems that `health` reports have these words, or have them no more. Gives the problems.
 fn until_health(daemon: &Daemon, words: &str, has: bool) -> Result<String> {
     let mut last = String::new();
-    let found = wait_for(words, PATIENCE, || {
-        // Asking costs a process.
-        std::thread::sleep(Duration::from_millis(200));
+    // Asking costs a process.
+    let pace = Duration::from_millis(450);
+    let found = wait_paced(words, PATIENCE, pace, || {
         let health = daemon.cli_finish(&["health", "--json"]).ok()?;
         let health: serde_json::Value = serde_json::from_str(&health.stdout).ok()?;
         last = health["problems"].to_string();
@@ -221,6 +221,7 @@ fn predict(lab: &mut Lab, faults: &[Fault], expect: Expect) -> Result<bool> {
         fault.begin(lab, &mut left)?;
     }
     let stuck = (expect == Stuck).then(|| lab.begin_write()).transpose()?;
+    // The manual promises that the fault shows within this time, so the test asks once, after it.
     std::thread::sleep(if expect == Stuck {
         STUCK + Duration::from_secs(1)
     } else {
