@@ -8,11 +8,13 @@ use tools::checkout::root;
 use super::{assert_none, folder_with, shown};
 
 /// The pages and folders whose wording is checked.
-const PLAIN: [&str; 5] = [
+const PLAIN: [&str; 7] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
     "CHANGELOG.md",
+    "SECURITY.md",
+    "docs/releasing.md",
     "docs/operators",
 ];
 
