@@ -138,6 +138,8 @@ fn on_tgt(lab: &mut Lab) -> Result<()> {
     lab.wait_until(B, "CRITICAL", |said| {
         said.level == "critical" && said.words.contains("no server is active, as far")
     })?;
+    // The refusal agrees with health, and does not name the dead server as the active one.
+    refused(&lab.heads[B], &["volume", "list"], "no server is active")?;
     lab.heads[B].cli_ok(&["head", "take-over", "--dead", NAMES[A], "--yes"])?;
     lab.use_volumes()?;
     refused(&lab.heads[B], &["head", "remove", NAMES[A]], "--dead")?;

@@ -12,8 +12,9 @@ use crate::wire::{put, put_text};
 
 const DATA_BYTES: usize = 4096;
 
-/// The recommended size of a Deallocate in blocks: 32 MiB or 256 MiB.
-const DEALLOCATE_BLOCKS: u32 = 65536;
+/// The recommended size of a Deallocate in blocks: 16 MiB or 128 MiB. A snapshot may have to read and write that much first,
+/// which takes 7 s at 40 MB/s.
+const DEALLOCATE_BLOCKS: u32 = 32768;
 
 pub(super) const FIRMWARE: &str = env!("CARGO_PKG_VERSION");
 

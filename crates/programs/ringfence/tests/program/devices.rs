@@ -4,6 +4,8 @@ mod deleted;
 mod hard;
 mod sick;
 
+pub(crate) use sick::failing_files;
+
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;

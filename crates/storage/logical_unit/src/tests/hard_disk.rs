@@ -28,7 +28,11 @@ fn hard_disk(size_bytes: u64) -> TestDevice {
 
 /// LUN 0 has [`SIZE_BYTES`].
 async fn large_world() -> World {
-    let world = World::on(hard_disk(2 * SIZE_BYTES)).await;
+    large_world_on(hard_disk(2 * SIZE_BYTES)).await
+}
+
+async fn large_world_on(device: TestDevice) -> World {
+    let world = World::on(device).await;
     world.pool.volume_grow("v0", SIZE_BYTES).await.unwrap();
     world.target.capacity_changed(0);
     world
@@ -40,6 +44,15 @@ async fn page(guest: &Initiator, page: u8) -> Vec<u8> {
         allocation_length: 255,
     };
     guest.good(Cdb::Inquiry(inquiry), &[]).await
+}
+
+async fn copy_limits(guest: &Initiator) -> OperatingParameters {
+    let parameters = Cdb::ReceiveCopyResults(ReceiveCopyResults {
+        action: ReceiveCopyAction::OperatingParameters,
+        list_identifier: 0,
+        allocation_length: 1024,
+    });
+    OperatingParameters::parse(&guest.good(parameters, &[]).await).unwrap()
 }
 
 /// LBPRZ, which must be the same in both places.
@@ -56,7 +69,11 @@ async fn promises_zeroes(guest: &Initiator) -> bool {
 }
 
 fn unmap_of(lba: u64, length_blocks: u32) -> (Cdb, Vec<u8>) {
-    let list = unmap::encode(&[UnmapBlockDescriptor { lba, length_blocks }]);
+    unmap_all(&[UnmapBlockDescriptor { lba, length_blocks }])
+}
+
+fn unmap_all(descriptors: &[UnmapBlockDescriptor]) -> (Cdb, Vec<u8>) {
+    let list = unmap::encode(descriptors);
     let cdb = Cdb::Unmap(Unmap {
         anchor: false,
         parameter_list_length: list.len() as u16,
@@ -126,12 +143,7 @@ fn no_command_takes_more_than_ten_seconds_at_40_mb_per_second() {
         let world = large_world().await;
         let a = world.initiator("a").await;
         let limits = BlockLimits::parse(&page(&a, 0xb0).await).unwrap();
-        let parameters = Cdb::ReceiveCopyResults(ReceiveCopyResults {
-            action: ReceiveCopyAction::OperatingParameters,
-            list_identifier: 0,
-            allocation_length: 1024,
-        });
-        let copies = OperatingParameters::parse(&a.good(parameters, &[]).await).unwrap();
+        let copies = copy_limits(&a).await;
         let copy_of = |blocks: u32| {
             let segment = (0, 0, 0, 1 << 17, u16::try_from(blocks).unwrap());
             let list = list(
@@ -182,6 +194,94 @@ fn no_command_takes_more_than_ten_seconds_at_40_mb_per_second() {
                 "{cdb:?} moves {moved} bytes"
             );
         }
+    });
+}
+
+/// Fills the first `data_blocks` and takes a snapshot. Then a command changes `changed_blocks` of them.
+async fn assert_short_with_snapshot(
+    (world, guest): (&World, &Initiator),
+    (data_blocks, changed_blocks): (u64, u32),
+    (cdb, data): (Cdb, Vec<u8>),
+) {
+    let volume = world.pool.volume("v0").unwrap();
+    let ones = bytes::Bytes::from(vec![1; 1 << 20]);
+    for offset in (0..data_blocks * 512).step_by(ones.len()) {
+        volume.write(offset, ones.clone()).await.unwrap();
+    }
+    world.take_snapshot().await.unwrap();
+    let before = world.device.moved_bytes.load(SeqCst);
+    world.with_keeper(guest.good(cdb, &data)).await;
+    let moved = world.device.moved_bytes.load(SeqCst) - before;
+    // The old data is read and written.
+    let saved = 2 * 512 * u64::from(changed_blocks);
+    assert!(
+        (saved..=BUDGET_BYTES).contains(&moved),
+        "{cdb:?} moves {moved} bytes"
+    );
+    assert!(volume.record().snapshots[0].is_good(), "{cdb:?}");
+}
+
+/// The first blocks of `count` ranges. Each begins one block into a chunk of 64 KiB, so that a snapshot saves one chunk more.
+/// The second value is the end of the last chunk.
+fn scattered(count: u32, length_blocks: u32) -> (impl Iterator<Item = u64>, u64) {
+    let step = u64::from(length_blocks) + 128;
+    let count = u64::from(count);
+    ((0..count).map(move |it| it * step + 1), count * step)
+}
+
+#[test]
+fn the_longest_writes_take_no_ten_seconds_with_a_snapshot() {
+    for same_byte in [None, Some(0), Some(2)] {
+        run(async {
+            let world = large_world().await;
+            let a = world.initiator("a").await;
+            let limits = BlockLimits::parse(&page(&a, 0xb0).await).unwrap();
+            let (blocks, command) = match same_byte {
+                None => {
+                    let blocks = limits.maximum_transfer_blocks;
+                    (blocks, (write(0, blocks), vec![2; blocks as usize * 512]))
+                }
+                Some(byte) => {
+                    let blocks = u32::try_from(limits.maximum_write_same_blocks).unwrap();
+                    (blocks, (write_same(blocks), vec![byte; 512]))
+                }
+            };
+            assert_short_with_snapshot((&world, &a), (blocks.into(), blocks), command).await;
+        });
+    }
+}
+
+#[test]
+fn the_longest_copy_takes_no_ten_seconds_with_a_snapshot() {
+    run(async {
+        let world = large_world().await;
+        let a = world.initiator("a").await;
+        let limits = copy_limits(&a).await;
+        let count = u32::from(limits.maximum_segment_descriptors);
+        let blocks = limits.maximum_segment_bytes / 512;
+        let (starts, end) = scattered(count, blocks);
+        let segments = starts.map(|lba| (0, end, 0, lba, u16::try_from(blocks).unwrap()));
+        let list = list(&world, &[0], &segments.collect::<Vec<_>>());
+        assert_short_with_snapshot((&world, &a), (end, count * blocks), (copy(&list), list)).await;
+    });
+}
+
+/// UNMAP has an effect in a sparse file, which may be on a hard disk too.
+#[test]
+fn the_longest_unmap_takes_no_ten_seconds_with_a_snapshot() {
+    run(async {
+        let world = large_world_on(TestDevice::new(2 * SIZE_BYTES)).await;
+        let a = world.initiator("a").await;
+        let limits = BlockLimits::parse(&page(&a, 0xb0).await).unwrap();
+        let (count, blocks) = (
+            limits.maximum_unmap_descriptors,
+            limits.maximum_unmap_blocks,
+        );
+        let length_blocks = blocks / count;
+        let (starts, end) = scattered(count, length_blocks);
+        let descriptors = starts.map(|lba| UnmapBlockDescriptor { lba, length_blocks });
+        let command = unmap_all(&descriptors.collect::<Vec<_>>());
+        assert_short_with_snapshot((&world, &a), (end, blocks), command).await;
     });
 }
 

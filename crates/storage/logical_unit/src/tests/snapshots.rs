@@ -28,7 +28,7 @@ const ERASE: Cdb = Cdb::Sanitize(Sanitize {
 
 impl World {
     /// Runs the keeper only as long as `work`. Without it no old data is saved, and first writes wait.
-    async fn with_keeper<T>(&self, work: impl Future<Output = T>) -> T {
+    pub(super) async fn with_keeper<T>(&self, work: impl Future<Output = T>) -> T {
         let keeping = async {
             self.pool.keep().await;
             unreachable!("the keeper has ended")
@@ -36,7 +36,7 @@ impl World {
         or(work, keeping).await
     }
 
-    async fn take_snapshot(&self) -> Result<(), PoolError> {
+    pub(super) async fn take_snapshot(&self) -> Result<(), PoolError> {
         let new = NewSnapshot {
             name: "s".into(),
             ..NewSnapshot::default()

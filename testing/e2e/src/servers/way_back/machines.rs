@@ -5,6 +5,7 @@ use serde_json::Value;
 
 use super::super::lab::{NAMES, eventually, items};
 use super::scene::{A, B, C, Scene, VOLUME, command_in, filled};
+use crate::qemu::qemu_io;
 
 /// The server with the only current copy is reinstalled. It joins again, and its data is served.
 pub fn reinstalled_server(scene: &mut Scene) -> Result<()> {
@@ -17,10 +18,10 @@ pub fn reinstalled_server(scene: &mut Scene) -> Result<()> {
     scene.wait_until_stale(B)?;
     scene.reinstall(A)?;
     // Health and both refusals name the same command.
-    let invite = scene.advised(B, "head invite --replace")?;
+    let invite = scene.advised(B, "server invite --replace")?;
     let old_disk = scene.file(A).display().to_string();
     let refusal = scene.refused(A, &["device", "add", "a1", &old_disk])?;
-    let advised = command_in(&refusal, "head invite --replace")?;
+    let advised = command_in(&refusal, "server invite --replace")?;
     ensure!(filled(advised, &[("SERVER", "a")]) == invite, "{refusal}");
     let plain = scene.run(B, &["head", "invite"])?;
     let join: Vec<&str> = plain.split_whitespace().skip(1).collect();
@@ -29,7 +30,7 @@ pub fn reinstalled_server(scene: &mut Scene) -> Result<()> {
         scene.refused(B, &["head", "remove", "a"])?,
     ] {
         ensure!(
-            command_in(&refusal, "head invite --replace")? == invite,
+            command_in(&refusal, "server invite --replace")? == invite,
             "{refusal}"
         );
     }
@@ -95,8 +96,8 @@ pub fn two_off(scene: &mut Scene) -> Result<()> {
     ensure!(refusal.contains("start ringfence on a or c"), "{refusal}");
     let refusal = scene.refused(B, &["grant", VOLUME, "*", "ro"])?;
     ensure!(
-        refusal.contains("as far as this head can tell")
-            && refusal.contains("check this machine's network"),
+        refusal.contains("as far as this one can tell")
+            && refusal.contains("check this server's network"),
         "{refusal}"
     );
     scene.switch_on(&[C])?;
@@ -127,13 +128,13 @@ fn new_addresses(scene: &mut Scene, moved: &[usize]) -> Result<()> {
     let (_, own) = own.context("a has moved")?;
     let mut commands = Vec::new();
     for (machine, address) in addresses.iter().filter(|(machine, _)| *machine != A) {
-        let start = format!("machine address {}", NAMES[*machine]);
+        let start = format!("server address {}", NAMES[*machine]);
         commands.push((scene.advised(A, &start)?, address));
     }
     for (words, address) in commands {
         let refusal = scene.refused(A, &filled(words.clone(), &[("ADDRESS", own)]))?;
         ensure!(
-            refusal.contains("another machine answers there"),
+            refusal.contains("another computer answers there"),
             "{refusal}"
         );
         scene.run(A, &filled(words, &[("ADDRESS", address)]))?;
@@ -185,19 +186,47 @@ pub fn new_addresses_on_witness(scene: &mut Scene) -> Result<()> {
         [A, B].into_iter().find(serves).context("none serves")
     })?;
     let other = scene.lab.other_server(head);
-    let words = scene.advised(head, &format!("machine address {}", NAMES[other]))?;
+    let words = scene.advised(head, &format!("server address {}", NAMES[other]))?;
     let words = filled(words, &[("ADDRESS", &addresses[other])]);
     scene.run(head, &words).map(drop)
+}
+
+/// The witness is down for a while. A volume's first snapshot works meanwhile, and the refusal of a new volume names the witness.
+pub fn witness_down(scene: &mut Scene) -> Result<()> {
+    scene.set_up()?;
+    scene.switch_off(&[C])?;
+    scene.lab.wait_until_missed(A, C)?;
+    let (snapshot, old) = (format!("{VOLUME}@old"), scene.newest);
+    scene.run(A, &["snapshot", "create", &snapshot])?;
+    scene.write()?;
+    let image = scene.lab.machines[A].path("old.qcow2");
+    let image = image.to_string_lossy();
+    scene.run(A, &["snapshot", "send", &snapshot, &image])?;
+    qemu_io(&image, "qcow2", &[&format!("read -P {old} 1M 1M")])?;
+    let create = ["volume", "create", "second", "--size", "1M"];
+    let refusal = scene.refused(A, &create)?;
+    ensure!(refusal.contains("witness c is unreachable"), "{refusal}");
+    scene.switch_on(&[C])?;
+    scene.lab.wait_until_well()?;
+    scene.run(A, &create).map(drop)
 }
 
 /// The witness is lost, and a new one has its name.
 pub fn lost_witness(scene: &mut Scene) -> Result<()> {
     scene.set_up()?;
     scene.switch_off(&[C])?;
+    scene.lab.wait_until_missed(A, C)?;
+    let listed = scene.lab.machines[A].cli_json(&["machine", "list"])?;
+    let witness = items(&listed).filter(|it| it["name"] == NAMES[C]);
+    let links: Vec<&Value> = witness.flat_map(|it| items(&it["links"])).collect();
+    ensure!(
+        !links.is_empty() && links.iter().all(|it| it["state"] == "unreachable"),
+        "a dead link is not shown as such: {listed}"
+    );
     scene.renew(C)?;
-    scene.follow(A, "head remove c")?;
+    scene.follow(A, "server remove c")?;
     scene.write()?;
-    scene.paste(C, &scene.follow(A, "head invite --witness")?)
+    scene.paste(C, &scene.follow(A, "server invite --witness")?)
 }
 
 /// The standby is lost with its disk, and a new server has its name.
@@ -205,8 +234,8 @@ pub fn lost_server(scene: &mut Scene) -> Result<()> {
     scene.set_up()?;
     scene.switch_off(&[B])?;
     scene.renew(B)?;
-    scene.follow(A, "head remove b")?;
+    scene.follow(A, "server remove b")?;
     scene.write()?;
-    scene.paste(B, &scene.follow(A, "head invite")?)?;
+    scene.paste(B, &scene.follow(A, "server invite")?)?;
     scene.add_advised_disk(A, B)
 }

@@ -21,7 +21,7 @@ const TOGETHER: usize = 2;
 
 type Case = (&'static str, fn(&mut Scene) -> Result<()>);
 
-const CASES: [Case; 18] = [
+const CASES: [Case; 19] = [
     ("reinstalled server", machines::reinstalled_server),
     ("renamed disks", disks::renamed),
     ("blank disk", disks::blank),
@@ -29,6 +29,7 @@ const CASES: [Case; 18] = [
     ("two new addresses", machines::two_new_addresses),
     ("all new addresses", machines::all_new_addresses),
     ("lost witness", machines::lost_witness),
+    ("witness down", machines::witness_down),
     ("lost server", machines::lost_server),
     ("two machines lost", recovery::two_lost),
     ("only current copy lost", recovery::only_current_copy_lost),

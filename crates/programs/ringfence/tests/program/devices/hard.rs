@@ -60,7 +60,12 @@ fn deallocation_follows_the_disks_of_a_volume_also_after_a_restart() {
     let mut host = host(&daemon, VM1);
     let limits = host.admin.execute(identify(0, 6), &[]).unwrap().data;
     assert_eq!(limits[1], 8, "WZSL is 1 MiB");
-    assert_eq!(limits[4..8], 65536_u32.to_le_bytes(), "DMRSL");
+    assert_eq!(limits[4..8], 32768_u32.to_le_bytes(), "DMRSL");
+    // A snapshot may have to save all of it. With the largest blocks, it is no longer than the longest UNMAP.
+    let dmsl = u64::from_le_bytes(limits[8..16].try_into().unwrap());
+    let page = log_in(&daemon).vital_product_data(Lun::default(), 0xb0);
+    let scsi = scsi::vpd::BlockLimits::parse(&page.unwrap()).unwrap();
+    assert!((1..=u64::from(scsi.maximum_unmap_blocks) * 512).contains(&(dmsl * 4096)));
     let namespace = host.admin.execute(identify(1, 0), &[]).unwrap().data;
     assert_eq!(namespace[68..70], 127_u16.to_le_bytes(), "NPDG is 64 KiB");
 }

@@ -30,6 +30,8 @@ fn on_a_hard_disk_snapshots_write_only_the_data_that_they_save() {
     daemon.json(&["snapshot", "create", "db@old"]);
     let mut guest = log_in(&daemon, "guest");
     fill(&mut guest, 0, 4 * MIB, 2);
+    let written = files.written_bytes("d1") - before;
+    assert!(written < 16 << 20, "the store was zeroed: {written}");
     daemon.json(&["snapshot", "create", "db@reserved", "--reserve"]);
     daemon.json(&["snapshot", "delete", "db@reserved"]);
     wait_until("the store shrinks", || {

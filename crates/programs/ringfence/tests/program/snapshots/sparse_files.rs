@@ -2,6 +2,9 @@
 
 use std::os::unix::fs::MetadataExt;
 
+use scsi::cdb::{Cdb, Unmap};
+use scsi::unmap::{self, UnmapBlockDescriptor};
+
 use super::*;
 
 /// A file system of 400 MiB, which is mounted at `root` in this folder.
@@ -73,4 +76,27 @@ fn a_reservation_leaves_room_in_the_file_system_and_gives_its_space_back() {
         taken() < before + (8 << 20)
     });
     daemon.terminate();
+}
+
+#[test]
+fn unmapped_holes_are_no_changes() {
+    let daemon = daemon("256M", "32M");
+    let mut guest = log_in(&daemon, "guest");
+    fill(&mut guest, 0, MIB, 1);
+    daemon.json(&["snapshot", "create", "db@one"]);
+    let list = unmap::encode(&[UnmapBlockDescriptor {
+        lba: 0,
+        length_blocks: 32 << 11,
+    }]);
+    let cdb = Cdb::Unmap(Unmap {
+        anchor: false,
+        parameter_list_length: list.len() as u16,
+    });
+    guest.run(lun(0), cdb, list.into(), 0).unwrap();
+    daemon.json(&["snapshot", "create", "db@two"]);
+    let changes = daemon.json(&["snapshot", "changes", "db@two", "--since", "one"]);
+    assert_eq!(
+        changes["ranges"],
+        json!([{"offset_bytes": 0, "length_bytes": MIB}])
+    );
 }
