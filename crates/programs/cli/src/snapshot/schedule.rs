@@ -36,7 +36,7 @@ pub struct ScheduleArgs {
     /// The local time of the snapshots, like 02:00. A weekly schedule takes a weekday too, like 'Sun 02:00' [default: Mon]
     #[arg(long, value_name = "TIME", requires = "subject")]
     pub at: Option<At>,
-    /// The time zone of --at, like Europe/Berlin [default: that of this server]
+    /// The time zone of --at, like Europe/Berlin [default: that of this computer]
     #[arg(long, value_name = "ZONE", requires = "at")]
     pub time_zone: Option<String>,
     /// How many of its snapshots each volume keeps, at most 200. Older ones are deleted
