@@ -423,7 +423,7 @@ fn domain(domain: &Domain) -> Vec<Finding> {
         found.push(
             Finding::new("domain-draining", name, Level::Critical, what)
                 .advise(
-                    "'ringfence device list' shows which; 'ringfence device fail' ends the wait",
+                    "'ringfence device list' shows which. Restore it, or detach it from the server so that the kernel fails the I/O",
                 )
                 .after(FENCE),
         );
