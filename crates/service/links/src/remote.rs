@@ -207,7 +207,7 @@ impl Session {
             let talk = async {
                 match or(self.receive(&stream), self.send(&stream)).await {
                     Ok(end) => return Err(end),
-                    Err(error) => tracing::debug!(machine = self.machine, %error, "a link broke"),
+                    Err(error) => tracing::debug!(server = self.machine, %error, "a link broke"),
                 }
                 self.is_broken.set(true);
                 std::future::pending().await
@@ -407,7 +407,7 @@ impl Session {
                 {
                     return Err(self.gone("has stopped"));
                 }
-                Err(error) => tracing::debug!(machine = self.machine, %error, "no new link yet"),
+                Err(error) => tracing::debug!(server = self.machine, %error, "no new link yet"),
             }
         }
     }

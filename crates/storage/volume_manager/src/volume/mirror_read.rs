@@ -322,7 +322,7 @@ impl<D: BlockDevice> Volume<D> {
             if push_copies(&mut fan_out, layout, 1 << index, 1 << bad, &range, &change).is_ok() {
                 let written = fan_out.for_client().await;
                 tracing::warn!(
-                    volume = %self.uuid, %plex, detail, offset_bytes = range.start,
+                    volume = %self.uuid, copy = %plex, detail, offset_bytes = range.start,
                     length_bytes = range.end - range.start, repaired = written.is_ok(),
                     "a read failed and was served from another copy"
                 );

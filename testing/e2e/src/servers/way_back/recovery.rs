@@ -62,7 +62,7 @@ pub fn two_lost(scene: &mut Scene) -> Result<()> {
     let disk = scene.file(A).display().to_string();
     let add = filled(
         scene.advised(B, "device add")?,
-        &[("NAME", "a1"), ("PATH", &disk)],
+        &[("NAME", "a1"), ("a:/path", &format!("a:{disk}"))],
     );
     let refusal = scene.refused(B, &add)?;
     ensure!(refusal.contains("may have newer writes"), "{refusal}");

@@ -66,7 +66,7 @@ impl<D: BlockDevice> Pool<D> {
             Reported::FlushFailed(error) => (error.clone(), false),
             // What cannot be read is read from another plex; the copier and `verify` say what is damaged.
             Reported::ReadFailed(error) => {
-                tracing::warn!(volume = %report.volume, plex = %report.plex, error, "a read failed");
+                tracing::warn!(volume = %report.volume, copy = %report.plex, error, "a read failed");
                 if let Some(device) = report.device {
                     self.keeper.device(device).check_end = true;
                 }

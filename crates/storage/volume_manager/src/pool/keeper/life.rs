@@ -532,7 +532,11 @@ async fn watch<D: BlockDevice>(
         if still >= LOOKS {
             if let Some(mark) = &mark {
                 let (machine, path) = (name_of(mark), device.path());
-                tracing::warn!(machine, path, "served the pool last and did not release it");
+                tracing::warn!(
+                    server = machine,
+                    path,
+                    "served the pool last and did not release it"
+                );
             }
             return Ok(mark);
         }
