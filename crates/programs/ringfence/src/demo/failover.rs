@@ -1,9 +1,11 @@
 //! `ringfence demo --failover`: two servers and a witness on this machine. Every outcome is checked.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use api::failure::Failure;
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use serde_json::Value;
 
 use super::daemon::Daemon;
@@ -24,20 +26,37 @@ struct Machine {
     name: &'static str,
     portal: SocketAddr,
     link: SocketAddr,
+    /// They keep other programs from the two ports.
+    _held: [OwnedFd; 2],
+}
+
+/// A free port, and a socket that holds it without listening. A daemon can listen there, because it too sets `SO_REUSEADDR`.
+fn hold_port(ip: [u8; 4]) -> std::io::Result<(SocketAddr, OwnedFd)> {
+    let socket = net::socket_with(
+        AddressFamily::INET,
+        SocketType::STREAM,
+        SocketFlags::CLOEXEC,
+        None,
+    )?;
+    net::bind(&socket, &SocketAddr::from((ip, 0)))?;
+    net::sockopt::set_socket_reuseaddr(&socket, true)?;
+    Ok((net::getsockname(&socket)?.try_into()?, socket))
 }
 
 impl Machine {
-    /// The daemons restart, so their ports are chosen first. Each machine has a loopback address of its own, where no outgoing
-    /// connection takes the port meanwhile.
+    /// The daemons restart, so their ports are chosen first.
     fn new(name: &'static str, host: u8) -> Result<Self, Failure> {
-        let free = || {
-            let listen = || TcpListener::bind(SocketAddr::from(([127, 0, 34, host], 0)));
-            let (first, second) = (listen()?, listen()?);
-            Ok::<_, std::io::Error>((first.local_addr()?, second.local_addr()?))
+        let hold = || {
+            hold_port([127, 0, 34, host])
+                .map_err(|error| Failure::failed(format!("no port is free: {error}")))
         };
-        let (portal, link) =
-            free().map_err(|error| Failure::failed(format!("no port is free: {error}")))?;
-        Ok(Self { name, portal, link })
+        let ((portal, first), (link, second)) = (hold()?, hold()?);
+        Ok(Self {
+            name,
+            portal,
+            link,
+            _held: [first, second],
+        })
     }
 
     fn start<'a>(&self, stage: &'a Stage) -> Result<Daemon<'a>, Failure> {
