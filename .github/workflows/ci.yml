@@ -39,6 +39,9 @@ jobs:
         with:
           tool: cargo-nextest
       - run: .ci/run
+      # A full disk fails many tests at once.
+      - if: failure()
+        run: df -h . /tmp
 
   dependencies:
     runs-on: ubuntu-latest
