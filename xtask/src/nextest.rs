@@ -106,6 +106,8 @@ pub fn ensure_installed() -> Result<String> {
 /// When a test fails or the set does not finish. The message has what the failed tests printed.
 pub fn run(set: Set, seed: u64) -> Result<Report> {
     let mut nextest = set.nextest("run");
+    // The environment could allow retries, which hide a test that fails sometimes.
+    nextest.arg("--retries=0");
     // A test that skips itself says so in its output.
     nextest.args(["--status-level=pass", "--success-output=immediate"]);
     nextest.args(["--final-status-level=fail", "--failure-output=final"]);
