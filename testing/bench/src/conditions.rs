@@ -9,8 +9,9 @@ use rustix::process::Signal;
 
 use super::load::{self, Subject};
 use super::pinned::{Client, Place, SPAN_MIB, ringfence};
+use super::plan::Plan;
 use super::session::{Pattern, identity};
-use super::table::{Bar, Row};
+use super::table::{Bar, Row, grouped};
 use super::volumes::many::make_volumes;
 use super::{KIB_4, KIB_256};
 use e2e::targets::Target as _;
@@ -21,8 +22,8 @@ use tools::process::signal;
 const FAR: u64 = (10 << 20) / SPAN_MIB;
 /// What is used of it lies in runs of these lengths. For single pages the kernel's index of the cache has a path each.
 const RUNS: [(&str, u64); 2] = [("runs of 1 MiB", 1 << 20), ("single pages", 4096)];
-/// What a daemon does for its volumes it does every five seconds: a shorter run has it or not.
-const CROWDED_RUN: Duration = Duration::from_secs(16);
+/// What a daemon does for its volumes it does every five seconds: a run of this length has it once.
+const CROWDED_RUN: Duration = Duration::from_secs(5);
 const CROWDED_ROUNDS: u32 = 3;
 const BUSY_SESSIONS: u32 = 10;
 const IDLE_SESSIONS: u32 = 990;
@@ -31,14 +32,7 @@ const IDLE_SESSIONS: u32 = 990;
 ///
 /// # Errors
 /// When a daemon does not start or refuses a command.
-pub fn measure(
-    folder: &Path,
-    binary: &Path,
-    volumes: u32,
-    only: &str,
-    rounds: u32,
-    run: Duration,
-) -> Result<Vec<Row>> {
+pub fn measure(folder: &Path, binary: &Path, volumes: u32, plan: &Plan) -> Result<Vec<Row>> {
     let start = |name: &str, volume_mib| {
         // Room for the other volumes.
         let device_mib = volume_mib + (128 << 10);
@@ -82,21 +76,16 @@ pub fn measure(
     let rate_in = |run, subject: &Subject, pattern, sessions| {
         anyhow::Ok(load::run(subject, pattern, sessions, run)?.per_second)
     };
-    let rate = |subject: &Subject, pattern, sessions| rate_in(run, subject, pattern, sessions);
+    let rate = |subject: &Subject, pattern, sessions| rate_in(plan.run, subject, pattern, sessions);
     let mut rows = Vec::new();
     let mut beside = |measure: String,
+                      peer,
                       bar,
-                      rounds,
+                      plan: &Plan,
                       with: &dyn Fn() -> Result<f64>,
                       without: &dyn Fn() -> Result<f64>| {
-        if measure.contains(only) {
-            rows.push(Row::in_turn(
-                measure,
-                Bar::RatioAtLeast(bar),
-                rounds,
-                with,
-                without,
-            )?);
+        if plan.wants(&measure) {
+            rows.push(plan.compare(&measure, peer, Bar::RatioAtLeast(bar), with, without)?);
         }
         anyhow::Ok(())
     };
@@ -118,8 +107,9 @@ pub fn measure(
             };
             beside(
                 format!("with digests, {name}, IOPS"),
+                "no digests",
                 bar,
-                rounds,
+                plan,
                 &|| rate(&plain, digests, 1),
                 &|| rate(&plain, pattern, 1),
             )?;
@@ -129,8 +119,9 @@ pub fn measure(
             format!(
                 "{IDLE_SESSIONS} idle sessions, random 4 KiB {what}, {BUSY_SESSIONS} sessions of depth 4, IOPS"
             ),
+            "none idle",
             0.95,
-            rounds,
+            plan,
             &|| {
                 let _idle = idle_sessions(&plain)?;
                 rate(&plain, few, BUSY_SESSIONS)
@@ -138,21 +129,26 @@ pub fn measure(
             &|| rate(&plain, few, BUSY_SESSIONS),
         )?;
         beside(
-            format!("{volumes} other volumes, random 4 KiB {what}, depth 32, IOPS"),
+            format!(
+                "{} other volumes, random 4 KiB {what}, depth 32, IOPS",
+                grouped(volumes.into())
+            ),
+            "no other volume",
             0.95,
-            rounds.min(CROWDED_ROUNDS),
+            &plan.at_most(CROWDED_ROUNDS),
             &|| {
                 signal(crowded_pid, Signal::CONT)?;
-                let measured = rate_in(run.max(CROWDED_RUN), &crowded, deep, 1);
+                let measured = rate_in(plan.run.max(CROWDED_RUN), &crowded, deep, 1);
                 signal(crowded_pid, Signal::STOP).and(measured)
             },
-            &|| rate_in(run.max(CROWDED_RUN), &plain, deep, 1),
+            &|| rate_in(plan.run.max(CROWDED_RUN), &plain, deep, 1),
         )?;
         for ((_, subject), (runs, run_bytes)) in long.iter().zip(RUNS) {
             beside(
                 format!("10 TiB used in {runs}, random 4 KiB {what}, depth 32, IOPS"),
+                "256 MiB",
                 0.95,
-                rounds,
+                plan,
                 &|| rate(subject, far(deep, run_bytes), 1),
                 &|| rate(&plain, deep, 1),
             )?;

@@ -1,64 +1,145 @@
 //! Writes results into the marked blocks of `docs/benchmarks.md` and `README.md`. The text around the blocks is written by hand.
-//! Tables that were not measured are read from the page and kept. The headline table and the README are derived from the tables.
+//! The page is the only store of results. The README's table is derived from it.
 
 mod markdown;
-mod results;
-pub mod topics;
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use tools::process::{command, run};
 
-use super::table::Row;
-use results::Results;
-pub use results::Setup;
-use tools::process::run;
-use topics::Topic;
+use crate::parts::{HEADLINES, Part};
+use crate::table::{DETAIL, Row};
+use markdown::{Column, LEFT, RIGHT};
 
 /// The files, from the root of the checkout.
 pub const PAGE: &str = "docs/benchmarks.md";
 pub const README: &str = "README.md";
 
-/// The rows of one table.
+/// The keys of the blocks that belong to no part.
+const HARDWARE: &str = "hardware";
+const HEADLINE: &str = "headline";
+
+const COLUMNS: [Column; 6] = [
+    ("measure", LEFT),
+    ("ringfence", RIGHT),
+    ("compared with", LEFT),
+    ("its result", RIGHT),
+    ("ratio", RIGHT),
+    ("spread", RIGHT),
+];
+
+/// The results of one part.
 #[derive(Debug)]
-pub struct Measured {
-    pub topic: Topic,
-    pub rows: Vec<Row>,
+pub struct Measured<'a> {
+    pub part: Part,
+    pub rows: &'a [Row],
+    /// The options of the command besides `--part`, each with a space before it.
+    pub options: &'a str,
+    /// Name and version of the other programs. The page names those that a row compares with.
+    pub versions: &'a [(&'a str, String)],
 }
 
-/// Replaces the measured tables in the page, and updates the headline table and the README.
+/// Replaces the block of one part, and updates the README. All figures of the page are from one computer: if `hardware` is
+/// not that of the page, the other tables are removed.
 ///
 /// # Errors
 /// When a file cannot be read or written, or lacks a block.
-pub fn write(repository: &Path, setup: &Setup, measured: &[Measured]) -> Result<()> {
-    let mut results = read_results(repository)?;
-    for table in measured {
-        results.set(table.topic, setup, &table.rows);
-    }
-    for (name, text) in files(repository, &results)? {
+pub fn write(repository: &Path, hardware: &str, measured: &Measured) -> Result<()> {
+    let mut page = on_hardware(read(repository, PAGE)?, hardware)?;
+    markdown::replace(&mut page, &measured.part.name(), &measured.block()).context(PAGE)?;
+    let readme = with_headlines(read(repository, README)?, &page)?;
+    for (name, text) in [(PAGE, page), (README, readme)] {
         let path = repository.join(name);
         std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
     }
     Ok(())
 }
 
-/// Fails before half an hour of measuring rather than after it.
+/// Whether the page's figures are from this hardware. It also checks the blocks, so that a run fails before it measures.
 ///
 /// # Errors
 /// When a file cannot be read, or lacks a block.
-pub fn check(repository: &Path) -> Result<()> {
-    files(repository, &read_results(repository)?).map(drop)
+pub fn is_of_hardware(repository: &Path, hardware: &str) -> Result<bool> {
+    let page = read(repository, PAGE)?;
+    for part in Part::all() {
+        markdown::block(&page, &part.name()).context(PAGE)?;
+    }
+    with_headlines(read(repository, README)?, &page)?;
+    Ok(markdown::block(&page, HARDWARE)?.trim() == hardware)
 }
 
-fn read_results(repository: &Path) -> Result<Results> {
-    Results::parse(&read(repository, PAGE)?).context(PAGE)
+fn on_hardware(mut page: String, hardware: &str) -> Result<String> {
+    if markdown::block(&page, HARDWARE).context(PAGE)?.trim() != hardware {
+        markdown::replace(&mut page, HARDWARE, &format!("{hardware}\n"))?;
+        for name in Part::all().map(Part::name) {
+            let absent = format!(
+                "No figures are published. `cargo xtask bench --part {name}` measures them.\n"
+            );
+            markdown::replace(&mut page, &name, &absent).context(PAGE)?;
+        }
+    }
+    Ok(page)
 }
 
-/// The name of each file, and its text with these results.
-fn files(repository: &Path, results: &Results) -> Result<[(&'static str, String); 2]> {
-    let page = results.page(&read(repository, PAGE)?).context(PAGE)?;
-    let readme = results.readme(&read(repository, README)?).context(README)?;
-    Ok([(PAGE, page), (README, readme)])
+impl Measured<'_> {
+    /// A table of the comparisons, a table of the other figures, and the command.
+    fn block(&self) -> String {
+        let rows: Vec<_> = self
+            .rows
+            .iter()
+            .filter(|row| !row.measure.starts_with(DETAIL))
+            .collect();
+        let mut text = String::new();
+        for (is_compared, columns) in [(true, &COLUMNS[..]), (false, &COLUMNS[..2])] {
+            let chosen = rows
+                .iter()
+                .filter(|row| row.comparison().is_some() == is_compared);
+            let cells: Vec<_> = chosen.map(|row| row.cells()).collect();
+            if !cells.is_empty() {
+                text += &(markdown::table(columns, cells) + "\n");
+            }
+        }
+        text += &format!(
+            "`cargo xtask bench --part {}{}`",
+            self.part.name(),
+            self.options
+        );
+        let rounds = rows
+            .iter()
+            .map(|row| row.ours.len())
+            .filter(|rounds| *rounds > 1);
+        match rounds.clone().min().zip(rounds.max()) {
+            Some((least, most)) if least == most => text += &format!(", {most} rounds"),
+            Some((least, most)) => text += &format!(", {least} to {most} rounds"),
+            None => {}
+        }
+        for (name, version) in self.versions {
+            if rows.iter().any(|row| row.peer.starts_with(name)) {
+                text += &format!(", {name} {version}");
+            }
+        }
+        text + ".\n"
+    }
+}
+
+/// A headline without a row is left out, because the parts are written one after the other.
+fn with_headlines(mut readme: String, page: &str) -> Result<String> {
+    let mut rows = Vec::new();
+    for headline in HEADLINES {
+        let block = markdown::block(page, &headline.part.name()).context(PAGE)?;
+        if let Some(mut cells) = markdown::rows::<6>(block).find(|cells| cells[0] == headline.row) {
+            cells[0] = headline.name.to_owned();
+            rows.push(cells);
+        }
+    }
+    let hardware = markdown::block(page, HARDWARE).context(PAGE)?.trim();
+    let table = markdown::table(&COLUMNS, rows);
+    let text = format!(
+        "{table}\nHigher is better. Each row shows the fastest peer that was measured.\n{hardware}\n"
+    );
+    markdown::replace(&mut readme, HEADLINE, &text).context(README)?;
+    Ok(readme)
 }
 
 fn read(repository: &Path, name: &str) -> Result<String> {
@@ -66,32 +147,37 @@ fn read(repository: &Path, name: &str) -> Result<String> {
     std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// Describes the machine and its software, to follow "Measured on a".
+/// The sentence that describes this computer, and the file system of `disk`.
 ///
 /// # Errors
 /// When the system does not report them.
-pub fn machine(place: &Path) -> Result<String> {
+pub fn hardware(disk: &Path) -> Result<String> {
     let processors = std::fs::read_to_string("/proc/cpuinfo")?;
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
-    let file_system = run(std::process::Command::new("df")
-        .arg("--output=fstype")
-        .arg(place))?;
-    let tgt = run(std::process::Command::new("tgtadm").arg("--version"))?;
-    let file_system = file_system.lines().last().unwrap_or_default().trim();
-    ensure!(!file_system.is_empty(), "df names no file system");
     Ok(format!(
-        "{}machine with {} processors ({}), Linux {}, {file_system}, tgt {}",
+        "Measured on a {} with {} processors ({}), Linux {} and {}.",
         if field(&processors, "flags").contains(" hypervisor") {
-            "virtual "
+            "virtual computer"
         } else {
-            ""
+            "computer"
         },
         std::thread::available_parallelism()?,
         field(&processors, "model name"),
         // What distributions add says nothing to others.
         kernel.trim().split('-').next().unwrap_or_default(),
-        tgt.trim(),
+        file_system(disk)?,
     ))
+}
+
+/// The type of the file system that `folder` is on.
+///
+/// # Errors
+/// When `df` does not say.
+pub fn file_system(folder: &Path) -> Result<String> {
+    let printed = run(command("df", ["--output=fstype"]).arg(folder))?;
+    let name = printed.lines().last().unwrap_or_default().trim();
+    ensure!(!name.is_empty(), "df names no file system");
+    Ok(name.to_owned())
 }
 
 /// The first value of this name in `/proc/cpuinfo`; other architectures have other names.
@@ -103,28 +189,11 @@ fn field<'a>(processors: &'a str, name: &str) -> &'a str {
 
 #[cfg(test)]
 mod tests {
-    use super::super::table::Bar;
-    use super::topics::{HEADLINES, ISCSI, METRICS};
-    use super::*;
     use tools::checkout::root;
 
-    fn row(measure: &str, ours: &[f64]) -> Row {
-        Row {
-            measure: measure.into(),
-            ours: ours.to_vec(),
-            theirs: vec![10.0; ours.len()],
-            limit: Vec::new(),
-            bar: Bar::RatioAtLeast(5.0),
-        }
-    }
+    use super::*;
 
-    fn setup() -> Setup {
-        Setup {
-            machine: "machine of this test".into(),
-            options: "`--rounds 3 --seconds 1`".into(),
-            evicted_pages: 0,
-        }
-    }
+    const OTHER_HARDWARE: &str = "Measured on the computer of this test.";
 
     fn copy_of_the_files() -> tempfile::TempDir {
         let copy = tempfile::tempdir().unwrap();
@@ -135,88 +204,114 @@ mod tests {
         copy
     }
 
-    fn assert_as_generated(repository: &Path) {
-        for (name, expected) in files(repository, &read_results(repository).unwrap()).unwrap() {
-            let same = read(repository, name).unwrap() == expected;
-            assert!(same, "{name} should be:\n{expected}");
-        }
-    }
-
-    #[test]
-    fn readme_and_headlines_agree_with_the_tables_of_the_page() {
-        assert_as_generated(root());
-    }
-
-    #[test]
-    fn every_headline_has_its_row() {
-        let page = read(root(), PAGE).unwrap();
-        let headlines = markdown::block(&page, "headline").unwrap();
-        assert_eq!(markdown::rows::<1>(headlines).count(), 10);
-        assert!(!headlines.contains(results::NOT_MEASURED), "{headlines}");
-    }
-
-    #[test]
-    fn a_partial_run_keeps_the_other_tables_and_updates_headlines_and_readme() {
-        let copy = copy_of_the_files();
-        let rows = vec![
-            row(HEADLINES[0].row, &[20.0, 30.0, 50.0]),
-            row("… client CPU per command, µs", &[1.0]),
-            row("once", &[20.0]),
+    fn write_part(repository: &Path, hardware: &str, part: Part) -> Result<()> {
+        let rows = [
+            Row::beside(
+                HEADLINES[0].row,
+                &[20.0, 30.0, 50.0],
+                "SPDK (aio)",
+                &[10.0; 3],
+            ),
+            Row::beside("… only printed", &[1.0], "tgt", &[1.0]),
+            Row::alone("start, s", &[2.0]),
         ];
-        write(copy.path(), &setup(), &[Measured { topic: ISCSI, rows }]).unwrap();
-        assert_as_generated(copy.path());
+        let versions = [("SPDK", "1.2".to_owned()), ("tgt", "3.4".to_owned())];
+        let measured = Measured {
+            part,
+            rows: &rows,
+            options: " --seconds 2",
+            versions: &versions,
+        };
+        write(repository, hardware, &measured)
+    }
 
-        let [before, after] = [root(), copy.path()].map(|place| read(place, PAGE).unwrap());
-        assert_eq!(
-            markdown::block(&after, ISCSI.key).unwrap(),
-            "\n| measure | ringfence | tgt | ratio | spread |\n| --- | ---: | ---: | ---: | ---: |\n\
-             | random 4 KiB reads, depth 32, IOPS | 30.0 | 10.0 | 3.00x | 2.50 to 4.00 |\n\
-             | once | 20.0 | 10.0 | 2.00x | one run |\n\nMeasured with [setup 1](#setups).\n\n"
-        );
-        let setups = |page: &str, key| {
-            let block = markdown::block(page, key).unwrap();
-            let all = markdown::rows::<4>(markdown::block(page, "setups").unwrap());
-            let named = all.filter(|row| block.contains(&format!("[setup {}]", row[0])));
-            named.map(|row| row[1..].to_vec()).collect::<Vec<_>>()
-        };
-        let cells = |page: &str, key| {
-            markdown::rows::<6>(markdown::block(page, key).unwrap()).collect::<Vec<_>>()
-        };
-        for Topic { key, .. } in topics::ALL.into_iter().filter(|topic| *topic != ISCSI) {
-            assert_eq!(cells(&after, key), cells(&before, key), "{key}");
-            assert_eq!(setups(&after, key), setups(&before, key), "{key}");
-        }
-        let headline = format!("| {} | 30.0 | tgt | 10.0 | 3.00x |", HEADLINES[0].name);
-        assert!(after.contains(&format!("{headline} 2.50 to 4.00 |\n")));
-        let readme = read(copy.path(), README).unwrap();
-        assert!(readme.contains(&format!("{headline}\n")));
-        assert!(readme.contains("Measured on a machine of this test.\n"));
+    fn block(repository: &Path, file: &str, key: &str) -> String {
+        markdown::block(&read(repository, file).unwrap(), key)
+            .unwrap()
+            .to_owned()
     }
 
     #[test]
-    fn a_run_of_everything_leaves_only_its_own_setup() {
+    fn the_readme_agrees_with_the_page() {
+        let readme = read(root(), README).unwrap();
+        let expected = with_headlines(readme.clone(), &read(root(), PAGE).unwrap()).unwrap();
+        assert_eq!(
+            markdown::block(&readme, HEADLINE).unwrap(),
+            markdown::block(&expected, HEADLINE).unwrap()
+        );
+    }
+
+    #[test]
+    fn every_published_ratio_is_the_quotient_of_its_values_and_within_its_spread() {
+        let number = |text: &str| text.replace(',', "").parse::<f64>().unwrap();
+        let page = read(root(), PAGE).unwrap();
+        let rows = markdown::rows::<6>(&page).filter(|cells| cells[4].ends_with('x'));
+        for [measure, ours, _, theirs, ratio, spread] in rows {
+            let ratio = ratio.trim_end_matches('x');
+            let decimals = ratio.split_once('.').unwrap().1.len();
+            let quotient = number(&ours) / number(&theirs);
+            assert_eq!(ratio, format!("{quotient:.decimals$}"), "{measure}");
+            if let Some((low, high)) = spread.split_once(" to ") {
+                assert!(
+                    (number(low)..=number(high)).contains(&number(ratio)),
+                    "{measure}"
+                );
+            }
+            let unit = measure.rsplit(", ").next().unwrap();
+            let is_rate = ["IOPS", "MiB/s"].contains(&unit) || unit.contains("per ");
+            assert!(is_rate, "higher must be better: {measure}");
+        }
+    }
+
+    #[test]
+    fn a_part_replaces_its_own_block_and_its_rows_of_the_readme() {
         let copy = copy_of_the_files();
-        let measured = topics::ALL.map(|topic| Measured {
-            topic,
-            rows: vec![row("reads", &[20.0, 30.0])],
-        });
-        write(copy.path(), &setup(), &measured).unwrap();
-        let page = read(copy.path(), PAGE).unwrap();
-        let setups = markdown::block(&page, "setups").unwrap();
-        assert_eq!(markdown::rows::<1>(setups).count(), 1);
-        assert!(!page.contains("which was disturbed"));
+        let hardware = block(root(), PAGE, HARDWARE);
+        assert!(is_of_hardware(copy.path(), hardware.trim()).unwrap());
+        write_part(copy.path(), hardware.trim(), Part::Cached).unwrap();
+        let cells = "| 30.0 | SPDK (aio) | 10.0 | 3.00x | 2.00 to 5.00 |\n";
+        assert_eq!(
+            block(copy.path(), PAGE, "cached"),
+            format!(
+                "\n| measure | ringfence | compared with | its result | ratio | spread |\n\
+                 | --- | ---: | --- | ---: | ---: | ---: |\n| {} {cells}\n\
+                 | measure | ringfence |\n| --- | ---: |\n| start, s | 2.0 |\n\n\
+                 `cargo xtask bench --part cached --seconds 2`, 3 rounds, SPDK 1.2.\n\n",
+                HEADLINES[0].row
+            )
+        );
+        for name in Part::all()
+            .filter(|part| *part != Part::Cached)
+            .map(Part::name)
+        {
+            assert_eq!(block(copy.path(), PAGE, &name), block(root(), PAGE, &name));
+        }
+        let headlines = block(copy.path(), README, HEADLINE);
+        assert!(headlines.contains(&format!("| {} {cells}", HEADLINES[0].name)));
+    }
+
+    #[test]
+    fn no_figure_of_other_hardware_remains() {
+        let copy = copy_of_the_files();
+        write_part(copy.path(), "Measured on an older computer.", Part::Cached).unwrap();
+        assert!(!is_of_hardware(copy.path(), OTHER_HARDWARE).unwrap());
+        write_part(copy.path(), OTHER_HARDWARE, Part::Many).unwrap();
+        for part in Part::all() {
+            let block = block(copy.path(), PAGE, &part.name());
+            assert_eq!(block.contains('|'), part == Part::Many, "{block}");
+            assert!(block.contains(&format!("--part {}", part.name())));
+        }
+        let headlines = block(copy.path(), README, HEADLINE);
+        assert_eq!(markdown::rows::<1>(&headlines).count(), 0);
+        assert!(headlines.contains(OTHER_HARDWARE));
     }
 
     #[test]
     fn nothing_is_written_if_the_readme_has_no_block() {
         let copy = copy_of_the_files();
         std::fs::write(copy.path().join(README), "no markers").unwrap();
-        check(copy.path()).unwrap_err();
-        let measured = Measured {
-            topic: METRICS,
-            rows: vec![row("reads", &[20.0])],
-        };
-        write(copy.path(), &setup(), &[measured]).unwrap_err();
+        is_of_hardware(copy.path(), OTHER_HARDWARE).unwrap_err();
+        write_part(copy.path(), OTHER_HARDWARE, Part::Many).unwrap_err();
         assert_eq!(
             read(copy.path(), PAGE).unwrap(),
             read(root(), PAGE).unwrap()

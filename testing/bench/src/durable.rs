@@ -1,136 +1,82 @@
-//! Writes that are on the disk when they are answered: volumes with `--writes durable`, tgt with the same promise, and fio.
+//! Writes that are on the disk when they are acknowledged: a volume with `--writes durable`, tgt with the same promise, and fio.
+//! SPDK's iSCSI target cannot make that promise: it opens no file with `O_DSYNC`, and ignores FUA.
 
 use std::path::Path;
-use std::time::Duration;
 
-use anyhow::{Context as _, Result};
-
-use super::fio;
-use super::load::{self, Subject};
-use super::process_cost::Source;
-use super::session::Pattern;
-use super::table::{Bar, Row};
+use anyhow::Result;
 use e2e::targets::ringfence::Ringfence;
 use e2e::targets::tgt::Tgt;
 use e2e::targets::{Target, loopback_portals};
 use tools::packages::ensure_installed;
 
-const VOLUME_MIB: u32 = 256;
-const SPAN_BYTES: u64 = (VOLUME_MIB as u64) << 20;
+use crate::load::{self, Subject};
+use crate::plan::Plan;
+use crate::session::Pattern;
+use crate::table::{Bar, Row};
+use crate::volumes::{add_direct_device, create_volume};
+use crate::{fio, locked};
 
-struct Workload {
-    name: &'static str,
-    length_bytes: u32,
-    sessions: u32,
-    depth: u32,
-    /// Beside tgt.
-    bar: Bar,
-}
+const VOLUME_MIB: u64 = 256;
+const SPAN_BYTES: u64 = VOLUME_MIB << 20;
 
-const WORKLOADS: [Workload; 4] = [
-    Workload {
-        name: "durable 4 KiB writes, depth 1",
-        length_bytes: 4096,
-        sessions: 1,
-        depth: 1,
-        bar: Bar::None,
-    },
-    Workload {
-        name: "durable 4 KiB writes, depth 32",
-        length_bytes: 4096,
-        sessions: 1,
-        depth: 32,
-        bar: Bar::RatioAtLeast(2.0),
-    },
-    Workload {
-        name: "durable 4 KiB writes, 8 sessions of depth 4",
-        length_bytes: 4096,
-        sessions: 8,
-        depth: 4,
-        bar: Bar::None,
-    },
-    Workload {
-        name: "durable 64 KiB writes, depth 8",
-        length_bytes: 64 << 10,
-        sessions: 1,
-        depth: 8,
-        bar: Bar::None,
-    },
+/// Name, length in KiB, sessions, depth, and the bar beside tgt.
+const WORKLOADS: [(&str, u32, u32, u32, Bar); 4] = [
+    ("4 KiB writes, depth 1", 4, 1, 1, Bar::None),
+    ("4 KiB writes, depth 32", 4, 1, 32, Bar::RatioAtLeast(2.0)),
+    ("4 KiB writes, 8 sessions of depth 4", 4, 8, 4, Bar::None),
+    ("64 KiB writes, depth 8", 64, 1, 8, Bar::None),
 ];
 
 /// Measures in alternating runs.
 ///
 /// # Errors
 /// When a target does not start or refuses a command.
-pub fn measure(
-    folder: &Path,
-    binary: &Path,
-    only: &str,
-    rounds: u32,
-    run: Duration,
-) -> Result<Vec<Row>> {
-    let mut ours = Ringfence::new(binary, &folder.join("ringfence"), loopback_portals(1)?)?;
-    let tgt = Tgt::new(&folder.join("tgt"), loopback_portals(1)?)?;
-    let mut tgt = tgt.with_backing_flags("sync");
-    let [ours_subject, tgt_subject] = [&mut ours as &mut dyn Target, &mut tgt].map(subject);
-    let (ours_subject, tgt_subject) = (ours_subject?, tgt_subject?);
-    ours.cli_ok(&["volume", "set", "bench", "--writes", "durable"])?;
+pub fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     ensure_installed("fio")?;
-    let plain = folder.join("plain");
-    std::fs::write(&plain, vec![1; SPAN_BYTES as usize])?;
-    std::fs::File::open(&plain)?.sync_all()?;
-    for subject in [&ours_subject, &tgt_subject] {
-        load::fill(subject, 256 << 10, 8, SPAN_BYTES)?;
-    }
+    let mut daemon = Ringfence::new(binary, &folder.join("ringfence"), loopback_portals(1)?)?;
+    daemon.start()?;
+    add_direct_device(&daemon, "disk", VOLUME_MIB + 64)?;
+    let ours = create_volume(&daemon, "bench", VOLUME_MIB, &["--writes", "durable"])?;
+    load::fill(&ours, 256 << 10, 8, SPAN_BYTES)?;
+
+    let files = ["direct", "cached"].map(|name| folder.join(format!("{name}.img")));
+    let tgt = |file: &Path, flags| {
+        let mut tgt =
+            Tgt::new(&file.with_extension("tgt"), loopback_portals(1)?)?.with_backing_flags(flags);
+        tgt.start()?;
+        std::fs::File::create(file)?.set_len(SPAN_BYTES)?;
+        let lun = tgt.add_backing_file(file, 512)?;
+        let subject = Subject::of(&tgt, lun)?;
+        load::fill(&subject, 256 << 10, 8, SPAN_BYTES)?;
+        anyhow::Ok((tgt, subject))
+    };
+    let (_direct, direct) = tgt(&files[0], "direct:sync")?;
+    let (_cached, cached) = tgt(&files[1], "sync")?;
+    let _locked = locked::lock(&files[1])?;
+
     let mut rows = Vec::new();
-    for workload in WORKLOADS.iter().filter(|w| w.name.contains(only)) {
-        eprintln!("{}", workload.name);
+    for (name, length_kib, sessions, depth, bar) in WORKLOADS {
+        if !plan.wants(name) {
+            continue;
+        }
+        eprintln!("{name}");
         let pattern = Pattern {
             write: true,
-            length_bytes: workload.length_bytes,
-            depth: workload.depth,
+            length_bytes: length_kib << 10,
+            depth,
             ..Pattern::reads(SPAN_BYTES)
         };
-        let [mut rates, mut others, mut limits] = [const { Vec::new() }; 3];
-        for _ in 0..rounds {
-            for (rates, subject) in [(&mut rates, &ours_subject), (&mut others, &tgt_subject)] {
-                rates.push(load::run(subject, pattern, workload.sessions, run)?.per_second);
-            }
-            limits.push(fio::rate(
-                &plain,
-                pattern,
-                workload.sessions,
-                run,
-                "--sync=dsync",
-            )?);
-        }
-        rows.push(Row {
-            measure: format!("{}, IOPS", workload.name),
-            ours: rates.clone(),
-            theirs: others,
-            limit: limits.clone(),
-            bar: workload.bar,
-        });
-        rows.push(Row {
-            measure: "… compared with fio (O_DSYNC), IOPS".into(),
-            ours: rates,
-            theirs: limits,
-            limit: Vec::new(),
-            bar: Bar::RatioAtLeast(0.95),
-        });
+        let rates = plan.in_turn(4, |side| match [&ours, &direct, &cached].get(side) {
+            Some(subject) => Ok(load::run(subject, pattern, sessions, plan.run)?.per_second),
+            None => fio::rate(&files[0], pattern, sessions, plan.run, "--sync=dsync"),
+        })?;
+        let measure = format!("{name}, IOPS");
+        let peers = ["tgt (direct)", "tgt (page cache)"]
+            .into_iter()
+            .zip(&rates[1..]);
+        rows.push(Row::beside_fastest(&measure, &rates[0], peers).with_bar(bar));
+        let disk = Row::beside(&measure, &rates[0], "fio, no network", &rates[3]);
+        rows.push(disk.with_bar(Bar::RatioAtLeast(0.95)));
     }
-    ours.kill()?;
-    tgt.kill()?;
     Ok(rows)
-}
-
-fn subject(target: &mut dyn Target) -> Result<Subject> {
-    target.start()?;
-    let lun = target.create_volume("bench", VOLUME_MIB, 512)?;
-    Ok(Subject {
-        portal: target.portals()[0],
-        name: target.name().into(),
-        lun,
-        cost: Source::Process(target.pid().context("the target runs")?),
-    })
 }

@@ -1,18 +1,22 @@
-//! How long it takes to fence a machine on very many volumes: `ringfence fence` beside loops on tgt. fence_scsi sends PREEMPT
-//! AND ABORT, which tgt does not know: the loops send PREEMPT, which is less work, and tgt makes nothing durable.
+//! How fast a guest is fenced on very many volumes: `ringfence fence` beside loops on tgt and SPDK. fence_scsi sends PREEMPT AND
+//! ABORT, which neither implements. The loops send PREEMPT, which is less work, and neither peer makes it durable.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use initiator::{Config, ReservationType, Session};
 use scsi::Lun;
 use serde_json::{Value, json};
 
-use super::table::{Bar, Row};
+use super::plan::Plan;
+use super::reservations::{SPDK, TGT};
+use super::spdk::{Disk, LUNS_OF_A_TARGET, Spdk};
+use super::table::{Bar, Row, grouped};
+use super::volumes::add_direct_device;
 use e2e::targets::ringfence::Ringfence;
 use e2e::targets::tgt::Tgt;
 use e2e::targets::{Target, loopback_portals};
@@ -22,8 +26,6 @@ const TYPE: ReservationType = ReservationType::WriteExclusiveRegistrantsOnly;
 const SURVIVOR: (&str, u64) = ("iqn.2026-11.dev.ringfence:survivor", 0xa1);
 const VICTIM: (&str, u64) = ("iqn.2026-11.dev.ringfence:victim", 0xb2);
 const DEVICES: [&str; 3] = ["d1", "d2", "d3"];
-const MILLISECONDS_FOR_A_THOUSAND: f64 = 1000.0;
-const TIMES_FASTER: f64 = 0.1;
 
 /// Arguments of the one command of the loop, as fence_scsi runs sg_persist.
 #[derive(clap::Args)]
@@ -38,7 +40,7 @@ pub struct Once {
 /// # Errors
 /// When the target refuses.
 pub fn once(arguments: &Once) -> Result<()> {
-    let lun = Lun::new(arguments.lun).context("a LUN below 16384")?;
+    let lun = lun(arguments.lun.into())?;
     let mut session = login(arguments.portal, &arguments.target, SURVIVOR.0, 2)?;
     session.clear_unit_attentions(lun)?;
     session.register_and_ignore(lun, SURVIVOR.1, false)?;
@@ -55,41 +57,117 @@ fn login(portal: SocketAddr, target: &str, name: &str, qualifier: u8) -> Result<
     Ok(Session::connect(portal, config)?)
 }
 
-/// A row for each number of volumes, and one for the loop with a session that is kept.
+/// Two rows for each number of volumes: beside the fastest loop, and beside a loop that starts a process for each volume.
 ///
 /// # Errors
 /// When a target refuses.
-pub fn measure(folder: &Path, binary: &Path, numbers: &[u16], rounds: u32) -> Result<Vec<Row>> {
+pub fn measure(
+    folder: &Path,
+    binary: &Path,
+    spdk: Option<&Path>,
+    numbers: &[u16],
+    plan: &Plan,
+) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for &number in numbers {
-        eprintln!("{number} volumes");
-        let ours = ringfence(
-            &folder.join(format!("ours-{number}")),
-            binary,
-            number,
-            rounds,
-        )?;
-        let (processes, kept) = tgt(&folder.join(format!("tgt-{number}")), number, rounds)?;
-        // What a thousand volumes may take, and beside the loop.
-        let (at_most, beside) = match number {
-            1000 => (
-                Bar::AtMost(MILLISECONDS_FOR_A_THOUSAND),
-                Bar::RatioAtMost(TIMES_FASTER),
-            ),
-            _ => (Bar::None, Bar::None),
-        };
         let plural = if number == 1 { "" } else { "s" };
-        let row = |against: &str, theirs, bar| Row {
-            measure: format!("{number} volume{plural}, ms ({against})"),
-            ours: ours.clone(),
-            theirs,
-            limit: Vec::new(),
-            bar,
-        };
-        rows.push(row("loop: one process per volume", processes, beside));
-        rows.push(row("loop: one open session", kept, at_most));
+        let measure = format!(
+            "{} volume{plural}, volumes per second",
+            grouped(number.into())
+        );
+        eprintln!("{measure}");
+        let rates = rates(&folder.join(number.to_string()), binary, spdk, number, plan)?;
+        let fastest = Row::beside_fastest(
+            &measure,
+            &rates[0],
+            [TGT, SPDK].into_iter().zip(&rates[2..]),
+        );
+        let processes = Row::beside(
+            &measure,
+            &rates[0],
+            "tgt, not durable, a process per volume",
+            &rates[1],
+        );
+        rows.extend(match number {
+            1000 => [
+                fastest.with_bar(Bar::AtLeast(1000.0)),
+                processes.with_bar(Bar::RatioAtLeast(10.0)),
+            ],
+            _ => [fastest, processes],
+        });
     }
     Ok(rows)
+}
+
+/// Volumes per second of ringfence, of tgt with a process for each volume, of tgt with an open session, and of SPDK.
+fn rates(
+    folder: &Path,
+    binary: &Path,
+    spdk: Option<&Path>,
+    number: u16,
+    plan: &Plan,
+) -> Result<Vec<Vec<f64>>> {
+    let (daemon, our_luns) = ringfence(&folder.join("ringfence"), binary, number)?;
+    let mut tgt = Tgt::new(&folder.join("tgt"), loopback_portals(1)?)?.with_io_threads(1);
+    tgt.start()?;
+    let tgt_luns =
+        (0..number).map(|index| lun(tgt.create_volume(&format!("v{index}"), 1, 512)?.into()));
+    let tgt_luns = tgt_luns.collect::<Result<_>>()?;
+    let disks = vec![Disk::Null; number.into()];
+    let spdk = spdk.map(|programs| Spdk::iscsi(&folder.join("spdk"), programs, &disks));
+    let spdk = spdk.transpose()?;
+
+    let mut ours = [Pair::new(daemon.portals()[0], daemon.name(), our_luns)?];
+    let mut on_tgt = [Pair::new(tgt.portals()[0], tgt.name(), tgt_luns)?];
+    let mut on_spdk = Vec::new();
+    if let Some(spdk) = &spdk {
+        for (target, disks) in disks.chunks(LUNS_OF_A_TARGET).enumerate() {
+            let luns = (0..disks.len() as u64).map(lun).collect::<Result<_>>()?;
+            on_spdk
+                .push(spdk.running(|| Pair::new(spdk.portal, &spdk.subject(target).name, luns))?);
+        }
+    }
+    let program = std::env::current_exe()?;
+    plan.in_turn(3 + usize::from(spdk.is_some()), |side| {
+        match (side, &spdk) {
+            (0, _) => {
+                let rate = rate(&mut ours, |_| {
+                    let done = daemon.cli_json(&["fence", "d", "victim"])?;
+                    ensure!(
+                        done["proven"] == "reservation" && done["not_served"] == json!([]),
+                        "{done}"
+                    );
+                    Ok(())
+                })?;
+                daemon.cli_ok(&["unfence", "d", "victim"]).map(|_| rate)
+            }
+            (1, _) => rate(&mut on_tgt, |pair| {
+                pair.luns.iter().try_for_each(|lun| {
+                    let mut once = std::process::Command::new(&program);
+                    once.arg("fence-once").arg(tgt.portals()[0].to_string());
+                    run(once.arg(tgt.name()).arg(lun.number().to_string())).map(drop)
+                })
+            }),
+            (3, Some(spdk)) => spdk.running(|| rate(&mut on_spdk, Pair::preempt)),
+            _ => rate(&mut on_tgt, Pair::preempt),
+        }
+    })
+}
+
+fn lun(number: u64) -> Result<Lun> {
+    Lun::new(u16::try_from(number)?).context("a LUN below 16384")
+}
+
+/// Registers the victim, times `fence`, and checks that the victim is gone. Returns volumes per second.
+fn rate(pairs: &mut [Pair], fence: impl FnMut(&mut Pair) -> Result<()>) -> Result<f64> {
+    pairs.iter_mut().try_for_each(Pair::register_victim)?;
+    // What was written before is not what is measured.
+    rustix::fs::sync();
+    let begun = Instant::now();
+    pairs.iter_mut().try_for_each(fence)?;
+    let seconds = begun.elapsed().as_secs_f64();
+    pairs.iter_mut().try_for_each(Pair::check_gone)?;
+    Ok(pairs.iter().map(|pair| pair.luns.len()).sum::<usize>() as f64 / seconds)
 }
 
 /// Two sessions, both registered on all volumes; the survivor holds the reservations.
@@ -123,6 +201,14 @@ impl Pair {
         Ok(())
     }
 
+    /// The survivor preempts the victim on one volume after the other.
+    fn preempt(&mut self) -> Result<()> {
+        for lun in &self.luns {
+            self.survivor.preempt(*lun, SURVIVOR.1, VICTIM.1, TYPE)?;
+        }
+        Ok(())
+    }
+
     /// The victim has no registration on any volume.
     fn check_gone(&mut self) -> Result<()> {
         for lun in self.luns.clone() {
@@ -137,12 +223,14 @@ impl Pair {
     }
 }
 
-/// Seconds from the start of `ringfence fence` to its end.
-fn ringfence(folder: &Path, binary: &Path, number: u16, rounds: u32) -> Result<Vec<f64>> {
-    let mut daemon = Ringfence::new(binary, folder, loopback_portals(1)?)?;
+/// A daemon with so many volumes in one fence domain, and their LUNs.
+fn ringfence(folder: &Path, binary: &Path, number: u16) -> Result<(Ringfence, Vec<Lun>)> {
+    // The sessions answer no ping while the other targets are measured.
+    let mut daemon = Ringfence::new(binary, folder, loopback_portals(1)?)?
+        .with_arguments(&["--nop-interval", "0"]);
     daemon.start()?;
     for device in DEVICES {
-        daemon.add_device(device, "16G")?;
+        add_direct_device(&daemon, device, 16 << 10)?;
     }
     let mut control = Control::connect(&daemon)?;
     let mut luns = Vec::new();
@@ -151,8 +239,7 @@ fn ringfence(folder: &Path, binary: &Path, number: u16, rounds: u32) -> Result<V
         let create = json!({"op": "volume-create", "name": name, "size_bytes": 1 << 20,
                             "block_size_bytes": 512});
         let volume = control.ask(&create)?;
-        let lun = volume["volume"]["lun"].as_u64().context("a LUN")?;
-        luns.push(Lun::new(u16::try_from(lun)?).context("a LUN below 16384")?);
+        luns.push(lun(volume["volume"]["lun"].as_u64().context("a LUN")?)?);
     }
     let create = json!({"op": "domain-create", "name": "d", "volumes": names,
                         "quorum": {"device": "d1"}});
@@ -167,71 +254,7 @@ fn ringfence(folder: &Path, binary: &Path, number: u16, rounds: u32) -> Result<V
                             "access": "rw"}),
         )?;
     }
-    let mut pair = Pair::new(daemon.portals()[0], daemon.name(), luns)?;
-    let mut fences = Vec::new();
-    for _ in 0..rounds {
-        pair.register_victim()?;
-        settle();
-        let begun = Instant::now();
-        let done = daemon.cli_json(&["fence", "d", "victim"])?;
-        fences.push(milliseconds(begun));
-        ensure!(
-            done["proven"] == "reservation" && done["not_served"] == json!([]),
-            "{done}"
-        );
-        pair.check_gone()?;
-        daemon.cli_ok(&["unfence", "d", "victim"])?;
-    }
-    daemon.terminate()?;
-    Ok(fences)
-}
-
-fn milliseconds(since: Instant) -> f64 {
-    since.elapsed().as_secs_f64() * 1000.0
-}
-
-/// Lets what was written before go to the disk: it is not what is measured.
-fn settle() {
-    rustix::fs::sync();
-    std::thread::sleep(Duration::from_millis(200));
-}
-
-/// Milliseconds of the loop with a process a volume, and of the loop over a session that is kept.
-fn tgt(folder: &Path, number: u16, rounds: u32) -> Result<(Vec<f64>, Vec<f64>)> {
-    let mut tgt = Tgt::new(folder, loopback_portals(1)?)?.with_io_threads(1);
-    tgt.start()?;
-    let mut luns = Vec::new();
-    for index in 0..number {
-        let lun = tgt.create_volume(&format!("v{index}"), 1, 512)?;
-        luns.push(Lun::new(lun).context("a LUN below 16384")?);
-    }
-    let (portal, name) = (tgt.portals()[0], tgt.name().to_owned());
-    let mut pair = Pair::new(portal, &name, luns.clone())?;
-    let (mut processes, mut kept) = (Vec::new(), Vec::new());
-    let program = std::env::current_exe()?;
-    for _ in 0..rounds {
-        pair.register_victim()?;
-        settle();
-        let begun = Instant::now();
-        for lun in &luns {
-            let mut once = std::process::Command::new(&program);
-            once.arg("fence-once").arg(portal.to_string()).arg(&name);
-            once.arg(lun.number().to_string());
-            run(&mut once)?;
-        }
-        processes.push(milliseconds(begun));
-        pair.check_gone()?;
-        pair.register_victim()?;
-        settle();
-        let begun = Instant::now();
-        for lun in &luns {
-            pair.survivor.preempt(*lun, SURVIVOR.1, VICTIM.1, TYPE)?;
-        }
-        kept.push(milliseconds(begun));
-        pair.check_gone()?;
-    }
-    tgt.kill()?;
-    Ok((processes, kept))
+    Ok((daemon, luns))
 }
 
 /// The control socket, for very many requests.

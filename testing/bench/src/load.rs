@@ -4,12 +4,15 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use e2e::targets::Target;
 use rustix::event::epoll;
 
 use super::process_cost::{CpuTime, Source};
 use super::session::{Pattern, Session};
 
-const WARM_UP: Duration = Duration::from_millis(200);
+const WARM_UP: Duration = Duration::from_millis(100);
+/// The name of a row that shows [`Sample::per_cpu_second`].
+pub const PER_CPU_SECOND: &str = "… commands per second of the target's processor time";
 
 /// Where a target is reached, and whose time it takes.
 #[derive(Debug, Clone)]
@@ -20,15 +23,30 @@ pub struct Subject {
     pub cost: Source,
 }
 
+impl Subject {
+    /// A LUN of a running target.
+    ///
+    /// # Errors
+    /// When the target does not run.
+    pub fn of(target: &dyn Target, lun: u16) -> Result<Self> {
+        Ok(Self {
+            portal: target.portals()[0],
+            name: target.name().into(),
+            lun,
+            cost: Source::Process(target.pid().context("the target does not run")?),
+        })
+    }
+}
+
 /// What a run has shown.
 #[derive(Debug, Clone, Copy)]
 pub struct Sample {
     /// Commands a second.
     pub per_second: f64,
-    /// The target's processor time for a command, in microseconds.
-    pub cpu_us: f64,
-    /// The client's processor time for a command, in microseconds.
-    pub client_cpu_us: f64,
+    /// Commands for each second of the target's processor time.
+    pub per_cpu_second: f64,
+    /// The same for the client.
+    pub per_client_cpu_second: f64,
 }
 
 /// Runs `pattern` in `sessions` sessions for `duration`.
@@ -63,8 +81,8 @@ pub fn run(
     let done = done.max(1) as f64;
     Ok(Sample {
         per_second: done / elapsed.as_secs_f64(),
-        cpu_us: cpu as f64 / 1000.0 / done,
-        client_cpu_us: own as f64 / 1000.0 / done,
+        per_cpu_second: done * 1e9 / cpu.max(1) as f64,
+        per_client_cpu_second: done * 1e9 / own.max(1) as f64,
     })
 }
 
@@ -98,25 +116,6 @@ pub fn fill_as(subject: &Subject, pattern: Pattern) -> Result<()> {
         session.turn()?;
     }
     session.finish()
-}
-
-/// How long commands take at this rate, in microseconds: the 99.9th percentile.
-///
-/// # Errors
-/// As for [`run`].
-pub fn late_us(
-    subject: &Subject,
-    pattern: Pattern,
-    per_second: f64,
-    duration: Duration,
-) -> Result<f64> {
-    let mut session = Session::login(subject.portal, &subject.name, subject.lun, 1, pattern)?;
-    let interval = Duration::from_secs_f64(1.0 / per_second);
-    session.pace(interval, WARM_UP)?;
-    let mut taken = session.pace(interval, duration)?;
-    taken.sort_unstable();
-    let late = taken.get(taken.len() * 999 / 1000);
-    Ok(late.context("nothing was sent")?.as_secs_f64() * 1e6)
 }
 
 fn drive(sessions: &mut [Session], duration: Duration) -> Result<()> {

@@ -1,21 +1,26 @@
-//! `cargo xtask bench`: ringfence and Debian's tgt side by side, with the same client, the same kind of file and
-//! alternating runs. It prints figures with the project's bars beside them and judges nothing: the machine is shared.
-//! With `--write` the results also go into `docs/benchmarks.md` and `README.md`, without the bars.
+//! `cargo xtask bench`: ringfence beside SPDK, tgt and itself, with the same client, the same kind of file and alternating runs.
+//! It prints figures with the project's goals beside them and judges nothing. With `--write` the results also go into
+//! `docs/benchmarks.md` and `README.md`, without the goals.
 
-mod cache;
 mod canned;
 mod conditions;
 mod cores;
+mod data_path;
+mod disturbance;
 mod document;
 mod durable;
 mod fence;
 mod figures;
 mod fio;
+mod history;
 mod load;
+mod locked;
 mod memory;
 mod network;
 mod nvme;
+mod parts;
 mod pinned;
+mod plan;
 mod process_cost;
 mod reservations;
 mod servers;
@@ -31,102 +36,72 @@ mod web;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-
 use clap::Parser;
-use document::{Measured, Setup, topics};
 use e2e::packages;
-use session::Pattern;
 use tools::checkout;
+use tools::process::{self, command};
+
+use data_path::Other;
+use document::Measured;
+use parts::Part;
+use pinned::Place;
+use plan::Plan;
+use session::Pattern;
+use table::Row;
 
 const VOLUME_MIB: u32 = 1024;
+const TOLERANCE_PERCENT: u32 = 5;
+/// The kernel has nowhere to evict the files of a tmpfs to, except swap.
+const MEMORY: &str = "/dev/shm";
 
 #[derive(Parser)]
 #[command(
     name = "cargo xtask bench",
-    about = "Measure ringfence, and compare it with tgt, SPDK or another build",
+    about = "Measure ringfence, and compare it with SPDK, tgt or another build",
     args_conflicts_with_subcommands = true
 )]
 struct Arguments {
     #[command(subcommand)]
     once: Option<Once>,
-    /// Use fewer and shorter runs, for a rough check during development
+    /// A rough check during development: fewer and shorter runs, which are not repeated if they are disturbed
     #[arg(long)]
     quick: bool,
     /// Run only these parts (repeat the option for several)
     #[arg(long, value_enum, value_name = "PART")]
     part: Vec<Part>,
-    /// Run only the workloads whose name contains this text. Without --part, this selects the part `targets`
+    /// Run only the workloads whose name contains this text. Without --part, this selects the part `tgt`
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
-    /// Length of a run in seconds
+    /// Length of a run in seconds [default: 0.5]
     #[arg(long, value_name = "SECONDS")]
     seconds: Option<f64>,
-    /// Runs of each workload
+    /// Rounds of each workload [default: 9 in the parts that the README shows, otherwise 5]
     #[arg(long, value_name = "COUNT")]
     rounds: Option<u32>,
+    /// Repeat a round if other programs and the hypervisor take more than this share of the processors' time [default: 5]
+    #[arg(long, value_name = "PERCENT", conflicts_with = "quick")]
+    tolerance: Option<u32>,
     /// Measure this build of ringfence instead of building one
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
-    /// Compare with this ringfence program instead of tgt or SPDK, in the parts `targets` and `spdk`
+    /// Compare with this ringfence program instead of SPDK or tgt, in the parts `cached`, `direct`, `tgt` and `memory`
     #[arg(long, value_name = "PATH")]
     baseline: Option<PathBuf>,
-    /// Also compare with SPDK's program `iscsi_tgt` at this path. Requires two processors
-    #[arg(long, value_name = "PATH")]
+    /// The folder with SPDK's programs `iscsi_tgt`, `nvmf_tgt` and `spdk_nvme_perf`
+    #[arg(long, value_name = "FOLDER", conflicts_with = "baseline")]
     spdk: Option<PathBuf>,
-    /// Compare NVMe/TCP with SPDK's program `nvmf_tgt` at this path. Requires two processors
-    #[arg(long, value_name = "PATH", requires = "nvme_perf")]
-    nvmf_tgt: Option<PathBuf>,
-    /// The path of SPDK's program `spdk_nvme_perf`, which is the client of both targets
-    #[arg(long, value_name = "PATH", requires = "nvmf_tgt")]
-    nvme_perf: Option<PathBuf>,
-    /// Run ringfence alone, for profiling
+    /// Also measure what no target can beat, in the parts `cached`, `direct` and `tgt`: a responder without a file, or fio
+    #[arg(long)]
+    limits: bool,
+    /// Run ringfence alone in the part `tgt`, for profiling
     #[arg(long)]
     alone: bool,
-    /// Write the results to docs/benchmarks.md and README.md. Parts that do not run keep their tables. Requires an idle machine
+    /// Write each part to docs/benchmarks.md and README.md when it is measured. Parts that do not run keep their tables
     #[arg(long, conflicts_with_all = ["quick", "only", "baseline", "alone"])]
     write: bool,
-}
-
-/// A part of the bench with a table of its own.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Part {
-    /// Reads, writes, memory and reservations, compared with tgt
-    Targets,
-    /// Reads and writes on one processor, compared with SPDK (--spdk) or another build (--baseline)
-    Spdk,
-    /// NVMe/TCP on one processor, compared with SPDK (--nvmf-tgt, --nvme-perf) and with iSCSI
-    Nvme,
-    /// The cost of digests, many sessions, many volumes and a large volume. Requires two processors
-    Conditions,
-    /// The effect of earlier writes on a cached file on a disk
-    Cache,
-    /// Two processors, compared with one
-    Cores,
-    /// Writes that are on the disk when they are acknowledged, compared with tgt and fio
-    Durable,
-    /// The cost of collecting metrics. This part runs only when it is named
-    Figures,
-    /// A volume on a disk over the network, compared with that disk
-    Network,
-    /// Volumes compared with plain files, in one process
-    Layer,
-    /// Migration, new mirrors and resynchronization compared with dd, and the effect of a migration on a client
-    Moves,
-    /// Two servers and a witness, compared with a single server. Requires root
-    Servers,
-    /// Volumes with snapshots, compared with volumes without, with qcow2 and with dd
-    Snapshots,
-    /// Rate limits under overload, and pools with many tenants
-    Tenants,
-    /// The web UI in Chromium, with 10,000 volumes
-    Web,
-    /// Pools with thousands of volumes
-    Many,
-    /// Fencing a machine on many volumes, compared with loops of PREEMPT on tgt
-    Fence,
 }
 
 const KIB_4: Pattern = Pattern::reads((VOLUME_MIB as u64) << 20);
@@ -159,270 +134,229 @@ fn main() -> ExitCode {
     }
 }
 
-/// Measures and prints.
-///
-/// # Errors
-/// When a target does not start or does not do what it is asked.
+/// Measures the parts one after the other, and prints and writes each when it is done. A part that fails does not stop the others.
 fn run(arguments: &Arguments) -> Result<()> {
-    ensure!(
-        !arguments.part.contains(&Part::Spdk)
-            || arguments.spdk.is_some()
-            || arguments.baseline.is_some(),
-        "--part spdk requires --spdk or --baseline"
-    );
-    ensure!(
-        !arguments.part.contains(&Part::Nvme) || arguments.nvmf_tgt.is_some(),
-        "--part nvme requires --nvmf-tgt and --nvme-perf"
-    );
+    let parts = arguments.parts()?;
     packages::ensure_installed()?;
-    if arguments.write {
-        document::check(checkout::root())?;
-    }
     let binary = match &arguments.binary {
-        Some(binary) => binary.clone(),
+        Some(binary) => std::path::absolute(binary)?,
         None => checkout::build_shipped()?,
     };
-    println!("{}", machine()?);
-
-    // Not in the temporary folder, which may be memory: the files belong on a disk.
-    let place = checkout::target_folder()?;
-    std::fs::create_dir_all(&place)?;
-    let place = tempfile::Builder::new()
-        .prefix("bench-")
-        .tempdir_in(place)?;
-    let before = pages_taken_back()?;
-    let measured = measure(arguments, place.path(), &binary)?;
-    let evicted_pages = pages_taken_back()?.saturating_sub(before);
-    println!("{}", machine()?);
-    if evicted_pages > 0 {
-        println!(
-            "The measurement was disturbed: the kernel evicted {} pages from the page cache. Some cached reads may have come from the disk.",
-            table::grouped(evicted_pages)
-        );
+    // Not the temporary folder, which may be in memory.
+    let disk = checkout::target_folder()?;
+    std::fs::create_dir_all(&disk)?;
+    ensure!(
+        document::file_system(&disk)? != "tmpfs",
+        "{} must be on a disk",
+        disk.display()
+    );
+    ensure!(
+        document::file_system(Path::new(MEMORY))? == "tmpfs",
+        "{MEMORY} must be a tmpfs"
+    );
+    let hardware = document::hardware(&disk)?;
+    println!("{hardware}\n");
+    let mut versions = Vec::new();
+    if let Some(programs) = &arguments.spdk {
+        versions.push(("SPDK", spdk::version(programs)?));
     }
+    versions.push((
+        "tgt",
+        process::run(&mut command("tgtadm", ["--version"]))?
+            .trim()
+            .to_owned(),
+    ));
     if arguments.write {
-        let Length { rounds, run } = lengths(arguments)?;
-        let setup = Setup {
-            machine: document::machine(place.path())?,
-            options: format!("`--rounds {rounds} --seconds {}`", run.as_secs_f64()),
-            evicted_pages,
-        };
-        document::write(checkout::root(), &setup, &measured)?;
-        println!("Updated {} and {}.", document::PAGE, document::README);
+        check_publishing(arguments, &binary, &hardware)?;
     }
+
+    let mut failed = Vec::new();
+    for part in parts {
+        let begun = Instant::now();
+        let rows = match measure(arguments, part, &disk, &binary) {
+            Ok(rows) => rows,
+            Err(error) => {
+                eprintln!("The part {} failed: {error:#}\n", part.name());
+                failed.push(part.name());
+                continue;
+            }
+        };
+        println!(
+            "{} ({} s):\n{}",
+            part.name(),
+            begun.elapsed().as_secs(),
+            table::render(&rows)
+        );
+        if arguments.write {
+            let measured = Measured {
+                part,
+                rows: &rows,
+                options: &arguments.options(part),
+                versions: &versions,
+            };
+            document::write(checkout::root(), &hardware, &measured)?;
+        }
+    }
+    ensure!(
+        failed.is_empty(),
+        "These parts failed: {}",
+        failed.join(", ")
+    );
     Ok(())
 }
 
-/// Measures the parts that are wanted, one after the other, and prints each when it is done.
-fn measure(arguments: &Arguments, place: &Path, binary: &Path) -> Result<Vec<Measured>> {
-    let Length { rounds, run } = lengths(arguments)?;
-    // A choice of workloads, a baseline or profiling is about the target alone.
-    let whole = arguments.only.is_none() && !arguments.alone && arguments.baseline.is_none();
-    let wanted = |part| {
-        if arguments.part.is_empty() {
-            match part {
-                Part::Targets => true,
-                // It takes a second build.
-                Part::Figures => false,
-                // They take minutes, and two processors or root.
-                Part::Conditions
-                | Part::Cache
-                | Part::Cores
-                | Part::Servers
-                | Part::Tenants
-                | Part::Web
-                | Part::Snapshots => arguments.write,
-                _ => whole,
-            }
-        } else {
-            arguments.part.contains(&part)
-        }
-    };
-    let only = arguments.only.as_deref().unwrap_or_default();
-    let rounds_of_moves = rounds.min(3);
-    let memory = tempfile::Builder::new()
-        .prefix("bench-")
-        .tempdir_in("/dev/shm")?;
-    let mut measured = Vec::new();
-    let mut done = |topic: topics::Topic, rows: Vec<table::Row>| {
-        let against_baseline = arguments.baseline.is_some()
-            && match topic {
-                topics::ISCSI | topics::MEMORY | topics::RESERVATIONS => true,
-                topics::SPDK_MEMORY | topics::SPDK_DISK => arguments.spdk.is_none(),
-                _ => false,
-            };
-        let other = if against_baseline {
-            "baseline"
-        } else {
-            topic.other
+fn check_publishing(arguments: &Arguments, binary: &Path, hardware: &str) -> Result<()> {
+    let version = process::run(&mut command(&binary.to_string_lossy(), ["--version"]))?;
+    ensure!(
+        !version.contains("unoptimized") && !cfg!(debug_assertions),
+        "--write requires optimized builds of ringfence and of the benchmark"
+    );
+    ensure!(
+        document::is_of_hardware(checkout::root(), hardware)? || arguments.part.is_empty(),
+        "{} has the figures of another computer. Replace all of them, with --write and no --part",
+        document::PAGE
+    );
+    Ok(())
+}
+
+impl Arguments {
+    /// The parts that run.
+    fn parts(&self) -> Result<Vec<Part>> {
+        let can_run = |part: &Part| match part {
+            _ if self.spdk.is_some() => true,
+            Part::Cached | Part::Direct => self.baseline.is_some(),
+            Part::Nvme => false,
+            // Without SPDK they compare with tgt, but the page shows the fastest peer.
+            _ => !(part.uses_spdk() && self.write),
         };
-        println!("{}:\n{}", topic.key, table::render(&rows, other));
-        measured.push(Measured { topic, rows });
-    };
-    if wanted(Part::Targets) {
-        let length = Length { rounds, run };
-        let tables = targets::measure(
-            arguments,
-            place,
-            &memory.path().join("load"),
-            binary,
-            length,
-        )?;
-        for Measured { topic, rows } in tables {
-            done(topic, rows);
+        let wanted: Vec<Part> = if !self.part.is_empty() {
+            self.part.clone()
+        } else if self.only.is_some() || self.alone {
+            vec![Part::Tgt]
+        } else if self.baseline.is_some() {
+            vec![Part::Cached, Part::Direct, Part::Tgt, Part::Memory]
+        } else if self.quick {
+            Part::all()
+                .filter(|part| part.is_in_readme() || *part == Part::Tgt)
+                .collect()
+        } else {
+            Part::all().filter(|part| part.is_default()).collect()
+        };
+        let (possible, impossible): (Vec<_>, Vec<_>) = wanted.into_iter().partition(can_run);
+        for part in impossible {
+            ensure!(
+                self.part.is_empty() && !self.write,
+                "the part {} requires --spdk",
+                part.name()
+            );
+            eprintln!("The part {} is left out: it requires --spdk.", part.name());
         }
+        Ok(possible)
     }
-    let spdk = arguments.spdk.as_deref().map(spdk::Other::Spdk);
-    let baseline = arguments.baseline.as_deref().map(spdk::Other::Baseline);
-    if let Some(other) = spdk.or(baseline)
-        && wanted(Part::Spdk)
-    {
-        for (topic, folder, place) in [
-            (
-                topics::SPDK_MEMORY,
-                &*memory.path().join("spdk"),
-                pinned::Place::Memory,
-            ),
-            (topics::SPDK_DISK, &*place.join("spdk"), pinned::Place::Disk),
+
+    fn plan(&self, part: Part) -> Result<Plan> {
+        let (rounds, seconds) = match part {
+            _ if self.quick => (3, 0.2),
+            _ if part.is_in_readme() => (9, 0.5),
+            _ => (5, 0.5),
+        };
+        let (rounds, seconds) = (
+            self.rounds.unwrap_or(rounds),
+            self.seconds.unwrap_or(seconds),
+        );
+        ensure!(rounds > 0 && seconds > 0.0, "nothing to measure");
+        Ok(Plan {
+            rounds,
+            run: Duration::try_from_secs_f64(seconds)?,
+            only: self.only.clone().unwrap_or_default(),
+            // A profiler is another program that uses the processors.
+            tolerance_percent: (!self.quick && !self.alone)
+                .then(|| self.tolerance.unwrap_or(TOLERANCE_PERCENT)),
+            limits: self.limits,
+        })
+    }
+
+    /// The options that a reader needs to repeat the measurement.
+    fn options(&self, part: Part) -> String {
+        let options = [
+            part.uses_spdk().then(|| " --spdk FOLDER".to_owned()),
+            self.rounds.map(|rounds| format!(" --rounds {rounds}")),
+            self.seconds.map(|seconds| format!(" --seconds {seconds}")),
+            self.tolerance
+                .map(|percent| format!(" --tolerance {percent}")),
+        ];
+        options.into_iter().flatten().collect()
+    }
+}
+
+/// Cached files are in memory. Files on the disk are used with direct I/O, or are locked in the page cache.
+fn measure(arguments: &Arguments, part: Part, disk: &Path, binary: &Path) -> Result<Vec<Row>> {
+    // The files of the part before this one are deleted. The disk must not be busy with that.
+    rustix::fs::sync();
+    let folder = |place: &Path| tempfile::Builder::new().prefix("bench-").tempdir_in(place);
+    let (disk, memory) = (folder(disk)?, folder(Path::new(MEMORY))?);
+    let (disk, memory, plan) = (disk.path(), memory.path(), &arguments.plan(part)?);
+    let (spdk, baseline) = (arguments.spdk.as_deref(), arguments.baseline.as_deref());
+    let other = spdk
+        .map(Other::Spdk)
+        .or(baseline.map(Other::Baseline))
+        .context("no peer");
+    let (few, many) = if arguments.quick {
+        (100, 1000)
+    } else {
+        (1000, 10_000)
+    };
+    match part {
+        Part::Cached => data_path::measure(memory, Place::Memory, binary, other?, plan),
+        Part::Direct => data_path::measure(disk, Place::Disk, binary, other?, plan),
+        Part::Durable => durable::measure(disk, binary, plan),
+        Part::Reservations => reservations::measure(disk, binary, spdk, plan),
+        Part::Fence => fence::measure(disk, binary, spdk, &[1, few], &plan.at_most(5)),
+        Part::Nvme => nvme::measure(memory, binary, spdk.context("no peer")?, plan),
+        Part::Tgt => targets::measure(memory, binary, baseline, arguments.alone, plan),
+        Part::Memory => memory::measure(memory, binary, baseline),
+        Part::Servers => servers::measure(disk, binary, plan),
+        Part::Snapshots => snapshots::measure(disk, binary, plan),
+        Part::Moves => volumes::moves::measure(disk, binary, &plan.at_most(3)),
+        Part::Conditions => conditions::measure(memory, binary, many, plan),
+        Part::Cores => cores::measure(memory, binary, plan),
+        Part::Network => network::measure(disk, binary, plan),
+        Part::Layer => volumes::layer::measure(memory, disk, plan),
+        Part::History => history::measure(disk, binary, plan),
+        Part::Tenants => tenants::measure(memory, disk, binary, plan),
+        Part::Many => volumes::many::measure(disk, binary, few.into(), many, &plan.at_most(3)),
+        Part::Web => web::measure(memory, binary, plan),
+        Part::Metrics => figures::measure(memory, disk, binary, plan),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parts(options: &str) -> Result<Vec<Part>> {
+        Arguments::try_parse_from(format!("bench {options}").split_whitespace())?.parts()
+    }
+
+    #[test]
+    fn nothing_is_published_without_the_fastest_peer() {
+        for options in [
+            "--write",
+            "--write --part fence",
+            "--write --part reservations",
+            "--part cached",
         ] {
-            let rows = spdk::measure(folder, place, binary, other, only, rounds, run)?;
-            done(topic, rows);
+            let error = parts(options).unwrap_err().to_string();
+            assert!(error.ends_with("requires --spdk"), "{options}: {error}");
         }
+        assert_eq!(parts("--part fence").unwrap(), [Part::Fence]);
+        assert_eq!(parts("--write --part many").unwrap(), [Part::Many]);
     }
-    if let Some((target, client)) = arguments
-        .nvmf_tgt
-        .as_deref()
-        .zip(arguments.nvme_perf.as_deref())
-        && wanted(Part::Nvme)
-    {
-        let programs = nvme::Programs { target, client };
-        done(
-            topics::NVME,
-            nvme::measure(
-                &memory.path().join("nvme"),
-                binary,
-                programs,
-                only,
-                rounds,
-                run,
-            )?,
-        );
-    }
-    if wanted(Part::Conditions) {
-        let volumes = if arguments.quick { 1000 } else { 10_000 };
-        let folder = memory.path().join("conditions");
-        let rows = conditions::measure(&folder, binary, volumes, only, rounds, run)?;
-        done(topics::CONDITIONS, rows);
-    }
-    if wanted(Part::Cache) {
-        let rows = cache::measure(&place.join("cache"), binary, only, rounds, run)?;
-        done(topics::CACHE, rows);
-    }
-    if wanted(Part::Cores) {
-        let rows = cores::measure(&memory.path().join("cores"), binary, only, rounds, run)?;
-        done(topics::CORES, rows);
-    }
-    if wanted(Part::Durable) {
-        let rows = durable::measure(&place.join("durable"), binary, only, rounds, run)?;
-        done(topics::DURABLE, rows);
-    }
-    if wanted(Part::Figures) {
-        let rows = figures::measure(&place.join("figures"), binary, only, rounds, run)?;
-        done(topics::METRICS, rows);
-    }
-    if wanted(Part::Network) {
-        let rows = network::measure(&place.join("network"), binary, only, rounds, run)?;
-        done(topics::NETWORK, rows);
-    }
-    if wanted(Part::Layer) {
-        let rows = volumes::layer::measure(&place.join("layer"), only, rounds, run)?;
-        done(topics::LAYER, rows);
-    }
-    if wanted(Part::Moves) {
-        let rows = volumes::moves::measure(&place.join("moves"), binary, rounds_of_moves, run)?;
-        done(topics::MOVES, rows);
-    }
-    if wanted(Part::Servers) {
-        let rows = servers::measure(&place.join("servers"), binary, only, rounds, run)?;
-        done(topics::SERVERS, rows);
-    }
-    if wanted(Part::Snapshots) {
-        done(
-            topics::SNAPSHOTS,
-            snapshots::measure(&place.join("snapshots"), binary, rounds, run)?,
-        );
-    }
-    if wanted(Part::Web) {
-        done(
-            topics::WEB,
-            web::measure(&place.join("web"), binary, rounds)?,
-        );
-    }
-    if wanted(Part::Tenants) {
-        done(
-            topics::TENANTS,
-            tenants::measure(&place.join("tenants"), binary, rounds, run)?,
-        );
-    }
-    if wanted(Part::Many) {
-        let (few, many) = if arguments.quick {
-            (100, 1000)
-        } else {
-            (1000, 10_000)
-        };
-        let folder = place.join("many");
-        let rows = volumes::many::measure(&folder, binary, few, many, rounds_of_moves)?;
-        done(topics::MANY, rows);
-    }
-    if wanted(Part::Fence) {
-        let numbers: &[u16] = if arguments.quick {
-            &[1, 100]
-        } else {
-            &[1, 100, 1000]
-        };
-        let rounds = arguments.rounds.unwrap_or(3).min(5);
-        let rows = fence::measure(&place.join("fence"), binary, numbers, rounds)?;
-        done(topics::FENCE, rows);
-    }
-    Ok(measured)
-}
 
-/// How much is measured.
-#[derive(Debug, Clone, Copy)]
-struct Length {
-    rounds: u32,
-    run: Duration,
-}
-
-fn lengths(arguments: &Arguments) -> Result<Length> {
-    let rounds = arguments
-        .rounds
-        .unwrap_or(if arguments.quick { 3 } else { 9 });
-    let seconds = arguments
-        .seconds
-        .unwrap_or(if arguments.quick { 0.5 } else { 1.0 });
-    ensure!(rounds > 0 && seconds > 0.0, "nothing to measure");
-    Ok(Length {
-        rounds,
-        run: Duration::from_secs_f64(seconds),
-    })
-}
-
-/// Pages that were taken out of the page cache since the machine started though nobody needed them, as some hosts of virtual
-/// machines have it done all the time. Older kernels do not say.
-fn pages_taken_back() -> Result<u64> {
-    let counters = std::fs::read_to_string("/proc/vmstat").context("cannot read /proc/vmstat")?;
-    let of = |line: &str| line.strip_prefix("pgsteal_proactive ")?.parse::<u64>().ok();
-    Ok(counters.lines().find_map(of).unwrap_or(0))
-}
-
-fn machine() -> Result<String> {
-    let read = |path| std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"));
-    let load = read("/proc/loadavg")?;
-    let load = load.split(' ').take(3).collect::<Vec<_>>().join(" ");
-    Ok(format!(
-        "{} processors, Linux {}, load {load}",
-        std::thread::available_parallelism()?,
-        read("/proc/sys/kernel/osrelease")?.trim(),
-    ))
+    #[test]
+    fn the_parts_of_the_readme_run_first() {
+        let all = parts("--write --spdk folder").unwrap();
+        assert!(all.is_sorted_by_key(|part| !part.is_in_readme()));
+        assert!(!all.contains(&Part::Metrics));
+    }
 }

@@ -1,115 +1,68 @@
-//! A volume on a disk over the network, beside that disk itself: what one more machine in between costs.
+//! A volume on a disk over the network, beside that disk itself: what one more server in between costs.
 
 use std::path::Path;
-use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 
-use super::load::{self, Subject};
-use super::process_cost::Source;
+use super::load;
+use super::plan::Plan;
 use super::session::Pattern;
 use super::table::{Bar, Row};
+use super::volumes::{add_direct_device, create_volume};
 use e2e::targets::ringfence::Ringfence;
 use e2e::targets::{Target, loopback_portals};
 
-const VOLUME_MIB: u32 = 256;
-const SPAN_BYTES: u64 = (VOLUME_MIB as u64) << 20;
+const VOLUME_MIB: u64 = 256;
+const SPAN_BYTES: u64 = VOLUME_MIB << 20;
 
 /// One more round trip takes twice the time, and so half the rate, where only one command is outstanding.
 const WORKLOADS: [(&str, bool, u32, Bar); 4] = [
+    ("4 KiB reads, depth 1", false, 1, Bar::RatioAtLeast(0.5)),
     (
-        "4 KiB reads through a second daemon, depth 1",
-        false,
-        1,
-        Bar::RatioAtLeast(0.5),
-    ),
-    (
-        "4 KiB durable writes through a second daemon, depth 1",
+        "4 KiB durable writes, depth 1",
         true,
         1,
         Bar::RatioAtLeast(0.5),
     ),
-    (
-        "4 KiB reads through a second daemon, depth 32",
-        false,
-        32,
-        Bar::None,
-    ),
-    (
-        "4 KiB durable writes through a second daemon, depth 32",
-        true,
-        32,
-        Bar::None,
-    ),
+    ("4 KiB reads, depth 32", false, 32, Bar::None),
+    ("4 KiB durable writes, depth 32", true, 32, Bar::None),
 ];
 
 /// Measures in alternating runs.
 ///
 /// # Errors
 /// When a daemon does not start or refuses a command.
-pub fn measure(
-    folder: &Path,
-    binary: &Path,
-    only: &str,
-    rounds: u32,
-    run: Duration,
-) -> Result<Vec<Row>> {
+pub fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     let mut below = Ringfence::new(binary, &folder.join("below"), loopback_portals(1)?)?;
     below.start()?;
-    below.create_volume("disk", 2 * VOLUME_MIB, 512)?;
-    let plain = below.create_volume("plain", VOLUME_MIB, 512)?;
+    add_direct_device(&below, "file", 4 * VOLUME_MIB)?;
+    create_volume(&below, "disk", 2 * VOLUME_MIB, &[])?;
+    let plain = create_volume(&below, "plain", VOLUME_MIB, &[])?;
     let mut above = Ringfence::new(binary, &folder.join("above"), loopback_portals(1)?)?;
     above.start()?;
     let disk = format!("iscsi://{}/{}/0", below.portals()[0], below.name());
     above.cli_ok(&["device", "add", "disk", &disk])?;
-    above.cli_ok(&[
-        "volume",
-        "create",
-        "bench",
-        "--size",
-        &format!("{VOLUME_MIB}M"),
-    ])?;
-    above.cli_ok(&["grant", "bench", "*", "rw"])?;
-    let subjects = [subject(&above, 0)?, subject(&below, plain)?];
-    for subject in &subjects {
-        load::fill(subject, 4096, 32, SPAN_BYTES)?;
+    let ours = create_volume(&above, "bench", VOLUME_MIB, &[])?;
+    for subject in [&ours, &plain] {
+        load::fill(subject, 256 << 10, 8, SPAN_BYTES)?;
     }
     let mut rows = Vec::new();
-    for (name, write, depth, bar) in WORKLOADS
-        .iter()
-        .filter(|workload| workload.0.contains(only))
-    {
-        eprintln!("{name}");
+    for (name, write, depth, bar) in WORKLOADS.into_iter().filter(|it| plan.wants(it.0)) {
         let pattern = Pattern {
-            write: *write,
-            depth: *depth,
+            write,
+            depth,
             ..Pattern::reads(SPAN_BYTES)
         };
-        let mut rates = [const { Vec::new() }; 2];
-        for _ in 0..rounds {
-            for (rates, subject) in rates.iter_mut().zip(&subjects) {
-                rates.push(load::run(subject, pattern, 1, run)?.per_second);
-            }
-        }
-        let [ours, theirs] = rates;
-        rows.push(Row {
-            measure: format!("{name}, IOPS"),
-            ours,
-            theirs,
-            limit: Vec::new(),
-            bar: *bar,
-        });
+        let rate = |subject| Ok(load::run(subject, pattern, 1, plan.run)?.per_second);
+        rows.push(plan.compare(
+            &format!("{name}, IOPS"),
+            "the LUN itself",
+            bar,
+            || rate(&ours),
+            || rate(&plain),
+        )?);
     }
     above.kill()?;
     below.kill()?;
     Ok(rows)
-}
-
-fn subject(target: &Ringfence, lun: u16) -> Result<Subject> {
-    Ok(Subject {
-        portal: target.portals()[0],
-        name: target.name().into(),
-        lun,
-        cost: Source::Process(target.pid().context("the daemon runs")?),
-    })
 }

@@ -6,7 +6,6 @@ use anyhow::{Context as _, Result};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::load::{self, Subject};
-use super::process_cost::Source;
 use e2e::targets::ringfence::Ringfence;
 use e2e::targets::{Target, loopback_portals};
 use tools::process::{command, run as run_command};
@@ -102,12 +101,7 @@ pub fn ringfence(
     let create = ["volume", "create", "bench", "--size", &size, "--on", "disk"];
     target.cli_ok(&[&create[..], &["--writes", "cached"]].concat())?;
     target.cli_ok(&["grant", "bench", "*", "rw"])?;
-    let subject = Subject {
-        portal: target.portals()[0],
-        name: target.name().into(),
-        lun: 0,
-        cost: Source::Process(pid),
-    };
+    let subject = Subject::of(&target, 0)?;
     Ok((target, subject))
 }
 

@@ -1,4 +1,4 @@
-//! How long PERSISTENT RESERVE OUT takes, beside the plain writes and flushes that durability needs.
+//! PERSISTENT RESERVE OUT, beside targets that keep reservations in memory, and beside the write and flush that durability needs.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -8,23 +8,101 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 
 use super::load::Subject;
+use super::pinned::{self, Client, Place};
+use super::plan::Plan;
 use super::session::{Pattern, Session};
+use super::spdk::{Disk, Spdk};
+use super::table::{Bar, Row};
+use e2e::targets::tgt::Tgt;
+use e2e::targets::{Target, loopback_portals};
 
 const PAGE_BYTES: usize = 4096;
 /// Write Exclusive, Registrants Only (SPC-4 5.12.3).
 const TYPE: u8 = 5;
 
 /// The service actions that are timed, by name and code (SPC-4 6.14.2).
-pub const ACTIONS: [(&str, u8); 4] = [
+const ACTIONS: [(&str, u8); 4] = [
     ("REGISTER", 0),
     ("PREEMPT", 4),
     ("RELEASE", 2),
     ("RESERVE", 1),
 ];
 
+/// The names of the peers. Neither writes its reservations to a disk.
+pub const TGT: &str = "tgt, not durable";
+pub const SPDK: &str = "SPDK, not durable";
+
+/// Measures in alternating runs. ringfence and SPDK have one processor, and the client another.
+///
+/// # Errors
+/// When a target does not start or refuses a command.
+pub fn measure(folder: &Path, binary: &Path, spdk: Option<&Path>, plan: &Plan) -> Result<Vec<Row>> {
+    let (_daemon, ours) =
+        pinned::ringfence(&folder.join("ringfence"), binary, Place::Disk, 1, 128, 64)?;
+    let mut tgt = Tgt::new(&folder.join("tgt"), loopback_portals(1)?)?;
+    tgt.start()?;
+    let lun = tgt.create_volume("bench", 64, 512)?;
+    let tgt_subject = Subject::of(&tgt, lun)?;
+    let spdk = spdk.map(|programs| Spdk::iscsi(&folder.join("spdk"), programs, &[Disk::Null]));
+    let spdk = spdk.transpose()?;
+    let mut plain = PlainPair::new(folder)?;
+    let _client = Client::pin()?;
+    let by_side = plan.in_turn(3 + usize::from(spdk.is_some()), |side| {
+        match (side, &spdk) {
+            (0, _) => duel_rates(&ours, plan.run),
+            (1, _) => rates(plan.run, || plain.time().map(|time| [time; 4])),
+            (3, Some(spdk)) => spdk.running(|| duel_rates(&spdk.subject(0), plan.run)),
+            _ => duel_rates(&tgt_subject, plan.run),
+        }
+    })?;
+    let mut rows = Vec::new();
+    for (index, (name, _)) in ACTIONS.into_iter().enumerate() {
+        let of_action = |rounds: &Vec<[f64; 4]>| rounds.iter().map(|rates| rates[index]).collect();
+        let rates: Vec<Vec<f64>> = by_side.iter().map(of_action).collect();
+        let measure = format!("{name}, per second");
+        rows.push(Row::beside_fastest(
+            &measure,
+            &rates[0],
+            [TGT, SPDK].into_iter().zip(&rates[2..]),
+        ));
+        if name == "PREEMPT" {
+            let disk = Row::beside(
+                &measure,
+                &rates[0],
+                "write and fdatasync, no network",
+                &rates[1],
+            );
+            rows.push(disk.with_bar(Bar::RatioAtLeast(0.33)));
+        }
+    }
+    Ok(rows)
+}
+
+/// How many of each of the [`ACTIONS`] the target completes per second, one at a time.
+///
+/// # Errors
+/// When the target refuses.
+pub fn duel_rates(subject: &Subject, run: Duration) -> Result<[f64; 4]> {
+    let mut duel = Duel::start(subject)?;
+    let rates = rates(run, || duel.round())?;
+    duel.end().map(|()| rates)
+}
+
+/// Repeats `steps` for the time of a run, and returns the inverse of the mean time of each step.
+fn rates(run: Duration, mut steps: impl FnMut() -> Result<[Duration; 4]>) -> Result<[f64; 4]> {
+    let (begun, mut count, mut totals) = (Instant::now(), 0.0, [Duration::ZERO; 4]);
+    while count == 0.0 || begun.elapsed() < run {
+        for (total, time) in totals.iter_mut().zip(steps()?) {
+            *total += time;
+        }
+        count += 1.0;
+    }
+    Ok(totals.map(|total| count / total.as_secs_f64()))
+}
+
 /// Two nexuses that take a reservation from each other in turn.
 #[derive(Debug)]
-pub struct Duel {
+struct Duel {
     holder: (Session, u64),
     other: (Session, u64),
 }
@@ -34,7 +112,7 @@ impl Duel {
     ///
     /// # Errors
     /// When the target refuses.
-    pub fn start(subject: &Subject) -> Result<Self> {
+    fn start(subject: &Subject) -> Result<Self> {
         let login = |index| {
             let pattern = Pattern::reads(1 << 20);
             Session::login(subject.portal, &subject.name, subject.lun, index, pattern)
@@ -54,7 +132,7 @@ impl Duel {
     ///
     /// # Errors
     /// When the target refuses.
-    pub fn round(&mut self) -> Result<[Duration; 4]> {
+    fn round(&mut self) -> Result<[Duration; 4]> {
         let (holder, holder_key) = &mut self.holder;
         let (session, key) = &mut self.other;
         let register = reserve_out(session, ACTIONS[0].1, 0, *key)?;
@@ -70,7 +148,7 @@ impl Duel {
     ///
     /// # Errors
     /// When the target refuses.
-    pub fn end(mut self) -> Result<()> {
+    fn end(mut self) -> Result<()> {
         let (session, key) = &mut self.holder;
         reserve_out(session, 3, *key, 0).map(drop)
     }
@@ -93,7 +171,7 @@ fn reserve_out(session: &mut Session, action: u8, key: u64, action_key: u64) -> 
 
 /// The yardstick: a page written to a file on the same file system and made durable.
 #[derive(Debug)]
-pub struct PlainPair {
+struct PlainPair {
     file: File,
     turn: u64,
 }
@@ -105,7 +183,7 @@ impl PlainPair {
     ///
     /// # Errors
     /// When it cannot be written.
-    pub fn new(folder: &Path) -> Result<Self> {
+    fn new(folder: &Path) -> Result<Self> {
         let file = File::create(folder.join("plain.img"))?;
         for page in 0..Self::PAGES {
             file.write_all_at(&[1; PAGE_BYTES], page * PAGE_BYTES as u64)?;
@@ -118,7 +196,7 @@ impl PlainPair {
     ///
     /// # Errors
     /// When the file system refuses.
-    pub fn time(&mut self) -> Result<Duration> {
+    fn time(&mut self) -> Result<Duration> {
         self.turn += 1;
         let offset = self.turn % Self::PAGES * PAGE_BYTES as u64;
         let start = Instant::now();

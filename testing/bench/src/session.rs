@@ -6,7 +6,6 @@ use std::collections::HashMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::ops::Range;
-use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use rustix::io::Errno;
@@ -95,8 +94,6 @@ pub struct Session {
     /// Of the parts of the payload that were sent: computed each time, they would measure the client.
     payload_digests: HashMap<Range<usize>, u32>,
     completed: u64,
-    /// Tags of those that no other one followed.
-    ended: Vec<u32>,
 }
 
 impl Session {
@@ -133,7 +130,6 @@ impl Session {
             payload,
             payload_digests: HashMap::new(),
             completed: 0,
-            ended: Vec::with_capacity(pattern.depth as usize),
         };
         session.take_attentions()?;
         Ok(session)
@@ -179,41 +175,7 @@ impl Session {
             self.receive(false)?;
             self.send()?;
         }
-        self.ended.clear();
         Ok(())
-    }
-
-    /// Sends one command each `interval` as long as fewer are outstanding than the depth says, and tells how long after its
-    /// time each was answered: one that has to wait for its turn is late, too.
-    ///
-    /// # Errors
-    /// As for [`Session::turn`].
-    pub fn pace(&mut self, interval: Duration, duration: Duration) -> Result<Vec<Duration>> {
-        let depth = self.pattern.depth as usize;
-        let mut free: Vec<u32> = (0..self.pattern.depth).collect();
-        let mut due = vec![Instant::now(); depth];
-        let mut next = Instant::now();
-        let end = next + duration;
-        let mut taken = Vec::new();
-        while next < end || free.len() < depth {
-            while next < end.min(Instant::now())
-                && let Some(tag) = free.pop()
-            {
-                due[tag as usize] = next;
-                next += interval;
-                self.queue(tag);
-            }
-            self.send()?;
-            if free.len() == depth {
-                continue;
-            }
-            self.receive(false)?;
-            for tag in self.ended.drain(..) {
-                taken.push(due[tag as usize].elapsed());
-                free.push(tag);
-            }
-        }
-        Ok(taken)
     }
 
     /// Sends a command by itself, its data immediate, and waits for its status.
@@ -349,9 +311,8 @@ impl Session {
             );
             self.expected_status_sn = word(header, 24).wrapping_add(1);
             self.completed += 1;
-            match go_on {
-                true => self.queue(word(header, 16)),
-                false => self.ended.push(word(header, 16)),
+            if go_on {
+                self.queue(word(header, 16));
             }
         }
         Ok(())

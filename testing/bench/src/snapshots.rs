@@ -11,11 +11,12 @@ use e2e::targets::{Target, loopback_portals};
 use tools::process::{command, run_within};
 
 use super::load::{self, Subject};
+use super::plan::Plan;
 use super::session::{Pattern, Session};
 use super::table::{Bar, Row};
 use super::volumes::{add_direct_device, create_volume};
 
-const VOLUME_MIB: u64 = 1024;
+const VOLUME_MIB: u64 = 512;
 const CHUNK_BYTES: u64 = 64 << 10;
 /// The device is sparse. It has room for the volume whose size must not matter.
 const DEVICE_MIB: u64 = 11 << 20;
@@ -32,8 +33,7 @@ const WRITES: Pattern = Pattern {
 struct World<'a> {
     daemon: Ringfence,
     folder: &'a Path,
-    rounds: u32,
-    run: Duration,
+    plan: &'a Plan,
     /// How many snapshots were taken.
     taken: Cell<u32>,
 }
@@ -42,15 +42,14 @@ struct World<'a> {
 ///
 /// # Errors
 /// When the daemon does not start, or it or QEMU refuses a command.
-pub fn measure(folder: &Path, binary: &Path, rounds: u32, run: Duration) -> Result<Vec<Row>> {
+pub fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     let mut daemon = Ringfence::new(binary, &folder.join("ringfence"), loopback_portals(1)?)?;
     daemon.start()?;
     add_direct_device(&daemon, "disk", DEVICE_MIB)?;
     let world = World {
         daemon,
         folder,
-        rounds,
-        run,
+        plan,
         taken: Cell::new(0),
     };
     let (plain, one) = (world.filled("plain")?, world.filled("one")?);
@@ -62,7 +61,7 @@ pub fn measure(folder: &Path, binary: &Path, rounds: u32, run: Duration) -> Resu
     rows.extend(world.first_writes(&plain, &one)?);
     rows.extend(world.saved_chunks(&plain, &one)?);
     rows.push(world.creation()?);
-    rows.push(world.hold()?);
+    rows.extend(world.hold()?);
     Ok(rows)
 }
 
@@ -88,7 +87,7 @@ impl World<'_> {
     }
 
     fn rate(&self, subject: &Subject, pattern: Pattern) -> Result<f64> {
-        Ok(load::run(subject, pattern, 1, self.run)?.per_second)
+        Ok(load::run(subject, pattern, 1, self.plan.run)?.per_second)
     }
 
     fn tool(&self, program: &str, arguments: &str) -> Result<String> {
@@ -112,10 +111,10 @@ impl World<'_> {
             ]);
             Ok(VOLUME_MIB as f64 / seconds(|| run_within(&mut send, LIMIT))?)
         };
-        Row::in_turn(
-            "send to a file, MiB/s (compared with dd)".into(),
+        self.plan.at_most(3).compare(
+            "send to a file, MiB/s",
+            "dd",
             Bar::RatioAtLeast(0.6),
-            self.rounds.min(3),
             ours,
             || self.dd(),
         )
@@ -136,6 +135,10 @@ impl World<'_> {
     fn receive(&self) -> Result<Row> {
         let image = self.folder.join("sent.qcow2");
         let ours = || {
+            // The image comes from the disk, as it does for dd.
+            let file = std::fs::File::open(&image)?;
+            file.sync_all()?;
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
             let time = seconds(|| {
                 run_within(
                     &mut self.daemon.cli(&[
@@ -152,13 +155,11 @@ impl World<'_> {
             self.daemon.cli_ok(&["volume", "delete", "copy"])?;
             Ok(VOLUME_MIB as f64 / time)
         };
-        Row::in_turn(
-            "receive from a file, MiB/s (compared with dd)".into(),
-            Bar::None,
-            self.rounds.min(3),
-            ours,
-            || self.dd(),
-        )
+        self.plan
+            .at_most(3)
+            .compare("receive from a file, MiB/s", "dd", Bar::None, ours, || {
+                self.dd()
+            })
     }
 
     fn clone_fill(&self, volume: &str) -> Result<Row> {
@@ -172,10 +173,10 @@ impl World<'_> {
             self.daemon.cli_ok(&["volume", "delete", "copy"])?;
             Ok(VOLUME_MIB as f64 / time)
         };
-        Row::in_turn(
-            "filling a clone, MiB/s (compared with dd)".into(),
+        self.plan.at_most(3).compare(
+            "filling a clone, MiB/s",
+            "dd",
             Bar::RatioAtLeast(0.6),
-            self.rounds.min(3),
             ours,
             || self.dd(),
         )
@@ -183,7 +184,7 @@ impl World<'_> {
 
     /// The longest write of a guest, while a snapshot of its volume and 99 others is taken. The write that was held then saves
     /// its chunk, which counts too.
-    fn hold(&self) -> Result<Row> {
+    fn hold(&self) -> Result<[Row; 2]> {
         let names: Vec<String> = (0..100).map(|number| format!("held{number}")).collect();
         let subjects = names
             .iter()
@@ -222,13 +223,17 @@ impl World<'_> {
                 )
             })
         };
-        Row::in_turn(
-            "longest write during a snapshot of 100 volumes, ms (compared with 1 volume)".into(),
-            Bar::AtMost(50.0),
-            self.rounds,
-            || longest_ms(&names),
-            || longest_ms(&names[..1]),
-        )
+        let times = self
+            .plan
+            .in_turn(2, |side| longest_ms(&names[..[1, 100][side]]))?;
+        Ok([
+            Row::alone("longest write during a snapshot of 1 volume, ms", &times[0]),
+            Row::alone(
+                "longest write during a snapshot of 100 volumes, ms",
+                &times[1],
+            )
+            .with_bar(Bar::AtMost(50.0)),
+        ])
     }
 
     /// Our writes go to random places. QEMU writes to the start of one chunk after the
@@ -242,7 +247,7 @@ impl World<'_> {
                 .context("a size")?;
             self.daemon.cli_ok(&["snapshot", "delete", &snapshot])?;
             // The space of the snapshot is given back first.
-            std::thread::sleep(self.run);
+            std::thread::sleep(self.plan.run);
             // Only first writes count. They are taken to be as rare as at the end of the run.
             Ok(rate * (1.0 - saved_bytes as f64 / (VOLUME_MIB << 20) as f64))
         };
@@ -261,13 +266,11 @@ impl World<'_> {
                     .and_then(|rest| rest.split(' ').next()?.parse::<f64>().ok());
                 Ok(f64::from(count) / time.with_context(|| said.clone())?)
             };
-            let measure = format!(
-                "first 4 KiB writes after a snapshot, depth {depth}, IOPS (compared with qcow2)"
-            );
-            rows.push(Row::in_turn(
-                measure,
+            let measure = format!("first 4 KiB writes after a snapshot, depth {depth}, IOPS");
+            rows.push(self.plan.compare(
+                &measure,
+                "qcow2",
                 Bar::RatioAtLeast(bar),
-                self.rounds,
                 || first_writes(one, "one", depth),
                 qcow2,
             )?);
@@ -275,10 +278,10 @@ impl World<'_> {
         let hundred = (0..99)
             .map(|_| self.take("plain"))
             .collect::<Result<Vec<_>>>()?;
-        rows.push(Row::in_turn(
-            "first writes with 100 snapshots, depth 32, IOPS (compared with 2 snapshots)".into(),
+        rows.push(self.plan.compare(
+            "first writes with 100 snapshots, depth 32, IOPS",
+            "2 snapshots",
             Bar::RatioAtLeast(0.95),
-            self.rounds,
             || first_writes(plain, "plain", 32),
             || first_writes(one, "one", 32),
         )?);
@@ -290,7 +293,7 @@ impl World<'_> {
 
     fn saved_chunks(&self, plain: &Subject, one: &Subject) -> Result<Vec<Row>> {
         load::fill(one, 256 << 10, 8, VOLUME_MIB << 20)?;
-        let measure = |name| format!("{name}, depth 32, IOPS (compared with no snapshot)");
+        let measure = |name| format!("{name}, depth 32, IOPS");
         // The same volume on both sides, because the place of a volume on the disk decides how fast it is read.
         let reads_with_snapshot = || {
             let snapshot = self.take("plain")?;
@@ -300,17 +303,17 @@ impl World<'_> {
                 .map(|_| rate)
         };
         Ok(vec![
-            Row::in_turn(
-                measure("4 KiB writes to saved chunks"),
+            self.plan.compare(
+                &measure("4 KiB writes to saved chunks"),
+                "no snapshot",
                 Bar::RatioAtLeast(0.95),
-                self.rounds,
                 || self.rate(one, WRITES),
                 || self.rate(plain, WRITES),
             )?,
-            Row::in_turn(
-                measure("4 KiB reads"),
+            self.plan.compare(
+                &measure("4 KiB reads"),
+                "no snapshot",
                 Bar::RatioAtLeast(0.95),
-                self.rounds,
                 reads_with_snapshot,
                 || self.rate(plain, READS),
             )?,
@@ -320,13 +323,13 @@ impl World<'_> {
     fn creation(&self) -> Result<Row> {
         create_volume(&self.daemon, "large", 10 << 20, &[])?;
         create_volume(&self.daemon, "small", 10 << 10, &[])?;
-        let time_ms = |volume| Ok(1000.0 * seconds(|| self.take(volume))?);
-        Row::in_turn(
-            "taking a snapshot of 10 TiB, ms (compared with 10 GiB)".into(),
-            Bar::RatioAtMost(1.1),
-            self.rounds,
-            || time_ms("large"),
-            || time_ms("small"),
+        let rate = |volume| Ok(1.0 / seconds(|| self.take(volume))?);
+        self.plan.compare(
+            "snapshots of 10 TiB, per second",
+            "10 GiB",
+            Bar::RatioAtLeast(0.9),
+            || rate("large"),
+            || rate("small"),
         )
     }
 }

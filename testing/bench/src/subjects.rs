@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-use super::canned;
 use super::load::Subject;
 use super::process_cost::Source;
 use e2e::targets::ringfence::Ringfence;
@@ -42,16 +41,14 @@ impl Daemon {
     }
 }
 
-/// ringfence, the target it is compared with, and the canned responder.
+/// ringfence, and the target that it is compared with.
 pub struct Subjects {
     daemons: Vec<Daemon>,
     subjects: Vec<Subject>,
-    canned: Option<Subject>,
 }
 
 impl Subjects {
-    /// Starts ringfence with one volume, and beside it, if wanted, tgt or another build of ringfence with its own, and
-    /// the canned responder.
+    /// Starts ringfence with one volume, and beside it, if wanted, tgt or another build of ringfence with its own.
     ///
     /// # Errors
     /// When one does not start.
@@ -80,33 +77,23 @@ impl Subjects {
         for daemon in &mut daemons {
             daemon.target().start()?;
             let lun = daemon.create("bench", volume_mib)?;
-            let target = daemon.target();
-            subjects.push(Subject {
-                portal: target.portals()[0],
-                name: target.name().into(),
-                lun,
-                cost: Source::Process(target.pid().context("the target runs")?),
-            });
+            subjects.push(Subject::of(daemon.target(), lun)?);
         }
-        Ok(Self {
-            daemons,
-            subjects,
-            canned: compare.then(|| canned::start(None)).transpose()?,
-        })
+        Ok(Self { daemons, subjects })
     }
 
-    /// ringfence first, then the other; without the canned responder.
+    /// The name of the other target.
+    pub fn peer(&self) -> &'static str {
+        match self.daemons.get(1) {
+            Some(Daemon::Tgt(..)) => "tgt",
+            Some(Daemon::Ringfence(_)) => "baseline",
+            None => "",
+        }
+    }
+
+    /// ringfence first, then the other.
     pub fn real(&self) -> impl Iterator<Item = &Subject> {
         self.subjects.iter()
-    }
-
-    /// ringfence, the other and the canned responder, where they are there.
-    pub fn all(&self) -> [Option<&Subject>; 3] {
-        [
-            self.subjects.first(),
-            self.subjects.get(1),
-            self.canned.as_ref(),
-        ]
     }
 
     /// One of the two targets and its process.

@@ -1,116 +1,154 @@
-//! Medians, and the tables that the bench prints.
+//! Rows of results. A row that compares holds rates, so that a ratio above 1 always means that ringfence is better.
 
-/// A bar of the project beside a measured ratio or value. The bench only shows it: a shared machine decides nothing.
+/// A goal of the project. The benchmark only prints it: a shared computer decides nothing.
 #[derive(Debug, Clone, Copy)]
 pub enum Bar {
     /// Nothing was promised.
     None,
-    /// The ratio to the other target is to be at least this.
+    /// The ratio is to be at least this.
     RatioAtLeast(f64),
     /// As that, or the rate is to be within a twentieth of the limit beside it.
     RatioOrLimit(f64),
-    /// The ratio to the other target is to be at most this.
-    RatioAtMost(f64),
+    /// The value itself is to be at least this.
+    AtLeast(f64),
     /// The value itself is to be at most this.
     AtMost(f64),
-    /// The value is to be at most so many times the limit beside it.
-    TimesLimit(f64),
 }
 
-/// A line of the table.
+/// A line of a table.
 #[derive(Debug, Clone)]
 pub struct Row {
-    /// What was measured, with its unit.
+    /// What was measured, with its unit. A row that begins with [`DETAIL`] is printed, but not written to the page.
     pub measure: String,
-    /// ringfence's values, run by run.
+    /// ringfence's values, round by round.
     pub ours: Vec<f64>,
-    /// The other target's, in the same order.
-    pub theirs: Vec<f64>,
-    /// What nothing could beat: the canned responder, or plain writes and flushes. Of mirrors: two plain writes by the thread
-    /// that asks, one after the other, which a hanging file would stop.
-    pub limit: Vec<f64>,
-    /// The project's bar.
-    pub bar: Bar,
+    /// What ringfence is compared with, and its values in the same rounds. Both are empty if there is no comparison.
+    pub peer: String,
+    theirs: Vec<f64>,
+    /// What no target could beat, such as a responder that uses no file. It is only printed.
+    limit: Vec<f64>,
+    bar: Bar,
+}
+
+/// See [`Row::measure`].
+pub const DETAIL: &str = "…";
+
+/// The round with the median ratio, and the lowest and highest ratio of all rounds.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Comparison {
+    pub ours: f64,
+    pub theirs: f64,
+    pub spread: (f64, f64),
+}
+
+impl Comparison {
+    pub fn ratio(&self) -> f64 {
+        self.ours / self.theirs
+    }
 }
 
 impl Row {
-    /// Measures both sides `rounds` times.
-    ///
-    /// # Errors
-    /// The first one of either.
-    pub fn in_turn(
-        measure: String,
-        bar: Bar,
-        rounds: u32,
-        ours: impl Fn() -> anyhow::Result<f64>,
-        theirs: impl Fn() -> anyhow::Result<f64>,
-    ) -> anyhow::Result<Self> {
-        eprintln!("{measure}");
-        let mut row = Self {
-            measure,
-            ours: Vec::new(),
-            theirs: Vec::new(),
+    /// A figure that is not compared with anything.
+    pub fn alone(measure: &str, ours: &[f64]) -> Self {
+        Self::beside(measure, ours, "", &[])
+    }
+
+    /// Two rates, round by round.
+    pub fn beside(measure: &str, ours: &[f64], peer: &str, theirs: &[f64]) -> Self {
+        Self {
+            measure: measure.to_owned(),
+            ours: ours.to_vec(),
+            peer: peer.to_owned(),
+            theirs: theirs.to_vec(),
             limit: Vec::new(),
-            bar,
-        };
-        for round in 0..rounds {
-            // Who comes first has another neighbour: they take turns.
-            if round % 2 == 0 {
-                row.ours.push(ours()?);
-            }
-            row.theirs.push(theirs()?);
-            if round % 2 == 1 {
-                row.ours.push(ours()?);
-            }
+            bar: Bar::None,
         }
-        Ok(row)
-    }
-}
-
-impl Row {
-    /// The median of the ratios of runs made one after the other.
-    pub fn ratio(&self) -> Option<f64> {
-        median(&self.ratios())
     }
 
-    fn ratios(&self) -> Vec<f64> {
-        let runs = self.ours.iter().zip(&self.theirs);
-        let runs = runs.filter(|(_, theirs)| **theirs > 0.0);
-        runs.map(|(ours, theirs)| ours / theirs).collect()
+    /// The comparison with the peer against which ringfence does worst.
+    pub fn beside_fastest<'a>(
+        measure: &str,
+        ours: &[f64],
+        peers: impl IntoIterator<Item = (&'a str, &'a Vec<f64>)>,
+    ) -> Self {
+        let rows = peers
+            .into_iter()
+            .map(|(peer, theirs)| Self::beside(measure, ours, peer, theirs));
+        let ratio = |row: &Self| row.comparison().map_or(f64::INFINITY, |it| it.ratio());
+        let worst = rows.min_by(|one, other| ratio(one).total_cmp(&ratio(other)));
+        worst.unwrap_or_else(|| Self::alone(measure, ours))
     }
 
-    /// The values between which the middle half of all ratios lies.
-    pub fn middle_half(&self) -> Option<(f64, f64)> {
-        let ratios = self.ratios();
-        quantile(&ratios, 0.25).zip(quantile(&ratios, 0.75))
+    pub fn with_bar(self, bar: Bar) -> Self {
+        Self { bar, ..self }
     }
 
-    /// The ratio and its spread, as they are printed.
-    fn spread(&self) -> Option<String> {
-        let (ratio, (low, high)) = self.ratio().zip(self.middle_half())?;
-        Some(format!("{ratio:.3}x ({low:.3} to {high:.3})"))
+    pub fn with_limit(self, limit: Vec<f64>) -> Self {
+        Self { limit, ..self }
+    }
+
+    /// Values are rounded first, so that a reader who divides them gets the ratio. Of two middle rounds, the worse counts.
+    pub fn comparison(&self) -> Option<Comparison> {
+        let rounds = self.ours.iter().zip(&self.theirs);
+        let mut rounds: Vec<_> = rounds
+            .map(|(ours, theirs)| (rounded(*ours), rounded(*theirs)))
+            .collect();
+        let ratio = |(ours, theirs): &(f64, f64)| ours / theirs;
+        rounds.sort_by(|one, other| ratio(one).total_cmp(&ratio(other)));
+        let spread = (ratio(rounds.first()?), ratio(rounds.last()?));
+        let (ours, theirs) = rounds[(rounds.len() - 1) / 2];
+        Some(Comparison {
+            ours,
+            theirs,
+            spread,
+        })
+    }
+
+    /// ringfence's value as the row shows it.
+    fn value(&self) -> Option<f64> {
+        self.comparison().map(|it| it.ours).or(median(&self.ours))
+    }
+
+    /// Measure, ringfence's value, the peer, its value, ratio and spread.
+    pub fn cells(&self) -> [String; 6] {
+        let (measure, ours) = (self.measure.clone(), number(self.value()));
+        let Some(comparison) = self.comparison() else {
+            return [
+                measure,
+                ours,
+                String::new(),
+                String::new(),
+                String::new(),
+                String::new(),
+            ];
+        };
+        let spread = match comparison.spread {
+            _ if self.ours.len() == 1 => "one round".to_owned(),
+            (low, high) => format!("{} to {}", ratio(low), ratio(high)),
+        };
+        let theirs = number(Some(comparison.theirs));
+        [
+            measure,
+            ours,
+            self.peer.clone(),
+            theirs,
+            format!("{}x", ratio(comparison.ratio())),
+            spread,
+        ]
     }
 
     fn bar(&self) -> String {
+        let (ratio, value) = (self.comparison().map(|it| it.ratio()), self.value());
         let (text, met) = match self.bar {
             Bar::None => return String::new(),
-            Bar::RatioAtLeast(bar) => (format!("≥ {bar}x"), self.ratio().map(|r| r >= bar)),
+            Bar::RatioAtLeast(bar) => (format!("≥ {bar}x"), ratio.map(|r| r >= bar)),
             Bar::RatioOrLimit(bar) => {
-                let rates = median(&self.ours).zip(median(&self.limit));
+                let rates = value.zip(median(&self.limit));
                 let at_limit = rates.is_some_and(|(ours, limit)| ours >= 0.95 * limit);
-                (
-                    format!("≥ {bar}x"),
-                    self.ratio().map(|r| r >= bar || at_limit),
-                )
+                (format!("≥ {bar}x"), ratio.map(|r| r >= bar || at_limit))
             }
-            Bar::RatioAtMost(bar) => (format!("≤ {bar}x"), self.ratio().map(|r| r <= bar)),
-            Bar::AtMost(bar) => (format!("≤ {bar}"), median(&self.ours).map(|v| v <= bar)),
-            Bar::TimesLimit(bar) => (
-                format!("≤ {bar}x limit"),
-                median(&self.ours)
-                    .zip(median(&self.limit))
-                    .map(|(ours, limit)| ours <= bar * limit),
-            ),
+            Bar::AtLeast(bar) => (format!("≥ {bar}"), value.map(|v| v >= bar)),
+            Bar::AtMost(bar) => (format!("≤ {bar}"), value.map(|v| v <= bar)),
         };
         match met {
             Some(true) => format!("{text} met"),
@@ -120,49 +158,44 @@ impl Row {
     }
 }
 
-/// The table that is printed, in Markdown. Unlike the page, it has a column for the project's goals.
-pub fn render(rows: &[Row], other: &str) -> String {
-    let mut text = format!(
-        "| measure | ringfence | {other} | ratio (spread) | goal | limit |\n| --- | ---: | ---: | ---: | --- | ---: |\n"
-    );
+/// The table that is printed, in Markdown. Unlike the page, it shows the project's goals and the limits.
+pub fn render(rows: &[Row]) -> String {
+    let mut text =
+        "| measure | ringfence | compared with | its result | ratio | spread | goal | limit |\n\
+                    | --- | ---: | --- | ---: | ---: | ---: | --- | ---: |\n"
+            .to_owned();
     for row in rows {
-        text.push_str(&format!(
-            "| {} | {} | {} | {} | {} | {} |\n",
-            row.measure,
-            number(median(&row.ours)),
-            number(median(&row.theirs)),
-            row.spread().unwrap_or_default(),
-            row.bar(),
-            number(median(&row.limit)),
-        ));
+        let (cells, limit) = (row.cells().join(" | "), number(median(&row.limit)));
+        text.push_str(&format!("| {cells} | {} | {limit} |\n", row.bar()));
     }
     text
 }
 
 /// The middle value, or the mean of the two middle ones.
 pub fn median(values: &[f64]) -> Option<f64> {
-    quantile(values, 0.5)
-}
-
-/// The value that this part of all values, from 0 to 1, does not exceed; between two of them where it falls between.
-fn quantile(values: &[f64], part: f64) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    let place = part * sorted.len().checked_sub(1)? as f64;
-    let (below, above) = (
-        sorted[place.floor() as usize],
-        sorted[place.ceil() as usize],
-    );
-    Some(below + (above - below) * place.fract())
+    let last = sorted.len().checked_sub(1)?;
+    Some(sorted[last / 2].midpoint(sorted[last.div_ceil(2)]))
 }
 
-/// A value as the tables show it.
-pub fn number(value: Option<f64>) -> String {
-    match value {
+/// Values from 100 are whole numbers, and smaller ones have one decimal.
+fn rounded(value: f64) -> f64 {
+    let scale = if value >= 100.0 { 1.0 } else { 10.0 };
+    (value * scale).round() / scale
+}
+
+fn number(value: Option<f64>) -> String {
+    match value.map(rounded) {
         None => String::new(),
-        Some(value) if value >= 100.0 => grouped(value.round() as u64),
+        Some(value) if value >= 100.0 => grouped(value as u64),
         Some(value) => format!("{value:.1}"),
     }
+}
+
+fn ratio(value: f64) -> String {
+    let decimals = if value < 0.1 { 3 } else { 2 };
+    format!("{value:.decimals$}")
 }
 
 /// A whole number with commas between its thousands.
@@ -179,8 +212,8 @@ mod tests {
 
     #[test]
     fn numbers() {
-        let shown = [7.12, 130.4, 999.6, 1_004_594.0].map(|value| number(Some(value)));
-        assert_eq!(shown, ["7.1", "130", "1,000", "1,004,594"]);
+        let shown = [7.12, 99.97, 130.4, 999.6, 1_004_594.0].map(|value| number(Some(value)));
+        assert_eq!(shown, ["7.1", "100", "130", "1,000", "1,004,594"]);
     }
 
     #[test]
@@ -191,46 +224,67 @@ mod tests {
     }
 
     #[test]
-    fn a_row_shows_ratio_of_neighbouring_runs_and_bar() {
-        let row = Row {
-            measure: "reads/s".into(),
-            ours: vec![30_000.0, 10_000.0, 31_000.0],
-            theirs: vec![10_000.0, 5_000.0, 10_000.0],
-            limit: vec![60_000.0],
-            bar: Bar::RatioAtLeast(2.5),
-        };
-        let text = render(&[row], "tgt");
+    fn ratio_and_both_values_come_from_the_round_with_the_median_ratio() {
+        // The medians of the two sides are 600 and 150, and belong to the round with the highest ratio.
+        let row = Row::beside(
+            "reads",
+            &[100.0, 600.0, 990.0],
+            "tgt",
+            &[125.0, 150.0, 900.0],
+        );
+        assert_eq!(
+            row.cells(),
+            ["reads", "990", "tgt", "900", "1.10x", "0.80 to 4.00"]
+        );
+    }
+
+    #[test]
+    fn of_two_middle_rounds_the_worse_counts() {
+        let row = Row::beside("reads", &[400.0, 300.0, 200.0, 100.0], "tgt", &[100.0; 4]);
+        assert_eq!(row.cells()[4], "2.00x");
+    }
+
+    #[test]
+    fn the_ratio_is_that_of_the_values_as_they_are_shown() {
+        let row = Row::beside("fences", &[7.14], "tgt", &[0.24]);
+        assert_eq!(
+            row.cells()[1..],
+            ["7.1", "tgt", "0.2", "35.50x", "one round"]
+        );
+    }
+
+    #[test]
+    fn the_fastest_peer_is_shown() {
+        let [slow, fast] = [vec![10.0], vec![4000.0]];
+        let row = Row::beside_fastest(
+            "reads",
+            &[100.0],
+            [("a", &slow), ("b", &fast), ("c", &slow)],
+        );
+        assert_eq!(row.cells()[2..5], ["b", "4,000", "0.025x"]);
+    }
+
+    #[test]
+    fn a_printed_row_shows_goal_and_limit() {
+        let row = Row::beside("reads", &[300.0], "tgt", &[100.0]).with_bar(Bar::RatioAtLeast(2.5));
+        let text = render(&[row.with_limit(vec![600.0])]);
         assert!(
-            text.ends_with(
-                "| reads/s | 30,000 | 10,000 | 3.000x (2.500 to 3.050) | ≥ 2.5x met | 60,000 |\n"
-            ),
+            text.ends_with("| 3.00x | one round | ≥ 2.5x met | 600 |\n"),
             "{text}"
         );
     }
 
     #[test]
     fn a_bar_ends_where_the_limit_begins() {
-        let row = |limit| Row {
-            measure: "reads/s".into(),
-            ours: vec![96.0],
-            theirs: vec![90.0],
-            limit: vec![limit],
-            bar: Bar::RatioOrLimit(1.3),
-        };
-        assert_eq!(row(100.0).bar(), "≥ 1.3x met");
-        assert_eq!(row(102.0).bar(), "≥ 1.3x **missed**");
+        let row = Row::beside("reads", &[96.0], "SPDK", &[90.0]).with_bar(Bar::RatioOrLimit(1.3));
+        assert_eq!(row.clone().with_limit(vec![100.0]).bar(), "≥ 1.3x met");
+        assert_eq!(row.with_limit(vec![102.0]).bar(), "≥ 1.3x **missed**");
     }
 
     #[test]
     fn a_missed_bar_is_marked() {
-        let row = Row {
-            measure: "PREEMPT".into(),
-            ours: vec![7.0],
-            theirs: Vec::new(),
-            limit: vec![2.0],
-            bar: Bar::TimesLimit(3.0),
-        };
-        assert_eq!(row.bar(), "≤ 3x limit **missed**");
-        assert_eq!(row.ratio(), None);
+        let row = Row::alone("start, s", &[7.0]).with_bar(Bar::AtMost(3.0));
+        assert_eq!(row.bar(), "≤ 3 **missed**");
+        assert_eq!(row.comparison(), None);
     }
 }

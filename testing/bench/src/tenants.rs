@@ -1,7 +1,7 @@
 //! Rate limits under overload, a quiet tenant beside a noisy one, and a pool with many tenants.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow};
 use e2e::targets::Target;
@@ -9,10 +9,11 @@ use e2e::targets::ringfence::Ringfence;
 
 use crate::load::{self, Subject};
 use crate::pinned::{self, Place};
+use crate::plan::Plan;
 use crate::process_cost::resident_kib;
-use crate::reservations::Duel;
+use crate::reservations::duel_rates;
 use crate::session::{Pattern, Session};
-use crate::table::{Bar, Row};
+use crate::table::{Bar, Row, grouped};
 
 const SPAN_BYTES: u64 = 64 << 20;
 const IOPS: f64 = 5000.0;
@@ -57,9 +58,14 @@ fn beside_overload(noisy: &Subject, measure: impl Fn() -> Result<f64>) -> Result
 ///
 /// # Errors
 /// The daemon or an initiator fails.
-pub fn measure(folder: &Path, binary: &Path, rounds: u32, run: Duration) -> Result<Vec<Row>> {
-    let (mut daemon, provider) =
-        pinned::ringfence(folder, binary, Place::CachedDisk, 2, 16 << 10, 4)?;
+pub fn measure(memory: &Path, disk: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
+    let mut rows = overload(memory, binary, plan)?;
+    rows.extend(many_tenants(disk, binary, &plan.at_most(3))?);
+    Ok(rows)
+}
+
+fn overload(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
+    let (daemon, provider) = pinned::ringfence(folder, binary, Place::Memory, 2, 16 << 10, 4)?;
     let tenant = |name: &str| {
         cli(
             &daemon,
@@ -90,50 +96,45 @@ pub fn measure(folder: &Path, binary: &Path, rounds: u32, run: Duration) -> Resu
         length_bytes: 256 << 10,
         ..small
     };
-    let rate =
-        |subject, pattern, sessions| Ok(load::run(subject, pattern, sessions, run)?.per_second);
-    let preempt = || {
-        let mut duel = Duel::start(&noisy)?;
-        let times = (0..100)
-            .map(|_| Ok(duel.round()?[1].as_secs_f64() * 1e6))
-            .collect::<Result<Vec<_>>>()?;
-        duel.end()?;
-        crate::table::median(&times).context("no time")
+    let rate = |subject, pattern, sessions| {
+        Ok(load::run(subject, pattern, sessions, plan.run)?.per_second)
     };
-    let mut rows = vec![
-        Row::in_turn(
-            "4 KiB reads of four sessions under overload, IOPS (compared with the limit)"
-                .to_owned(),
-            Bar::RatioAtLeast(0.95),
-            rounds,
-            || rate(&noisy, small, 4),
-            || Ok(IOPS),
-        )?,
-        Row::in_turn(
-            "256 KiB writes under overload, MiB/s (compared with the limit)".to_owned(),
-            Bar::RatioAtLeast(0.95),
-            rounds,
-            || Ok(rate(&noisy, large, 1)? / 4.0),
-            || Ok(MIB_PER_SECOND),
-        )?,
-        Row::in_turn(
-            "PREEMPT on an overloaded volume, µs (compared with an idle one)".to_owned(),
-            Bar::RatioAtMost(2.0),
-            rounds,
+    let preempt = || Ok(duel_rates(&noisy, plan.run)?[1]);
+    Ok(vec![
+        plan.compare(
+            "PREEMPT on an overloaded volume, per second",
+            "an idle volume",
+            Bar::RatioAtLeast(0.5),
             || beside_overload(&noisy, preempt),
             preempt,
         )?,
-        Row::in_turn(
-            "4 KiB reads of a tenant beside an overloaded one, IOPS (compared with alone)"
-                .to_owned(),
+        plan.compare(
+            "4 KiB reads of a tenant beside an overloaded one, IOPS",
+            "the tenant alone",
             Bar::RatioAtLeast(0.9),
-            rounds,
             || beside_overload(&noisy, || rate(&quiet, small, 1)),
             || rate(&quiet, small, 1),
         )?,
-    ];
-    let mut count = 2;
-    for wanted in [250, 500, 1000] {
+        Row::alone(
+            &format!(
+                "4 KiB reads of four sessions with a limit of {} IOPS, IOPS",
+                grouped(IOPS as u64)
+            ),
+            &plan.repeat(|_| rate(&noisy, small, 4))?,
+        )
+        .with_bar(Bar::AtLeast(0.95 * IOPS)),
+        Row::alone(
+            &format!("256 KiB writes with a limit of {MIB_PER_SECOND} MiB/s, MiB/s"),
+            &plan.repeat(|_| Ok(rate(&noisy, large, 1)? / 4.0))?,
+        )
+        .with_bar(Bar::AtLeast(0.95 * MIB_PER_SECOND)),
+    ])
+}
+
+fn many_tenants(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
+    let (mut daemon, _) = pinned::ringfence(folder, binary, Place::Disk, 2, 16 << 10, 4)?;
+    let (mut rows, mut count) = (Vec::new(), 0);
+    for wanted in [250, 1000] {
         for number in count..wanted {
             cli(&daemon, &format!("tenant create t{number} --quota 1G"))?;
             cli(
@@ -143,23 +144,18 @@ pub fn measure(folder: &Path, binary: &Path, rounds: u32, run: Duration) -> Resu
             cli(&daemon, &format!("volume create t{number}/v --size 1M"))?;
         }
         count = wanted;
-        daemon.terminate()?;
-        let begun = Instant::now();
-        daemon.start()?;
-        let figures = [
-            ("start, ms", begun.elapsed().as_secs_f64() * 1e3),
-            (
-                "memory, MiB",
-                resident_kib(daemon.pid().context("a daemon")?)? as f64 / 1024.0,
-            ),
-        ];
-        rows.extend(figures.map(|(what, value)| Row {
-            measure: format!("{count} tenants with a volume and a token each: {what}"),
-            ours: vec![value],
-            theirs: Vec::new(),
-            limit: Vec::new(),
-            bar: Bar::None,
-        }));
+        let start_ms = plan.repeat(|_| {
+            daemon.terminate()?;
+            let begun = Instant::now();
+            daemon.start().map(|()| begun.elapsed().as_secs_f64() * 1e3)
+        })?;
+        let memory_mib = resident_kib(daemon.pid().context("a daemon")?)? as f64 / 1024.0;
+        let tenants = format!("{} tenants with a volume and a token each", grouped(count));
+        rows.push(Row::alone(&format!("start with {tenants}, ms"), &start_ms));
+        rows.push(Row::alone(
+            &format!("memory with {tenants}, MiB"),
+            &[memory_mib],
+        ));
     }
     Ok(rows)
 }

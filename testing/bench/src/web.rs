@@ -10,6 +10,7 @@ use e2e::targets::{Target, loopback_portals};
 use initiator::{Config, ReservationType, Session};
 use scsi::Lun;
 
+use crate::plan::Plan;
 use crate::process_cost::{CpuTime, Source};
 use crate::table::{Bar, Row};
 use crate::tenants::cli;
@@ -60,14 +61,14 @@ fn load(daemon: &Ringfence) -> Result<f64> {
 }
 
 /// The milliseconds from each PREEMPT on the last volume until the page shows the new holder.
-fn preempts(daemon: &Ringfence, browser: &Browser, rounds: u32) -> Result<Vec<f64>> {
+fn preempts(daemon: &Ringfence, browser: &Browser, plan: &Plan) -> Result<Vec<f64>> {
     let (last, lun) = (VOLUMES - 1, Lun::new(VOLUMES - 1).context("a LUN")?);
     cli(daemon, &format!("grant v{last} * rw"))?;
     let log_in = |number| {
         let target = iscsi::initiator::Session::Normal {
             target_name: daemon.name().to_owned(),
         };
-        let name = format!("iqn.2026-11.com.example:vm{number}");
+        let name = format!("iqn.2026-11.com.example:guest{number}");
         Session::connect(
             daemon.portals()[0],
             Config::new(&name, [0x80, 0, 0, 0, 0, 1], target),
@@ -78,26 +79,33 @@ fn preempts(daemon: &Ringfence, browser: &Browser, rounds: u32) -> Result<Vec<f6
     sessions[1].register(lun, 0, 2, false)?;
     sessions[1].reserve(lun, 2, KIND)?;
     browser.go(&format!("volumes/v{last}"))?;
-    let preempt = |round: u32| {
-        let winner = round % 2;
+    let (mut winner, rounds) = (1_u32, 2 * plan.rounds);
+    let preempt = |round: usize| {
+        winner = 1 - winner;
         let (session, key) = (&mut sessions[winner as usize], u64::from(winner) + 1);
         session.clear_unit_attentions(lun)?;
         session.register(lun, 0, key, false)?;
         // The page asks once a second. Each round begins at another point of that second.
-        std::thread::sleep(Duration::from_secs(1) + Duration::from_secs(1) * round / rounds);
+        std::thread::sleep(
+            Duration::from_secs(1) + Duration::from_secs(1) * u32::try_from(round)? / rounds,
+        );
         session.preempt_and_abort(lun, key, 3 - key, KIND)?;
         let begun = Instant::now();
-        browser.shows(&format!("vm{winner} holds the reservation"))?;
+        browser.shows(&format!("guest{winner} holds the reservation"))?;
         Ok(begun.elapsed().as_secs_f64() * 1e3)
     };
-    (0..rounds).map(preempt).collect()
+    Plan {
+        rounds,
+        ..plan.clone()
+    }
+    .repeat(preempt)
 }
 
 /// Measures.
 ///
 /// # Errors
 /// The daemon, the browser or an initiator fails.
-pub fn measure(folder: &Path, binary: &Path, rounds: u32) -> Result<Vec<Row>> {
+pub fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     let http = loopback_portals(1)?[0].to_string();
     let mut daemon =
         Ringfence::new(binary, folder, loopback_portals(1)?)?.with_arguments(&["--http", &http]);
@@ -107,27 +115,29 @@ pub fn measure(folder: &Path, binary: &Path, rounds: u32) -> Result<Vec<Row>> {
     create_volumes(&daemon)?;
     // The background work on the new volumes is not part of an idle daemon.
     std::thread::sleep(Duration::from_secs(10));
-    let idle = load(&daemon)?;
+    let watch = || anyhow::Ok(plan.at_most(1).repeat(|_| load(&daemon))?[0]);
+    let idle = watch()?;
 
     let browser = Browser::start(folder)?;
     browser.look(1280, 900, false)?;
     browser.open(&format!("http://{http}/"))?;
     browser.sign_in(&daemon, "admin")?;
-    let open = |round| {
+    let mut addresses = (0_u32..).map(|visit| format!("http://{http}/?visit={visit}"));
+    let open = |_| {
         let before = browser.processor_seconds()?;
-        browser.open(&format!("http://{http}/?round={round}"))?;
+        browser.open(&addresses.next().context("an address")?)?;
         browser.shows("Space on")?;
         Ok((browser.processor_seconds()? - before) * 1e3)
     };
-    let opening = (0..rounds).map(open).collect::<Result<_>>()?;
-    let watched = load(&daemon)?;
+    let opening = plan.repeat(open)?;
+    let watched = watch()?;
     browser.run(LARGEST_REFRESH)?;
     cli(&daemon, "volume set v5000 --label team=web")?;
     let refresh = browser
         .run("return largestRefresh")?
         .as_f64()
         .context("a refresh")?;
-    let slowest = preempts(&daemon, &browser, 2 * rounds)?
+    let slowest = preempts(&daemon, &browser, plan)?
         .into_iter()
         .fold(0.0, f64::max);
 
@@ -159,12 +169,6 @@ pub fn measure(folder: &Path, binary: &Path, rounds: u32) -> Result<Vec<Row>> {
         ),
     ];
     Ok(rows
-        .map(|(measure, ours, bar)| Row {
-            measure: measure.to_owned(),
-            ours,
-            theirs: Vec::new(),
-            limit: Vec::new(),
-            bar,
-        })
+        .map(|(measure, ours, bar)| Row::alone(measure, &ours).with_bar(bar))
         .into())
 }

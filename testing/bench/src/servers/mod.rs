@@ -1,4 +1,4 @@
-//! Two servers and a witness, beside a single server with the same files. All daemons share this machine's processors and disk.
+//! Two servers and a witness, beside a single server with the same files. All daemons share this computer's processors and disk.
 
 mod delay;
 mod pool;
@@ -12,12 +12,13 @@ use e2e::targets::loopback_portals;
 use e2e::targets::ringfence::Ringfence;
 
 use super::load::{self, Subject};
+use super::plan::Plan;
 use super::session::Pattern;
 use super::table::{Bar, Row};
 use super::volumes::{add_direct_device, create_volume, moves};
 use pool::{Link, Pool};
 
-const VOLUME_MIB: u64 = 1024;
+const VOLUME_MIB: u64 = 256;
 const LARGE_MIB: u64 = 100 << 10;
 /// Room for the configuration, logs and keys beside the volumes.
 const SPARE_MIB: u64 = 1024;
@@ -44,26 +45,20 @@ const LONG_WRITES: Pattern = Pattern {
 ///
 /// # Errors
 /// When a daemon does not start or refuses a command. The relay requires root.
-pub fn measure(
-    folder: &Path,
-    binary: &Path,
-    only: &str,
-    rounds: u32,
-    run: Duration,
-) -> Result<Vec<Row>> {
-    let mut rows = rates(&folder.join("rates"), binary, only, rounds, run)?;
-    if "round trips".contains(only) {
-        rows.push(round_trips(&folder.join("delayed"), binary, rounds, run)?);
+pub fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
+    let mut rows = rates(&folder.join("rates"), binary, plan)?;
+    if plan.wants("round trips") {
+        rows.push(round_trips(&folder.join("delayed"), binary, plan)?);
     }
-    if "copies".contains(only) {
+    if plan.wants("copies") {
         let folder = folder.join("copies");
         let pool = Pool::start(&folder, binary, Link::Encrypted, moves::DEVICE_MIB)?;
-        rows.extend(moves::copies(pool.head(), &folder, rounds.min(3))?);
+        rows.extend(moves::copies(pool.head(), &folder, &plan.at_most(3))?);
     }
     Ok(rows)
 }
 
-fn rates(folder: &Path, binary: &Path, only: &str, rounds: u32, run: Duration) -> Result<Vec<Row>> {
+fn rates(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     #[derive(Clone, Copy)]
     enum Other {
         Volume,
@@ -106,7 +101,7 @@ fn rates(folder: &Path, binary: &Path, only: &str, rounds: u32, run: Duration) -
     ];
     let workloads: Vec<_> = workloads
         .into_iter()
-        .filter(|it| it.0.contains(only))
+        .filter(|it| plan.wants(it.0))
         .collect();
     if workloads.is_empty() {
         return Ok(Vec::new());
@@ -139,18 +134,17 @@ fn rates(folder: &Path, binary: &Path, only: &str, rounds: u32, run: Duration) -
                 "mirror",
                 &["--mirrors", "2", "--writes", "durable"],
             )?,
-            "a mirror of two local disks",
+            "two local copies",
         ),
         (filled(pools[1].head(), "bench", &[])?, "no encryption"),
     ];
     let row = |(name, pattern, other, bar): (&str, Pattern, Other, f64)| {
         let (theirs, called) = &others[other as usize];
-        let rate = |subject| Ok(load::run(subject, pattern, 1, run)?.per_second);
-        let measure = format!("{name}, IOPS (compared with {called})");
-        Row::in_turn(
-            measure,
+        let rate = |subject| Ok(load::run(subject, pattern, 1, plan.run)?.per_second);
+        plan.compare(
+            &format!("{name}, IOPS"),
+            called,
             Bar::RatioAtLeast(bar),
-            rounds,
             || rate(&ours),
             || rate(theirs),
         )
@@ -159,7 +153,7 @@ fn rates(folder: &Path, binary: &Path, only: &str, rounds: u32, run: Duration) -
 }
 
 /// Nearly every write is the first to its region, because the volume is large and the writes are slow.
-fn round_trips(folder: &Path, binary: &Path, rounds: u32, run: Duration) -> Result<Row> {
+fn round_trips(folder: &Path, binary: &Path, plan: &Plan) -> Result<Row> {
     let delay = delay::Delay::default();
     let pool = Pool::start(folder, binary, Link::Delayed(&delay), LARGE_MIB + SPARE_MIB)?;
     let subject = create_volume(pool.head(), "large", LARGE_MIB, &[])?;
@@ -177,18 +171,20 @@ fn round_trips(folder: &Path, binary: &Path, rounds: u32, run: Duration) -> Resu
             span_bytes: pattern.span_bytes / 4,
             ..pattern
         };
-        Ok(1e6 / load::run(&subject, pattern, 1, run)?.per_second)
+        Ok(1e6 / load::run(&subject, pattern, 1, plan.run)?.per_second)
     };
     let echo = delay.echo()?;
     let echo_us = |round_trip| {
         delay.set(round_trip);
         echo.round_trip_us()
     };
-    Row::in_turn(
-        "time that a slow link adds to a random write on 100 GiB, µs (compared with one round trip)".into(),
-        Bar::RatioAtMost(1.2),
-        rounds,
-        || Ok(write_us(2 * ROUND_TRIP)? - write_us(ROUND_TRIP)?),
-        || Ok(echo_us(2 * ROUND_TRIP)? - echo_us(ROUND_TRIP)?),
+    let counts = plan.repeat(|_| {
+        let added_us = write_us(2 * ROUND_TRIP)? - write_us(ROUND_TRIP)?;
+        Ok(added_us / (echo_us(2 * ROUND_TRIP)? - echo_us(ROUND_TRIP)?))
+    })?;
+    Ok(Row::alone(
+        "round trips that a random write on 100 GiB waits for",
+        &counts,
     )
+    .with_bar(Bar::AtMost(1.2)))
 }

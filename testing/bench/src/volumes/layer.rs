@@ -18,10 +18,10 @@ use reactor::{Caching, FileDevice, OpenOptions, spawn_local};
 use volume_manager::translate::Area;
 use volume_manager::{CreateVolume, DeviceSource, Pool, Volume};
 
+use super::super::plan::{Plan, Rounds};
 use super::super::table::{Bar, Row};
 use random::Random;
 
-/// Eight files of this size, all of them dirty, are less than what makes the kernel write back by itself.
 const SIZE_BYTES: u64 = 256 << 20;
 /// Room for label, configuration, keys and logs beside the volume.
 const DEVICE_BYTES: u64 = SIZE_BYTES + (128 << 20);
@@ -174,13 +174,12 @@ impl Subject {
     }
 }
 
-/// The rows: a linear volume beside one file, and a mirror of two beside two files; of the workloads whose name contains
-/// `only`.
+/// The rows: a volume with one copy beside one file, and a volume with two copies beside two files.
 ///
 /// # Errors
 /// When a file or the pool cannot be used.
-pub fn measure(folder: &Path, only: &str, rounds: u32, length: Duration) -> Result<Vec<Row>> {
-    let (folder, only) = (folder.to_owned(), only.to_owned());
+pub fn measure(memory: &Path, disk: &Path, plan: &Plan) -> Result<Vec<Row>> {
+    let (memory, disk, plan) = (memory.to_owned(), disk.to_owned(), plan.clone());
     let config = reactor::Config {
         reactors: 1,
         spin: SPIN,
@@ -188,18 +187,18 @@ pub fn measure(folder: &Path, only: &str, rounds: u32, length: Duration) -> Resu
     };
     reactor::block_on(&config, async move {
         let mut rows = Vec::new();
-        for (caching, patterns) in [
-            (Caching::PageCache, &PATTERNS[..]),
-            (Caching::Direct, &DIRECT_PATTERNS),
+        for (folder, caching, patterns) in [
+            (memory, Caching::PageCache, &PATTERNS[..]),
+            (disk, Caching::Direct, &DIRECT_PATTERNS),
         ] {
-            let wanted = || patterns.iter().filter(|p| p.name.contains(only.as_str()));
+            let wanted = || patterns.iter().filter(|p| plan.wants(p.name));
             if wanted().next().is_none() {
                 continue;
             }
-            let subjects = Subjects::open(&folder.join(format!("{caching:?}")), caching).await?;
+            let subjects = Subjects::open(&folder, caching).await?;
             for pattern in wanted() {
                 eprintln!("volume layer: {}", pattern.name);
-                rows.extend(subjects.compare(*pattern, rounds, length).await?);
+                rows.extend(subjects.compare(*pattern, &plan).await?);
             }
         }
         anyhow::Ok(rows)
@@ -275,46 +274,50 @@ impl Subjects {
         Ok(subjects)
     }
 
-    async fn compare(&self, pattern: Pattern, rounds: u32, length: Duration) -> Result<Vec<Row>> {
-        let row = |measure: String, bar| Row {
-            measure,
-            ours: Vec::new(),
-            theirs: Vec::new(),
-            limit: Vec::new(),
-            bar,
-        };
-        let mut linear = row(
-            format!("linear, {}, IOPS", pattern.name),
-            Bar::RatioAtLeast(0.95),
+    async fn compare(&self, pattern: Pattern, plan: &Plan) -> Result<[Row; 2]> {
+        let mut sides = vec![&self.linear, &self.plain, &self.mirror, &self.pair];
+        sides.extend(
+            self.inline_pair
+                .iter()
+                .filter(|_| pattern.write && plan.limits),
         );
-        // Reads of a mirror go to one of the two: they are compared with one file.
-        let mut mirror = row(
-            format!("mirror of two, {}, IOPS", pattern.name),
-            if pattern.write {
-                Bar::RatioAtLeast(0.85)
-            } else {
-                Bar::None
-            },
-        );
-        for round in 0..rounds {
-            for (row, ours, theirs) in [
-                (&mut linear, &self.linear, &self.plain),
-                (&mut mirror, &self.mirror, &self.pair),
-            ] {
-                // Nobody always follows the same one.
-                if round % 2 == 0 {
-                    row.ours.push(run(ours, pattern, length).await?);
-                    row.theirs.push(run(theirs, pattern, length).await?);
-                } else {
-                    row.theirs.push(run(theirs, pattern, length).await?);
-                    row.ours.push(run(ours, pattern, length).await?);
-                }
+        let mut rounds = Rounds::new(plan);
+        while let Some(round) = rounds.begin()? {
+            let mut rates = vec![0.0; sides.len()];
+            // Each round begins with another side.
+            for side in (0..sides.len()).map(|turn| (round + turn) % sides.len()) {
+                rates[side] = run(sides[side], pattern, plan.run).await?;
             }
-            if let (true, Some(pair)) = (pattern.write, &self.inline_pair) {
-                mirror.limit.push(run(pair, pattern, length).await?);
-            }
+            rounds.end(rates)?;
         }
-        Ok(vec![linear, mirror])
+        let of = |side: usize| -> Vec<f64> {
+            rounds
+                .results
+                .iter()
+                .filter_map(|rates| rates.get(side).copied())
+                .collect()
+        };
+        // Reads of a mirrored volume go to one of its copies.
+        let (files, bar) = match pattern.write {
+            true => ("two files", Bar::RatioAtLeast(0.85)),
+            false => ("one file", Bar::None),
+        };
+        let one = Row::beside(
+            &format!("one copy, {}, IOPS", pattern.name),
+            &of(0),
+            "one file",
+            &of(1),
+        );
+        let two = Row::beside(
+            &format!("two copies, {}, IOPS", pattern.name),
+            &of(2),
+            files,
+            &of(3),
+        );
+        Ok([
+            one.with_bar(Bar::RatioAtLeast(0.95)),
+            two.with_bar(bar).with_limit(of(4)),
+        ])
     }
 }
 

@@ -8,42 +8,36 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, bail};
 use serde_json::{Value, json};
 
+use super::super::plan::Plan;
 use super::super::process_cost::resident_kib;
-use super::super::table::{Bar, Row};
+use super::super::table::{Bar, Row, grouped};
+use super::add_direct_device;
 use e2e::targets::ringfence::Ringfence;
 use e2e::targets::{Target, loopback_portals};
 
 const DEVICES: [&str; 3] = ["d1", "d2", "d3"];
-const IMPORT_SECONDS: f64 = 2.0;
+const IMPORT_MS: f64 = 2000.0;
 const MEMORY_MIB: f64 = 256.0;
 
 /// The rows: the import of `few` volumes, the memory with `many` of them.
 ///
 /// # Errors
 /// When the daemon refuses a volume or does not come up.
-pub fn measure(folder: &Path, binary: &Path, few: u32, many: u32, rounds: u32) -> Result<Vec<Row>> {
+pub fn measure(folder: &Path, binary: &Path, few: u32, many: u32, plan: &Plan) -> Result<Vec<Row>> {
     let mut first = Pool::start(&folder.join("first"), binary)?;
     make_volumes(&first.daemon, 0, few)?;
-    let mut import = Row {
-        measure: format!("import of a pool with {few} volumes, s"),
-        ours: Vec::new(),
-        theirs: Vec::new(),
-        limit: Vec::new(),
-        bar: Bar::AtMost(IMPORT_SECONDS),
-    };
-    let mut start = Row {
-        measure: format!("start of a daemon with {few} volumes, s"),
-        bar: Bar::None,
-        ..import.clone()
-    };
-    for _ in 0..rounds {
+    let import_ms = plan.repeat(|_| {
         first.daemon.cli_ok(&["pool", "export"])?;
-        import.ours.push(first.import()?);
+        Ok(first.import()? * 1e3)
+    })?;
+    let start_ms = plan.repeat(|_| {
         first.daemon.terminate()?;
         let begun = Instant::now();
-        first.daemon.start()?;
-        start.ours.push(begun.elapsed().as_secs_f64());
-    }
+        first
+            .daemon
+            .start()
+            .map(|()| begun.elapsed().as_secs_f64() * 1e3)
+    })?;
     let with_few = first.resident_mib()?;
     make_volumes(&first.daemon, few, many)?;
     let grown = first.resident_mib()?;
@@ -51,31 +45,22 @@ pub fn measure(folder: &Path, binary: &Path, few: u32, many: u32, rounds: u32) -
     first.daemon.start()?;
     let restarted = first.resident_mib()?;
     first.daemon.terminate()?;
-    let memory = |measure: String, value, bar| Row {
-        measure,
-        ours: vec![value],
-        theirs: Vec::new(),
-        limit: Vec::new(),
-        bar,
-    };
+    let [few, many] = [few, many].map(|count| format!("{} volumes", grouped(count.into())));
     Ok(vec![
-        import,
-        start,
-        memory(
-            format!("memory with {few} volumes, MiB"),
-            with_few,
-            Bar::None,
-        ),
-        memory(
-            format!("memory with {many} volumes, after a restart, MiB"),
-            restarted,
-            Bar::AtMost(MEMORY_MIB),
-        ),
-        memory(
-            format!("memory with {many} volumes, in the daemon that created them, MiB"),
-            grown,
-            Bar::AtMost(MEMORY_MIB),
-        ),
+        Row::alone(&format!("import of a pool with {few}, ms"), &import_ms)
+            .with_bar(Bar::AtMost(IMPORT_MS)),
+        Row::alone(&format!("start with {few}, ms"), &start_ms),
+        Row::alone(&format!("memory with {few}, MiB"), &[with_few]),
+        Row::alone(
+            &format!("memory with {many}, after creating them, MiB"),
+            &[grown],
+        )
+        .with_bar(Bar::AtMost(MEMORY_MIB)),
+        Row::alone(
+            &format!("memory with {many}, after a restart, MiB"),
+            &[restarted],
+        )
+        .with_bar(Bar::AtMost(MEMORY_MIB)),
     ])
 }
 
@@ -90,7 +75,7 @@ impl Pool {
         daemon.start()?;
         let mut paths = Vec::new();
         for name in DEVICES {
-            daemon.add_device(name, "128G")?;
+            add_direct_device(&daemon, name, 128 << 10)?;
             let device = daemon.cli_json(&["device", "show", name])?;
             paths.push(device["path"].as_str().context("a path")?.to_owned());
         }

@@ -5,11 +5,9 @@ pub mod many;
 pub mod moves;
 
 use anyhow::{Context as _, Result};
-use e2e::targets::Target;
 use e2e::targets::ringfence::Ringfence;
 
 use super::load::Subject;
-use super::process_cost::Source;
 
 /// Adds a new file that is used with direct I/O.
 pub fn add_direct_device(daemon: &Ringfence, name: &str, size_mib: u64) -> Result<()> {
@@ -38,10 +36,8 @@ pub fn create_volume(
     let create = ["volume", "create", name, "--size", &format!("{size_mib}M")];
     let created = daemon.cli_json(&[&create, options].concat())?;
     daemon.cli_ok(&["grant", name, "*", "rw"])?;
-    Ok(Subject {
-        portal: daemon.portals()[0],
-        name: daemon.name().into(),
-        lun: u16::try_from(created["lun"].as_u64().context("a LUN")?)?,
-        cost: Source::Process(daemon.pid().context("a running daemon")?),
-    })
+    Subject::of(
+        daemon,
+        u16::try_from(created["lun"].as_u64().context("a LUN")?)?,
+    )
 }

@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::super::load::{self, Subject};
+use super::super::plan::Plan;
 use super::super::session::Pattern;
 use super::super::table::{Bar, Row};
 use super::{add_direct_device, create_volume};
@@ -13,7 +14,7 @@ use e2e::targets::ringfence::Ringfence;
 use e2e::targets::{Target, loopback_portals};
 use tools::process::{command, run_within, wait_for};
 
-const SIZE_MIB: u64 = 1024;
+const SIZE_MIB: u64 = 512;
 /// The size of each device.
 pub const DEVICE_MIB: u64 = SIZE_MIB + 256;
 const LIMIT: Duration = Duration::from_secs(600);
@@ -31,33 +32,25 @@ struct World<'a> {
 
 const DEVICES: [&str; 2] = ["a", "b"];
 
-/// The rows: MiB a second of migration, of a new mirror and of a resynchronization beside `dd`, and the rate of one
+/// The rows: MiB a second of migration, of a new copy and of a resynchronization beside `dd`, and the rate of one
 /// command at a time while a migration runs beside the rate without.
 ///
 /// # Errors
 /// When the daemon or `dd` fails.
-pub fn measure(folder: &Path, binary: &Path, rounds: u32, length: Duration) -> Result<Vec<Row>> {
+pub fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     let mut daemon = Ringfence::new(binary, folder, loopback_portals(1)?)?;
     daemon.start()?;
     for name in DEVICES {
         add_direct_device(&daemon, name, DEVICE_MIB)?;
     }
     let mut world = World::create(&daemon, folder)?;
-    let mut rows = world.copies(rounds)?;
+    let mut rows = world.copies(plan)?;
     for (name, write) in [("reads", false), ("writes", true)] {
         eprintln!("moves: {name} during a migration");
-        let mut latency = row(
-            &format!(
-                "random 4 KiB {name}, depth 1, during a migration, IOPS (compared with no migration)"
-            ),
-            LATENCY,
-        );
-        for _ in 0..rounds {
-            let (during, without) = world.load_during_migration(write, length)?;
-            latency.ours.push(during);
-            latency.theirs.push(without);
-        }
-        rows.push(latency);
+        let rates = plan.repeat(|_| world.load_during_migration(write, plan.run))?;
+        let (during, without): (Vec<_>, Vec<_>) = rates.into_iter().unzip();
+        let measure = format!("random 4 KiB {name}, depth 1, during a migration, IOPS");
+        rows.push(Row::beside(&measure, &during, "no migration", &without).with_bar(LATENCY));
     }
     daemon.terminate()?;
     Ok(rows)
@@ -67,18 +60,8 @@ pub fn measure(folder: &Path, binary: &Path, rounds: u32, length: Duration) -> R
 ///
 /// # Errors
 /// When the daemon or `dd` fails.
-pub fn copies(daemon: &Ringfence, folder: &Path, rounds: u32) -> Result<Vec<Row>> {
-    World::create(daemon, folder)?.copies(rounds)
-}
-
-fn row(measure: &str, bar: Bar) -> Row {
-    Row {
-        measure: measure.into(),
-        ours: Vec::new(),
-        theirs: Vec::new(),
-        limit: Vec::new(),
-        bar,
-    }
+pub fn copies(daemon: &Ringfence, folder: &Path, plan: &Plan) -> Result<Vec<Row>> {
+    World::create(daemon, folder)?.copies(plan)
 }
 
 /// MiB a second for the whole volume in this time.
@@ -115,25 +98,21 @@ impl<'a> World<'a> {
         Ok(world)
     }
 
-    fn copies(&mut self, rounds: u32) -> Result<Vec<Row>> {
-        let mut migration = row("migration, MiB/s (compared with dd)", BESIDE_DD);
-        let mut mirroring = row("a new mirror, MiB/s (compared with dd)", BESIDE_DD);
-        let mut resync = row(
-            "resynchronization of a whole copy, MiB/s (compared with dd)",
-            BESIDE_DD,
-        );
-        for round in 0..rounds {
+    fn copies(&mut self, plan: &Plan) -> Result<Vec<Row>> {
+        let rounds = plan.repeat(|round| {
             eprintln!("moves: round {}", round + 1);
-            migration.ours.push(rate(self.migrate()?));
-            migration.theirs.push(rate(self.copy()?));
+            let (migrated, copied) = (self.migrate()?, self.copy()?);
             let (added, resynchronized) = self.mirror()?;
-            mirroring.ours.push(rate(added));
-            resync.ours.push(rate(resynchronized));
-            let copied = rate(self.copy()?);
-            mirroring.theirs.push(copied);
-            resync.theirs.push(copied);
-        }
-        Ok(vec![migration, mirroring, resync])
+            Ok([migrated, added, resynchronized, copied].map(rate))
+        })?;
+        let of = |index: usize| -> Vec<f64> { rounds.iter().map(|rates| rates[index]).collect() };
+        let names = [
+            "migration, MiB/s",
+            "adding a copy, MiB/s",
+            "resynchronizing a whole copy, MiB/s",
+        ];
+        let row = |(index, name)| Row::beside(name, &of(index), "dd", &of(3)).with_bar(BESIDE_DD);
+        Ok(names.into_iter().enumerate().map(row).collect())
     }
 
     /// Writes the whole volume.
@@ -173,7 +152,7 @@ impl<'a> World<'a> {
         Ok(taken)
     }
 
-    /// The times of a new mirror, and of its resynchronization after everything was written without it.
+    /// The times of a new copy, and of its resynchronization after everything was written without it.
     fn mirror(&self) -> Result<(Duration, Duration)> {
         let on = DEVICES[1 - self.on];
         let begun = Instant::now();
@@ -206,11 +185,11 @@ impl<'a> World<'a> {
         self.daemon
             .cli_ok(&["volume", "migrate", "moves", "--to", to, "--detach"])?;
         let during = load::run(&self.subject, pattern, 1, length)?.per_second;
-        // Where it has ended meanwhile there is no job to wait for.
         let show = self.daemon.cli_json(&["volume", "show", "moves"])?;
-        if show["job"].is_null() {
-            eprintln!("the migration was over before the load: the figure is too good");
-        }
+        ensure!(
+            !show["job"].is_null(),
+            "the migration ended before the run: use fewer --seconds"
+        );
         self.on = 1 - self.on;
         self.wait_for_room()?;
         Ok((during, without))

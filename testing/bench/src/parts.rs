@@ -1,0 +1,119 @@
+//! The parts of the benchmark. Each has one block in `docs/benchmarks.md`.
+
+use clap::ValueEnum;
+
+/// In the order in which they run: those that the README shows come first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Part {
+    /// iSCSI on files in memory, compared with SPDK (--spdk) or another build (--baseline)
+    Cached,
+    /// The same with direct I/O on a disk
+    Direct,
+    /// Writes that are on the disk when they are acknowledged, compared with tgt and fio
+    Durable,
+    /// Persistent reservations, compared with SPDK and tgt
+    Reservations,
+    /// Fencing a guest on many volumes, compared with loops of PREEMPT on SPDK and tgt
+    Fence,
+    /// NVMe/TCP, compared with SPDK (--spdk)
+    Nvme,
+    /// iSCSI on all processors, compared with tgt or another build (--baseline)
+    Tgt,
+    /// Memory for sessions and volumes, compared with tgt or another build (--baseline)
+    Memory,
+    /// Two servers and a witness, compared with a single server. Requires root
+    Servers,
+    /// Volumes with snapshots, compared with volumes without, with qcow2 and with dd
+    Snapshots,
+    /// Migration, new copies and resynchronization compared with dd, and the effect of a migration on a client
+    Moves,
+    /// The cost of digests, many sessions, many volumes and a large volume
+    Conditions,
+    /// Two processors, compared with one
+    Cores,
+    /// A volume on a disk over the network, compared with that disk
+    Network,
+    /// Volumes compared with plain files, in one process
+    Layer,
+    /// The effect of earlier writes on a cached file on a disk. Requires root
+    History,
+    /// Rate limits under overload, and pools with many tenants
+    Tenants,
+    /// Pools with thousands of volumes
+    Many,
+    /// The web UI in Chromium, with 10,000 volumes. Runs only when it is named
+    Web,
+    /// The cost of collecting metrics. It builds ringfence a second time, and runs only when it is named
+    Metrics,
+}
+
+impl Part {
+    /// The name for `--part`, and in the marker of its block.
+    pub fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+
+    pub fn all() -> impl Iterator<Item = Self> {
+        Self::value_variants().iter().copied()
+    }
+
+    /// Whether it runs when no part is named.
+    pub fn is_default(self) -> bool {
+        !matches!(self, Self::Web | Self::Metrics)
+    }
+
+    pub fn is_in_readme(self) -> bool {
+        HEADLINES.iter().any(|headline| headline.part == self)
+    }
+
+    /// Whether SPDK is among its peers.
+    pub fn uses_spdk(self) -> bool {
+        matches!(
+            self,
+            Self::Cached | Self::Direct | Self::Reservations | Self::Fence | Self::Nvme
+        )
+    }
+}
+
+/// A row of the page that the README repeats.
+#[derive(Debug)]
+pub struct Headline {
+    pub part: Part,
+    /// The row's name. Of several rows with this name, the README shows the first.
+    pub row: &'static str,
+    /// A name that is clear without the text around the row's table.
+    pub name: &'static str,
+}
+
+pub const HEADLINES: [Headline; 6] = [
+    Headline {
+        part: Part::Cached,
+        row: "random 4 KiB reads, depth 32, IOPS",
+        name: "cached 4 KiB reads, depth 32, IOPS",
+    },
+    Headline {
+        part: Part::Cached,
+        row: "random 4 KiB writes, depth 32, IOPS",
+        name: "cached 4 KiB writes, depth 32, IOPS",
+    },
+    Headline {
+        part: Part::Direct,
+        row: "random 4 KiB reads, depth 1, IOPS",
+        name: "4 KiB reads from a disk, depth 1, IOPS",
+    },
+    Headline {
+        part: Part::Durable,
+        row: "4 KiB writes, depth 32, IOPS",
+        name: "durable 4 KiB writes, depth 32, IOPS",
+    },
+    Headline {
+        part: Part::Reservations,
+        row: "PREEMPT, per second",
+        name: "durable PREEMPTs per second",
+    },
+    Headline {
+        part: Part::Fence,
+        row: "1,000 volumes, volumes per second",
+        name: "durable fence of a guest on 1,000 volumes, volumes per second",
+    },
+];
