@@ -15,7 +15,7 @@ const START_LIMIT: Duration = Duration::from_secs(30);
 const PATIENCE: Duration = Duration::from_secs(120);
 /// How long a dialog may take that is there after a click.
 const DIALOG_PATIENCE: Duration = Duration::from_secs(10);
-/// A folder for a picture of each view. The one in the README is `healthy-volumes-sql-data.png`.
+/// A folder for a picture of each view. The one in the README shows the fenced guest of the step `start`.
 pub(super) const PICTURES: &str = "RINGFENCE_PICTURES";
 /// The dialog that is open.
 pub const DIALOG: &str = "//dialog[@open]";

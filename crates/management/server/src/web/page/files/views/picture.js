@@ -87,6 +87,8 @@ export function picture(boxes, volumes, guests, ifLost) {
     return { box, x, width, middle: x + width / 2 };
   });
   const linked = placed.filter(({ box }) => box.isLinked);
+  const last = linked.at(-1);
+  const busEnd = last ? last.middle + 10 * Math.max(0, last.box.links.length - 1) : 0;
   const serving = placed.find(({ box }) => box.isServing) ?? placed[0];
   const all = groups(volumes);
   const shown = all.slice(0, GROUPS_MAX);
@@ -114,10 +116,10 @@ export function picture(boxes, volumes, guests, ifLost) {
       svg("rect", { x: serving.x, y: GUESTS_Y, width: serving.width, height: 40, rx: 20 }),
       label(serving.middle, GUESTS_Y + 25, guests, "middle", serving.width / 7.5),
       linked.length > 1 && [
-        svg("line", { x1: linked[0].middle, x2: linked[linked.length - 1].middle, y1: BUS_Y, y2: BUS_Y, class: "quiet" }),
+        svg("line", { x1: linked[0].middle, x2: busEnd, y1: BUS_Y, y2: BUS_Y, class: "quiet" }),
         linked.map(({ box, middle }) => (box.links.length > 0 ? box.links : ["unknown"]).map((state, position) =>
           svg("line", { x1: middle + position * 10, x2: middle + position * 10, y1: BUS_Y, y2: BOX_Y, class: `link ${toneOf(state)}` }))),
-        label(linked[linked.length - 1].middle + 24, BUS_Y + 4, "links", "quiet"),
+        label(busEnd + 14, BUS_Y + 4, "links", "quiet"),
       ],
       placed.map(({ box, x, width }) => svg("g", { class: "box" },
         svg("rect", { x, y: BOX_Y, width, height: BOX_BOTTOM - BOX_Y, rx: 12, class: toneOf(box.state) === "bad" ? "bad" : "machine" }),

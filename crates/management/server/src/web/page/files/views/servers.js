@@ -186,7 +186,7 @@ function failoverSteps({ machines, heads, devices }, addresses) {
     {
       title: "Protect the volumes",
       about: "Existing volumes get a copy on the other server.",
-      done: hasDisks && machines.every((it) => it.survives_loss || it.state === "unreachable"),
+      done: hasDisks && (state.volumes.size === 0 || machines.every((it) => it.survives_loss || it.state === "unreachable")),
       action: hasDisks && button("Protect all volumes", actions.protect, "primary"),
     },
   ];
