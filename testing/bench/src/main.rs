@@ -75,10 +75,10 @@ struct Arguments {
     /// Run only the workloads whose name contains this text. Without --part, this selects the part `tgt`
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
-    /// Length of a run in seconds [default: 0.5]
+    /// Length of a run in seconds [default: 0.5 in the parts that the README shows, otherwise 0.3]
     #[arg(long, value_name = "SECONDS")]
     seconds: Option<f64>,
-    /// Rounds of each workload [default: 9 in the parts that the README shows, otherwise 5]
+    /// Rounds of each workload [default: 7 in the parts that the README shows, otherwise 5]
     #[arg(long, value_name = "COUNT")]
     rounds: Option<u32>,
     /// Repeat a round if other programs and the hypervisor take more than this share of the processors' time [default: 5]
@@ -257,8 +257,8 @@ impl Arguments {
     fn plan(&self, part: Part) -> Result<Plan> {
         let (rounds, seconds) = match part {
             _ if self.quick => (3, 0.2),
-            _ if part.is_in_readme() => (9, 0.5),
-            _ => (5, 0.5),
+            _ if part.is_in_readme() => (7, 0.5),
+            _ => (5, 0.3),
         };
         let (rounds, seconds) = (
             self.rounds.unwrap_or(rounds),

@@ -19,7 +19,7 @@ use crate::session::Session;
 pub const NQN: &str = "nqn.2016-06.io.spdk:disk1";
 /// SPDK allows 256 LUNs in an iSCSI target. More disks go to further targets.
 pub const LUNS_OF_A_TARGET: usize = 250;
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_LIMIT: Duration = Duration::from_secs(120);
 
 /// A disk of SPDK.
 #[derive(Debug, Clone, Copy)]
@@ -77,7 +77,7 @@ impl Spdk {
             call("iscsi_set_options", pools),
             call(
                 "iscsi_create_portal_group",
-                json!({"tag": 1, "portals": [address]}),
+                json!({"tag": 1, "portals": [address], "wait": true}),
             ),
             call(
                 "iscsi_create_initiator_group",
@@ -100,7 +100,8 @@ impl Spdk {
                 lun => call("iscsi_target_node_add_lun", json!({"name": name, "bdev_name": disk, "lun_id": lun})),
             });
         }
-        // It listens before it has its disks.
+        // It listens last, because it adds no LUN to a target that has a session.
+        calls.push(call("iscsi_start_portal_group", json!({"tag": 1})));
         let last = disks.len().checked_sub(1).context("SPDK needs a disk")?;
         let (name, lun) = (
             target_name(last / LUNS_OF_A_TARGET),
