@@ -30,7 +30,7 @@ pub struct View {
     pub problems: Vec<String>,
     /// How to ask the head that serves: the way there, its secret, and the latest proof.
     pub talk: Option<(Route, String, Request)>,
-    /// Since when it stands by.
+    /// When it last had no problem, or else when it began to stand by.
     pub since: Timestamp,
     /// Whoever serves has shown a sign of life a moment ago.
     pub is_served: bool,
@@ -192,6 +192,15 @@ impl View {
         Health::new(problems, &format!("standing by; {serving} serves the pool"))
     }
 
+    /// As [`View::health`]. If all is well, later problems are dated `now` at the earliest.
+    pub fn check_health(&mut self, now: Timestamp) -> Health {
+        let health = self.health();
+        if health.problems.is_empty() {
+            self.since = now;
+        }
+        health
+    }
+
     /// An operator says that these heads are off.
     ///
     /// # Errors
@@ -250,6 +259,12 @@ mod tests {
         };
         view.heads = Some((vec![own.clone()], Instant::now()));
         assert!(view.health().level == Level::Ok && view.heads()[0].automatic);
+        let well = Timestamp::from_second(100).unwrap();
+        view.check_health(well);
+        view.problems.push("it cannot use b1".to_owned());
+        view.check_health(Timestamp::from_second(200).unwrap());
+        assert_eq!(view.health().problems[0].since, well);
+        view.problems.clear();
         for (unserved, level) in [
             (Duration::ZERO, Level::Warning),
             (TAKEOVER, Level::Critical),

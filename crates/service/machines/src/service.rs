@@ -61,7 +61,7 @@ impl Requests {
             .map(|head| &**head)
             .filter(|head| !head.is_restarting());
         serving.ok_or_else(|| {
-            Failure::refused("that server is not active at this moment")
+            Failure::refused("the server that was asked is not active at this moment")
                 .with_code(Code::TryAgain)
                 .advise("try again in a few seconds; an invitation works only while the server that made it is active")
         })

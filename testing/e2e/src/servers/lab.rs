@@ -93,6 +93,8 @@ pub struct Lab {
     pub names_target: bool,
     /// The machines that have left their first addresses. Their own portal is on loopback.
     pub renumbered: Vec<usize>,
+    /// Whether the two servers may run different versions.
+    pub has_mixed_versions: bool,
     /// Whether a daemon was ever killed.
     has_killed: bool,
 }
@@ -120,6 +122,7 @@ impl Lab {
             names_links: false,
             names_target: true,
             renumbered: Vec::new(),
+            has_mixed_versions: false,
             has_killed: false,
         })
     }
@@ -189,9 +192,13 @@ impl Lab {
     }
 
     /// The problems that `health` reports on a machine. After a kill, the warning of a crash is left out: it lasts an hour.
+    /// So is the warning of different versions, while they are expected.
     pub fn problems(&self, machine: usize) -> Result<Vec<Value>> {
         let health = self.health(machine)?;
-        let counts = |it: &&Value| it["id"] != "crash" || !self.has_killed;
+        let counts = |it: &&Value| match it["id"] == "crash" {
+            true => !self.has_killed,
+            false => !(self.has_mixed_versions && is_only_about_version(it)),
+        };
         let problems = health["problems"]
             .as_array()
             .context("a list of problems")?;
@@ -340,6 +347,13 @@ impl Lab {
     }
 }
 
+/// Whether a problem says of a standby that it runs another version, and nothing else.
+fn is_only_about_version(problem: &Value) -> bool {
+    let what = problem["what"].as_str().unwrap_or_default();
+    what.split_once(" stands by, and ")
+        .is_some_and(|(_, all)| all.starts_with("it runs version ") && !all.contains(';'))
+}
+
 fn json_lines(text: &str) -> Result<Vec<Value>> {
     let parse = |line: &str| serde_json::from_str(line).with_context(|| line.to_owned());
     text.lines().map(parse).collect()
@@ -359,4 +373,22 @@ pub fn eventually<T>(what: &str, mut probe: impl FnMut() -> Result<T>) -> Result
         probe().map_err(|error| last = format!("{error:#}")).ok()
     });
     found.context(last)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_different_version_excuses_no_other_problem_of_a_standby() {
+        let version = "it runs version 0.2.0, the active server 0.2.0-dev";
+        let is_excused = |all: &str| {
+            is_only_about_version(&json!({ "what": format!("server b stands by, and {all}") }))
+        };
+        assert!(is_excused(version));
+        assert!(!is_excused(&format!("{version}; it cannot use b1")));
+        assert!(!is_excused(&format!("it cannot use b1; {version}")));
+    }
 }

@@ -42,6 +42,7 @@ fn upgrade(context: &Context, trial: &mut Trial, order: [usize; 3]) -> Result<()
         trial.lab.machines[machine].use_binary(binary);
         let mut faults = vec![Fault::Down(role, How::Shutdown)];
         upgraded_servers += usize::from(role != Role::Witness);
+        trial.lab.has_mixed_versions |= role != Role::Witness;
         if role != Role::Witness && upgraded_servers == 1 {
             // Each of them once with the old version as the serving head, and once with the new one.
             let mixed = [Fault::CommandsOnStandby, Fault::Down(Role::Head, How::Kill)];
@@ -53,6 +54,7 @@ fn upgrade(context: &Context, trial: &mut Trial, order: [usize; 3]) -> Result<()
             with_qemu(&trial.lab, "read", POOL_ADDRESS)?;
             println!("{about}: {measured}");
         }
+        trial.lab.has_mixed_versions = upgraded_servers == 1;
         let pid = trial.lab.machines[machine]
             .pid()
             .context("a running daemon")?;

@@ -1,4 +1,4 @@
-//! One message for one cause: the problems of volumes are reported with the device that causes them.
+//! One message for one cause: the consequences of a failed device, server or witness are reported with it.
 //!
 //! Unlike the incidents of health, a message keeps its group for as long as its problems last, so nothing is sent twice.
 
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use api::health::incident::{
     is_device_fault, is_volume_effect, kind_and_object, with_effects, with_others,
 };
-use api::health::{Level, Problem};
+use api::health::{Health, Level, Problem};
 use api::model::Volume;
 use jiff::{SignedDuration, Timestamp};
 
@@ -15,6 +15,8 @@ use jiff::{SignedDuration, Timestamp};
 const AWAIT_CAUSE: SignedDuration = SignedDuration::from_secs(15);
 /// Volumes may take this long to recover after their device has. After that they are problems of their own.
 const RECOVERY: SignedDuration = SignedDuration::from_secs(60);
+/// A warning about the pool that begins later than this after its cause is news, such as a repair that finds no room.
+const SAME_TIME: SignedDuration = SignedDuration::from_secs(60);
 /// More new problems of one kind than this, without a known cause, are reported together.
 const SEPARATE_MAX: usize = 5;
 
@@ -32,7 +34,7 @@ enum Reported {
 #[derive(Debug, Default)]
 pub struct Causes {
     reported: BTreeMap<String, Reported>,
-    /// The problems of devices by id, and when each was last seen.
+    /// The problems of devices, servers and witnesses by id, and when each was last seen.
     causes: BTreeMap<String, (Problem, Timestamp)>,
 }
 
@@ -46,16 +48,19 @@ impl Causes {
     }
 
     /// The problems to report. `volumes` must include those that have a problem, and is read only if a device has one too.
-    pub fn group(
-        &mut self,
-        problems: &[Problem],
-        volumes: &[Volume],
-        now: Timestamp,
-    ) -> Vec<Problem> {
+    pub fn group(&mut self, health: &Health, volumes: &[Volume], now: Timestamp) -> Vec<Problem> {
+        let (problems, incidents) = (&health.problems, health.causes());
+        let is_cause =
+            |p: &&Problem| is_device_fault(&p.id) || kind_and_object(&p.id).0 == "machine";
+        let failures: BTreeMap<&str, &Problem> = problems
+            .iter()
+            .filter(is_cause)
+            .map(|p| (p.id.as_str(), p))
+            .collect();
         let live: Vec<&Problem> = problems.iter().filter(|p| is_device_fault(&p.id)).collect();
         self.causes
             .retain(|_, (_, seen)| now.duration_since(*seen).abs() < RECOVERY);
-        for cause in &live {
+        for cause in failures.values() {
             self.causes
                 .insert(cause.id.clone(), ((*cause).clone(), now));
         }
@@ -63,7 +68,7 @@ impl Causes {
             true => BTreeMap::new(),
             false => volumes.iter().map(|v| (v.name.as_str(), v)).collect(),
         };
-        let cause_of = |id: &str| {
+        let device_of = |id: &str| {
             let volume = volumes
                 .get(kind_and_object(id).1)
                 .filter(|_| is_volume_effect(id))?;
@@ -75,18 +80,27 @@ impl Causes {
             let cause = live.iter().filter(used).max_by_key(|cause| cause.since)?;
             Some(Reported::With(cause.id.clone()))
         };
+        let incident_of = |problem: &Problem| {
+            let cause = failures.get(incidents.get(&problem.id)?.as_str())?;
+            // The text of a message names only the volumes, so any other critical problem needs its own.
+            let belongs = is_volume_effect(&problem.id)
+                || (problem.level < Level::Critical
+                    && problem.since.duration_since(cause.since) <= SAME_TIME);
+            belongs.then(|| Reported::With(cause.id.clone()))
+        };
+        let cause_of = |problem: &Problem| device_of(&problem.id).or_else(|| incident_of(problem));
         let before = std::mem::take(&mut self.reported);
         let mut new: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for problem in problems {
             let id = problem.id.as_str();
             let reported = match before.get(id) {
-                Some(Reported::With(cause)) if live.iter().all(|live| live.id != *cause) => {
+                Some(Reported::With(cause)) if !failures.contains_key(cause.as_str()) => {
                     let recovers = self.causes.contains_key(cause);
-                    cause_of(id).or_else(|| recovers.then(|| Reported::With(cause.clone())))
+                    cause_of(problem).or_else(|| recovers.then(|| Reported::With(cause.clone())))
                 }
                 Some(known) => Some(known.clone()),
                 None if is_device_fault(id) => Some(Reported::Alone),
-                None => cause_of(id),
+                None => cause_of(problem),
             };
             let waits = is_volume_effect(id)
                 && problem.level < Level::Critical
@@ -152,7 +166,6 @@ impl Causes {
 #[cfg(test)]
 mod tests {
     use api::alert::{Alert, Destination, Message};
-    use api::health::Health;
     use api::health::Level::{Critical, Warning};
     use serde_json::json;
 
@@ -192,11 +205,10 @@ mod tests {
         let mut alert = Alert::new("a".into(), Destination::Command("/p".into()), Warning, None);
         let mut sent = Vec::new();
         for (second, problems) in looks {
-            let health = Health::new(problems.concat(), "");
-            alert.follow(
-                &causes.group(&health.problems, &volumes, at(*second)),
-                at(*second),
-            );
+            let problems = problems.concat();
+            let known = crate::health::causes(&problems, &[], &volumes);
+            let health = Health::with_causes(problems, &known, "");
+            alert.follow(&causes.group(&health, &volumes, at(*second)), at(*second));
             sent.extend(alert.queue.drain(..).map(|message| match message {
                 Message::Begun { problem, .. } => {
                     format!("{second} +{} {}", problem.id, problem.level)
@@ -221,6 +233,52 @@ mod tests {
         assert_eq!(
             messages(&looks),
             ["10 +device-hung:d1 WARNING", "110 -device-hung:d1"]
+        );
+    }
+
+    #[test]
+    fn warnings_that_begin_with_a_failure_are_part_of_its_message() {
+        let failure = [
+            problem("device-failed:d1", Warning, 0),
+            problem("machine-loss:a", Warning, 0),
+            Problem {
+                what: "server b stands by, and cannot use d1".into(),
+                ..problem("head-standby:b", Warning, 0)
+            },
+        ];
+        let critical = [problem("configuration", Critical, 5)];
+        let later = [problem("repair-no-room", Warning, 600)];
+        let looks: [(i64, &[&[Problem]]); 5] = [
+            (0, &[&failure]),
+            (5, &[&failure, &critical]),
+            (600, &[&failure, &later]),
+            (605, &[&failure[1..]]),
+            (610, &[]),
+        ];
+        assert_eq!(
+            messages(&looks),
+            [
+                "0 +device-failed:d1 WARNING",
+                "5 +configuration CRITICAL",
+                "600 -configuration",
+                "600 +repair-no-room WARNING",
+                "605 -repair-no-room",
+                "610 -device-failed:d1"
+            ]
+        );
+        let lost = [
+            problem("machine:b", Warning, 0),
+            problem("head-silent:b", Warning, 0),
+            problem("machine-loss:a", Warning, 0),
+        ];
+        assert_eq!(
+            messages(&[(0, &[&lost]), (100, &[&lost[2..]]), (200, &[])]),
+            [
+                "0 +machine:b WARNING",
+                "100 -machine:b",
+                "100 +machine-loss:a WARNING",
+                "200 -machine-loss:a"
+            ]
         );
     }
 

@@ -187,7 +187,7 @@ impl Alerts {
         let now = Timestamp::now();
         let mut state = self.state.lock();
         state.checked = Some(Instant::now());
-        let problems = state.causes.group(&health.problems, volumes, now);
+        let problems = state.causes.group(health, volumes, now);
         self.change(&mut state, |alert| alert.follow(&problems, now));
         state.problems = problems;
     }

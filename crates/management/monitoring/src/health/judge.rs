@@ -15,8 +15,8 @@ use std::time::Duration;
 use api::events::Crash;
 use api::health::Level;
 use api::model::{
-    CertificateInfo, Device, DeviceStatus, Domain, Head, Machine, MemberState, Pool, QuorumState,
-    Volume, VolumeHealth,
+    CertificateInfo, Device, DeviceRole, DeviceStatus, Domain, Head, Machine, MemberState, Pool,
+    QuorumState, Volume, VolumeHealth,
 };
 use api::server_path::for_people;
 pub use heads::Sharing;
@@ -309,6 +309,9 @@ fn device(device: &Device) -> Vec<Finding> {
         ),
         // What to do is in the reason.
         DeviceStatus::Full => Some(one("device-full", Level::Critical, format!("device {name} is full: {reason}"))),
+        DeviceStatus::Deleted if device.role == DeviceRole::Witness => {
+            Some(one("device-deleted", Level::Warning, format!("device {name}: {reason}")))
+        }
         DeviceStatus::Deleted => Some(one("device-deleted", Level::Critical, format!("device {name}: {reason}"))),
         DeviceStatus::Moved => Some(one("device-moved", Level::Warning, format!("device {name}: {reason}"))),
         DeviceStatus::Stale => Some(one("device-stale", Level::Warning, said("is behind")).after(10 * PASSING)),

@@ -281,6 +281,14 @@ impl Operations {
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         self.run(move || async move { pool.device_remove(&owned).await })?
             .map_err(|error| explain(&error))?;
+        self.audit.log().record(Event::WitnessRemoved {
+            device: name.to_owned(),
+        });
+        // If its file was deleted, the tiebreaker that replaces it has the same path.
+        let others = self.device_infos()?;
+        if others.iter().any(|other| Path::new(&other.path) == path) {
+            return Ok(());
+        }
         list.remove(path).map_err(|error| unwritten(&error))?;
         let own = lent(path).filter(|it| self.links.me().is_some_and(|me| me.name == it.machine));
         let path = own.as_ref().map_or(path, |own| &own.path);
@@ -290,9 +298,6 @@ impl Operations {
         {
             tracing::warn!(path = %path.display(), %error, "an old tiebreaker was left behind");
         }
-        self.audit.log().record(Event::WitnessRemoved {
-            device: name.to_owned(),
-        });
         Ok(())
     }
 

@@ -45,6 +45,21 @@ pub(super) fn path_lost(info: &DeviceInfo, condition: &Condition) -> Option<Stri
                 witness.machine
             ))
         }
+        Place::Deleted | Place::Moved(None) if info.role == DeviceRole::Witness => {
+            // Only a single server replaces its tiebreaker.
+            let advice = match lent(Path::new(path)) {
+                None => {
+                    format!("run 'ringfence device fail {name}', and the daemon creates a new one")
+                }
+                Some(_) => {
+                    "the pool does not need it once two servers and a witness have a device each"
+                        .to_owned()
+                }
+            };
+            Some(format!(
+                "the file of the tiebreaker is gone, and its vote ends when the daemon stops. It holds no data of volumes: {advice}"
+            ))
+        }
         Place::Deleted => Some(format!(
             "its file was deleted, and its data is LOST WHEN THE DAEMON STOPS. Keep the daemon running, and move the data to a new \
              device: 'ringfence device add NEW PATH --size {}', then 'ringfence device replace {name} NEW'",

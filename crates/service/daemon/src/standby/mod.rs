@@ -419,7 +419,7 @@ impl Standby {
         }
         view.talk.clone_from(&conversation.talk);
         if self.told.elapsed() >= TELL_EVERY {
-            let health = view.health();
+            let health = view.check_health(Timestamp::now());
             drop(view);
             self.told = Instant::now();
             self.alerts.follow(&monitoring::health::with_alerts(

@@ -48,7 +48,9 @@ impl Reader {
                 Outcome::Succeeds => has_succeeded,
                 Outcome::Fails => !has_succeeded && text.contains(CONFLICT),
                 Outcome::BecomesOk => has_succeeded && text.contains("OK"),
-                Outcome::Prints(wanted) => has_succeeded && text.contains(wanted),
+                Outcome::Prints(wanted) => {
+                    has_succeeded && wanted.split(" and ").all(|word| text.contains(word))
+                }
             };
             ensure!(is_kept, "{line:?}, but it printed:\n{text}");
             Ok(text)

@@ -127,7 +127,7 @@ pub(super) fn heads(heads: &[Head], needs_standby: bool) -> Vec<Finding> {
             Finding::new("heads", "", Level::Warning, what)
                 .advise(
                     "'ringfence server list' shows why; 'ringfence server invite' or, on shared disks, 'ringfence server join' adds a server, and \
-                     'ringfence server leave' on the last server ends the sharing",
+                     'ringfence server leave' on the last server makes it a single server again",
                 )
                 .after(heads.iter().map(grace).max().unwrap_or_default()),
         );

@@ -74,7 +74,7 @@ export function join() {
 export const leave = () => ({
   title: "Leave the pool",
   role: "admin",
-  says: ["This computer leaves the pool, and can neither vote nor take over. On the last server, this ends the sharing."],
+  says: ["This computer leaves the pool, and can neither vote nor take over. The last server becomes a single server again."],
   submit: "Leave",
   danger: true,
   confirm: "leave",
