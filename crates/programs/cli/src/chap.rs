@@ -137,5 +137,5 @@ fn list(users: &[ChapUser]) -> String {
         ]
     });
     table(&["USER", "INITIATOR", "MUTUAL", "SOURCE"], &[], rows)
-        + "\nevery login needs CHAP, except from the networks that are exempt"
+        + "\nevery login needs CHAP, except from the networks that are exempt, if there are any"
 }

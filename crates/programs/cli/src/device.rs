@@ -1,11 +1,13 @@
 //! `ringfence device ...`.
 
+mod replace;
+
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use api::commands;
 use api::failure::Failure;
-use api::model::{AvailableDisk, Device, DeviceRole, DeviceStatus};
+use api::model::{AvailableDisk, Device, DeviceRole};
 use api::names::object_name;
 use api::protocol::Frame;
 use api::size::{HumanSize, parse_capacity};
@@ -194,6 +196,7 @@ pub struct NameArgs {
 pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
     match command {
         DeviceCommand::Add(args) => {
+            place::refuse_mistyped(context, &args.path)?;
             let (head, path) = match args.head {
                 Some(server) => {
                     let why = format!("--server names {server}");
@@ -225,9 +228,10 @@ pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
             let device = add(context, request)?;
             context.output.show(&device, |device| {
                 format!(
-                    "device {} added: {} free for volumes",
+                    "device {} added: {} free for volumes, at {}",
                     device.name,
-                    HumanSize(device.free_bytes)
+                    HumanSize(device.free_bytes),
+                    place(device)
                 )
             })?;
             warn(context, &device);
@@ -260,18 +264,7 @@ pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
             let jobs = context.ask(request)?;
             job::started_or(context, &jobs, start.detach, &nothing)
         }
-        DeviceCommand::Replace(args) => {
-            let new = replacement(context, &args)?;
-            let ReplaceArgs { old, start, .. } = args;
-            let nothing = format!("device {old} is empty and will be removed from the pool");
-            let request = commands::DeviceReplace {
-                old,
-                new,
-                rate_bytes_per_second: start.rate,
-            };
-            let jobs = context.ask(request)?;
-            job::started_or(context, &jobs, start.detach, &nothing)
-        }
+        DeviceCommand::Replace(args) => replace::run(context, &args),
         DeviceCommand::Fail(FailArgs { name, force }) => {
             let device = fail(context, name, force)?;
             context.output.show(&device, |device| {
@@ -288,6 +281,9 @@ pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
             path,
             secret_file,
         }) => {
+            if let Some(path) = &path {
+                place::refuse_mistyped(context, path)?;
+            }
             let path = match path.as_deref() {
                 Some(path) if place::split(path).0.is_some() => {
                     let name = name.clone();
@@ -322,75 +318,6 @@ fn beside<'a>(device: &Device, path: &'a Path) -> Result<&'a Path, Failure> {
         None => "the pool is not made of the local disks of several servers".to_owned(),
     };
     place::on_server(path, device.head.as_deref(), &why)
-}
-
-/// The name of the device that takes the old one's place. With `--path` it is added, unless an earlier attempt has done that.
-fn replacement(context: &Context, args: &ReplaceArgs) -> Result<String, Failure> {
-    let Some(path) = &args.path else {
-        let missing = || Failure::usage("name the new device, or give --path");
-        return args.new.clone().ok_or_else(missing);
-    };
-    let name = args.old.clone();
-    let old = context.ask(commands::DeviceShow { name })?;
-    if old.role == DeviceRole::Witness {
-        return Err(Failure::refused(format!(
-            "device {} only holds a vote, keys and the configuration",
-            old.name
-        ))
-        .advise("'ringfence health' says what to do about it"));
-    }
-    let path = beside(&old, path)?;
-    if old.head.is_some() && path.is_relative() {
-        return Err(Failure::usage(
-            "in a pool of several servers, the path must be absolute",
-        ));
-    }
-    let (path, devices) = (
-        context.absolute(path)?,
-        context.ask(commands::DeviceList {})?,
-    );
-    let is_added = |it: &&Device| {
-        (&it.head, &it.path, it.state) == (&old.head, &path, DeviceStatus::Online)
-            && it.name != old.name
-            && args.new.as_ref().is_none_or(|new| *new == it.name)
-    };
-    if let Some(added) = devices.iter().find(is_added) {
-        return Ok(added.name.clone());
-    }
-    let taken: Vec<&str> = devices.iter().map(|it| it.name.as_str()).collect();
-    let request = commands::DeviceAdd {
-        name: args
-            .new
-            .clone()
-            .unwrap_or_else(|| next_name(&old.name, &taken)),
-        // A network disk has no page cache.
-        direct: old.direct && old.head.is_none() && path.is_absolute(),
-        head: old.head,
-        path,
-        size_bytes: args.size,
-        preallocate: false,
-        force: args.force,
-        secret_file: None,
-    };
-    let device = add(context, request)?;
-    if !context.output.json {
-        eprintln!("device {} added", device.name);
-    }
-    warn(context, &device);
-    Ok(device.name)
-}
-
-/// `b1.2` for `b1`, and `b1.3` for `b1.2`.
-fn next_name(old: &str, taken: &[&str]) -> String {
-    let numbered = old
-        .rsplit_once('.')
-        .and_then(|(stem, number)| Some((stem, number.parse::<u16>().ok()?)));
-    let (stem, number) = numbered.unwrap_or((old, 1));
-    let mut number = u32::from(number) + 1;
-    while taken.contains(&format!("{stem}.{number}").as_str()) {
-        number += 1;
-    }
-    format!("{stem}.{number}")
 }
 
 /// Adds a device; one that the kernel has much to write back to is waited for, and people are told why.
@@ -434,7 +361,7 @@ fn warn(context: &Context, device: &Device) {
 
 fn available(disks: &[AvailableDisk]) -> String {
     if disks.is_empty() {
-        return "every disk of the server is in use".to_owned();
+        return "every disk of the server is in use; to use a file, run: ringfence device add NAME [SERVER:]/path --size SIZE".to_owned();
     }
     let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
     let rows = disks.iter().map(|disk| {

@@ -1,9 +1,9 @@
 //! The commands of `ringfence server` that were released as `ringfence head ...`, which still works and prints the same tables.
 
 use api::commands;
-use api::failure::Failure;
+use api::failure::{Failure, FailureKind};
 use api::head_method::method;
-use api::model::Head;
+use api::model::{Head, MachineRole};
 use clap::{Args, Subcommand};
 use fencing::Method;
 
@@ -134,7 +134,9 @@ pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
         }
         HeadCommand::Switch(NameArgs { name }) => {
             let request = commands::HeadSwitch { head: name.clone() };
-            let heads = context.ask(request)?;
+            let heads = context
+                .ask(request)
+                .map_err(|failure| explain_witness(context, &name, failure))?;
             context.output.show(&heads, |_| {
                 format!("{name} will serve the pool in a moment; check with 'ringfence server list' there")
             })
@@ -205,6 +207,22 @@ pub(crate) fn invite(context: &Context, args: InviteArgs, join: &str) -> Result<
     context.output.show(&invitation, |it| {
         format!("ringfence {join} --invitation {}", it.invitation)
     })
+}
+
+/// Replaces the failure for an unknown server if `name` is the witness, which `server list` shows too.
+fn explain_witness(context: &Context, name: &str, failure: Failure) -> Failure {
+    let is_witness = failure.kind == FailureKind::NotFound
+        && context.ask(commands::MachineList {}).is_ok_and(|all| {
+            all.iter()
+                .any(|it| it.name == name && it.role == MachineRole::Witness)
+        });
+    match is_witness {
+        true => Failure::not_found(format!(
+            "{name} is a witness, which only votes and never serves"
+        ))
+        .advise("name a standby; 'ringfence server list' shows them"),
+        false => failure,
+    }
 }
 
 pub(crate) fn unknown(name: &str) -> Failure {

@@ -13,7 +13,7 @@ use signal_hook::iterator::Signals;
 
 use super::Context;
 use super::output::{fields, names, table};
-use super::progress::{duration, rounded};
+use super::progress::{duration, job_word, rounded};
 
 /// The exit code of a process that Ctrl-C has ended, as shells have it.
 const INTERRUPTED: i32 = 130;
@@ -144,9 +144,9 @@ pub fn steer(
     done: &str,
 ) -> Result<(), Failure> {
     let job = context.ask(commands::JobControl { volume, action })?;
-    context
-        .output
-        .show(&job, |job| format!("{} of {} {done}", job.job, job.volume))
+    context.output.show(&job, |job| {
+        format!("{} of {} {done}", job_word(job.job.as_str()), job.volume)
+    })
 }
 
 /// Goes on after a command has started `jobs`: waits for them, or with `detach` says what was begun.
@@ -175,7 +175,9 @@ pub fn started_or(
             .map(|job| {
                 format!(
                     "{} of {} continues in the background; wait for it with: ringfence job wait {}",
-                    job.job, job.volume, job.volume
+                    job_word(job.job.as_str()),
+                    job.volume,
+                    job.volume
                 )
             })
             .collect();
@@ -193,7 +195,7 @@ pub fn wait(context: &Context, jobs: &[Job]) -> Result<(), Failure> {
     let volumes: Vec<&str> = jobs.iter().map(|job| job.volume.as_str()).collect();
     let left = format!(
         "{} of {} continues in the background; 'ringfence job list' shows its progress, and 'ringfence job cancel VOLUME' cancels it",
-        jobs.first().map_or("it", |job| job.job.as_str()),
+        jobs.first().map_or("it", |job| job_word(job.job.as_str())),
         volumes.join(", ")
     );
     leave_on_interrupt(left.clone())?;
@@ -225,17 +227,17 @@ fn ended(context: &Context, ends: &[JobEnd]) -> Result<(), Failure> {
     context.output.line(&json!({ "jobs": ends }), || {
         let lines: Vec<String> = ends
             .iter()
-            .map(|end| format!("{} of {} done", end.job, end.volume))
+            .map(|end| format!("{} of {} done", job_word(end.job.as_str()), end.volume))
             .collect();
         lines.join("\n")
     })
 }
 
 fn not_done(end: &JobEnd) -> Option<Failure> {
-    let JobEnd { volume, job, .. } = end;
+    let (volume, job) = (&end.volume, job_word(end.job.as_str()));
     match end.outcome {
         JobOutcome::Done => None,
-        JobOutcome::Stalled => Some(Failure::failed(format!("{job} of {volume} is stalled: {}", end.reason.as_deref().unwrap_or("the reason is not known"))).advise(match job {
+        JobOutcome::Stalled => Some(Failure::failed(format!("{job} of {volume} is stalled: {}", end.reason.as_deref().unwrap_or("the reason is not known"))).advise(match end.job {
             api::model::JobKind::Clone => "'ringfence status' says what to do".to_owned(),
             _ => format!("the job continues automatically once that is fixed ('ringfence device online NAME' brings a device back). To cancel it: ringfence job cancel {volume}"),
         })),
@@ -274,7 +276,7 @@ fn list(jobs: &[Job]) -> String {
     let rows = jobs.iter().map(|job| {
         vec![
             job.volume.clone(),
-            job.job.to_string(),
+            job_word(job.job.as_str()).to_owned(),
             job.state.to_string(),
             format!("{}%", job.percent),
             HumanSize(job.total_bytes).to_string(),
@@ -298,7 +300,12 @@ fn rate_text(job: &Job) -> String {
 
 /// A job in one line, for `volume show`.
 pub fn in_words(job: &Job) -> String {
-    let mut text = format!("{}, {}, {}%", job.job, job.state, job.percent);
+    let mut text = format!(
+        "{}, {}, {}%",
+        job_word(job.job.as_str()),
+        job.state,
+        job.percent
+    );
     if job.state == JobStatus::Running && job.rate_bytes_per_second.is_some() {
         text.push_str(&format!(", {}", rate_text(job)));
     }
@@ -318,7 +325,7 @@ fn describe(job: &Job) -> String {
     );
     let mut rows = vec![
         ("Volume", job.volume.clone()),
-        ("Job", job.job.to_string()),
+        ("Job", job_word(job.job.as_str()).to_owned()),
         ("State", job.state.to_string()),
     ];
     rows.extend(job.reason.iter().map(|reason| ("Why", reason.clone())));

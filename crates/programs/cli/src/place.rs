@@ -2,10 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use api::commands;
 use api::failure::Failure;
 use api::server_path;
 
 use super::Context;
+use super::head::has_local_disks;
 
 /// Separates the server from `SERVER:/path`. Any other path is returned as it is.
 pub fn split(path: &Path) -> (Option<&str>, &Path) {
@@ -20,6 +22,45 @@ fn split_in<'a>(directory: &Path, path: &'a Path) -> (Option<&'a str>, &'a Path)
         }
         _ => (None, path),
     }
+}
+
+/// Refuses a relative path that begins with the name of one of the pool's servers and a colon, such as `b:disk.img`.
+pub fn refuse_mistyped(context: &Context, path: &Path) -> Result<(), Failure> {
+    let typed = path.to_string_lossy();
+    let Some(name) = name_before_colon(&typed) else {
+        return Ok(());
+    };
+    if split(path).0.is_some() || context.program.disk_address(path)?.is_some() {
+        return Ok(());
+    }
+    let heads = context.ask(commands::HeadList {})?;
+    let mut is_of_pool = heads.iter().any(|it| it.head == name);
+    if !is_of_pool && has_local_disks(&heads) {
+        // Only this list has the witness.
+        let machines = context.ask(commands::MachineList {})?;
+        is_of_pool = machines.iter().any(|it| it.name == name);
+    }
+    if !is_of_pool {
+        return Ok(());
+    }
+    let remedy = match server_path::split(path) {
+        Some(_) => {
+            format!("rename the directory '{name}:' here, or run the command in another directory")
+        }
+        None => format!("write {name}:/path, with an absolute path"),
+    };
+    Err(Failure::usage(format!(
+        "{typed} could mean a path on {name}, or a path in the current directory"
+    ))
+    .advise(format!(
+        "for a disk in {name}, {remedy}; for a file here, write ./{typed}"
+    )))
+}
+
+/// The `b` of `b:anything` and of `user@b:anything`.
+fn name_before_colon(typed: &str) -> Option<&str> {
+    let (before, _) = typed.split_once(':')?;
+    before.rsplit('@').next().filter(|_| !before.contains('/'))
 }
 
 /// The path without its server. Fails if it names another server than `expected`, which the sentence `why` explains.

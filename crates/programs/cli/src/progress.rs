@@ -149,6 +149,14 @@ fn bytes<'a>(all: impl Iterator<Item = &'a Progress>) -> (u64, u64) {
     })
 }
 
+/// The kind of a job as people read it. JSON keeps the released name `add-mirror`.
+pub fn job_word(job: &str) -> &str {
+    match job {
+        "add-mirror" => "add-copy",
+        other => other,
+    }
+}
+
 /// `migrate of shared: 43% of 20 GiB, 512 MiB/s, 0:23 left`.
 fn line<'a>(all: impl Iterator<Item = &'a Progress> + Clone) -> String {
     let Some((state, percent)) = summary(all.clone()) else {
@@ -156,7 +164,7 @@ fn line<'a>(all: impl Iterator<Item = &'a Progress> + Clone) -> String {
     };
     let (_, total) = bytes(all.clone());
     let names: Vec<&str> = all.clone().map(|p| p.volume.as_str()).collect();
-    let job = all.clone().next().map_or("", |p| p.job.as_str());
+    let job = all.clone().next().map_or("", |p| job_word(&p.job));
     let of = match names.as_slice() {
         [one] => (*one).to_owned(),
         many => format!("{} volumes", many.len()),

@@ -1,8 +1,10 @@
 //! `ringfence server ...`. The groups `head` and `machine`, `pool join` and `pool leave` are its released names.
 
+use std::time::{Duration, Instant};
+
 use api::commands;
 use api::failure::{Code, Failure, FailureKind};
-use api::model::Server;
+use api::model::{Head, Server};
 use clap::Subcommand;
 
 use super::Context;
@@ -10,6 +12,11 @@ use super::head::{self, FenceByArgs, HeadCommand, InviteArgs, NameArgs, RemoveAr
 use super::machine::{self, AddressArgs, MachineCommand};
 use super::pool::{self, JoinArgs, PoolCommand};
 use super::server_table::{describe, list};
+
+/// How long a list waits for the active server. Both daemons restart during a switch.
+const HANDOVER: Duration = Duration::from_secs(30);
+/// The pause before it asks again.
+const PAUSE: Duration = Duration::from_millis(200);
 
 /// The commands on servers.
 #[derive(Debug, Subcommand)]
@@ -65,15 +72,34 @@ pub fn run(context: &Context, command: ServerCommand) -> Result<(), Failure> {
 
 fn ask(context: &Context) -> Result<Vec<Server>, Failure> {
     let heads = context.ask(commands::HeadList {})?;
+    let mut servers = with_local_disks(context, &heads);
+    let may_pass = |it: &Failure| it.kind == FailureKind::Unreachable || it.code == Code::TryAgain;
+    if servers.as_ref().is_err_and(may_pass) && !context.output.json {
+        eprintln!(
+            "waiting up to {} s for the active server",
+            HANDOVER.as_secs()
+        );
+    }
+    let deadline = Instant::now() + HANDOVER;
+    while servers.as_ref().is_err_and(may_pass) && Instant::now() < deadline {
+        std::thread::sleep(PAUSE);
+        let heads = context.ask(commands::HeadList {});
+        servers = heads.and_then(|heads| with_local_disks(context, &heads));
+    }
+    servers
+}
+
+/// Adds what only the active server knows: the witness, the votes and the disks.
+fn with_local_disks(context: &Context, heads: &[Head]) -> Result<Vec<Server>, Failure> {
     let machines = match context.ask(commands::MachineList {}) {
         // A standby on shared disks refuses the request, and a daemon from before local disks does not know it.
         Err(failure)
-            if !head::has_local_disks(&heads)
+            if !head::has_local_disks(heads)
                 && (failure.code == Code::Standby || failure.kind == FailureKind::Usage) =>
         {
             Vec::new()
         }
         machines => machines?,
     };
-    Ok(Server::list(&heads, &machines))
+    Ok(Server::list(heads, &machines))
 }

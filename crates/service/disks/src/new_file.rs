@@ -68,8 +68,12 @@ fn explain(path: &Path, size_bytes: u64, error: &io::Error) -> Failure {
         ErrorKind::AlreadyExists => Failure::exists(format!("{shown} already exists"))
             .advise("omit --size to use the existing file, or name a file that does not exist"),
         ErrorKind::NotFound => {
-            let failure = Failure::refused(format!("the folder of {shown} is missing"));
+            let failure = Failure::refused(format!("the directory of {shown} is missing"));
             match path.parent() {
+                // An older command line takes SERVER:/path for a relative path.
+                Some(folder) if lacks_directory_with_colon(folder) => failure.advise(
+                    "for a path on another server, write SERVER:/path; an older command line needs --head SERVER and the absolute path",
+                ),
                 Some(folder) => {
                     failure.advise(format!("make it with: mkdir -p {}", folder.display()))
                 }
@@ -98,6 +102,13 @@ fn explain(path: &Path, size_bytes: u64, error: &io::Error) -> Failure {
             failure.unwrap_or_else(|| Failure::failed(format!("{shown} cannot be made: {error}")))
         }
     }
+}
+
+fn lacks_directory_with_colon(folder: &Path) -> bool {
+    let missing = folder.ancestors().take_while(|it| !it.exists());
+    missing
+        .filter_map(Path::file_name)
+        .any(|name| name.as_encoded_bytes().contains(&b':'))
 }
 
 /// Makes the name of a new file durable.
@@ -137,5 +148,12 @@ mod tests {
         assert!(!path.exists());
         let failure = create(&path.join("below"), 1 << 20, Space::Sparse).unwrap_err();
         assert!(failure.advice.unwrap().contains("mkdir -p"));
+        let failure =
+            create(&folder.path().join("b:/srv/disk"), 1 << 20, Space::Sparse).unwrap_err();
+        let advice = failure.advice.unwrap();
+        assert!(
+            advice.contains("--head SERVER") && !advice.contains("mkdir"),
+            "{advice}"
+        );
     }
 }

@@ -9,7 +9,11 @@ use clap::Args;
 
 use super::super::Context;
 use super::super::job::{self, StartArgs};
+use crate::head::has_local_disks;
 use crate::new_volume::ShapeArgs;
+
+/// Part of the refusal of a second copy in one server, which has no code of its own.
+const NO_FREE_SERVER: &str = "requires a server of its own";
 
 /// `volume add-copy`.
 #[derive(Debug, Args)]
@@ -89,11 +93,17 @@ pub struct MigrateArgs {
 
 pub(super) fn add_mirror(context: &Context, args: AddMirrorArgs) -> Result<(), Failure> {
     let request = commands::VolumeAddMirror {
-        name: args.name,
+        name: args.name.clone(),
         on: args.on,
         rate_bytes_per_second: args.start.rate,
     };
-    let jobs = context.ask(request)?;
+    let jobs = context.ask(request).map_err(|failure| match failure.message.contains(NO_FREE_SERVER) {
+        true => failure.advise(format!(
+            "to move a copy to another disk, name a device for each copy in: ringfence volume migrate {} --to DEV,DEV",
+            args.name
+        )),
+        false => failure,
+    })?;
     job::started(context, &jobs, args.start.detach)
 }
 
@@ -104,10 +114,25 @@ pub(super) fn remove_mirror(context: &Context, args: RemoveMirrorArgs) -> Result
         on: args.on,
     };
     let volume = context.ask(request)?;
-    context.output.show(&volume, |volume| match volume.mirrors {
-        1 => format!("volume {} now has one copy of its data", volume.name),
-        many => format!("volume {} now has {many} copies of its data", volume.name),
-    })
+    context
+        .output
+        .show(&volume, |volume| match volume.mirrors {
+            1 => format!("volume {} now has one copy of its data", volume.name),
+            many => format!("volume {} now has {many} copies of its data", volume.name),
+        })?;
+    // The copy is removed, so a list that is refused, as it is to a tenant, is no failure of this command.
+    let has_servers = || {
+        context
+            .ask(commands::HeadList {})
+            .is_ok_and(|heads| heads.len() > 1 && has_local_disks(&heads))
+    };
+    if volume.mirrors == 1 && !context.output.json && has_servers() {
+        eprintln!(
+            "warning: volume {} is now on one server, and stops if that server fails; 'ringfence pool protect' adds a copy on another",
+            volume.name
+        );
+    }
+    Ok(())
 }
 
 pub(super) fn migrate(context: &Context, args: MigrateArgs) -> Result<(), Failure> {

@@ -156,7 +156,13 @@ pub(super) fn describe(volume: &Volume) -> String {
 
 /// `online`, or what is not as it should be.
 fn state(volume: &Volume) -> String {
-    let progress = |job: &api::model::Job| format!("{} {}%", job.job, job.percent);
+    let progress = |job: &api::model::Job| {
+        format!(
+            "{} {}%",
+            crate::progress::job_word(job.job.as_str()),
+            job.percent
+        )
+    };
     if let Some(rollback) = volume
         .snapshots
         .as_ref()

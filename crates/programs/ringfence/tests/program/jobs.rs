@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::json;
 
-use crate::common::{Daemon, wait_until};
+use crate::common::{Daemon, text, wait_until};
 
 /// Two devices, and the volume `v` on the first.
 fn daemon() -> Daemon {
@@ -89,4 +89,58 @@ fn an_evacuation_succeeds_when_a_store_is_deleted_while_it_moves() {
     std::io::copy(&mut progress, &mut std::io::sink()).unwrap();
     let output = waits.wait_with_output().unwrap();
     assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn a_replacement_can_be_repeated_and_adds_no_disk_while_a_job_is_in_the_way() {
+    let daemon = daemon();
+    let (new, other) = (daemon.path("new.img"), daemon.path("other.img"));
+    let slowly = ["--rate", "1M", "--detach"];
+    let replace = |path| {
+        [
+            &["device", "replace", "d1", "--size", "128M", "--path", path],
+            &slowly[..],
+        ]
+        .concat()
+    };
+
+    daemon.json(&[&["volume", "migrate", "v", "--to", "d2"], &slowly[..]].concat());
+    daemon.json(&["job", "pause", "v"]);
+    let refusal = daemon.fails(6, &replace(text(&new)));
+    assert!(refusal.contains("has a job already"), "{refusal}");
+    assert!(!new.exists());
+    daemon.json(&["job", "cancel", "v"]);
+
+    let started = daemon.json(&replace(text(&new)));
+    daemon.json(&["job", "pause", "v"]);
+    let repeated = daemon.json(&replace(text(&new)));
+    assert!(started["jobs"][0]["id"].is_string(), "{started}");
+    assert_eq!(repeated["jobs"][0]["id"], started["jobs"][0]["id"]);
+    let refusal = daemon.fails(6, &replace(text(&other)));
+    assert_eq!(refusal, "device d1 is already being replaced");
+    assert!(!other.exists());
+}
+
+#[test]
+fn a_refused_replacement_says_that_the_new_disk_stays() {
+    let daemon = daemon();
+    daemon.json(&["volume", "grow", "v", "+64M"]);
+    let small = daemon.path("small.img");
+    let refusal = daemon.fails(
+        6,
+        &[
+            "device",
+            "replace",
+            "d1",
+            "--size",
+            "64M",
+            "--path",
+            text(&small),
+        ],
+    );
+    assert!(
+        refusal.ends_with("'ringfence device remove d1.2'"),
+        "{refusal}"
+    );
+    daemon.json(&["device", "remove", "d1.2"]);
 }

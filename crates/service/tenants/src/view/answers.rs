@@ -196,9 +196,17 @@ fn schedule(schedule: &mut api::model::Schedule) {
 /// A failure keeps its text if its cause lies in the request or in the tenant's own objects.
 pub(super) fn failure(name: &str, mut failure: Failure) -> Failure {
     let is_of_storage = |text: &str| {
-        ["device ", "devices", "server", "machine "]
-            .iter()
-            .any(|word| text.contains(word))
+        [
+            "device ",
+            "devices",
+            "server",
+            "machine ",
+            "computer",
+            "witness",
+            "tiebreaker",
+        ]
+        .iter()
+        .any(|word| text.contains(word))
     };
     let instead = match (failure.kind, failure.code) {
         (_, Code::NoSpace) => {
@@ -228,4 +236,22 @@ pub(super) fn failure(name: &str, mut failure: Failure) -> Failure {
         .map(|advice| advice.replace(&prefix, ""));
     failure.would_lose.clear();
     failure
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_that_names_a_part_of_the_storage_is_hidden() {
+        let shown = |message: &str| failure("acme", Failure::refused(message)).message;
+        for message in [
+            "this computer is busy",
+            "c is a witness",
+            "the tiebreaker is missing",
+        ] {
+            assert_eq!(shown(message), "the storage cannot do this now");
+        }
+        assert_eq!(shown("acme/db is a clone"), "db is a clone");
+    }
 }

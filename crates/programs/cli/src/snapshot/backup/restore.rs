@@ -203,7 +203,16 @@ fn carry_out(
     for entry in chain {
         let file = entry.path.display().to_string();
         let input = File::open(&entry.path).map_err(|error| unreadable(&file, &error))?;
-        let snapshot = receive(context, volume, input, &file, new)?;
+        let snapshot = receive(context, volume, input, &file, new).map_err(|failure| {
+            match failure.code == Code::Exists && entry.label.base_uuid.is_none() {
+                true => failure.advise(format!(
+                    "restore into a new volume with: ringfence snapshot restore NEW@{} DIRECTORY --from {}",
+                    plain(&goal.label.snapshot),
+                    plain(&goal.label.volume)
+                )),
+                false => failure,
+            }
+        })?;
         if let Some(name) = earlier.replace(snapshot).filter(|_| !keep_snapshots) {
             context.ask(commands::SnapshotDelete {
                 name,

@@ -55,7 +55,8 @@ impl Target {
         if path.symlink_metadata().is_ok() {
             return Err(Failure::refused(format!("{} already exists", path.display()))
                 .with_code(Code::Exists)
-                .advise("remove it or choose another name; for a device or a pipe, use '-' and redirect the output"));
+                .advise("it may be an earlier backup, so choose another name; to keep a chain together, create a directory with mkdir, and \
+                    name that; for a device or a pipe, use '-' and redirect the output"));
         }
         let directory = directory_of(&path);
         let partial = tempfile::Builder::new()
@@ -63,7 +64,7 @@ impl Target {
             .suffix(".partial")
             .tempfile_in(directory);
         let partial = partial.map_err(|error| {
-            Failure::failed(format!(
+            let failure = Failure::failed(format!(
                 "no file can be created in {}: {}",
                 directory.display(),
                 if error.kind() == io::ErrorKind::NotFound {
@@ -71,7 +72,11 @@ impl Target {
                 } else {
                     error.kind().to_string()
                 }
-            ))
+            ));
+            match crate::place::split(given).0 {
+                Some(_) => failure.advise("SERVER:/path is only for devices; to write the image on another computer, use '-' and a pipe to ssh"),
+                None => failure,
+            }
         })?;
         Ok(Self::File { partial, path })
     }

@@ -55,9 +55,9 @@ fn servers_on_shared_disks() {
     wait_for_states(&b.daemon, &json!([["b", "active"]]));
 }
 
-#[test]
-fn servers_with_local_disks() {
-    let [a, b, mut c] = [("a", 1), ("b", 2), ("c", 3)].map(|(name, host)| {
+/// The active server `a` with the device `a1`, the standby `b`, and the witness `c`.
+fn two_servers_and_a_witness() -> [Daemon; 3] {
+    let [a, b, c] = [("a", 1), ("b", 2), ("c", 3)].map(|(name, host)| {
         let mut daemon = Daemon::without_process();
         let (portal, link) = (held_address(host), held_address(host));
         daemon.restart(&["--server", name, "--portal", &portal, "--link", &link]);
@@ -69,6 +69,90 @@ fn servers_with_local_disks() {
         assert!(line.starts_with("ringfence server join "), "{line}");
         printed(joining, &Vec::from_iter(line.split_whitespace().skip(1)));
     }
+    [a, b, c]
+}
+
+#[test]
+fn a_mistyped_server_path_creates_no_file() {
+    let [a, b, _c] = two_servers_and_a_witness();
+    let here = a.path("here");
+    for directory in ["b:", "b:srv", "x:"] {
+        std::fs::create_dir_all(here.join(directory)).unwrap();
+    }
+    let add = |name: &str, path: &str| {
+        std::process::Command::new(env!("CARGO_BIN_EXE_ringfence"))
+            .args([
+                "--state",
+                text(&a.state()),
+                "device",
+                "add",
+                name,
+                path,
+                "--size",
+                "64M",
+            ])
+            .current_dir(&here)
+            .output()
+            .unwrap()
+    };
+    for path in [
+        "b:d.img",
+        "b:srv/d.img",
+        "b:/d.img",
+        "b://d.img",
+        "b::d.img",
+        "root@b:d.img",
+        "c:d.img",
+    ] {
+        let output = add("d", path);
+        assert_eq!(output.status.code(), Some(2), "{path}: {output:?}");
+        assert!(!here.join(path).exists(), "{path}");
+    }
+    for (name, path) in [
+        ("d1", "./b:d.img"),
+        ("d2", "disk:1.img"),
+        ("d3", "x:/d.img"),
+    ] {
+        let output = add(name, path);
+        assert!(
+            String::from_utf8_lossy(&output.stdout).contains(", at a:/"),
+            "{output:?}"
+        );
+        assert!(here.join(path).is_file(), "{path}");
+    }
+    let on_b = format!("b:{}", text(&b.path("b1.img")));
+    assert!(printed(&a, &["device", "add", "b1", &on_b, "--size", "64M"]).contains(&on_b));
+}
+
+#[test]
+fn the_advice_on_copies_and_after_a_switch_works() {
+    let [a, b, _c] = two_servers_and_a_witness();
+    let on_b = format!("b:{}", text(&b.path("b1.img")));
+    a.json(&["device", "add", "b1", &on_b, "--size", "64M"]);
+    a.add_device("a2", "64M");
+    a.json(&[
+        "volume", "create", "v", "--size", "4M", "--copies", "2", "--on", "a1,b1",
+    ]);
+    let stderr = |arguments: &[&str]| String::from_utf8(a.run(arguments).stderr).unwrap();
+    let refusal = stderr(&["volume", "add-copy", "v", "--on", "a2"]);
+    assert!(refusal.contains("volume migrate v --to"), "{refusal}");
+    printed(&a, &["volume", "migrate", "v", "--to", "a2,b1"]);
+    let warning = stderr(&["volume", "remove-copy", "v", "--on", "b1"]);
+    assert!(warning.contains("ringfence pool protect"), "{warning}");
+    let protected = printed(&a, &["pool", "protect"]);
+    assert!(protected.contains("add-copy of v done"), "{protected}");
+
+    let refusal = a.fails(5, &["server", "switch", "c"]);
+    assert!(refusal.starts_with("c is a witness"), "{refusal}");
+    wait_until("the switch", || {
+        b.run(&["server", "switch", "b"]).status.success()
+    });
+    printed(&b, &["server", "list"]);
+}
+
+#[test]
+fn servers_with_local_disks() {
+    let [a, b, mut c] = two_servers_and_a_witness();
     let released = printed(&a, &["head", "invite"]);
     assert!(released.starts_with("ringfence pool join "), "{released}");
 

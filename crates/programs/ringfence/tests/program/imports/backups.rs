@@ -351,3 +351,32 @@ fn a_schedule_keeps_what_is_held_and_what_the_next_increment_needs() {
     await_events(&daemon, "snapshot-held", 1);
     await_events(&daemon, "snapshot-released", 1);
 }
+
+#[test]
+fn the_advice_on_backups_destroys_nothing_and_works() {
+    let (daemon, data) = backed_up();
+    let (file, directory) = (daemon.path("only"), daemon.path("backup"));
+    succeeds(&daemon, &["snapshot", "send", "db@mon", text(&file)]);
+    let (_, advice) = refusal(
+        &daemon,
+        6,
+        &["snapshot", "send", "db@tue", "--since", "mon", text(&file)],
+    );
+    assert!(
+        advice.contains("mkdir") && !advice.contains("remove"),
+        "{advice}"
+    );
+
+    succeeds(&daemon, &["snapshot", "delete", "db@mon"]);
+    let (_, advice) = refusal(
+        &daemon,
+        6,
+        &["snapshot", "restore", "db@mon", text(&directory)],
+    );
+    let (_, command) = advice.split_once(": ringfence ").unwrap();
+    let command = command
+        .replace("NEW", "again")
+        .replace("DIRECTORY", text(&directory));
+    succeeds(&daemon, &Vec::from_iter(command.split(' ')));
+    assert!(content(&daemon, "again") == data[0][0]);
+}

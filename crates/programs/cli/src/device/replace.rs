@@ -1,0 +1,149 @@
+//! `ringfence device replace`.
+
+use std::path::Path;
+
+use api::commands;
+use api::failure::{Failure, FailureKind};
+use api::model::{Device, DeviceRole, DeviceStatus, Job, JobKind};
+
+use super::{ReplaceArgs, add, beside, place, warn};
+use crate::progress::job_word;
+use crate::{Context, job};
+
+pub(super) fn run(context: &Context, args: &ReplaceArgs) -> Result<(), Failure> {
+    let jobs = match (&args.path, &args.new) {
+        (Some(path), _) => by_path(context, args, path)?,
+        (None, Some(new)) => start(context, args, new)?,
+        (None, None) => return Err(Failure::usage("name the new device, or give --path")),
+    };
+    let nothing = format!(
+        "device {} is empty and will be removed from the pool",
+        args.old
+    );
+    job::started_or(context, &jobs, args.start.detach, &nothing)
+}
+
+fn start(context: &Context, args: &ReplaceArgs, new: &str) -> Result<Vec<Job>, Failure> {
+    context.ask(commands::DeviceReplace {
+        old: args.old.clone(),
+        new: new.to_owned(),
+        rate_bytes_per_second: args.start.rate,
+    })
+}
+
+/// Adds the disk at `path` and starts the jobs, unless an earlier attempt has done that.
+fn by_path(context: &Context, args: &ReplaceArgs, path: &Path) -> Result<Vec<Job>, Failure> {
+    crate::place::refuse_mistyped(context, path)?;
+    let name = args.old.clone();
+    let old = context.ask(commands::DeviceShow { name })?;
+    if old.role == DeviceRole::Witness {
+        return Err(Failure::refused(format!(
+            "device {} only holds a vote, keys and the configuration",
+            old.name
+        ))
+        .advise("'ringfence health' says what to do about it"));
+    }
+    let path = beside(&old, path)?;
+    if old.head.is_some() && path.is_relative() {
+        return Err(Failure::usage(
+            "in a pool of several servers, the path must be absolute",
+        ));
+    }
+    let (path, devices) = (
+        context.absolute(path)?,
+        context.ask(commands::DeviceList {})?,
+    );
+    let is_added = |it: &&Device| {
+        (&it.head, &it.path, it.state) == (&old.head, &path, DeviceStatus::Online)
+            && it.name != old.name
+            && args.new.as_ref().is_none_or(|new| *new == it.name)
+    };
+    let (running, others): (Vec<Job>, Vec<Job>) = context
+        .ask(commands::JobList {})?
+        .into_iter()
+        .partition(|it| it.job == JobKind::Replace && it.device.as_ref() == Some(&old.name));
+    if let Some(added) = devices.iter().find(is_added) {
+        if !running.iter().any(|it| it.to.contains(&added.name)) {
+            return start(context, args, &added.name);
+        }
+        if !context.output.json {
+            eprintln!(
+                "device {} is already being replaced by {}; its jobs keep their rate, which 'ringfence job rate' changes",
+                old.name, added.name
+            );
+        }
+        return Ok(running);
+    }
+    refuse_busy(&old, &running, &others)?;
+    let taken: Vec<&str> = devices.iter().map(|it| it.name.as_str()).collect();
+    let request = commands::DeviceAdd {
+        name: args
+            .new
+            .clone()
+            .unwrap_or_else(|| next_name(&old.name, &taken)),
+        // A network disk has no page cache.
+        direct: old.direct && old.head.is_none() && path.is_absolute(),
+        head: old.head,
+        path,
+        size_bytes: args.size,
+        preallocate: false,
+        force: args.force,
+        secret_file: None,
+    };
+    let device = add(context, request)?;
+    if !context.output.json {
+        eprintln!("device {} added, at {}", device.name, place(&device));
+    }
+    warn(context, &device);
+    start(context, args, &device.name).map_err(|failure| match failure.kind {
+        FailureKind::Refused => Failure {
+            message: format!(
+                "{}. The new device {name} stays in the pool: repeat the command to use it, or run 'ringfence device remove {name}'",
+                failure.message,
+                name = device.name
+            ),
+            ..failure
+        },
+        _ => failure,
+    })
+}
+
+/// Refuses before a disk is overwritten, if the daemon would refuse the replacement because of a job.
+fn refuse_busy(old: &Device, running: &[Job], others: &[Job]) -> Result<(), Failure> {
+    let advice = "no disk was added; 'ringfence job list' shows the jobs, and 'ringfence job wait VOLUME' waits for one";
+    if !running.is_empty() {
+        return Err(
+            Failure::refused(format!("device {} is already being replaced", old.name))
+                .advise(advice),
+        );
+    }
+    let is_in_the_way = |it: &&Job| {
+        // The daemon decides about the jobs that it starts itself.
+        matches!(
+            it.job,
+            JobKind::AddMirror | JobKind::Migrate | JobKind::Evacuate | JobKind::Replace
+        ) && (old.volumes.contains(&it.volume) || old.keys_of.contains(&it.volume))
+    };
+    match others.iter().find(is_in_the_way) {
+        Some(it) => Err(Failure::refused(format!(
+            "volume {} has a job already ({})",
+            it.volume,
+            job_word(it.job.as_str())
+        ))
+        .advise(advice)),
+        None => Ok(()),
+    }
+}
+
+/// `b1.2` for `b1`, and `b1.3` for `b1.2`.
+fn next_name(old: &str, taken: &[&str]) -> String {
+    let numbered = old
+        .rsplit_once('.')
+        .and_then(|(stem, number)| Some((stem, number.parse::<u16>().ok()?)));
+    let (stem, number) = numbered.unwrap_or((old, 1));
+    let mut number = u32::from(number) + 1;
+    while taken.contains(&format!("{stem}.{number}").as_str()) {
+        number += 1;
+    }
+    format!("{stem}.{number}")
+}
