@@ -19,8 +19,7 @@ const SHOWN_LINES: usize = 200;
 const SLOWEST: usize = 10;
 
 /// Crates that have no tests of their own, and how the tests that exercise them begin in nextest's list.
-const TESTED_ELSEWHERE: [(&str, &str); 3] = [
-    ("tenants", "ringfence::program tenant"),
+const TESTED_ELSEWHERE: [(&str, &str); 2] = [
     ("relay", "iscsi_disk::tgt "),
     ("device_contract", "reactor::file "),
 ];
@@ -213,10 +212,10 @@ error: test run failed
 
     #[test]
     fn a_crate_without_a_test_is_found() {
-        let crates = ["api", "iscsi", "iscsi_name", "ringfence", "tenants"];
+        let crates = ["api", "iscsi", "iscsi_name", "relay", "ringfence"];
         let list = "api access::roles\niscsi_name equal\nringfence::program full::disk\n";
-        assert_eq!(uncovered(&crates, list), ["iscsi", "tenants"]);
-        let list = format!("{list}ringfence::program tenants::quota\n");
+        assert_eq!(uncovered(&crates, list), ["iscsi", "relay"]);
+        let list = format!("{list}iscsi_disk::tgt login::redirect\n");
         assert_eq!(uncovered(&crates, &list), ["iscsi"]);
     }
 }
