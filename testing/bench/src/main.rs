@@ -134,7 +134,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Measures the parts one after the other, and prints and writes each when it is done. A part that fails does not stop the others.
+/// Measures the parts one after the other, and prints and writes each when it is done. A part that fails does not stop the
+/// others.
 fn run(arguments: &Arguments) -> Result<()> {
     let parts = arguments.parts()?;
     packages::ensure_installed()?;
