@@ -242,6 +242,12 @@ mod tests {
     }
 
     #[test]
+    fn the_readme_has_six_rows() {
+        let headlines = block(root(), README, HEADLINE);
+        assert_eq!(markdown::rows::<1>(&headlines).count(), 6, "{headlines}");
+    }
+
+    #[test]
     fn every_published_ratio_is_the_quotient_of_its_values_and_within_its_spread() {
         let number = |text: &str| text.replace(',', "").parse::<f64>().unwrap();
         let page = read(root(), PAGE).unwrap();

@@ -53,7 +53,6 @@ use session::Pattern;
 use table::Row;
 
 const VOLUME_MIB: u32 = 1024;
-const TOLERANCE_PERCENT: u32 = 5;
 /// The kernel has nowhere to evict the files of a tmpfs to, except swap.
 const MEMORY: &str = "/dev/shm";
 
@@ -81,7 +80,8 @@ struct Arguments {
     /// Rounds of each workload [default: 7 in the parts that the README shows, otherwise 5]
     #[arg(long, value_name = "COUNT")]
     rounds: Option<u32>,
-    /// Repeat a round if other programs and the hypervisor take more than this share of the processors' time [default: 5]
+    /// Repeat a round if other programs and the hypervisor take more than this share of the processors' time
+    /// [default: 5, or 30 in the parts that load the disk and both processors]
     #[arg(long, value_name = "PERCENT", conflicts_with = "quick")]
     tolerance: Option<u32>,
     /// Measure this build of ringfence instead of building one
@@ -272,7 +272,7 @@ impl Arguments {
             only: self.only.clone().unwrap_or_default(),
             // A profiler is another program that uses the processors.
             tolerance_percent: (!self.quick && !self.alone)
-                .then(|| self.tolerance.unwrap_or(TOLERANCE_PERCENT)),
+                .then(|| self.tolerance.unwrap_or(part.tolerance_percent())),
             limits: self.limits,
         })
     }

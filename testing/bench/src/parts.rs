@@ -66,6 +66,22 @@ impl Part {
         HEADLINES.iter().any(|headline| headline.part == self)
     }
 
+    /// The share of the processors' time that others may take. A hypervisor that emulates the disk takes its time for that from
+    /// busy processors: up to a fifth with direct I/O at depth 32.
+    pub fn tolerance_percent(self) -> u32 {
+        match self {
+            Self::Direct
+            | Self::Servers
+            | Self::Snapshots
+            | Self::Moves
+            | Self::Network
+            | Self::Layer
+            | Self::Tenants
+            | Self::Many => 30,
+            _ => 5,
+        }
+    }
+
     /// Whether SPDK is among its peers.
     pub fn uses_spdk(self) -> bool {
         matches!(
