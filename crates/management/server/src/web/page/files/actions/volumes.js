@@ -22,7 +22,11 @@ const deviceChoices = () => usableDevices().map((it) => [it.name, it.name, [`${s
 
 /** @param {number} [now] how many the volume has; that stays the default, even if there are too few devices for it */
 function copies(now) {
-  const most = Math.max(now ?? 1, tenant() ? 4 : Math.min(4, usableDevices().length));
+  // The default must not become an unprotected volume for a passing reason. So a disk counts in any state, and a server counts
+  // even if its disk is not listed yet: on a busy server, the summary can be some seconds old.
+  const servers = state.summary?.machines.filter((it) => it.role === "server").length ?? 0;
+  const disks = state.summary?.devices.filter((it) => it.role === "data").length ?? 0;
+  const most = Math.max(now ?? 1, tenant() ? 4 : Math.min(4, Math.max(disks, servers)));
   const labels = ["1: no protection", "2: survives the loss of a disk"];
   /** @type {Choice[]} */
   const choices = Array.from({ length: most }, (_, position) => [String(position + 1), labels[position] ?? String(position + 1)]);
