@@ -168,18 +168,10 @@ fn table() -> String {
 /// `docs/events.md` tells of each event and field. To bring it up to date run this test with `UPDATE_DOCS=1`.
 #[test]
 fn documentation_is_current() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/events.md");
     let (start, end) = ("<!-- table -->\n", "<!-- end of table -->\n");
-    let document = std::fs::read_to_string(path).unwrap();
-    let (head, rest) = document.split_once(start).unwrap();
-    let (_, tail) = rest.split_once(end).unwrap();
-    let current = format!("{head}{start}{}{end}{tail}", table());
-    if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(path, &current).unwrap();
-    } else {
-        assert!(
-            document == current,
-            "docs/events.md is out of date: run this test with UPDATE_DOCS=1"
-        );
-    }
+    tools::generated::assert_current("docs/events.md", |document| {
+        let (head, rest) = document.split_once(start).unwrap();
+        let (_, tail) = rest.split_once(end).unwrap();
+        format!("{head}{start}{}{end}{tail}", table())
+    });
 }

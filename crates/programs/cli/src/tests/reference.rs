@@ -16,15 +16,7 @@ their own page.
 /// To bring the page up to date, run this test with `UPDATE_DOCS=1`.
 #[test]
 fn the_reference_is_current() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/commands.md");
-    let current = page();
-    if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(path, &current).unwrap();
-    }
-    assert!(
-        std::fs::read_to_string(path).unwrap() == current,
-        "docs/commands.md is out of date: run this test with UPDATE_DOCS=1"
-    );
+    tools::generated::assert_current("docs/commands.md", |_| page());
 }
 
 fn page() -> String {

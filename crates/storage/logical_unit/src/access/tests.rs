@@ -239,18 +239,10 @@ fn operation_code_by_type_by_role() {
 /// `docs/access-table.md` holds the table as it is. To bring it up to date run this test with `UPDATE_DOCS=1`.
 #[test]
 fn documentation_is_current() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/access-table.md");
     let (start, end) = ("<!-- table -->\n", "<!-- end of table -->\n");
-    let document = std::fs::read_to_string(path).unwrap();
-    let (head, rest) = document.split_once(start).unwrap();
-    let (_, tail) = rest.split_once(end).unwrap();
-    let current = format!("{head}{start}{}{end}{tail}", render_markdown());
-    if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(path, &current).unwrap();
-    } else {
-        assert!(
-            document == current,
-            "docs/access-table.md is out of date: run this test with UPDATE_DOCS=1"
-        );
-    }
+    tools::generated::assert_current("docs/access-table.md", |document| {
+        let (head, rest) = document.split_once(start).unwrap();
+        let (_, tail) = rest.split_once(end).unwrap();
+        format!("{head}{start}{}{end}{tail}", render_markdown())
+    });
 }

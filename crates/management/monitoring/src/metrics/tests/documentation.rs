@@ -74,20 +74,9 @@ fn documentation_is_current() {
     );
     rows.sort();
 
-    let path = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../docs/operators/metrics.md"
-    );
     let header = "| metric | type | labels | meaning |\n| --- | --- | --- | --- |\n";
-    let page = std::fs::read_to_string(path).unwrap();
-    let (text, _) = page.split_once(header).unwrap();
-    let current = format!("{text}{header}{}", rows.concat());
-    if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(path, current).unwrap();
-    } else {
-        assert!(
-            page == current,
-            "docs/operators/metrics.md is out of date: run this test with UPDATE_DOCS=1"
-        );
-    }
+    tools::generated::assert_current("docs/operators/metrics.md", |page| {
+        let (text, _) = page.split_once(header).unwrap();
+        format!("{text}{header}{}", rows.concat())
+    });
 }

@@ -41,16 +41,7 @@ fn each_route_names_fields_of_its_command_and_no_get_changes_anything() {
 
 #[test]
 fn the_committed_document_is_current() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/openapi.json");
-    let current = format!("{:#}\n", document());
-    if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(path, &current).unwrap();
-    }
-    let is_current = std::fs::read_to_string(path).unwrap() == current;
-    assert!(
-        is_current,
-        "docs/openapi.json is out of date: run this test with UPDATE_DOCS=1"
-    );
+    tools::generated::assert_current("docs/openapi.json", |_| format!("{:#}\n", document()));
 }
 
 /// The rules that tools rely on: <https://spec.openapis.org/oas/v3.1.0>.
