@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 
 use serde_json::{Value, json};
 
-use crate::common::{BINARY, Daemon, events, text};
+use crate::common::{BINARY, Daemon, events, text, wait_until};
 
 pub const HTTP: [&str; 4] = ["--portal", "127.0.0.1:0", "--http", "127.0.0.1:0"];
 
@@ -120,6 +120,12 @@ fn what_is_read_is_what_the_command_line_prints_and_the_document_says() {
     daemon.json(&["grant", "v", vm, "rw"]);
     daemon.json(&["domain", "create", "prod", "--volumes", "v"]);
     daemon.json(&["domain", "member", "add", "prod", "vm1", "--initiator", vm]);
+    // The daemon adds a tiebreaker in the background. That must not happen between two reads that are compared.
+    wait_until("the tiebreaker has the keys of every volume", || {
+        let volumes = daemon.json(&["volume", "list"]);
+        let has_three = |it: &Value| it["keys_on"].as_array().unwrap().len() == 3;
+        volumes.as_array().unwrap().iter().all(has_three)
+    });
     let (_, document) = get(&daemon, "/openapi.json", &[]);
     let validates = |path: &str, object: &Value| {
         let mut schema = document.clone();
