@@ -5,6 +5,7 @@ pub mod checkout;
 pub mod container_image;
 pub mod csi_package;
 pub mod daemon;
+pub mod format_page;
 pub mod generated;
 pub mod guest_image;
 pub mod packages;

@@ -22,6 +22,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("iscsi", "buffers iscsi_name scsi"),
     ("iscsi_name", ""),
     ("nvme", "buffers iscsi_name reservation scsi"),
+    ("pool_model", ""),
     ("reservation", ""),
     ("scsi", "iscsi_name"),
     // devices
@@ -32,10 +33,17 @@ const ALLOWED: &[(&str, &str)] = &[
     ("reactor", "block"),
     ("scsi_client", "block scsi"),
     // storage
+    ("job_engine", "block pool_model"),
     ("logical_unit", "block buffers figures iscsi_name reservation scsi volume_manager"),
-    ("volume_manager", "block figures iscsi_name reservation"),
+    ("page_store", "block pool_device"),
+    ("pool_config", "block iscsi_name page_store pool_device pool_model"),
+    ("pool_device", "block figures pool_model"),
+    ("private_region", "block page_store pool_config pool_device reservation"),
+    ("volume", "block job_engine page_store pool_config pool_device private_region"),
+    ("volume_manager", "block figures iscsi_name job_engine page_store pool_config pool_device pool_model private_region \
+        reservation volume"),
     // management
-    ("api", "fencing iscsi_name nvme reservation volume_manager"),
+    ("api", "fencing iscsi_name nvme pool_model reservation"),
     ("client", "api host tls"),
     ("event_log", "api host"),
     ("host", "api iscsi iscsi_name"),
@@ -56,7 +64,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("stonith", "host"),
     ("tenants", "api credentials disks event_log host logical_unit monitoring portals reactor volume_manager"),
     // programs
-    ("cli", "api client event_log fencing host images node tls volume_manager"),
+    ("cli", "api client event_log fencing host images node pool_model tls"),
     ("csi", "api client scsi"),
     ("fence_agent", "api client fencing node tls"),
     ("images", "initiator iscsi iscsi_disk scsi"),
@@ -67,7 +75,7 @@ const ALLOWED: &[(&str, &str)] = &[
 /// Programs that only talk to a daemon.
 const CLIENTS: [&str; 3] = ["cli", "csi", "fence_agent"];
 /// What they never depend on, not even indirectly.
-const NOT_FOR_CLIENTS: [&str; 3] = ["daemon", "server", "disks"];
+const NOT_FOR_CLIENTS: [&str; 4] = ["daemon", "server", "disks", "pool_device"];
 
 fn faults(products: &[Product], table: &[(&str, &str)]) -> Vec<String> {
     let here = file!();

@@ -1,8 +1,8 @@
 //! What can go wrong, as an operator sees it: one sentence, what to do about it, and a stable exit code.
 
+use pool_model::ByteRange;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use volume_manager::pool::jobs::ByteRange;
 
 use crate::schemas;
 use crate::server_path::for_people;

@@ -6,7 +6,6 @@ pub mod alert;
 pub mod credentials;
 pub mod defaults;
 pub mod events;
-pub mod explain;
 pub mod failure;
 pub mod head_line;
 pub mod head_method;

@@ -2,9 +2,9 @@
 
 use std::num::NonZeroU64;
 
+use pool_model::Limits;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use volume_manager::config::Limits;
 
 use crate::failure::{Code, Failure};
 
@@ -93,7 +93,7 @@ pub fn rate(limit: Option<u64>) -> Result<Option<Option<NonZeroU64>>, Failure> {
 /// Limits in words, such as `500 IOPS, 100 MiB/s`.
 pub fn in_words(iops: Option<u64>, bytes_per_second: Option<u64>) -> String {
     let iops = iops.map(|iops| format!("{iops} IOPS"));
-    let rate = bytes_per_second.map(|rate| format!("{}/s", volume_manager::HumanSize(rate)));
+    let rate = bytes_per_second.map(|rate| format!("{}/s", pool_model::HumanSize(rate)));
     match (iops, rate) {
         (Some(iops), Some(rate)) => format!("{iops}, {rate}"),
         (iops, rate) => iops.or(rate).unwrap_or_else(|| "none".to_owned()),

@@ -46,7 +46,7 @@ pub fn tenant_name(text: &str) -> Result<String, String> {
 
 /// Checks the name of a volume, or of one of its stores, such as `VOLUME:snapshots`.
 pub fn volume_or_store_name(text: &str) -> Result<String, String> {
-    let owner = volume_manager::config::StoreKind::in_name(text).map(|(owner, _)| owner);
+    let owner = pool_model::StoreKind::in_name(text).map(|(owner, _)| owner);
     owned_name(owner.unwrap_or(text)).map(|_| text.to_owned())
 }
 

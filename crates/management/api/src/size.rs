@@ -1,7 +1,7 @@
 //! Sizes as people write and copy them.
 
+pub use pool_model::HumanSize;
 use thiserror::Error;
-pub use volume_manager::HumanSize;
 
 /// What volumes and devices are measured in.
 const BLOCK_BYTES: u64 = 4096;

@@ -7,8 +7,8 @@ use api::model::Tenant;
 use api::names::tenant_name;
 use api::size::parse_size;
 use clap::{Args, Subcommand};
+use pool_model::HumanSize;
 use serde_json::json;
-use volume_manager::HumanSize;
 
 use crate::Context;
 use crate::limits::LimitArgs;

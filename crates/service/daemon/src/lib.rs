@@ -27,7 +27,7 @@ mod wait_for_pool;
 mod witness;
 mod witness_handler;
 
-use api::explain;
+use disks::explain;
 use std::path::Path;
 use std::time::Duration;
 

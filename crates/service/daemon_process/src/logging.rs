@@ -38,6 +38,16 @@ const PROGRAM: [&str; 15] = [
 /// Modules of the crate `daemon` that `RUST_LOG` also selects by their own name, as it does in released versions.
 const IN_DAEMON: [&str; 4] = ["audit", "certificates", "domains", "standby"];
 
+/// The crates that `RUST_LOG` also selects by the name `volume_manager`. Released versions have them as modules of that crate.
+const BELOW_VOLUME_MANAGER: [&str; 6] = [
+    "job_engine",
+    "page_store",
+    "pool_config",
+    "pool_device",
+    "private_region",
+    "volume",
+];
+
 /// Starts the log. `RUST_LOG` chooses what is logged; the default is `info` and above.
 pub fn start() {
     let chosen = std::env::var("RUST_LOG").ok().map(|text| filter(&text));
@@ -80,6 +90,10 @@ fn filter(text: &str) -> Result<Targets, String> {
                 let named = rest.and_then(|rest| rest.strip_prefix("::"));
                 let named = named.unwrap_or(directive);
                 let first = named.split([':', '=']).next().unwrap_or_default();
+                if first == "volume_manager" && !named.contains("::") {
+                    let level = &named[first.len()..];
+                    directives.extend(BELOW_VOLUME_MANAGER.map(|name| format!("{name}{level}")));
+                }
                 directives.push(match IN_DAEMON.contains(&first) {
                     true => format!("daemon::{named}"),
                     false => named.to_owned(),
@@ -127,6 +141,8 @@ mod tests {
         assert!(all.would_enable("daemon::standby", &Level::DEBUG));
         assert!(!all.would_enable("volume_manager::pool", &Level::INFO));
         assert!(all.would_enable("volume_manager::pool", &Level::WARN));
+        let storage = filter("volume_manager=debug").unwrap();
+        assert!(storage.would_enable("page_store::commit", &Level::DEBUG));
         let one = filter("ringfence::heads=trace").unwrap();
         assert!(one.would_enable("heads::talk", &Level::TRACE));
         assert!(!one.would_enable("daemon", &Level::ERROR));

@@ -4,6 +4,7 @@ pub mod available;
 pub mod ceph_errors;
 pub mod device_list;
 pub mod disk;
+pub mod explain;
 pub mod find_disk;
 pub mod new_file;
 pub mod on_reactor;

@@ -15,11 +15,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::events::{Event, ServiceEvent};
-use api::explain::explain;
 use api::failure::{Code, Failure};
 use api::model;
 use api::names::tenant;
 use disks::disk::Disk;
+use disks::explain::explain;
 use event_log::writer::EventLog;
 use host::token::Tokens;
 use logical_unit::Target;

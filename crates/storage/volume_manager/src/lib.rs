@@ -1,43 +1,29 @@
-//! Pools, devices, layouts, translation and private regions.
+//! Pools: their devices, their volumes, and every change of them.
 //!
-//! **What is where.** A [`pool::Pool`] is a set of [`device::Device`]s that carry a [`label`], a copy of the pool's
-//! configuration ([`config`]) and extents. A [`volume::Volume`] is a public region (what a VM sees) over extents of
-//! one or more devices, and a [`private_region`] with its registrations, which no data command can address:
-//! [`translate`] is the only way from an address of a volume to an address of a device.
+//! A [`Pool`] is a set of [`Device`]s. Each device has a label, a copy of the configuration, and extents. A [`Volume`] has data on
+//! some of those extents, and a [`PrivateRegion`] with its registrations, which no data command can address. The crates below this
+//! one implement those parts, and this crate exports them too.
 //!
-//! **I/O model.** All of it is async over [`block::BlockDevice`], knows no runtime and needs no `Send`
-//! futures; handles may be shared by threads.
+//! All I/O is asynchronous and goes through [`block::BlockDevice`]. It needs no particular runtime, and its futures need not be
+//! `Send`. Threads may share the handles.
 //!
-//! **Error model.** Data path: [`error::VolumeError`]. Control operations: [`pool::PoolError`], whose text says what to
-//! do. Stored state that cannot be proven current is an error, never an empty state.
+//! The data path fails with a [`VolumeError`], and a change of the pool with a [`PoolError`], whose text says what to do. Stored
+//! state that cannot be proven current is an error, and is never treated as empty.
 #![forbid(unsafe_code)]
 
 pub mod allocator;
-mod blkid;
-mod change_marks;
-pub mod config;
-pub mod counter;
-pub mod device;
-pub mod error;
 #[cfg(test)]
 mod format_doc;
-mod fresh_uuid;
-mod human_size;
-pub mod label;
-pub mod lease;
-pub mod mark;
-pub mod notice;
-pub mod page_store;
 pub mod pool;
-pub mod private_region;
 pub mod standby;
-pub mod translate;
-pub mod volume;
+
+pub use pool_device::{counter, device, error, label, lease, mark, notice};
+pub use volume::translate;
+pub use {page_store, pool_config as config, private_region, volume};
 
 pub use config::{Access, BlockSize, DeviceRecord, Persist, VolumeRecord, Writes};
 pub use device::Device;
 pub use error::VolumeError;
-pub use human_size::HumanSize;
 pub use lease::Lease;
 pub use mark::Server;
 pub use pool::keeper::Head;
@@ -45,5 +31,6 @@ pub use pool::{
     CreateVolume, DeviceClosed, DeviceInfo, DeviceSource, Feature, LayoutRequest, Pool, PoolError,
     PoolErrorKind, PoolInfo, Recovery, VolumeIdentity, VolumeSettings,
 };
+pub use pool_model::HumanSize;
 pub use private_region::{PrivateRegion, PrivateRegionError, ReadBack};
 pub use volume::{Awaited, Volume, Writer};

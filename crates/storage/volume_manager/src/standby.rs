@@ -23,14 +23,14 @@ use std::time::Duration;
 use block::{BlockDevice, Clock, IO_ALIGNMENT_BYTES, aligned_buffer};
 use uuid::Uuid;
 
-use crate::config::ConfigStore;
-use crate::device::Device;
-use crate::label::{Label, LabelError};
-use crate::lease::{LEASE, LEASE_IS_OVER};
-use crate::mark::{MARK_OFFSET_BYTES, Mark, Server};
-use crate::notice::{NOTICE_BYTES, NOTICE_OFFSET_BYTES, Notice};
-use crate::page_store::Replica;
-use crate::page_store::verdict::majority;
+use page_store::Replica;
+use page_store::verdict::majority;
+use pool_config::ConfigStore;
+use pool_device::device::Device;
+use pool_device::label::{Label, LabelError};
+use pool_device::lease::{LEASE, LEASE_IS_OVER};
+use pool_device::mark::{MARK_OFFSET_BYTES, Mark, Server};
+use pool_device::notice::{NOTICE_BYTES, NOTICE_OFFSET_BYTES, Notice};
 
 /// How long the mark of a head that serves has to stand still: longer than its lease, by any clock.
 pub const STILL: Duration = LEASE.saturating_add(Duration::from_secs(1));
@@ -242,7 +242,8 @@ pub async fn identify<D: BlockDevice>(
     disk: Arc<D>,
     clock: Clock,
 ) -> Result<Label, LabelError> {
-    crate::device::read_label(&Device::new(Uuid::nil(), path.clone(), path, disk, clock)).await
+    pool_device::device::read_label(&Device::new(Uuid::nil(), path.clone(), path, disk, clock))
+        .await
 }
 
 /// The devices that vote in the newest configuration on `disks`; none if they have no configuration. Nothing is written.

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use pool_model::PoolEvent;
 use serde::{Deserialize, Deserializer, Serialize};
-use volume_manager::pool::keeper::PoolEvent;
 
 use super::text::after;
 use super::{Actor, FencingEvent};

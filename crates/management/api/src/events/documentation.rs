@@ -17,7 +17,7 @@ const DEFINITIONS: [&str; 8] = [
     "management/api/src/events/domain.rs",
     "management/api/src/events/service.rs",
     "management/api/src/events/head.rs",
-    "storage/volume_manager/src/pool/keeper/events.rs",
+    "core/pool_model/src/events.rs",
     "core/fencing/src/coordinator/event.rs",
 ];
 

@@ -1,6 +1,6 @@
 //! Which events belong to the fencing audit.
 
-use volume_manager::pool::keeper::PoolEvent;
+use pool_model::PoolEvent;
 
 use super::domain::DomainEvent;
 use super::service::ServiceEvent;

@@ -1,8 +1,8 @@
 //! What happens, field by field, and what it reads like: the schema of the audit trail.
 
 use derive_more::Display;
+use pool_model::PoolEvent;
 use serde::{Deserialize, Serialize};
-use volume_manager::pool::keeper::PoolEvent;
 
 use super::attributed::Attributed;
 use super::device::DeviceEvent;

@@ -40,7 +40,7 @@ pub fn seen_by_tenant(event: &Event) -> Option<(String, Event)> {
         .or_else(|| OWNED.into_iter().find_map(|name| tenant::of(text(name)?)))?
         .to_owned();
     if text("volume")
-        .and_then(volume_manager::config::StoreKind::in_name)
+        .and_then(pool_model::StoreKind::in_name)
         .is_some()
     {
         return None;

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use derive_more::Display;
+use pool_model::DeviceErrors;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use volume_manager::device::DeviceErrors;
 
 use super::words::words;
 use crate::schemas;
@@ -98,9 +98,9 @@ words! {
     }
 }
 
-impl From<volume_manager::config::DeviceRole> for DeviceRole {
-    fn from(source: volume_manager::config::DeviceRole) -> Self {
-        use volume_manager::config::DeviceRole as Source;
+impl From<pool_model::DeviceRole> for DeviceRole {
+    fn from(source: pool_model::DeviceRole) -> Self {
+        use pool_model::DeviceRole as Source;
         match source {
             Source::Data => Self::Data,
             Source::Witness => Self::Witness,

@@ -1,8 +1,8 @@
 //! Jobs: long-running work on volumes, and its progress.
 
+use pool_model::{ByteRange, JobName};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use volume_manager::pool::jobs::{ByteRange, JobName};
 
 use super::words::words;
 use crate::schemas;

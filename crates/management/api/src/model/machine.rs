@@ -110,5 +110,5 @@ pub struct ServerRecovery {
     /// The addresses of the pool, which stay.
     pub addresses: Vec<IpAddr>,
     /// The volumes, by name.
-    pub volumes: Vec<volume_manager::pool::SurvivingVolume>,
+    pub volumes: Vec<pool_model::recovery::SurvivingVolume>,
 }

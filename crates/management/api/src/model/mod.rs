@@ -295,10 +295,10 @@ words! {
 
 #[cfg(test)]
 mod tests {
+    use pool_model::DeviceErrors;
+    use pool_model::recovery::{RecoveryVersion, RecoveryVolume};
+    use pool_model::{ByteRange, Mismatch};
     use serde::de::DeserializeOwned;
-    use volume_manager::device::DeviceErrors;
-    use volume_manager::pool::jobs::{ByteRange, Mismatch};
-    use volume_manager::pool::{RecoveryVersion, RecoveryVolume};
 
     use super::*;
     use crate::schemas;

@@ -1,8 +1,8 @@
 //! The pool.
 
+use pool_model::recovery::{RecoveryVersion, RecoveryVolume};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use volume_manager::pool::{RecoveryVersion, RecoveryVolume};
 
 use super::words::words;
 use super::{Quorum, Repair};

@@ -1,9 +1,9 @@
 //! Automatic repair.
 
 use jiff::Timestamp;
+use pool_model::repair::{RepairAfter, RepairState, RepairStatus};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use volume_manager::pool::repair::{RepairAfter, RepairState, RepairStatus};
 
 use super::words::words;
 use crate::time::parse_seconds;

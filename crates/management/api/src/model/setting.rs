@@ -28,16 +28,16 @@ impl Writes {
     }
 }
 
-impl From<volume_manager::Writes> for Writes {
-    fn from(writes: volume_manager::Writes) -> Self {
+impl From<pool_model::Writes> for Writes {
+    fn from(writes: pool_model::Writes) -> Self {
         match writes {
-            volume_manager::Writes::Durable => Self::Durable,
-            volume_manager::Writes::Cached => Self::Cached,
+            pool_model::Writes::Durable => Self::Durable,
+            pool_model::Writes::Cached => Self::Cached,
         }
     }
 }
 
-impl From<Writes> for volume_manager::Writes {
+impl From<Writes> for pool_model::Writes {
     fn from(writes: Writes) -> Self {
         match writes {
             Writes::Durable => Self::Durable,

@@ -1,8 +1,8 @@
 //! Volumes.
 
+use pool_model::Mismatch;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use volume_manager::pool::jobs::Mismatch;
 
 use super::words::words;
 use super::{Job, Origin, Quorum, Registrants, VolumeSnapshots, Writes};
@@ -279,9 +279,9 @@ words! {
     }
 }
 
-impl From<volume_manager::Persist> for PersistMode {
-    fn from(source: volume_manager::Persist) -> Self {
-        use volume_manager::Persist as Source;
+impl From<pool_model::Persist> for PersistMode {
+    fn from(source: pool_model::Persist) -> Self {
+        use pool_model::Persist as Source;
         match source {
             Source::Aptpl => Self::Aptpl,
             Source::Always => Self::Always,

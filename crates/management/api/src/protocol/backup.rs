@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use pool_model::plan::Plan;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use volume_manager::pool::plan::Plan;
 
 use super::{DomainCreate, VolumeCreate};
 use crate::failure::Failure;

@@ -8,7 +8,7 @@ use api::failure::Failure;
 use api::model::PoolRecovery;
 use api::server_path::STORED_PREFIX;
 use clap::Args;
-use volume_manager::pool::{RecoveryVersion, RecoveryVolume};
+use pool_model::recovery::{RecoveryVersion, RecoveryVolume};
 
 use super::super::Context;
 use super::super::confirm::{confirm, show_first};

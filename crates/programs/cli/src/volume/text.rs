@@ -4,7 +4,7 @@ use api::model::{
     LayoutName, PersistMode, Plex, Verified, Volume, VolumeHealth, VolumeMap, Writes,
 };
 use api::size::HumanSize;
-use volume_manager::config::StoreKind;
+use pool_model::StoreKind;
 
 use super::super::output::{fields, names, table};
 use super::super::{job, snapshot};

@@ -104,7 +104,7 @@ impl View<'_> {
                 parts
                     .pool
                     .own_volume(&self.full(&name)?)
-                    .map_err(|error| api::explain::explain(&error))?
+                    .map_err(|error| disks::explain::explain(&error))?
                     .uuid(),
             ],
             None => parts

@@ -3,8 +3,8 @@
 use block::BlockDevice;
 
 use super::Pool;
-use crate::config::Plex;
-use crate::volume::Volume;
+use pool_config::Plex;
+use volume::Volume;
 
 impl<D: BlockDevice> Pool<D> {
     /// How many bytes of one copy take space on its devices. `None` if no copy can tell. It asks the devices about every run,

@@ -22,9 +22,9 @@ use async_lock::{MutexGuard, MutexGuardArc};
 use super::jobs::JobError;
 use super::keeper::PendingFree;
 use super::{Inner, Pool, PoolError};
-use crate::config::{Change, Extent, VolumeRecord};
-use crate::volume::{Layout, Volume};
 use block::BlockDevice;
+use pool_config::{Change, Extent, VolumeRecord};
+use volume::{Layout, Volume};
 
 /// Between two tries to learn what became of a commit.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use uuid::Uuid;
 
 use super::Pool;
-use crate::volume::Volume;
+use volume::Volume;
 
 /// The LUNs whose volumes may have changed, for one reader. See [`Pool::watch_volumes`].
 #[derive(Debug)]

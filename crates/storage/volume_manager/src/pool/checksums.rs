@@ -1,4 +1,4 @@
-//! The life of the store that has a mirror's [checksums](crate::volume::checksums). A comparison creates it. It stays when
+//! The life of the store that has a mirror's [checksums](volume::checksums). A comparison creates it. It stays when
 //! copies come and go. It is deleted when the volume grows or has only one copy left, and whenever it cannot be used: the next
 //! comparison makes the checksums again.
 
@@ -11,12 +11,12 @@ use uuid::Uuid;
 use super::change::Edit;
 use super::keeper::{region_count, stale_in};
 use super::{Inner, Pool, PoolError};
-use crate::config::{Plex, StoreKind, VerifyRecord, VolumeRecord};
-use crate::fresh_uuid::fresh_uuid;
-use crate::volume::Volume;
-use crate::volume::checksums::{Pin, store_bytes};
-use crate::volume::regions::copy::CHUNK_BYTES;
-use crate::volume::regions::{MAX_REGIONS, Regions};
+use pool_config::{Plex, StoreKind, VerifyRecord, VolumeRecord};
+use pool_device::fresh_uuid::fresh_uuid;
+use volume::Volume;
+use volume::checksums::{Pin, store_bytes};
+use volume::regions::copy::CHUNK_BYTES;
+use volume::regions::{MAX_REGIONS, Regions};
 
 /// How long the keeper waits for a comparison that is writing checksums, before it looks again.
 const TURN_PATIENCE: Duration = Duration::from_secs(5);

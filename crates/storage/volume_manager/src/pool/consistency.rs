@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::PoolError;
-use crate::config::{Config, STORE_LUNS};
-use crate::translate::Map;
+use pool_config::{Config, STORE_LUNS};
+use volume::translate::Map;
 
 /// Refuses records that contradict each other. The isolation of volumes depends on it.
 pub(super) fn check(config: &Config) -> Result<(), PoolError> {

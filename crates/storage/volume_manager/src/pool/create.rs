@@ -24,16 +24,16 @@ use super::{
     CreateVolume, DEFAULT_STRIPE_UNIT_BYTES, Feature, Inner, LayoutRequest, Pool, PoolError,
     VolumeIdentity,
 };
-use crate::config::{
+use block::BlockDevice;
+use pool_config::{
     Change, DeviceRole, MAX_PLEXES, OriginRecord, Plex, Reader, StoreKind, StoreRecord,
     VolumeRecord,
 };
-use crate::fresh_uuid::fresh_uuid;
-use crate::private_region::PrivateRegion;
-use crate::volume::regions::RegionTracker;
-use crate::volume::snapshots::guard::Transfer;
-use crate::volume::{Layout, Volume, region_bytes_for};
-use block::BlockDevice;
+use pool_device::fresh_uuid::fresh_uuid;
+use private_region::PrivateRegion;
+use volume::regions::RegionTracker;
+use volume::snapshots::guard::Transfer;
+use volume::{Layout, Volume, region_bytes_for};
 
 /// Most plexes that a volume is created with, so that there is room for those of a job.
 const MAX_MIRRORS: usize = MAX_PLEXES / 2;
@@ -392,7 +392,7 @@ fn draft<D: BlockDevice>(
     let identity = identity.unwrap_or_else(|| VolumeIdentity::of(uuid));
     // The commit that creates the volume gives it its LUN.
     let is_of_tenant = iscsi_name::tenant::of(&request.name).is_some() && lun < LUNS;
-    let tenancy = is_of_tenant.then_some(crate::config::Tenancy {
+    let tenancy = is_of_tenant.then_some(pool_config::Tenancy {
         lun: 0,
         is_mailbox: request.is_mailbox,
         provider_limits: request.provider_limits.filter(|it| *it != request.limits),

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use super::change::{Edit, extents_of};
 use super::zeroing::discard;
 use super::{Inner, Pool, PoolError, SnapshotError};
-use crate::config::{Change, VolumeRecord};
-use crate::volume::Volume;
 use block::BlockDevice;
+use pool_config::{Change, VolumeRecord};
 use uuid::Uuid;
+use volume::Volume;
 
 impl<D: BlockDevice> Pool<D> {
     /// Deletes a volume, of any layout and whatever job it has. The caller has stopped serving it: later operations fail,

@@ -3,9 +3,9 @@
 use uuid::Uuid;
 
 use super::{Inner, Pool, PoolError};
-use crate::config::{Change, Config, DocumentRecord, Extent, MAX_DOCUMENT_BYTES};
-use crate::fresh_uuid::fresh_uuid;
 use block::BlockDevice;
+use pool_config::{Change, Config, DocumentRecord, Extent, MAX_DOCUMENT_BYTES};
+use pool_device::fresh_uuid::fresh_uuid;
 
 impl<D: BlockDevice> Pool<D> {
     /// All documents of a kind, by name.

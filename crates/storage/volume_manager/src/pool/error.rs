@@ -3,11 +3,11 @@
 use thiserror::Error;
 use uuid::Uuid;
 
-use crate::config::ConfigError;
-use crate::error::VolumeError;
-use crate::human_size::HumanSize;
-use crate::label::{LabelError, MIN_DEVICE_BYTES};
-use crate::private_region::PrivateRegionError;
+use pool_config::ConfigError;
+use pool_device::error::VolumeError;
+use pool_device::label::{LabelError, MIN_DEVICE_BYTES};
+use pool_model::HumanSize;
+use private_region::PrivateRegionError;
 
 /// What kind of failure it is, for exit codes and for who asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -553,7 +553,7 @@ impl PoolError {
 impl From<ConfigError> for PoolError {
     fn from(source: ConfigError) -> Self {
         match source {
-            ConfigError::Store(crate::page_store::StoreError::Full { .. }) => {
+            ConfigError::Store(page_store::StoreError::Full { .. }) => {
                 PoolError::ConfigFull { source }
             }
             source => PoolError::Config(source),

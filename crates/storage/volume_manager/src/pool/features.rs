@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use block::BlockDevice;
 
 use super::{Pool, PoolError};
-use crate::config::NEED_KIND;
+use pool_config::NEED_KIND;
 
 /// Something stored in a pool that an older version would refuse, ignore or leave out of date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

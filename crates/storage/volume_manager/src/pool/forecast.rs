@@ -16,10 +16,10 @@ use uuid::Uuid;
 
 use super::keeper::{region_count, stale_in};
 use super::{LunTable, Pool};
-use crate::page_store::verdict::majority;
-use crate::page_store::{ReplicaHealth, ReplicaInfo};
-use crate::volume::Volume;
-use crate::volume::regions::Regions;
+use page_store::verdict::majority;
+use page_store::{ReplicaHealth, ReplicaInfo};
+use volume::Volume;
+use volume::regions::Regions;
 
 /// For how many different sets of devices the results are kept.
 const KEPT: usize = 16;

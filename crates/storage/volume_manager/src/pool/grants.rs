@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use super::{Feature, Pool, PoolError};
-use crate::config::Access;
 use block::BlockDevice;
+use pool_config::Access;
 
 /// The stored form of a grantee. iSCSI names are compared without case, NQNs and names of domains with case.
 fn normal(grantee: &str) -> Result<String, PoolError> {

@@ -16,11 +16,11 @@ use super::volumes::{check_size, padding_of};
 use super::zeroing::zero;
 use super::{Inner, Pool, PoolError};
 use crate::allocator::DATA_UNIT_BYTES;
-use crate::config::{Extent, JobKind, Plex, PlexLayout, StoreKind, VolumeRecord};
-use crate::device::Device;
-use crate::translate::{Area, Map, capacity_bytes};
-use crate::volume::regions::MAX_REGIONS;
 use block::BlockDevice;
+use pool_config::{Extent, JobKind, Plex, PlexLayout, StoreKind, VolumeRecord};
+use pool_device::device::Device;
+use volume::regions::MAX_REGIONS;
+use volume::translate::{Area, Map, capacity_bytes};
 
 /// New extents of every plex of a volume, not committed.
 pub(super) struct Grown {
@@ -94,7 +94,7 @@ impl<D: BlockDevice> Pool<D> {
             let mut inner = self.settled().await?;
             let volume = self.volume(name)?;
             if let Some(fault) = volume.fault() {
-                return Err(crate::error::VolumeError::NotServed {
+                return Err(pool_device::error::VolumeError::NotServed {
                     volume: name.into(),
                     reason: fault,
                 }

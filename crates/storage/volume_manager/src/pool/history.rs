@@ -19,12 +19,12 @@ use super::devices::PATIENCE;
 use super::open::{Labelled, config_replica};
 use super::verdict::OfferedDevice;
 use super::{Pool, PoolError};
-use crate::config::{ConfigStore, ConfigVersion};
-use crate::counter::{Counters, DIVERGED, Histories, Slots, histories};
-use crate::device::{Device, diverged, rolled_back};
-use crate::error::VolumeError;
 use block::BlockDevice;
 use block::join::{boxed, join_all};
+use pool_config::{ConfigStore, ConfigVersion};
+use pool_device::counter::{Counters, DIVERGED, Histories, Slots, histories};
+use pool_device::device::{Device, diverged, rolled_back};
+use pool_device::error::VolumeError;
 
 /// What an opening found in the counters.
 #[derive(Default)]

@@ -3,7 +3,7 @@
 use uuid::Uuid;
 
 use super::PoolError;
-use crate::config::VolumeRecord;
+use pool_config::VolumeRecord;
 
 /// Most characters of a serial number (VPD page 80h); those of new volumes have 32.
 const SERIAL_MAX: usize = 64;

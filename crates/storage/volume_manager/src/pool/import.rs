@@ -24,10 +24,10 @@ use uuid::Uuid;
 
 use super::devices::PATIENCE;
 use super::{DeviceSource, Pool, PoolError};
-use crate::config::Change;
-use crate::device::Device;
 use block::BlockDevice;
 use block::join::{boxed, join_all};
+use pool_config::Change;
+use pool_device::device::Device;
 
 /// Between two looks at devices that something is in flight on.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);

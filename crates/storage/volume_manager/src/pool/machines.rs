@@ -13,8 +13,8 @@ use block::BlockDevice;
 use uuid::Uuid;
 
 use super::{DEFAULT_KEYS_REPLICAS, Inner, Pool, PoolError};
-use crate::config::{Change, Config, DeviceRole, Plex, VolumeRecord};
-use crate::device::Device;
+use pool_config::{Change, Config, DeviceRole, Plex, VolumeRecord};
+use pool_device::device::Device;
 
 mod report;
 pub(super) mod votes;

@@ -51,10 +51,10 @@ use arc_swap::ArcSwap;
 use async_lock::Mutex;
 use uuid::Uuid;
 
-use crate::config::{Change, Config, ConfigStore, DeviceRole};
-use crate::device::{Device, DeviceHealth};
-use crate::volume::Volume;
 use block::{BlockDevice, Clock};
+use pool_config::{Change, Config, ConfigStore, DeviceRole};
+use pool_device::device::{Device, DeviceHealth};
+use volume::Volume;
 
 pub use changed_volumes::ChangedVolumes;
 pub use devices::{
@@ -102,7 +102,7 @@ pub struct Pool<D> {
     secured: parking_lot::Mutex<places::Secured>,
     features: features::Features,
     forecasts: forecast::Forecasts<D>,
-    recorded: Arc<crate::counter::Recorded>,
+    recorded: Arc<pool_device::counter::Recorded>,
     store_sizes: parking_lot::Mutex<snapshots::StoreSizes>,
 }
 

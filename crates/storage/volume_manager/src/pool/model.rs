@@ -6,8 +6,8 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::{DeviceClosed, VolumeIdentity};
-use crate::config::{Access, BlockSize, DeviceRole, Persist, Writes};
-use crate::device::{DeviceErrors, DeviceTrouble};
+use pool_config::{Access, BlockSize, DeviceRole, Persist, Writes};
+use pool_device::device::{DeviceErrors, DeviceTrouble};
 
 /// A block device offered to the pool.
 pub struct DeviceSource<D> {
@@ -141,9 +141,9 @@ pub struct CreateVolume {
     /// Its labels.
     pub labels: BTreeMap<String, String>,
     /// Its rate limits.
-    pub limits: crate::config::Limits,
+    pub limits: pool_config::Limits,
     /// The limits that its tenant cannot raise; `None` if those are `limits`.
-    pub provider_limits: Option<crate::config::Limits>,
+    pub provider_limits: Option<pool_config::Limits>,
     /// It is the mailbox of a fence domain.
     pub is_mailbox: bool,
     /// Its UUID, which nothing in the pool has ever had; `None` for a random one.

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use crate::config::{Change, Config};
+use pool_config::{Change, Config};
 
 /// The names of a pool's volumes.
 pub(super) struct VolumeNames(HashSet<String>);

@@ -16,19 +16,19 @@ use super::recover_pool::doubtful;
 use super::table::LunTable;
 use super::verdict::{LabelReport, OfferedDevice, Standing, pool_of, standings, unusable};
 use super::{DeviceSource, Inner, Pool, PoolError};
-use crate::config::{Change, Config, ConfigStore, VolumeRecord};
-use crate::counter::Counters;
-use crate::device::Device;
-use crate::error::VolumeError;
-use crate::label::{Label, LabelError};
-use crate::mark::Server;
-use crate::page_store::Replica;
-use crate::private_region::PrivateRegion;
-use crate::translate::{Area, Map};
-use crate::volume::regions::RegionTracker;
-use crate::volume::{Layout, Volume};
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Clock};
+use page_store::Replica;
+use pool_config::{Change, Config, ConfigStore, VolumeRecord};
+use pool_device::counter::Counters;
+use pool_device::device::Device;
+use pool_device::error::VolumeError;
+use pool_device::label::{Label, LabelError};
+use pool_device::mark::Server;
+use private_region::PrivateRegion;
+use volume::regions::RegionTracker;
+use volume::translate::{Area, Map};
+use volume::{Layout, Volume};
 
 /// Volumes opened at the same time.
 const OPEN_TOGETHER: usize = 64;
@@ -386,7 +386,7 @@ pub(super) async fn read_label<D: BlockDevice>(
     let reading = async {
         // What an earlier process wrote and did not flush must not be believed before it is durable.
         unnamed.first_flush(PATIENCE).await?;
-        let reading = crate::device::read_label(&unnamed);
+        let reading = pool_device::device::read_label(&unnamed);
         unnamed.in_time(PATIENCE, "read", reading).await?
     };
     let label = match reading.await {

@@ -15,11 +15,11 @@ use super::machines::Machines;
 use super::space::{Reserved, Taking, places};
 use super::{DEFAULT_STRIPE_UNIT_BYTES, Inner, LayoutRequest, MAX_COLUMNS, PoolError};
 use crate::allocator::DATA_UNIT_BYTES;
-use crate::config::{Column, Config, DeviceRole, Extent, Plex, PlexLayout, PlexState};
-use crate::fresh_uuid::fresh_uuid;
-use crate::translate::STRIPE_UNIT_BYTES;
-use crate::volume::PLEX_LOG_BYTES;
 use block::BlockDevice;
+use pool_config::{Column, Config, DeviceRole, Extent, Plex, PlexLayout, PlexState};
+use pool_device::fresh_uuid::fresh_uuid;
+use volume::PLEX_LOG_BYTES;
+use volume::translate::STRIPE_UNIT_BYTES;
 
 pub(super) use arrange::{Need, arrange};
 pub(super) use keys::{keys_goal, keys_wanted, keys_wanted_after};

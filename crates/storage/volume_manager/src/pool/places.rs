@@ -11,14 +11,14 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::{Inner, Pool, PoolError};
-use crate::config::{Config, Extent, VolumeRecord};
-use crate::counter::{COUNTER_BYTES, COUNTER_OFFSET_BYTES};
-use crate::device::Device;
-use crate::error::VolumeError;
-use crate::label::{CONFIG_OFFSET_BYTES, LABEL_AREA_BYTES};
-use crate::page_store::Geometry;
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Condition};
+use page_store::Geometry;
+use pool_config::{Config, Extent, VolumeRecord};
+use pool_device::counter::{COUNTER_BYTES, COUNTER_OFFSET_BYTES};
+use pool_device::device::Device;
+use pool_device::error::VolumeError;
+use pool_device::label::{CONFIG_OFFSET_BYTES, LABEL_AREA_BYTES};
 
 /// How long a device may take to find space for one place.
 const PATIENCE: Duration = Duration::from_secs(30);

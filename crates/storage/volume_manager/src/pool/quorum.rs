@@ -12,13 +12,11 @@ use uuid::Uuid;
 
 use super::{Inner, Pool, PoolError};
 use crate::allocator::PRIVATE_UNIT_BYTES;
-use crate::config::Extent;
-use crate::device::Device;
-use crate::error::VolumeError;
-use crate::page_store::{
-    Identity, PAGE_BYTES, PageChange, PageStore, RECORD_BYTES, Replica, StoreError,
-};
 use block::BlockDevice;
+use page_store::{Identity, PAGE_BYTES, PageChange, PageStore, RECORD_BYTES, Replica, StoreError};
+use pool_config::Extent;
+use pool_device::device::Device;
+use pool_device::error::VolumeError;
 
 /// How long the device is waited for. A write that was given up may still land.
 pub const QUORUM_LIMIT: Duration = Duration::from_secs(3);

@@ -13,11 +13,11 @@ use super::recover_pool::{believe_only, doubtful};
 use super::space::Reserved;
 use super::zeroing::zero;
 use super::{Inner, Pool, PoolError};
-use crate::config::{KeysReplica, VolumeRecord};
-use crate::page_store::{Replica, ReplicaHealth};
-use crate::private_region::{Inspection, PrivateRegion, Version};
-use crate::volume::Volume;
 use block::BlockDevice;
+use page_store::{Replica, ReplicaHealth};
+use pool_config::{KeysReplica, VolumeRecord};
+use private_region::{Inspection, PrivateRegion, Version};
+use volume::Volume;
 
 /// How long a change of the keys that is under way may take before it counts as hung.
 const PATIENCE: Duration = Duration::from_secs(10);

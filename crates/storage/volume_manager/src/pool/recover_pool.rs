@@ -14,10 +14,10 @@
 mod plan;
 mod server;
 
+pub use pool_model::recovery::{RecoveryVersion, RecoveryVolume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::consistency::check;
@@ -26,43 +26,22 @@ use super::keeper::look_for_others;
 use super::open::{Labelled, config_replica, map_of, read_label};
 use super::verdict::{OfferedDevice, pool_of, unusable};
 use super::{DeviceSource, Pool, PoolError};
-use crate::config::{
+use block::join::{boxed, join_all};
+use block::{BlockDevice, Clock};
+use page_store::StoreError;
+use pool_config::{
     Change, Config, ConfigCopies, ConfigError, ConfigStore, ConfigVersion, DeviceRecord,
     VolumeRecord,
 };
-use crate::device::Device;
-use crate::page_store::StoreError;
-use crate::volume::regions::RegionTracker;
-use crate::volume::regions::complete::Complete;
-use block::join::{boxed, join_all};
-use block::{BlockDevice, Clock};
+use pool_device::device::Device;
+use volume::regions::RegionTracker;
+use volume::regions::complete::Complete;
 
 pub(super) use plan::{believe_only, doubtful};
 pub use server::{Surviving, SurvivingVolume, Survivor};
 
 /// Why a device that was not there is not used.
 const LEFT_BEHIND: &str = "left behind when the pool was recovered";
-
-/// A version of the configuration.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecoveryVersion {
-    /// Number of the commit.
-    pub sequence: u64,
-    /// Where the devices that have it were opened.
-    pub paths: Vec<String>,
-}
-
-/// A volume in a recovery.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecoveryVolume {
-    /// Its name.
-    #[serde(rename = "volume")]
-    pub name: String,
-    /// A complete copy of its data is on the devices that are there.
-    pub complete: bool,
-    /// Names of the devices that have data of it and are not there.
-    pub missing: Vec<String>,
-}
 
 /// What a recovery would go on from, and without.
 #[derive(Clone, Debug, PartialEq, Eq)]

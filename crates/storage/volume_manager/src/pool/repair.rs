@@ -2,80 +2,11 @@
 //!
 //! The keeper does the work: see `keeper/repair.rs`.
 
-use std::time::Duration;
-
-use derive_more::Display;
+pub use pool_model::repair::{RepairAfter, RepairState, RepairStatus, VolumeRepair};
 
 use super::{Feature, Pool, PoolError};
-pub use crate::config::RepairAfter;
-use crate::config::{Change, RepairRecord};
 use block::BlockDevice;
-
-/// Where the repair of a volume stands.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq)]
-#[display(rename_all = "kebab-case")]
-pub enum RepairState {
-    /// The device has not been away for long enough.
-    Waiting,
-    /// It is next, when other repairs have ended.
-    Queued,
-    /// Its job runs.
-    Running,
-    /// An operator paused its job.
-    Paused,
-    /// Its job waits for a device.
-    Stalled,
-    /// The pool does not repair itself.
-    Off,
-    /// An operator suspended repair.
-    Suspended,
-    /// An operator cancelled its job.
-    Cancelled,
-    /// A head of the pool does not understand repair.
-    OldHead,
-    /// Too few devices are left to record a job.
-    NoQuorum,
-    /// The volume has another job, which runs.
-    Busy,
-    /// The volume has another job, which is paused or stalled.
-    BlockedByJob,
-    /// No complete copy is left to rebuild from.
-    NoSource,
-    /// The rules of placement allow no other device.
-    NoDevice,
-    /// The allowed devices have too little room.
-    NoRoom,
-    /// The job could not be started. It is tried again.
-    Failed,
-}
-
-/// A volume that has lost a copy, or is being repaired.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VolumeRepair {
-    /// The volume.
-    pub volume: String,
-    /// Where its repair stands.
-    pub state: RepairState,
-    /// The same in words.
-    pub reason: String,
-    /// While it is [`RepairState::Waiting`]: for how much longer.
-    pub starts_in: Option<Duration>,
-    /// Bytes that the new copy needs on other devices; 0 once it has them.
-    pub needed_bytes: u64,
-}
-
-/// The settings of repair, and the volumes that need it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RepairStatus {
-    /// When copies are rebuilt.
-    pub after: RepairAfter,
-    /// When an operator suspended repair, in seconds since 1970.
-    pub suspended_at_s: Option<i64>,
-    /// Whether every head understands repair. Until then no job is started.
-    pub is_understood: bool,
-    /// The volumes, by LUN. Those that are not served are left out.
-    pub volumes: Vec<VolumeRepair>,
-}
+use pool_config::{Change, RepairRecord};
 
 impl<D: BlockDevice> Pool<D> {
     /// Sets when copies are rebuilt. Jobs that run continue.

@@ -14,8 +14,8 @@ use uuid::Uuid;
 
 use super::PoolError;
 use crate::allocator::{FreeMap, Run};
-use crate::config::{Config, Extent};
-use crate::human_size::HumanSize;
+use pool_config::{Config, Extent};
+use pool_model::HumanSize;
 
 /// The free space of every device.
 ///
@@ -398,7 +398,7 @@ pub(super) fn users(config: &Config, device: Uuid) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{DeviceRecord, DeviceRole, PoolRecord};
+    use pool_config::{DeviceRecord, DeviceRole, PoolRecord};
 
     const MIB: u64 = 1 << 20;
 

@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use super::create::Purpose;
 use super::{CreateVolume, Pool, PoolError, SnapshotError};
-use crate::config::{Plex, STORE_LUNS, StoreKind, StoreRecord, VolumeRecord};
-use crate::volume::Volume;
+use pool_config::{Plex, STORE_LUNS, StoreKind, StoreRecord, VolumeRecord};
+use volume::Volume;
 
 /// The copies that a volume has when its job is done.
 pub(super) fn lasting_plexes(record: &VolumeRecord) -> impl Iterator<Item = &Plex> {

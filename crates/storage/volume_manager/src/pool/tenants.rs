@@ -8,11 +8,11 @@ use uuid::Uuid;
 use super::stores::lasting_plexes;
 use super::volumes::LUNS;
 use super::{Feature, Inner, Pool, PoolError};
-use crate::config::{
+use crate::{HumanSize, VolumeRecord};
+use pool_config::{
     Change, Config, DocumentRecord, NEED_KIND, StoreKind, TENANT_KIND, TENANTS_NEED, TenantRecord,
 };
-use crate::fresh_uuid::fresh_uuid;
-use crate::{HumanSize, VolumeRecord};
+use pool_device::fresh_uuid::fresh_uuid;
 
 /// What a tenant has taken.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,12 +4,13 @@ use futures_lite::future::block_on;
 use reservation::{InitiatorPort, Key, Nexus, Registrant, State};
 
 use super::*;
-use crate::config::{Access, BlockSize};
-use crate::translate::Area;
 use block::aligned_buffer;
 use block::simulation::{Effect, Fault, Operations, SimDevice, SimWorld, Stop};
+use pool_config::{Access, BlockSize};
+use volume::translate::Area;
 
 mod crashes;
+mod data_path;
 mod devices;
 mod documents;
 mod layout_crashes;

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 use super::PoolError;
-use crate::config::{Config, DeviceRecord};
-use crate::label::Areas;
+use pool_config::{Config, DeviceRecord};
+use pool_device::label::Areas;
 
 /// What one device that is given says about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]

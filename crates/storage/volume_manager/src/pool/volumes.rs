@@ -1,8 +1,8 @@
 //! Changes of a volume that touch no extent: its name and its settings.
 
 use super::{Feature, Pool, PoolError, SnapshotError};
-use crate::config::{Limits, StoreKind, VolumeRecord, Writes};
 use block::BlockDevice;
+use pool_config::{Limits, StoreKind, VolumeRecord, Writes};
 
 /// What of a volume is to be set; `None` leaves it as it is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

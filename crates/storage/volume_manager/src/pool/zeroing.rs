@@ -7,11 +7,11 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::{Inner, PoolError};
-use crate::config::Extent;
-use crate::device::Device;
-use crate::error::VolumeError;
 use block::BlockDevice;
 use block::join::{boxed, join_all};
+use pool_config::Extent;
+use pool_device::device::Device;
+use pool_device::error::VolumeError;
 
 /// Bytes zeroed by one operation: what a device that has to write them all can do in [`PATIENCE`].
 const PIECE_BYTES: u64 = 256 << 20;

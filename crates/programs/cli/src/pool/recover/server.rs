@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use api::commands;
 use api::failure::Failure;
 use api::model::ServerRecovery;
-use volume_manager::pool::{Surviving, SurvivingVolume};
+use pool_model::recovery::{Surviving, SurvivingVolume};
 
 use super::RecoverArgs;
 use crate::Context;

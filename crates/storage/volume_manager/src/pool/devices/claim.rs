@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use super::signature::{Ends, PROBE_BYTES, recognise};
-use crate::config::Config;
-use crate::device::Device;
-use crate::error::VolumeError;
-use crate::label::{self, LABEL_AREA_BYTES, Label, LabelError};
 use crate::pool::PoolError;
 use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
+use pool_config::Config;
+use pool_device::device::Device;
+use pool_device::error::VolumeError;
+use pool_device::label::{self, LABEL_AREA_BYTES, Label, LabelError};
 
 /// How long a device may take to show what is on it, or to have it erased.
 pub(in crate::pool) const PATIENCE: Duration = Duration::from_secs(30);

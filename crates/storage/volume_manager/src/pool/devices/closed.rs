@@ -17,11 +17,11 @@ use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
-use crate::config::{Change, Config, DeviceRecord, Extent, JobKind, VolumeRecord};
 use crate::pool::jobs::JobError;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::{DeviceInfo, Pool, PoolError};
 use block::BlockDevice;
+use pool_config::{Change, Config, DeviceRecord, Extent, JobKind, VolumeRecord};
 
 /// Why nothing new is put on a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,10 +4,10 @@
 //! the device is extended when it is looked at again.
 
 use super::claim::{PATIENCE, in_time};
-use crate::config::{Change, DeviceRole};
-use crate::label::{Label, LabelError};
 use crate::pool::{Pool, PoolError};
 use block::BlockDevice;
+use pool_config::{Change, DeviceRole};
+use pool_device::label::{Label, LabelError};
 
 /// Extents of data are multiples of it.
 const UNIT_BYTES: u64 = crate::allocator::DATA_UNIT_BYTES;
@@ -31,7 +31,7 @@ impl<D: BlockDevice> Pool<D> {
             device.ok_or(PoolError::NoDevice)?
         };
         device.extend(size_bytes);
-        let found = device.in_time(PATIENCE, "read", crate::device::read_label(&device));
+        let found = device.in_time(PATIENCE, "read", pool_device::device::read_label(&device));
         let label = found.await?.map_err(|error| match error {
             LabelError::Device(error) => error.into(),
             source => PoolError::Label {
@@ -52,7 +52,7 @@ impl<D: BlockDevice> Pool<D> {
             in_time(
                 &device,
                 "write",
-                crate::device::write_label(&device, &label),
+                pool_device::device::write_label(&device, &label),
             )
             .await?;
         }

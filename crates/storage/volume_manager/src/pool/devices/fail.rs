@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::config::{Change, Plex, VolumeRecord};
-use crate::page_store::verdict::majority;
-use crate::page_store::{ReplicaHealth, ReplicaInfo};
 use crate::pool::jobs::{ByteRange, JobError, text_of};
 use crate::pool::keeper::PoolEvent;
 use crate::pool::{Inner, Pool, PoolError};
-use crate::volume::Volume;
 use block::BlockDevice;
+use page_store::verdict::majority;
+use page_store::{ReplicaHealth, ReplicaInfo};
+use pool_config::{Change, Plex, VolumeRecord};
+use volume::Volume;
 
 /// How long an operator waits for a commit under way before the device is failed that may be what it waits for.
 const COMMIT_PATIENCE: Duration = Duration::from_secs(3);

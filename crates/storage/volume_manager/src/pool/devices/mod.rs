@@ -16,18 +16,18 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::config::ConfigError;
-use crate::config::{Change, Config, ConfigStore, DeviceRecord, DeviceRole, PoolRecord};
-use crate::config::{RepairAfter, RepairRecord};
-use crate::device::{Device, DeviceHealth};
-use crate::fresh_uuid::fresh_uuid;
-use crate::label::{Areas, Label};
-use crate::page_store::Replica;
 use crate::pool::documents::documents_on;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::space::users;
 use crate::pool::{DeviceInfo, DeviceSource, Inner, Pool, PoolError, check_name};
 use block::BlockDevice;
+use page_store::Replica;
+use pool_config::ConfigError;
+use pool_config::{Change, Config, ConfigStore, DeviceRecord, DeviceRole, PoolRecord};
+use pool_config::{RepairAfter, RepairRecord};
+use pool_device::device::{Device, DeviceHealth};
+use pool_device::fresh_uuid::fresh_uuid;
+use pool_device::label::{Areas, Label};
 
 use claim::{Claim, claim, erase, look};
 pub(super) use claim::{PATIENCE, in_time};
@@ -201,7 +201,7 @@ impl<D: BlockDevice> Pool<D> {
             let device = &joining.device;
             if !unsettled
                 && let Err(error) =
-                    in_time(device, "write", crate::device::erase_label(device)).await
+                    in_time(device, "write", pool_device::device::erase_label(device)).await
             {
                 // The configuration does not know it: it is left out wherever it comes up, and can be added again.
                 tracing::warn!(device = name, %error, "the label of a device that was not added stays");
@@ -236,7 +236,7 @@ impl<D: BlockDevice> Pool<D> {
         let (record, replica) = (joining.record.clone(), joining.replica());
         let config = ConfigStore::create(pool, record, replica, repair.document(None)).await?;
         // The label last: with it the pool is there, and whole.
-        crate::device::write_label(&joining.device, &label).await?;
+        pool_device::device::write_label(&joining.device, &label).await?;
         inner.config = Some(config);
         self.resume();
         self.joined(inner, joining)
@@ -502,7 +502,7 @@ async fn prepare<D: BlockDevice>(
         .await?;
     if let Some(pool) = pool {
         let label = joining.label(pool);
-        let writing = crate::device::write_label(&joining.device, &label);
+        let writing = pool_device::device::write_label(&joining.device, &label);
         in_time(&joining.device, "write", writing).await?;
     }
     Ok(())

@@ -11,17 +11,17 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::{attached_on, emptied_by};
-use crate::config::{Change, DeviceRecord, PlexState, VolumeRecord};
-use crate::device::{Device, diverged};
-use crate::page_store::Replica;
 use crate::pool::change::{KeysChange, PlexesChange};
 use crate::pool::history::read_counter;
 use crate::pool::jobs::JobError;
 use crate::pool::keeper::{PoolEvent, wait_until_quiet};
 use crate::pool::verdict::same_areas;
 use crate::pool::{DeviceInfo, DeviceSource, Inner, Pool, PoolError};
-use crate::volume::Volume;
 use block::BlockDevice;
+use page_store::Replica;
+use pool_config::{Change, DeviceRecord, PlexState, VolumeRecord};
+use pool_device::device::{Device, diverged};
+use volume::Volume;
 
 /// How long a device that is offered may take to answer.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(20);
@@ -135,7 +135,11 @@ impl<D: BlockDevice> Pool<D> {
         );
         offered.first_flush(ANSWER_PATIENCE).await?;
         let label = offered
-            .in_time(ANSWER_PATIENCE, "read", crate::device::read_label(&offered))
+            .in_time(
+                ANSWER_PATIENCE,
+                "read",
+                pool_device::device::read_label(&offered),
+            )
             .await?
             .map_err(|error| wrong(error.to_string()))?;
         let pool = self.uuid().await;

@@ -7,7 +7,7 @@
 //! | a copy of the configuration | it is repaired | both of these, for every volume |
 //! | a quorum region | | it is erased: the domain has lost its quorum device |
 //!
-//! The order is: the commit of the records, the erasing, and last the device's [counter](crate::counter). After a crash before
+//! The order is: the commit of the records, the erasing, and last the device's [counter](pool_device::counter). After a crash before
 //! the last step the counter still shows the rollback, and all steps are done again.
 
 mod accept;
@@ -20,24 +20,24 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::{PATIENCE, attached_on};
-use crate::config::{
-    Change, Config, ConfigError, ConfigStore, KeysReplica, Plex, RolledBack, VolumeRecord,
-};
-use crate::device::{Device, rolled_back};
-use crate::page_store::Replica;
-use crate::page_store::verdict::majority;
 use crate::pool::history::Found;
 use crate::pool::jobs::JobError;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::open::{keys_replicas, map_of, with_fault};
 use crate::pool::recover_pool::believe_only;
 use crate::pool::{Inner, Pool, PoolError};
-use crate::private_region::PrivateRegion;
-use crate::volume::Volume;
-use crate::volume::regions::complete::Complete;
-use crate::volume::regions::{RegionTracker, Regions};
 use block::BlockDevice;
 use block::join::{boxed, join_all};
+use page_store::Replica;
+use page_store::verdict::majority;
+use pool_config::{
+    Change, Config, ConfigError, ConfigStore, KeysReplica, Plex, RolledBack, VolumeRecord,
+};
+use pool_device::device::{Device, rolled_back};
+use private_region::PrivateRegion;
+use volume::Volume;
+use volume::regions::complete::Complete;
+use volume::regions::{RegionTracker, Regions};
 
 use plan::KeysFate;
 pub(in crate::pool) use plan::not_served;

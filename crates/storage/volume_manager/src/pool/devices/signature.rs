@@ -4,7 +4,7 @@
 //! own documents. It is there to keep an operator from losing data, so that it rather takes something for a signature
 //! that is none: whatever is not known by name is *unknown data*.
 
-use crate::blkid;
+use pool_device::blkid;
 
 /// Bytes looked at, and erased by `--force`, at each end of a device.
 pub const PROBE_BYTES: u64 = 1 << 20;

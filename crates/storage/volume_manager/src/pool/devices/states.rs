@@ -2,10 +2,10 @@
 
 use uuid::Uuid;
 
-use crate::config::{Config, ConfigStore, DeviceRole};
-use crate::device::{Device, DeviceHealth, DeviceTrouble};
 use crate::pool::{Inner, Pool};
 use block::BlockDevice;
+use pool_config::{Config, ConfigStore, DeviceRole};
+use pool_device::device::{Device, DeviceHealth, DeviceTrouble};
 
 /// How a device stands.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,9 +10,9 @@
 use uuid::Uuid;
 
 use super::info;
-use crate::config::{DeviceRecord, DeviceRole, VolumeRecord};
 use crate::pool::{DeviceInfo, DeviceSource, Inner, Pool, PoolError};
 use block::BlockDevice;
+use pool_config::{DeviceRecord, DeviceRole, VolumeRecord};
 
 /// Size for a witness's file in bytes: room for a replica of every possible volume and for as large a configuration as
 /// any device has. The file is sparse; it takes what is written.

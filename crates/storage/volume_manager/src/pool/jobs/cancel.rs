@@ -8,11 +8,11 @@ use uuid::Uuid;
 
 use super::progress::JobName;
 use super::{JobControl, JobError, JobInfo};
-use crate::config::{DeviceRecord, Job, VolumeRecord};
 use crate::pool::keeper::PoolEvent;
 use crate::pool::{Feature, Pool, PoolError};
-use crate::volume::Volume;
 use block::BlockDevice;
+use pool_config::{DeviceRecord, Job, VolumeRecord};
+use volume::Volume;
 
 /// How long whoever cancels waits for what else is being changed, and again to learn what became of the commit.
 const PATIENCE: Duration = Duration::from_secs(20);

@@ -8,10 +8,10 @@ use uuid::Uuid;
 
 use super::progress::devices_by_name;
 use super::{JobControl, JobError, JobInfo, JobName, JobState};
-use crate::config::DeviceRecord;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::{Pool, PoolError};
-use crate::volume::Volume;
+use pool_config::DeviceRecord;
+use volume::Volume;
 
 impl<D: BlockDevice> Pool<D> {
     pub(in crate::pool) fn clone_job(

@@ -6,14 +6,14 @@ use uuid::Uuid;
 
 use super::progress::{ranges_of, text_of};
 use super::{ByteRange, JobError};
-use crate::config::{Plex, VolumeRecord};
-use crate::error::VolumeError;
 use crate::pool::change::PlexesChange;
 use crate::pool::keeper::{Decision, Trouble, region_count, stale_in};
 use crate::pool::{Pool, PoolError};
-use crate::volume::Volume;
-use crate::volume::regions::Regions;
 use block::BlockDevice;
+use pool_config::{Plex, VolumeRecord};
+use pool_device::error::VolumeError;
+use volume::Volume;
+use volume::regions::Regions;
 
 impl<D: BlockDevice> PlexesChange<'_, D> {
     /// The attached plexes of a volume that give trouble or do not answer now. The region log knows only of those that

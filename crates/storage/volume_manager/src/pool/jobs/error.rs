@@ -2,9 +2,9 @@
 
 use thiserror::Error;
 
-use crate::config::StoreKind;
 use crate::pool::PoolErrorKind;
 use crate::pool::devices::{Loss, text_of_losses};
+use pool_config::StoreKind;
 
 /// Why a job or a change of plexes is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

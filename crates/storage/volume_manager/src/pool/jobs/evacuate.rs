@@ -10,14 +10,14 @@ use super::plexes::{devices_of, new_job};
 use super::progress::text_of;
 use super::start::Draft;
 use super::{JobError, JobInfo};
-use crate::config::{Change, DeviceRole, JobKind, Plex, VolumeRecord};
 use crate::pool::change::Edit;
 use crate::pool::keeper::stale_in;
 use crate::pool::placement::Placing;
 use crate::pool::{Inner, Pool, PoolError};
-use crate::volume::Volume;
-use crate::volume::regions::Regions;
 use block::BlockDevice;
+use pool_config::{Change, DeviceRole, JobKind, Plex, VolumeRecord};
+use volume::Volume;
+use volume::regions::Regions;
 
 /// Where what is on a device goes.
 #[derive(Clone, Copy)]
@@ -288,7 +288,7 @@ impl<D: BlockDevice> Pool<D> {
                 // The only one must not just go.
                 return Err(PoolError::NoSpace {
                     what: "the keys",
-                    needed_bytes: crate::private_region::MIN_REGION_BYTES,
+                    needed_bytes: private_region::MIN_REGION_BYTES,
                     places: "no other device can take them".into(),
                 });
             }

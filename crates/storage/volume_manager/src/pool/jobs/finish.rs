@@ -6,13 +6,13 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::{JobError, JobInfo, JobName, JobState};
-use crate::config::{Job, VolumeRecord};
 use crate::pool::change::KeysChange;
 use crate::pool::keeper::{PoolEvent, stale_in};
 use crate::pool::placement::keys_wanted_after;
 use crate::pool::{Pool, PoolError};
-use crate::volume::Volume;
 use block::BlockDevice;
+use pool_config::{Job, VolumeRecord};
+use volume::Volume;
 
 impl<D: BlockDevice> Pool<D> {
     /// Whether every fresh plex is attached and complete.

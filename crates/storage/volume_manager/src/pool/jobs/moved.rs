@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::config::{Column, Plex, PlexLayout};
+use pool_config::{Column, Plex, PlexLayout};
 
 /// Runs of a column, as (start, end) of its own addresses, that are in other places in `new` than in `old`.
 fn moved_runs(old: &Column, new: &Column) -> Vec<Range<u64>> {
@@ -74,8 +74,8 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::config::{Extent, KeysReplica, PlexState, VolumeRecord};
-    use crate::translate::{Area, Map};
+    use pool_config::{Extent, KeysReplica, PlexState, VolumeRecord};
+    use volume::translate::{Area, Map};
 
     const UNIT: u64 = 1 << 20;
 
@@ -120,7 +120,7 @@ mod tests {
             log: Extent {
                 device: Uuid::from_u128(77),
                 offset_bytes: 1 << 40,
-                length_bytes: crate::volume::PLEX_LOG_BYTES,
+                length_bytes: volume::PLEX_LOG_BYTES,
             },
             state: PlexState::Attached,
             replaces: None,
@@ -135,9 +135,9 @@ mod tests {
             naa: "3000000000000000".into(),
             serial: "s".into(),
             size_bytes,
-            block_size: crate::config::BlockSize::B512,
-            persist: crate::config::Persist::Aptpl,
-            writes: crate::config::Writes::Cached,
+            block_size: pool_config::BlockSize::B512,
+            persist: pool_config::Persist::Aptpl,
+            writes: pool_config::Writes::Cached,
             region_bytes: UNIT,
             plexes: vec![plex],
             keys: vec![KeysReplica {

@@ -6,16 +6,14 @@ use uuid::Uuid;
 
 use super::start::Draft;
 use super::{JobError, JobInfo, Migrate, WhichPlex};
-use crate::config::{
-    Config, DeviceRole, Job, JobKind, KeysReplica, Plex, PlexLayout, VolumeRecord,
-};
-use crate::fresh_uuid::fresh_uuid;
 use crate::pool::create::{place_plexes, twice};
 use crate::pool::keeper::region_count;
 use crate::pool::placement::{Placing, PlexRequest, keys_wanted, keys_wanted_after};
 use crate::pool::{Inner, LayoutRequest, Pool, PoolError};
-use crate::volume::regions::Regions;
 use block::BlockDevice;
+use pool_config::{Config, DeviceRole, Job, JobKind, KeysReplica, Plex, PlexLayout, VolumeRecord};
+use pool_device::fresh_uuid::fresh_uuid;
+use volume::regions::Regions;
 
 /// The layout of a plex as a request.
 pub(super) fn request_of(plex: &Plex) -> LayoutRequest {

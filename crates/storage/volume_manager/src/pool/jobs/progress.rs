@@ -1,50 +1,19 @@
 //! What operators see of jobs.
 
+pub use pool_model::{ByteRange, JobName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use derive_more::Display;
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::moved::moved_ranges;
-use crate::config::{DeviceRecord, Job, JobKind, Plex, PlexLayout, PlexState, VolumeRecord};
-use crate::human_size::HumanSize;
 use crate::pool::keeper::{CopyStatus, Snapshot, Stall, region_count, stale_in};
 use crate::pool::{Pool, PoolError};
-use crate::volume::Volume;
-use crate::volume::regions::Regions;
 use block::BlockDevice;
-
-/// What a job does: one word, in the event log too.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
-#[display(rename_all = "kebab-case")]
-#[serde(rename_all = "kebab-case")]
-pub enum JobName {
-    /// One more plex.
-    AddMirror,
-    /// To other devices or another layout.
-    Migrate,
-    /// Away from a device that stays in the pool.
-    Evacuate,
-    /// From a device to another one that takes its place.
-    Replace,
-    /// No job of an operator: plexes are being made the same again.
-    Resync,
-    /// The pool rebuilds a copy whose device has failed or is missing.
-    Repair,
-    /// A clone is filled from its snapshot.
-    Clone,
-}
-
-/// A run of a volume, in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ByteRange {
-    /// First byte.
-    pub offset_bytes: u64,
-    /// Length in bytes.
-    pub length_bytes: u64,
-}
+use pool_config::{DeviceRecord, Job, Plex, PlexLayout, PlexState, VolumeRecord};
+use pool_model::HumanSize;
+use volume::Volume;
+use volume::regions::Regions;
 
 /// Whether a job goes on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,18 +79,6 @@ pub struct PlexInfo {
     pub stale_bytes: u64,
     /// Bytes in all.
     pub size_bytes: u64,
-}
-
-impl From<&Job> for JobName {
-    fn from(job: &Job) -> Self {
-        match job.kind {
-            _ if job.repair => Self::Repair,
-            JobKind::AddMirror => Self::AddMirror,
-            JobKind::Migrate => Self::Migrate,
-            JobKind::Evacuate { .. } => Self::Evacuate,
-            JobKind::Replace { .. } => Self::Replace,
-        }
-    }
 }
 
 /// Runs of regions as bytes.

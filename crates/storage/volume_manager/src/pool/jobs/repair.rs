@@ -12,13 +12,13 @@ use super::JobError;
 use super::evacuate::stale_in_replacement;
 use super::plexes::{devices_of, new_job};
 use super::start::Draft;
-use crate::config::{Job, JobKind, Plex, RepairRecord, VolumeRecord};
 use crate::pool::keeper::PoolEvent;
 use crate::pool::machines::Machines;
 use crate::pool::placement::Placing;
 use crate::pool::{Feature, Inner, Pool, PoolError};
-use crate::volume::Volume;
 use block::BlockDevice;
+use pool_config::{Job, JobKind, Plex, RepairRecord, VolumeRecord};
+use volume::Volume;
 
 /// Those of `usable` that the replacement of `plex` may go to, in their order: devices that the volume keeps to, that no other
 /// copy is on, and that no other column of a stripe is on. `from` are the devices that it leaves.

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::{JobError, JobInfo};
-use crate::config::{
-    Change, DeviceRecord, Job, JobKind, KeysReplica, MAX_PLEXES, Plex, VolumeRecord,
-};
-use crate::error::VolumeError;
 use crate::pool::change::PlexesChange;
 use crate::pool::keeper::{PendingFree, PoolEvent};
 use crate::pool::placement::Placing;
 use crate::pool::{Inner, Pool, PoolError};
-use crate::volume::Volume;
-use crate::volume::regions::Regions;
 use block::BlockDevice;
+use pool_config::{
+    Change, DeviceRecord, Job, JobKind, KeysReplica, MAX_PLEXES, Plex, VolumeRecord,
+};
+use pool_device::error::VolumeError;
+use volume::Volume;
+use volume::regions::Regions;
 
 /// What a job adds to a volume.
 pub(super) struct Draft {

@@ -1,40 +1,25 @@
 //! Comparing the copies of a volume, and of its keys.
 
+pub use pool_model::Mismatch;
 use std::ops::Range;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::JobError;
-use crate::config::{Plex, StoreKind};
-use crate::page_store::Finding;
-use crate::pool::keeper::pace::Pacer;
 use crate::pool::keeper::stale_in;
 use crate::pool::{Pool, PoolError, SnapshotError};
-use crate::volume::Volume;
-use crate::volume::regions::compare::Repair;
 use block::BlockDevice;
+use job_engine::Pacer;
+use page_store::Finding;
+use pool_config::{Plex, StoreKind};
+use volume::Volume;
+use volume::regions::compare::Repair;
 
 /// Mismatches that are listed at most; more are counted.
 const LISTED: usize = 1000;
 /// The checksums of so many bytes are stored at a time.
 const SUMMED_TOGETHER_BYTES: u64 = 256 << 20;
-
-/// A run in which copies of a volume differ.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mismatch {
-    /// First byte.
-    pub offset_bytes: u64,
-    /// Length in bytes.
-    pub length_bytes: u64,
-    /// Positions of the plexes that differ from the one that was believed; if none was, from the first complete one.
-    pub plexes: Vec<usize>,
-    /// What was found, for people.
-    pub problem: String,
-    /// They are the same now.
-    pub repaired: bool,
-}
 
 /// What a comparison found.
 #[derive(Clone, Debug, Default)]

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::{PoolEvent, Snapshot, position, region_count};
-use crate::config::{Plex, PlexState, VolumeRecord};
 use crate::pool::Pool;
-use crate::volume::Volume;
-use crate::volume::regions::Regions;
 use block::BlockDevice;
+use pool_config::{Plex, PlexState, VolumeRecord};
+use volume::Volume;
+use volume::regions::Regions;
 
 impl<D: BlockDevice> Pool<D> {
     /// Whether every device of a plex answers, and has nothing in flight that could still land.

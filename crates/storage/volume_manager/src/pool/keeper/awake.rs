@@ -1,5 +1,5 @@
 //! Which volumes the keeper looks at. One in which nothing is to be done rests, and costs nothing, until it is
-//! [marked as changed](crate::change_marks) or something becomes different about a device. So that no forgotten mark can leave a
+//! [marked as changed](pool_config::change_marks) or something becomes different about a device. So that no forgotten mark can leave a
 //! volume alone for ever, each is also marked as changed by the clock, a few at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,11 +10,11 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::Snapshot;
-use crate::config::{DeviceRecord, StoreKind};
 use crate::pool::Pool;
 use crate::pool::volumes::LUNS;
-use crate::volume::Volume;
 use block::BlockDevice;
+use pool_config::{DeviceRecord, StoreKind};
+use volume::Volume;
 
 /// The clock marks all LUNs once in this time.
 pub(super) const ROUND: Duration = Duration::from_secs(300);

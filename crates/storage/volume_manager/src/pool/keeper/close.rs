@@ -5,9 +5,9 @@ use std::time::Duration;
 use futures_lite::future::or;
 
 use crate::pool::{Pool, PoolError};
-use crate::volume::Volume;
 use block::BlockDevice;
 use block::join::{boxed, join_all};
+use volume::Volume;
 
 /// A volume that has not stopped after this is left as it is: the next start resynchronizes what may differ.
 const PATIENCE: Duration = Duration::from_secs(10);

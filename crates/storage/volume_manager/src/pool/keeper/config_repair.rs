@@ -5,10 +5,10 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::PoolEvent;
-use crate::device::Device;
-use crate::page_store::{Replica, ReplicaHealth};
 use crate::pool::{Inner, Pool};
 use block::BlockDevice;
+use page_store::{Replica, ReplicaHealth};
+use pool_device::device::Device;
 
 impl<D: BlockDevice> Pool<D> {
     /// Repairs every copy of the configuration that can be repaired now.
@@ -82,7 +82,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Where the copy of the configuration on a device is: its label says so.
     pub(super) async fn config_place(device: &Arc<Device<D>>) -> Option<Replica<D>> {
-        let label = crate::device::read_label(device).await.ok()?;
+        let label = pool_device::device::read_label(device).await.ok()?;
         Some(Replica {
             uuid: device.uuid(),
             device: device.clone(),

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::pace::Pacer;
-use super::tasks::Tasks;
 use super::{PoolEvent, Stall, region_count, stale_in};
-use crate::config::{Plex, VolumeRecord};
 use crate::pool::Pool;
 use crate::pool::jobs::ByteRange;
-use crate::volume::Volume;
-use crate::volume::regions::Regions;
-use crate::volume::regions::copy::{SyncError, Synced};
 use block::BlockDevice;
+use job_engine::Pacer;
+use job_engine::Tasks;
+use pool_config::{Plex, VolumeRecord};
+use volume::Volume;
+use volume::regions::Regions;
+use volume::regions::copy::{SyncError, Synced};
 
 /// Regions of one volume that are copied at the same time.
 const TOGETHER: usize = 8;
@@ -133,7 +133,7 @@ impl<D: BlockDevice> Pool<D> {
         let mut copied: Vec<u32> = Vec::new();
         let mut finished_at = self.clock.now();
         let ended: RefCell<Vec<Ended>> = RefCell::default();
-        let mut running: Tasks<'_, Task> = Tasks::new();
+        let mut running: Tasks<'_, Task> = Tasks::default();
         loop {
             // A copier that has nothing to wait for must not keep the others of its thread from going on.
             futures_lite::future::yield_now().await;

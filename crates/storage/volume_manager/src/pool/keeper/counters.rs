@@ -1,15 +1,15 @@
-//! Keeps the [counters](crate::counter) of a pool's devices going.
+//! Keeps the [counters](pool_device::counter) of a pool's devices going.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::counter::Counters;
-use crate::device::Device;
 use crate::pool::{Feature, Pool};
 use block::BlockDevice;
 use block::join::{boxed, join_all};
+use pool_device::counter::Counters;
+use pool_device::device::Device;
 
 /// How long a clean stop waits for each of its two rounds.
 const PATIENCE: Duration = Duration::from_secs(10);

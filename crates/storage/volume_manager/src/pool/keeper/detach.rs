@@ -13,23 +13,23 @@ use uuid::Uuid;
 
 use super::state::Trouble;
 use super::{Decision, PoolEvent, Snapshot, View, decide, position, region_count, stale_in};
-use crate::config::{Change, Plex, PlexState, VolumeRecord};
-use crate::lease::{MAJORITY_AGAIN, MAJORITY_PATIENCE};
 use crate::pool::change::PlexesChange;
 use crate::pool::jobs::JobError;
 use crate::pool::{Inner, Pool, PoolError};
-use crate::volume::Volume;
-use crate::volume::regions::DetachError;
-use crate::volume::regions::Regions;
-use crate::volume::reports::{Report, Trouble as Reported};
 use block::BlockDevice;
+use pool_config::{Change, Plex, PlexState, VolumeRecord};
+use pool_device::lease::{MAJORITY_AGAIN, MAJORITY_PATIENCE};
+use volume::Volume;
+use volume::regions::DetachError;
+use volume::regions::Regions;
+use volume::reports::{Report, Trouble as Reported};
 
 /// Between two tries of a commit that a detach waits for.
 const COMMIT_AGAIN: Duration = Duration::from_secs(1);
 /// How long a detach waits for a plex that has just come.
 const DECIDE_AGAIN: Duration = Duration::from_millis(500);
 /// Plexes whose logs failed during a detach join it; more rounds than plexes make no sense.
-const ROUNDS: usize = crate::config::MAX_PLEXES + 1;
+const ROUNDS: usize = pool_config::MAX_PLEXES + 1;
 
 impl<D: BlockDevice> Pool<D> {
     /// Takes note of everything that the data path has reported until now.

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use crate::pool::Pool;
-use crate::volume::Volume;
 use block::BlockDevice;
+use volume::Volume;
 
 impl<D: BlockDevice> Pool<D> {
     /// The second step.

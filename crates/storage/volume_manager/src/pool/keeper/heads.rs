@@ -9,7 +9,7 @@
 //! **Who comes first.** The first device that answers is taken alone: of several heads that come at the same moment one has it
 //! last, and the others find that it is gone when they begin to write.
 //!
-//! **Old answers.** The head that served may answer reads for as long as its [lease](crate::lease) lasts. It was decided to take
+//! **Old answers.** The head that served may answer reads for as long as its [lease](pool_device::lease) lasts. It was decided to take
 //! over from marks that had stood still for longer than that ([`standby`](crate::standby)). Where they moved after all before the
 //! device was taken, the new head waits the lease out.
 
@@ -23,13 +23,13 @@ use async_lock::MutexGuard;
 use uuid::Uuid;
 
 use super::life::{Life, mark_of, served};
-use crate::device::Device;
-use crate::lease::{LEASE_IS_OVER, Lease};
-use crate::mark::{Mark, Server};
-use crate::notice::MAX_TEXT_BYTES;
 use crate::pool::{Inner, Pool, PoolError, devices};
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Taken};
+use pool_device::device::Device;
+use pool_device::lease::{LEASE_IS_OVER, Lease};
+use pool_device::mark::{Mark, Server};
+use pool_device::notice::MAX_TEXT_BYTES;
 
 /// How long a device may take where guests wait, as in a takeover. What takes longer is missing. An operator waits for
 /// [`devices::PATIENCE`]: to be taken, a busy disk has to answer some commands in a row and make two of them durable.

@@ -8,16 +8,16 @@ use futures_lite::future::or;
 use uuid::Uuid;
 
 use super::{PoolEvent, Snapshot};
-use crate::config::{DeviceRecord, DeviceRole, KeysReplica, VolumeRecord};
-use crate::page_store::verdict::majority;
-use crate::page_store::{ReplicaHealth, ReplicaInfo};
 use crate::pool::change::KeysChange;
 use crate::pool::open::{keys_replicas, map_of};
 use crate::pool::placement::keys_goal;
 use crate::pool::{Pool, PoolError};
-use crate::private_region::PrivateRegion;
-use crate::volume::Volume;
 use block::BlockDevice;
+use page_store::verdict::majority;
+use page_store::{ReplicaHealth, ReplicaInfo};
+use pool_config::{DeviceRecord, DeviceRole, KeysReplica, VolumeRecord};
+use private_region::PrivateRegion;
+use volume::Volume;
 
 /// How long a replica may be behind on a device that hangs before another one is made elsewhere.
 const PATIENCE: Duration = Duration::from_secs(10);

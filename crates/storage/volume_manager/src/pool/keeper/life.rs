@@ -1,6 +1,6 @@
 //! The sign of life: who serves the pool says so on its devices, and who opens one looks first.
 //!
-//! **Opening.** (1) A [mark](crate::mark) that says *serving* is watched: when it changes, somebody serves, and the opening is
+//! **Opening.** (1) A [mark](pool_device::mark) that says *serving* is watched: when it changes, somebody serves, and the opening is
 //! refused. One that this very daemon left when it was killed is not watched. (2) The own mark is written, before anything else
 //! is. (3) Who was not the last to serve waits for longer than a mark is left alone and looks whether his stands: of several
 //! that come at the same moment one goes on at most.
@@ -8,7 +8,7 @@
 //! **Serving.** Every second, on each device by itself, without any lock of the pool: a commit that waits must not look like a
 //! dead machine, nor a device that hangs hold up the sign on the others. Nothing is written to a device that failed, hangs or
 //! has operations that were given up. Before each mark the device is [verified](Device::verify), so that none is written to a
-//! disk that has taken its place. The [counters](crate::counter) advance at the same pace, in tasks of their own: they may wait
+//! disk that has taken its place. The [counters](pool_device::counter) advance at the same pace, in tasks of their own: they may wait
 //! for a flush.
 //!
 //! **Heads** share the devices, and another one goes on when this one has died: see [`heads`](super::heads). For them the mark
@@ -23,20 +23,20 @@ use futures_lite::future::{or, zip};
 use uuid::Uuid;
 
 use super::heads::{Head, Unreserved};
-use super::tasks::Tasks;
-use crate::config::ConfigStore;
-use crate::device::Device;
-use crate::lease::Lease;
-use crate::mark::{MARK_BYTES, MARK_OFFSET_BYTES, Mark, Server, is_marked};
-use crate::notice::{NOTICE_OFFSET_BYTES, Notice};
 use crate::pool::{Pool, PoolError};
 use crate::standby;
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Clock, IO_ALIGNMENT_BYTES, aligned_buffer};
+use job_engine::Tasks;
+use pool_config::ConfigStore;
+use pool_device::device::Device;
+use pool_device::lease::Lease;
+use pool_device::mark::{MARK_BYTES, MARK_OFFSET_BYTES, Mark, Server, is_marked};
+use pool_device::notice::{NOTICE_OFFSET_BYTES, Notice};
 
 /// Between two writings of a mark.
 const RENEW_EVERY: Duration = Duration::from_secs(1);
-/// The same of a head: a [lease](crate::lease) outlives three that are late.
+/// The same of a head: a [lease](pool_device::lease) outlives three that are late.
 const HEAD_RENEWS_EVERY: Duration = Duration::from_millis(500);
 /// A mark stands still when it was read so many times, this far apart, and never changed.
 const LOOKS: u32 = 6;
@@ -380,7 +380,7 @@ impl Life {
 
     /// Renews the marks of devices, for ever.
     async fn renew<D: BlockDevice>(&self, pool: Uuid, devices: &[Arc<Device<D>>]) {
-        let mut tasks = Tasks::new();
+        let mut tasks = Tasks::default();
         loop {
             for device in devices {
                 tasks.start(device.uuid(), self.write(pool, device, true));
@@ -408,10 +408,10 @@ impl Life {
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// Says on the devices that this process serves them, for ever; see [`crate::mark`]. To be run from the opening of the pool
+    /// Says on the devices that this process serves them, for ever; see [`pool_device::mark`]. To be run from the opening of the pool
     /// to [`Pool::leave`].
     pub async fn show_life(&self) {
-        let mut tasks = Tasks::new();
+        let mut tasks = Tasks::default();
         let mut known = None;
         let mut next_round = Duration::ZERO;
         self.life.shown.store(true, Ordering::SeqCst);

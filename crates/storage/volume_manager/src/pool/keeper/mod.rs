@@ -29,13 +29,11 @@ mod keys;
 mod life;
 mod notices;
 mod open;
-pub(crate) mod pace;
 mod pending_free;
 mod repair;
 mod scan;
 mod snapshots;
 mod state;
-mod tasks;
 mod troubled_devices;
 mod verbs;
 mod voters;
@@ -52,16 +50,17 @@ use uuid::Uuid;
 
 use super::Pool;
 use super::machines::Machines;
-use crate::config::{DeviceRecord, Plex, VolumeRecord};
-use crate::device::Device;
-use crate::volume::Volume;
-use crate::volume::regions::Regions;
-use crate::volume::reports::Reports;
 use block::BlockDevice;
+use pool_config::{DeviceRecord, Plex, VolumeRecord};
+use pool_device::device::Device;
+use volume::Volume;
+use volume::regions::Regions;
+use volume::reports::Reports;
 
 pub(super) use decide::{Decision, View, decide};
 pub use events::{EventList, PoolEvent, PoolEvents};
 pub use heads::{Head, TooLong};
+use job_engine::Tasks;
 pub(super) use life::{Life, look_for_others};
 pub use notices::{FullDevice, KEYS_COPY_BYTES, KeysShortage, LiteralGrant};
 use pending_free::Returns;
@@ -69,7 +68,6 @@ pub(super) use pending_free::{PendingFree, wait_until_quiet};
 use scan::Key;
 use state::State;
 pub(super) use state::{Stall, Trouble};
-use tasks::Tasks;
 pub(super) use verbs::CopyStatus;
 
 /// Between two looks when nothing wakes the keeper.
@@ -173,8 +171,8 @@ impl<D: BlockDevice> Snapshot<D> {
         match self.devices.get(&device) {
             None => Some(format!("device {} is missing", self.name(device))),
             Some(opened) => match opened.health() {
-                crate::device::DeviceHealth::Online => None,
-                crate::device::DeviceHealth::Failed { reason } => {
+                pool_device::device::DeviceHealth::Online => None,
+                pool_device::device::DeviceHealth::Failed { reason } => {
                     Some(format!("device {} failed: {reason}", self.name(device)))
                 }
             },
@@ -203,7 +201,7 @@ impl<D: BlockDevice> Pool<D> {
     /// Does what has to be done by itself, for ever: see the [module](self). One at a time may run.
     pub async fn keep(&self) {
         let _running = Running::begin(&self.keeper.running);
-        let mut tasks: Tasks<'_, Key> = Tasks::new();
+        let mut tasks: Tasks<'_, Key> = Tasks::default();
         loop {
             let woken = self.keeper.wake.listen();
             let reported = self.keeper.reports.listen();

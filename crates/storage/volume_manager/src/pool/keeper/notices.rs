@@ -9,13 +9,13 @@ use uuid::Uuid;
 
 use super::Snapshot;
 use crate::allocator::{DATA_UNIT_BYTES, PRIVATE_UNIT_BYTES};
-use crate::config::{Access, DeviceRecord, VolumeRecord};
 use crate::pool::machines::Machines;
 use crate::pool::placement::keys_goal;
 use crate::pool::{Inner, Pool, PoolError};
-use crate::private_region::MIN_REGION_BYTES;
-use crate::volume::Volume;
 use block::BlockDevice;
+use pool_config::{Access, DeviceRecord, VolumeRecord};
+use private_region::MIN_REGION_BYTES;
+use volume::Volume;
 
 /// Bytes of a device that one copy of a volume's keys takes.
 pub const KEYS_COPY_BYTES: u64 = MIN_REGION_BYTES.next_multiple_of(PRIVATE_UNIT_BYTES);

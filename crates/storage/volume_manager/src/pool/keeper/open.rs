@@ -6,13 +6,13 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::{PoolEvent, position};
-use crate::config::{Change, ConfigStore, Plex, PlexState, VolumeRecord};
-use crate::device::Device;
 use crate::pool::open::with_fault;
 use crate::pool::{Pool, PoolError};
-use crate::volume::Volume;
 use block::BlockDevice;
 use block::join::{boxed, join_all};
+use pool_config::{Change, ConfigStore, Plex, PlexState, VolumeRecord};
+use pool_device::device::Device;
+use volume::Volume;
 
 /// Volumes whose logs are written at the same time.
 const TOGETHER: usize = 64;

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::config::Extent;
-use crate::device::Device;
-use crate::fresh_uuid::fresh_uuid;
 use crate::pool::jobs::JobInfo;
 use crate::pool::space::Reserved;
 use crate::pool::{Pool, PoolError};
-use crate::volume::Volume;
 use block::BlockDevice;
+use pool_config::Extent;
+use pool_device::device::Device;
+use pool_device::fresh_uuid::fresh_uuid;
+use volume::Volume;
 
 /// Between two looks at a device with operations that nobody waits for.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);

@@ -16,16 +16,16 @@ use uuid::Uuid;
 
 use super::scan::Key;
 use super::state::Backoff;
-use super::tasks::Tasks;
 use super::{Keeper, PoolEvent, Snapshot};
-use crate::config::{DeviceRole, RepairAfter, RepairRecord};
 use crate::pool::jobs::JobError;
 use crate::pool::repair::{RepairState, RepairStatus};
 use crate::pool::{Pool, PoolError};
-use crate::volume::Volume;
 use block::BlockDevice;
 use decide::Verdict;
+use job_engine::Tasks;
+use pool_config::{DeviceRole, RepairAfter, RepairRecord};
 use survey::Survey;
+use volume::Volume;
 
 /// Between two looks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -6,13 +6,13 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::copy::Work;
-use super::tasks::Tasks;
 use super::{PendingFree, PoolEvent, Snapshot};
-use crate::config::{Plex, VolumeRecord};
 use crate::pool::Pool;
 use crate::pool::jobs::{JobState, text_of};
-use crate::volume::Volume;
 use block::BlockDevice;
+use job_engine::Tasks;
+use pool_config::{Plex, VolumeRecord};
+use volume::Volume;
 
 /// Volumes that are copied at the same time; one that has not got on for [`STUCK_AFTER`] does not count.
 const COPIES: usize = 4;

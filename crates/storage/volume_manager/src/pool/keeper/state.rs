@@ -10,12 +10,12 @@ use uuid::Uuid;
 
 use super::awake::Awake;
 use super::notices::Notices;
-use super::pace::{Limit, Pacer};
 use super::pending_free::Release;
 use super::repair::Repairs;
-use crate::config::{JobKind, VolumeRecord};
 use crate::pool::jobs::{ByteRange, JobInfo};
 use crate::pool::space::Reserved;
+use job_engine::{Limit, Pacer};
+use pool_config::{JobKind, VolumeRecord};
 
 /// Waits that grow while something goes on failing.
 #[derive(Clone, Copy, Debug, Default)]

@@ -10,9 +10,9 @@ use super::*;
 use crate::pool::PoolError;
 use crate::pool::jobs::JobError;
 use crate::pool::{CreateVolume, DeviceSource, LayoutRequest};
-use crate::translate::Area;
 use block::aligned_buffer;
 use block::simulation::{SimDevice, SimWorld, spawn};
+use volume::translate::Area;
 
 mod crashes;
 mod devices;

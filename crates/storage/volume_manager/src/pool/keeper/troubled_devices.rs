@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use super::PoolEvent;
 use super::state::DeviceKeeper;
-use crate::device::{Device, DeviceHealth};
 use crate::pool::Pool;
 use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
+use pool_device::device::{Device, DeviceHealth};
 
 /// How long a device that did not answer has for its label.
 const PROBE: Duration = Duration::from_secs(2);
@@ -107,7 +107,7 @@ impl<D: BlockDevice> Pool<D> {
             && device.abandoned() == 0
             && matches!(
                 device
-                    .within(PROBE, crate::device::read_label(device))
+                    .within(PROBE, pool_device::device::read_label(device))
                     .await,
                 Some(Ok(_))
             )

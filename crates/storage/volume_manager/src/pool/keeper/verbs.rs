@@ -10,10 +10,10 @@ use uuid::Uuid;
 
 use super::state::{DeviceKeeper, Stall, VolumeKeeper};
 use super::{EARLY, Keeper, PoolEvent};
-use crate::config::VolumeRecord;
 use crate::pool::jobs::JobControl;
 use crate::pool::space::Reserved;
 use block::BlockDevice;
+use pool_config::VolumeRecord;
 
 /// How the copying in a volume stands.
 pub(in crate::pool) struct CopyStatus {

@@ -9,10 +9,10 @@ use block::join::{boxed, join_all};
 use uuid::Uuid;
 
 use super::{PoolEvent, TICK};
-use crate::config::{Config, DeviceRole};
-use crate::device::Device;
 use crate::pool::machines::votes::{self, Candidate, Step};
 use crate::pool::{Inner, Pool, PoolError};
+use pool_config::{Config, DeviceRole};
+use pool_device::device::Device;
 
 /// Longer than it takes to disconnect a machine that is silent.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(3);

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use block::BlockDevice;
 use uuid::Uuid;
 
-use crate::config::{Change, DeviceRecord, Plex};
 use crate::pool::jobs::WhichPlex;
 use crate::pool::keeper::stale_in;
 use crate::pool::{Forecast, Pool, PoolError};
+use pool_config::{Change, DeviceRecord, Plex};
 
 /// A machine that has devices in the pool.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use uuid::Uuid;
 
-use crate::page_store::verdict::majority;
+use page_store::verdict::majority;
 
 /// From this many machines on, each has one vote.
 pub(in crate::pool) const SPREAD: usize = 3;

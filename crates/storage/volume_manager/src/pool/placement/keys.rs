@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use uuid::Uuid;
 
 use super::Placing;
-use crate::config::{DeviceRole, Job, JobKind, KeysReplica, VolumeRecord};
-use crate::fresh_uuid::fresh_uuid;
-use crate::page_store::MAX_MEMBERS;
 use crate::pool::{DEFAULT_KEYS_REPLICAS, Inner, PoolError};
-use crate::private_region::MIN_REGION_BYTES;
 use block::BlockDevice;
+use page_store::MAX_MEMBERS;
+use pool_config::{DeviceRole, Job, JobKind, KeysReplica, VolumeRecord};
+use pool_device::fresh_uuid::fresh_uuid;
+use private_region::MIN_REGION_BYTES;
 
 /// How many replicas of a private region there should be, where there are `available` devices for them: those that are
 /// wanted, else the largest odd number.

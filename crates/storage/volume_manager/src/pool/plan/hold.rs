@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 use super::{KEYS_BYTES, Plan, QUORUM_BYTES, Room, VolumePlan, Wanted};
-use crate::config::{Column, Config, Extent, KeysReplica, Plex, PlexLayout, PlexState};
-use crate::fresh_uuid::fresh_uuid;
 use crate::pool::space::{Reserved, Space, Taking, places};
 use crate::pool::{CreateVolume, DEFAULT_STRIPE_UNIT_BYTES, LayoutRequest, Pool, PoolError};
-use crate::volume::PLEX_LOG_BYTES;
 use block::BlockDevice;
+use pool_config::{Column, Config, Extent, KeysReplica, Plex, PlexLayout, PlexState};
+use pool_device::fresh_uuid::fresh_uuid;
+use volume::PLEX_LOG_BYTES;
 
 /// The extents of a new volume.
 pub(in crate::pool) struct Placed {

@@ -11,9 +11,9 @@
 mod hold;
 mod search;
 
+pub use pool_model::plan::{CopyPlan, Plan, VolumePlan};
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::create::check_request;
@@ -23,39 +23,16 @@ use super::{
     CreateVolume, DEFAULT_STRIPE_UNIT_BYTES, DeviceInfo, LayoutRequest, PoolError, WITNESS_BYTES,
 };
 use crate::allocator::{DATA_UNIT_BYTES, PRIVATE_UNIT_BYTES};
-use crate::config::{DeviceRole, Plex, PlexLayout, VolumeRecord};
-use crate::label::Areas;
-use crate::private_region::MIN_REGION_BYTES;
-use crate::volume::PLEX_LOG_BYTES;
+use pool_config::{DeviceRole, Plex, PlexLayout, VolumeRecord};
+use pool_device::label::Areas;
+use private_region::MIN_REGION_BYTES;
+use volume::PLEX_LOG_BYTES;
 
 pub(super) use hold::{Held, Placed};
 pub use search::{find, find_sharing, follow};
 
 /// What one copy of a volume's keys takes of a device.
 const KEYS_BYTES: u64 = MIN_REGION_BYTES.next_multiple_of(PRIVATE_UNIT_BYTES);
-
-/// The places of volumes, by the volume's name.
-pub type Plan = BTreeMap<String, VolumePlan>;
-
-/// The devices that a volume takes space from.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct VolumePlan {
-    /// The copies of its data.
-    pub copies: Vec<CopyPlan>,
-    /// The devices with a copy of its keys.
-    pub keys: Vec<String>,
-}
-
-/// One copy of a volume's data.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct CopyPlan {
-    /// For each column, the bytes that it takes from each device. A linear copy has one column.
-    pub columns: Vec<BTreeMap<String, u64>>,
-    /// The device with its log.
-    pub log: String,
-}
 
 /// What is to be placed.
 #[derive(Clone, Copy, Debug)]

@@ -12,9 +12,9 @@ use super::{
     short_of_keys,
 };
 use crate::allocator::DATA_UNIT_BYTES;
-use crate::config::DeviceRole;
 use crate::pool::{CreateVolume, LayoutRequest, MAX_COLUMNS};
-use crate::volume::PLEX_LOG_BYTES;
+use pool_config::DeviceRole;
+use volume::PLEX_LOG_BYTES;
 
 /// The search places at most this many volumes in all its attempts together, within the limits on attempts.
 const MOST_PLACINGS: usize = 200_000;

@@ -2,8 +2,8 @@
 
 use uuid::Uuid;
 
-use crate::config::{PlexState, VolumeRecord};
-use crate::fresh_uuid::fresh_uuid;
+use pool_config::{PlexState, VolumeRecord};
+use pool_device::fresh_uuid::fresh_uuid;
 
 /// Why a volume with [`VolumeRecord::keys_doubtful`] is not served.
 pub(in crate::pool) fn doubtful(volume: &str) -> String {

@@ -9,51 +9,26 @@
 //! Without a majority of the configuration, the keys of all volumes are doubtful, as in any [recovery](super). Repeating the
 //! recovery changes nothing: the server has the majority then, and the marks of the first commit stay.
 
+pub use pool_model::recovery::{Surviving, SurvivingVolume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Clock};
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{LEFT_BEHIND, believe_only, devices_after};
-use crate::config::{Change, Config, ConfigStore, Plex, PlexState, VolumeRecord};
-use crate::device::Device;
 use crate::pool::consistency::check;
 use crate::pool::history::check_one_history;
 use crate::pool::open::{Labelled, config_replica, map_of, read_label};
 use crate::pool::verdict::{OfferedDevice, pool_of};
 use crate::pool::{DeviceSource, PoolError};
-use crate::volume::regions::RegionTracker;
-use crate::volume::regions::complete::Complete;
+use pool_config::{Change, Config, ConfigStore, Plex, PlexState, VolumeRecord};
+use pool_device::device::Device;
+use volume::regions::RegionTracker;
+use volume::regions::complete::Complete;
 
 type Devices<D> = BTreeMap<Uuid, Arc<Device<D>>>;
-
-/// What a server has of a volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Surviving {
-    /// A copy that has missed no write, as far as the server knows.
-    Complete,
-    /// A copy that has missed writes. If its resync had begun, it is a mixture of old and new data.
-    Older,
-    /// No copy.
-    Nothing,
-}
-
-/// A volume in the recovery on a server.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SurvivingVolume {
-    /// Its name.
-    pub volume: String,
-    /// What the server has of it.
-    pub data: Surviving,
-    /// How many of its snapshots stay.
-    pub snapshots_kept: usize,
-    /// How many are given up.
-    pub snapshots_lost: usize,
-}
 
 /// The recovery on one server, before anything is written.
 pub struct Survivor<D> {

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use block::BlockDevice;
 
 use super::{SnapshotError, named};
-use crate::HumanSize;
-use crate::config::{OriginRecord, Plex, Reader, Source, StoreKind};
-use crate::fresh_uuid::fresh_uuid;
 use crate::pool::create::{Purpose, check_request};
 use crate::pool::jobs::JobName;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::volumes::{SIZE_UNIT_BYTES, check_size, padding_of};
 use crate::pool::{CreateVolume, Feature, LayoutRequest, Pool, PoolError};
-use crate::volume::{SnapshotReadError, Volume, bit_sectors};
+use pool_config::{OriginRecord, Plex, Reader, Source, StoreKind};
+use pool_device::fresh_uuid::fresh_uuid;
+use pool_model::HumanSize;
+use volume::{SnapshotReadError, Volume, bit_sectors};
 
 /// What a new volume is to read from.
 #[derive(Clone, Debug)]

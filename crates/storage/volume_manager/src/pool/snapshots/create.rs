@@ -16,12 +16,12 @@ use uuid::Uuid;
 
 use super::room::Need;
 use super::{SnapshotError, SnapshotsChange};
-use crate::config::{SnapshotRecord, SnapshotState};
-use crate::fresh_uuid::fresh_uuid;
 use crate::pool::{Feature, Pool, PoolError, check_name};
-use crate::volume::Volume;
-use crate::volume::snapshots::index::Point;
-use crate::volume::snapshots::store::Store;
+use pool_config::{SnapshotRecord, SnapshotState};
+use pool_device::fresh_uuid::fresh_uuid;
+use volume::Volume;
+use volume::snapshots::index::Point;
+use volume::snapshots::store::Store;
 
 /// How many snapshots a volume can have. A rollback may add to them.
 pub const MAX_SNAPSHOTS: usize = 256;

@@ -2,9 +2,9 @@
 
 use thiserror::Error;
 
-use crate::HumanSize;
 use crate::pool::PoolErrorKind;
-use crate::volume::SnapshotReadError;
+use pool_model::HumanSize;
+use volume::SnapshotReadError;
 
 /// Why an operation on snapshots failed. The text says what to do.
 #[derive(Debug, Error)]

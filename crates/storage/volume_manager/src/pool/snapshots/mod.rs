@@ -19,8 +19,8 @@ use async_lock::MutexGuardArc;
 use block::BlockDevice;
 
 use super::{Pool, PoolError};
-use crate::config::{SnapshotRecord, VolumeRecord};
-use crate::volume::Volume;
+use pool_config::{SnapshotRecord, VolumeRecord};
+use volume::Volume;
 
 pub use clone::{NewClone, OriginStatus};
 pub use create::{MAX_SNAPSHOTS, NewSnapshot};

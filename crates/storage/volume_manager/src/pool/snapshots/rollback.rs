@@ -10,10 +10,10 @@ use uuid::Uuid;
 use super::create::Subject;
 use super::room::Need;
 use super::{NewSnapshot, SnapshotError, SnapshotsChange, named};
-use crate::config::SnapshotRecord;
 use crate::pool::{Pool, PoolError};
-use crate::volume::snapshots::store::Store;
-use crate::volume::{SnapshotReadError, Volume};
+use pool_config::SnapshotRecord;
+use volume::snapshots::store::Store;
+use volume::{SnapshotReadError, Volume};
 
 /// How many ranges of changes are asked for at a time.
 const RANGES: usize = 4096;

@@ -9,17 +9,17 @@ use block::BlockDevice;
 use uuid::Uuid;
 
 use super::SnapshotError;
-use crate::HumanSize;
 use crate::allocator::DATA_UNIT_BYTES;
-use crate::config::{Extent, Plex, VolumeRecord};
-use crate::device::Device;
-use crate::error::VolumeError;
 use crate::pool::open::map_of;
 use crate::pool::places::take;
 use crate::pool::{Pool, PoolError};
-use crate::translate::Area;
-use crate::volume::Volume;
-use crate::volume::snapshots::store::Store;
+use pool_config::{Extent, Plex, VolumeRecord};
+use pool_device::device::Device;
+use pool_device::error::VolumeError;
+use pool_model::HumanSize;
+use volume::Volume;
+use volume::snapshots::store::Store;
+use volume::translate::Area;
 
 /// What a store leaves free in a file system, for the writes of guests. It is twice the amount below which a device counts as
 /// full.

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use block::BlockDevice;
 
-use crate::config::{Extent, PlexLayout, VolumeRecord};
 use crate::pool::grow::Alone;
 use crate::pool::jobs::JobError;
 use crate::pool::keeper::PendingFree;
 use crate::pool::{Pool, PoolError};
-use crate::volume::Volume;
+use pool_config::{Extent, PlexLayout, VolumeRecord};
+use volume::Volume;
 
 /// A store shrinks only while all of its copies are complete and stay where they are.
 pub(super) fn can_shrink<D: BlockDevice>(store: &Volume<D>) -> bool {

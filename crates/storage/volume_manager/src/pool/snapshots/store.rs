@@ -7,10 +7,10 @@ use uuid::Uuid;
 
 use super::shrink::can_shrink;
 use crate::allocator::DATA_UNIT_BYTES;
-use crate::config::StoreKind;
 use crate::pool::{Pool, PoolError};
-use crate::volume::Volume;
-use crate::volume::snapshots::store::Store;
+use pool_config::StoreKind;
+use volume::Volume;
+use volume::snapshots::store::Store;
 
 /// The most that a store grows by at a time, unless room is reserved.
 const LARGEST_STEP_BYTES: u64 = 1 << 30;

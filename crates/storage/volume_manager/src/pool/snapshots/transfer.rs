@@ -16,13 +16,13 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::{MAX_SNAPSHOTS, NewSnapshot, SnapshotError};
-use crate::config::SnapshotRecord;
-use crate::fresh_uuid::fresh_uuid;
 use crate::pool::create::{Purpose, check_request};
 use crate::pool::keeper::PoolEvent;
 use crate::pool::{CreateVolume, Feature, Pool, PoolError, check_name};
-use crate::volume::snapshots::guard::Transfer;
-use crate::volume::{SnapshotReadError, Volume, Writer};
+use pool_config::SnapshotRecord;
+use pool_device::fresh_uuid::fresh_uuid;
+use volume::snapshots::guard::Transfer;
+use volume::{SnapshotReadError, Volume, Writer};
 
 /// A transfer whose client is silent for this long is undone.
 pub const TRANSFER_PATIENCE: Duration = Duration::from_secs(30);

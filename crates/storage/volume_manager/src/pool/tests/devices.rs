@@ -331,9 +331,11 @@ fn the_whole_way_as_a_table() {
                         handle,
                         world.clock(),
                     );
-                    let mut label = crate::device::read_label(&device).await.unwrap();
+                    let mut label = pool_device::device::read_label(&device).await.unwrap();
                     label.size_bytes = 64 * MIB;
-                    crate::device::write_label(&device, &label).await.unwrap();
+                    pool_device::device::write_label(&device, &label)
+                        .await
+                        .unwrap();
                 }
             }
             let disks: Vec<usize> = given.bytes().map(|disk| usize::from(disk - b'a')).collect();

@@ -3,9 +3,9 @@
 use futures_lite::future::zip;
 
 use super::*;
-use crate::config::{DocumentRecord, Extent};
 use crate::pool::{QUORUM_LIMIT, QuorumError};
 use block::simulation::{SimDevice, Stop};
+use pool_config::{DocumentRecord, Extent};
 
 const DOCUMENT: Uuid = Uuid::from_u128(0xd0c);
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::config::VolumeRecord;
+use pool_config::VolumeRecord;
 
 /// Name and size of each volume, and the names of the devices.
 type View = (BTreeMap<String, u64>, Vec<String>);
@@ -30,7 +30,7 @@ async fn plex(
         .into_iter()
         .map(|info| (info.uuid, usize::from(info.name.as_bytes()[1] - b'0')))
         .collect();
-    let map = crate::translate::Map::new(record).unwrap();
+    let map = volume::translate::Map::new(record).unwrap();
     let mut bytes = vec![1; record.size_bytes as usize];
     let area = Area::Public { plex };
     for range in map.translate(area, 0, record.size_bytes).unwrap() {

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::config::{Config, DeviceRole, PlexLayout, VolumeRecord};
 use crate::pool::space::free_maps;
+use pool_config::{Config, DeviceRole, PlexLayout, VolumeRecord};
 
 const DISKS: usize = 5;
 
@@ -110,7 +110,7 @@ fn zero_from(world: &SimWorld, pool: &Pool<SimDevice>, record: &VolumeRecord, fr
         .iter()
         .map(|info| info.uuid)
         .collect();
-    let map = crate::translate::Map::new(record).unwrap();
+    let map = volume::translate::Map::new(record).unwrap();
     for plex in 0..map.plexes() {
         let ranges = map
             .translate(Area::Public { plex }, from, record.size_bytes - from)

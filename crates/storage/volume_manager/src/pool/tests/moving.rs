@@ -217,9 +217,9 @@ async fn read_config(world: &SimWorld) -> Config {
             world.device(disk),
             world.clock(),
         );
-        let label = crate::device::read_label(&device).await.unwrap();
+        let label = pool_device::device::read_label(&device).await.unwrap();
         pool = label.pool;
-        replicas.push(crate::page_store::Replica {
+        replicas.push(page_store::Replica {
             uuid: label.device,
             device: Arc::new(device),
             offset_bytes: label.areas.config_offset_bytes,
@@ -263,7 +263,7 @@ fn a_failed_export_is_no_handover() {
 #[test]
 fn what_was_written_before_an_export_is_durable_on_every_disk() {
     let world = world(&[64, 64, 64]);
-    let areas = crate::label::Areas::of(64 << 20).unwrap();
+    let areas = pool_device::label::Areas::of(64 << 20).unwrap();
     let start = areas.config_offset_bytes;
     world.run(async {
         let pool = pool(&world, 3).await;

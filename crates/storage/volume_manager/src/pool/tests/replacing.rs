@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::config::{Extent, Job, JobKind, Plex, VolumeRecord};
 use crate::pool::grow::grow;
 use crate::pool::placement::keys_goal;
-use crate::translate::Map;
+use pool_config::{Extent, Job, JobKind, Plex, VolumeRecord};
+use volume::translate::Map;
 
 const DISKS: usize = 6;
 

@@ -1,7 +1,7 @@
 //! The witness beside two disks.
 
 use super::*;
-use crate::config::DeviceRole;
+use pool_config::DeviceRole;
 
 /// Two disks of 64 MiB and one of 32 MiB for the witness.
 async fn with_witness(world: &SimWorld) -> Pool<SimDevice> {

@@ -1,7 +1,7 @@
 //! What the devices say, and what is made of it: as tables.
 
 use super::*;
-use crate::config::{DeviceRole, PoolRecord};
+use pool_config::{DeviceRole, PoolRecord};
 
 const P: u128 = 0x100;
 const Q: u128 = 0x200;

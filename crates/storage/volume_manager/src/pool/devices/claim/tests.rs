@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 use super::*;
-use crate::config::{DeviceRecord, DeviceRole, PoolRecord};
-use crate::label::Areas;
+use pool_config::{DeviceRecord, DeviceRole, PoolRecord};
+use pool_device::label::Areas;
 
 const OURS: Uuid = Uuid::from_u128(1);
 const THEIRS: Uuid = Uuid::from_u128(2);

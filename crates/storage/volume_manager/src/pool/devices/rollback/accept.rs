@@ -9,16 +9,16 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::Devices;
-use crate::config::{Change, Plex, PlexState, RolledBack, VolumeRecord};
 use crate::pool::jobs::JobError;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::open::map_of;
 use crate::pool::recover_pool::believe_only;
 use crate::pool::{Pool, PoolError};
-use crate::volume::Volume;
-use crate::volume::regions::RegionTracker;
-use crate::volume::regions::complete::Complete;
 use block::BlockDevice;
+use pool_config::{Change, Plex, PlexState, RolledBack, VolumeRecord};
+use volume::Volume;
+use volume::regions::RegionTracker;
+use volume::regions::complete::Complete;
 
 /// Why the other plexes are detached.
 const REASON: &str = "an operator accepted the older data of another copy";

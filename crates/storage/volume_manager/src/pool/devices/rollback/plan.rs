@@ -1,7 +1,7 @@
 //! What is left of a majority when some copies went back to an older state: pure functions.
 
-use crate::config::RolledBack;
-use crate::page_store::verdict::majority;
+use page_store::verdict::majority;
+use pool_config::RolledBack;
 
 /// What becomes of the replicas of keys on devices that were rolled back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

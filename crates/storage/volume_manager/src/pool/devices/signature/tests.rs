@@ -1,5 +1,6 @@
 //! Signatures: those that the real tools write, where they are installed, and all others by hand.
 
+use pool_device::blkid;
 use std::process::Command;
 
 use proptest::prelude::*;
@@ -224,4 +225,22 @@ proptest! {
         let ends = &image[..length.min(128 << 10)];
         prop_assert!(answer.is_some() || block::is_zero(ends));
     }
+}
+
+#[test]
+fn the_signature_alone_is_no_foreign_data_but_a_real_journal_is() {
+    let tail = vec![0; PROBE_BYTES as usize];
+    let found = |head: &[u8]| {
+        recognise(Ends {
+            size_bytes: 64 << 20,
+            head,
+            tail: &tail,
+        })
+    };
+    let mut head = tail.clone();
+    head[blkid::PLACE].copy_from_slice(&blkid::signature(uuid::Uuid::from_u128(7)));
+    assert_eq!(found(&head), None);
+    // The number of blocks.
+    head[blkid::PLACE.start + 5] = 4;
+    assert_eq!(found(&head).unwrap(), "a journal of an ext file system");
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::decide::{Case, Down, Fit, Lost, Policy, Repairing, Verdict, decide};
-use crate::HumanSize;
-use crate::config::{DeviceRole, Job, Plex, RepairRecord, VolumeRecord};
 use crate::pool::jobs::{JobState, repair_targets};
 use crate::pool::keeper::Snapshot;
 use crate::pool::repair::{RepairState, VolumeRepair};
 use crate::pool::{Feature, Pool};
-use crate::volume::Volume;
 use block::BlockDevice;
+use pool_config::{DeviceRole, Job, Plex, RepairRecord, VolumeRecord};
+use pool_model::HumanSize;
+use volume::Volume;
 
 /// The pool at one moment.
 pub(super) struct Survey<D> {

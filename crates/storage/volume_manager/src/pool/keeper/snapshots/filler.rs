@@ -14,16 +14,16 @@ use block::{BlockDevice, aligned_buffer};
 use bytes::Bytes;
 use futures_lite::future::{or, yield_now, zip};
 
-use crate::config::{OriginRecord, Plex, StoreKind};
-use crate::device::Device;
 use crate::pool::jobs::JobName;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::{Pool, PoolError};
-use crate::volume::bit_sectors::{BitsError, page_of};
-use crate::volume::snapshots::bitmap::SavedChunks;
-use crate::volume::snapshots::guard::Refusal;
-use crate::volume::snapshots::read::Purpose;
-use crate::volume::{SnapshotReadError, Volume, Writer};
+use pool_config::{OriginRecord, Plex, StoreKind};
+use pool_device::device::Device;
+use volume::bit_sectors::{BitsError, page_of};
+use volume::snapshots::bitmap::SavedChunks;
+use volume::snapshots::guard::Refusal;
+use volume::snapshots::read::Purpose;
+use volume::{SnapshotReadError, Volume, Writer};
 
 /// How many reads of clients, or pieces of a batch, are under way at a time.
 const TOGETHER: usize = 8;
@@ -46,17 +46,6 @@ const RETRY: Duration = Duration::from_millis(100);
 const IDLE_RETRY: Duration = Duration::from_secs(2);
 /// How long writes wait for a failure to pass.
 const PATIENCE: Duration = Duration::from_secs(2);
-
-impl From<SnapshotReadError> for Refusal {
-    fn from(error: SnapshotReadError) -> Self {
-        match error {
-            SnapshotReadError::Lost(_) | SnapshotReadError::Damaged { .. } => {
-                Refusal::for_good(error)
-            }
-            _ => Refusal::for_now(error),
-        }
-    }
-}
 
 /// How the job goes on.
 #[derive(Default)]

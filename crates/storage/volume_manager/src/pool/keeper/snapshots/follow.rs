@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use block::BlockDevice;
 
-use crate::config::{Plex, StoreKind, VolumeRecord};
 use crate::pool::jobs::{Migrate, WhichPlex};
 use crate::pool::{Pool, PoolError};
-use crate::volume::Volume;
+use pool_config::{Plex, StoreKind, VolumeRecord};
+use volume::Volume;
 
 /// What is to be done with a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,10 +13,10 @@ use std::time::Duration;
 use block::BlockDevice;
 
 use super::scan::Key;
-use super::tasks::Tasks;
-use crate::config::StoreKind;
 use crate::pool::Pool;
-use crate::volume::Volume;
+use job_engine::Tasks;
+use pool_config::StoreKind;
+use volume::Volume;
 
 impl<D: BlockDevice> Pool<D> {
     /// Starts what the stores of a volume need. `volume` may be one of them. True if they need no further look until it or they

@@ -6,10 +6,10 @@ use std::time::Duration;
 use block::BlockDevice;
 use block::join::{boxed, join_all};
 
-use crate::config::SnapshotRecord;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::{Pool, PoolError, SnapshotError};
-use crate::volume::{SnapshotReadError, Volume, Writer};
+use pool_config::SnapshotRecord;
+use volume::{SnapshotReadError, Volume, Writer};
 
 /// The most that is read and written as one.
 const PIECE_BYTES: u64 = 1 << 20;

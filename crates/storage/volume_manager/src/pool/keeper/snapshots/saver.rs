@@ -13,13 +13,13 @@ use block::BlockDevice;
 use futures_lite::future::{or, yield_now, zip};
 
 use self::space::Compaction;
-use crate::config::{SnapshotState, StoreKind};
-use crate::error::VolumeError;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::{Pool, PoolError};
-use crate::volume::snapshots::guard::Refusal;
-use crate::volume::snapshots::store::{OpenPiece, Outcome, Store, StoreError};
-use crate::volume::{HANG_LIMIT, Volume};
+use pool_config::{SnapshotState, StoreKind};
+use pool_device::error::VolumeError;
+use volume::snapshots::guard::Refusal;
+use volume::snapshots::store::{OpenPiece, Outcome, Store, StoreError};
+use volume::{HANG_LIMIT, Volume};
 
 /// The most chunks in one batch.
 const BATCH_CHUNKS: usize = 128;

@@ -77,7 +77,7 @@ async fn tell(story: Story, pool: &TestPool, world: &SimWorld) {
 
 /// Fails a device, and returns a moment before its copy is rebuilt, or when that has begun.
 async fn begin_repair(story: Story, pool: &TestPool, world: &SimWorld) {
-    let after = crate::config::RepairAfter::Seconds(1);
+    let after = pool_config::RepairAfter::Seconds(1);
     pool.set_repair_after(after).await.unwrap();
     pool.suspend_repair(0).await.unwrap();
     pool.device_fail("d1").await.unwrap();

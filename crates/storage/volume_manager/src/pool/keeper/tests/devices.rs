@@ -469,7 +469,7 @@ fn one_device_after_the_other_fails_and_comes_back() {
                 assert!(
                     health
                         .iter()
-                        .all(|info| info.health == crate::page_store::ReplicaHealth::Current),
+                        .all(|info| info.health == page_store::ReplicaHealth::Current),
                     "{health:?} {:#?}",
                     events.all()
                 );

@@ -5,10 +5,10 @@ use super::rolled_back::{
     RECORDED, Site, generation, is_current, landings, live, rollbacks, site, start, waits,
 };
 use super::*;
-use crate::counter::{COUNTER_OFFSET_BYTES, Counters, DIVERGED, MAX_SPANS, ROLLED_BACK};
-use crate::mark::Server;
 use crate::pool::Recovery;
 use block::simulation::{Image, Stop};
+use pool_device::counter::{COUNTER_OFFSET_BYTES, Counters, DIVERGED, MAX_SPANS, ROLLED_BACK};
+use pool_device::mark::Server;
 
 const ALL: [usize; 3] = [0, 1, 2];
 

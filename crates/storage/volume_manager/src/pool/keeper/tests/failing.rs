@@ -1,10 +1,10 @@
 //! Devices that fail, or that an operator fails, although something needs them.
 
 use super::*;
-use crate::page_store::StoreError;
 use crate::pool::jobs::{JobControl, Loss, WhichPlex};
-use crate::private_region::PrivateRegionError;
 use block::simulation::{Effect, Fault, Operations};
+use page_store::StoreError;
+use private_region::PrivateRegionError;
 
 async fn losses(pool: &TestPool, device: &str) -> Vec<Loss> {
     match pool.device_fail(device).await {
@@ -104,7 +104,7 @@ fn the_second_of_two_devices_with_keys_is_refused_while_the_first_is_away() {
         pool.device_online("d3", source(&world, 3)).await.unwrap();
         let current = async || {
             let health = volume.private_region().unwrap().health().await;
-            let current = crate::page_store::ReplicaHealth::Current;
+            let current = page_store::ReplicaHealth::Current;
             health.iter().all(|info| info.health == current)
         };
         // Nothing was committed meanwhile, or it is repaired.

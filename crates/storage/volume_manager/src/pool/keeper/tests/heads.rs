@@ -3,10 +3,10 @@
 use futures_lite::future::or;
 
 use super::*;
-use crate::lease::Lease;
-use crate::mark::Server;
 use crate::standby::{self, PROMPT, Takeover, Watch};
 use block::simulation::{Effect, Fault, Operations, Task};
+use pool_device::lease::Lease;
+use pool_device::mark::Server;
 
 pub(super) const DISKS: usize = 3;
 

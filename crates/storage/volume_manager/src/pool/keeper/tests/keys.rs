@@ -1,8 +1,8 @@
 //! Where new replicas of keys go.
 
 use super::*;
-use crate::page_store::ReplicaHealth;
 use crate::pool::jobs::Migrate;
+use page_store::ReplicaHealth;
 
 /// A device that nobody uses may be dead without anybody knowing.
 #[test]
@@ -16,7 +16,7 @@ fn keys_go_to_a_device_that_works_when_another_one_turns_out_not_to() {
                 .await
                 .unwrap();
             let region = volume.private_region().unwrap();
-            let on = |region: Vec<crate::page_store::ReplicaInfo>| -> Vec<usize> {
+            let on = |region: Vec<page_store::ReplicaInfo>| -> Vec<usize> {
                 let names = region.into_iter().map(|info| info.device_name);
                 names.map(|name| name[1..].parse().unwrap()).collect()
             };
@@ -62,7 +62,7 @@ fn a_migration_leaves_no_fewer_copies_of_the_keys() {
                 world.clock().sleep(Duration::from_millis(1)).await;
             }
             let health = region.health_now().await.unwrap();
-            let whole = |info: &crate::page_store::ReplicaInfo| {
+            let whole = |info: &page_store::ReplicaInfo| {
                 info.device.is_some() && info.health == ReplicaHealth::Current
             };
             assert!(health.len() == 3 && health.iter().all(whole), "{health:?}");
@@ -155,7 +155,7 @@ fn a_lost_replica_more_than_there_should_be_leaves() {
 async fn current_on(volume: &Volume<SimDevice>) -> Vec<String> {
     let region = volume.private_region().unwrap();
     let health = region.health_now().await.unwrap();
-    let current = |info: &crate::page_store::ReplicaInfo| {
+    let current = |info: &page_store::ReplicaInfo| {
         info.device.is_some() && info.health == ReplicaHealth::Current
     };
     assert!(health.iter().all(current), "{health:?}");

@@ -1,9 +1,9 @@
 //! Machines that reach the same devices, and the mark of the one that serves.
 
 use super::*;
-use crate::mark::{MARK_BYTES, MARK_OFFSET_BYTES, Mark, Server};
 use crate::pool::Recovery;
 use block::simulation::Task;
+use pool_device::mark::{MARK_BYTES, MARK_OFFSET_BYTES, Mark, Server};
 
 fn machine(name: &str, number: u128) -> Server {
     Server {

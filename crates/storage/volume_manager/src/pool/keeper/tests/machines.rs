@@ -4,8 +4,8 @@
 //! and the real places of the disks, and none of the pool's rules.
 
 use super::*;
-use crate::config::{Config, Extent, Writes};
-use crate::page_store::ReplicaHealth;
+use page_store::ReplicaHealth;
+use pool_config::{Config, Extent, Writes};
 
 mod histories;
 mod local_log;

@@ -1,8 +1,8 @@
 //! Volumes that work but need an operator: literal grants that look like prefixes, and too few copies of keys.
 
 use super::*;
-use crate::config::Access;
 use crate::pool::Feature;
+use pool_config::Access;
 
 async fn a_look(world: &SimWorld) {
     world.clock().sleep(Duration::from_secs(1)).await;

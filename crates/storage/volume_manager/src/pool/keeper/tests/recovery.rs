@@ -3,9 +3,9 @@
 use reservation::LostUntil;
 
 use super::*;
-use crate::config::PlexState;
 use crate::pool::Recovery;
 use block::simulation::Stop;
+use pool_config::PlexState;
 
 /// Two disks and a witness, and a disk and a witness that nobody uses yet. Volume `v` is mirrored.
 async fn mirrored(world: &SimWorld) -> (TestPool, Client) {

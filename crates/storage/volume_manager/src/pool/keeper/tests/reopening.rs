@@ -138,7 +138,7 @@ fn a_flush_that_is_under_way_when_the_volume_closes_does_not_succeed() {
 /// The pool's lock is held while a volume is opened anew: a device that does not answer then is left out.
 #[test]
 fn a_copy_that_hangs_while_the_volume_is_opened_anew_is_left_out() {
-    for (seed, at) in [(310, 0), (311, crate::volume::atomic_write::AREA_BYTES)] {
+    for (seed, at) in [(310, 0), (311, volume::atomic_write::AREA_BYTES)] {
         let world = SimWorld::seeded(seed);
         world.run(async {
             let (pool, events) = pool(&world, &[64; 4]).await;

@@ -2,11 +2,11 @@
 
 use super::crashes::space_adds_up;
 use super::*;
-use crate::config::{Change, RepairRecord};
 use crate::pool::Feature;
 use crate::pool::jobs::{JobControl, JobName};
 use crate::pool::repair::{RepairAfter, RepairState};
 use block::simulation::Stop;
+use pool_config::{Change, RepairRecord};
 
 type TestVolume = Arc<Volume<SimDevice>>;
 

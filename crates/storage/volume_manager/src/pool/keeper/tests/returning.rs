@@ -1,11 +1,11 @@
 //! Devices that were away when the pool was opened, and come back.
 
 use super::*;
-use crate::config::DocumentRecord;
+use pool_config::DocumentRecord;
 
 fn document(name: &str, length_bytes: usize) -> DocumentRecord {
     DocumentRecord {
-        uuid: crate::fresh_uuid::fresh_uuid(),
+        uuid: pool_device::fresh_uuid::fresh_uuid(),
         kind: "domain".into(),
         name: name.into(),
         extents: Vec::new(),

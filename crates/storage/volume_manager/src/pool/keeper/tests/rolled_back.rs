@@ -5,11 +5,11 @@ use std::sync::atomic::AtomicU64;
 use reservation::LostUntil;
 
 use super::*;
-use crate::config::{Change, VolumeRecord};
-use crate::counter::{COUNTER_OFFSET_BYTES, Counters, ROLLED_BACK};
-use crate::mark::Server;
 use crate::pool::Feature;
 use block::simulation::{Image, Stop};
+use pool_config::{Change, VolumeRecord};
+use pool_device::counter::{COUNTER_OFFSET_BYTES, Counters, ROLLED_BACK};
+use pool_device::mark::Server;
 
 /// Longer than it takes to record a counter everywhere.
 pub(super) const RECORDED: Duration = Duration::from_secs(5);

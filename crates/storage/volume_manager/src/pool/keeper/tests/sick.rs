@@ -1,9 +1,9 @@
 //! Devices that still answer, but are slow, hang again and again, or fail all reads.
 
 use super::*;
-use crate::device::DeviceTrouble;
-use crate::mark::Server;
 use block::simulation::{Effect, Fault, Operations};
+use pool_device::device::DeviceTrouble;
+use pool_device::mark::Server;
 
 /// A served pool of `disks` devices. The volume `v` is mirrored on d0 and d1.
 async fn served(

@@ -4,12 +4,12 @@ use block::simulation::{Effect, Fault, Operations, Stop};
 use bytes::Bytes;
 
 use super::*;
-use crate::config::{SnapshotState, Writes};
 use crate::pool::jobs::{Migrate, WhichPlex};
 use crate::pool::snapshots::StoreSizes;
 use crate::pool::{NewSnapshot, SnapshotError};
-use crate::volume::SnapshotReadError;
 use crate::{VolumeError, Writer};
+use pool_config::{SnapshotState, Writes};
+use volume::SnapshotReadError;
 
 mod checksums;
 mod clones;
@@ -174,7 +174,7 @@ impl Case {
 
     fn store(&self) -> TestVolume {
         self.pool
-            .store_of(&self.v, crate::config::StoreKind::Snapshots)
+            .store_of(&self.v, pool_config::StoreKind::Snapshots)
             .unwrap()
     }
 
@@ -356,7 +356,7 @@ fn a_store_is_renamed_with_its_volume_and_takes_no_commands_of_a_volume() {
             pool.volume_delete(name).await,
             pool.volume_grow(name, 8 * MIB).await,
             pool.volume_rename(name, "x").await,
-            pool.grant(name, "*", crate::Access::Rw).await,
+            pool.grant(name, "*", pool_config::Access::Rw).await,
             pool.snapshot_create(&names(&[name]), &new("s")).await,
         ];
         for refusal in refusals {

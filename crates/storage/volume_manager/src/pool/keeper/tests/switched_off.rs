@@ -4,8 +4,8 @@ use futures_lite::future::or;
 
 use super::heads::{DISKS, Serving, Truth, machine, prepare, something_happens, sources, turn};
 use super::*;
-use crate::mark::Server;
 use crate::standby::{Takeover, Watch};
+use pool_device::mark::Server;
 
 /// A machine with a switch that others reach.
 struct Machine {

@@ -150,7 +150,7 @@ fn one_of_two_disks_is_taken_back_without_a_restart() {
 
 /// The writes that a commit of the configuration makes there: its pages, then its header.
 pub(super) fn on_config(effect: Effect) -> Fault {
-    let areas = crate::label::Areas::of(64 * MIB).unwrap();
+    let areas = pool_device::label::Areas::of(64 * MIB).unwrap();
     let start = areas.config_offset_bytes;
     Fault::new(effect)
         .on(Operations::CHANGES)

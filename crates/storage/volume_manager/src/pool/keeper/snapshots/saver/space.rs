@@ -10,8 +10,8 @@ use futures_lite::future::or;
 use super::{IDLE_RETRY, RETRY, Saver};
 use crate::allocator::DATA_UNIT_BYTES;
 use crate::pool::{PoolError, SnapshotError};
-use crate::volume::snapshots::index::Point;
-use crate::volume::snapshots::store::{Store, StoreError};
+use volume::snapshots::index::Point;
+use volume::snapshots::store::{Store, StoreError};
 
 /// The time before chunks are moved again, after that has failed or has left some where they were.
 const MOVE_RETRY: Duration = Duration::from_secs(600);

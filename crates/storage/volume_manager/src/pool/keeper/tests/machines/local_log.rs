@@ -2,8 +2,8 @@
 
 use super::votes::{protected, read, write};
 use super::*;
-use crate::volume::regions::Regions;
-use crate::volume::regions::log_page::{self, Geometry, Kind, LOG_OFFSET, PAGE_BYTES};
+use volume::regions::Regions;
+use volume::regions::log_page::{self, Geometry, Kind, LOG_OFFSET, PAGE_BYTES};
 
 /// A region that has not been written before.
 const AT: u64 = 2 * MIB;

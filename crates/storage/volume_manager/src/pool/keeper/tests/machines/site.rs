@@ -4,10 +4,10 @@ use block::Disconnected;
 use block::join::{boxed, join_all};
 
 use super::*;
-use crate::counter::Counters;
-use crate::label::Label;
-use crate::mark::Server;
 use crate::standby::{self, PROMPT, Watch};
+use pool_device::counter::Counters;
+use pool_device::label::Label;
+use pool_device::mark::Server;
 
 /// A daemon that has opened the pool.
 #[derive(Clone)]

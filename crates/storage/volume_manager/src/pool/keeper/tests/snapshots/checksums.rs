@@ -331,7 +331,7 @@ fn a_resync_does_not_overwrite_the_only_copy_that_passes() {
     case(&[48; 3], 3, &["d0", "d1"], async |case| {
         case.sum().await;
         case.world.rot(0, case.in_copy(0, 5000), 1);
-        let everything = crate::volume::regions::Regions::new(case.v.regions(), true);
+        let everything = volume::regions::Regions::new(case.v.regions(), true);
         let plex = case.v.record().plexes[1].uuid;
         case.v.mark_stale(plex, &everything).await.unwrap();
         case.v.mark_changed();
@@ -375,7 +375,7 @@ fn a_snapshot_and_its_clone_are_read_from_the_copy_that_passes() {
         let new = crate::pool::NewClone {
             volume: "v".into(),
             snapshot: "s".into(),
-            reader: crate::config::Reader::Clone,
+            reader: pool_config::Reader::Clone,
         };
         let creating = case.pool.volume_clone(request("c", 0, 1, &["d0"]), &new);
         let clone = creating.await.unwrap();

@@ -3,9 +3,9 @@
 use futures_lite::future::zip;
 
 use super::*;
-use crate::config::{Reader, StoreKind};
 use crate::pool::NewClone;
 use crate::pool::jobs::{JobControl, JobState};
+use pool_config::{Reader, StoreKind};
 
 impl Case {
     async fn try_clone(&self, reader: Reader, on: &[&str]) -> Result<TestVolume, PoolError> {
@@ -141,7 +141,7 @@ fn a_clone_needs_the_quota_only_when_it_is_created() {
         1,
         &["d0"],
         async |Case { pool, world, .. }| {
-            let tenant = crate::config::TenantRecord {
+            let tenant = pool_config::TenantRecord {
                 volumes_max: 9,
                 ..Default::default()
             };

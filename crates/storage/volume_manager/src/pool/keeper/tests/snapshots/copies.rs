@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use super::checksums::verify_regularly;
 use super::*;
-use crate::config::{Reader, StoreKind};
 use crate::pool::jobs::JobControl;
 use crate::pool::{NewClone, TransferData};
+use pool_config::{Reader, StoreKind};
 
 const DISKS: usize = 3;
 const STEPS: u64 = 30;

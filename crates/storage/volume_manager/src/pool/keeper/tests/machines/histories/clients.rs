@@ -1,7 +1,7 @@
 //! The clients, and their model of what was acknowledged. It shares no code with the pool.
 
 use super::*;
-use crate::private_region::PrivateRegionError;
+use private_region::PrivateRegionError;
 
 /// The volumes, and the number of regions that each has.
 pub(super) const VOLUMES: [(&str, u64); 2] = [("v", 4), ("x", 12)];

@@ -1,0 +1,304 @@
+//! What the keeper tells: names, never identities, so that an event can be read years later.
+//!
+//! The events stand in the log of the daemon as they are here: what a version wrote is read for ever, so that names and fields
+//! stay.
+
+use derive_more::Display;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::{HumanSize, JobName};
+
+/// Something that happened to a pool by itself, or to work that goes on by itself; what it reads like is beside it.
+#[derive(Clone, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "event", rename_all = "kebab-case")]
+pub enum PoolEvent {
+    /// A copy of the data was detached. It is no longer read or written.
+    #[display("{volume}: copy {plex} on {} DETACHED: {reason}", devices.join(", "))]
+    PlexDetached {
+        /// The volume.
+        volume: String,
+        /// Which copy, as `volume map` counts them, from 0.
+        plex: usize,
+        /// Its devices.
+        devices: Vec<String>,
+        /// Why.
+        reason: String,
+    },
+    /// A copy of the data is attached again, and receives the writes that it missed.
+    #[display("{volume}: copy {plex} on {} attached again", devices.join(", "))]
+    PlexAttached {
+        /// The volume.
+        volume: String,
+        /// Which copy, from 0.
+        plex: usize,
+        /// Its devices.
+        devices: Vec<String>,
+    },
+    /// A device is not used any more until it is brought back.
+    #[display("device {device} FAILED: {reason}")]
+    DeviceFailed {
+        /// The device.
+        device: String,
+        /// Why.
+        reason: String,
+    },
+    /// A device does not answer.
+    #[display("device {device} DOES NOT ANSWER: {reason}")]
+    DeviceHung {
+        /// The device.
+        device: String,
+        /// What it was asked, and for how long it has not answered.
+        reason: String,
+    },
+    /// A device is used again.
+    #[display("device {device} is used again")]
+    DeviceBack {
+        /// The device.
+        device: String,
+    },
+    /// A device went back to an older state, such as a snapshot. Its copies are rebuilt from the others.
+    #[display("device {device} {}", match diverged {
+        true => "is from A COPY OF THE POOL that was served separately".to_owned(),
+        false => format!("WENT BACK to an older state: its counter is {counter} and was {recorded}"),
+    })]
+    DeviceRolledBack {
+        /// The device.
+        device: String,
+        /// The value of its counter.
+        counter: u64,
+        /// The value that the counter had reached.
+        recorded: u64,
+        /// Only if true: all devices came from a copy of the pool that was served separately.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        diverged: bool,
+    },
+    /// An operator accepted the older data of a volume.
+    #[display("{volume}: OLDER DATA on {} accepted", devices.join(", "))]
+    RollbackAccepted {
+        /// The volume.
+        volume: String,
+        /// The devices of the copy that it continues with.
+        devices: Vec<String>,
+    },
+    /// What copies miss, or may differ in after a crash, is being copied.
+    #[display("{volume}: resync of {} began", HumanSize(*size_bytes))]
+    ResyncStarted {
+        /// The volume.
+        volume: String,
+        /// How much there is to copy.
+        size_bytes: u64,
+    },
+    /// All copies are the same again.
+    #[display("{volume}: resync done")]
+    ResyncDone {
+        /// The volume.
+        volume: String,
+    },
+    /// A job began.
+    #[display("{volume}: {job} to {} began", to.join(", "))]
+    JobStarted {
+        /// The volume.
+        volume: String,
+        /// Identity of the job; nil when it is read from a log.
+        #[serde(skip)]
+        id: Uuid,
+        /// `add-mirror`, `migrate`, `evacuate`, `replace`, `repair`, `resync` or `clone`.
+        job: JobName,
+        /// The device that is evacuated or replaced; not in the log.
+        #[serde(skip)]
+        device: Option<String>,
+        /// Devices that the data goes to.
+        to: Vec<String>,
+    },
+    /// A job is done and has taken effect.
+    #[display("{volume}: {job} done")]
+    JobDone {
+        /// The volume.
+        volume: String,
+        /// Identity of the job; nil when it is read from a log.
+        #[serde(skip)]
+        id: Uuid,
+        /// As in `job-started`.
+        job: JobName,
+    },
+    /// A job cannot go on by itself.
+    #[display("{volume}: {job} STALLED: {reason}")]
+    JobStalled {
+        /// The volume.
+        volume: String,
+        /// Identity of the job; nil when it is read from a log.
+        #[serde(skip)]
+        id: Uuid,
+        /// As in `job-started`.
+        job: JobName,
+        /// Why, and what has no valid copy.
+        reason: String,
+    },
+    /// An operator stopped a job for a while.
+    #[display("{volume}: {job} paused")]
+    JobPaused {
+        /// The volume.
+        volume: String,
+        /// Identity of the job; nil when it is read from a log.
+        #[serde(skip)]
+        id: Uuid,
+        /// As in `job-started`.
+        job: JobName,
+    },
+    /// A job goes on: an operator said so, or what stalled it has gone.
+    #[display("{volume}: {job} goes on")]
+    JobResumed {
+        /// The volume.
+        volume: String,
+        /// Identity of the job; nil when it is read from a log.
+        #[serde(skip)]
+        id: Uuid,
+        /// As in `job-started`.
+        job: JobName,
+    },
+    /// A job was given up; the volume is as before.
+    #[display("{volume}: {job} cancelled")]
+    JobCancelled {
+        /// The volume.
+        volume: String,
+        /// Identity of the job; nil when it is read from a log.
+        #[serde(skip)]
+        id: Uuid,
+        /// As in `job-started`.
+        job: JobName,
+    },
+    /// A lost copy is due to be rebuilt, but the job cannot start.
+    #[display("{volume}: repair BLOCKED: {reason}")]
+    RepairBlocked {
+        /// The volume.
+        volume: String,
+        /// Why.
+        reason: String,
+    },
+    /// The pool cancelled a repair job itself.
+    #[display("{volume}: repair abandoned: {reason}")]
+    RepairAbandoned {
+        /// The volume.
+        volume: String,
+        /// Why.
+        reason: String,
+    },
+    /// An older version made the pool, so it does not rebuild lost copies. It is logged at each start until an operator chooses.
+    #[display(
+        "pool {pool} does not rebuild lost copies automatically: choose with 'ringfence pool set --repair-after 10m' (or never)"
+    )]
+    RepairNotSet {
+        /// Identity of the pool.
+        pool: String,
+    },
+    /// A copy of the keys is not current any more.
+    #[display("{volume}: keys on {device} LOST: {reason}")]
+    KeysReplicaLost {
+        /// The volume.
+        volume: String,
+        /// The device it is on.
+        device: String,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// There is a new copy of the keys.
+    #[display("{volume}: keys are on {device} now")]
+    KeysReplicaRebuilt {
+        /// The volume.
+        volume: String,
+        /// The device it is on.
+        device: String,
+    },
+    /// A copy of the keys that was behind is current again.
+    #[display("{volume}: keys on {device} are current again")]
+    KeysReplicaRepaired {
+        /// The volume.
+        volume: String,
+        /// The device it is on.
+        device: String,
+    },
+    /// A copy of the configuration that was behind is current again.
+    #[display("configuration on {device} is current again")]
+    ConfigReplicaRepaired {
+        /// The device it is on.
+        device: String,
+    },
+    /// Other devices vote now, in a pool of local disks.
+    #[display("the voting devices are now {}", devices.join(", "))]
+    VotersChanged {
+        /// The devices that vote.
+        devices: Vec<String>,
+    },
+    /// The configuration cannot be changed: too few of its copies can be written. Volumes that need a change refuse
+    /// writes until it can.
+    #[display("{} LOST: {reason}", quorum("QUORUM", volume))]
+    QuorumLost {
+        /// The volume whose keys it is; null for the configuration, which alone is told now.
+        volume: Option<String>,
+        /// What is left.
+        reason: String,
+    },
+    /// The configuration can be changed again.
+    #[display("{} is back", quorum("quorum", volume))]
+    QuorumBack {
+        /// As in `quorum-lost`.
+        volume: Option<String>,
+    },
+    /// The only copy of a part of a volume gives errors.
+    #[display("{volume}: copy {plex}, the LAST COPY, FAILS: {reason}")]
+    LastCopyFails {
+        /// The volume.
+        volume: String,
+        /// Which copy, from 0.
+        plex: usize,
+        /// What failed.
+        reason: String,
+    },
+    /// What a volume lacked is back, and it is opened anew: its initiators are told that it was switched off and on.
+    #[display("{volume}: reopened, its missing parts are back")]
+    VolumeReopened {
+        /// The volume.
+        volume: String,
+    },
+    /// A snapshot cannot be read any more. It was given up so that writes could continue, or its snapshot store is damaged.
+    #[display("{volume}: snapshot {snapshot} LOST: {reason}")]
+    SnapshotLost {
+        /// The volume.
+        volume: String,
+        /// The snapshot.
+        snapshot: String,
+        /// Why.
+        reason: String,
+    },
+    /// A volume has the data of one of its snapshots again, and is served.
+    #[display("{volume}: rolled back to snapshot {snapshot}")]
+    RollbackEnded {
+        /// The volume.
+        volume: String,
+        /// The snapshot.
+        snapshot: String,
+    },
+    /// A volume was deleted, because its image did not arrive whole.
+    #[display("{volume}: deleted, because its image did not arrive whole")]
+    ImportUndone {
+        /// The volume.
+        volume: String,
+    },
+    /// A device left the pool because another one has taken its place.
+    #[display("device {device} replaced by {with}")]
+    DeviceReplaced {
+        /// The device.
+        device: String,
+        /// The one that took its place.
+        with: String,
+    },
+}
+
+/// What has, or has not, enough copies.
+fn quorum(word: &str, volume: &Option<String>) -> String {
+    match volume {
+        Some(volume) => format!("{volume}: {word} of the keys"),
+        None => format!("{word} of the pool's configuration"),
+    }
+}

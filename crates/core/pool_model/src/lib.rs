@@ -1,0 +1,21 @@
+//! The events, reports and settings of a pool, as plain data.
+//!
+//! The volume manager produces them, and the API carries them. With this crate between the two, a client needs no volume manager.
+#![forbid(unsafe_code)]
+
+mod device;
+mod events;
+mod human_size;
+mod job;
+pub mod plan;
+pub mod recovery;
+pub mod repair;
+mod settings;
+mod store_kind;
+
+pub use device::{DeviceErrors, DeviceRole};
+pub use events::PoolEvent;
+pub use human_size::HumanSize;
+pub use job::{ByteRange, JobName, Mismatch};
+pub use settings::{Limits, Persist, Writes};
+pub use store_kind::{STORE_LUNS, StoreKind};

@@ -1,0 +1,49 @@
+//! What the recovery of a pool finds.
+
+use serde::{Deserialize, Serialize};
+
+/// A version of the configuration.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryVersion {
+    /// Number of the commit.
+    pub sequence: u64,
+    /// Where the devices that have it were opened.
+    pub paths: Vec<String>,
+}
+
+/// A volume in a recovery.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryVolume {
+    /// Its name.
+    #[serde(rename = "volume")]
+    pub name: String,
+    /// A complete copy of its data is on the devices that are there.
+    pub complete: bool,
+    /// Names of the devices that have data of it and are not there.
+    pub missing: Vec<String>,
+}
+
+/// What a server has of a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Surviving {
+    /// A copy that has missed no write, as far as the server knows.
+    Complete,
+    /// A copy that has missed writes. If its resync had begun, it is a mixture of old and new data.
+    Older,
+    /// No copy.
+    Nothing,
+}
+
+/// A volume in the recovery on a server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SurvivingVolume {
+    /// Its name.
+    pub volume: String,
+    /// What the server has of it.
+    pub data: Surviving,
+    /// How many of its snapshots stay.
+    pub snapshots_kept: usize,
+    /// How many are given up.
+    pub snapshots_lost: usize,
+}

@@ -1,0 +1,62 @@
+//! Settings of a volume that both the configuration and the API have.
+
+use std::num::NonZeroU64;
+
+use serde::{Deserialize, Serialize};
+
+/// What a reboot of the machine does to registrations made with APTPL=0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Persist {
+    /// As APTPL says (SPC-4 5.12.5): APTPL=0 is dropped by a reboot of the machine.
+    #[default]
+    Aptpl,
+    /// Nothing is dropped by a reboot.
+    Always,
+}
+
+/// When a write is answered.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Writes {
+    /// When the machine has it: a power cut takes what no flush has covered. So are volumes whose record says nothing.
+    #[default]
+    Cached,
+    /// When it is on the medium.
+    Durable,
+}
+
+impl Writes {
+    /// Whether writes are acknowledged before they are on the medium.
+    pub fn is_cached(&self) -> bool {
+        *self == Writes::Cached
+    }
+}
+
+/// The rate limits of a volume, or of all volumes of a tenant together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limits {
+    /// Commands per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub iops: Option<NonZeroU64>,
+    /// Bytes per second, read and written together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes_per_second: Option<NonZeroU64>,
+}
+
+impl Limits {
+    /// Whether nothing is limited.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The lower of each limit.
+    #[must_use]
+    pub fn within(self, other: Self) -> Self {
+        let lower = |one: Option<NonZeroU64>, other| one.into_iter().chain(other).min();
+        Self {
+            iops: lower(self.iops, other.iops),
+            bytes_per_second: lower(self.bytes_per_second, other.bytes_per_second),
+        }
+    }
+}

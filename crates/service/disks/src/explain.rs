@@ -1,0 +1,81 @@
+//! Errors of the pool and the state directory, as failures with advice.
+
+use api::failure::{Code, Failure, FailureKind};
+use volume_manager::config::ConfigError;
+use volume_manager::page_store::StoreError;
+use volume_manager::pool::SnapshotError;
+use volume_manager::pool::jobs::JobError;
+use volume_manager::{PoolError, PoolErrorKind};
+
+/// What the pool says, as a failure.
+pub fn explain(error: &PoolError) -> Failure {
+    let kind = match error.kind() {
+        PoolErrorKind::NotFound => FailureKind::NotFound,
+        PoolErrorKind::Usage => FailureKind::Usage,
+        PoolErrorKind::Refused => FailureKind::Refused,
+        PoolErrorKind::Failed => FailureKind::Failed,
+    };
+    let mut failure = Failure::new(kind, error.to_string());
+    failure.code = code(error).unwrap_or(failure.code);
+    match way_out(error) {
+        Some(advice) => failure.advise(advice),
+        None => failure,
+    }
+}
+
+/// What to do when a pool cannot be opened because its copies of the configuration have no majority or contradict one another.
+pub fn way_out(error: &PoolError) -> Option<String> {
+    let PoolError::NotOpened {
+        devices,
+        source: ConfigError::Store(StoreError::LostQuorum { .. } | StoreError::Fork { .. }),
+        ..
+    } = error
+    else {
+        return None;
+    };
+    Some(format!(
+        "bring the missing devices back; only if they are permanently lost: ringfence pool recover {} --dry-run",
+        devices.replace(", ", " ")
+    ))
+}
+
+/// The code of an error, if its kind does not say enough.
+fn code(error: &PoolError) -> Option<Code> {
+    use PoolError as E;
+    Some(match error {
+        E::NameTaken { .. }
+        | E::AlreadyMember { .. }
+        | E::LunTaken { .. }
+        | E::IdentityTaken { .. }
+        | E::NotEmpty { .. } => Code::Exists,
+        E::NoSpace { .. } | E::NoLun | E::ConfigFull { .. } => Code::NoSpace,
+        E::TooFewDevices { .. } | E::NoDevice => Code::TooFewDevices,
+        E::OverQuota { .. } => Code::OverQuota,
+        E::TenantInUse { .. } => Code::InUse,
+        E::NotLarger { .. } => Code::NotLarger,
+        E::DeviceInUse { .. } | E::QuorumDevice { .. } | E::OtherPool { .. } | E::Served { .. } => {
+            Code::InUse
+        }
+        E::UnderWay { .. } | E::KeysBusy { .. } | E::Growing { .. } => Code::TryAgain,
+        E::Job(JobError::Busy { .. } | JobError::Resync { .. } | JobError::StillBusy { .. }) => {
+            Code::TryAgain
+        }
+        E::HeadTooOld { .. } => Code::HeadTooOld,
+        E::Snapshot(SnapshotError::NameTaken { .. }) => Code::Exists,
+        E::Snapshot(SnapshotError::NoRoom { .. } | SnapshotError::TooMany { .. }) => Code::NoSpace,
+        E::Snapshot(
+            SnapshotError::VolumeHasSnapshots { .. }
+            | SnapshotError::IsSource { .. }
+            | SnapshotError::HasView { .. }
+            | SnapshotError::HasClone { .. },
+        ) => Code::InUse,
+        E::Snapshot(
+            SnapshotError::NotNow { .. }
+            | SnapshotError::RollingBack { .. }
+            | SnapshotError::IsFilling { .. }
+            | SnapshotError::NoTransfer { .. }
+            | SnapshotError::Receiving { .. },
+        ) => Code::TryAgain,
+        _ => return None,
+    })
+}

@@ -1,0 +1,35 @@
+//! Replicas on a device that has lost flushed writes: they must not vote with what they have.
+
+use uuid::Uuid;
+
+use super::replica::geometry_of;
+use super::{PAGE_BYTES, PageStore, Replica, StoreError};
+use block::{BlockDevice, aligned_buffer};
+
+impl<D: BlockDevice> Replica<D> {
+    /// Erases both headers: the replica is empty until it is repaired. The caller flushes the device.
+    ///
+    /// # Errors
+    /// [`StoreError::AreaTooSmall`]; the device's.
+    pub async fn erase_headers(&self) -> Result<(), StoreError> {
+        let geometry = geometry_of(self)?;
+        for copy in [0, 1] {
+            let place = self.place(geometry.header_offset_bytes(copy), PAGE_BYTES)?;
+            let zeroes = aligned_buffer(PAGE_BYTES as usize).freeze();
+            self.device.write(place, zeroes).await?;
+        }
+        Ok(())
+    }
+}
+
+impl<D: BlockDevice> PageStore<D> {
+    /// The replicas on `device` are stale, although they have missed no commit: a repair writes them again as a whole.
+    pub fn distrust(&mut self, device: Uuid) {
+        let store = self.identity.store;
+        for state in &mut self.replicas {
+            if state.replica.device.uuid() == device {
+                state.missed(store, "its device went back to an older state".into());
+            }
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Which volumes have changed since the keeper last asked. The keeper leaves the others alone.
+//!
+//! Code that changes something the keeper depends on marks the volume *afterwards*, or while it holds a lock that the keeper
+//! needs. The keeper takes the marks *before* it looks. So it either sees the change, or finds the volume marked again.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+/// The LUNs of a pool that were marked as changed.
+#[derive(Default)]
+pub struct ChangeMarks {
+    for_keeper: Mutex<BTreeSet<u16>>,
+    /// Each other reader has a set of its own.
+    watchers: Mutex<Vec<Weak<Mutex<BTreeSet<u16>>>>>,
+}
+
+impl ChangeMarks {
+    /// Marks these volumes as changed.
+    pub fn add(&self, luns: impl IntoIterator<Item = u16>) {
+        for lun in luns {
+            self.for_keeper.lock().insert(lun);
+            self.tell_watchers(&[lun]);
+        }
+    }
+
+    /// The volumes that were marked since the keeper last asked.
+    pub fn take(&self) -> BTreeSet<u16> {
+        std::mem::take(&mut *self.for_keeper.lock())
+    }
+
+    /// A set that receives every LUN that is marked as changed from now on.
+    pub fn watch(&self) -> Arc<Mutex<BTreeSet<u16>>> {
+        let luns = Arc::default();
+        self.watchers.lock().push(Arc::downgrade(&luns));
+        luns
+    }
+
+    /// Reports LUNs to all readers but the keeper.
+    pub fn tell_watchers<'a>(&self, luns: impl IntoIterator<Item = &'a u16> + Copy) {
+        self.watchers.lock().retain(|watcher| {
+            let watcher = watcher.upgrade();
+            watcher.map(|set| set.lock().extend(luns)).is_some()
+        });
+    }
+}
+
+/// How one volume is marked as changed. The default is that of a volume that no keeper looks after.
+#[derive(Clone, Default)]
+pub struct ChangeMark(Option<(Arc<ChangeMarks>, u16)>);
+
+impl ChangeMark {
+    /// The mark of one volume of a pool.
+    pub fn of(lun: u16, all: &Arc<ChangeMarks>) -> Self {
+        ChangeMark(Some((all.clone(), lun)))
+    }
+
+    /// Marks the volume as changed.
+    pub fn note(&self) {
+        if let Some((all, lun)) = &self.0 {
+            all.add([*lun]);
+        }
+    }
+}

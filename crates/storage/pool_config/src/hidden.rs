@@ -1,0 +1,67 @@
+//! Stores: hidden volumes that hold what belongs to another volume. They are never served.
+
+pub use pool_model::{STORE_LUNS, StoreKind};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::VolumeRecord;
+
+/// Marks a volume as a store. Its number says of which kind.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreRecord {
+    /// The volume that it belongs to.
+    pub owner: Uuid,
+    /// The unit of the owner's data that is saved, filled or summed: a power of two, from 4 KiB to 1 MiB.
+    pub chunk_bytes: u32,
+    /// Its content may be older than the owner's, so nothing in it counts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub went_back: bool,
+    /// For checksums: they count only while the owner still has this shape.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub summed: Option<SummedShape>,
+}
+
+/// How often the copies of a volume are compared.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VerifyRecord {
+    /// The time from the end of one comparison to the start of the next, in seconds.
+    pub every_s: u64,
+    /// When the last one ended, in milliseconds since 1970.
+    pub last_ms: Option<i64>,
+    /// It changes whenever the volume may have been written without its checksums being made void.
+    pub epoch: u64,
+}
+
+/// What the checksums of a volume depend on. The region log shows every write for as long as none of it changes. A commit that
+/// changes only the plexes and keeps the region log gives the store the new shape.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SummedShape {
+    epoch: u64,
+    size_bytes: u64,
+    region_bytes: u64,
+    plexes: Vec<Uuid>,
+}
+
+impl SummedShape {
+    /// Whether the two differ only in their plexes.
+    pub fn is_same_data(&self, other: &SummedShape) -> bool {
+        (self.epoch, self.size_bytes, self.region_bytes)
+            == (other.epoch, other.size_bytes, other.region_bytes)
+    }
+}
+
+impl VolumeRecord {
+    /// The shape for which it may keep checksums now: it is a mirror that is verified regularly.
+    pub fn summed_shape(&self) -> Option<SummedShape> {
+        let is_mirror = self.plexes.len() > 1 && self.origin.is_none();
+        self.verify
+            .as_ref()
+            .filter(|_| is_mirror)
+            .map(|verify| SummedShape {
+                epoch: verify.epoch,
+                size_bytes: self.size_bytes,
+                region_bytes: self.region_bytes,
+                plexes: self.plexes.iter().map(|plex| plex.uuid).collect(),
+            })
+    }
+}

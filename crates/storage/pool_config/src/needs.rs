@@ -1,0 +1,245 @@
+//! What a reader of a record has to know.
+//!
+//! Whoever changes a record writes it anew from what he has read of it, and what he does not know is gone. Most of what comes
+//! to a record later can bear that. What cannot (a volume whose writes are durable, and whose users therefore do not flush)
+//! has a name here, and the record carries the names of what it has: who does not know one of them refuses the record, and says
+//! which. A ringfence from before there were names refuses it by its version.
+
+use serde::{Deserialize, Serialize};
+
+use super::{DocumentRecord, StoreKind, VolumeRecord, Writes};
+
+/// The writes of the volume are durable when they are answered.
+const DURABLE_WRITES: &str = "durable-writes";
+
+/// The volume has grants to prefixes. A reader that ignored them would admit initiators that they keep out.
+const PREFIX_GRANTS: &str = "prefix-grants";
+
+/// The data of the volume may be old, and it must not be served.
+const ROLLED_BACK: &str = "rolled-back";
+
+/// The pool has CHAP accounts. A reader that ignored them would let everybody log in.
+const POOL_CREDENTIALS: &str = "pool-credentials";
+
+/// The devices are the local disks of several machines. A reader that ignored this would put two copies on one machine.
+const MACHINES: &str = "machines";
+
+/// The volume has snapshots, or is their store. A reader that ignored this would overwrite their data, or serve the store.
+const SNAPSHOTS: &str = "snapshots";
+
+/// The volume is a view, a clone that is not filled, or the map of one. A reader that ignored this would serve wrong data.
+const CLONES: &str = "clones";
+
+/// The volume is an incomplete import, or has the identity of another maker's disk.
+const IMPORTS: &str = "imports";
+
+/// The volume may have checksums. A reader that ignored them would write without making them void.
+const CHECKSUMS: &str = "checksums";
+
+/// The volume has labels. A reader that dropped them would hide the volume from the program that owns it.
+const LABELS: &str = "labels";
+
+/// The pool has tenants. A reader that ignored them would serve their volumes to everybody.
+pub const TENANTS: &str = "tenants";
+
+/// The volume has rate limits.
+const LIMITS: &str = "limits";
+
+/// Initiators know the volume by an EUI-64. A reader that ignored this would serve it as another disk.
+const EUI_64: &str = "eui-64";
+
+/// A snapshot of the volume is held. A reader that ignored this would let it be deleted.
+const HOLDS: &str = "holds";
+
+/// The size of the volume is not a multiple of 4096. A reader that ignored this would serve a larger disk.
+const EXACT_SIZES: &str = "exact-sizes";
+
+/// All names that are known.
+const KNOWN: [&str; 15] = [
+    TENANTS,
+    LIMITS,
+    EXACT_SIZES,
+    LABELS,
+    DURABLE_WRITES,
+    PREFIX_GRANTS,
+    ROLLED_BACK,
+    POOL_CREDENTIALS,
+    MACHINES,
+    SNAPSHOTS,
+    CLONES,
+    IMPORTS,
+    CHECKSUMS,
+    HOLDS,
+    EUI_64,
+];
+
+/// The kind of a document without a body that stands for one need of the pool as a whole. Its name is the need.
+pub const NEED_KIND: &str = "needs";
+
+impl DocumentRecord {
+    /// What a reader of this record has to know.
+    pub(super) fn need(&self) -> Option<&'static str> {
+        let known = KNOWN.into_iter().find(|need| *need == self.name);
+        known.filter(|_| self.kind == NEED_KIND)
+    }
+}
+
+impl VolumeRecord {
+    /// What a reader of this record has to know.
+    pub(super) fn needs(&self) -> Vec<&'static str> {
+        let mut needs = Vec::new();
+        if self.writes == Writes::Durable {
+            needs.push(DURABLE_WRITES);
+        }
+        if !self.prefix_grants.is_empty() {
+            needs.push(PREFIX_GRANTS);
+        }
+        if self.rolled_back.is_some() {
+            needs.push(ROLLED_BACK);
+        }
+        let kind = StoreKind::of(self.lun);
+        if !self.snapshots.is_empty() || kind == Some(StoreKind::Snapshots) {
+            needs.push(SNAPSHOTS);
+        }
+        if self.origin.is_some() || kind == Some(StoreKind::Clone) {
+            needs.push(CLONES);
+        }
+        if self.incomplete || self.has_foreign_identity() {
+            needs.push(IMPORTS);
+        }
+        if self.verify.is_some() || kind == Some(StoreKind::Checksums) {
+            needs.push(CHECKSUMS);
+        }
+        if self.has_eui() {
+            needs.push(EUI_64);
+        }
+        if self.snapshots.iter().any(|snapshot| snapshot.held) {
+            needs.push(HOLDS);
+        }
+        if !self.labels.is_empty() {
+            needs.push(LABELS);
+        }
+        if self.tenant().is_some() {
+            needs.push(TENANTS);
+        }
+        if !self.limits.is_empty() {
+            needs.push(LIMITS);
+        }
+        if self.padding_bytes > 0 {
+            needs.push(EXACT_SIZES);
+        }
+        needs
+    }
+}
+
+impl super::Config {
+    /// What a reader of all records has to know.
+    pub fn needs(&self) -> std::collections::BTreeSet<&'static str> {
+        self.volumes
+            .values()
+            .flat_map(VolumeRecord::needs)
+            .chain(self.documents.values().filter_map(DocumentRecord::need))
+            .collect()
+    }
+}
+
+/// A record with the names, as one JSON object.
+#[derive(Serialize)]
+pub(super) struct WithNeeds<'a, T> {
+    pub(super) needs: &'a [&'static str],
+    #[serde(flatten)]
+    pub(super) record: &'a T,
+}
+
+#[derive(Deserialize)]
+struct Needs {
+    needs: Vec<String>,
+}
+
+/// Refuses the payload of a record that needs something unknown.
+///
+/// # Errors
+/// What it needs, in words.
+pub(super) fn check(payload: &[u8]) -> Result<(), String> {
+    let Needs { needs } = serde_json::from_slice(payload).map_err(|error| error.to_string())?;
+    let unknown: Vec<_> = needs
+        .iter()
+        .filter(|need| !KNOWN.contains(&need.as_str()))
+        .map(|need| format!("{need:?}"))
+        .collect();
+    match unknown.is_empty() {
+        true => Ok(()),
+        false => Err(format!(
+            "it needs {}, which this version of ringfence does not know; use a newer one",
+            unknown.join(" and ")
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_not_known_is_named() {
+        check(br#"{"needs":["durable-writes"],"x":1}"#).unwrap();
+        let refused = check(br#"{"needs":["durable-writes","time-travel"]}"#).unwrap_err();
+        assert!(refused.contains(r#"needs "time-travel", "#), "{refused}");
+        check(br#"{"x":1}"#).expect_err("a version 2 without names");
+    }
+
+    #[test]
+    fn a_need_of_the_whole_pool_is_a_document_that_older_versions_refuse() {
+        let stored = |kind: &str| {
+            let record = DocumentRecord {
+                uuid: uuid::Uuid::from_u128(1),
+                kind: kind.to_owned(),
+                name: POOL_CREDENTIALS.to_owned(),
+                extents: Vec::new(),
+                body: Vec::new(),
+            };
+            let pages = super::super::store::encode_document(&record).unwrap();
+            let text = String::from_utf8_lossy(&pages[0]).into_owned();
+            (
+                pages[0][4],
+                text.contains(r#"{"needs":["pool-credentials"],"#),
+            )
+        };
+        assert_eq!(stored(NEED_KIND), (2, true));
+        assert_eq!(stored("domain"), (1, false));
+    }
+
+    /// What a ringfence that knows only version 1 can and cannot read.
+    #[test]
+    fn only_a_record_that_needs_something_has_another_version() {
+        let mut record: VolumeRecord = serde_json::from_value(serde_json::json!({
+            "uuid": uuid::Uuid::from_u128(1), "name": "v", "lun": 0, "naa": "3", "serial": "s",
+            "size_bytes": 4096, "block_size": 512, "persist": "aptpl", "region_bytes": 1 << 20,
+            "plexes": [], "keys": [], "keys_wanted": 1, "grants": {},
+        }))
+        .unwrap();
+        assert_eq!(
+            record.writes,
+            Writes::Cached,
+            "as it was before there was a choice"
+        );
+        let version = |record: &VolumeRecord| {
+            let pages = super::super::store::encode_volume(record).unwrap();
+            let text = String::from_utf8_lossy(&pages[0]).into_owned();
+            (pages[0][4], text.contains("needs"), text.contains("writes"))
+        };
+        assert_eq!(version(&record), (1, false, false));
+        let none = crate::Access::None;
+        record.grants.insert("iqn.x:vm*".into(), none);
+        assert_eq!(version(&record), (1, false, false), "a literal name");
+        record.prefix_grants.insert("iqn.x:vm".into(), none);
+        assert_eq!(version(&record), (2, true, false));
+        assert_eq!(record.needs(), ["prefix-grants"]);
+        record.prefix_grants.clear();
+        record.writes = Writes::Durable;
+        assert_eq!(version(&record), (2, true, true));
+        record.writes = Writes::Cached;
+        record.rolled_back = Some(Default::default());
+        assert_eq!(version(&record), (2, true, false));
+    }
+}

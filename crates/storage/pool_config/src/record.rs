@@ -1,0 +1,550 @@
+//! The records of a pool's configuration, as data.
+
+use pool_model::JobName;
+pub use pool_model::{DeviceRole, Persist, Writes};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::hidden::{StoreRecord, VerifyRecord};
+use super::snapshot::{OriginRecord, SnapshotRecord};
+use pool_device::label::CONFIG_OFFSET_BYTES;
+
+/// What an initiator may do with a volume. Ordered: `None < Ro < Rw`.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+#[serde(rename_all = "kebab-case")]
+pub enum Access {
+    /// The volume is not there for it.
+    #[default]
+    None,
+    /// Reads.
+    Ro,
+    /// Reads and writes.
+    Rw,
+}
+
+impl fmt::Display for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Access::None => "none",
+            Access::Ro => "ro",
+            Access::Rw => "rw",
+        })
+    }
+}
+
+/// Logical block size of a volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "u32", into = "u32")]
+pub enum BlockSize {
+    /// 512 bytes.
+    #[default]
+    B512,
+    /// 4,096 bytes.
+    B4096,
+}
+
+impl BlockSize {
+    /// The size in bytes.
+    pub const fn bytes(self) -> u32 {
+        match self {
+            BlockSize::B512 => 512,
+            BlockSize::B4096 => 4096,
+        }
+    }
+}
+
+impl From<BlockSize> for u32 {
+    fn from(size: BlockSize) -> u32 {
+        size.bytes()
+    }
+}
+
+impl TryFrom<u32> for BlockSize {
+    type Error = String;
+
+    fn try_from(bytes: u32) -> Result<Self, String> {
+        match bytes {
+            512 => Ok(BlockSize::B512),
+            4096 => Ok(BlockSize::B4096),
+            other => Err(format!(
+                "logical block size {other}: it must be 512 or 4096"
+            )),
+        }
+    }
+}
+
+/// The pool itself. One a pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolRecord {
+    /// Identity of the pool; also in every label.
+    pub uuid: Uuid,
+    /// Where the search for the next volume's LUN starts, so that a LUN is not reused at once.
+    pub next_lun: u16,
+    /// The pool was exported in order: the next import is no power cycle, and registrations made without APTPL stay.
+    #[serde(default)]
+    pub handover: bool,
+    /// The devices that a recovery on one server went on without. They may have newer writes than the pool.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub given_up: Vec<Uuid>,
+}
+
+/// A device of the pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceRecord {
+    /// Identity of the device; also in its label.
+    pub uuid: Uuid,
+    /// The operator's name for it.
+    pub name: String,
+    /// Where it was last opened.
+    pub path: String,
+    /// Size in bytes that ringfence uses.
+    pub size_bytes: u64,
+    /// First byte of the area that extents come from; a multiple of 1 MiB.
+    pub data_offset_bytes: u64,
+    /// Length of that area in bytes; a multiple of 1 MiB.
+    pub data_length_bytes: u64,
+    /// What it is for.
+    #[serde(default)]
+    pub role: DeviceRole,
+    /// It broke, or an operator said so: nothing on it is used until it is brought back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed: Option<String>,
+    /// Nothing new is put on it: it is being emptied, or has been and nobody has taken it into use again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub closed: bool,
+    /// The device that takes its place: when nothing is left on it, it leaves the pool. Only while it is `closed`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_by: Option<Uuid>,
+    /// The machine that it is in, if the pool is made of the local disks of several machines.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<String>,
+    /// Its machine is being removed from the pool. It stays `closed` although copies and keys are still on it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub released: bool,
+}
+
+impl DeviceRecord {
+    /// Length in bytes of the area for the configuration, which a device keeps when it grows.
+    pub fn config_length_bytes(&self) -> u64 {
+        self.data_offset_bytes.saturating_sub(CONFIG_OFFSET_BYTES)
+    }
+}
+
+/// A contiguous run of a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extent {
+    /// The device.
+    pub device: Uuid,
+    /// First byte on the device.
+    pub offset_bytes: u64,
+    /// Length in bytes.
+    pub length_bytes: u64,
+}
+
+impl Extent {
+    /// Whether the two have a byte in common.
+    pub fn overlaps(&self, other: &Extent) -> bool {
+        self.device == other.device
+            && self.offset_bytes < other.offset_bytes.saturating_add(other.length_bytes)
+            && other.offset_bytes < self.offset_bytes.saturating_add(self.length_bytes)
+    }
+}
+
+/// A replica of a volume's private region.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeysReplica {
+    /// Identity of the replica; also in its headers.
+    pub uuid: Uuid,
+    /// Where it is.
+    #[serde(flatten)]
+    pub extent: Extent,
+}
+
+/// How the columns of a plex make up its address space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", tag = "layout")]
+pub enum PlexLayout {
+    /// One column; its extents follow one another.
+    Linear,
+    /// Stripes: the first stripe unit is in the first column, the next in the next, round and round.
+    Striped {
+        /// Bytes in one column before the next one's turn; a power of two, 4 KiB to 16 MiB.
+        stripe_unit_bytes: u64,
+    },
+}
+
+/// A sequence of extents that follow one another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Column {
+    /// The extents in address order.
+    pub extents: Vec<Extent>,
+}
+
+/// Whether a plex takes part in the volume's I/O.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", tag = "state")]
+pub enum PlexState {
+    /// It does, where its regions are not stale.
+    #[default]
+    Attached,
+    /// It does not, and nothing in it is believed but what its stale bitmap leaves when it is attached again.
+    Detached {
+        /// Why, for people.
+        reason: String,
+    },
+}
+
+/// One complete copy of a volume's public region.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plex {
+    /// Identity of the plex.
+    pub uuid: Uuid,
+    /// How the columns combine.
+    #[serde(flatten)]
+    pub layout: PlexLayout,
+    /// The columns; one when linear.
+    pub columns: Vec<Column>,
+    /// Its intents of atomic writes and its region log, on a device of the plex.
+    pub log: Extent,
+    /// Whether it takes part.
+    #[serde(flatten)]
+    pub state: PlexState,
+    /// The plex that this one will take the place of; extents that are the same in both are shared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<Uuid>,
+}
+
+impl Plex {
+    /// Every extent of it, the log's included.
+    pub fn extents(&self) -> impl Iterator<Item = &Extent> {
+        self.columns
+            .iter()
+            .flat_map(|column| &column.extents)
+            .chain(std::iter::once(&self.log))
+    }
+
+    /// Whether any of it is on `device`.
+    pub fn is_on(&self, device: Uuid) -> bool {
+        self.extents().any(|extent| extent.device == device)
+    }
+
+    /// Whether it takes part.
+    pub fn is_attached(&self) -> bool {
+        self.state == PlexState::Attached
+    }
+}
+
+/// What a job is for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", tag = "kind")]
+pub enum JobKind {
+    /// One more plex.
+    AddMirror,
+    /// To other devices or another layout.
+    Migrate,
+    /// Away from a device that stays in the pool.
+    Evacuate {
+        /// The device.
+        device: Uuid,
+    },
+    /// From a device to another one that takes its place.
+    Replace {
+        /// The device that goes.
+        old: Uuid,
+        /// The device that comes.
+        new: Uuid,
+    },
+}
+
+impl JobKind {
+    /// The device that everything moves away from.
+    pub fn leaves(&self) -> Option<Uuid> {
+        match self {
+            Self::AddMirror | Self::Migrate => None,
+            Self::Evacuate { device } | Self::Replace { old: device, .. } => Some(*device),
+        }
+    }
+}
+
+impl From<&Job> for JobName {
+    fn from(job: &Job) -> Self {
+        match job.kind {
+            _ if job.repair => Self::Repair,
+            JobKind::AddMirror => Self::AddMirror,
+            JobKind::Migrate => Self::Migrate,
+            JobKind::Evacuate { .. } => Self::Evacuate,
+            JobKind::Replace { .. } => Self::Replace,
+        }
+    }
+}
+
+/// Work on a volume that survives restarts: plexes that are being filled, and what goes when they are.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Job {
+    /// Identity of the job.
+    pub uuid: Uuid,
+    /// What it is for.
+    #[serde(flatten)]
+    pub kind: JobKind,
+    /// Plexes that are being filled.
+    pub fresh: Vec<Uuid>,
+    /// Plexes that go when it is done.
+    pub retire: Vec<Uuid>,
+    /// Replicas of the private region (candidates in [`VolumeRecord::keys`]) that come.
+    #[serde(default)]
+    pub keys_fresh: Vec<Uuid>,
+    /// Replicas of the private region that go.
+    #[serde(default)]
+    pub keys_retire: Vec<Uuid>,
+    /// Bytes per second at most; `None` backs off by itself while clients are active.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rate_bytes_per_second: Option<u64>,
+    /// An operator paused it.
+    #[serde(default)]
+    pub paused: bool,
+    /// The pool started it to replace a lost copy. Its kind is [`JobKind::Evacuate`], as which an older version completes it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub repair: bool,
+    /// [`VolumeRecord::placement`] when it is done.
+    #[serde(default)]
+    pub placement: Vec<Uuid>,
+    /// [`VolumeRecord::keys_placement`] when it is done.
+    #[serde(default)]
+    pub keys_placement: Vec<Uuid>,
+}
+
+/// Why a volume waits for an operator: devices went back to an older state, and nothing else has its data.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RolledBack {
+    /// The devices.
+    pub devices: BTreeSet<Uuid>,
+    /// The configuration may have gone back with them, so that no plex is proven current.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub configuration: bool,
+    /// The devices did not go back: they came from a copy of the pool that was served separately.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub diverged: bool,
+}
+
+/// A volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeRecord {
+    /// Identity of the volume.
+    pub uuid: Uuid,
+    /// The operator's name for it.
+    pub name: String,
+    /// Logical unit number, 0 to 16383, for the life of the volume. A [store](Self::store) has a higher number.
+    pub lun: u16,
+    /// NAA designator (SPC-4 7.8.6.6) in hexadecimal digits. It is locally assigned (NAA=3h), unless it was kept from other
+    /// storage. A kept EUI-64 (SPC-4 7.8.6.5) has `eui.` before its digits.
+    pub naa: String,
+    /// Unit serial number, 1 to 64 ASCII characters.
+    pub serial: String,
+    /// Size of the public region in bytes; a multiple of 4096.
+    pub size_bytes: u64,
+    /// The bytes at the end of the public region that initiators do not see: a multiple of the block size, less than 4096.
+    #[serde(default, skip_serializing_if = "is_unpadded")]
+    pub padding_bytes: u64,
+    /// Logical block size.
+    pub block_size: BlockSize,
+    /// What survives a reboot.
+    pub persist: Persist,
+    /// When a write is answered.
+    #[serde(default, skip_serializing_if = "Writes::is_cached")]
+    pub writes: Writes,
+    /// Bytes of a region of the region log: a power of two, at least 1 MiB.
+    pub region_bytes: u64,
+    /// The copies of the public region, 1 to [`MAX_PLEXES`].
+    pub plexes: Vec<Plex>,
+    /// Where replicas of the private region (keys) may be; which of them count is in their own headers.
+    pub keys: Vec<KeysReplica>,
+    /// How many replicas of the private region there are to be.
+    pub keys_wanted: u8,
+    /// Devices that the data keeps to; empty for any.
+    #[serde(default)]
+    pub placement: Vec<Uuid>,
+    /// Devices that the private region is on where they can have it, an operator's choice.
+    #[serde(default)]
+    pub keys_placement: Vec<Uuid>,
+    /// Copies of the keys that look whole may be old, and nobody has chosen one since: the pool was recovered without a majority
+    /// of its configuration, or devices went back to an older state. It is not served.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keys_doubtful: bool,
+    /// Its data may be old. It is not served.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rolled_back: Option<RolledBack>,
+    /// Work under way.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<Job>,
+    /// Grants by initiator name; `*` is everyone not named, `domain:NAME` the members of a fence domain.
+    /// A `*` inside a name is an ordinary character here.
+    pub grants: BTreeMap<String, Access>,
+    /// Grants to all initiators whose names begin with a prefix, by that prefix without its `*`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub prefix_grants: BTreeMap<String, Access>,
+    /// What programs have noted about it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Set if it belongs to a tenant. [`VolumeRecord::lun`] is then only its number in the pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenancy: Option<super::Tenancy>,
+    /// Its rate limits.
+    #[serde(default, skip_serializing_if = "super::Limits::is_empty")]
+    pub limits: super::Limits,
+    /// Its snapshots, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub snapshots: Vec<SnapshotRecord>,
+    /// The snapshot that it is being rolled back to. Its data is not served meanwhile.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restoring: Option<Uuid>,
+    /// Set while it is a view, or a clone that is not filled yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<OriginRecord>,
+    /// It was created for an image that has not arrived whole. Its data is not served, and it is deleted if the transfer ends.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub incomplete: bool,
+    /// Set if its copies are compared regularly.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify: Option<VerifyRecord>,
+    /// Set if it is a store of another volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store: Option<StoreRecord>,
+}
+
+fn is_unpadded(padding_bytes: &u64) -> bool {
+    *padding_bytes == 0
+}
+
+/// A record whose content is not the pool's business. In the configuration it is this as JSON on one line, a newline, and
+/// the content.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DocumentRecord {
+    /// Identity of the document.
+    pub uuid: Uuid,
+    /// What it is, such as `domain`.
+    pub kind: String,
+    /// Its name, unique in its kind.
+    pub name: String,
+    /// What it has on devices: the quorum region first. Nobody else gets these.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub extents: Vec<Extent>,
+    /// The content, at most [`MAX_DOCUMENT_BYTES`].
+    #[serde(skip)]
+    pub body: Vec<u8>,
+}
+
+/// Most bytes of a document's content.
+pub const MAX_DOCUMENT_BYTES: usize = 2 << 20;
+
+/// Most plexes of a volume, those that a job is filling included.
+pub const MAX_PLEXES: usize = 8;
+
+/// What marks an EUI-64 in [`VolumeRecord::naa`].
+const EUI_PREFIX: &str = "eui.";
+
+impl VolumeRecord {
+    /// The tenant that owns it. `None` stands for the provider.
+    pub fn tenant(&self) -> Option<&str> {
+        iscsi_name::tenant::of(&self.name)
+    }
+
+    /// The LUN at which initiators find it, in the target of its owner.
+    pub fn public_lun(&self) -> u16 {
+        self.tenancy.map_or(self.lun, |tenancy| tenancy.lun)
+    }
+
+    /// Every extent of every region; one that two plexes share comes twice.
+    pub fn extents(&self) -> impl Iterator<Item = &Extent> {
+        self.plexes
+            .iter()
+            .flat_map(Plex::extents)
+            .chain(self.keys.iter().map(|replica| &replica.extent))
+    }
+
+    /// What `initiator` may do: its own grant, else that of its longest prefix, else that of `*`, else nothing. The record does
+    /// not know the members of fence domains.
+    pub fn access_of(&self, initiator: &str) -> Access {
+        let own = self.grants.get(initiator).copied();
+        own.or_else(|| self.prefix_grant(initiator).map(|(_, access)| access))
+            .or_else(|| self.grants.get("*").copied())
+            .unwrap_or_default()
+    }
+
+    /// The longest prefix of `name` that has a grant, and that grant.
+    pub fn prefix_grant(&self, name: &str) -> Option<(&str, Access)> {
+        // Of two prefixes of one name, the longer one sorts later.
+        let mut prefixes = self.prefix_grants.iter().rev();
+        let (prefix, access) = prefixes.find(|(prefix, _)| name.starts_with(prefix.as_str()))?;
+        Some((prefix, *access))
+    }
+
+    /// The grants whose names look like patterns but match only an initiator of exactly that name.
+    pub fn literal_patterns(&self) -> impl Iterator<Item = (&str, Access)> {
+        let grants = self.grants.iter();
+        let patterns = grants.filter(|(name, _)| *name != "*" && name.contains('*'));
+        patterns.map(|(name, access)| (name.as_str(), *access))
+    }
+
+    /// Whether it has an EUI-64 in place of an NAA designator. udev and multipath would prefer an NAA designator, so it has not
+    /// both.
+    pub fn has_eui(&self) -> bool {
+        self.naa.starts_with(EUI_PREFIX)
+    }
+
+    /// The hexadecimal digits of its designator.
+    pub fn designator_digits(&self) -> &str {
+        self.naa.strip_prefix(EUI_PREFIX).unwrap_or(&self.naa)
+    }
+
+    /// Its designator as operators and programs see it: `0x` or `eui.`, and the digits.
+    pub fn designator_text(&self) -> String {
+        let prefix = if self.has_eui() { "" } else { "0x" };
+        format!("{prefix}{}", self.naa)
+    }
+
+    /// The DESIGNATOR TYPE (SPC-4 7.8.6.1) and the bytes of its designator. `None` if the stored text is not hexadecimal.
+    pub fn designator(&self) -> Option<(u8, Vec<u8>)> {
+        let digits = self.designator_digits();
+        let bytes = u128::from_str_radix(digits, 16).ok()?.to_be_bytes();
+        let bytes = bytes[bytes.len().checked_sub(digits.len() / 2)?..].to_vec();
+        Some((if self.has_eui() { 2 } else { 3 }, bytes))
+    }
+
+    /// Whether it has an NAA designator or a serial number that ringfence would not have given it.
+    pub fn has_foreign_identity(&self) -> bool {
+        !self.naa.starts_with('3') || !self.serial.bytes().all(|byte| byte.is_ascii_alphanumeric())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pool_device::label::Areas;
+
+    #[test]
+    fn a_device_that_grew_has_the_room_for_the_configuration_that_it_had() {
+        let areas = Areas::of(1 << 30).unwrap();
+        let mut record = DeviceRecord {
+            uuid: Uuid::nil(),
+            name: "d".into(),
+            path: "/d".into(),
+            size_bytes: 1 << 30,
+            data_offset_bytes: areas.data_offset_bytes,
+            data_length_bytes: areas.data_length_bytes,
+            role: DeviceRole::Data,
+            failed: None,
+            closed: false,
+            replaced_by: None,
+            released: false,
+            machine: None,
+        };
+        assert_eq!(record.config_length_bytes(), areas.config_length_bytes);
+        record.size_bytes = 1 << 40;
+        assert_eq!(record.config_length_bytes(), areas.config_length_bytes);
+    }
+}

@@ -1,0 +1,84 @@
+//! The settings of automatic repair, and what it remembers over restarts.
+//!
+//! They are a document, which an older version leaves as it is. So a pool that has them still opens there.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+pub use pool_model::repair::RepairAfter;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{Config, DocumentRecord};
+use pool_device::fresh_uuid::fresh_uuid;
+
+const KIND: &str = "repair";
+const NAME: &str = "pool";
+
+/// The content of the document.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RepairRecord {
+    /// When copies are rebuilt.
+    pub after: RepairAfter,
+    /// When an operator suspended repair, in seconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub suspended_at_s: Option<i64>,
+    /// Volumes whose repair an operator cancelled.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub cancelled: BTreeSet<Uuid>,
+    /// For how many seconds devices were seen to be failed or missing. Durations need no agreement between the clocks of heads.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub down_s: BTreeMap<Uuid, u64>,
+}
+
+impl RepairRecord {
+    /// Whether a document is the one of repair.
+    pub fn is_document(document: &DocumentRecord) -> bool {
+        document.kind == KIND && document.name == NAME
+    }
+
+    /// The record of a pool. One that cannot be read counts as unset, so nothing is rebuilt and the operator is told.
+    pub fn of(config: &Config) -> RepairRecord {
+        let document = config.documents.values().find(|d| Self::is_document(d));
+        let read = document.and_then(|document| serde_json::from_slice(&document.body).ok());
+        read.unwrap_or_default()
+    }
+
+    /// The document that replaces the one of `config`.
+    pub fn document(&self, config: Option<&Config>) -> DocumentRecord {
+        let mut documents = config.into_iter().flat_map(|c| c.documents.values());
+        let old = documents.find(|document| Self::is_document(document));
+        DocumentRecord {
+            uuid: old.map_or_else(fresh_uuid, |old| old.uuid),
+            kind: KIND.to_owned(),
+            name: NAME.to_owned(),
+            extents: Vec::new(),
+            // Numbers and identities always serialize.
+            body: serde_json::to_vec(self).unwrap_or_default(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_form() {
+        let mut record = RepairRecord {
+            after: RepairAfter::NEW_POOL,
+            ..RepairRecord::default()
+        };
+        assert_eq!(record.document(None).body, br#"{"after":{"seconds":600}}"#);
+        record.after = RepairAfter::Never;
+        record.suspended_at_s = Some(7);
+        record.cancelled.insert(Uuid::nil());
+        record.down_s.insert(Uuid::nil(), 60);
+        let nil = Uuid::nil();
+        let text = format!(
+            r#"{{"after":"never","suspended_at_s":7,"cancelled":["{nil}"],"down_s":{{"{nil}":60}}}}"#
+        );
+        assert_eq!(record.document(None).body, text.as_bytes());
+        assert_eq!(serde_json::from_str::<RepairRecord>(&text).unwrap(), record);
+    }
+}

@@ -1,0 +1,201 @@
+//! What a volume's record says of its snapshots, and of the snapshot that it is a clone or a view of.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::VolumeRecord;
+
+/// Whether a snapshot can be read, and if not, why. All words have one length, so that a full configuration can record a loss.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotState {
+    /// It can be read.
+    #[serde(rename = "good")]
+    Good,
+    /// Lost: its store was full.
+    #[serde(rename = "full")]
+    NoRoom,
+    /// Lost: its store failed, or old data could not be read from the volume.
+    #[serde(rename = "fail")]
+    Failed,
+    /// Lost: its store is damaged.
+    #[serde(rename = "harm")]
+    Damaged,
+    /// Lost: the volume, its store or the configuration may have gone back to an older state.
+    #[serde(rename = "back")]
+    WentBack,
+}
+
+impl SnapshotState {
+    /// Why the snapshot is lost, in words. `None` if it is not.
+    pub fn loss(self) -> Option<&'static str> {
+        match self {
+            Self::Good => None,
+            Self::NoRoom => Some("there was no room for the old data of a write"),
+            Self::Failed => Some("the old data of a write could not be saved"),
+            Self::Damaged => Some("its snapshot store is damaged"),
+            Self::WentBack => {
+                Some("the pool was recovered, or a device went back to an older state")
+            }
+        }
+    }
+}
+
+/// A snapshot of one volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotRecord {
+    /// Identity of the snapshot.
+    pub uuid: Uuid,
+    /// The operator's name for it, unique in its volume.
+    pub name: String,
+    /// Later snapshots of the volume have higher ones. The store tags saved chunks with it.
+    pub generation: u32,
+    /// When it was taken, in milliseconds since 1970.
+    pub time_ms: i64,
+    /// The size of the volume then.
+    pub size_bytes: u64,
+    /// Shared by the snapshots of several volumes that were taken at one instant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<Uuid>,
+    /// The store keeps room for all of its data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reserved: bool,
+    /// Whether it can be read.
+    pub state: SnapshotState,
+    /// The clones and views that read from it, by their UUIDs.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub readers: BTreeMap<Uuid, Reader>,
+    /// The operator holds it, so it is not deleted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub held: bool,
+    /// The next increment of a backup builds on it, so no schedule deletes it. An older version ignores this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub last_sent: bool,
+}
+
+impl SnapshotRecord {
+    /// Whether it can be read.
+    pub fn is_good(&self) -> bool {
+        self.state == SnapshotState::Good
+    }
+}
+
+/// A volume that reads from a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Reader {
+    /// A read-only view.
+    View,
+    /// A clone that is not filled yet. The pool keeps room for the snapshot's data meanwhile.
+    Clone,
+    /// The same without that room.
+    UnreservedClone,
+}
+
+/// Where a clone or a view gets the data that it does not have itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OriginRecord {
+    /// Identity of the job that fills a clone.
+    pub uuid: Uuid,
+    /// The snapshot. `None` if it was deleted by force: the rest of the clone is filled with zeroes.
+    pub source: Option<Source>,
+    /// The size of a view, or the size that a clone was created with. Beyond the end of the snapshot it has zeroes.
+    pub size_bytes: u64,
+    /// It is a view: it is never filled and takes no writes. [`VolumeRecord::size_bytes`] is the smallest possible.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_view: bool,
+    /// The clone's map of filled chunks has been created and formatted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_map: bool,
+    /// The clone's data may be older than that map.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub went_back: bool,
+    /// An operator paused the job.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
+    /// The job's limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rate_bytes_per_second: Option<u64>,
+}
+
+/// A snapshot of another volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    /// The volume.
+    pub volume: Uuid,
+    /// Its snapshot.
+    pub snapshot: Uuid,
+}
+
+impl VolumeRecord {
+    /// The snapshot with this name.
+    pub fn snapshot(&self, name: &str) -> Option<&SnapshotRecord> {
+        self.snapshots.iter().find(|it| it.name == name)
+    }
+
+    /// The snapshots that can be read, oldest first.
+    pub fn good_snapshots(&self) -> impl Iterator<Item = &SnapshotRecord> {
+        self.snapshots.iter().filter(|it| it.is_good())
+    }
+
+    /// The snapshot that the volume is being rolled back to.
+    pub fn rollback_source(&self) -> Option<&SnapshotRecord> {
+        self.snapshots
+            .iter()
+            .find(|it| Some(it.uuid) == self.restoring)
+    }
+
+    /// The snapshot with this UUID.
+    pub fn snapshot_with(&self, uuid: Uuid) -> Option<&SnapshotRecord> {
+        self.snapshots.iter().find(|it| it.uuid == uuid)
+    }
+
+    /// Whether it is a read-only view of a snapshot.
+    pub fn is_view(&self) -> bool {
+        self.origin.as_ref().is_some_and(|origin| origin.is_view)
+    }
+
+    /// Its origin, if it is a clone that is not filled yet.
+    pub fn filling(&self) -> Option<&OriginRecord> {
+        self.origin.as_ref().filter(|origin| !origin.is_view)
+    }
+
+    /// The size that initiators see.
+    pub fn capacity_bytes(&self) -> u64 {
+        let view = self.origin.as_ref().filter(|origin| origin.is_view);
+        let padded_bytes = view.map_or(self.size_bytes, |view| view.size_bytes);
+        padded_bytes.saturating_sub(self.padding_bytes)
+    }
+
+    /// Gives up the snapshots, the map of a clone and the checksums, because this volume may have gone back to an older state.
+    pub fn distrust_stores(&mut self) {
+        for snapshot in self.snapshots.iter_mut().filter(|it| it.is_good()) {
+            snapshot.state = SnapshotState::WentBack;
+        }
+        if let Some(store) = &mut self.store {
+            store.went_back = true;
+        }
+        if let Some(origin) = self.origin.as_mut().filter(|origin| !origin.is_view) {
+            origin.went_back = true;
+        }
+        // The import may have been completed since, so the volume must not be deleted.
+        self.incomplete = false;
+        if let Some(verify) = &mut self.verify {
+            verify.epoch += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::SnapshotState::*;
+
+    #[test]
+    fn a_loss_does_not_lengthen_the_record() {
+        let length = |state| serde_json::to_vec(&state).unwrap().len();
+        for state in [NoRoom, Failed, Damaged, WentBack] {
+            assert_eq!(length(state), length(Good), "{state:?}");
+        }
+    }
+}

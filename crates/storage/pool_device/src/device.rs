@@ -1,0 +1,568 @@
+//! A device of a pool: a [`BlockDevice`] with its identity, its health, and flushes that many callers share.
+//!
+//! **Failed devices.** After a flush that failed, or [`Device::fail`], every operation fails at once: the kernel reports
+//! a lost write only once. [`Device::bring_online`] puts a newly opened block device in the place of the old one; the
+//! [`Device::incarnation`] counts that. **A flush makes durable only what was written in the same incarnation.** Whoever
+//! flushes later than it writes keeps the incarnation of the writes and uses [`Device::flush_since`].
+//!
+//! **Operations that were given up.** A future that is dropped before it ends leaves its operation running: what it was
+//! to write may still land. [`Device::abandoned`] tells whether there is any, of earlier incarnations too. A flush that was
+//! given up holds up those that follow until it has ended; if it failed, they fail, and the device with them.
+
+use std::future::Future;
+use std::io;
+use std::pin::Pin;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use bytes::{Bytes, BytesMut};
+use event_listener::Event;
+use figures::{Figures, Kind, PerThread};
+use parking_lot::Mutex;
+use pin_project_lite::pin_project;
+use uuid::Uuid;
+
+use crate::error::{Outage, VolumeError};
+use crate::lease::Lease;
+use block::{Allocation, Batched, BlockDevice, Clock, GroupFlush};
+
+mod condition;
+mod counting;
+mod flush;
+mod health;
+mod identity;
+mod in_use;
+mod labels;
+mod machine;
+mod probes;
+
+use counting::Activity;
+use health::ErrorCounters;
+pub use health::{DeviceErrors, DeviceHealth};
+use identity::Expected;
+pub use identity::{diverged, rolled_back};
+use in_use::InUse;
+pub use labels::{erase_label, read_label, write_label};
+pub use probes::DeviceTrouble;
+use probes::Probes;
+
+/// A device of a pool. Whoever has it keeps it through failure and return.
+pub struct Device<D> {
+    uuid: Uuid,
+    name: String,
+    path: ArcSwap<String>,
+    clock: Clock,
+    opened: ArcSwap<Opened<D>>,
+    /// Earlier incarnations that may still have operations in flight.
+    retired: Mutex<Vec<Arc<D>>>,
+    errors: ErrorCounters,
+    last_error: ArcSwapOption<(Duration, String)>,
+    /// Notified when it fails.
+    failing: Event,
+    in_use: InUse,
+    done: PerThread,
+    /// What it must contain, once it is in a pool.
+    expected: OnceLock<Arc<Expected>>,
+    lease: OnceLock<Arc<Lease>>,
+}
+
+/// One incarnation.
+struct Opened<D> {
+    incarnation: u64,
+    inner: Arc<D>,
+    /// Of all who wait for a flush one at a time is an operation of `inner`. The others can leave without having given anything
+    /// up on it, which would hold up repairs.
+    flushes: GroupFlush,
+    failed: OnceLock<String>,
+    is_disconnected: AtomicBool,
+    activity: Activity,
+    probes: Mutex<Probes>,
+}
+
+impl<D> Opened<D> {
+    fn new(incarnation: u64, inner: Arc<D>) -> Self {
+        Opened {
+            incarnation,
+            inner,
+            flushes: GroupFlush::default(),
+            failed: OnceLock::new(),
+            is_disconnected: AtomicBool::new(false),
+            activity: Activity::default(),
+            probes: Mutex::default(),
+        }
+    }
+
+    /// The first reason stays.
+    fn fail(&self, reason: String) {
+        self.failed.get_or_init(|| reason);
+    }
+}
+
+pin_project! {
+    /// See [`Device::timed`]. (Not an async block, which would have room for the operation twice.)
+    struct Timed<'a, D, F> {
+        #[pin]
+        operation: F,
+        device: &'a Device<D>,
+        kind: Kind,
+        bytes: u64,
+        began: Option<Duration>,
+    }
+}
+
+impl<D: BlockDevice, F: Future> Future for Timed<'_, D, F> {
+    type Output = F::Output;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let this = self.project();
+        if !figures::COUNTED {
+            return this.operation.poll(context);
+        }
+        let device = *this.device;
+        let began = *this.began.get_or_insert_with(|| device.clock.now());
+        let polled = this.operation.poll(context);
+        if polled.is_ready() {
+            let took = device.clock.now().saturating_sub(began);
+            device.done.own().done(*this.kind, *this.bytes, took);
+        }
+        polled
+    }
+}
+
+impl<D: BlockDevice> Device<D> {
+    /// Wraps `inner` under its identity in the pool.
+    pub fn new(uuid: Uuid, name: String, path: String, inner: Arc<D>, clock: Clock) -> Self {
+        Device {
+            uuid,
+            name,
+            path: ArcSwap::from_pointee(path),
+            clock,
+            opened: ArcSwap::from_pointee(Opened::new(1, inner)),
+            retired: Mutex::default(),
+            errors: ErrorCounters::default(),
+            last_error: ArcSwapOption::empty(),
+            failing: Event::new(),
+            in_use: InUse::default(),
+            done: PerThread::default(),
+            expected: OnceLock::new(),
+            lease: OnceLock::new(),
+        }
+    }
+
+    /// Identity of the device.
+    pub fn uuid(&self) -> Uuid {
+        self.uuid
+    }
+
+    /// The operator's name for it.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Where it was opened last.
+    pub fn path(&self) -> String {
+        String::clone(&self.path.load())
+    }
+
+    /// Size in bytes.
+    pub fn size_bytes(&self) -> u64 {
+        self.opened.load().inner.size_bytes()
+    }
+
+    /// Alignment in bytes of offsets, lengths and buffer addresses.
+    pub fn alignment_bytes(&self) -> usize {
+        self.opened.load().inner.alignment_bytes()
+    }
+
+    /// Whether it is used.
+    pub fn health(&self) -> DeviceHealth {
+        match self.opened.load().failed.get() {
+            None => DeviceHealth::Online,
+            Some(reason) => DeviceHealth::Failed {
+                reason: reason.clone(),
+            },
+        }
+    }
+
+    /// Whether operations are tried at all.
+    pub fn is_online(&self) -> bool {
+        self.opened.load().failed.get().is_none()
+    }
+
+    /// What has gone wrong since the daemon started; it survives [`Device::bring_online`].
+    pub fn errors(&self) -> DeviceErrors {
+        self.errors.read()
+    }
+
+    /// What has been done on it since the daemon started, errors included; it survives [`Device::bring_online`].
+    pub fn figures(&self) -> Figures {
+        let mut figures = self.done.read();
+        let errors = self.errors();
+        figures.of_mut(Kind::Read).errors = errors.reads;
+        figures.of_mut(Kind::Write).errors = errors.writes;
+        figures.of_mut(Kind::Flush).errors = errors.flushes;
+        figures.of_mut(Kind::Other).errors = errors.hangs;
+        figures
+    }
+
+    /// Operations that have not ended, through earlier incarnations too.
+    pub fn in_flight(&self) -> u64 {
+        Self::unfinished(&self.retired.lock()) + self.opened.load().inner.in_flight()
+    }
+
+    /// Counts an operation of `bytes` with the time that it takes.
+    fn timed<F: Future>(&self, kind: Kind, bytes: usize, operation: F) -> Timed<'_, D, F> {
+        Timed {
+            operation,
+            device: self,
+            kind,
+            bytes: bytes as u64,
+            began: None,
+        }
+    }
+
+    /// The last thing that went wrong, in words, and how long ago.
+    pub fn last_error(&self) -> Option<(String, Duration)> {
+        let last = self.last_error.load_full()?;
+        Some((last.1.clone(), self.clock.now().saturating_sub(last.0)))
+    }
+
+    fn note(&self, counter: &AtomicU64, what: String) {
+        ErrorCounters::count(counter);
+        self.last_error
+            .store(Some(Arc::new((self.clock.now(), what))));
+    }
+
+    /// Takes the device out of use: operations that begin later fail at once, with `reason` when there was none
+    /// before. Operations in flight go on.
+    pub fn fail(&self, reason: impl Into<String>) {
+        self.opened.load().fail(reason.into());
+        self.failing.notify(usize::MAX);
+    }
+
+    /// For a device that leaves its pool: whoever still has it begins nothing more on it, and does not keep others from opening
+    /// what is below, once the operations in flight have ended.
+    pub fn leave(&self, reason: &str) {
+        self.fail(reason);
+        self.opened.load().inner.close();
+    }
+
+    /// Closes the block device below a failed device, so that it can be opened anew ([`Device::bring_online`]).
+    ///
+    /// # Errors
+    /// The number of operations that have not ended, abandoned ones included; at least 1 when the device has not failed.
+    pub fn release(&self) -> Result<(), u64> {
+        let retired = self.retired.lock();
+        let opened = self.opened.load();
+        let unfinished = Self::unfinished(&retired) + opened.inner.in_flight();
+        if opened.failed.get().is_none() || unfinished > 0 {
+            return Err(unfinished.max(1));
+        }
+        opened.inner.close();
+        Ok(())
+    }
+
+    /// Puts a newly opened block device in the place of the one that failed. The caller has made sure that it is the
+    /// same medium (its label). What was written before and not flushed must be taken for lost.
+    pub fn bring_online(&self, inner: Arc<D>, path: String) {
+        if let Some(expected) = self.expected.get() {
+            inner.check_after_reconnect(expected.clone());
+        }
+        let mut retired = self.retired.lock();
+        let old = self.opened.load_full();
+        retired.retain(|inner| inner.in_flight() > 0);
+        retired.push(old.inner.clone());
+        self.opened
+            .store(Arc::new(Opened::new(old.incarnation + 1, inner)));
+        self.path.store(Arc::new(path));
+    }
+
+    fn unfinished(retired: &[Arc<D>]) -> u64 {
+        retired.iter().map(|inner| inner.in_flight()).sum()
+    }
+
+    /// See [`BlockDevice::never_block`]; for the present opening.
+    pub fn never_block(&self) {
+        self.opened.load().inner.never_block();
+    }
+
+    /// Number of the opening, from 1. See the module's text.
+    pub fn incarnation(&self) -> u64 {
+        self.opened.load().incarnation
+    }
+
+    /// Operations whose futures were dropped, and all that are still in flight through an earlier incarnation: as long
+    /// as there are any, something may land that nobody waits for. Never too small.
+    pub fn abandoned(&self) -> u64 {
+        let mut retired = self.retired.lock();
+        retired.retain(|inner| inner.in_flight() > 0);
+        Self::unfinished(&retired) + self.opened.load().inner.abandoned()
+    }
+
+    /// Notes that a client uses the device.
+    pub fn note_client(&self) {
+        self.in_use.note();
+    }
+
+    /// Another number than before when a client has used the device since anybody asked last.
+    pub fn client_uses(&self) -> u64 {
+        self.in_use.ask()
+    }
+
+    /// The clock of its pool.
+    pub fn clock(&self) -> &Clock {
+        &self.clock
+    }
+
+    /// Runs `operation` for at most `limit`; `None` when it was given up, which is counted as a
+    /// hang. The operation is then abandoned: see [`Device::abandoned`].
+    pub async fn within<T>(
+        &self,
+        limit: Duration,
+        operation: impl Future<Output = T>,
+    ) -> Option<T> {
+        let result = self.clock.at_most(limit, operation).await;
+        if result.is_none() {
+            self.count_hang();
+        }
+        result
+    }
+
+    /// As [`Device::within`], with an error that tells what was given up.
+    ///
+    /// # Errors
+    /// [`VolumeError::Device`] of the kind `TimedOut`: see [`VolumeError::is_hang`].
+    pub async fn in_time<T>(
+        &self,
+        limit: Duration,
+        name: &'static str,
+        operation: impl Future<Output = T>,
+    ) -> Result<T, VolumeError> {
+        let result = self.within(limit, operation).await;
+        result.ok_or_else(|| VolumeError::hang(self.name.clone(), name, limit))
+    }
+
+    /// Runs `operation` until the device is failed ([`Device::fail`]), which ends the waiting for one that hangs.
+    ///
+    /// # Errors
+    /// [`VolumeError::Device`] as for [`Device::in_time`]: the operation is abandoned.
+    pub async fn while_online<T>(
+        &self,
+        name: &'static str,
+        operation: impl Future<Output = T>,
+    ) -> Result<T, VolumeError> {
+        let done = async { Ok(operation.await) };
+        let failed = async {
+            let incarnation = self.incarnation();
+            loop {
+                let listener = self.failing.listen();
+                if !self.is_online() || self.incarnation() != incarnation {
+                    self.count_hang();
+                    let problem = "the device was failed before it answered";
+                    return Err(self.error(name, io::Error::new(io::ErrorKind::TimedOut, problem)));
+                }
+                listener.await;
+            }
+        };
+        futures_lite::future::or(done, failed).await
+    }
+
+    /// Counts an operation that its caller gives up.
+    pub fn count_hang(&self) {
+        self.note(&self.errors.hangs, "no answer in time".into());
+    }
+
+    /// The incarnation to be used, unless it has failed. Counted: a thread has only a few guards that are not, and an
+    /// operation that waits would keep one of them.
+    fn opened(&self, operation: &'static str) -> Result<Arc<Opened<D>>, VolumeError> {
+        let opened = self.opened.load_full();
+        match opened.failed.get() {
+            None => {}
+            Some(reason) => {
+                let source = io::Error::other(Outage(format!("the device has failed: {reason}")));
+                return Err(self.error(operation, source));
+            }
+        }
+        Ok(opened)
+    }
+
+    /// Reads `buf`'s length from `offset_bytes`.
+    ///
+    /// # Errors
+    /// [`VolumeError::Device`].
+    pub async fn read(
+        &self,
+        offset_bytes: u64,
+        buf: BytesMut,
+    ) -> (Result<(), VolumeError>, BytesMut) {
+        let opened = match self.opened("read") {
+            Ok(opened) => opened,
+            Err(error) => return (Err(error), buf),
+        };
+        let length_bytes = buf.len();
+        let reading = opened.inner.read(offset_bytes, buf);
+        let (result, buf) = self.timed(Kind::Read, length_bytes, reading).await;
+        let result = result.map_err(|source| {
+            self.note(&self.errors.reads, format!("read: {source}"));
+            if source.kind() == io::ErrorKind::UnexpectedEof {
+                // What is gone would read as zeroes as soon as a write made the file longer again.
+                self.fail("it has become shorter than it was");
+            }
+            self.transfer_failure(&opened, "read", source)
+        });
+        (result, buf)
+    }
+
+    /// Writes `data` at `offset_bytes`.
+    ///
+    /// # Errors
+    /// [`VolumeError::Device`].
+    pub async fn write(&self, offset_bytes: u64, data: Bytes) -> Result<(), VolumeError> {
+        let opened = self.opened("write")?;
+        let length_bytes = data.len();
+        let writing = opened.inner.write(offset_bytes, data);
+        let result = self.timed(Kind::Write, length_bytes, writing).await;
+        self.written(&opened, result)
+    }
+
+    /// As [`Device::write`], for data that is flushed right after: see [`BlockDevice::write_past_cache`].
+    ///
+    /// # Errors
+    /// [`VolumeError::Device`].
+    pub async fn write_past_cache(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+    ) -> Result<(), VolumeError> {
+        let opened = self.opened("write")?;
+        let length_bytes = data.len();
+        let writing = opened.inner.write_past_cache(offset_bytes, data);
+        let result = self.timed(Kind::Write, length_bytes, writing).await;
+        self.written(&opened, result)
+    }
+
+    fn written(&self, opened: &Opened<D>, result: io::Result<()>) -> Result<(), VolumeError> {
+        opened.activity.note_write();
+        result.map_err(|source| {
+            self.note(&self.errors.writes, format!("write: {source}"));
+            self.transfer_failure(opened, "write", source)
+        })
+    }
+
+    /// What it is opened as, for what is no operation of the pool's: errors are the caller's alone, and not counted. `None`
+    /// when it has failed.
+    pub fn bare(&self) -> Option<Arc<D>> {
+        let opened = self.opened.load();
+        let is_online = opened.failed.get().is_none();
+        is_online.then(|| opened.inner.clone())
+    }
+
+    /// See [`BlockDevice::answers_now`]. It does not change: how a device is used is said once.
+    pub fn answers_now(&self) -> bool {
+        self.opened.load().inner.answers_now()
+    }
+
+    /// See [`BlockDevice::read_now`]: `false` also when the device has failed.
+    pub fn read_now(&self, offset_bytes: u64, buf: &mut [u8]) -> bool {
+        let opened = self.opened.load();
+        let done = opened.failed.get().is_none() && opened.inner.read_now(offset_bytes, buf);
+        if done {
+            self.done.own().cached(Kind::Read, buf.len() as u64);
+        }
+        done
+    }
+
+    /// See [`BlockDevice::write_now`]: `false` also when the device has failed.
+    pub fn write_now(&self, offset_bytes: u64, data: &[u8]) -> bool {
+        let opened = self.opened.load();
+        let done = opened.failed.get().is_none() && opened.inner.write_now(offset_bytes, data);
+        if done {
+            opened.activity.note_write();
+            self.done.own().cached(Kind::Write, data.len() as u64);
+        }
+        done
+    }
+
+    /// See [`BlockDevice::batch_now`]: nothing is done when the device has failed.
+    pub fn batch_now(&self, batch: &mut [Batched<'_>]) {
+        let opened = self.opened.load();
+        if opened.failed.get().is_some() {
+            return;
+        }
+        opened.inner.batch_now(batch);
+        let counters = self.done.own();
+        for one in batch.iter().filter(|one| *one.is_done) {
+            let kind = if one.writes() {
+                opened.activity.note_write();
+                Kind::Write
+            } else {
+                Kind::Read
+            };
+            counters.cached(kind, one.length_bytes() as u64);
+        }
+    }
+
+    /// Makes the range read as zeroes (see [`BlockDevice::write_zeroes`]).
+    ///
+    /// # Errors
+    /// [`VolumeError::Device`].
+    pub async fn write_zeroes(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+        deallocate: bool,
+    ) -> Result<(), VolumeError> {
+        let opened = self.opened("write zeroes")?;
+        let inner = &opened.inner;
+        let zeroing = inner.write_zeroes(offset_bytes, length_bytes, deallocate);
+        let result = self.timed(Kind::Other, 0, zeroing).await;
+        opened.activity.note_write();
+        result.map_err(|source| {
+            self.note(&self.errors.writes, format!("write zeroes: {source}"));
+            self.failure(&opened, "write zeroes", source)
+        })
+    }
+
+    /// Gives space back that nobody needs (see [`BlockDevice::discard`]).
+    ///
+    /// # Errors
+    /// [`VolumeError::Device`].
+    pub async fn discard(&self, offset_bytes: u64, length_bytes: u64) -> Result<(), VolumeError> {
+        let opened = self.opened("discard")?;
+        let discarding = opened.inner.discard(offset_bytes, length_bytes);
+        let result = self.timed(Kind::Other, 0, discarding).await;
+        result.map_err(|source| self.failure(&opened, "discard", source))
+    }
+
+    /// See [`BlockDevice::allocation`].
+    ///
+    /// # Errors
+    /// [`VolumeError::Device`].
+    pub async fn allocation(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+    ) -> Result<Allocation, VolumeError> {
+        let opened = self.opened("allocation")?;
+        opened
+            .inner
+            .allocation(offset_bytes, length_bytes)
+            .await
+            .map_err(|source| self.failure(&opened, "allocation", source))
+    }
+
+    fn error(&self, operation: &'static str, source: io::Error) -> VolumeError {
+        VolumeError::Device {
+            device: self.name.clone(),
+            operation,
+            source,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

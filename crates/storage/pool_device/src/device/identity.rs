@@ -1,0 +1,210 @@
+//! Whether a device is still the disk that was opened, and not an older state of it or a copy that was served elsewhere.
+//!
+//! A device that reconnects runs the check itself ([`ContentCheck`]). The others can change unnoticed, so all are also checked
+//! before each write of their mark and counter ([`Device::verify`]).
+
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use bytes::BytesMut;
+use futures_lite::future::zip;
+use uuid::Uuid;
+
+use super::{Device, Opened};
+use crate::counter::{
+    self, COUNTER_BYTES, COUNTER_OFFSET_BYTES, DIVERGED, ROLLED_BACK, Recorded, Slots,
+};
+use crate::error::VolumeError;
+use crate::label::{self, LABEL_AREA_BYTES, LabelError};
+use block::Disconnected;
+use block::{BlockDevice, Changed, ContentCheck, IO_ALIGNMENT_BYTES, aligned_buffer};
+
+/// What a device must contain.
+#[derive(Debug)]
+pub(super) struct Expected {
+    pub(super) pool: Uuid,
+    device: Uuid,
+    /// The least value of its counter.
+    pub(super) floor: AtomicU64,
+    /// The history that it must have.
+    history: OnceLock<Arc<Recorded>>,
+    /// It has left its pool, and its label is erased.
+    has_left: AtomicBool,
+}
+
+impl Expected {
+    /// Judges the start of the label area and the counter. `floor` is from before they were read.
+    fn judge(&self, labels: &[u8], slots: &Slots, floor: u64) -> Result<(), Changed> {
+        if self.has_left.load(Ordering::SeqCst) {
+            return Ok(());
+        }
+        let other = |what: String| Err(Changed(format!("another disk is in its place: {what}")));
+        match label::verdict(labels) {
+            Ok(label) if label.pool != self.pool => {
+                other(format!("it has the label of pool {}", label.pool))
+            }
+            Ok(label) if label.device != self.device => other(format!(
+                "it has the label of device {}",
+                label.name.escape_debug()
+            )),
+            Ok(_) => Ok(()),
+            // The counter names pool and device, too.
+            Err(LabelError::Torn) if slots.value() > 0 => Ok(()),
+            Err(error) => other(error.to_string()),
+        }?;
+        if self.history.get().is_some_and(|own| own.is_foreign(slots)) {
+            return Err(Changed(diverged()));
+        }
+        match slots.value() {
+            value if value < floor => Err(Changed(rolled_back(value, floor))),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Why a device is not used whose counter shows `value` and had reached `recorded`.
+pub fn rolled_back(value: u64, recorded: u64) -> String {
+    format!("{ROLLED_BACK}, such as a snapshot (its counter is {value} and was {recorded})")
+}
+
+/// Why a device is not used that has another history than the pool, and what to do.
+pub fn diverged() -> String {
+    format!(
+        "{DIVERGED}, or the other devices were restored from a snapshot and served without it; keep the disk, because it may \
+         have the only copy of some data, and see docs/operators/copied-pools.md"
+    )
+}
+
+impl ContentCheck for Expected {
+    fn length_bytes(&self) -> usize {
+        COUNTER_OFFSET_BYTES as usize + COUNTER_BYTES
+    }
+
+    fn check(&self, start: &[u8]) -> Result<(), Changed> {
+        let labels = start.get(..LABEL_AREA_BYTES as usize).unwrap_or_default();
+        let counter = start
+            .get(COUNTER_OFFSET_BYTES as usize..)
+            .unwrap_or_default();
+        let slots = Slots::decode(counter, self.pool, self.device);
+        self.judge(labels, &slots, self.floor.load(Ordering::SeqCst))
+    }
+}
+
+impl<D: BlockDevice> Device<D> {
+    /// From now on the device must have its label of `pool`, also in later incarnations.
+    pub fn expect_label(&self, pool: Uuid) {
+        let expected = self.expected.get_or_init(|| {
+            Arc::new(Expected {
+                pool,
+                device: self.uuid,
+                floor: AtomicU64::new(0),
+                history: OnceLock::new(),
+                has_left: AtomicBool::new(false),
+            })
+        });
+        let opened = self.opened.load();
+        opened.inner.check_after_reconnect(expected.clone());
+    }
+
+    /// From now on its counter must have the history of `recorded`, and at least the value that is recorded now.
+    pub fn expect_history(&self, recorded: &Arc<Recorded>) {
+        if let Some(expected) = self.expected.get() {
+            expected.history.get_or_init(|| recorded.clone());
+        }
+        self.expect_counter(recorded.of(self.uuid));
+    }
+
+    /// From now on its counter must be at least `value`, which is durable on it.
+    pub(super) fn expect_counter(&self, value: u64) {
+        if let Some(expected) = self.expected.get() {
+            expected.floor.fetch_max(value, Ordering::SeqCst);
+        }
+    }
+
+    /// The device has left its pool: its label is about to be erased.
+    pub fn expect_nothing(&self) {
+        if let Some(expected) = self.expected.get() {
+            expected.has_left.store(true, Ordering::SeqCst);
+        }
+    }
+
+    /// What is expected of a device that is in a pool.
+    pub(super) fn expected(&self) -> Option<&Arc<Expected>> {
+        let expected = self.expected.get();
+        expected.filter(|expected| !expected.has_left.load(Ordering::SeqCst))
+    }
+
+    /// Reads label and counter past the page cache, and fails the device if it is another disk or an older one. Returns the
+    /// counter; an empty one when nothing is expected of the device.
+    ///
+    /// # Errors
+    /// [`VolumeError::Device`]. A read that fails is not counted, and does not fail the device.
+    pub async fn verify(&self) -> Result<Slots, VolumeError> {
+        let opened = self.opened("read")?;
+        let Some(expected) = self.expected() else {
+            return Ok(Slots::default());
+        };
+        let disk = &*opened.inner;
+        let look = async |label_bytes: usize| -> io::Result<_> {
+            let floor = expected.floor.load(Ordering::SeqCst);
+            let counter = read(disk, COUNTER_OFFSET_BYTES, COUNTER_BYTES);
+            let (labels, counter) = zip(read(disk, 0, label_bytes), counter).await;
+            self.note_readable(&opened, labels.is_ok() || counter.is_ok());
+            let slots = Slots::decode(&counter?, expected.pool, self.uuid);
+            expected.judge(&labels?, &slots, floor)?;
+            Ok(slots)
+        };
+        let looked = match look(IO_ALIGNMENT_BYTES).await {
+            // The first copy of the label may be damaged, or a read may have met a write.
+            Err(error) if Changed::is_cause_of(&error) => look(LABEL_AREA_BYTES as usize).await,
+            looked => looked,
+        };
+        looked.map_err(|source| self.failure(&opened, "read", source))
+    }
+
+    /// Checks that the device has its label of `pool`. Returns its counter with all that it has recorded.
+    ///
+    /// # Errors
+    /// As for [`Device::verify`].
+    pub async fn read_counter(&self, pool: Uuid) -> Result<Slots, VolumeError> {
+        self.expect_label(pool);
+        let slots = self.verify().await?;
+        if !slots.may_have_table() {
+            return Ok(slots);
+        }
+        let opened = self.opened("read")?;
+        let read = counter::read(&*opened.inner, pool, self.uuid).await;
+        read.map_err(|source| self.failure(&opened, "read", source))
+    }
+
+    /// The error of an operation of `opened`. If the disk has changed or is disconnected, the device fails for that reason.
+    pub(super) fn failure(
+        &self,
+        opened: &Opened<D>,
+        operation: &'static str,
+        source: io::Error,
+    ) -> VolumeError {
+        self.fail_if_gone(opened, &source);
+        self.error(operation, source)
+    }
+
+    pub(super) fn fail_if_gone(&self, opened: &Opened<D>, error: &io::Error) {
+        if Disconnected::is_cause_of(error) {
+            self.disconnect(opened, error.to_string());
+        } else if Changed::is_cause_of(error) {
+            opened.fail(error.to_string());
+            self.failing.notify(usize::MAX);
+        }
+    }
+}
+
+async fn read<D: BlockDevice>(
+    disk: &D,
+    offset_bytes: u64,
+    length_bytes: usize,
+) -> io::Result<BytesMut> {
+    let buf = aligned_buffer(length_bytes);
+    let (result, buf) = disk.read_past_cache(offset_bytes, buf).await;
+    result.map(|()| buf)
+}

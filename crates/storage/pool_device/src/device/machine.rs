@@ -1,0 +1,48 @@
+//! A device that is a local disk of one of the pool's machines.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use block::{BlockDevice, Machine};
+
+use super::{Device, Opened};
+use crate::lease::Lease;
+
+impl<D: BlockDevice> Device<D> {
+    /// See [`BlockDevice::machine`].
+    pub fn machine(&self) -> Option<Machine> {
+        self.opened.load().inner.machine().cloned()
+    }
+
+    /// Whether a machine of the pool lends it.
+    pub fn is_lent(&self) -> bool {
+        self.opened.load().inner.machine().is_some()
+    }
+
+    /// Whether it is out of use only because its machine stopped answering. That is not recorded as a failure.
+    pub fn is_disconnected(&self) -> bool {
+        self.opened.load().is_disconnected.load(Ordering::SeqCst)
+    }
+
+    /// From now on `lease` learns of a disconnection before any operation returns its error.
+    pub fn report_to(&self, lease: &Arc<Lease>) {
+        // Its machine may have stopped answering while the pool was opened.
+        if self.lease.set(lease.clone()).is_ok() && self.is_disconnected() {
+            lease.disconnected(self.uuid, self.clock.now());
+        }
+    }
+
+    pub(super) fn disconnect(&self, opened: &Opened<D>, reason: String) {
+        if let Some(lease) = self.lease.get()
+            && opened.incarnation == self.incarnation()
+        {
+            lease.disconnected(self.uuid, self.clock.now());
+        }
+        // A device that had failed before remains failed.
+        if opened.failed.get().is_none() {
+            opened.is_disconnected.store(true, Ordering::SeqCst);
+        }
+        opened.fail(reason);
+        self.failing.notify(usize::MAX);
+    }
+}

@@ -1,0 +1,136 @@
+//! Errors of the data path.
+
+use std::io;
+use std::time::Duration;
+
+use thiserror::Error;
+
+/// Why an operation on a volume's data failed.
+#[derive(Debug, Error)]
+pub enum VolumeError {
+    /// The range is not inside the region. Nothing was touched.
+    #[error("{length_bytes} bytes at {offset_bytes} are outside the region's {size_bytes} bytes")]
+    OutOfBounds {
+        /// First byte asked for.
+        offset_bytes: u64,
+        /// Length asked for.
+        length_bytes: u64,
+        /// Size of the region.
+        size_bytes: u64,
+    },
+    /// A device answered with an error.
+    #[error("device {device}: {operation} failed: {source}")]
+    Device {
+        /// Name of the device.
+        device: String,
+        /// What was being done.
+        operation: &'static str,
+        /// The device's answer.
+        source: io::Error,
+    },
+    /// An atomic write longer than [`volume::MAX_ATOMIC_BYTES`].
+    #[error("atomic write of {length_bytes} bytes: the limit is {max_bytes}")]
+    AtomicTooLong {
+        /// Length asked for.
+        length_bytes: u64,
+        /// The limit.
+        max_bytes: u64,
+    },
+    /// No plex that takes part has valid data there.
+    #[error(
+        "volume {volume}: no valid copy of {length_bytes} bytes at {offset_bytes} is available"
+    )]
+    NoCopy {
+        /// Name of the volume.
+        volume: String,
+        /// First byte.
+        offset_bytes: u64,
+        /// Length in bytes.
+        length_bytes: u64,
+    },
+    /// The volume is not served, and why.
+    #[error("volume {volume} is not served: {reason}")]
+    NotServed {
+        /// Name of the volume.
+        volume: String,
+        /// The reason.
+        reason: String,
+    },
+    /// Writes are refused, for instance because an intent of an atomic write could not be removed: replaying it later would
+    /// undo them. It passes by itself when the devices and the configuration are well.
+    #[error("volume {volume}: writes are refused: {reason}")]
+    WritesRefused {
+        /// Name of the volume.
+        volume: String,
+        /// The reason.
+        reason: String,
+    },
+    /// Its data is not served until a rollback to a snapshot has ended.
+    #[error("volume {volume} is being rolled back to a snapshot")]
+    RollingBack {
+        /// The volume.
+        volume: String,
+    },
+    /// Its data is not served until an image has arrived whole.
+    #[error("volume {volume} is being filled from an image")]
+    Incomplete {
+        /// The volume.
+        volume: String,
+    },
+    /// A view, or the unfilled part of a clone, has lost its data for good.
+    #[error("volume {volume} cannot get the data of its snapshot: {reason}")]
+    OriginLost {
+        /// The volume.
+        volume: String,
+        /// Why.
+        reason: String,
+    },
+    /// The caller gave up an operation that was waiting for a snapshot. It has changed nothing since it last waited.
+    #[error("the operation was withdrawn")]
+    Withdrawn,
+    /// An atomic write that failed may still be carried out there: what is read now may change.
+    #[error("volume {volume}: an atomic write that failed at {offset_bytes} is not resolved yet")]
+    Undecided {
+        /// Name of the volume.
+        volume: String,
+        /// First byte of that write.
+        offset_bytes: u64,
+    },
+}
+
+/// The cause of an error that concerns a whole device, and not the sectors that were asked for.
+#[derive(Debug, Error)]
+#[error("{0}")]
+pub struct Outage(pub String);
+
+impl VolumeError {
+    /// The device is failed, missing or unreadable as a whole. The data may be there again when the device is back.
+    pub fn is_outage(&self) -> bool {
+        let VolumeError::Device { source, .. } = self else {
+            return false;
+        };
+        block::Disconnected::is_cause_of(source)
+            || source.get_ref().is_some_and(|cause| cause.is::<Outage>())
+    }
+
+    /// A device has not answered within `limit`.
+    pub fn hang(device: String, operation: &'static str, limit: Duration) -> Self {
+        let problem = format!("no answer within {} s", limit.as_secs());
+        VolumeError::Device {
+            device,
+            operation,
+            source: io::Error::new(io::ErrorKind::TimedOut, problem),
+        }
+    }
+
+    /// An operation that was given up because the device did not answer: it may still take place.
+    pub fn is_hang(&self) -> bool {
+        matches!(self, VolumeError::Device { source, .. } if source.kind() == io::ErrorKind::TimedOut)
+    }
+
+    /// There is no free space below the device.
+    pub fn is_full(&self) -> bool {
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
+        matches!(self, VolumeError::Device { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
+    }
+}

@@ -1,0 +1,214 @@
+//! How long a head may answer: whether it still was the one that serves when its last sign of life reached the devices.
+//!
+//! Another head takes over when the signs have stood still for longer than a lease lasts. So what is answered while a lease is
+//! in force is not older than what the next head acknowledges, also when this machine was frozen in between.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use event_listener::Event;
+use parking_lot::Mutex;
+use uuid::Uuid;
+
+/// How long a sign of life counts, from the moment at which its writing began.
+pub const LEASE: Duration = Duration::from_secs(2);
+/// It is over after this, by whichever machine's clock.
+pub const LEASE_IS_OVER: Duration = LEASE.saturating_add(Duration::from_millis(500));
+/// How long a pool of machines repeats a commit that lacks a majority. By then a machine that was silent or has restarted is used
+/// again, or the lease is over and no initiator sees the error.
+pub const MAJORITY_PATIENCE: Duration = LEASE.saturating_add(Duration::from_secs(1));
+/// Between two tries of such a commit.
+pub const MAJORITY_AGAIN: Duration = Duration::from_millis(100);
+/// A pool that no other machine takes over needs no lease.
+const FOR_EVER: u64 = u64::MAX;
+
+/// The right to answer initiators.
+#[derive(Debug)]
+pub struct Lease {
+    /// Until when it is in force, in nanoseconds of the pool's clock.
+    until: AtomicU64,
+    signs: Mutex<Signs>,
+    renewed: Event,
+}
+
+#[derive(Debug, Default)]
+struct Signs {
+    /// There is a lease at all.
+    limited: bool,
+    /// It is never in force again.
+    has_ended: bool,
+    /// The devices that count, the missing ones included.
+    voters: BTreeSet<Uuid>,
+    /// When the last heartbeat that reached each device was begun.
+    begun: BTreeMap<Uuid, Duration>,
+}
+
+impl Default for Lease {
+    fn default() -> Self {
+        Lease {
+            until: AtomicU64::new(FOR_EVER),
+            signs: Mutex::default(),
+            renewed: Event::new(),
+        }
+    }
+}
+
+impl Lease {
+    /// Whether what is known at `now` may be answered.
+    pub fn is_in_force(&self, now: Duration) -> bool {
+        let until = self.until.load(Ordering::Acquire);
+        until == FOR_EVER || now < Duration::from_nanos(until)
+    }
+
+    /// Waits until it is. Costs next to nothing where nobody else may serve.
+    pub async fn in_force(&self, now: impl Fn() -> Duration) {
+        if self.until.load(Ordering::Acquire) == FOR_EVER || self.is_in_force(now()) {
+            return;
+        }
+        loop {
+            let renewed = self.renewed.listen();
+            if self.is_in_force(now()) {
+                return;
+            }
+            renewed.await;
+        }
+    }
+
+    /// Whether a heartbeat has reached this device within the duration of a lease before `now`.
+    pub fn is_signed(&self, device: Uuid, now: Duration) -> bool {
+        let begun = self.signs.lock().begun.get(&device).copied();
+        begun.is_some_and(|begun| now.saturating_sub(begun) < LEASE)
+    }
+
+    /// Others may take over from now on, or nobody any more.
+    pub fn limit(&self, limited: bool) {
+        let mut signs = self.signs.lock();
+        signs.limited = limited;
+        self.renew(&signs);
+    }
+
+    /// These are the devices that count, the missing ones included.
+    pub fn devices(&self, devices: impl Iterator<Item = Uuid>) {
+        let mut signs = self.signs.lock();
+        signs.voters = devices.collect();
+        self.renew(&signs);
+    }
+
+    /// The machine of a device no longer answers. If the other devices are no majority at `now`, the lease ends for good: commits
+    /// fail from now on, and no initiator may see those errors.
+    pub(crate) fn disconnected(&self, device: Uuid, now: Duration) {
+        let mut signs = self.signs.lock();
+        signs.begun.remove(&device);
+        if signs.voters.contains(&device) && signs.until() <= nanoseconds(now) {
+            signs.has_ended = true;
+        }
+        self.renew(&signs);
+    }
+
+    /// Ends it for good.
+    pub fn end(&self) {
+        let mut signs = self.signs.lock();
+        signs.has_ended = true;
+        self.renew(&signs);
+    }
+
+    /// Whether it has ended for good. The pool must be opened again.
+    pub fn has_ended(&self) -> bool {
+        self.signs.lock().has_ended
+    }
+
+    /// A sign of life is on a device; its writing began at `begun`.
+    pub fn signed(&self, device: Uuid, begun: Duration) {
+        let mut signs = self.signs.lock();
+        let known = signs.begun.entry(device).or_default();
+        *known = begun.max(*known);
+        self.renew(&signs);
+    }
+
+    fn renew(&self, signs: &Signs) {
+        self.until.store(signs.until(), Ordering::Release);
+        self.renewed.notify(usize::MAX);
+    }
+}
+
+impl Signs {
+    /// A lease lasts from the latest moment since which a majority of the voters has a heartbeat.
+    fn until(&self) -> u64 {
+        if self.has_ended {
+            return 0;
+        }
+        if !self.limited {
+            return FOR_EVER;
+        }
+        let begun = self.voters.iter().filter_map(|voter| self.begun.get(voter));
+        let mut begun: Vec<Duration> = begun.copied().collect();
+        begun.sort_unstable_by(|a, b| b.cmp(a));
+        let since = begun.get(self.voters.len() / 2);
+        since.map_or(0, |since| nanoseconds(*since + LEASE))
+    }
+}
+
+fn nanoseconds(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(FOR_EVER - 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn only_voters_count_and_losing_their_majority_ends_it_for_good() {
+        let [a, b, witness, other] = [1, 2, 3, 4].map(Uuid::from_u128);
+        let lease = Lease::default();
+        lease.limit(true);
+        lease.devices([a, b, witness].into_iter());
+        lease.signed(a, at(0));
+        lease.signed(other, at(0));
+        assert!(!lease.is_in_force(at(100)));
+        lease.disconnected(other, at(100));
+        lease.signed(b, at(0));
+        lease.signed(witness, at(0));
+        lease.disconnected(b, at(100));
+        assert!(lease.is_in_force(at(100)) && !lease.has_ended());
+        lease.disconnected(witness, at(100));
+        assert!(!lease.is_in_force(at(100)) && lease.has_ended());
+        lease.signed(b, at(200));
+        assert!(!lease.is_in_force(at(200)));
+    }
+
+    #[test]
+    fn a_majority_of_the_devices_carries_it() {
+        let devices = [1, 2, 3].map(Uuid::from_u128);
+        let lease = Lease::default();
+        assert!(lease.is_in_force(at(1_000_000)), "nobody else may serve");
+        lease.limit(true);
+        lease.signed(devices[0], at(500));
+        assert!(!lease.is_in_force(at(500)), "of how many?");
+        lease.devices(devices.into_iter());
+        assert!(!lease.is_in_force(at(500)));
+        lease.signed(devices[0], at(1000));
+        assert!(!lease.is_in_force(at(1000)), "one of three");
+        lease.signed(devices[1], at(1500));
+        assert!(lease.is_in_force(at(2999)) && !lease.is_in_force(at(3000)));
+        lease.signed(devices[2], at(2500));
+        assert!(lease.is_in_force(at(3499)) && !lease.is_in_force(at(3500)));
+        // A sign that was begun earlier and ends later takes nothing away.
+        lease.signed(devices[2], at(2000));
+        assert!(lease.is_in_force(at(3499)));
+        // Of two devices both are needed.
+        lease.devices(devices[1..].iter().copied());
+        assert!(lease.is_in_force(at(3499)) && !lease.is_in_force(at(3500)));
+        lease.devices([devices[1], Uuid::from_u128(4)].into_iter());
+        assert!(
+            !lease.is_in_force(at(1500)),
+            "a device that is new has no sign"
+        );
+        lease.limit(false);
+        assert!(lease.is_in_force(at(1_000_000)));
+    }
+}

@@ -1,0 +1,171 @@
+//! The mark of a serving machine: one sector on each device that says who serves the pool, and that is written anew as long as
+//! it does. Layout: `docs/on-disk-format.md`.
+//!
+//! It is a sign for those who would take the pool up elsewhere, not a fence: a machine that was frozen writes on when it goes
+//! on, unless the devices were [taken](block::BlockDevice::take) from it. It holds no time, since clocks differ; who wants to
+//! know whether its machine lives watches whether it changes.
+
+use uuid::Uuid;
+
+use crate::label::LABEL_AREA_BYTES;
+
+/// First bytes of a mark.
+pub const MAGIC: [u8; 8] = *b"RINGFSL\0";
+/// Version of the format. A later one adds fields and moves none.
+pub const VERSION: u32 = 1;
+/// Length of a mark in bytes: one sector, which no crash tears. The rest of its 4 KiB is zero.
+pub const MARK_BYTES: usize = 512;
+/// Where it is on a device, in bytes.
+pub const MARK_OFFSET_BYTES: u64 = LABEL_AREA_BYTES;
+/// Longest name of a machine in bytes; a longer one is cut.
+pub const MAX_MACHINE_BYTES: usize = 64;
+
+pub(crate) const OFFSET_VERSION: usize = 8;
+pub(crate) const OFFSET_STATE: usize = 12;
+pub(crate) const OFFSET_POOL: usize = 16;
+pub(crate) const OFFSET_BOOT: usize = 32;
+pub(crate) const OFFSET_DAEMON: usize = 48;
+pub(crate) const OFFSET_OPENING: usize = 64;
+pub(crate) const OFFSET_COUNTER: usize = 72;
+pub(crate) const OFFSET_MACHINE_LENGTH: usize = 80;
+pub(crate) const OFFSET_MACHINE: usize = 84;
+pub(crate) const OFFSET_KEY: usize = 152;
+pub(crate) const OFFSET_HEIR: usize = 160;
+pub(crate) const OFFSET_NOTICE: usize = 168;
+pub(crate) const OFFSET_CRC32C: usize = MARK_BYTES - 4;
+
+const SERVING: u32 = 1;
+
+/// Who serves pools: a daemon on a machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Server {
+    /// The machine's name, for people.
+    pub machine: String,
+    /// The kernel's identity of this boot.
+    pub boot: Uuid,
+    /// What tells the daemons of one boot apart, the same when one starts again. Two never run with the same.
+    pub daemon: Uuid,
+}
+
+impl Server {
+    /// Whether `self`, which runs, is what `other` was: then `other` has ended.
+    pub fn succeeds(&self, other: &Server) -> bool {
+        (self.boot, self.daemon) == (other.boot, other.daemon)
+    }
+}
+
+/// A mark.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mark {
+    /// Who wrote it.
+    pub server: Server,
+    /// The pool that it serves.
+    pub pool: Uuid,
+    /// Number of the opening of the pool: each that follows has a higher one.
+    pub opening: u64,
+    /// Grows with each writing.
+    pub counter: u64,
+    /// False after a stop in order.
+    pub serving: bool,
+    /// The key with which it has taken the device; 0 when its mark is all that keeps others away.
+    pub key: u64,
+    /// The key of the head that is to serve next; 0 for whichever comes.
+    pub heir: u64,
+    /// Number of the [notice](crate::notice) that is on the device; 0 for none.
+    pub notice: u64,
+}
+
+impl Mark {
+    /// The stored form.
+    pub fn encode(&self) -> [u8; MARK_BYTES] {
+        let mut out = [0; MARK_BYTES];
+        let mut put = |offset: usize, bytes: &[u8]| {
+            out[offset..offset + bytes.len()].copy_from_slice(bytes);
+        };
+        let machine = &self.server.machine;
+        let machine = &machine.as_bytes()[..machine.floor_char_boundary(MAX_MACHINE_BYTES)];
+        let state = if self.serving { SERVING } else { 0 };
+        put(0, &MAGIC);
+        put(OFFSET_VERSION, &VERSION.to_le_bytes());
+        put(OFFSET_STATE, &state.to_le_bytes());
+        put(OFFSET_POOL, self.pool.as_bytes());
+        put(OFFSET_BOOT, self.server.boot.as_bytes());
+        put(OFFSET_DAEMON, self.server.daemon.as_bytes());
+        put(OFFSET_OPENING, &self.opening.to_le_bytes());
+        put(OFFSET_COUNTER, &self.counter.to_le_bytes());
+        put(OFFSET_MACHINE_LENGTH, &(machine.len() as u32).to_le_bytes());
+        put(OFFSET_MACHINE, machine);
+        put(OFFSET_KEY, &self.key.to_le_bytes());
+        put(OFFSET_HEIR, &self.heir.to_le_bytes());
+        put(OFFSET_NOTICE, &self.notice.to_le_bytes());
+        let crc = crc32c::crc32c(&out[..OFFSET_CRC32C]);
+        out[OFFSET_CRC32C..].copy_from_slice(&crc.to_le_bytes());
+        out
+    }
+
+    /// Reads a mark, of a later version too; `None` when there is none or it is damaged: [`is_marked`] tells these apart.
+    pub fn decode(bytes: &[u8]) -> Option<Mark> {
+        let bytes = bytes.get(..MARK_BYTES)?;
+        let u32_at = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|i| bytes[at + i]));
+        let u64_at =
+            |at: usize| u64::from_le_bytes([0, 1, 2, 3, 4, 5, 6, 7].map(|i| bytes[at + i]));
+        let uuid_at = |at: usize| Uuid::from_bytes(std::array::from_fn(|i| bytes[at + i]));
+        if !is_marked(bytes) || crc32c::crc32c(&bytes[..OFFSET_CRC32C]) != u32_at(OFFSET_CRC32C) {
+            return None;
+        }
+        let length = (u32_at(OFFSET_MACHINE_LENGTH) as usize).min(MAX_MACHINE_BYTES);
+        let machine = &bytes[OFFSET_MACHINE..OFFSET_MACHINE + length];
+        Some(Mark {
+            server: Server {
+                machine: String::from_utf8_lossy(machine).into_owned(),
+                boot: uuid_at(OFFSET_BOOT),
+                daemon: uuid_at(OFFSET_DAEMON),
+            },
+            pool: uuid_at(OFFSET_POOL),
+            opening: u64_at(OFFSET_OPENING),
+            counter: u64_at(OFFSET_COUNTER),
+            // A state that is not known is none that lets go.
+            serving: u32_at(OFFSET_STATE) != 0,
+            key: u64_at(OFFSET_KEY),
+            heir: u64_at(OFFSET_HEIR),
+            notice: u64_at(OFFSET_NOTICE),
+        })
+    }
+}
+
+/// Whether the bytes begin like a mark. Devices that older versions took have anything there.
+pub fn is_marked(bytes: &[u8]) -> bool {
+    bytes.starts_with(&MAGIC)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_mark_is_read_as_it_was_written_and_no_damaged_one_is(
+            machine in "\\PC{0,40}", ids in any::<[u128; 3]>(), numbers in any::<[u64; 5]>(),
+            serving in any::<bool>(), at in 8..MARK_BYTES, flip in 1_u8..,
+        ) {
+            let [pool, boot, daemon] = ids.map(Uuid::from_u128);
+            let [opening, counter, key, heir, notice] = numbers;
+            let server = Server { machine, boot, daemon };
+            let mut mark = Mark { server, pool, opening, counter, serving, key, heir, notice };
+            let mut bytes = mark.encode();
+            let cut = mark.server.machine.floor_char_boundary(MAX_MACHINE_BYTES);
+            mark.server.machine.truncate(cut);
+            prop_assert_eq!(Mark::decode(&bytes), Some(mark));
+            bytes[at] ^= flip;
+            prop_assert_eq!(Mark::decode(&bytes), None);
+            prop_assert!(is_marked(&bytes));
+        }
+
+        #[test]
+        fn other_bytes_are_no_mark(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+            prop_assert_eq!(Mark::decode(&bytes), None);
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! The steps of an atomic write, and their replay at open.
+//!
+//! With several plexes the intent goes to the log of every attached plex, the data to every plex that takes part, and the
+//! answer comes when the intent is gone from all logs. A plex that fails one of these steps is waited for as with every
+//! write; the intents that it keeps are erased before it is attached again. The range is held from before the intent
+//! until after it is gone, so no later write can be undone by a replay.
+
+use bytes::Bytes;
+use uuid::Uuid;
+
+use super::atomic_write::{HEADER_BYTES, INTENT_SLOT_BYTES, INTENT_SLOTS, Intent};
+use super::layout::PlexView;
+use super::mirror_write::{Change, push_writes};
+use super::plex_fan_out::{Failure, OperationKind};
+use super::refusal::PendingIntent;
+use super::regions::RegionTracker;
+use super::write_table::Use;
+use super::{HANG_LIMIT, Layout, LayoutGuard, Volume, Writer};
+use crate::translate::Area;
+use block::{BlockDevice, aligned_buffer};
+use page_store::{QUORUM_PATIENCE, READ_PATIENCE};
+use pool_device::error::VolumeError;
+
+impl<D: BlockDevice> Volume<D> {
+    /// On a volume with one plex.
+    pub(super) async fn atomic_write_only(
+        &self,
+        layout: LayoutGuard<D>,
+        offset_bytes: u64,
+        data: Bytes,
+    ) -> Result<(), VolumeError> {
+        self.bounds(&layout, offset_bytes, data.len() as u64)?;
+        let log = layout.log_of_only();
+        let slot = self.slot().await?;
+        let intent = Intent {
+            offset_bytes,
+            data: data.clone(),
+        };
+        let slot_offset = slot.offset_bytes();
+        // From the first byte of the intent until it is gone, giving up (a dropped future too) leaves it behind.
+        let mut pending = PendingIntent::new(self, slot, offset_bytes, data.clone());
+        let record = intent.encode(self.uuid);
+        let written = async {
+            layout.write(log, slot_offset, record).await?;
+            layout.flush(log).await?;
+            pending.durable = true;
+            layout.write_only(&self.table, offset_bytes, data).await?;
+            layout.flush(layout.only()).await
+        }
+        .await;
+        let zeroes = aligned_buffer(HEADER_BYTES).freeze();
+        layout.write(log, slot_offset, zeroes).await?;
+        layout.flush(log).await?;
+        pending.done();
+        written
+    }
+
+    /// On a volume with a region log.
+    pub(super) async fn mirror_write_atomic(
+        &self,
+        mut layout: LayoutGuard<D>,
+        offset_bytes: u64,
+        data: Bytes,
+        writer: Writer<'_>,
+    ) -> Result<(), VolumeError> {
+        loop {
+            let range = self.bounds(&layout, offset_bytes, data.len() as u64)?;
+            let Some(tracker) = layout.tracker.clone() else {
+                return self.atomic_write_only(layout, offset_bytes, data).await;
+            };
+            let slot = self.slot().await?;
+            let locked = self.table.take(layout.locked(&range), Use::Write).await;
+            // The write that it waited for may be stuck.
+            self.writable()?;
+            if tracker.is_retired() {
+                drop((locked, slot, layout));
+                layout = self
+                    .admit_change(offset_bytes, data.len() as u64, writer)
+                    .await?;
+                continue;
+            }
+            let _load = tracker.load();
+            let intent = Intent {
+                offset_bytes,
+                data: data.clone(),
+            };
+            let slot_offset = slot.offset_bytes();
+            let mut pending = PendingIntent::new(self, slot, offset_bytes, data.clone());
+            let zeroes = aligned_buffer(HEADER_BYTES).freeze();
+            let written = async {
+                let record = intent.encode(self.uuid);
+                self.put_in_slot(&layout, &tracker, slot_offset, record)
+                    .await?;
+                pending.durable = true;
+                let change = Change::Data(data);
+                self.write_locked(&layout, &tracker, range, change).await?;
+                self.flushes(&layout, &tracker, u8::MAX, 0..0)
+                    .for_client()
+                    .await
+            }
+            .await;
+            self.put_in_slot(&layout, &tracker, slot_offset, zeroes)
+                .await?;
+            pending.done();
+            return written;
+        }
+    }
+
+    /// Writes into a slot of every plex of the layout, durably.
+    pub(super) async fn put_in_slot(
+        &self,
+        layout: &Layout<D>,
+        tracker: &RegionTracker<D>,
+        slot_offset: u64,
+        bytes: Bytes,
+    ) -> Result<(), VolumeError> {
+        let mut fan_out = self.fan_out(layout, tracker, OperationKind::Intent, 0..0);
+        for (index, plex) in layout.plexes.iter().enumerate() {
+            let area = Area::Log {
+                plex: plex.position,
+            };
+            fan_out.valid |= 1 << index;
+            let device = layout.log_device(plex.position);
+            let bytes = bytes.clone();
+            fan_out.push(index, device, async move {
+                layout.write(area, slot_offset, bytes).await?;
+                layout.flush_log(plex.position).await
+            });
+        }
+        fan_out.for_client().await
+    }
+
+    /// Writes in place again what a crash left in the intent areas. Called before the volume is served; a plex that fails
+    /// is one that is to be detached.
+    pub async fn replay_intents(&self) -> Result<u32, VolumeError> {
+        let layout = self.layout()?;
+        let Some(tracker) = &layout.tracker else {
+            return self.replay_only(&layout).await;
+        };
+        let mut replayed = 0;
+        for slot in 0..INTENT_SLOTS {
+            let slot_offset = slot * INTENT_SLOT_BYTES;
+            let mut intents: Vec<Intent> = Vec::new();
+            for plex in &layout.plexes {
+                if !tracker.is_logged(plex.uuid) {
+                    continue;
+                }
+                let log = Area::Log {
+                    plex: plex.position,
+                };
+                let reading = read_intent(&layout, log, slot_offset, self.uuid);
+                match layout.on_log(plex.position, READ_PATIENCE, reading).await {
+                    Ok(Some(intent)) if !intents.contains(&intent) => intents.push(intent),
+                    Ok(_) => {}
+                    Err(error) => tracker.fail_at_open(plex.uuid, error.to_string()),
+                }
+            }
+            for intent in intents {
+                self.replay_everywhere(&layout, tracker, intent).await?;
+                replayed += 1;
+            }
+            // Also what is not a whole intent.
+            for plex in &layout.plexes {
+                let log = Area::Log {
+                    plex: plex.position,
+                };
+                let erasing = erase(&layout, log, slot_offset);
+                if tracker.is_logged(plex.uuid)
+                    && let Err(error) = layout.on_log(plex.position, HANG_LIMIT, erasing).await
+                {
+                    tracker.fail_at_open(plex.uuid, error.to_string());
+                }
+            }
+        }
+        if self.nobody_left(&layout, tracker) {
+            return Err(self.no_copy());
+        }
+        Ok(replayed)
+    }
+
+    fn nobody_left(&self, layout: &Layout<D>, tracker: &RegionTracker<D>) -> bool {
+        layout
+            .plexes
+            .iter()
+            .all(|plex| !tracker.is_logged(plex.uuid))
+    }
+
+    async fn replay_everywhere(
+        &self,
+        layout: &Layout<D>,
+        tracker: &RegionTracker<D>,
+        intent: Intent,
+    ) -> Result<(), VolumeError> {
+        // A range outside the volume is not one that was acknowledged to anybody.
+        let range = self.bounds(layout, intent.offset_bytes, intent.data.len() as u64)?;
+        let change = Change::Data(intent.data);
+        // If nothing of it went to its place before the crash, its regions need not be dirty yet; and a plex that takes no
+        // part will miss it.
+        let regions = tracker.regions_of(&range);
+        let sequence = tracker.mark_dirty(regions.clone());
+        for plex in &layout.plexes {
+            if tracker.is_logged(plex.uuid)
+                && let Err(error) = tracker.persist_in_time(plex.uuid, sequence).await
+            {
+                tracker.fail_at_open(plex.uuid, format!("its region log: {error}"));
+            }
+        }
+        tracker.show_dirty(regions.clone());
+        let logged = || {
+            let logged =
+                |(index, plex): (usize, &PlexView)| u8::from(tracker.is_logged(plex.uuid)) << index;
+            layout.plexes.iter().enumerate().map(logged).sum::<u8>()
+        };
+        // On all at once: what hangs on a place that two plexes share takes both out.
+        let mut fan_out = self.fan_out(layout, tracker, OperationKind::Write, regions);
+        // Into stale regions too: what is there is not believed.
+        push_writes(&mut fan_out, layout, logged(), &range, &change)?;
+        let fail = |failed: Vec<Failure>| {
+            for (plex, why) in failed {
+                tracker.fail_at_open(plex, why);
+            }
+        };
+        fan_out.for_keeper().await.unwrap_or_else(fail);
+        let flushes = self.flushes(layout, tracker, logged(), 0..0);
+        flushes.for_keeper().await.unwrap_or_else(fail);
+        Ok(())
+    }
+
+    async fn replay_only(&self, layout: &Layout<D>) -> Result<u32, VolumeError> {
+        let position = layout.plexes.first().map_or(0, |plex| plex.position);
+        let mut replayed = 0;
+        for slot in 0..INTENT_SLOTS {
+            // There is no other copy to go on with: it has as long as the keys.
+            let replaying = self.replay_slot(layout, slot * INTENT_SLOT_BYTES);
+            let found = layout.on_log(position, QUORUM_PATIENCE, replaying).await?;
+            replayed += u32::from(found);
+        }
+        Ok(replayed)
+    }
+
+    /// True when there was an intent.
+    async fn replay_slot(&self, layout: &Layout<D>, slot_offset: u64) -> Result<bool, VolumeError> {
+        let log = layout.log_of_only();
+        let header = aligned_buffer(HEADER_BYTES);
+        let (result, header) = layout.read(log, slot_offset, header).await;
+        result?;
+        if Intent::decode_header(&header, self.uuid).is_none() {
+            return Ok(false);
+        }
+        let intent = read_intent(layout, log, slot_offset, self.uuid).await?;
+        let found = intent.is_some();
+        if let Some(intent) = intent {
+            // A range outside the volume is not one that was acknowledged to anybody; translation refuses it.
+            layout
+                .write_only(&self.table, intent.offset_bytes, intent.data)
+                .await?;
+            layout.flush(layout.only()).await?;
+        }
+        erase(layout, log, slot_offset).await?;
+        Ok(found)
+    }
+}
+
+/// The whole intent in a slot.
+async fn read_intent<D: BlockDevice>(
+    layout: &Layout<D>,
+    log: Area,
+    slot_offset: u64,
+    volume: Uuid,
+) -> Result<Option<Intent>, VolumeError> {
+    let header = aligned_buffer(HEADER_BYTES);
+    let (result, header) = layout.read(log, slot_offset, header).await;
+    result?;
+    if Intent::decode_header(&header, volume).is_none() {
+        return Ok(None);
+    }
+    let whole = aligned_buffer(INTENT_SLOT_BYTES as usize);
+    let (result, whole) = layout.read(log, slot_offset, whole).await;
+    result?;
+    Ok(Intent::decode(&whole, volume))
+}
+
+/// Makes sure that no intent is in a slot, durably; costs a read where there is none.
+async fn erase<D: BlockDevice>(
+    layout: &Layout<D>,
+    log: Area,
+    slot_offset: u64,
+) -> Result<(), VolumeError> {
+    let header = aligned_buffer(HEADER_BYTES);
+    let (result, header) = layout.read(log, slot_offset, header).await;
+    result?;
+    if block::is_zero(&header) {
+        return Ok(());
+    }
+    let zeroes = aligned_buffer(HEADER_BYTES).freeze();
+    layout.write(log, slot_offset, zeroes).await?;
+    layout.flush(log).await
+}

@@ -1,0 +1,172 @@
+//! A set of bits in a store: the filled chunks of a clone, or the regions that have checksums.
+//!
+//! Each sector stands alone, so a crash leaves it old or new. It has 63 words of bits, four zero bytes and a checksum. All
+//! sectors are written before the store is used, so a sector that a device has lost is noticed.
+
+use std::ops::Range;
+
+use block::{BlockDevice, IO_ALIGNMENT_BYTES, SECTOR_BYTES, aligned_buffer};
+use thiserror::Error;
+use uuid::Uuid;
+
+use super::Volume;
+use pool_device::error::VolumeError;
+
+const SECTOR_WORDS: usize = 63;
+const OFFSET_CRC32C: usize = SECTOR_BYTES - 4;
+/// The unit that is written.
+const PAGE_BYTES: u64 = IO_ALIGNMENT_BYTES as u64;
+const SECTOR_BITS: u32 = SECTOR_WORDS as u32 * 64;
+const PAGE_BITS: u32 = (IO_ALIGNMENT_BYTES / SECTOR_BYTES) as u32 * SECTOR_BITS;
+/// How many pages are read at a time, and how many are formatted.
+const READ_PAGES: u32 = 16;
+const FORMAT_PAGES: u32 = 256;
+
+/// Why the bits cannot be read.
+#[derive(Debug, Error)]
+pub enum BitsError {
+    /// The store could not be read.
+    #[error(transparent)]
+    Store(#[from] VolumeError),
+    /// A sector of the store is damaged.
+    #[error("its sector {0} fails its checksum")]
+    Damaged(u64),
+}
+
+/// The page that has a bit.
+pub fn page_of(bit: u32) -> u32 {
+    bit / PAGE_BITS
+}
+
+/// The bytes that so many bits take.
+pub fn bytes_for(bits: u32) -> u64 {
+    u64::from(bits.div_ceil(PAGE_BITS)) * PAGE_BYTES
+}
+
+/// A sector of another store or from another place does not pass.
+fn checksum(store: Uuid, number: u64, sector: &[u8]) -> [u8; 4] {
+    let address = crc32c::crc32c_append(crc32c::crc32c(store.as_bytes()), &number.to_le_bytes());
+    crc32c::crc32c_append(address, &sector[..OFFSET_CRC32C]).to_le_bytes()
+}
+
+fn encode(store: Uuid, number: u64, word: impl Fn(usize) -> u64, sector: &mut [u8]) {
+    for (at, bytes) in sector.chunks_exact_mut(8).take(SECTOR_WORDS).enumerate() {
+        bytes.copy_from_slice(&word(number as usize * SECTOR_WORDS + at).to_le_bytes());
+    }
+    let sum = checksum(store, number, sector);
+    sector[OFFSET_CRC32C..].copy_from_slice(&sum);
+}
+
+/// Calls `set` for each bit below `bits` that is set.
+fn decode(
+    store: Uuid,
+    number: u64,
+    sector: &[u8],
+    bits: u32,
+    set: &mut impl FnMut(u32),
+) -> Result<(), BitsError> {
+    if sector[OFFSET_CRC32C..] != checksum(store, number, sector) {
+        return Err(BitsError::Damaged(number));
+    }
+    for (at, bytes) in (number * SECTOR_WORDS as u64..).zip(&sector.as_chunks().0[..SECTOR_WORDS]) {
+        let mut word = u64::from_le_bytes(*bytes);
+        while word != 0 {
+            let bit = u32::try_from(at * 64 + u64::from(word.trailing_zeros()));
+            bit.ok().filter(|bit| *bit < bits).map(&mut *set);
+            word &= word - 1;
+        }
+    }
+    Ok(())
+}
+
+impl<D: BlockDevice> Volume<D> {
+    /// Calls `set` for each of the first `bits` bits of a store that is set. What was read is durable when it returns. To
+    /// `salvage` the rest, all bits of a damaged sector count as set.
+    pub async fn read_bits(
+        &self,
+        bits: u32,
+        salvage: bool,
+        mut set: impl FnMut(u32),
+    ) -> Result<(), BitsError> {
+        let (end, step) = (bytes_for(bits), u64::from(READ_PAGES) * PAGE_BYTES);
+        for start in (0..end).step_by(step as usize) {
+            let (read, data) = self
+                .read(start, aligned_buffer(step.min(end - start) as usize))
+                .await;
+            read?;
+            for (number, sector) in
+                (start / SECTOR_BYTES as u64..).zip(data.chunks_exact(SECTOR_BYTES))
+            {
+                if let Err(damaged) = decode(self.uuid, number, sector, bits, &mut set) {
+                    // Another copy may have it whole.
+                    let copies = self
+                        .read_copies(number * SECTOR_BYTES as u64, SECTOR_BYTES as u64)
+                        .await;
+                    if copies
+                        .iter()
+                        .all(|copy| decode(self.uuid, number, copy, bits, &mut set).is_err())
+                    {
+                        salvage.then_some(()).ok_or(damaged)?;
+                        let first = number as u32 * SECTOR_BITS;
+                        (first..bits.min(first.saturating_add(SECTOR_BITS))).for_each(&mut set);
+                    }
+                }
+            }
+            futures_lite::future::yield_now().await;
+        }
+        // A daemon that was killed may have left them in a cache.
+        Ok(self.flush().await?)
+    }
+
+    /// Makes the first `bits` bits of a store clear, durably.
+    pub async fn format_bits(&self, bits: u32) -> Result<(), VolumeError> {
+        let pages = bits.div_ceil(PAGE_BITS);
+        for first in (0..pages).step_by(FORMAT_PAGES as usize) {
+            self.write_bits(first..pages.min(first + FORMAT_PAGES), |_| 0)
+                .await?;
+            futures_lite::future::yield_now().await;
+        }
+        self.flush().await
+    }
+
+    /// Writes some pages of a store's bits. `word` gives 64 bits by their number. They are durable after a flush.
+    pub async fn write_bits(
+        &self,
+        pages: Range<u32>,
+        word: impl Fn(usize) -> u64,
+    ) -> Result<(), VolumeError> {
+        let start = u64::from(pages.start) * PAGE_BYTES;
+        let mut data = aligned_buffer(pages.len() * PAGE_BYTES as usize);
+        for (number, sector) in
+            (start / SECTOR_BYTES as u64..).zip(data.chunks_exact_mut(SECTOR_BYTES))
+        {
+            encode(self.uuid, number, &word, sector);
+        }
+        self.write_part(start, data.freeze()).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn bits_come_back_and_damage_is_noticed(words: Vec<u64>, number in 0..3u64, at in 0..SECTOR_BYTES, flip in 1..=u8::MAX) {
+            let (store, mut sector) = (Uuid::from_u128(7), [0; SECTOR_BYTES]);
+            let word = |number: usize| words.get(number).copied().unwrap_or(0);
+            encode(store, number, word, &mut sector);
+            let mut found = Vec::new();
+            decode(store, number, &sector, 5000, &mut |bit| found.push(bit)).unwrap();
+            let own = (number as u32 * 4032..(number as u32 + 1) * 4032).filter(|bit| *bit < 5000);
+            prop_assert_eq!(found, own.filter(|bit| word(*bit as usize / 64) >> (bit % 64) & 1 == 1).collect::<Vec<_>>());
+            prop_assert!(decode(store, number + 1, &sector, 5000, &mut drop).is_err());
+            prop_assert!(decode(Uuid::nil(), number, &sector, 5000, &mut drop).is_err());
+            prop_assert!(decode(store, number, &[0; SECTOR_BYTES], 5000, &mut drop).is_err());
+            sector[at] ^= flip;
+            prop_assert!(decode(store, number, &sector, 5000, &mut drop).is_err());
+        }
+    }
+}

@@ -1,0 +1,406 @@
+//! A layout: the addresses of a volume and the devices they lead to, replaced as a whole.
+//!
+//! **Replacing.** An operation holds the layout that it began with to its end. [`Volume::publish`](super::Volume::publish)
+//! puts a new one in place at once; [`Generations::drained`] tells when nobody uses an older one any more. A write that
+//! waits for a failed plex to be taken out holds the old layout meanwhile. That is no deadlock: what it waits for is the
+//! *publication* of a layout without the plex, never the end of the old one; it then ends, and only then is the old
+//! layout drained.
+
+mod coverage;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use event_listener::Event;
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use uuid::Uuid;
+
+use super::durability::Durability;
+use super::regions::{RegionTracker, Slot};
+use crate::translate::{Area, DeviceRange, Map};
+use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
+use pool_config::VolumeRecord;
+use pool_device::device::Device;
+use pool_device::error::{Outage, VolumeError};
+
+/// The addresses of a volume and the devices they lead to.
+pub struct Layout<D> {
+    /// Where the data is.
+    pub map: Arc<Map>,
+    /// By [`DeviceRange::device_index`]; `None` for one that is not there.
+    devices: Vec<Option<Member<D>>>,
+    /// Some device needs a coarser alignment than the volume's logical blocks have.
+    pub(super) read_modify_write: bool,
+    /// Some device may have at hand what is asked for.
+    pub(super) answers_now: bool,
+    /// The plexes that take part: those that are attached.
+    pub(super) plexes: SmallVec<[PlexView; 1]>,
+    /// Which regions are where, once a volume has had more than one plex. Without it the volume has one plex, and
+    /// operations go straight to it.
+    pub(super) tracker: Option<Arc<RegionTracker<D>>>,
+    /// The plexes that are in another machine, by bit.
+    pub(super) remote: u8,
+    /// Some plex shares extents with another one.
+    pub(super) shares: bool,
+    /// The volume's: what is written is flushed right after. Given when it is published.
+    pub(super) durability: Arc<Durability>,
+    /// Given when it is published.
+    pub(super) generation: Option<Generation>,
+}
+
+/// A device of a layout.
+struct Member<D> {
+    device: Arc<Device<D>>,
+    /// The incarnation in which this layout writes to it: a flush of a later one says nothing about these writes.
+    incarnation: u64,
+}
+
+/// A plex that takes part.
+#[derive(Clone)]
+pub(super) struct PlexView {
+    pub(super) uuid: Uuid,
+    /// Its position in the map.
+    pub(super) position: usize,
+    /// What the tracker knows of it; `None` without a tracker.
+    pub(super) slot: Option<Arc<Slot>>,
+}
+
+impl<D: BlockDevice> Layout<D> {
+    /// The layout of `record` over the devices that are there. Without a tracker the volume must have one plex, attached,
+    /// with all of its devices.
+    ///
+    /// # Errors
+    /// What is missing, in words.
+    pub fn new(
+        record: &VolumeRecord,
+        map: Map,
+        devices: &BTreeMap<Uuid, Arc<Device<D>>>,
+        tracker: Option<Arc<RegionTracker<D>>>,
+    ) -> Result<Layout<D>, String> {
+        let members: Vec<Option<Member<D>>> = map
+            .data_devices()
+            .iter()
+            .map(|uuid| {
+                devices.get(uuid).map(|device| Member {
+                    device: device.clone(),
+                    incarnation: device.incarnation(),
+                })
+            })
+            .collect();
+        if tracker.is_some() {
+            // The thread that would wait for one of them is the one that notices that it hangs.
+            for member in members.iter().flatten() {
+                member.device.never_block();
+            }
+        }
+        let mut plexes = SmallVec::new();
+        for (position, plex) in record.plexes.iter().enumerate() {
+            if !plex.is_attached() {
+                continue;
+            }
+            let slot = match &tracker {
+                Some(tracker) => Some(
+                    tracker
+                        .slot(plex.uuid)
+                        .ok_or_else(|| format!("the region log does not know copy {position}"))?,
+                ),
+                None => None,
+            };
+            plexes.push(PlexView {
+                uuid: plex.uuid,
+                position,
+                slot,
+            });
+        }
+        if tracker.is_none() {
+            if record.plexes.len() != 1 || plexes.len() != 1 {
+                return Err(format!(
+                    "{} copies without a region log",
+                    record.plexes.len()
+                ));
+            }
+            if let Some(missing) = members.iter().position(Option::is_none) {
+                return Err(format!("device {} is missing", map.data_devices()[missing]));
+            }
+        }
+        if tracker
+            .as_ref()
+            .is_some_and(|tracker| !tracker.fits(record))
+        {
+            return Err("the region log is for another size".into());
+        }
+        if plexes.is_empty() {
+            return Err("no copy is attached".into());
+        }
+        let is_remote = |plex: &PlexView| {
+            let device = devices.get(&record.plexes[plex.position].log.device);
+            device
+                .and_then(|it| it.machine())
+                .is_some_and(|it| !it.is_local)
+        };
+        let remote = plexes
+            .iter()
+            .enumerate()
+            .map(|(index, plex)| u8::from(is_remote(plex)) << index)
+            .sum();
+        let block_bytes = record.block_size.bytes() as usize;
+        Ok(Layout {
+            read_modify_write: members
+                .iter()
+                .flatten()
+                .any(|member| member.device.alignment_bytes() > block_bytes),
+            answers_now: members
+                .iter()
+                .flatten()
+                .any(|member| member.device.answers_now()),
+            shares: record.plexes.iter().any(|plex| plex.replaces.is_some()),
+            remote,
+            map: Arc::new(map),
+            devices: members,
+            plexes,
+            tracker,
+            durability: Arc::default(),
+            generation: None,
+        })
+    }
+
+    /// The same layout under a new number, so that the operations which use this one can be waited for.
+    pub(super) fn renewed(&self, generation: Generation) -> Layout<D> {
+        let member = |it: &Member<D>| Member {
+            device: it.device.clone(),
+            incarnation: it.incarnation,
+        };
+        Layout {
+            map: self.map.clone(),
+            devices: self
+                .devices
+                .iter()
+                .map(|it| it.as_ref().map(member))
+                .collect(),
+            plexes: self.plexes.clone(),
+            tracker: self.tracker.clone(),
+            durability: self.durability.clone(),
+            generation: Some(generation),
+            ..*self
+        }
+    }
+
+    /// The device of a range.
+    ///
+    /// # Errors
+    /// [`VolumeError::Device`] when it is not there.
+    pub(super) fn device(&self, range: &DeviceRange) -> Result<&Arc<Device<D>>, VolumeError> {
+        self.member(range.device_index, range.device)
+            .map(|member| &member.device)
+    }
+
+    fn member(&self, index: usize, uuid: Uuid) -> Result<&Member<D>, VolumeError> {
+        match self.devices.get(index) {
+            Some(Some(member)) => Ok(member),
+            _ => Err(VolumeError::Device {
+                device: uuid.to_string(),
+                operation: "access",
+                source: std::io::Error::new(
+                    std::io::ErrorKind::NotFound,
+                    Outage("it is missing".into()),
+                ),
+            }),
+        }
+    }
+
+    /// Flushes a device for what was written through this layout.
+    pub(super) async fn flush_device(&self, index: usize) -> Result<(), VolumeError> {
+        let uuid = self.map.devices().get(index).copied().unwrap_or_default();
+        let member = self.member(index, uuid)?;
+        if self.tracker.is_none() {
+            return member.device.flush().await;
+        }
+        member.device.flush_since(member.incarnation).await
+    }
+
+    /// Whether the machines of the pool lend its devices.
+    pub(super) fn is_lent(&self) -> bool {
+        self.devices
+            .iter()
+            .flatten()
+            .any(|member| member.device.is_lent())
+    }
+
+    /// Whether all its devices deallocate, including those of detached plexes. A missing device has no say.
+    pub(super) fn deallocates(&self) -> bool {
+        let mut members = self.devices.iter().flatten();
+        members.all(|member| member.device.deallocates())
+    }
+
+    /// Notes that a client uses the volume, and all of its devices.
+    pub(super) fn note_client(&self) {
+        for member in self.devices.iter().flatten() {
+            member.device.note_client();
+        }
+    }
+
+    /// Reads a block of a device, its label, and flushes it.
+    pub(super) async fn ask_device(&self, index: usize) -> Result<(), VolumeError> {
+        let uuid = self.map.devices().get(index).copied().unwrap_or_default();
+        let device = &self.member(index, uuid)?.device;
+        device.read(0, aligned_buffer(IO_ALIGNMENT_BYTES)).await.0?;
+        self.flush_device(index).await
+    }
+
+    /// Operations on the devices of a plex that nobody waits for and that may still land.
+    pub(super) fn abandoned(&self, position: usize) -> u64 {
+        self.map
+            .plex_devices(position)
+            .iter()
+            .filter_map(|index| self.devices.get(*index)?.as_ref())
+            .map(|member| member.device.abandoned())
+            .sum()
+    }
+
+    /// After an operation on these devices was given up: counts a hang for those on which it goes on, and names them.
+    pub(super) fn count_hangs(&self, devices: impl Iterator<Item = usize>) -> Vec<&str> {
+        let mut names = Vec::new();
+        for member in devices.filter_map(|index| self.devices.get(index)?.as_ref()) {
+            if member.device.abandoned() > 0 {
+                member.device.count_hang();
+                names.push(member.device.name());
+            }
+        }
+        names
+    }
+
+    /// The public region of the only plex of a volume without a tracker.
+    pub(super) fn only(&self) -> Area {
+        // `new` lets no layout without an attached plex pass.
+        Area::Public {
+            plex: self.plexes.first().map_or(0, |plex| plex.position),
+        }
+    }
+
+    /// The log of the only plex of a volume without a tracker.
+    pub(super) fn log_of_only(&self) -> Area {
+        Area::Log {
+            plex: self.plexes.first().map_or(0, |plex| plex.position),
+        }
+    }
+
+    /// The device that a plex's log is on.
+    pub(super) fn log_device(&self, position: usize) -> Uuid {
+        self.log_range(position)
+            .map_or(Uuid::nil(), |range| range.device)
+    }
+
+    fn log_range(&self, position: usize) -> Option<DeviceRange> {
+        let area = Area::Log { plex: position };
+        let ranges = self.map.translate(area, 0, self.map.area_bytes(area));
+        ranges.ok()?.first().copied()
+    }
+
+    /// Runs something on the log of a plex for at most `limit`.
+    ///
+    /// # Errors
+    /// The operation's, and that of a device that does not answer.
+    pub(super) async fn on_log<T>(
+        &self,
+        position: usize,
+        limit: Duration,
+        operation: impl Future<Output = Result<T, VolumeError>>,
+    ) -> Result<T, VolumeError> {
+        let Some(range) = self.log_range(position) else {
+            return operation.await;
+        };
+        let device = self.device(&range)?;
+        device.in_time(limit, "access", operation).await?
+    }
+
+    /// Flushes the device that a plex's log is on.
+    pub(super) async fn flush_log(&self, position: usize) -> Result<(), VolumeError> {
+        match self.log_range(position) {
+            Some(range) => self.flush_device(range.device_index).await,
+            None => Ok(()),
+        }
+    }
+
+    /// The plex with this identity, if it takes part.
+    pub(super) fn plex(&self, uuid: Uuid) -> Option<&PlexView> {
+        self.plexes.iter().find(|plex| plex.uuid == uuid)
+    }
+}
+
+/// The layouts of a volume that are in use, by number in the order of their publication.
+#[derive(Default)]
+pub(super) struct Generations {
+    live: Mutex<Live>,
+    ended: Event,
+}
+
+#[derive(Default)]
+struct Live {
+    last: u64,
+    numbers: BTreeSet<u64>,
+}
+
+/// The number of a published layout; the layout is in use as long as it lives.
+pub(super) struct Generation {
+    number: u64,
+    all: Arc<Generations>,
+}
+
+impl Generations {
+    /// The next number.
+    pub(super) fn begin(self: &Arc<Self>) -> Generation {
+        let mut live = self.live.lock();
+        live.last += 1;
+        let number = live.last;
+        live.numbers.insert(number);
+        Generation {
+            number,
+            all: self.clone(),
+        }
+    }
+
+    /// Waits until no layout that was published before the newest one is in use; returns the number of the newest.
+    pub(super) async fn drained(&self) -> u64 {
+        let newest = self.live.lock().last;
+        self.ended_before(newest).await;
+        newest
+    }
+
+    /// Whether no layout that was published before the newest one is in use.
+    pub(super) fn is_drained(&self) -> bool {
+        let live = self.live.lock();
+        live.numbers.range(..live.last).next().is_none()
+    }
+
+    /// Waits until no layout is in use.
+    pub(super) async fn all_ended(&self) {
+        self.ended_before(u64::MAX).await;
+    }
+
+    async fn ended_before(&self, number: u64) {
+        loop {
+            // Listen before looking, so that an end between the two is not missed.
+            let listener = self.ended.listen();
+            if self.live.lock().numbers.range(..number).next().is_none() {
+                return;
+            }
+            listener.await;
+        }
+    }
+}
+
+impl Generation {
+    pub(super) fn number(&self) -> u64 {
+        self.number
+    }
+}
+
+impl Drop for Generation {
+    fn drop(&mut self) {
+        self.all.live.lock().numbers.remove(&self.number);
+        self.all.ended.notify(usize::MAX);
+    }
+}

@@ -1,0 +1,80 @@
+//! Where a volume's data is when some of its devices are gone for good: what a recovery of the pool goes by.
+
+use uuid::Uuid;
+
+use super::log::{Image, Member, State};
+use super::open::{Devices, geometry_of, read_image};
+use super::{RegionTracker, Regions};
+use crate::translate::Map;
+use block::BlockDevice;
+use pool_config::{Plex, VolumeRecord};
+use pool_device::error::VolumeError;
+
+/// The plexes that are to be believed from now on, none beside them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Complete {
+    /// These are on devices that are there, and have everything together.
+    Here(Vec<Uuid>),
+    /// These need devices that are missing; those that are there add nothing to them.
+    Away(Vec<Uuid>),
+    /// Neither: each side has the only copy of something.
+    Scattered,
+}
+
+impl<D: BlockDevice> RegionTracker<D> {
+    /// Which plexes have everything, as far as the devices that are there tell. Nothing is written.
+    ///
+    /// # Errors
+    /// [`VolumeError::NotServed`] when there are more regions than can be.
+    pub async fn complete(
+        record: &VolumeRecord,
+        map: &Map,
+        devices: &Devices<D>,
+    ) -> Result<Complete, VolumeError> {
+        let uuids = |plexes: &mut dyn Iterator<Item = &Plex>| plexes.map(|p| p.uuid).collect();
+        if let [plex] = &record.plexes[..] {
+            let here = plex
+                .extents()
+                .all(|extent| devices.contains_key(&extent.device));
+            return Ok(if here && plex.is_attached() {
+                Complete::Here(vec![plex.uuid])
+            } else {
+                Complete::Away(vec![plex.uuid])
+            });
+        }
+        let geometry = geometry_of(record)?;
+        let (image, _) = read_image(record, map, devices, geometry).await;
+        let is_here = |member: &Member<D>| member.state == State::Attached;
+        let attached = || record.plexes.iter().filter(|plex| plex.is_attached());
+        let here: Vec<Uuid> = image
+            .members
+            .iter()
+            .filter(|member| is_here(member))
+            .map(|member| member.slot.uuid)
+            .collect();
+        if here.is_empty() {
+            return Ok(Complete::Away(uuids(&mut attached())));
+        }
+        let is_away = |member: &Member<D>| member.state == State::Leaving;
+        Ok(if lacking(&image, is_here).is_empty() {
+            Complete::Here(here)
+        } else if lacking(&image, is_away).is_empty() {
+            Complete::Away(uuids(
+                &mut attached().filter(|plex| !here.contains(&plex.uuid)),
+            ))
+        } else {
+            Complete::Scattered
+        })
+    }
+}
+
+/// The regions that are valid in none of the plexes that `of` says yes to.
+fn lacking<D>(image: &Image<D>, of: impl Fn(&Member<D>) -> bool) -> Regions {
+    let mut nowhere = Regions::new(image.dirty.set.count(), true);
+    for member in image.members.iter().filter(|member| of(member)) {
+        let mut valid = nowhere.clone();
+        valid.subtract(&member.stale.set);
+        nowhere.subtract(&valid);
+    }
+    nowhere
+}

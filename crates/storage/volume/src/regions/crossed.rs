@@ -1,0 +1,55 @@
+//! Logs that each call the other's plex stale.
+//!
+//! A head that misses a plex marks it stale in the logs that it reaches, and then commits the detach. If it fails between the
+//! two, the plex stays attached, and no write was acknowledged without it. Another head may then do the same from the other side.
+//! Read together, the two logs say that no plex is valid in the regions that were dirty.
+//!
+//! An attached plex has all acknowledged writes wherever its own log calls it valid. A head that finds it alone relies on that
+//! too.
+
+use uuid::Uuid;
+
+use super::Regions;
+use super::log::{Image, State};
+use super::log_page::{Geometry, Kind};
+use super::merge::{LogPages, merge};
+use pool_config::VolumeRecord;
+
+/// Where no attached plex is valid, the first one whose own log calls it valid becomes valid. The others are copied from it.
+pub(super) fn believe_own_log<D>(
+    image: &mut Image<D>,
+    logs: &[(Uuid, &LogPages)],
+    record: &VolumeRecord,
+    geometry: Geometry,
+) {
+    for (plex, log) in logs {
+        let Some(stale) = merge(&[log], record, geometry)
+            .sets
+            .remove(&Kind::Stale(*plex))
+        else {
+            continue;
+        };
+        let mut believed = image.valid_nowhere();
+        believed.subtract(&stale);
+        let Some(member) = image.member(*plex) else {
+            continue;
+        };
+        for region in believed.iter() {
+            member.stale.set.clear(region);
+            member.slot.stale.clear(region);
+        }
+    }
+}
+
+impl<D> Image<D> {
+    /// The regions in which every attached plex is stale.
+    pub(super) fn valid_nowhere(&self) -> Regions {
+        let mut nowhere = Regions::new(self.dirty.set.count(), true);
+        for member in self.members.iter().filter(|it| it.state == State::Attached) {
+            let mut valid = nowhere.clone();
+            valid.subtract(&member.stale.set);
+            nowhere.subtract(&valid);
+        }
+        nowhere
+    }
+}

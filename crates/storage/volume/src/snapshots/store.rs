@@ -1,0 +1,593 @@
+//! A store whose table has been read: its free slots, and how a batch of chunks is saved.
+//!
+//! Only the volume's saver calls what changes the table, so one batch is under way at a time. After an error, what is on the
+//! devices is not known. The store is then dropped, and its table is read again.
+
+mod compact;
+mod space;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use block::join::{boxed, join_all};
+use block::{BlockDevice, IO_ALIGNMENT_BYTES, SECTOR_BYTES, aligned_buffer};
+use bytes::{Bytes, BytesMut};
+use futures_lite::future::yield_now;
+use parking_lot::Mutex;
+use thiserror::Error;
+
+use super::bitmap::SavedChunks;
+use super::index::{Index, Point, Versions, readers};
+use super::sector::{Address, Entry, NO_SLOT, SECTOR_ENTRIES, Sector};
+use super::slots::Slots;
+use crate::Volume;
+use pool_config::Plex;
+use pool_device::error::VolumeError;
+
+/// How many entries are looked at before other tasks get the processor. Fence domains run on the same thread.
+const ENTRIES_PER_STEP: usize = 4096;
+
+/// Why a store cannot be used.
+#[derive(Debug, Error)]
+pub enum StoreError {
+    /// The store's devices have failed.
+    #[error(transparent)]
+    Store(#[from] VolumeError),
+    /// The old data of a chunk cannot be read from the volume.
+    #[error("{error}")]
+    Volume {
+        /// The chunk.
+        chunk: u32,
+        /// Why it could not be read.
+        error: VolumeError,
+    },
+    /// The store's content may be older than the volume's.
+    #[error("the snapshot store may have gone back to an older state")]
+    WentBack,
+    /// What was read cannot be right.
+    #[error("the table of the snapshots is damaged: {0}")]
+    Damaged(String),
+}
+
+/// A slot that holds a part of the table.
+pub(super) struct Piece {
+    pub(super) slot: u32,
+    /// How many of its entries some snapshot reads.
+    pub(super) used: u32,
+}
+
+/// The piece that gets new entries, as it is on the devices.
+pub struct OpenPiece {
+    number: u32,
+    sectors: Vec<Sector>,
+    /// The sectors before this one are full.
+    cursor: usize,
+}
+
+/// The newest reserved snapshot. Whatever it lacks, the older ones lack at most.
+#[derive(Clone, Copy)]
+struct Reserve {
+    generation: u32,
+    chunks: u32,
+    /// How many of its chunks are not saved yet.
+    missing: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Table {
+    pub(super) index: Index,
+    pub(super) pieces: Vec<Piece>,
+    pub(super) free: Slots,
+    /// Free slots that may still take space on their devices.
+    to_erase: Slots,
+    /// Slots that the saver has taken in its present step, and may not have written yet.
+    unwritten: Slots,
+    /// The plexes whose space was taken in their sparse files, unless slots were erased since.
+    allocated: Vec<Plex>,
+    /// How often slots were erased.
+    erasures: u64,
+    /// How many slots there are.
+    pub(super) slots: u32,
+    /// While the store is shrinking, the slots from this one on do not count.
+    end: Option<u32>,
+    /// The highest generation and batch on the devices.
+    pub(super) generation: u32,
+    pub(super) batch: u64,
+    /// The snapshots that the index was last compared with.
+    pub(super) followed: Vec<Point>,
+    reserve: Option<Reserve>,
+}
+
+/// The store of one volume.
+pub struct Store<D> {
+    /// The volume that holds the slots.
+    pub volume: Arc<Volume<D>>,
+    /// The size of a chunk.
+    pub chunk_bytes: u64,
+    pub(super) table: Mutex<Table>,
+}
+
+/// What became of a batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// Nothing was left out for lack of room.
+    Saved,
+    /// Some chunks have found no room.
+    Full,
+}
+
+impl<D: BlockDevice> Store<D> {
+    /// How many chunks so many bytes have.
+    pub fn chunks_in(&self, size_bytes: u64) -> u32 {
+        // No snapshot is taken of a volume with more.
+        u32::try_from(size_bytes.div_ceil(self.chunk_bytes)).unwrap_or(u32::MAX)
+    }
+
+    pub(super) fn offset_of(&self, slot_or_chunk: u32) -> u64 {
+        u64::from(slot_or_chunk) * self.chunk_bytes
+    }
+
+    fn piece_sectors(&self) -> usize {
+        self.chunk_bytes as usize / SECTOR_BYTES
+    }
+
+    /// The first sector of a piece has only the link, so that adding a piece rewrites no entry.
+    fn piece_entries(&self) -> u32 {
+        ((self.piece_sectors() - 1) * SECTOR_ENTRIES) as u32
+    }
+
+    /// How many slots it takes to save so many chunks, with their part of the table.
+    pub fn slots_for(&self, chunks: u64) -> u64 {
+        chunks + chunks.div_ceil(self.piece_entries().into())
+    }
+
+    /// How many slots are kept for reserved snapshots.
+    fn owed(&self, table: &Table) -> u64 {
+        table
+            .reserve
+            .map_or(0, |reserve| self.slots_for(reserve.missing))
+    }
+
+    /// How many slots are free, and how many of them are kept for reserved snapshots.
+    pub fn free_and_owed(&self) -> (u64, u64) {
+        let mut table = self.table.lock();
+        self.take_in_growth(&mut table);
+        (table.free.count(), self.owed(&table))
+    }
+
+    pub(super) fn take_in_growth(&self, table: &mut Table) {
+        let slots = u32::try_from(self.volume.size_bytes() / self.chunk_bytes).unwrap_or(u32::MAX);
+        let slots = slots.min(table.end.unwrap_or(u32::MAX));
+        if slots < table.slots {
+            table.free.truncate(slots);
+            table.to_erase.truncate(slots);
+        }
+        table.free.add(table.slots..slots);
+        table.slots = slots;
+    }
+
+    /// The highest generation that the table has ever had.
+    pub fn highest_generation(&self) -> u32 {
+        self.table.lock().generation
+    }
+
+    /// The generation of the newest entry of a chunk. Newer snapshots read the chunk from the volume.
+    pub fn newest_entry(&self, chunk: u32) -> u32 {
+        self.table.lock().index.newest(chunk)
+    }
+
+    /// Calls `visit` for each chunk from `first` on that has entries, in order, until it returns false.
+    pub(super) async fn walk(
+        &self,
+        mut first: u32,
+        mut visit: impl FnMut(&mut Table, u32, &Versions) -> bool,
+    ) {
+        loop {
+            {
+                let mut table = self.table.lock();
+                let chunks = table.index.chunks_from(first, ENTRIES_PER_STEP);
+                if !chunks
+                    .iter()
+                    .all(|(chunk, versions)| visit(&mut table, *chunk, versions))
+                {
+                    return;
+                }
+                match chunks.last().and_then(|(last, _)| last.checked_add(1)) {
+                    Some(next) => first = next,
+                    None => return,
+                }
+            }
+            yield_now().await;
+        }
+    }
+
+    /// An empty bitmap for a snapshot.
+    pub(super) fn bitmap_for(&self, point: Point) -> SavedChunks {
+        SavedChunks::new(
+            point.generation,
+            self.chunk_bytes,
+            self.chunks_in(point.size_bytes),
+        )
+    }
+
+    /// Makes `point` the owner's pending snapshot, and lets the held writes continue. Nothing is saved for it yet.
+    pub fn begin(&self, owner: &Volume<D>, point: Point, is_rollback: bool) {
+        let mut table = self.table.lock();
+        table.generation = point.generation;
+        table.followed.push(point);
+        if point.is_reserved() {
+            let chunks = self.chunks_in(point.size_bytes);
+            table.reserve = Some(Reserve {
+                generation: point.generation,
+                chunks,
+                missing: chunks.into(),
+            });
+        }
+        let saved = Arc::new(self.bitmap_for(point));
+        owner.guard.change(|state| {
+            (state.pending, state.is_pending_rollback) = (Some(point), is_rollback);
+            (state.saved, state.is_held) = (Some(saved), false);
+        });
+    }
+
+    /// If the owner's snapshots have changed, frees the entries that none reads, and gives the owner the bitmap of the newest
+    /// one. Returns whether they had. A snapshot that begins meanwhile reads no entry that exists.
+    pub async fn follow(&self, owner: &Volume<D>) -> bool {
+        let (points, known) = {
+            let mut table = self.table.lock();
+            let points = owner.guard.look(|state| state.points());
+            if points == table.followed {
+                return false;
+            }
+            table.generation = table
+                .generation
+                .max(points.last().map_or(0, |newest| newest.generation));
+            (points, table.generation)
+        };
+        let saved = points.last().map(|newest| self.bitmap_for(*newest));
+        let mut reserve = points
+            .iter()
+            .rfind(|point| point.is_reserved())
+            .map(|point| {
+                let chunks = self.chunks_in(point.size_bytes);
+                Reserve {
+                    generation: point.generation,
+                    chunks,
+                    missing: chunks.into(),
+                }
+            });
+        self.walk(0, |table, chunk, versions| {
+            for (generation, place, readers) in readers(versions, &points) {
+                if readers.is_empty() {
+                    table.index.remove(chunk, generation);
+                    table.pieces[place.piece as usize].used -= 1;
+                    if place.slot != NO_SLOT {
+                        table.release(place.slot);
+                    }
+                }
+            }
+            let newest = versions.last().map_or(0, |(generation, _)| *generation);
+            if let Some(saved) = saved.as_ref().filter(|saved| newest >= saved.generation) {
+                saved.set(chunk);
+            }
+            if let Some(reserve) = reserve
+                .as_mut()
+                .filter(|it| newest >= it.generation && chunk < it.chunks)
+            {
+                reserve.missing -= 1;
+            }
+            true
+        })
+        .await;
+        let mut table = self.table.lock();
+        let begun = table
+            .followed
+            .iter()
+            .filter(|point| point.generation > known);
+        table.followed = points.iter().chain(begun).copied().collect();
+        table.reserve = table.reserve.filter(|it| it.generation > known).or(reserve);
+        if table.generation == known {
+            owner
+                .guard
+                .change(|state| state.saved = saved.map(Arc::new));
+        }
+        true
+    }
+
+    /// How many chunks the owner's newest snapshot may still have to save.
+    pub fn unsaved_chunks(&self, owner: &Volume<D>) -> u64 {
+        owner.guard.look(|state| {
+            state
+                .saved
+                .as_ref()
+                .map_or(0, |saved| saved.missing_count())
+        })
+    }
+
+    /// Saves the present content of chunks for the newest snapshot, with one flush. Then writes may change them.
+    pub async fn save(
+        &self,
+        owner: &Volume<D>,
+        mut chunks: Vec<u32>,
+        open: &mut Option<OpenPiece>,
+    ) -> Result<Outcome, StoreError> {
+        // No write changes a chunk that the present bitmap lacks, and a later bitmap lacks it too.
+        let Some(saved) = owner.guard.look(|state| state.saved.clone()) else {
+            return Ok(Outcome::Saved);
+        };
+        chunks.retain(|chunk| !saved.has(*chunk));
+        chunks.sort_unstable();
+        if chunks.is_empty() {
+            return Ok(Outcome::Saved);
+        }
+        let Some(piece) = self.piece_with_room(open, &chunks).await? else {
+            return Ok(Outcome::Full);
+        };
+        chunks.truncate(
+            (self.piece_entries() - self.table.lock().pieces[piece.number as usize].used) as usize,
+        );
+        let reads = chunks
+            .iter()
+            .map(|chunk| boxed(self.old_content(owner, *chunk)));
+        let contents = join_all(reads)
+            .await
+            .into_iter()
+            .collect::<Result<Vec<_>, _>>()?;
+        let placed = self.place(saved.generation, chunks.iter().copied().zip(contents));
+        let outcome = if placed.len() < chunks.len() {
+            Outcome::Full
+        } else {
+            Outcome::Saved
+        };
+        if placed.is_empty() {
+            return Ok(outcome);
+        }
+        let entries: Vec<Entry> = placed.iter().map(|(entry, _)| *entry).collect();
+        let (slot, changed) = self.add_to_piece(piece, &entries)?;
+        let contents = placed
+            .into_iter()
+            .filter(|(entry, _)| entry.slot != NO_SLOT);
+        let writes = contents.map(|(entry, content)| (self.offset_of(entry.slot), content));
+        let writes = writes.chain([self.encode(slot, &piece.sectors, changed)]);
+        let writes =
+            writes.map(|(offset_bytes, data)| boxed(self.volume.write_part(offset_bytes, data)));
+        join_all(writes)
+            .await
+            .into_iter()
+            .collect::<Result<(), _>>()?;
+        self.volume.flush().await?;
+        let mut table = self.table.lock();
+        for entry in entries {
+            // In this order: a reader that has read the new content from the volume finds the entry.
+            table.index.insert(entry, piece.number);
+            table.pieces[piece.number as usize].used += 1;
+            saved.set(entry.chunk);
+        }
+        Ok(outcome)
+    }
+
+    /// A whole chunk of the owner. Where the volume ends within it, the rest is zero.
+    pub(super) async fn old_content(
+        &self,
+        owner: &Volume<D>,
+        chunk: u32,
+    ) -> Result<Bytes, StoreError> {
+        let offset_bytes = self.offset_of(chunk);
+        let length = self
+            .chunk_bytes
+            .min(owner.size_bytes().saturating_sub(offset_bytes));
+        let (read, mut content) = owner
+            .read_data(offset_bytes, aligned_buffer(length as usize))
+            .await;
+        read.map_err(|error| StoreError::Volume { chunk, error })?;
+        if length < self.chunk_bytes {
+            let part = std::mem::replace(&mut content, aligned_buffer(self.chunk_bytes as usize));
+            content[..part.len()].copy_from_slice(&part);
+        }
+        Ok(content.freeze())
+    }
+
+    /// Whether a reserved snapshot has room kept for this chunk.
+    fn is_owed(table: &Table, chunk: u32) -> bool {
+        table
+            .reserve
+            .is_some_and(|it| chunk < it.chunks && table.index.newest(chunk) < it.generation)
+    }
+
+    /// Gives slots to the chunks. Those that find no room are left out.
+    fn place(
+        &self,
+        generation: u32,
+        contents: impl Iterator<Item = (u32, Bytes)>,
+    ) -> Vec<(Entry, Bytes)> {
+        let summed: Vec<_> = contents
+            .map(|(chunk, content)| {
+                (
+                    chunk,
+                    (!block::is_zero(&content)).then(|| crc32c::crc32c(&content)),
+                    content,
+                )
+            })
+            .collect();
+        let mut table = self.table.lock();
+        self.take_in_growth(&mut table);
+        let place = |(chunk, crc, content): (u32, Option<u32>, Bytes)| {
+            // A reserved snapshot may have begun since this batch did.
+            let is_owed = Self::is_owed(&table, chunk)
+                && table.reserve.is_some_and(|it| it.generation <= generation);
+            if !is_owed && table.free.count() < self.owed(&table) + u64::from(crc.is_some()) {
+                return None;
+            }
+            let slot = match crc {
+                Some(_) => table.take_slot()?,
+                None => NO_SLOT,
+            };
+            if let Some(reserve) = table.reserve.as_mut().filter(|_| is_owed) {
+                reserve.missing -= 1;
+            }
+            Some((
+                Entry {
+                    chunk,
+                    generation,
+                    slot,
+                    crc: crc.unwrap_or(0),
+                },
+                content,
+            ))
+        };
+        summed.into_iter().filter_map(place).collect()
+    }
+
+    /// Puts entries in the places of those that no snapshot reads. Returns the piece's slot, and the sectors that have changed.
+    fn add_to_piece(
+        &self,
+        piece: &mut OpenPiece,
+        mut entries: &[Entry],
+    ) -> Result<(u32, Range<usize>), StoreError> {
+        let mut table = self.table.lock();
+        table.batch += 1;
+        table.generation = entries.iter().fold(table.generation, |highest, entry| {
+            highest.max(entry.generation)
+        });
+        let mut changed: Option<Range<usize>> = None;
+        loop {
+            let at = piece.cursor;
+            let sector = piece.sectors.get_mut(at).ok_or_else(|| {
+                StoreError::Damaged("a piece has less room than was counted".into())
+            })?;
+            let mut kept = sector.entries.clone();
+            kept.retain(|entry| table.index.contains(entry));
+            let (added, rest) = entries.split_at(entries.len().min(SECTOR_ENTRIES - kept.len()));
+            if !added.is_empty() {
+                kept.extend(added);
+                (sector.entries, sector.batch) = (kept, table.batch);
+                changed.get_or_insert(at..at).end = at + 1;
+            }
+            entries = rest;
+            if let (Some(changed), []) = (&changed, rest) {
+                return Ok((table.pieces[piece.number as usize].slot, changed.clone()));
+            }
+            piece.cursor += 1;
+        }
+    }
+
+    /// The open piece, or else the emptiest one, or a new one. `None` if there is no room for any entry.
+    async fn piece_with_room<'a>(
+        &self,
+        open: &'a mut Option<OpenPiece>,
+        chunks: &[u32],
+    ) -> Result<Option<&'a mut OpenPiece>, StoreError> {
+        let capacity = self.piece_entries();
+        let (number, slot, new) = {
+            let mut table = self.table.lock();
+            if open
+                .as_ref()
+                .is_some_and(|open| table.pieces[open.number as usize].used < capacity)
+            {
+                return Ok(open.as_mut());
+            }
+            self.take_in_growth(&mut table);
+            let emptiest = (0..)
+                .zip(&table.pieces)
+                .map(|(number, piece)| (piece.used, number, piece.slot))
+                .min();
+            let (used, number, slot) = emptiest.unwrap_or((capacity, 0, 0));
+            let has_spare = table.free.count() > self.owed(&table);
+            let is_owed = chunks.iter().any(|chunk| Self::is_owed(&table, *chunk));
+            // Opening a piece costs a read, which a few entries are not worth.
+            let wants_new = has_spare && used > capacity / 8 * 7 || is_owed && used == capacity;
+            match wants_new.then(|| table.take_slot()).flatten() {
+                Some(new) => (
+                    table.pieces.len() as u32,
+                    table.pieces.last().map_or(0, |last| last.slot),
+                    Some(new),
+                ),
+                None if used == capacity => return Ok(None),
+                None => (number, slot, None),
+            }
+        };
+        let mut sectors = self.read_piece(slot).await?;
+        if let Some(new) = new {
+            // The new piece is durable before the last one links to it.
+            let empty = self.format_piece(new).await?;
+            sectors[0].next = new;
+            self.write_sectors(slot, &sectors, 0..1).await?;
+            self.table.lock().pieces.push(Piece { slot: new, used: 0 });
+            sectors = empty;
+        }
+        Ok(Some(open.insert(OpenPiece {
+            number,
+            sectors,
+            cursor: 1,
+        })))
+    }
+
+    /// Writes an empty piece, durably. Its sectors are not zero, so that a sector which a device has lost is noticed.
+    pub(super) async fn format_piece(&self, slot: u32) -> Result<Vec<Sector>, VolumeError> {
+        let sectors = vec![Sector::default(); self.piece_sectors()];
+        self.write_sectors(slot, &sectors, 0..sectors.len()).await?;
+        Ok(sectors)
+    }
+
+    /// Writes some sectors of a piece, durably.
+    pub(super) async fn write_sectors(
+        &self,
+        slot: u32,
+        sectors: &[Sector],
+        changed: Range<usize>,
+    ) -> Result<(), VolumeError> {
+        let (offset_bytes, data) = self.encode(slot, sectors, changed);
+        self.volume.write_part(offset_bytes, data).await?;
+        self.volume.flush().await
+    }
+
+    /// The write for some sectors of a piece. It has their neighbours too, unchanged, so that any device takes it as it is.
+    fn encode(&self, slot: u32, sectors: &[Sector], changed: Range<usize>) -> (u64, Bytes) {
+        const UNIT: usize = IO_ALIGNMENT_BYTES / SECTOR_BYTES;
+        let numbers = changed.start / UNIT * UNIT..changed.end.next_multiple_of(UNIT);
+        let mut data = aligned_buffer(numbers.len() * SECTOR_BYTES);
+        for (number, bytes) in numbers.clone().zip(data.chunks_exact_mut(SECTOR_BYTES)) {
+            sectors[number].encode(
+                Address {
+                    store: self.volume.uuid(),
+                    slot,
+                    number: number as u32,
+                },
+                bytes,
+            );
+        }
+        (
+            self.offset_of(slot) + (numbers.start * SECTOR_BYTES) as u64,
+            data.freeze(),
+        )
+    }
+
+    pub(super) async fn read_slot(&self, slot: u32) -> Result<BytesMut, VolumeError> {
+        let (read, data) = self
+            .volume
+            .read(
+                self.offset_of(slot),
+                aligned_buffer(self.chunk_bytes as usize),
+            )
+            .await;
+        read.map(|()| data)
+    }
+
+    pub(super) async fn read_piece(&self, slot: u32) -> Result<Vec<Sector>, StoreError> {
+        let data = self.read_slot(slot).await?;
+        let decode = |(number, bytes)| {
+            let sector = Sector::decode(
+                Address {
+                    store: self.volume.uuid(),
+                    slot,
+                    number,
+                },
+                bytes,
+            );
+            sector.ok_or_else(|| {
+                StoreError::Damaged(format!("sector {number} of slot {slot} fails its checksum"))
+            })
+        };
+        (0..).zip(data.as_chunks().0).map(decode).collect()
+    }
+}

@@ -1,0 +1,155 @@
+//! Moving saved chunks and pieces of the table to lower slots, so that a store can shrink.
+//!
+//! The copy is durable before the one sector that names the slot is rewritten. The old slot is free only when that sector is
+//! durable. So after a crash the table names the old slot or the new one, and both have the content.
+
+use block::BlockDevice;
+use block::join::{boxed, join_all};
+use bytes::Bytes;
+
+use super::{Store, StoreError, Table};
+use crate::snapshots::index::Place;
+use crate::snapshots::sector::Entry;
+use pool_device::error::VolumeError;
+
+/// How many bytes are moved at a time. A write that needs the saver waits for at most that.
+const MOVED_AT_ONCE: u64 = 4 << 20;
+
+impl Table {
+    /// A free slot below `end`, which is then in use.
+    fn take_below(&mut self, end: u32) -> Option<u32> {
+        self.free.end_of_lowest(1).filter(|it| *it <= end)?;
+        self.take_slot()
+    }
+}
+
+impl<D: BlockDevice> Store<D> {
+    /// How many pieces the table has.
+    pub fn piece_count(&self) -> usize {
+        self.table.lock().pieces.len()
+    }
+
+    /// Moves some of what the piece `number` has at or beyond the slot `end`: first its chunks, then the piece itself. Returns
+    /// whether it has moved anything. The caller must forget its open piece.
+    pub async fn move_down(&self, number: usize, end: u32) -> Result<bool, StoreError> {
+        let Some(slot) = self.table.lock().pieces.get(number).map(|it| it.slot) else {
+            return Ok(false);
+        };
+        let mut sectors = self.read_piece(slot).await?;
+        let high: Vec<Entry> = {
+            let table = self.table.lock();
+            let entries = sectors.iter().flat_map(|sector| &sector.entries);
+            let high = entries.filter(|it| it.slot >= end && table.index.contains(it));
+            high.take((MOVED_AT_ONCE / self.chunk_bytes) as usize)
+                .copied()
+                .collect()
+        };
+        let reads = high
+            .iter()
+            .map(|entry| boxed(self.good_content(entry.slot, entry.crc)));
+        let contents = join_all(reads).await;
+        let moves: Vec<(Entry, u32, Bytes)> = {
+            let mut table = self.table.lock();
+            // A chunk that cannot be read stays where it is.
+            let readable = high.into_iter().zip(contents);
+            let readable = readable.filter_map(|(entry, content)| Some((entry, content.ok()??)));
+            readable
+                .map_while(|(entry, content)| Some((entry, table.take_below(end)?, content)))
+                .collect()
+        };
+        if moves.is_empty() {
+            return self.move_piece(number, slot, end).await;
+        }
+        let writes = moves.iter().map(|(_, new, content)| {
+            boxed(
+                self.volume
+                    .write_part(self.offset_of(*new), content.clone()),
+            )
+        });
+        join_all(writes)
+            .await
+            .into_iter()
+            .collect::<Result<(), _>>()?;
+        self.volume.flush().await?;
+        let (mut first, mut last) = (usize::MAX, 0);
+        for (at, sector) in sectors.iter_mut().enumerate() {
+            for entry in &mut sector.entries {
+                if let Some((_, new, _)) = moves.iter().find(|(old, ..)| *old == *entry) {
+                    entry.slot = *new;
+                    (first, last) = (first.min(at), at);
+                }
+            }
+        }
+        self.write_sectors(slot, &sectors, first..last + 1).await?;
+        let mut table = self.table.lock();
+        for (old, slot, _) in moves {
+            table.index.remove(old.chunk, old.generation);
+            table.index.insert(Entry { slot, ..old }, number as u32);
+            table.release(old.slot);
+        }
+        Ok(true)
+    }
+
+    /// The saved chunk that the snapshot of `generation` has found at `place`, even if it is moved meanwhile. `None` if it fails
+    /// its checksum on every copy.
+    pub(in crate::snapshots) async fn read_saved(
+        &self,
+        chunk: u32,
+        generation: u32,
+        mut place: Place,
+    ) -> Result<Option<Bytes>, VolumeError> {
+        loop {
+            let content = self.good_content(place.slot, place.crc).await;
+            let found = self.table.lock().index.find(chunk, generation);
+            match found {
+                Some(now) if now.slot != place.slot && now.crc == place.crc => place = now,
+                _ => return content,
+            }
+        }
+    }
+
+    /// The content of a slot, from a copy that passes its checksum.
+    async fn good_content(&self, slot: u32, crc: u32) -> Result<Option<Bytes>, VolumeError> {
+        // A second time, because a fault in transit must not cost the snapshot.
+        for _ in 0..2 {
+            let content = self.read_slot(slot).await?;
+            if crc32c::crc32c(&content) == crc {
+                return Ok(Some(content.freeze()));
+            }
+        }
+        let offset_bytes = self.offset_of(slot);
+        let copies = self
+            .volume
+            .read_copies(offset_bytes, self.chunk_bytes)
+            .await;
+        let content = copies.into_iter().find(|copy| crc32c::crc32c(copy) == crc);
+        if content.is_some() {
+            tracing::warn!(
+                store = self.volume.record().name,
+                slot,
+                "one copy of a saved chunk fails its checksum"
+            );
+        }
+        Ok(content)
+    }
+
+    async fn move_piece(&self, number: usize, old: u32, end: u32) -> Result<bool, StoreError> {
+        let found = {
+            let mut table = self.table.lock();
+            let before = number.checked_sub(1).filter(|_| old >= end);
+            before.and_then(|before| Some((table.pieces[before].slot, table.take_below(end)?)))
+        };
+        let Some((before, new)) = found else {
+            return Ok(false);
+        };
+        let sectors = self.read_piece(old).await?;
+        self.write_sectors(new, &sectors, 0..sectors.len()).await?;
+        let mut sectors = self.read_piece(before).await?;
+        sectors[0].next = new;
+        self.write_sectors(before, &sectors, 0..1).await?;
+        let mut table = self.table.lock();
+        table.pieces[number].slot = new;
+        table.release(old);
+        Ok(true)
+    }
+}

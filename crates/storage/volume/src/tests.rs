@@ -1,0 +1,76 @@
+//! Tests of volumes on simulated disks, without a pool.
+
+use block::simulation::{SimDevice, SimWorld};
+use futures_lite::future::zip;
+use proptest::prelude::*;
+
+use super::*;
+use pool_config::Plex;
+
+mod batches;
+mod chaos;
+mod crashes;
+mod lab;
+mod mirror;
+mod model;
+mod races;
+
+const MIB: u64 = 1 << 20;
+const SECTOR: usize = 512;
+
+#[derive(Clone, Debug)]
+enum Op {
+    Write {
+        at: u64,
+        blocks: u64,
+        byte: u8,
+        skew: usize,
+    },
+    Zero {
+        at: u64,
+        blocks: u64,
+        deallocate: bool,
+    },
+    Read {
+        at: u64,
+        blocks: u64,
+        skew: usize,
+    },
+    Atomic {
+        at: u64,
+        blocks: u64,
+        byte: u8,
+    },
+}
+
+fn op() -> impl Strategy<Value = Op> {
+    // Half of the addresses near the borders of extents and regions.
+    let at = prop_oneof![
+        0u64..18_432 - 40,
+        (0u64..40).prop_map(|near| 2048 - 20 + near),
+        (0u64..40).prop_map(|near| 3 * 2048 - 20 + near),
+        (0u64..40).prop_map(|near| 5 * 2048 - 20 + near),
+    ];
+    (at, 1u64..40, any::<u8>(), 0usize..3, 0u8..6).prop_map(|(at, blocks, byte, skew, kind)| {
+        match kind {
+            0 | 1 => Op::Write {
+                at,
+                blocks,
+                byte,
+                skew,
+            },
+            2 => Op::Zero {
+                at,
+                blocks,
+                deallocate: byte % 2 == 0,
+            },
+            3 => Op::Atomic { at, blocks, byte },
+            _ => Op::Read { at, blocks, skew },
+        }
+    })
+}
+
+/// A buffer whose address is off by `skew`.
+fn buffer(length: usize, skew: usize) -> BytesMut {
+    block::aligned_buffer(length + skew).split_off(skew)
+}
