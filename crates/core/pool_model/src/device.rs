@@ -2,14 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What a device is for.
+/// The role of a device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DeviceRole {
-    /// Anything.
+    /// It may hold anything.
     #[default]
     Data,
-    /// The configuration and private regions only: a third vote beside two disks.
+    /// A tiebreaker. It holds only the configuration and private regions, as a third vote beside two disks.
     Witness,
 }
 
@@ -25,13 +25,13 @@ pub struct DeviceErrors {
     /// Flushes that failed.
     #[serde(rename = "flush")]
     pub flushes: u64,
-    /// Operations that were given up because they took too long.
+    /// Operations that were abandoned because they took too long.
     #[serde(rename = "hang")]
     pub hangs: u64,
 }
 
 impl DeviceErrors {
-    /// All of them.
+    /// The sum of all errors.
     pub fn total(&self) -> u64 {
         self.reads
             .saturating_add(self.writes)

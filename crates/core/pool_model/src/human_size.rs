@@ -22,7 +22,7 @@ impl fmt::Display for HumanSize {
                 let text = if self.0.is_multiple_of(one) {
                     format!("{} {unit}", self.0 >> shift)
                 } else {
-                    // Rounded down, so that nobody believes there is more than there is.
+                    // Rounded down, so that the size is never overstated.
                     let hundredths =
                         (u128::from(self.0 & (one - 1)) * 100 / u128::from(one)) as u64;
                     format!("{}.{hundredths:02} {unit}", self.0 >> shift)

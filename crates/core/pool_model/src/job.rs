@@ -8,15 +8,15 @@ use serde::{Deserialize, Serialize};
 #[display(rename_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 pub enum JobName {
-    /// One more plex.
+    /// Adds a plex.
     AddMirror,
-    /// To other devices or another layout.
+    /// Moves a volume to other devices or another layout.
     Migrate,
-    /// Away from a device that stays in the pool.
+    /// Moves a volume off a device that stays in the pool.
     Evacuate,
-    /// From a device to another one that takes its place.
+    /// Moves a volume from a device to its replacement.
     Replace,
-    /// No job of an operator: plexes are being made the same again.
+    /// Brings stale plexes up to date. The pool starts it, not an operator.
     Resync,
     /// The pool rebuilds a copy whose device has failed or is missing.
     Repair,
@@ -24,7 +24,7 @@ pub enum JobName {
     Clone,
 }
 
-/// A run of a volume, in bytes.
+/// A range of a volume, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ByteRange {
     /// First byte.
@@ -33,17 +33,17 @@ pub struct ByteRange {
     pub length_bytes: u64,
 }
 
-/// A run in which copies of a volume differ.
+/// A range in which the copies of a volume differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mismatch {
     /// First byte.
     pub offset_bytes: u64,
     /// Length in bytes.
     pub length_bytes: u64,
-    /// Positions of the plexes that differ from the one that was believed; if none was, from the first complete one.
+    /// Positions of the plexes that differ from the trusted one. If none was trusted, the first complete plex is the reference.
     pub plexes: Vec<usize>,
     /// What was found, for people.
     pub problem: String,
-    /// They are the same now.
+    /// The copies have been made equal.
     pub repaired: bool,
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 pub struct RecoveryVersion {
     /// Number of the commit.
     pub sequence: u64,
-    /// Where the devices that have it were opened.
+    /// The paths of the devices that have this version.
     pub paths: Vec<String>,
 }
 
@@ -17,9 +17,9 @@ pub struct RecoveryVolume {
     /// Its name.
     #[serde(rename = "volume")]
     pub name: String,
-    /// A complete copy of its data is on the devices that are there.
+    /// The available devices hold a complete copy of its data.
     pub complete: bool,
-    /// Names of the devices that have data of it and are not there.
+    /// Names of the missing devices that hold some of its data.
     pub missing: Vec<String>,
 }
 
@@ -44,6 +44,6 @@ pub struct SurvivingVolume {
     pub data: Surviving,
     /// How many of its snapshots stay.
     pub snapshots_kept: usize,
-    /// How many are given up.
+    /// How many of its snapshots are lost.
     pub snapshots_lost: usize,
 }

@@ -51,7 +51,7 @@ pub enum RepairState {
     Suspended,
     /// An operator cancelled its job.
     Cancelled,
-    /// A head of the pool does not understand repair.
+    /// A server of the pool runs a version without repair.
     OldHead,
     /// Too few devices are left to record a job.
     NoQuorum,
@@ -91,7 +91,7 @@ pub struct RepairStatus {
     pub after: RepairAfter,
     /// When an operator suspended repair, in seconds since 1970.
     pub suspended_at_s: Option<i64>,
-    /// Whether every head understands repair. Until then no job is started.
+    /// Whether every server supports repair. Until then no job is started.
     pub is_understood: bool,
     /// The volumes, by LUN. Those that are not served are left out.
     pub volumes: Vec<VolumeRepair>,

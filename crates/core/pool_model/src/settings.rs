@@ -4,22 +4,22 @@ use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
-/// What a reboot of the machine does to registrations made with APTPL=0.
+/// What a reboot of the server does to registrations made with APTPL=0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Persist {
-    /// As APTPL says (SPC-4 5.12.5): APTPL=0 is dropped by a reboot of the machine.
+    /// Follows APTPL (SPC-4 5.12.5): a reboot of the server drops registrations made with APTPL=0.
     #[default]
     Aptpl,
     /// Nothing is dropped by a reboot.
     Always,
 }
 
-/// When a write is answered.
+/// When a write is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Writes {
-    /// When the machine has it: a power cut takes what no flush has covered. So are volumes whose record says nothing.
+    /// When the server has it. A power cut loses writes that were not flushed. A record without this field means this mode.
     #[default]
     Cached,
     /// When it is on the medium.

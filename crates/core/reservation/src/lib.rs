@@ -7,7 +7,7 @@
 //! - [`report`]: who is registered and who holds what, as plain data.
 //!
 //! It knows no transport: what a command, a refusal or a notice is on the wire is said where a transport meets the machine,
-//! for SCSI in `logical_unit::reservations` and for NVMe in `nvme::reservations`. Durability is the `volume_manager` crate's, and
+//! for SCSI in `logical_unit::reservations` and for NVMe in `nvme::reservations`. Durability is the `private_region` crate's, and
 //! carrying out the effects (publishing the columns, draining, aborting, telling) is the `logical_unit` crate's job.
 #![forbid(unsafe_code)]
 

@@ -8,14 +8,14 @@ use block::BlockDevice;
 use block::join::{boxed, join_with_patience};
 use pool_device::error::VolumeError;
 
-/// Why a store is unsettled whose commit was dropped half-way.
+/// The reason that a store is unsettled after the future of a commit was dropped.
 pub(super) const ABANDONED: &str = "a commit was abandoned";
 
 /// What is written to each replica.
 enum Step<'a> {
-    /// Pages to the copies that are not current.
+    /// Pages, written to their inactive copies.
     Pages(&'a [PageWrite]),
-    /// A claim beside what the replica has.
+    /// A claim, written with the content that the replica already has.
     Claim { current: &'a Content, claim: u64 },
     /// A header that makes its content current.
     Header { content: &'a Content, claim: u64 },
@@ -26,7 +26,7 @@ impl Step<'_> {
         state.is_current() || matches!(self, Step::Claim { .. }) && state.own.is_some()
     }
 
-    /// Ends without an answer of the device only when an operator fails it.
+    /// Waits for the device without a time limit, unless an operator fails the device.
     async fn write<D: BlockDevice>(
         &self,
         state: &ReplicaState<D>,
@@ -90,9 +90,12 @@ impl Content {
 }
 
 impl<D: BlockDevice> PageStore<D> {
-    /// Makes `record` and all page changes current together. A commit without page writes is one write and one flush
-    /// per replica. It returns when a majority has it and every other replica has it too, has failed, or has not
-    /// answered for [`STRAGGLER_PATIENCE`]; while a majority can still be reached, it waits for it without end.
+    /// Atomically makes `record` and all page changes current. Without page writes, a commit costs one write and one flush per
+    /// replica.
+    ///
+    /// It returns when a majority has the commit and every other replica has it, has failed, or has not answered for
+    /// [`STRAGGLER_PATIENCE`]. While a majority is still possible, it waits indefinitely, or for the time set with
+    /// [`PageStore::limit`].
     ///
     /// # Errors
     /// [`StoreError::Full`] and [`StoreError::NotCommitted`] leave everything as it was;
@@ -109,7 +112,7 @@ impl<D: BlockDevice> PageStore<D> {
         self.write_headers(content).await
     }
 
-    /// What must hold before a commit.
+    /// Checks the preconditions of a commit, and claims an epoch if this opening has none yet.
     pub(super) async fn prepare(
         &mut self,
         changes: &[(u32, PageChange)],
@@ -129,7 +132,7 @@ impl<D: BlockDevice> PageStore<D> {
                 capacity,
             });
         }
-        // A commit that is dropped half-way leaves this behind; every way out of it below decides otherwise.
+        // This stays set if the commit's future is dropped. Every normal exit of the commit overwrites it.
         self.unsettled = Some(ABANDONED.into());
         if !self.claimed {
             self.claim().await?;
@@ -137,10 +140,10 @@ impl<D: BlockDevice> PageStore<D> {
         Ok(())
     }
 
-    /// Opens a new epoch: writes the claim beside what each replica has, on a majority. Alone, a replica needs no
-    /// claim of its own: its next commit carries it.
+    /// Starts a new epoch by writing the claim to a majority. Each replica keeps its content. A single replica needs no
+    /// separate write, because its next commit carries the claim.
     pub(super) async fn claim(&mut self) -> Result<(), StoreError> {
-        // Even an unsuccessful claim may be on a device: the next one is higher.
+        // Even a failed claim may have reached a device, so the next one must be higher.
         self.highest_claim += 1;
         let claim = self.highest_claim;
         if self.content.members.len() > 1 {
@@ -188,7 +191,7 @@ impl<D: BlockDevice> PageStore<D> {
             .await
     }
 
-    /// Members of `content` that are new.
+    /// The number of members that `content` adds.
     fn added(&self, content: &Content) -> usize {
         content
             .members
@@ -197,7 +200,7 @@ impl<D: BlockDevice> PageStore<D> {
             .count()
     }
 
-    /// Writes the header of `content` to all current replicas that are its members; a new member has it already.
+    /// Writes the header of `content` to all current replicas that are its members. A new member already has it.
     pub(super) async fn write_headers(&mut self, content: Content) -> Result<(), StoreError> {
         let added = self.added(&content);
         let step = Step::Header {
@@ -211,7 +214,7 @@ impl<D: BlockDevice> PageStore<D> {
                 self.unsettled = None;
                 Ok(())
             }
-            // Nothing was tried: everything is as it was.
+            // No write was attempted, so nothing has changed.
             Err(StoreError::NotCommitted { tried: false, .. }) if added == 0 => written,
             Err(error) => {
                 let detail = error.to_string();
@@ -221,9 +224,9 @@ impl<D: BlockDevice> PageStore<D> {
         }
     }
 
-    /// Does `step` on the replicas that it concerns, are members of `content` and have no write of ours under way; `done`
-    /// members beside them have it. Returns when a majority of the members has it and the patience with the others is
-    /// over. Replicas that missed what a majority has are stale.
+    /// Runs `step` on the members of `content` that it concerns and that have no write in flight. `done` other members already
+    /// have it. Returns when a majority has it and the wait for the others has ended. Replicas that missed what a majority has
+    /// become stale.
     async fn write_majority(
         &mut self,
         content: &Content,
@@ -313,7 +316,7 @@ impl<D: BlockDevice> PageStore<D> {
         Ok(())
     }
 
-    /// Members that take no part, and why.
+    /// The stale members, each with the reason.
     fn out_of_use(&self, content: &Content) -> Vec<String> {
         self.health()
             .into_iter()

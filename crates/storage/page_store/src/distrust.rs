@@ -1,4 +1,4 @@
-//! Replicas on a device that has lost flushed writes: they must not vote with what they have.
+//! Replicas on a reverted disk. They have lost flushed writes, so they must not vote.
 
 use uuid::Uuid;
 
@@ -10,7 +10,7 @@ impl<D: BlockDevice> Replica<D> {
     /// Erases both headers: the replica is empty until it is repaired. The caller flushes the device.
     ///
     /// # Errors
-    /// [`StoreError::AreaTooSmall`]; the device's.
+    /// [`StoreError::AreaTooSmall`], or the device's error.
     pub async fn erase_headers(&self) -> Result<(), StoreError> {
         let geometry = geometry_of(self)?;
         for copy in [0, 1] {
@@ -23,7 +23,7 @@ impl<D: BlockDevice> Replica<D> {
 }
 
 impl<D: BlockDevice> PageStore<D> {
-    /// The replicas on `device` are stale, although they have missed no commit: a repair writes them again as a whole.
+    /// Marks the replicas on `device` as stale, although they have missed no commit. A repair rewrites them completely.
     pub fn distrust(&mut self, device: Uuid) {
         let store = self.identity.store;
         for state in &mut self.replicas {

@@ -5,7 +5,7 @@ use super::header::{ENTRY_BYTES, FIXED_BYTES, MAX_MEMBERS, MEMBER_BYTES};
 /// Size of a page and unit of all I/O, in bytes.
 pub const PAGE_BYTES: u64 = 4096;
 
-/// Pages that always have their space: room for 256 registrants in a private region.
+/// Pages that are always allocated: room for 256 registrants in a private region.
 const AHEAD_PAGES: u32 = 32;
 
 /// Bytes of a header copy that do not depend on the number of pages.
@@ -39,8 +39,8 @@ impl Geometry {
         None
     }
 
-    /// The start of the area that has its space before anything is written there, so that no commit depends on what is free
-    /// below a device: with `used` pages, as many again, and [`AHEAD_PAGES`].
+    /// How much of the start of the area is allocated in advance, so that no commit depends on free space below the device. It
+    /// covers twice the `used` pages, plus [`AHEAD_PAGES`].
     pub fn secured_bytes(&self, used: u32) -> u64 {
         let pages = used.saturating_mul(2).saturating_add(AHEAD_PAGES);
         self.page_offset_bytes(pages.min(self.capacity_pages), 0)
@@ -51,7 +51,7 @@ impl Geometry {
         u64::from(copy) * self.header_copy_bytes
     }
 
-    /// Offset in the area of copy 0 or 1 of a page. Whether the area goes that far, [`Replica::place`](super::Replica) tells.
+    /// Offset in the area of copy 0 or 1 of a page. [`Replica::place`](super::Replica) checks that it is within the area.
     pub fn page_offset_bytes(&self, page: u32, copy: u8) -> u64 {
         2 * self.header_copy_bytes + (2 * u64::from(page) + u64::from(copy)) * PAGE_BYTES
     }

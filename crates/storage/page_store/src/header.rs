@@ -1,4 +1,4 @@
-//! The header of a page store: its form on disk, and reading it from bytes that may be anything.
+//! The header of a page store: its on-disk format, and a decoder that accepts arbitrary bytes.
 //!
 //! All integers are little endian. The layout is in `docs/on-disk-format.md`; a test keeps the two together.
 
@@ -52,11 +52,11 @@ pub struct PageEntry {
     pub crc32c: u32,
     /// Which copy is current, 0 or 1.
     pub copy: u8,
-    /// The page holds something.
+    /// The page is in use.
     pub used: bool,
 }
 
-/// What a commit makes current, the same on every replica.
+/// The state that a commit makes current. It is the same on every replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Content {
     /// Number of the opening that made the commit; see `docs/on-disk-format.md`.
@@ -76,7 +76,7 @@ pub struct Content {
 /// A header as one replica stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// What is current.
+    /// The committed content.
     pub content: Content,
     /// The highest epoch that an opening has claimed on this replica.
     pub claim: u64,
@@ -98,7 +98,7 @@ pub enum HeaderError {
     Foreign {
         /// `store` or `replica`.
         what: &'static str,
-        /// Whose it is.
+        /// The UUID in the header.
         uuid: Uuid,
     },
     /// A valid header of a version that this program does not know.
@@ -115,7 +115,7 @@ pub enum HeaderError {
     },
 }
 
-/// Length in bytes that the first 4 KiB of a header copy announce, when they look like a header's.
+/// The header length in bytes that the first 4 KiB of a header copy state. `None` if the magic is missing.
 pub fn announced_bytes(first: &[u8]) -> Option<usize> {
     if first.get(..8)? != MAGIC {
         return None;
@@ -124,7 +124,7 @@ pub fn announced_bytes(first: &[u8]) -> Option<usize> {
 }
 
 impl Header {
-    /// The stored form, exactly as long as it needs.
+    /// The stored form, without padding.
     pub fn encode(&self, identity: Identity) -> Vec<u8> {
         let content = &self.content;
         let length =
@@ -166,11 +166,11 @@ impl Header {
         out
     }
 
-    /// Reads a header from `bytes`, which start at a header copy and reach at least as far as it announces.
-    /// `capacity_pages` bounds the table.
+    /// Decodes a header. `bytes` start at a header copy and cover at least its stated length. `capacity_pages` bounds the
+    /// table.
     ///
     /// # Errors
-    /// [`HeaderError`]; nothing is believed before the checksum matches.
+    /// [`HeaderError`]. No field is trusted before the checksum matches.
     pub fn decode(
         bytes: &[u8],
         identity: Identity,
@@ -193,7 +193,7 @@ impl Header {
         if crc32c::crc32c_append(crc, &all[FIXED_BYTES..]) != stored {
             return Err(HeaderError::Torn);
         }
-        // From here on the bytes are what some ringfence wrote.
+        // The checksum matches, so some version of ringfence wrote these bytes.
         let version = u32_at(fixed, OFFSET_VERSION).ok_or(HeaderError::Torn)?;
         if version != VERSION {
             return Err(HeaderError::Unsupported { version });
@@ -348,7 +348,7 @@ mod tests {
             if magic && bytes.len() >= FIXED_BYTES {
                 bytes[..8].copy_from_slice(&MAGIC);
                 if fix {
-                    // A right checksum over wrong fields.
+                    // A correct checksum over invalid fields.
                     let length = bytes.len() as u32;
                     bytes[OFFSET_HEADER_BYTES..OFFSET_HEADER_BYTES + 4].copy_from_slice(&length.to_le_bytes());
                     bytes[OFFSET_CRC32C..FIXED_BYTES].fill(0);
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn each_error_is_told_apart() {
+    fn each_error_has_its_own_variant() {
         let good = header(2, 4);
         let bytes = good.encode(IDENTITY);
         assert_eq!(decode(&[0; 4096]), Err(HeaderError::Empty));

@@ -1,11 +1,11 @@
 //! The page store: pages of 4 KiB that change together, atomically, on several replicas.
 //!
 //! Invariants, in the words of `docs/on-disk-format.md`:
-//! - The current copy of a page and the current header are never written over by a commit: it writes the other copies,
-//!   makes them durable, and only then writes the header that makes them current.
+//! - A commit never overwrites the current copy of a page or the current header. It writes the other copies, makes them
+//!   durable, and only then writes the header that makes them current.
 //! - A commit is acknowledged only when its header is durable on a majority of the members.
-//! - A replica that missed a write is out until it is repaired; it is never counted meanwhile.
-//! - A replica with a write of ours that was given up is not written as long as that write may still land.
+//! - A replica that missed a write does not count until it is repaired.
+//! - A replica with an abandoned write is not written while that write may still land.
 //! - After a commit whose outcome is unknown nothing more is committed until the store has been opened again.
 #![forbid(unsafe_code)]
 
@@ -47,7 +47,7 @@ use replica::ReplicaState;
 // Each device of a pool has an entry in the table of counters.
 const _: () = assert!(pool_device::counter::TABLE_DEVICES >= MAX_MEMBERS);
 
-/// Where a replica is.
+/// The location of a replica.
 pub struct Replica<D> {
     /// Identity of the replica; stored in its headers.
     pub uuid: Uuid,
@@ -60,8 +60,8 @@ pub struct Replica<D> {
 }
 
 impl<D> Replica<D> {
-    /// Where a part of the area is on the device. Every access of a store to a device asks here: what lies behind the area
-    /// belongs to others.
+    /// Converts an offset in the area to one on the device. Every access of a store uses this check, because the space after
+    /// the area has other owners.
     ///
     /// # Errors
     /// [`VolumeError::OutOfBounds`].
@@ -83,7 +83,7 @@ impl<D: BlockDevice> Replica<D> {
     /// Reads a part of the area.
     ///
     /// # Errors
-    /// The device's; [`VolumeError::OutOfBounds`].
+    /// The device's error, or [`VolumeError::OutOfBounds`].
     async fn read(&self, offset_bytes: u64, length_bytes: u64) -> Result<BytesMut, VolumeError> {
         let place = self.place(offset_bytes, length_bytes)?;
         let buf = aligned_buffer(length_bytes as usize);
@@ -106,7 +106,7 @@ impl<D> Clone for Replica<D> {
 /// Why a page store could not be opened, read or committed.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    /// A device failed where no majority could make up for it.
+    /// A device failed, and the other replicas could not make up for it.
     #[error(transparent)]
     Device(#[from] VolumeError),
     /// Too few replicas.
@@ -118,19 +118,19 @@ pub enum StoreError {
         need: usize,
         /// Replicas in all.
         of: usize,
-        /// Each replica and what it said.
+        /// The state of each replica.
         detail: String,
     },
-    /// Replicas that no crash can have made disagree.
+    /// The replicas disagree in a way that no crash explains.
     #[error("the copies disagree in a way that no crash explains: {detail}")]
     Fork {
-        /// Each replica and what it said.
+        /// The state of each replica.
         detail: String,
     },
     /// The area belongs to something else.
     #[error("the area belongs to {uuid}")]
     Foreign {
-        /// Whose it is.
+        /// Its owner.
         uuid: Uuid,
     },
     /// Written by a later version.
@@ -139,16 +139,16 @@ pub enum StoreError {
         /// The version.
         version: u32,
     },
-    /// No copy of the header is whole.
+    /// No copy of the header is intact.
     #[error("no copy of the header is intact ({detail})")]
     Torn {
-        /// Each replica and what it said.
+        /// The state of each replica.
         detail: String,
     },
     /// Nothing was ever written.
     #[error("the area is empty")]
     Empty,
-    /// No replica has a page as the header describes it.
+    /// The page matches its checksum on no replica.
     #[error("page {page} does not match its checksum on any copy")]
     PageDamaged {
         /// The page.
@@ -177,12 +177,12 @@ pub enum StoreError {
         written: usize,
         /// Replicas needed.
         need: usize,
-        /// Anything was written at all.
+        /// At least one write was attempted.
         tried: bool,
-        /// Who failed, and why.
+        /// The replicas that failed, and why.
         detail: String,
     },
-    /// A replica to which nothing may be written now.
+    /// The replica must not be written now.
     #[error("the copy on device {device} cannot be repaired now: {why}")]
     NotRepairable {
         /// Its device's name.
@@ -193,22 +193,22 @@ pub enum StoreError {
     /// The last replica cannot be removed.
     #[error("it is the last copy")]
     LastMember,
-    /// A commit reached some replicas but not enough; it may or may not be found later.
+    /// A commit reached some replicas, but too few. A later opening may or may not find it.
     #[error(
         "the outcome of a commit is not known: {detail}; it must be settled by opening the store again"
     )]
     Unsettled {
-        /// Who failed, and why.
+        /// The replicas that failed, and why.
         detail: String,
     },
 }
 
-/// Whether a replica takes part.
+/// Whether a replica is up to date.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplicaHealth {
     /// It has every commit.
     Current,
-    /// It missed something, and why; it is not written until it is repaired.
+    /// It missed a write, for this reason. It is not written until it is repaired.
     Stale(String),
 }
 
@@ -217,11 +217,11 @@ pub enum ReplicaHealth {
 pub struct ReplicaInfo {
     /// Identity of the replica.
     pub uuid: Uuid,
-    /// Its device; `None` when that is not there.
+    /// Its device; `None` when that is missing.
     pub device: Option<Uuid>,
-    /// The device's name; empty when it is not there.
+    /// The device's name; empty when it is missing.
     pub device_name: String,
-    /// Whether it takes part.
+    /// Whether it is up to date.
     pub health: ReplicaHealth,
     /// Sequence of the last commit that it is known to have.
     pub sequence: Option<u64>,
@@ -240,9 +240,9 @@ pub struct PageStore<D> {
     claimed: bool,
     /// Why nothing can be committed until the store has been opened again.
     unsettled: Option<String>,
-    /// See [`PageStore::supersede`]. What is current is known all the same.
+    /// See [`PageStore::supersede`]. The current content is still known.
     superseded: bool,
-    /// How long to wait for a majority that hangs; an opening does not wait without end.
+    /// How long to wait for a majority that hangs. It is always set while the store is being opened.
     limit: Option<Duration>,
 }
 
@@ -251,12 +251,12 @@ pub struct PageStore<D> {
 pub enum PageChange {
     /// New content, exactly [`PAGE_BYTES`] long.
     Write(Bytes),
-    /// The page holds nothing any more.
+    /// The page is no longer used.
     Free,
 }
 
 impl<D: BlockDevice> PageStore<D> {
-    /// Pages that every replica can hold, but for those that are too small for what there is already.
+    /// The capacity of the smallest replica, in pages. Replicas that are too small for the current content are ignored.
     pub fn capacity_pages(&self) -> u32 {
         let fits = |state: &&ReplicaState<D>| state.fits(&self.content);
         self.replicas
@@ -282,12 +282,12 @@ impl<D: BlockDevice> PageStore<D> {
         &self.content.members
     }
 
-    /// Pages that hold something, ascending.
+    /// The used pages, in ascending order.
     pub fn used_pages(&self) -> impl Iterator<Item = u32> + '_ {
         self.content.used_pages()
     }
 
-    /// Pages that hold nothing, ascending, without end: a commit refuses those beyond the capacity.
+    /// The free pages, in ascending order. The iterator is endless; a commit refuses pages beyond the capacity.
     pub fn free_pages(&self) -> impl Iterator<Item = u32> + '_ {
         (0..).filter(|page| {
             self.content
@@ -297,14 +297,14 @@ impl<D: BlockDevice> PageStore<D> {
         })
     }
 
-    /// Each reachable replica and whether it takes part.
+    /// Each reachable replica with its health.
     pub fn replicas(&self) -> impl Iterator<Item = (&Replica<D>, &ReplicaHealth)> {
         self.replicas
             .iter()
             .map(|state| (&state.replica, &state.health))
     }
 
-    /// Every member, in the order of the list, and whether it takes part.
+    /// Every member with its health, in the order of the member list.
     pub fn health(&self) -> Vec<ReplicaInfo> {
         let members = self.content.members.iter();
         members
@@ -330,8 +330,8 @@ impl<D: BlockDevice> PageStore<D> {
             .collect()
     }
 
-    /// From now on a commit waits for a majority that hangs for at most `limit`; without, it waits without end. After the
-    /// limit the outcome is not known.
+    /// Sets how long a commit waits for a majority that hangs. With `None` it waits indefinitely. The outcome of a commit that
+    /// reaches the limit is unknown.
     pub fn limit(&mut self, limit: Option<Duration>) {
         self.limit = limit;
     }
@@ -341,13 +341,13 @@ impl<D: BlockDevice> PageStore<D> {
         self.superseded || self.unsettled.is_some()
     }
 
-    /// Whether a commit failed in such a way that it may be found later or not.
+    /// Whether a commit failed with an unknown outcome.
     pub fn is_in_doubt(&self) -> bool {
         self.unsettled.is_some()
     }
 
     /// # Errors
-    /// [`StoreError::Unsettled`], [`StoreError::NotCommitted`]: nothing may be written before it has been opened again.
+    /// [`StoreError::Unsettled`], [`StoreError::NotCommitted`]: the store must be reopened before anything is written.
     fn check_settled(&self) -> Result<(), StoreError> {
         if let Some(detail) = &self.unsettled {
             return Err(StoreError::Unsettled {
@@ -370,7 +370,7 @@ impl<D: BlockDevice> PageStore<D> {
     /// # Errors
     /// [`StoreError::PageDamaged`] when no replica has it.
     pub async fn read_pages(&self, pages: &[u32]) -> Result<Vec<Bytes>, StoreError> {
-        // Those that are current first: the others are asked for what is damaged there.
+        // Current replicas come first. The others are read only for pages that are damaged there.
         let (current, others): (Vec<_>, Vec<_>) =
             self.replicas.iter().partition(|state| state.is_current());
         let replicas: Vec<(&Replica<D>, Geometry)> = current
@@ -383,7 +383,7 @@ impl<D: BlockDevice> PageStore<D> {
 }
 
 impl Content {
-    /// Pages that hold something, ascending.
+    /// The used pages, in ascending order.
     pub fn used_pages(&self) -> impl Iterator<Item = u32> + '_ {
         self.pages
             .iter()
@@ -393,7 +393,7 @@ impl Content {
     }
 }
 
-/// Pages read in one go at most.
+/// The most pages that one read covers.
 const READ_AHEAD_PAGES: u32 = 128;
 
 /// Reads `pages` (ascending, all used in `content`) from the first replica that has each as `content` describes it.

@@ -1,4 +1,4 @@
-//! Making a store, and change of its members.
+//! Creating a store, and changing its members.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use block::BlockDevice;
 use block::join::{boxed, join_all};
 use pool_device::fresh_uuid::fresh_uuid;
 
-/// How long a device may take for each step of a new store. No commit waits behind it, so a slow disk is no reason to fail.
+/// How long a device may take for each step of creating a store. No commit waits for this, so a slow disk gets more time.
 const CREATION_LIMIT: Duration = Duration::from_secs(20);
 
-/// What a new store holds from the start.
+/// The initial content of a new store.
 pub struct Beginning {
-    /// Epoch of the first commit, at least 1; above every one that may come back from replicas that are given up.
+    /// Epoch of the first commit, at least 1. It must exceed the epoch of every discarded replica that may return.
     pub epoch: u64,
     /// The commit record.
     pub record: [u8; RECORD_BYTES],
@@ -37,7 +37,7 @@ impl Beginning {
 }
 
 impl<D: BlockDevice> PageStore<D> {
-    /// Makes a new store with no pages on all of `replicas`. Whatever was in their areas is gone.
+    /// Creates an empty store on all of `replicas`, overwriting their areas.
     ///
     /// # Errors
     /// Any device that fails or does not answer.
@@ -49,7 +49,7 @@ impl<D: BlockDevice> PageStore<D> {
         PageStore::create(identity, replicas, Beginning::empty(record)).await
     }
 
-    /// Makes a new store on all of `replicas`. Whatever was in their areas is gone.
+    /// Creates a store on all of `replicas`, overwriting their areas.
     ///
     /// # Errors
     /// Any device that fails or does not answer; [`StoreError::Full`].
@@ -102,11 +102,11 @@ impl<D: BlockDevice> PageStore<D> {
         })
     }
 
-    /// Commits as [`PageStore::commit`] and takes a new member in with the same commit.
+    /// Commits as [`PageStore::commit`] does, and adds a member in the same commit.
     ///
     /// # Errors
-    /// As for [`PageStore::commit`]; the new member must be writable within the store's limit, or else in the time of a repair.
-    /// What was begun on it may still land while its device has abandoned operations.
+    /// As for [`PageStore::commit`]. Writes to the new member must finish within the store's limit, or without one within the
+    /// limit of a repair. They may still land while its device has abandoned operations.
     pub async fn add_member(
         &mut self,
         replica: Replica<D>,
@@ -158,11 +158,10 @@ impl<D: BlockDevice> PageStore<D> {
             .collect();
         all.extend(writes.iter().cloned());
         self.write_changed_pages(&content, &writes).await?;
-        // From here on the new member may hold this sequence number: it is never used again in this epoch, unless the
-        // commit succeeds.
+        // From here on the new member may hold this sequence number. Unless the commit succeeds, this epoch must not reuse it.
         self.claimed = false;
-        // The new member first: if it were in the members but not on the new device after a crash, the old devices
-        // alone might not be a majority any more.
+        // The new member is written first. If a crash left it in the member list but without a header, the old devices alone
+        // might no longer be a majority.
         state
             .fill(self.identity, &content, self.highest_claim, &all, limit)
             .await
@@ -179,8 +178,8 @@ impl<D: BlockDevice> PageStore<D> {
         Ok(())
     }
 
-    /// Commits as [`PageStore::commit`] and leaves a member out from this commit on. The member may be dead. What is not
-    /// a member is left out already.
+    /// Commits as [`PageStore::commit`] does, and removes a member in the same commit. The member may be dead. It is no error
+    /// if `uuid` is not a member.
     ///
     /// # Errors
     /// As for [`PageStore::commit`]; [`StoreError::LastMember`].
@@ -204,9 +203,9 @@ impl<D: BlockDevice> PageStore<D> {
         Ok(())
     }
 
-    /// Before the members change, this opening must have committed with the members as they are: else a change that an
-    /// earlier opening began, and that nobody acknowledged, could come back with the majority of a list that this one
-    /// does not know. A commit of the same content does it.
+    /// Commits the same content again, unless this opening has already committed. That must happen before the members change.
+    /// Otherwise an unacknowledged change from an earlier opening could return, with the majority of a member list that this
+    /// opening does not know.
     pub(super) async fn establish(&mut self) -> Result<(), StoreError> {
         if self.claimed && self.content.writer == self.writer {
             return Ok(());
@@ -214,11 +213,10 @@ impl<D: BlockDevice> PageStore<D> {
         self.commit(self.content.record, Vec::new()).await
     }
 
-    /// Takes a member back in whose device was not there; stale, to be repaired.
+    /// Takes back a member whose device was missing. It is stale until it is repaired.
     ///
     /// # Errors
-    /// [`StoreError::NotRepairable`] when an operation on the device that it was on before may still land;
-    /// [`StoreError::AreaTooSmall`].
+    /// [`StoreError::NotRepairable`] when an operation on its previous device may still land; [`StoreError::AreaTooSmall`].
     pub fn rejoin(&mut self, replica: Replica<D>) -> Result<(), StoreError> {
         let geometry = geometry_of(&replica)?;
         let known = self

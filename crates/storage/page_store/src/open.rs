@@ -1,4 +1,4 @@
-//! Reading replicas and opening a store from what they say.
+//! Reading the headers of the replicas, and opening a store from them.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use block::BlockDevice;
 use block::join::{boxed, join_with_patience};
 use pool_device::fresh_uuid::fresh_uuid;
 
-/// What one replica says, and which of its header copies says it.
+/// The result of reading one replica, and the header copy that it came from.
 pub(super) struct CopyRead {
     pub(super) read: HeaderRead,
     pub(super) copy: u8,
@@ -26,20 +26,20 @@ pub(super) struct CopyRead {
 /// How long to wait for replicas that do not answer.
 #[derive(Clone, Copy)]
 pub(super) struct ReadPatience {
-    /// With what a majority says in hand.
+    /// When a majority has answered.
     pub(super) rest: Duration,
-    /// Without.
+    /// When no majority has answered yet.
     pub(super) quorum: Duration,
 }
 
-/// Before something is served: a device may have to spin up.
+/// Used before anything is served, when a disk may have to spin up.
 pub(super) const OPENING: ReadPatience = ReadPatience {
     rest: READ_PATIENCE,
     quorum: QUORUM_PATIENCE,
 };
 
-/// While something is served, or somebody waits.
-const LOOKING: ReadPatience = ReadPatience {
+/// Used while volumes are served, or a caller is waiting.
+const WHILE_SERVING: ReadPatience = ReadPatience {
     rest: STRAGGLER_PATIENCE,
     quorum: READ_PATIENCE,
 };
@@ -98,7 +98,7 @@ pub(super) async fn read_replica<D: BlockDevice>(
         (HeaderRead::Valid(a), HeaderRead::Valid(b)) => a.age() >= b.age(),
         (HeaderRead::Valid(_), HeaderRead::Bad(_)) => true,
         (HeaderRead::Bad(_), HeaderRead::Valid(_)) => false,
-        // Neither is valid: what says more comes first (an empty copy says nothing).
+        // Neither is valid. Prefer the more informative error to an empty copy.
         (HeaderRead::Bad(HeaderError::Empty), HeaderRead::Bad(_)) => false,
         (HeaderRead::Bad(_), HeaderRead::Bad(_)) => true,
     };
@@ -122,7 +122,7 @@ impl Header {
     }
 }
 
-/// What every replica of a store says, unchanged by looking.
+/// The headers of all replicas of a store. Reading them changes nothing.
 pub struct Inspection {
     /// Per replica, in the order given.
     pub reads: Vec<HeaderRead>,
@@ -151,7 +151,7 @@ pub async fn inspect<D: BlockDevice>(
     identity: Identity,
     replicas: &[Replica<D>],
 ) -> Result<Inspection, StoreError> {
-    let (reads, verdict) = read_all(identity, replicas, LOOKING).await?;
+    let (reads, verdict) = read_all(identity, replicas, WHILE_SERVING).await?;
     Ok(Inspection {
         reads: reads.into_iter().map(|(_, copy)| copy.read).collect(),
         verdict,
@@ -207,7 +207,7 @@ pub(super) async fn read_all<D: BlockDevice>(
     Ok((geometries.into_iter().zip(copies).collect(), verdict))
 }
 
-/// Each replica and what it said, for messages.
+/// Describes the state of each replica, for messages.
 pub(super) fn detail<D: BlockDevice>(replicas: &[Replica<D>], reads: &[HeaderRead]) -> String {
     let parts: Vec<String> = replicas
         .iter()
@@ -227,7 +227,7 @@ pub(super) fn detail<D: BlockDevice>(replicas: &[Replica<D>], reads: &[HeaderRea
     parts.join("; ")
 }
 
-/// Why a store cannot be opened from what its replicas say; `None` when it can.
+/// Why the store cannot be opened from these headers; `None` when it can.
 pub fn refusal<D: BlockDevice>(
     replicas: &[Replica<D>],
     inspection: &Inspection,
@@ -249,7 +249,7 @@ pub fn refusal<D: BlockDevice>(
     })
 }
 
-/// The pages of one version, each from any replica that has it as the version describes it.
+/// Reads the pages of one version. Each comes from any replica on which it matches that version's checksum.
 pub async fn read_version<D: BlockDevice>(
     replicas: &[Replica<D>],
     content: &Content,
@@ -263,24 +263,24 @@ pub async fn read_version<D: BlockDevice>(
 }
 
 impl<D: BlockDevice> PageStore<D> {
-    /// Opens a store. Replicas that are behind are repaired; a commit that was in flight and is adopted, and one that
-    /// `settle` says is doubtful, is committed again before this returns, so that what is served is durable. Replicas on
-    /// which an operation that was given up may still land say what they have, but are not written.
+    /// Opens a store and repairs replicas that are behind. If a commit in flight is adopted, or `settle` is set, the content is
+    /// committed again before this returns, so that what is served is durable. Replicas with an abandoned operation are read
+    /// but not written.
     ///
     /// # Errors
-    /// [`StoreError`]: nothing is served that is not proven current; also when too few replicas may be written yet.
+    /// [`StoreError`] when no content is proven current, or when too few replicas may be written yet.
     pub async fn open(
         identity: Identity,
         replicas: Vec<Replica<D>>,
         settle: bool,
     ) -> Result<PageStore<D>, StoreError> {
-        // Whoever gave it up, an earlier opening that came to nothing too: it may still land, over what is written now.
-        let restless: Vec<Uuid> = replicas
+        // An abandoned write may still land over a new one. That includes the writes of an earlier opening that failed.
+        let with_abandoned_writes: Vec<Uuid> = replicas
             .iter()
             .filter(|replica| replica.device.abandoned() > 0)
             .map(|replica| replica.uuid)
             .collect();
-        let patience = if settle { LOOKING } else { OPENING };
+        let patience = if settle { WHILE_SERVING } else { OPENING };
         let (copies, verdict) = read_all(identity, &replicas, patience).await?;
         let reads: Vec<HeaderRead> = copies.iter().map(|(_, copy)| copy.read.clone()).collect();
         let inspection = Inspection { reads, verdict };
@@ -306,12 +306,12 @@ impl<D: BlockDevice> PageStore<D> {
             if !content.members.contains(&replica.uuid) {
                 continue;
             }
-            // What belongs to someone else or to a later version is left alone.
+            // A replica of another store or of a later version is not overwritten.
             let ours = matches!(
                 copy.read,
                 HeaderRead::Valid(_) | HeaderRead::Bad(HeaderError::Empty | HeaderError::Torn)
             );
-            let writing = restless.contains(&replica.uuid);
+            let writing = with_abandoned_writes.contains(&replica.uuid);
             let sequence = match &copy.read {
                 HeaderRead::Valid(header) => Some(header.content.sequence),
                 _ => None,
@@ -359,7 +359,7 @@ impl<D: BlockDevice> PageStore<D> {
             superseded: false,
             limit: Some(patience.quorum),
         };
-        // Alone, a replica may show what only a cache has: the header of a commit whose flush failed, in an earlier process.
+        // A single replica may show a header that is only in a cache, from a commit whose flush failed in an earlier process.
         if !settled || settle || store.content.members.len() == 1 {
             store.commit_again(&repairable).await?;
         } else {
@@ -368,8 +368,8 @@ impl<D: BlockDevice> PageStore<D> {
                     tracing::warn!(%error, "a stale copy could not be repaired");
                 }
             }
-            // With two members nothing can be committed, and the members cannot change, once one has died before the
-            // other has been told of this opening.
+            // With two members, claim the epoch now. If one died before the claim, nothing could be committed, not even its
+            // removal.
             if store.content.members.len() == 2
                 && let Err(error) = store.establish().await
             {
@@ -380,8 +380,8 @@ impl<D: BlockDevice> PageStore<D> {
         Ok(store)
     }
 
-    /// Opens the store again on `replicas`, after a commit whose outcome is not known, and commits what is found again. This
-    /// opening commits nothing any more, whatever comes of it.
+    /// Reopens the store on `replicas` after a commit with an unknown outcome, and commits the content that it finds. `self`
+    /// commits nothing afterwards, even if this fails.
     ///
     /// # Errors
     /// As for [`PageStore::open`].
@@ -390,8 +390,8 @@ impl<D: BlockDevice> PageStore<D> {
         PageStore::open(self.identity, replicas, true).await
     }
 
-    /// The store is about to be opened again. Even if that comes to nothing, a replica may have its claim: what this opening
-    /// committed from then on could lose against it.
+    /// Blocks further commits, because the store is about to be reopened. Even a failed reopening may leave its claim on a
+    /// replica, and that claim could outrank later commits of this opening.
     pub fn supersede(&mut self) {
         self.superseded = true;
     }

@@ -1,8 +1,8 @@
-//! Going on from one version where no majority is left, because a person chose it.
+//! Continuing from a version that an operator chose, when no majority is left.
 //!
-//! The members become exactly the replicas that have the chosen version, with the next commit and not before. What others
-//! have, or come back with, never wins against it: the commit has an epoch that no opening of theirs reaches. Nothing is
-//! claimed first: a claim beside another list of members would be two contents under one number.
+//! With the next commit, and not before, the members become exactly the replicas that have the chosen version. The other
+//! replicas never outrank it, even if they return: no opening of theirs reaches the epoch of that commit. No claim is written
+//! first, because a claim with another member list would put two contents under one number.
 
 use std::collections::BTreeSet;
 
@@ -14,18 +14,19 @@ use super::{HeaderRead, Identity, PageStore, Replica, ReplicaHealth, StoreError}
 use block::BlockDevice;
 use pool_device::fresh_uuid::fresh_uuid;
 
-/// Epochs come in runs of this length. A recovery begins the next run but one, so that its epoch is at least this far above
-/// all that were seen: an opening takes one more. It is the first of that run, so that two recoveries of one store that know
-/// nothing of each other have the same epoch and different writers, which is a fork, even where one has seen more claims.
+/// Epochs are grouped in blocks of this size. A recovery skips a whole block, so its epoch is at least this far above all that
+/// it has seen, while an opening adds only one. It takes the first epoch of its block. Two independent recoveries of one store
+/// therefore get the same epoch with different writers, even if one saw more claims, and that is detected as a fork.
 const EPOCHS: u64 = 1 << 32;
 
 impl<D: BlockDevice> PageStore<D> {
-    /// Goes on from what replica `from` says, without a majority. Writes nothing: the first commit makes it so, on a majority
-    /// of the replicas that have the same version; before its first header is durable everything is as it was.
+    /// Opens the store at the version of replica `from`, without a majority. This writes nothing. The choice takes effect with
+    /// the first commit, on a majority of the replicas that have this version. Nothing changes until its first header is
+    /// durable.
     ///
     /// # Errors
     /// [`StoreError::Torn`] when `from` has no valid header; [`StoreError::Full`] when there is no later epoch.
-    pub async fn go_on_from(
+    pub async fn continue_from(
         identity: Identity,
         replicas: Vec<Replica<D>>,
         from: Uuid,
@@ -57,7 +58,7 @@ impl<D: BlockDevice> PageStore<D> {
             let HeaderRead::Valid(header) = copy.read else {
                 continue;
             };
-            // The others are read where a page is damaged, and never written.
+            // Replicas with another version are read when a page is damaged, and are never written.
             let health = if header.content == content {
                 ReplicaHealth::Current
             } else {
@@ -82,16 +83,16 @@ impl<D: BlockDevice> PageStore<D> {
             content,
             writer: fresh_uuid(),
             highest_claim: epoch,
-            // The commit carries it.
+            // The first commit carries the claim.
             claimed: true,
             unsettled: None,
             superseded: false,
             limit: None,
         })
     }
-    /// After [`PageStore::go_on_from`] and before its commit: leaves these replicas out. False, and nothing is changed, when
-    /// none would be left.
-    pub fn go_on_without(&mut self, replicas: &BTreeSet<Uuid>) -> bool {
+    /// Removes these replicas from the members. Call it between [`PageStore::continue_from`] and the first commit. Returns false
+    /// and changes nothing if no member would be left.
+    pub fn continue_without(&mut self, replicas: &BTreeSet<Uuid>) -> bool {
         let members = self.content.members.iter().copied();
         let rest: Vec<Uuid> = members.filter(|uuid| !replicas.contains(uuid)).collect();
         if rest.is_empty() {

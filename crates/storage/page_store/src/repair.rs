@@ -1,4 +1,4 @@
-//! Bringing replicas that missed something up to date, and looking for damage.
+//! Repairing stale replicas, and checking replicas for damage.
 
 use uuid::Uuid;
 
@@ -8,16 +8,16 @@ use super::replica::{PageWrite, REPAIR_PATIENCE};
 use super::{HeaderRead, PAGE_BYTES, PageStore, ReplicaHealth, StoreError, to_pages};
 use block::BlockDevice;
 
-/// Something on a replica that is not as it should be.
+/// A problem found on a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// The replica.
     pub replica: Uuid,
-    /// Its device's name; empty when the device is not there.
+    /// Its device's name; empty when the device is missing.
     pub device_name: String,
     /// What is wrong.
     pub problem: String,
-    /// It was set right.
+    /// The problem was repaired.
     pub repaired: bool,
 }
 
@@ -26,7 +26,7 @@ impl<D: BlockDevice> PageStore<D> {
     /// majority. A replica that is current is left alone.
     ///
     /// # Errors
-    /// [`StoreError::NotRepairable`] when nothing may be written to it now; the device's.
+    /// [`StoreError::NotRepairable`] when the replica must not be written now, or the device's error.
     pub async fn repair(&mut self, uuid: Uuid) -> Result<(), StoreError> {
         self.check_settled()?;
         let Some(index) = self.replicas.iter().position(|state| state.uuid() == uuid) else {
@@ -44,7 +44,7 @@ impl<D: BlockDevice> PageStore<D> {
             return Ok(());
         }
         self.writable(index)?;
-        self.look_again(index).await?;
+        self.reread_headers(index).await?;
         let pages = self.current_pages().await?;
         self.refill(index, &pages).await
     }
@@ -85,8 +85,8 @@ impl<D: BlockDevice> PageStore<D> {
         })
     }
 
-    /// Reads the headers of a stale replica: which of its copies is the newer, and whether it is ours at all.
-    async fn look_again(&mut self, index: usize) -> Result<(), StoreError> {
+    /// Reads the headers of a stale replica, to find its newer header copy and to check that it belongs to this store.
+    async fn reread_headers(&mut self, index: usize) -> Result<(), StoreError> {
         let state = &mut self.replicas[index];
         let device = state.replica.device.clone();
         let reading = read_replica(&state.replica, state.geometry, self.identity);
@@ -103,14 +103,14 @@ impl<D: BlockDevice> PageStore<D> {
                 state.unflushed = true;
                 state.sequence = Some(header.content.sequence);
                 if header.content == self.content {
-                    // It may be in a cache only: it is written again all the same.
+                    // The header may be only in a cache, so it is written again.
                     state.own = None;
                 } else if (header.content.epoch, header.content.sequence)
                     >= (self.content.epoch, self.content.sequence)
                     || header.content.epoch == self.content.epoch
                         && header.content.writer != self.content.writer
                 {
-                    // Nobody but this store writes: whatever it is, it is not to be written over.
+                    // Only this store writes here, so this header is unexplained and must not be overwritten.
                     return refused(format!(
                         "it has sequence {} of epoch {}, which cannot have been written after the version in use",
                         header.content.sequence, header.content.epoch
@@ -133,8 +133,8 @@ impl<D: BlockDevice> PageStore<D> {
         }
     }
 
-    /// Commits the current content again under a new epoch, on repaired replicas too, so that it is durable on a
-    /// majority whatever it was before.
+    /// Commits the current content again under a new epoch, so that it is certainly durable on a majority. Repaired replicas
+    /// get the commit too.
     pub(super) async fn commit_again(&mut self, repairable: &[Uuid]) -> Result<(), StoreError> {
         let pages = if repairable.is_empty() {
             Vec::new()
@@ -146,7 +146,7 @@ impl<D: BlockDevice> PageStore<D> {
         for state in &mut self.replicas {
             if repairable.contains(&state.uuid()) && state.is_quiet() {
                 let identity = self.identity;
-                // The header that comes with it is the one before the commit; it is durable or will be.
+                // The repair writes the header from before this commit. That content is durable, or is about to be.
                 let filled = state
                     .fill(
                         identity,
@@ -182,8 +182,8 @@ impl<D: BlockDevice> PageStore<D> {
             .collect())
     }
 
-    /// Reads both header copies and every used page of every replica and tells what is not as it should be; with
-    /// `repair`, sets it right from the other replicas.
+    /// Reads both header copies and every used page of every replica, and reports the problems. With `repair`, it fixes them
+    /// from the other replicas.
     ///
     /// # Errors
     /// [`StoreError::Unsettled`], [`StoreError::NotCommitted`]: it must be opened again first.
@@ -209,9 +209,9 @@ impl<D: BlockDevice> PageStore<D> {
             let repaired = repair
                 && match &good {
                     Ok(pages) if self.writable(index).is_ok() => {
-                        self.look_again(index).await.is_ok()
+                        self.reread_headers(index).await.is_ok()
                             && self.refill(index, pages).await.is_ok()
-                            // The other header copy, too.
+                            // This rewrites the other header copy.
                             && self.refill(index, &[]).await.is_ok()
                     }
                     _ => false,
@@ -227,7 +227,7 @@ impl<D: BlockDevice> PageStore<D> {
         Ok(findings)
     }
 
-    /// What is not as it should be on one replica.
+    /// The problems of one replica.
     async fn problems(&self, index: usize) -> Vec<String> {
         let state = &self.replicas[index];
         let mut problems = Vec::new();

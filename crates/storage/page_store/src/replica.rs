@@ -14,7 +14,7 @@ use pool_device::error::VolumeError;
 /// How long a commit that is durable on a majority waits for the other replicas.
 pub const STRAGGLER_PATIENCE: Duration = Duration::from_secs(1);
 
-/// How long an opening that has what a majority says waits for the other replicas.
+/// How long an opening waits for the other replicas after a majority has answered.
 pub const READ_PATIENCE: Duration = Duration::from_secs(5);
 
 /// How long an opening waits for a majority; then the quorum is lost.
@@ -35,13 +35,14 @@ pub(super) struct ReplicaState<D> {
     pub(super) health: ReplicaHealth,
     /// The header copy that is written next: the one that does not hold the newest header.
     pub(super) next_copy: u8,
-    /// The newest header was read, and may be in a cache only: a write that failed can leave a whole one there.
+    /// The newest header was read, not written by this opening. It may be only in a cache, where a failed write can leave an
+    /// intact header.
     pub(super) unflushed: bool,
     /// The newest valid header, when it is not the current one.
     pub(super) own: Option<Header>,
     /// Sequence of the last commit that it is known to have.
     pub(super) sequence: Option<u64>,
-    /// Writes were begun and nobody saw them end: they may still land, over a header too.
+    /// Writes were started and not seen to end. They may still land, even over a header.
     pub(super) writing: bool,
 }
 
@@ -67,13 +68,13 @@ impl<D: BlockDevice> ReplicaState<D> {
         content.pages.len() <= self.geometry.capacity_pages as usize
     }
 
-    /// The header of the next copy is durable.
+    /// Records that the header in the next copy is durable.
     pub(super) fn header_written(&mut self) {
         self.next_copy = 1 - self.next_copy;
         self.unflushed = false;
     }
 
-    /// It misses something from now on.
+    /// Marks the replica as stale.
     pub(super) fn missed(&mut self, store: Uuid, why: String) {
         if self.is_current() {
             let device = self.replica.device.name();
@@ -130,7 +131,7 @@ impl<D: BlockDevice> ReplicaState<D> {
         device.flush_since(incarnation).await
     }
 
-    /// Pages, then the header, each step with a limit: for a replica that nobody waits for.
+    /// Writes the pages and then the header, with a time limit for each step. It is for a replica that no majority depends on.
     pub(super) async fn fill(
         &mut self,
         identity: Identity,
@@ -156,7 +157,7 @@ impl<D: BlockDevice> ReplicaState<D> {
             device.in_time(limit, "write", header).await?
         };
         let result: Result<(), VolumeError> = filled.await;
-        // Given up: it may still land.
+        // A write that timed out may still land.
         self.writing = result.as_ref().is_err_and(VolumeError::is_hang);
         result?;
         self.header_written();

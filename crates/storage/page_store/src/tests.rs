@@ -131,7 +131,7 @@ fn a_crash_at_any_point_leaves_the_last_or_the_next_commit() {
                         .any(|model| *model == found),
                     "after {acknowledged}: {found:?}"
                 );
-                // What was served once is what any majority shows from then on.
+                // Once a content has been served, every majority shows it.
                 for disks in majorities(&all) {
                     let again = open(&world, &disks).await.unwrap();
                     assert_eq!(contents(&again).await, found);
@@ -188,7 +188,7 @@ fn a_lost_minority_changes_nothing_and_is_repaired_when_it_comes_back() {
             .collect();
         assert_eq!(stale, [false, true, false]);
         world.fail(1, false, false, false);
-        // Another loses its copy: the one that was away must not be believed.
+        // Another disk is lost. The content of the disk that was away must not be used.
         assert_eq!(contents(&open(&world, &[0, 1]).await.unwrap()).await, model);
         assert_eq!(contents(&open(&world, &[1, 2]).await.unwrap()).await, model);
         assert!(matches!(
@@ -233,8 +233,8 @@ fn a_lost_majority_fails_the_commit_and_settling_it_is_durable() {
 }
 
 #[test]
-fn a_commit_that_nobody_acknowledged_never_beats_one_that_was() {
-    // Commit 1 reaches only disk 0. Disks 1 and 2 go on without it; then disk 0 comes back.
+fn an_unacknowledged_commit_never_outranks_an_acknowledged_one() {
+    // Commit 1 reaches only disk 0. Disks 1 and 2 continue without it, and then disk 0 returns.
     let world = world(3);
     block_on(async {
         let mut store = PageStore::format(IDENTITY, replicas(&world, &[0, 1, 2]), record(0))
@@ -354,7 +354,7 @@ fn members_come_and_go_and_a_crash_between_is_one_or_the_other() {
 }
 
 #[test]
-fn a_store_that_is_full_says_so_and_goes_on() {
+fn a_full_store_refuses_the_commit_and_stays_usable() {
     let world = world(1);
     block_on(async {
         let mut store = PageStore::format(IDENTITY, replicas(&world, &[0]), record(0))
@@ -374,7 +374,7 @@ fn a_store_that_is_full_says_so_and_goes_on() {
 }
 
 #[test]
-fn what_an_opening_of_some_found_is_not_contradicted_by_what_an_earlier_one_began() {
+fn an_unfinished_commit_never_contradicts_what_a_later_opening_served() {
     // A commit reaches some disks. The next opening does not see disk 0, serves what it finds, and changes nothing.
     let mut contradicted = 0;
     for (claims, headers) in [(0, 0), (1, 0), (1, 1), (2, 0), (2, 1), (2, 2), (0, 2)] {

@@ -1,17 +1,17 @@
-//! From what the replicas say to what is current: one pure function.
+//! A pure function that decides from the headers of the replicas which content is current.
 //!
-//! **Why it is right.** A commit is acknowledged when a majority of the members has it. An opening that will write
-//! first *claims* an epoch above every claim it has read, on a majority, and its commits carry that epoch. So of two
-//! epochs the higher one was opened by someone who had read every acknowledged commit of the lower, and the greatest
-//! (epoch, sequence) that a majority of replicas shows contains every acknowledged commit. It may be one commit
-//! further: the one in flight at a crash, which may be adopted as well as not. Two different contents under one
-//! number, or two writers in one epoch, cannot come from any crash: that is a fork.
+//! **Why it is right.** A commit is acknowledged when a majority of the members has it. Before an opening writes, it *claims*
+//! an epoch on a majority, above every claim that it has read. Its commits carry that epoch. So the opening with the higher of
+//! two epochs has read every acknowledged commit of the lower. The greatest (epoch, sequence) among a majority of the replicas
+//! therefore contains every acknowledged commit. It may contain one more, which was in flight at a crash; adopting and dropping
+//! that commit are both correct. No crash can produce two contents under one number, or two writers in one epoch. Either is a
+//! fork.
 
 use uuid::Uuid;
 
 use super::header::{Header, HeaderError};
 
-/// What one replica says.
+/// The result of reading the headers of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HeaderRead {
     /// Its newest valid header.
@@ -29,10 +29,10 @@ pub enum Verdict {
     Current {
         /// Position of a replica that has it.
         best: usize,
-        /// Positions of the members that do not have it: to be repaired.
+        /// Positions of the members that do not have it and need a repair.
         repair: Vec<usize>,
-        /// A majority of the members has it already, and no member is silent that may have a later one, which a later
-        /// opening could take. If not, it must be committed again before it is served.
+        /// A majority of the members has it, and every member has a valid header, so no later opening can find a newer commit.
+        /// Otherwise it must be committed again before it is served.
         settled: bool,
     },
     /// Too few replicas could be read to know what is current.
@@ -66,7 +66,7 @@ pub fn majority(members: usize) -> usize {
     members / 2 + 1
 }
 
-/// Decides what is current from what every reachable replica says.
+/// Decides which content is current, from the headers of all reachable replicas.
 pub fn verdict(reads: &[HeaderRead]) -> Verdict {
     let valid: Vec<(usize, &Header)> = reads
         .iter()
@@ -77,7 +77,7 @@ pub fn verdict(reads: &[HeaderRead]) -> Verdict {
         })
         .collect();
     let Some(&(best, newest)) = valid.iter().max_by_key(|(index, header)| {
-        // Of equals the first: `max_by_key` would take the last.
+        // Among equals, take the first. `max_by_key` alone would take the last.
         (
             header.content.epoch,
             header.content.sequence,
@@ -129,7 +129,7 @@ pub fn verdict(reads: &[HeaderRead]) -> Verdict {
 
 fn nothing_valid(reads: &[HeaderRead]) -> Verdict {
     if reads.is_empty() {
-        // Nobody was asked: that says nothing about what there is.
+        // No replica was read, so the store is not known to be empty.
         return Verdict::LostQuorum {
             valid: 0,
             need: 1,
@@ -237,12 +237,12 @@ mod tests {
         }
     }
 
-    /// One column a replica; `-` is not there at all. Positions in the verdict count the replicas that are there.
+    /// Each column is a replica, and `-` is a missing one. Positions in the verdict count only the replicas that are present.
     #[test]
     fn truth_table() {
         #[rustfmt::skip]
         let table = [
-            // nobody is there
+            // no replica is present
             ("A",   "-",                  "lost: 0 of 0, need 1"),
             // one replica
             ("A",   "1.5",                "0 settled"),
@@ -257,7 +257,7 @@ mod tests {
             ("ABC", "1.5 1.6 1.6",        "1 settled, repair 0"),                // A was away
             ("ABC", "1.5 1.6 2.6",        "2 commit again, repair 0, repair 1"),
             ("ABC", "1.9 2.6 2.6",        "1 settled, repair 0"),                // A never had a majority for 9
-            ("ABC", "1.5 1.5 torn",       "0 commit again, repair 2"),           // who knows what C had
+            ("ABC", "1.5 1.5 torn",       "0 commit again, repair 2"),           // C's content is unknown
             ("ABC", "1.5 1.5 empty",      "0 commit again, repair 2"),
             ("ABC", "1.5 1.5 other",      "0 commit again"),                     // never overwritten
             ("ABC", "1.5 1.5 v2",         "0 commit again"),                     // never overwritten
@@ -300,7 +300,7 @@ mod tests {
             ("ABC", "1.5/AB - 1.6/ABC",   "1 commit again, repair 0"),
             ("ABC", "- - 1.6/ABC",        "lost: 1 of 3, need 2"),
             ("ABCD", "- 2.6/BCD 2.6/BCD 1.6/ABCD", "0 settled, repair 2"),       // A was removed
-            // a person went on from a minority (`recover.rs`): its epoch is out of reach for the others
+            // an operator continued from a minority (`recover.rs`); the others cannot reach its epoch
             ("ABC", "90.6/A - -",         "0 settled"),
             ("ABC", "90.6/A 1.5 1.5",     "0 settled"),                          // they are back, and do not count
             ("ABC", "90.6/A 7.80 7.80",   "0 settled"),                          // nor what they did alone

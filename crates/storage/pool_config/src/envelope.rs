@@ -1,7 +1,7 @@
 //! A record in pages: JSON in one page, or in several when it is longer than a page holds.
 //!
-//! A record that says something which no reader may forget has version 2, and names it (`needs`, see [`super::needs`]). All
-//! others have version 1, so that whoever knows only that one can still read a pool that has nothing of the kind.
+//! A record with a feature that no reader may ignore has version 2, and lists the feature in `needs` (see [`super::needs`]).
+//! All other records have version 1, so a program that knows only version 1 can read a pool without such features.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +11,9 @@ use uuid::Uuid;
 use page_store::PAGE_BYTES;
 
 const MAGIC: [u8; 4] = *b"RFCR";
-/// What it says may be left out by a reader that does not know it.
+/// A reader may ignore fields that it does not know.
 const VERSION: u16 = 1;
-/// It names what a reader has to know.
+/// The record lists the features that a reader must know.
 const VERSION_WITH_NEEDS: u16 = 2;
 
 pub(crate) const OFFSET_VERSION: usize = 4;
@@ -36,7 +36,7 @@ pub struct Stored {
     pub kind: u16,
     /// Identity of the record.
     pub uuid: Uuid,
-    /// Its payload names what a reader has to know.
+    /// Its payload lists the features that a reader must know.
     pub has_needs: bool,
     /// The record.
     pub payload: Vec<u8>,

@@ -1,4 +1,4 @@
-//! Looking at the copies of a configuration that have no majority, and going on from one of them.
+//! Inspecting the copies of a configuration that have no majority, and continuing from one of them.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ pub struct ConfigVersion {
     pub members: Vec<Uuid>,
 }
 
-/// What the copies of a configuration say.
+/// The state of the copies of a configuration.
 #[derive(Debug)]
 pub struct ConfigCopies {
     /// Why it cannot be opened from them; `None` when it can.
@@ -34,10 +34,10 @@ pub struct ConfigCopies {
 }
 
 impl<D: BlockDevice> ConfigStore<D> {
-    /// Reads what the copies say, and writes nothing.
+    /// Reads the headers of the copies, and writes nothing.
     ///
     /// # Errors
-    /// [`StoreError::AreaTooSmall`]; what the copies say is never an error.
+    /// [`StoreError::AreaTooSmall`]. The state of the copies is never an error.
     pub async fn inspect(pool: Uuid, replicas: &[Replica<D>]) -> Result<ConfigCopies, ConfigError> {
         let inspection = page_store::inspect(identity(pool), replicas).await?;
         let mut versions: Vec<(&page_store::header::Content, ConfigVersion)> = Vec::new();
@@ -68,21 +68,21 @@ impl<D: BlockDevice> ConfigStore<D> {
         })
     }
 
-    /// Goes on from the version that device `from` has, without a majority: with the next commit, and nothing before it.
+    /// Opens the version that device `from` has, without a majority. The choice takes effect with the next commit.
     ///
     /// # Errors
-    /// [`ConfigError`]: that version is not whole.
-    pub async fn go_on_from(
+    /// [`ConfigError`] when that version is damaged.
+    pub async fn continue_from(
         pool: Uuid,
         replicas: Vec<Replica<D>>,
         from: Uuid,
     ) -> Result<ConfigStore<D>, ConfigError> {
-        let store = PageStore::go_on_from(identity(pool), replicas, from).await?;
+        let store = PageStore::continue_from(identity(pool), replicas, from).await?;
         ConfigStore::load(pool, store).await
     }
-    /// After [`ConfigStore::go_on_from`] and before its commit: leaves the copies on these devices out. False, and nothing is
-    /// changed, when none would be left.
-    pub fn go_on_without(&mut self, devices: &BTreeSet<Uuid>) -> bool {
-        self.store.go_on_without(devices)
+    /// Leaves out the copies on these devices. Call it between [`ConfigStore::continue_from`] and the first commit. Returns false
+    /// and changes nothing if no copy would be left.
+    pub fn continue_without(&mut self, devices: &BTreeSet<Uuid>) -> bool {
+        self.store.continue_without(devices)
     }
 }

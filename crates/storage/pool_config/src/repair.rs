@@ -26,7 +26,7 @@ pub struct RepairRecord {
     /// Volumes whose repair an operator cancelled.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub cancelled: BTreeSet<Uuid>,
-    /// For how many seconds devices were seen to be failed or missing. Durations need no agreement between the clocks of heads.
+    /// For how many seconds devices were seen to be failed or missing. Durations do not need the servers' clocks to agree.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub down_s: BTreeMap<Uuid, u64>,
 }
@@ -37,7 +37,7 @@ impl RepairRecord {
         document.kind == KIND && document.name == NAME
     }
 
-    /// The record of a pool. One that cannot be read counts as unset, so nothing is rebuilt and the operator is told.
+    /// The record of a pool. An unreadable record counts as unset, so nothing is rebuilt and the operator gets a warning.
     pub fn of(config: &Config) -> RepairRecord {
         let document = config.documents.values().find(|d| Self::is_document(d));
         let read = document.and_then(|document| serde_json::from_slice(&document.body).ok());

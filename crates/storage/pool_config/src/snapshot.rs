@@ -1,4 +1,4 @@
-//! What a volume's record says of its snapshots, and of the snapshot that it is a clone or a view of.
+//! The part of a volume's record that describes its snapshots, and the origin of a clone or a view.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub enum SnapshotState {
     /// Lost: its store is damaged.
     #[serde(rename = "harm")]
     Damaged,
-    /// Lost: the volume, its store or the configuration may have gone back to an older state.
+    /// Lost: the volume, its store or the configuration may have been reverted.
     #[serde(rename = "back")]
     WentBack,
 }
@@ -168,7 +168,7 @@ impl VolumeRecord {
         padded_bytes.saturating_sub(self.padding_bytes)
     }
 
-    /// Gives up the snapshots, the map of a clone and the checksums, because this volume may have gone back to an older state.
+    /// Discards the snapshots, the map of a clone and the checksums, because this volume may have been reverted.
     pub fn distrust_stores(&mut self) {
         for snapshot in self.snapshots.iter_mut().filter(|it| it.is_good()) {
             snapshot.state = SnapshotState::WentBack;

@@ -8,8 +8,8 @@
 //! The counter has two slots that are written alternately. It counts only as far as both agree: a write that lands on a device
 //! just after its rollback cannot hide the rollback.
 //!
-//! Each value has a [`Lineage`], which tells a later state of a device from a copy of it that was served elsewhere. By the same
-//! invariant, no recorded lineage diverges from that of the device itself.
+//! Each value has a [`Lineage`], which distinguishes a later state of a device from a copy of it that was served elsewhere. By
+//! the same invariant, no recorded lineage diverges from that of the device itself.
 
 mod histories;
 mod lineage;
@@ -38,9 +38,9 @@ pub const VERSION: u32 = 1;
 pub const COUNTER_OFFSET_BYTES: u64 = 512 << 10;
 /// Length of both slots in bytes.
 pub const COUNTER_BYTES: usize = 2 * SLOT_BYTES;
-/// How the reason begins for which a device fails whose counter went backwards.
+/// The start of the failure reason of a device whose counter went backwards.
 pub const ROLLED_BACK: &str = "it went back to an older state";
-/// How the reason begins for which a device fails that has another history than the pool.
+/// The start of the failure reason of a device whose history differs from the pool's.
 pub const DIVERGED: &str = "it is from a copy of the pool that was served separately";
 
 const SLOT_BYTES: usize = IO_ALIGNMENT_BYTES;
@@ -85,7 +85,7 @@ fn merge(counters: &mut Counters, more: impl IntoIterator<Item = (Uuid, Lineage)
 /// Reads the counter of a device, and all that the device has recorded of its pool.
 ///
 /// # Errors
-/// The disk's.
+/// The disk's error.
 pub async fn read<D: BlockDevice>(disk: &D, pool: Uuid, device: Uuid) -> io::Result<Slots> {
     let read = async |length_bytes| {
         let buf = aligned_buffer(length_bytes);
@@ -98,7 +98,7 @@ pub async fn read<D: BlockDevice>(disk: &D, pool: Uuid, device: Uuid) -> io::Res
     }
 }
 
-/// What the two slots of a device say.
+/// The content of a device's two slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Slots {
     device: Uuid,
@@ -171,8 +171,8 @@ fn encode<'a>(
 }
 
 impl Slots {
-    /// Reads [`COUNTER_BYTES`], and the table if it follows. Each sector stands for itself, and anything else than ours is
-    /// ignored.
+    /// Decodes [`COUNTER_BYTES`], and the table if it follows. Each sector is checked separately. Sectors that are not this
+    /// device's are ignored.
     pub fn decode(bytes: &[u8], pool: Uuid, device: Uuid) -> Slots {
         let mut found = Slots {
             device,
@@ -220,7 +220,7 @@ impl Slots {
         (self.value() >= value).then_some(lineage)
     }
 
-    /// All that the device says of itself and of others, with the device that each lineage describes.
+    /// All lineages on the device, its own included, each with the device that it describes.
     fn lineages(&self) -> impl Iterator<Item = (&Uuid, &Lineage)> {
         let own = self.slots.iter().flatten().map(|own| (&self.device, own));
         own.chain(&self.recorded)

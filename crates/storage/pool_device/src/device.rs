@@ -1,13 +1,13 @@
 //! A device of a pool: a [`BlockDevice`] with its identity, its health, and flushes that many callers share.
 //!
-//! **Failed devices.** After a flush that failed, or [`Device::fail`], every operation fails at once: the kernel reports
-//! a lost write only once. [`Device::bring_online`] puts a newly opened block device in the place of the old one; the
-//! [`Device::incarnation`] counts that. **A flush makes durable only what was written in the same incarnation.** Whoever
-//! flushes later than it writes keeps the incarnation of the writes and uses [`Device::flush_since`].
+//! **Failed devices.** After a failed flush or [`Device::fail`], every operation fails at once, because the kernel reports a
+//! lost write only once. [`Device::bring_online`] replaces the block device with a newly opened one, and increments the
+//! [`Device::incarnation`]. **A flush makes durable only what was written in the same incarnation.** A caller that flushes some
+//! time after its writes must remember their incarnation and use [`Device::flush_since`].
 //!
-//! **Operations that were given up.** A future that is dropped before it ends leaves its operation running: what it was
-//! to write may still land. [`Device::abandoned`] tells whether there is any, of earlier incarnations too. A flush that was
-//! given up holds up those that follow until it has ended; if it failed, they fail, and the device with them.
+//! **Abandoned operations.** Dropping a future does not stop its operation, so its write may still land. [`Device::abandoned`]
+//! counts such operations, including those of earlier incarnations. An abandoned flush delays later flushes until it has ended.
+//! If it fails, they fail too, and so does the device.
 
 use std::future::Future;
 use std::io;
@@ -50,7 +50,7 @@ pub use labels::{erase_label, read_label, write_label};
 pub use probes::DeviceTrouble;
 use probes::Probes;
 
-/// A device of a pool. Whoever has it keeps it through failure and return.
+/// A device of a pool. The object stays valid when the device fails and returns.
 pub struct Device<D> {
     uuid: Uuid,
     name: String,
@@ -65,7 +65,7 @@ pub struct Device<D> {
     failing: Event,
     in_use: InUse,
     done: PerThread,
-    /// What it must contain, once it is in a pool.
+    /// The label and counter that it must have, once it is in a pool.
     expected: OnceLock<Arc<Expected>>,
     lease: OnceLock<Arc<Lease>>,
 }
@@ -74,8 +74,8 @@ pub struct Device<D> {
 struct Opened<D> {
     incarnation: u64,
     inner: Arc<D>,
-    /// Of all who wait for a flush one at a time is an operation of `inner`. The others can leave without having given anything
-    /// up on it, which would hold up repairs.
+    /// Only one of the callers that wait for a flush has an operation on `inner`. The others can stop waiting without
+    /// abandoning an operation, which would delay repairs.
     flushes: GroupFlush,
     failed: OnceLock<String>,
     is_disconnected: AtomicBool,
@@ -96,7 +96,7 @@ impl<D> Opened<D> {
         }
     }
 
-    /// The first reason stays.
+    /// Fails the incarnation. The first reason is kept.
     fn fail(&self, reason: String) {
         self.failed.get_or_init(|| reason);
     }
@@ -178,7 +178,7 @@ impl<D: BlockDevice> Device<D> {
         self.opened.load().inner.alignment_bytes()
     }
 
-    /// Whether it is used.
+    /// Whether it is online or failed.
     pub fn health(&self) -> DeviceHealth {
         match self.opened.load().failed.get() {
             None => DeviceHealth::Online,
@@ -193,12 +193,12 @@ impl<D: BlockDevice> Device<D> {
         self.opened.load().failed.get().is_none()
     }
 
-    /// What has gone wrong since the daemon started; it survives [`Device::bring_online`].
+    /// The errors since the daemon started. They survive [`Device::bring_online`].
     pub fn errors(&self) -> DeviceErrors {
         self.errors.read()
     }
 
-    /// What has been done on it since the daemon started, errors included; it survives [`Device::bring_online`].
+    /// The statistics since the daemon started, errors included. They survive [`Device::bring_online`].
     pub fn figures(&self) -> Figures {
         let mut figures = self.done.read();
         let errors = self.errors();
@@ -209,7 +209,7 @@ impl<D: BlockDevice> Device<D> {
         figures
     }
 
-    /// Operations that have not ended, through earlier incarnations too.
+    /// Operations that have not ended, including those of earlier incarnations.
     pub fn in_flight(&self) -> u64 {
         Self::unfinished(&self.retired.lock()) + self.opened.load().inner.in_flight()
     }
@@ -225,7 +225,7 @@ impl<D: BlockDevice> Device<D> {
         }
     }
 
-    /// The last thing that went wrong, in words, and how long ago.
+    /// The text and the age of the last error.
     pub fn last_error(&self) -> Option<(String, Duration)> {
         let last = self.last_error.load_full()?;
         Some((last.1.clone(), self.clock.now().saturating_sub(last.0)))
@@ -237,21 +237,21 @@ impl<D: BlockDevice> Device<D> {
             .store(Some(Arc::new((self.clock.now(), what))));
     }
 
-    /// Takes the device out of use: operations that begin later fail at once, with `reason` when there was none
-    /// before. Operations in flight go on.
+    /// Takes the device out of use. Later operations fail at once, with `reason` unless it had already failed. Operations in
+    /// flight continue.
     pub fn fail(&self, reason: impl Into<String>) {
         self.opened.load().fail(reason.into());
         self.failing.notify(usize::MAX);
     }
 
-    /// For a device that leaves its pool: whoever still has it begins nothing more on it, and does not keep others from opening
-    /// what is below, once the operations in flight have ended.
+    /// Fails and closes a device that leaves its pool. Remaining references start no new operation. Other programs can open the
+    /// disk once the operations in flight have ended.
     pub fn leave(&self, reason: &str) {
         self.fail(reason);
         self.opened.load().inner.close();
     }
 
-    /// Closes the block device below a failed device, so that it can be opened anew ([`Device::bring_online`]).
+    /// Closes the block device below a failed device, so that it can be reopened ([`Device::bring_online`]).
     ///
     /// # Errors
     /// The number of operations that have not ended, abandoned ones included; at least 1 when the device has not failed.
@@ -266,8 +266,8 @@ impl<D: BlockDevice> Device<D> {
         Ok(())
     }
 
-    /// Puts a newly opened block device in the place of the one that failed. The caller has made sure that it is the
-    /// same medium (its label). What was written before and not flushed must be taken for lost.
+    /// Replaces the failed block device with a newly opened one. The caller has checked the label, so it is the same medium.
+    /// Earlier writes that were not flushed must be treated as lost.
     pub fn bring_online(&self, inner: Arc<D>, path: String) {
         if let Some(expected) = self.expected.get() {
             inner.check_after_reconnect(expected.clone());
@@ -285,18 +285,18 @@ impl<D: BlockDevice> Device<D> {
         retired.iter().map(|inner| inner.in_flight()).sum()
     }
 
-    /// See [`BlockDevice::never_block`]; for the present opening.
+    /// See [`BlockDevice::never_block`]. It applies to the current incarnation.
     pub fn never_block(&self) {
         self.opened.load().inner.never_block();
     }
 
-    /// Number of the opening, from 1. See the module's text.
+    /// The number of the incarnation, from 1. See the [module](self).
     pub fn incarnation(&self) -> u64 {
         self.opened.load().incarnation
     }
 
-    /// Operations whose futures were dropped, and all that are still in flight through an earlier incarnation: as long
-    /// as there are any, something may land that nobody waits for. Never too small.
+    /// The number of operations whose futures were dropped, plus all in flight in earlier incarnations. While it is not zero, a
+    /// write that nobody waits for may land. It is never too low.
     pub fn abandoned(&self) -> u64 {
         let mut retired = self.retired.lock();
         retired.retain(|inner| inner.in_flight() > 0);
@@ -308,7 +308,7 @@ impl<D: BlockDevice> Device<D> {
         self.in_use.note();
     }
 
-    /// Another number than before when a client has used the device since anybody asked last.
+    /// A number that changes when a client has used the device since the last call, by any caller.
     pub fn client_uses(&self) -> u64 {
         self.in_use.ask()
     }
@@ -318,8 +318,8 @@ impl<D: BlockDevice> Device<D> {
         &self.clock
     }
 
-    /// Runs `operation` for at most `limit`; `None` when it was given up, which is counted as a
-    /// hang. The operation is then abandoned: see [`Device::abandoned`].
+    /// Runs `operation` for at most `limit`. On a timeout it returns `None`, counts a hang and abandons the operation: see
+    /// [`Device::abandoned`].
     pub async fn within<T>(
         &self,
         limit: Duration,
@@ -332,7 +332,7 @@ impl<D: BlockDevice> Device<D> {
         result
     }
 
-    /// As [`Device::within`], with an error that tells what was given up.
+    /// As [`Device::within`], with an error that names the operation.
     ///
     /// # Errors
     /// [`VolumeError::Device`] of the kind `TimedOut`: see [`VolumeError::is_hang`].
@@ -346,7 +346,7 @@ impl<D: BlockDevice> Device<D> {
         result.ok_or_else(|| VolumeError::hang(self.name.clone(), name, limit))
     }
 
-    /// Runs `operation` until the device is failed ([`Device::fail`]), which ends the waiting for one that hangs.
+    /// Runs `operation`, but stops waiting for it when the device is failed ([`Device::fail`]).
     ///
     /// # Errors
     /// [`VolumeError::Device`] as for [`Device::in_time`]: the operation is abandoned.
@@ -371,13 +371,13 @@ impl<D: BlockDevice> Device<D> {
         futures_lite::future::or(done, failed).await
     }
 
-    /// Counts an operation that its caller gives up.
+    /// Counts an operation that its caller abandons.
     pub fn count_hang(&self) {
         self.note(&self.errors.hangs, "no answer in time".into());
     }
 
-    /// The incarnation to be used, unless it has failed. Counted: a thread has only a few guards that are not, and an
-    /// operation that waits would keep one of them.
+    /// The current incarnation, unless it has failed. This returns an `Arc` and not an `ArcSwap` guard: a thread has only a few
+    /// cheap guards, and a waiting operation would hold one.
     fn opened(&self, operation: &'static str) -> Result<Arc<Opened<D>>, VolumeError> {
         let opened = self.opened.load_full();
         match opened.failed.get() {
@@ -409,7 +409,7 @@ impl<D: BlockDevice> Device<D> {
         let result = result.map_err(|source| {
             self.note(&self.errors.reads, format!("read: {source}"));
             if source.kind() == io::ErrorKind::UnexpectedEof {
-                // What is gone would read as zeroes as soon as a write made the file longer again.
+                // The lost part would read as zeroes as soon as a write extended the file again.
                 self.fail("it has become shorter than it was");
             }
             self.transfer_failure(&opened, "read", source)
@@ -453,15 +453,15 @@ impl<D: BlockDevice> Device<D> {
         })
     }
 
-    /// What it is opened as, for what is no operation of the pool's: errors are the caller's alone, and not counted. `None`
-    /// when it has failed.
+    /// The underlying block device, for I/O that is not the pool's. Its errors go only to the caller and are not counted.
+    /// `None` when the device has failed.
     pub fn bare(&self) -> Option<Arc<D>> {
         let opened = self.opened.load();
         let is_online = opened.failed.get().is_none();
         is_online.then(|| opened.inner.clone())
     }
 
-    /// See [`BlockDevice::answers_now`]. It does not change: how a device is used is said once.
+    /// See [`BlockDevice::answers_now`]. The answer never changes, because the I/O mode of a device is chosen once.
     pub fn answers_now(&self) -> bool {
         self.opened.load().inner.answers_now()
     }
@@ -527,7 +527,7 @@ impl<D: BlockDevice> Device<D> {
         })
     }
 
-    /// Gives space back that nobody needs (see [`BlockDevice::discard`]).
+    /// Releases unused space (see [`BlockDevice::discard`]).
     ///
     /// # Errors
     /// [`VolumeError::Device`].

@@ -11,9 +11,9 @@ pub enum VolumeError {
     /// The range is not inside the region. Nothing was touched.
     #[error("{length_bytes} bytes at {offset_bytes} are outside the region's {size_bytes} bytes")]
     OutOfBounds {
-        /// First byte asked for.
+        /// First byte of the request.
         offset_bytes: u64,
-        /// Length asked for.
+        /// Length of the request.
         length_bytes: u64,
         /// Size of the region.
         size_bytes: u64,
@@ -25,18 +25,18 @@ pub enum VolumeError {
         device: String,
         /// What was being done.
         operation: &'static str,
-        /// The device's answer.
+        /// The device's error.
         source: io::Error,
     },
-    /// An atomic write longer than [`volume::MAX_ATOMIC_BYTES`].
+    /// An atomic write longer than `volume::MAX_ATOMIC_BYTES`.
     #[error("atomic write of {length_bytes} bytes: the limit is {max_bytes}")]
     AtomicTooLong {
-        /// Length asked for.
+        /// Length of the request.
         length_bytes: u64,
         /// The limit.
         max_bytes: u64,
     },
-    /// No plex that takes part has valid data there.
+    /// No attached plex has valid data in the range.
     #[error(
         "volume {volume}: no valid copy of {length_bytes} bytes at {offset_bytes} is available"
     )]
@@ -56,8 +56,8 @@ pub enum VolumeError {
         /// The reason.
         reason: String,
     },
-    /// Writes are refused, for instance because an intent of an atomic write could not be removed: replaying it later would
-    /// undo them. It passes by itself when the devices and the configuration are well.
+    /// Writes are refused, for instance because the intent of an atomic write could not be removed and its replay would undo
+    /// them. The condition ends by itself when the devices and the configuration work again.
     #[error("volume {volume}: writes are refused: {reason}")]
     WritesRefused {
         /// Name of the volume.
@@ -71,7 +71,7 @@ pub enum VolumeError {
         /// The volume.
         volume: String,
     },
-    /// Its data is not served until an image has arrived whole.
+    /// Its data is not served until an image has fully arrived.
     #[error("volume {volume} is being filled from an image")]
     Incomplete {
         /// The volume.
@@ -85,10 +85,10 @@ pub enum VolumeError {
         /// Why.
         reason: String,
     },
-    /// The caller gave up an operation that was waiting for a snapshot. It has changed nothing since it last waited.
+    /// The caller withdrew an operation that was waiting for a snapshot. It has changed nothing since it last waited.
     #[error("the operation was withdrawn")]
     Withdrawn,
-    /// An atomic write that failed may still be carried out there: what is read now may change.
+    /// A failed atomic write may still be replayed in the range, so data read now could change.
     #[error("volume {volume}: an atomic write that failed at {offset_bytes} is not resolved yet")]
     Undecided {
         /// Name of the volume.
@@ -123,7 +123,7 @@ impl VolumeError {
         }
     }
 
-    /// An operation that was given up because the device did not answer: it may still take place.
+    /// Whether the operation was abandoned because the device did not answer. It may still complete.
     pub fn is_hang(&self) -> bool {
         matches!(self, VolumeError::Device { source, .. } if source.kind() == io::ErrorKind::TimedOut)
     }

@@ -1,4 +1,4 @@
-//! The label: what says that a device is ringfence's, of which pool, and where its areas are.
+//! The label, which marks a device as ringfence's and gives its pool and its areas.
 //!
 //! Two copies, far enough apart that a partition table or a boot sector written by mistake does not reach both. They are
 //! written alternately, each made durable before the other is touched. Layout: `docs/on-disk-format.md`.
@@ -13,8 +13,8 @@ use block::is_zero;
 pub const MAGIC: [u8; 8] = *b"RINGFLB\0";
 /// Version of the format.
 pub const VERSION: u32 = 1;
-/// Length of a label in bytes: one sector, which no crash tears. The rest of its 4 KiB is zero, but for the
-/// signature for `blkid` behind the first copy.
+/// Length of a label in bytes: one sector, which no crash tears. The rest of its 4 KiB is zero, except for the `blkid`
+/// signature after the first copy.
 pub const LABEL_BYTES: usize = 512;
 /// Offsets of the two copies in bytes.
 pub const COPY_OFFSETS_BYTES: [u64; 2] = [0, 65_536];
@@ -46,11 +46,11 @@ pub(crate) const OFFSET_CRC32C: usize = LABEL_BYTES - 4;
 pub struct Areas {
     /// First byte of the copy of the pool's configuration.
     pub config_offset_bytes: u64,
-    /// Length of that in bytes.
+    /// Length of that copy in bytes.
     pub config_length_bytes: u64,
     /// First byte that extents may use; a multiple of 1 MiB.
     pub data_offset_bytes: u64,
-    /// Length of that in bytes; a multiple of 1 MiB.
+    /// Length of the data area in bytes; a multiple of 1 MiB.
     pub data_length_bytes: u64,
 }
 
@@ -109,7 +109,7 @@ pub struct Label {
 /// Why a device has no label that can be used.
 #[derive(Debug, Error)]
 pub enum LabelError {
-    /// Nothing but zeroes where a label would be.
+    /// The label area holds only zeroes.
     #[error("the device has no label")]
     Empty,
     /// Something that is not ringfence's.
@@ -118,13 +118,13 @@ pub enum LabelError {
     /// A label that is damaged in both copies.
     #[error("the label is damaged in both copies")]
     Torn,
-    /// A later version's.
+    /// A later version wrote the label.
     #[error("the label has format version {version}; this program knows version {VERSION}")]
     Unsupported {
         /// The version.
         version: u32,
     },
-    /// A whole label with impossible values.
+    /// An intact label with impossible values.
     #[error("the label is intact but its field {field} is invalid")]
     Invalid {
         /// The field.
@@ -176,7 +176,7 @@ impl Label {
     /// Reads one copy.
     ///
     /// # Errors
-    /// [`LabelError`]; nothing is believed before the checksum matches.
+    /// [`LabelError`]. No field is trusted before the checksum matches.
     pub fn decode(bytes: &[u8]) -> Result<Label, LabelError> {
         let bytes: &[u8; LABEL_BYTES] = bytes
             .get(..LABEL_BYTES)
@@ -240,7 +240,7 @@ pub fn verdict(area: &[u8]) -> Result<Label, LabelError> {
     }
 }
 
-/// Which of two failures tells more: a label of ours that cannot be used, then noise, then nothing.
+/// The more informative of two errors. An unusable ringfence label ranks first, then foreign data, then an empty area.
 fn worse(first: LabelError, second: LabelError, area: &[u8]) -> LabelError {
     let weight = |error: &LabelError| match error {
         LabelError::Empty => 0,

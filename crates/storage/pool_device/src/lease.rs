@@ -1,7 +1,7 @@
-//! How long a head may answer: whether it still was the one that serves when its last sign of life reached the devices.
+//! How long the active server may answer commands after its last heartbeat reached the devices.
 //!
-//! Another head takes over when the signs have stood still for longer than a lease lasts. So what is answered while a lease is
-//! in force is not older than what the next head acknowledges, also when this machine was frozen in between.
+//! A standby takes over only when the heartbeats have stopped for longer than a lease lasts. So a reply sent under a lease is
+//! never older than what the next server acknowledges, even if this server was frozen in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,16 +11,16 @@ use event_listener::Event;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-/// How long a sign of life counts, from the moment at which its writing began.
+/// How long a heartbeat is valid, from the start of its write.
 pub const LEASE: Duration = Duration::from_secs(2);
-/// It is over after this, by whichever machine's clock.
+/// After this time a lease has expired by any server's clock.
 pub const LEASE_IS_OVER: Duration = LEASE.saturating_add(Duration::from_millis(500));
-/// How long a pool of machines repeats a commit that lacks a majority. By then a machine that was silent or has restarted is used
-/// again, or the lease is over and no initiator sees the error.
+/// How long a pool of local disks retries a commit that lacks a majority. By then a server that was silent or has restarted is
+/// in use again, or the lease has expired and no initiator sees the error.
 pub const MAJORITY_PATIENCE: Duration = LEASE.saturating_add(Duration::from_secs(1));
-/// Between two tries of such a commit.
+/// The delay between two attempts of such a commit.
 pub const MAJORITY_AGAIN: Duration = Duration::from_millis(100);
-/// A pool that no other machine takes over needs no lease.
+/// A pool that no other server can take over needs no lease.
 const FOR_EVER: u64 = u64::MAX;
 
 /// The right to answer initiators.
@@ -28,17 +28,17 @@ const FOR_EVER: u64 = u64::MAX;
 pub struct Lease {
     /// Until when it is in force, in nanoseconds of the pool's clock.
     until: AtomicU64,
-    signs: Mutex<Signs>,
+    heartbeats: Mutex<Heartbeats>,
     renewed: Event,
 }
 
 #[derive(Debug, Default)]
-struct Signs {
-    /// There is a lease at all.
+struct Heartbeats {
+    /// Another server may take over, so a lease is needed.
     limited: bool,
     /// It is never in force again.
     has_ended: bool,
-    /// The devices that count, the missing ones included.
+    /// The voting devices, including missing ones.
     voters: BTreeSet<Uuid>,
     /// When the last heartbeat that reached each device was begun.
     begun: BTreeMap<Uuid, Duration>,
@@ -48,20 +48,20 @@ impl Default for Lease {
     fn default() -> Self {
         Lease {
             until: AtomicU64::new(FOR_EVER),
-            signs: Mutex::default(),
+            heartbeats: Mutex::default(),
             renewed: Event::new(),
         }
     }
 }
 
 impl Lease {
-    /// Whether what is known at `now` may be answered.
+    /// Whether the server may answer commands at `now`.
     pub fn is_in_force(&self, now: Duration) -> bool {
         let until = self.until.load(Ordering::Acquire);
         until == FOR_EVER || now < Duration::from_nanos(until)
     }
 
-    /// Waits until it is. Costs next to nothing where nobody else may serve.
+    /// Waits until the lease is in force. This costs one atomic load if no other server can take over.
     pub async fn in_force(&self, now: impl Fn() -> Duration) {
         if self.until.load(Ordering::Acquire) == FOR_EVER || self.is_in_force(now()) {
             return;
@@ -77,62 +77,62 @@ impl Lease {
 
     /// Whether a heartbeat has reached this device within the duration of a lease before `now`.
     pub fn is_signed(&self, device: Uuid, now: Duration) -> bool {
-        let begun = self.signs.lock().begun.get(&device).copied();
+        let begun = self.heartbeats.lock().begun.get(&device).copied();
         begun.is_some_and(|begun| now.saturating_sub(begun) < LEASE)
     }
 
-    /// Others may take over from now on, or nobody any more.
+    /// Sets whether other servers may take over.
     pub fn limit(&self, limited: bool) {
-        let mut signs = self.signs.lock();
-        signs.limited = limited;
-        self.renew(&signs);
+        let mut heartbeats = self.heartbeats.lock();
+        heartbeats.limited = limited;
+        self.renew(&heartbeats);
     }
 
-    /// These are the devices that count, the missing ones included.
+    /// Sets the voting devices, including missing ones.
     pub fn devices(&self, devices: impl Iterator<Item = Uuid>) {
-        let mut signs = self.signs.lock();
-        signs.voters = devices.collect();
-        self.renew(&signs);
+        let mut heartbeats = self.heartbeats.lock();
+        heartbeats.voters = devices.collect();
+        self.renew(&heartbeats);
     }
 
-    /// The machine of a device no longer answers. If the other devices are no majority at `now`, the lease ends for good: commits
-    /// fail from now on, and no initiator may see those errors.
+    /// Notes that the server of a device no longer answers. If the other devices are no majority at `now`, the lease ends for
+    /// good: commits fail from now on, and no initiator may see those errors.
     pub(crate) fn disconnected(&self, device: Uuid, now: Duration) {
-        let mut signs = self.signs.lock();
-        signs.begun.remove(&device);
-        if signs.voters.contains(&device) && signs.until() <= nanoseconds(now) {
-            signs.has_ended = true;
+        let mut heartbeats = self.heartbeats.lock();
+        heartbeats.begun.remove(&device);
+        if heartbeats.voters.contains(&device) && heartbeats.until() <= nanoseconds(now) {
+            heartbeats.has_ended = true;
         }
-        self.renew(&signs);
+        self.renew(&heartbeats);
     }
 
     /// Ends it for good.
     pub fn end(&self) {
-        let mut signs = self.signs.lock();
-        signs.has_ended = true;
-        self.renew(&signs);
+        let mut heartbeats = self.heartbeats.lock();
+        heartbeats.has_ended = true;
+        self.renew(&heartbeats);
     }
 
     /// Whether it has ended for good. The pool must be opened again.
     pub fn has_ended(&self) -> bool {
-        self.signs.lock().has_ended
+        self.heartbeats.lock().has_ended
     }
 
-    /// A sign of life is on a device; its writing began at `begun`.
+    /// Notes that a heartbeat has reached a device. Its write began at `begun`.
     pub fn signed(&self, device: Uuid, begun: Duration) {
-        let mut signs = self.signs.lock();
-        let known = signs.begun.entry(device).or_default();
+        let mut heartbeats = self.heartbeats.lock();
+        let known = heartbeats.begun.entry(device).or_default();
         *known = begun.max(*known);
-        self.renew(&signs);
+        self.renew(&heartbeats);
     }
 
-    fn renew(&self, signs: &Signs) {
-        self.until.store(signs.until(), Ordering::Release);
+    fn renew(&self, heartbeats: &Heartbeats) {
+        self.until.store(heartbeats.until(), Ordering::Release);
         self.renewed.notify(usize::MAX);
     }
 }
 
-impl Signs {
+impl Heartbeats {
     /// A lease lasts from the latest moment since which a majority of the voters has a heartbeat.
     fn until(&self) -> u64 {
         if self.has_ended {
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_the_devices_carries_it() {
+    fn the_lease_needs_heartbeats_on_a_majority() {
         let devices = [1, 2, 3].map(Uuid::from_u128);
         let lease = Lease::default();
         assert!(lease.is_in_force(at(1_000_000)), "nobody else may serve");
@@ -197,10 +197,10 @@ mod tests {
         assert!(lease.is_in_force(at(2999)) && !lease.is_in_force(at(3000)));
         lease.signed(devices[2], at(2500));
         assert!(lease.is_in_force(at(3499)) && !lease.is_in_force(at(3500)));
-        // A sign that was begun earlier and ends later takes nothing away.
+        // A heartbeat that began earlier and ends later does not shorten the lease.
         lease.signed(devices[2], at(2000));
         assert!(lease.is_in_force(at(3499)));
-        // Of two devices both are needed.
+        // With two devices, both are needed.
         lease.devices(devices[1..].iter().copied());
         assert!(lease.is_in_force(at(3499)) && !lease.is_in_force(at(3500)));
         lease.devices([devices[1], Uuid::from_u128(4)].into_iter());

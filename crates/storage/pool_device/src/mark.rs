@@ -1,9 +1,9 @@
-//! The mark of a serving machine: one sector on each device that says who serves the pool, and that is written anew as long as
-//! it does. Layout: `docs/on-disk-format.md`.
+//! The mark of the active server: one sector on each device that names the server, which rewrites it as long as it serves the
+//! pool. Layout: `docs/on-disk-format.md`.
 //!
-//! It is a sign for those who would take the pool up elsewhere, not a fence: a machine that was frozen writes on when it goes
-//! on, unless the devices were [taken](block::BlockDevice::take) from it. It holds no time, since clocks differ; who wants to
-//! know whether its machine lives watches whether it changes.
+//! The mark warns other servers that want to open the pool. It is not a fence: a frozen server continues to write when it
+//! resumes, unless the devices were [taken](block::BlockDevice::take) from it. The mark has no timestamp, because clocks
+//! differ. A reader finds out whether the server is alive by watching the mark for changes.
 
 use uuid::Uuid;
 
@@ -17,7 +17,7 @@ pub const VERSION: u32 = 1;
 pub const MARK_BYTES: usize = 512;
 /// Where it is on a device, in bytes.
 pub const MARK_OFFSET_BYTES: u64 = LABEL_AREA_BYTES;
-/// Longest name of a machine in bytes; a longer one is cut.
+/// Longest name of a server in bytes. A longer one is truncated.
 pub const MAX_MACHINE_BYTES: usize = 64;
 
 pub(crate) const OFFSET_VERSION: usize = 8;
@@ -36,19 +36,19 @@ pub(crate) const OFFSET_CRC32C: usize = MARK_BYTES - 4;
 
 const SERVING: u32 = 1;
 
-/// Who serves pools: a daemon on a machine.
+/// The identity of a daemon on a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// The machine's name, for people.
+    /// The server's name, for people.
     pub machine: String,
     /// The kernel's identity of this boot.
     pub boot: Uuid,
-    /// What tells the daemons of one boot apart, the same when one starts again. Two never run with the same.
+    /// Distinguishes the daemons of one boot, and stays the same when a daemon restarts. Two running daemons never share it.
     pub daemon: Uuid,
 }
 
 impl Server {
-    /// Whether `self`, which runs, is what `other` was: then `other` has ended.
+    /// Whether the running daemon `self` is a restart of `other`, which proves that `other` has ended.
     pub fn succeeds(&self, other: &Server) -> bool {
         (self.boot, self.daemon) == (other.boot, other.daemon)
     }
@@ -61,15 +61,15 @@ pub struct Mark {
     pub server: Server,
     /// The pool that it serves.
     pub pool: Uuid,
-    /// Number of the opening of the pool: each that follows has a higher one.
+    /// Number of the opening of the pool. Each later opening has a higher one.
     pub opening: u64,
-    /// Grows with each writing.
+    /// Grows with each write.
     pub counter: u64,
-    /// False after a stop in order.
+    /// False after a clean stop.
     pub serving: bool,
-    /// The key with which it has taken the device; 0 when its mark is all that keeps others away.
+    /// The key with which the server has taken the device; 0 when only the mark keeps other servers away.
     pub key: u64,
-    /// The key of the head that is to serve next; 0 for whichever comes.
+    /// The key of the server that is to serve next; 0 for any.
     pub heir: u64,
     /// Number of the [notice](crate::notice) that is on the device; 0 for none.
     pub notice: u64,
@@ -103,7 +103,7 @@ impl Mark {
         out
     }
 
-    /// Reads a mark, of a later version too; `None` when there is none or it is damaged: [`is_marked`] tells these apart.
+    /// Decodes a mark, even one of a later version. `None` when it is absent or damaged; [`is_marked`] distinguishes the two.
     pub fn decode(bytes: &[u8]) -> Option<Mark> {
         let bytes = bytes.get(..MARK_BYTES)?;
         let u32_at = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|i| bytes[at + i]));
@@ -124,7 +124,7 @@ impl Mark {
             pool: uuid_at(OFFSET_POOL),
             opening: u64_at(OFFSET_OPENING),
             counter: u64_at(OFFSET_COUNTER),
-            // A state that is not known is none that lets go.
+            // An unknown state counts as serving, which is the safe choice.
             serving: u32_at(OFFSET_STATE) != 0,
             key: u64_at(OFFSET_KEY),
             heir: u64_at(OFFSET_HEIR),
@@ -133,7 +133,7 @@ impl Mark {
     }
 }
 
-/// Whether the bytes begin like a mark. Devices that older versions took have anything there.
+/// Whether the bytes begin like a mark. Devices that older versions added may have arbitrary data there.
 pub fn is_marked(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC)
 }

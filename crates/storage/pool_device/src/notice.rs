@@ -1,7 +1,7 @@
-//! The notice: what the machine that serves a pool tells those who may want to serve it, on each device behind the
-//! [mark](crate::mark). Layout: `docs/on-disk-format.md`; the text is not this crate's business.
+//! The notice: a message from the active server to the standbys, stored on each device after the [mark](crate::mark). This
+//! crate does not interpret the text. Layout: `docs/on-disk-format.md`.
 //!
-//! It is written seldom and may be torn by a crash: then there is none until the next writing.
+//! It is rarely written. A crash may tear it, and then there is no notice until the next write.
 
 use block::{IO_ALIGNMENT_BYTES, aligned_buffer};
 use bytes::Bytes;
@@ -64,7 +64,7 @@ impl Notice {
         Some(out.freeze())
     }
 
-    /// Reads a notice, of a later version too; `None` when there is none or it is damaged.
+    /// Decodes a notice, even one of a later version. `None` when it is absent or damaged.
     pub fn decode(bytes: &[u8]) -> Option<Notice> {
         let head = bytes.get(..OFFSET_TEXT)?;
         let u32_at = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|i| head[at + i]));

@@ -1,4 +1,5 @@
-//! The group reservation's record: what one header write commits. Slots are apart; the record says which of them count.
+//! The record of the group reservation, which one header write commits. The slots are stored separately, and the record lists
+//! the valid ones.
 
 use reservation::{Identity, LostUntil, ReservationType};
 use uuid::Uuid;
@@ -10,13 +11,13 @@ const VERSION: u32 = 1;
 const FLAG_APTPL: u8 = 1;
 const FLAG_LOST: u8 = 2;
 const FLAG_PERSIST_ALWAYS: u8 = 4;
-/// With [`FLAG_LOST`]: registrations that are made anew end the condition; without it only REPLACE LOST RESERVATION.
+/// With [`FLAG_LOST`]: new registrations end the condition. Without this flag, only REPLACE LOST RESERVATION does.
 const FLAG_LOST_UNTIL_REGISTERED: u8 = 8;
 /// An initiator with all of its nexuses is one registrant.
 const FLAG_INITIATORS: u8 = 16;
-/// The medium is neither old nor clean: the pages behind the slots say why.
+/// A sanitize operation is incomplete. The pages after the slots describe it.
 const FLAG_SANITIZING: u8 = 32;
-/// An initiator has turned the write cache off. Who does not know it would serve a cache to guests that do not flush.
+/// An initiator has turned the write cache off. A version that ignored this would cache the writes of guests that do not flush.
 const FLAG_WRITE_CACHE_OFF: u8 = 64;
 const FLAGS: u8 = FLAG_APTPL
     | FLAG_LOST
@@ -43,15 +44,16 @@ pub struct CommitRecord {
     pub generation: u32,
     /// APTPL.
     pub aptpl: bool,
-    /// Information is known to be lost, and what ends that.
+    /// Set if reservation information is lost, with the event that ends the condition.
     pub lost: Option<LostUntil>,
     /// The volume was created with persist=always.
     pub persist_always: bool,
-    /// Who is one registrant. It is here and not in the configuration, so that it changes together with the registrations.
+    /// What counts as one registrant. It is stored here and not in the configuration, so that it changes atomically with the
+    /// registrations.
     pub identity: Identity,
-    /// A sanitize operation has begun and not ended well.
+    /// A sanitize operation has begun and has not succeeded.
     pub sanitizing: bool,
-    /// An initiator has turned the write cache off, and flushes no more.
+    /// An initiator has turned the write cache off, and no longer flushes.
     pub write_cache_off: bool,
     /// The type of the reservation, if there is one.
     pub kind: Option<ReservationType>,
@@ -205,7 +207,7 @@ mod tests {
             prop_assert_eq!(CommitRecord::decode(&record).is_ok(), sound);
         }
 
-        /// The first released version knows the first four flags: it reads what has none of the later things.
+        /// The first released version knows the first four flags, so it can read a record that uses no later feature.
         #[test]
         fn flags_stand_for_what_there_is_and_nothing_else(aptpl: bool, persist_always: bool, write_cache_off: bool) {
             let record = CommitRecord {

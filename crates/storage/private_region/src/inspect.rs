@@ -1,4 +1,4 @@
-//! Looking at replicas that may not be served, and starting again from one of them.
+//! Inspecting replicas that may not be fit to serve, and recovering from one of them.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use block::BlockDevice;
 use page_store::header::Content;
 use page_store::{self, Beginning, HeaderRead, PageChange, PageStore, Replica, Verdict};
 
-/// What one replica says.
+/// The state of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaReport {
     /// Identity of the replica.
@@ -23,9 +23,9 @@ pub struct ReplicaReport {
     pub device: Uuid,
     /// The device's name.
     pub device_name: String,
-    /// Why it says nothing that can be used; `None` when it has a version.
+    /// Why it is unusable; `None` when it has a version.
     pub problem: Option<String>,
-    /// That is because its device fails or does not answer.
+    /// The problem is that its device fails or does not answer.
     pub unreadable: bool,
     /// Sequence of its newest valid header.
     pub sequence: Option<u64>,
@@ -44,18 +44,18 @@ pub struct Version {
     pub sequence: u64,
     /// The replicas whose majority had to have it.
     pub members: Vec<Uuid>,
-    /// Identifies it: to be sure later that it is the one that was shown.
+    /// Identifies the version, so that a later recovery uses the one that was shown.
     pub token: u64,
     /// What it holds, or why that cannot be read.
     pub state: Result<State, String>,
 }
 
-/// What the replicas of a private region say. Nothing is written by looking.
+/// The state of the replicas of a private region. Inspecting writes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inspection {
     /// Why it cannot be served; `None` when it can.
     pub problem: Option<String>,
-    /// Each replica that was asked.
+    /// Each replica that was read.
     pub replicas: Vec<ReplicaReport>,
     /// Each version, the newest first. A fork has two with the same number, or of two writers.
     pub versions: Vec<Version>,
@@ -67,7 +67,7 @@ pub struct Inspection {
 struct Look {
     headers: page_store::Inspection,
     inspection: Inspection,
-    /// Of each version.
+    /// The content of each version.
     contents: Vec<Content>,
 }
 
@@ -168,11 +168,11 @@ async fn state_of<D: BlockDevice>(
 }
 
 impl<D: BlockDevice> PrivateRegion<D> {
-    /// Reads what each replica says, whether it may be served or not, and writes nothing. Replicas whose device does not
-    /// answer within a few seconds say nothing.
+    /// Reads each replica, even if the region cannot be served, and writes nothing. A replica whose device does not answer
+    /// within a few seconds is reported as unreadable.
     ///
     /// # Errors
-    /// [`page_store::StoreError::AreaTooSmall`]; what the replicas say is never an error.
+    /// [`page_store::StoreError::AreaTooSmall`]. The state of the replicas is never an error.
     pub async fn inspect(
         volume: Uuid,
         replicas: &[Replica<D>],
@@ -180,14 +180,15 @@ impl<D: BlockDevice> PrivateRegion<D> {
         Ok(look(volume, replicas).await?.inspection)
     }
 
-    /// A person's choice, where `replicas` have no majority or contradict one another: makes the version `token` that
-    /// replica `from` has the content of a new private region on `targets`, with the information marked as lost (SPC-4
-    /// 5.13.5.3) `until` what ends that; what the machine makes of [`Event::InformationLost`]. The targets have identities and
-    /// areas that no replica had before; the new region is later than everything that `replicas` say. `replicas` are not written:
-    /// until the configuration names the targets instead, nothing has happened.
+    /// Creates a new private region on `targets` from version `token` of replica `from`. An operator chooses that version when
+    /// `replicas` have no majority or contradict one another. [`Event::InformationLost`] is applied to it, so the information
+    /// is marked as lost (SPC-4 5.13.5.3) `until` the given event.
+    ///
+    /// The targets must have identities and areas that no replica had before. The new region outranks everything in `replicas`.
+    /// Those are not written, so nothing changes until the configuration names the targets instead.
     ///
     /// # Errors
-    /// [`PrivateRegionError::NotThatVersion`]; what is wrong with that version; any target that fails.
+    /// [`PrivateRegionError::NotThatVersion`], damage in that version, or the failure of any target.
     pub async fn recover_from(
         volume: Uuid,
         replicas: &[Replica<D>],
@@ -206,7 +207,7 @@ impl<D: BlockDevice> PrivateRegion<D> {
         let Some((_, content)) = chosen else {
             return Err(PrivateRegionError::NotThatVersion);
         };
-        // Valid as a whole, or it is not taken.
+        // The version is used only if all of it is valid.
         let used: Vec<u32> = content.used_pages().collect();
         let pages = page_store::read_version(replicas, content).await?;
         let table = Table::decode(volume, &content.record, &used, &pages)?;
@@ -220,7 +221,7 @@ impl<D: BlockDevice> PrivateRegion<D> {
                 PageChange::Free => pages.remove(&page),
             };
         }
-        // The boot in which the copy was written: whether power was lost since is seen at the first opening.
+        // Keep the boot id of the copy, so that the first opening detects a power cycle since then.
         let copy = CommitRecord::decode(&content.record)
             .map_err(|problem| inconsistent(problem.into()))?;
         let record = table.record(copy.boot_id, copy.persist_always);

@@ -1,8 +1,8 @@
 //! The private region: where a volume's registrations and reservation are kept.
 //!
-//! Registrants have slots in the pages of a page store; the group reservation and the map of the slots that count are
-//! its commit record. So one header commits any number of slots, and what only takes away or changes the reservation
-//! (PREEMPT, CLEAR, RESERVE, RELEASE) writes a header and nothing else.
+//! Registrants have slots in the pages of a page store. Its commit record holds the group reservation and the map of valid
+//! slots. So one header commits any number of slots. A command that only removes registrants or changes the reservation
+//! (PREEMPT, CLEAR, RESERVE, RELEASE) writes only a header.
 #![forbid(unsafe_code)]
 
 pub mod commit_record;
@@ -44,14 +44,14 @@ const SLOT_PAGES: u32 = (REGISTRANT_CAPACITY / slot::SLOTS_PER_PAGE) as u32;
 /// Bytes that the page store of a private region needs at least.
 pub const MIN_REGION_BYTES: u64 = 2 * 4096 + (SLOT_PAGES + sanitizing::PAGES) as u64 * 8192;
 
-/// The private region of a volume, open. Commits are serialized inside; a commit that has begun must be run to its
-/// end: one that is dropped leaves the region to be settled by [`PrivateRegion::recover`].
+/// The open private region of a volume. It serializes commits itself. A commit must run to its end: after a dropped one,
+/// [`PrivateRegion::recover`] must settle the region.
 pub struct PrivateRegion<D> {
     volume: Uuid,
     boot_id: Uuid,
     persist: Persist,
     inner: Mutex<Inner<D>>,
-    /// As last seen, for those who do not want to wait.
+    /// The last known health, for callers that must not wait for a commit.
     health: ArcSwap<Vec<ReplicaInfo>>,
     change_mark: ChangeMark,
 }
@@ -59,9 +59,9 @@ pub struct PrivateRegion<D> {
 struct Inner<D> {
     store: PageStore<D>,
     table: Table,
-    /// Where replicas are or may be: at least all members of the store that are there.
+    /// The candidates for replicas. They include all members of the store that are present.
     replicas: Vec<Replica<D>>,
-    /// Another object has the region now, or nobody.
+    /// The region is closed. Another object may have opened it since.
     retired: bool,
 }
 
@@ -91,12 +91,12 @@ pub enum PrivateRegionError {
     /// More registrants than slots; nothing was changed.
     #[error("{registrants} registrants: the private region holds {capacity}")]
     Full {
-        /// Number asked for.
+        /// Number of registrants in the state.
         registrants: usize,
         /// Number of slots.
         capacity: usize,
     },
-    /// A state that cannot be: nothing was written.
+    /// The state is invalid; nothing was written.
     #[error("the state to be stored is invalid: {0}")]
     Impossible(#[from] StateError),
     /// A registrant that no slot can hold; nothing was written.
@@ -105,10 +105,10 @@ pub enum PrivateRegionError {
         /// Its length in bytes.
         length_bytes: usize,
     },
-    /// The replicas.
+    /// An error of the page store.
     #[error("private region: {0}")]
     Store(#[from] StoreError),
-    /// A slot that counts is not valid.
+    /// A slot that the commit record lists is invalid.
     #[error("private region: slot {slot}: {problem}")]
     Slot {
         /// The slot.
@@ -116,13 +116,13 @@ pub enum PrivateRegionError {
         /// What is wrong.
         problem: &'static str,
     },
-    /// A person chose a version that is not there, or not there any more.
+    /// The version that the operator chose is not, or no longer, on that replica.
     #[error("private region: that device does not hold the version that was chosen")]
     NotThatVersion,
     /// The region was deleted, or is served through another object.
     #[error("private region: it is closed")]
     Closed,
-    /// The commit record or the whole does not make sense.
+    /// The commit record or the state as a whole is invalid.
     #[error("private region: {problem}")]
     Inconsistent {
         /// What is wrong.
@@ -166,9 +166,9 @@ impl<D: BlockDevice> PrivateRegion<D> {
         })
     }
 
-    /// Opens a private region: validates everything, repairs replicas that are behind and, when the machine was
-    /// rebooted since the last commit, makes what power on leaves of the state durable before it is served (SPC-4
-    /// 5.13.11.2.1: without APTPL, nothing).
+    /// Opens and validates a private region, and repairs replicas that are behind. If the server was rebooted since the last
+    /// commit, this applies a power on and commits the result before it is served. Without APTPL, no registration remains
+    /// (SPC-4 5.13.11.2.1).
     ///
     /// # Errors
     /// [`PrivateRegionError`]: the volume must not be served then.
@@ -183,7 +183,7 @@ impl<D: BlockDevice> PrivateRegion<D> {
         Ok(region)
     }
 
-    /// What the replicas hold, as it is; whether power was lost since is the caller's to say.
+    /// Loads the state as it is stored. The caller decides whether there was a power cycle since.
     async fn loaded(
         volume: Uuid,
         replicas: Vec<Replica<D>>,
@@ -202,7 +202,7 @@ impl<D: BlockDevice> PrivateRegion<D> {
         })
     }
 
-    /// Whom it tells that its replicas may have become different.
+    /// Sets the mark that reports possible changes of the replicas to the keeper.
     pub fn with_change_mark(self, change_mark: ChangeMark) -> Self {
         PrivateRegion {
             change_mark,
@@ -210,14 +210,14 @@ impl<D: BlockDevice> PrivateRegion<D> {
         }
     }
 
-    /// For whatever may touch the replicas.
+    /// Locks the region for an operation that may change the replicas, and sets the change mark.
     async fn lock(&self) -> Result<MutexGuard<'_, Inner<D>>, PrivateRegionError> {
-        self.lock_to_look()
+        self.lock_read_only()
             .await
             .inspect(|_| self.change_mark.note())
     }
 
-    async fn lock_to_look(&self) -> Result<MutexGuard<'_, Inner<D>>, PrivateRegionError> {
+    async fn lock_read_only(&self) -> Result<MutexGuard<'_, Inner<D>>, PrivateRegionError> {
         let inner = self.inner.lock().await;
         if inner.retired {
             return Err(PrivateRegionError::Closed);
@@ -225,8 +225,8 @@ impl<D: BlockDevice> PrivateRegion<D> {
         Ok(inner)
     }
 
-    /// Ends all use of the region through this object: what is under way is waited for, what comes later fails with
-    /// [`PrivateRegionError::Closed`] and touches no device.
+    /// Closes the region, after waiting for the operation in progress. Later operations fail with
+    /// [`PrivateRegionError::Closed`] and touch no device.
     pub async fn close(&self) {
         self.inner.lock().await.retired = true;
     }
@@ -236,14 +236,14 @@ impl<D: BlockDevice> PrivateRegion<D> {
         self.inner.lock().await.retired
     }
 
-    /// Takes [`PrivateRegion::close`] back; what was known then is known still.
+    /// Undoes [`PrivateRegion::close`]. The state in memory is kept.
     pub async fn resume(&self) {
         self.inner.lock().await.retired = false;
         self.change_mark.note();
     }
 
-    /// Goes on with other replicas, those of [`PrivateRegion::recover_from`], after [`PrivateRegion::close`]. The user loads
-    /// the state again.
+    /// Switches to the replicas that [`PrivateRegion::recover_from`] created. Call it after [`PrivateRegion::close`], and then
+    /// load the state again.
     ///
     /// # Errors
     /// As for [`PrivateRegion::open`]; it stays closed then.
@@ -256,8 +256,8 @@ impl<D: BlockDevice> PrivateRegion<D> {
         Ok(())
     }
 
-    /// As [`PrivateRegion::open`] after a pool was exported in order, perhaps on another machine: no power was lost, so
-    /// that registrations made without APTPL stay. They get this boot's identity, durably: the next reboot is one again.
+    /// As [`PrivateRegion::open`], after the pool was exported cleanly, perhaps on another server. That is no power cycle, so
+    /// registrations made without APTPL stay. The current boot id is committed, so that the next reboot drops them.
     ///
     /// # Errors
     /// [`PrivateRegionError`]: the volume must not be served then.
@@ -288,7 +288,7 @@ impl<D: BlockDevice> PrivateRegion<D> {
         };
         let after = apply(&before, &power_on).state.persistent;
         if after == before.persistent {
-            // Power on changes nothing, and would again.
+            // Power on changes nothing, so repeating it at the next opening is harmless.
             return Ok(());
         }
         tracing::info!(
@@ -319,9 +319,9 @@ impl<D: BlockDevice> PrivateRegion<D> {
     /// removes registrants or concerns the reservation is one header write and flush per replica.
     ///
     /// # Errors
-    /// [`PrivateRegionError::Full`], `Impossible`, `Name` and [`StoreError::NotCommitted`] leave everything as it was.
-    /// After [`StoreError::Unsettled`] whether the state will be found after a restart is not known: every later commit
-    /// fails too until [`PrivateRegion::recover`] has settled it.
+    /// [`PrivateRegionError::Full`], `Impossible`, `Name` and [`StoreError::NotCommitted`] change nothing. After
+    /// [`StoreError::Unsettled`], a restart may or may not find the state, and every commit fails until
+    /// [`PrivateRegion::recover`] has settled it.
     pub async fn commit(&self, state: &State) -> Result<(), PrivateRegionError> {
         let committed = self.commit_locked(&mut *self.lock().await?, state).await;
         match committed {
@@ -355,8 +355,8 @@ impl<D: BlockDevice> PrivateRegion<D> {
         Ok(())
     }
 
-    /// After a failed commit: opens the replicas again, commits what is found once more, so that it is durable, and
-    /// returns it: the state before the failed commit or after it.
+    /// Reopens the replicas after a failed commit, and commits the state that it finds, so that it is durable. Returns that
+    /// state, which is the one before or after the failed commit.
     ///
     /// # Errors
     /// [`PrivateRegionError`]: nothing is committed until this has succeeded. After [`StoreError::Unsettled`] the volume must

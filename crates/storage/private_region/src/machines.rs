@@ -1,4 +1,4 @@
-//! Commits in a pool of machines, where a replica leaves and returns with its machine.
+//! Commits in a pool of local disks, where a replica leaves and returns with its server.
 
 use block::BlockDevice;
 use reservation::State;
@@ -8,8 +8,8 @@ use page_store::StoreError;
 use pool_device::lease::{MAJORITY_AGAIN, MAJORITY_PATIENCE};
 
 impl<D: BlockDevice> PrivateRegion<D> {
-    /// Repeats a commit that has failed with `error`. One machine may have returned while the commit waited for another: the
-    /// head then keeps its lease, and the replicas have a majority again.
+    /// Retries a commit that has failed with `error`. One server may have returned while the commit waited for another. The
+    /// active server then keeps its lease, and the replicas have a majority again.
     pub(super) async fn commit_again(
         &self,
         state: &State,

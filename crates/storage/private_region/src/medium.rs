@@ -1,20 +1,20 @@
-//! What whoever serves the volume next has to know of its medium: kept beside the keys, and through everything that they
-//! are kept through.
+//! The state of a volume's medium that the next server must know. It is stored with the keys, and survives whatever they
+//! survive.
 
 use super::{PrivateRegion, PrivateRegionError, Sanitizing, sanitizing};
 use block::BlockDevice;
 
-/// What has happened to the medium of a volume and is not over.
+/// Lasting conditions of a volume's medium.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MediumState {
-    /// The sanitize operation that has begun and not ended well.
+    /// The sanitize operation that has begun and has not succeeded.
     pub sanitizing: Option<Sanitizing>,
-    /// An initiator has turned the write cache off, and flushes no more.
+    /// An initiator has turned the write cache off, and no longer flushes.
     pub write_cache_off: bool,
 }
 
 impl<D: BlockDevice> PrivateRegion<D> {
-    /// As last committed.
+    /// The state of the medium, as last committed.
     ///
     /// # Errors
     /// As for [`PrivateRegion::load`].
@@ -23,7 +23,7 @@ impl<D: BlockDevice> PrivateRegion<D> {
         Ok(self.lock().await?.table.medium().clone())
     }
 
-    /// Changes it, durably, whatever becomes of the keys at the same time.
+    /// Durably changes the state of the medium. Concurrent changes of the keys do not affect it.
     ///
     /// # Errors
     /// As for [`PrivateRegion::commit`].

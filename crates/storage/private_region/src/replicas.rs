@@ -9,8 +9,8 @@ use block::BlockDevice;
 use page_store::{Finding, Replica, ReplicaInfo};
 
 impl<D: BlockDevice> PrivateRegion<D> {
-    /// Every replica that counts, those whose device is not there too. No I/O and no waiting: while a commit is under
-    /// way, what was seen last.
+    /// The health of every member, including those on missing devices. It does no I/O and does not wait: during a commit, it
+    /// returns the last known health.
     pub async fn health(&self) -> Vec<ReplicaInfo> {
         if let Some(inner) = self.inner.try_lock() {
             self.health.store(Arc::new(inner.store.health()));
@@ -18,13 +18,13 @@ impl<D: BlockDevice> PrivateRegion<D> {
         Vec::clone(&self.health.load())
     }
 
-    /// As [`PrivateRegion::health`], but of now: it waits for a commit that is under way. Whoever changes the replicas, or the
-    /// configuration's candidates for them, decides on this.
+    /// As [`PrivateRegion::health`], but it waits for a commit in progress. Changes of the replicas, or of their candidates in
+    /// the configuration, must be based on this.
     ///
     /// # Errors
     /// The region is closed.
     pub async fn health_now(&self) -> Result<Vec<ReplicaInfo>, PrivateRegionError> {
-        let inner = self.lock_to_look().await?;
+        let inner = self.lock_read_only().await?;
         let health = inner.store.health();
         self.health.store(Arc::new(health.clone()));
         Ok(health)
@@ -35,12 +35,15 @@ impl<D: BlockDevice> PrivateRegion<D> {
         Some(self.inner.try_lock()?.store.is_unsettled())
     }
 
-    /// Replicas whose devices are there now: those that were not at the opening are asked, too, by the next
-    /// [`PrivateRegion::recover`].
+    /// Adds replicas whose devices were missing at the opening and are present now. The next [`PrivateRegion::recover`] reads
+    /// them too.
     ///
     /// # Errors
     /// The region is closed.
-    pub async fn are_there(&self, replicas: Vec<Replica<D>>) -> Result<(), PrivateRegionError> {
+    pub async fn add_candidates(
+        &self,
+        replicas: Vec<Replica<D>>,
+    ) -> Result<(), PrivateRegionError> {
         let mut inner = self.lock().await?;
         for replica in replicas {
             if inner
@@ -54,7 +57,7 @@ impl<D: BlockDevice> PrivateRegion<D> {
         Ok(())
     }
 
-    /// The replica on a device is stale, although it has missed no commit.
+    /// Marks the replica on a device as stale, although it has missed no commit.
     ///
     /// # Errors
     /// The region is closed.
@@ -66,22 +69,21 @@ impl<D: BlockDevice> PrivateRegion<D> {
     /// Brings a stale replica up to date. Commits wait meanwhile, for at most a few seconds.
     ///
     /// # Errors
-    /// [`page_store::StoreError::NotRepairable`] when nothing may be written to it now (its device is not there,
-    /// has failed, or has operations that were given up and have not ended); the device's.
+    /// [`page_store::StoreError::NotRepairable`] when its device is missing, has failed or has abandoned operations. Otherwise
+    /// the device's error.
     pub async fn repair(&self, replica: Uuid) -> Result<(), PrivateRegionError> {
         let mut inner = self.lock().await?;
         Ok(inner.store.repair(replica).await?)
     }
 
-    /// Makes `replica` one that counts, with the state as it is. Whatever is in its area is gone, unless it counts
-    /// already: then it is taken back in, when its device was not there, and repaired. The configuration names it as a
-    /// candidate before.
+    /// Makes `replica` a member with the current state, overwriting its area. If it is already a member, it rejoins and is
+    /// repaired. The configuration must name it as a candidate first.
     ///
     /// # Errors
-    /// The replica does not count then, or, after [`page_store::StoreError::Unsettled`], may count:
-    /// [`PrivateRegion::recover`] settles it. In either case something may still be written to its area while its
-    /// device has abandoned operations, and a later opening that finds it may take it for a member: it stays a candidate
-    /// until [`PrivateRegion::remove_replica`] or another attempt has succeeded.
+    /// The replica is not a member then. After [`page_store::StoreError::Unsettled`] it may be one, until
+    /// [`PrivateRegion::recover`] settles that. In both cases, writes may still reach its area while its device has abandoned
+    /// operations, and a later opening may take it for a member. So it must stay a candidate until
+    /// [`PrivateRegion::remove_replica`] or another attempt has succeeded.
     pub async fn add_replica(&self, replica: Replica<D>) -> Result<(), PrivateRegionError> {
         let mut inner = self.lock().await?;
         let uuid = replica.uuid;
@@ -98,15 +100,15 @@ impl<D: BlockDevice> PrivateRegion<D> {
         Ok(inner.store.add_member(replica, record, Vec::new()).await?)
     }
 
-    /// Makes a replica one that does not count. Its device may be dead. The configuration drops it after. When it returns,
-    /// no later opening believes it.
+    /// Removes a replica from the members. Its device may be dead. The configuration drops it afterwards. If it returns, no
+    /// later opening trusts it.
     ///
     /// # Errors
     /// As for [`PrivateRegion::commit`]; [`page_store::StoreError::LastMember`].
     pub async fn remove_replica(&self, replica: Uuid) -> Result<(), PrivateRegionError> {
         let mut inner = self.lock().await?;
         let record = *inner.store.record();
-        // What does not count may have been half added: the commit outranks what it may say.
+        // A replica that is not a member may have been half added. This commit outranks its header.
         inner
             .store
             .remove_member(replica, record, Vec::new())
@@ -115,8 +117,8 @@ impl<D: BlockDevice> PrivateRegion<D> {
         Ok(())
     }
 
-    /// Reads both header copies and every used page of every replica and tells what is not as it should be; with
-    /// `repair`, sets it right from the other replicas. Commits wait meanwhile.
+    /// Reads both header copies and every used page of every replica, and reports the problems. With `repair`, it fixes them
+    /// from the other replicas. Commits wait meanwhile.
     ///
     /// # Errors
     /// [`page_store::StoreError::Unsettled`].

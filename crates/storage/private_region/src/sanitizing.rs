@@ -1,4 +1,4 @@
-//! A SANITIZE that has begun, for whoever serves the volume next: the medium is neither old nor clean until it has ended.
+//! The record of an unfinished SANITIZE, for the next server of the volume. Until it ends, the medium is only partly erased.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::{PrivateRegionError, inconsistent};
 use page_store::{PAGE_BYTES, PageChange};
 
-/// The page behind those of the slots, and how many there are for it.
+/// The first page of the record, after the pages of the slots.
 pub(super) const FIRST_PAGE: u32 = super::SLOT_PAGES;
 pub(super) const PAGES: u32 = 3;
 
@@ -27,7 +27,7 @@ pub enum SanitizeMethod {
     BlockErase,
 }
 
-/// A sanitize operation that has not ended well.
+/// A sanitize operation that has not succeeded yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sanitizing {
     /// What it does.
@@ -37,11 +37,11 @@ pub struct Sanitizing {
     pub by: String,
     /// AUSE: a failed one may be left without sanitizing again.
     pub unrestricted_exit: bool,
-    /// It has failed, and is not to go on by itself.
+    /// It has failed, and must not resume automatically.
     pub failed: bool,
 }
 
-/// The pages that hold `sanitizing`: JSON, and zeroes behind it.
+/// The pages that hold `sanitizing`: JSON, padded with zeroes.
 pub(super) fn pages(
     sanitizing: Option<&Sanitizing>,
 ) -> Result<Vec<(u32, PageChange)>, PrivateRegionError> {
@@ -62,7 +62,7 @@ pub(super) fn pages(
     Ok(numbers.zip(parts).collect())
 }
 
-/// Reads them back.
+/// Decodes the record from its pages.
 pub(super) fn decode<'a>(
     page: impl Fn(u32) -> Option<&'a Bytes>,
 ) -> Result<Sanitizing, PrivateRegionError> {

@@ -34,11 +34,11 @@ pub(crate) const OFFSET_HOST_ID: usize = 272;
 /// What a slot holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registration {
-    /// Whose it is.
+    /// The nexus that is registered.
     pub nexus: Nexus,
     /// The registration.
     pub registrant: Registrant,
-    /// It came with what survived of lost information, and has not been made anew
+    /// It was recovered after information was lost, and has not registered again
     /// ([`Lost::UntilRegistered`](reservation::Lost::UntilRegistered)).
     pub recovered: bool,
 }
@@ -117,7 +117,7 @@ pub fn decode(bytes: &[u8], volume: Uuid, slot: u16) -> Result<Registration, &'s
         return Err("the key is zero");
     }
     let isid: [u8; 6] = std::array::from_fn(|i| bytes[OFFSET_ISID + i]);
-    // An initiator with all of its nexuses has neither.
+    // A registrant that stands for all nexuses of an initiator has neither a target port nor an ISID.
     if target_port == 0 && isid != [0; 6] {
         return Err("the target port is zero");
     }

@@ -208,8 +208,7 @@ impl Table {
     }
 }
 
-/// Whether the slot of `nexus` says that its registration was recovered. Where everybody waits for REPLACE LOST RESERVATION
-/// no slot does.
+/// Whether the slot of `nexus` is marked as recovered. No slot is marked while the volume waits for REPLACE LOST RESERVATION.
 fn is_marked(state: &State, nexus: &Nexus) -> bool {
     match &state.lost {
         Some(Lost::UntilRegistered { recovered }) => recovered.contains(nexus),

@@ -1,4 +1,4 @@
-//! Commits, crashes and reboots of the private region, driven by the real reservation machine.
+//! Commits, crashes and reboots of the private region, driven by the real reservation state machine.
 
 use std::sync::Arc;
 
@@ -176,7 +176,7 @@ fn a_crash_in_any_command_leaves_the_last_acknowledged_state_or_the_one_in_fligh
                 assert_eq!(Some(&found), states.get(acknowledged + 1), "neither");
                 in_flight_found += 1;
             }
-            // It stays what it was found to be, and takes commits.
+            // Another opening finds the same state, and accepts commits.
             let region = open();
             assert_eq!(block_on(region.load()).unwrap(), found);
             assert_eq!(block_on(region.read_back()).unwrap().state, found);
@@ -218,7 +218,7 @@ fn registered(count: u64) -> State {
 
 type StateChange = Box<dyn Fn(&mut State)>;
 
-/// The longest names there are.
+/// A nexus with a name of the maximum length.
 fn long_nexus(number: u64) -> Nexus {
     Nexus {
         initiator: InitiatorPort {
@@ -385,7 +385,7 @@ fn a_commit_that_fails_is_settled_by_recover() {
 }
 
 #[test]
-fn read_back_tells_each_replica() {
+fn read_back_reports_each_replica() {
     let world = world(3);
     block_on(async {
         let region = PrivateRegion::create(VOLUME, replicas(&world, 3), BOOT, Persist::Aptpl)
@@ -407,8 +407,8 @@ fn read_back_tells_each_replica() {
     });
 }
 
-/// Replicas come, are damaged and repaired, and go, with a change of the keys between any two steps; a crash after any write
-/// leaves the last acknowledged keys, from every majority of the replicas that count then.
+/// Replicas are added, damaged, repaired and removed, and the keys change between any two steps. After a crash at any write,
+/// every majority of the members has the last acknowledged keys.
 #[test]
 fn a_crash_while_replicas_change_leaves_the_acknowledged_keys() {
     let world = world(4);
@@ -499,7 +499,7 @@ fn a_region_that_is_closed_touches_no_device() {
 }
 
 #[test]
-fn the_health_of_replicas_is_told_while_a_commit_hangs() {
+fn the_health_of_replicas_is_available_while_a_commit_hangs() {
     let world = world(3);
     world.run(async {
         let all = replicas(&world, 3);
@@ -558,8 +558,8 @@ fn marks_without_the_condition_are_refused_and_the_condition_without_marks_is_th
         Table::decode(VOLUME, &record.encode(), &used, &pages).map(|table| table.state().clone())
     };
     let marked = partly_recovered();
-    let (registered_anew, replaced) = (Some(LostUntil::Registered), Some(LostUntil::Replaced));
-    assert_eq!(decode(&marked, registered_anew).unwrap(), marked);
+    let (registered_again, replaced) = (Some(LostUntil::Registered), Some(LostUntil::Replaced));
+    assert_eq!(decode(&marked, registered_again).unwrap(), marked);
     assert!(decode(&marked, replaced).is_err());
     assert!(decode(&marked, None).is_err());
     // As written before there were marks.
@@ -569,15 +569,15 @@ fn marks_without_the_condition_are_refused_and_the_condition_without_marks_is_th
     };
     assert_eq!(decode(&registered(9), replaced).unwrap(), strict);
     assert!(
-        decode(&registered(9), registered_anew).is_err(),
+        decode(&registered(9), registered_again).is_err(),
         "it is over"
     );
 }
 
-/// Lost twice: what had registered anew after the first time counts as recovered, or waits for REPLACE LOST RESERVATION
-/// like everybody.
+/// Information is lost twice. Registrations made after the first loss also count as recovered, or also wait for REPLACE LOST
+/// RESERVATION.
 #[test]
-fn going_on_from_a_copy_marks_everything_in_it() {
+fn recovering_from_a_copy_marks_all_its_registrations() {
     for until in [LostUntil::Registered, LostUntil::Replaced] {
         let world = world(2);
         block_on(async {
@@ -615,7 +615,7 @@ fn going_on_from_a_copy_marks_everything_in_it() {
 }
 
 #[test]
-fn what_has_happened_to_the_medium_is_kept_through_crashes_and_beside_the_keys() {
+fn the_medium_state_survives_crashes_and_changes_of_the_keys() {
     let world = world(1);
     let region = block_on(PrivateRegion::create(
         VOLUME,

@@ -1,4 +1,4 @@
-//! Devices that hang, and writes that were given up and land later.
+//! Devices that hang, and abandoned writes that land later.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub(super) async fn formatted(world: &SimWorld, disks: &[usize]) -> PageStore<Si
         .unwrap()
 }
 
-/// Whatever a crash leaves, every majority shows `value`.
+/// Asserts that every majority shows `value` after either kind of crash.
 pub(super) async fn every_majority_shows(world: &SimWorld, all: &[usize], value: u64) {
     for disks in majorities(all) {
         for stop in [Stop::PowerCut, Stop::Kill] {
@@ -101,7 +101,7 @@ fn a_header_that_lands_late_is_outvoted() {
                     world.resume(2);
                     hung.clock().sleep(Duration::from_secs(1)).await;
                 }
-                // The rest of its device works: it could be repaired, and must not be before.
+                // Its device works otherwise, so a repair is possible. It must wait until the write has landed.
                 let repaired = store.repair(Uuid::from_u128(3)).await;
                 assert_eq!(repaired.is_ok(), hung.abandoned() == 0);
                 store.commit(record(value), Vec::new()).await.unwrap();
@@ -136,7 +136,7 @@ fn without_a_majority_a_commit_waits_for_what_hangs() {
 }
 
 #[test]
-fn with_a_limit_a_commit_gives_a_majority_up_that_hangs() {
+fn with_a_limit_a_commit_stops_waiting_for_a_hung_majority() {
     let world = world(3);
     world.run(async {
         let mut store = formatted(&world, &[0, 1, 2]).await;
@@ -182,7 +182,7 @@ fn failing_a_device_ends_the_waiting_for_it() {
         let (mut store, result) = commit.await;
         assert!(matches!(result, Err(StoreError::Unsettled { .. })));
         assert!(store.is_unsettled());
-        // What was given up may land: these two are not written, and one is no majority.
+        // The abandoned writes may still land, so these two are not written. One replica is no majority.
         let found = store.reopen(replicas(&world, &[2])).await;
         assert!(matches!(found, Err(StoreError::LostQuorum { .. })));
     });
@@ -264,7 +264,7 @@ fn a_dropped_commit_is_settled_only_when_its_writes_have_ended() {
                 .is_none()
         );
         assert!(store.is_unsettled());
-        // The device works again, but for the one write.
+        // The device works again, except for the one write.
         world.clear_faults(0);
         let own: Vec<_> = store
             .replicas()
@@ -311,7 +311,7 @@ fn a_member_that_hangs_while_it_is_added_is_not_one() {
     });
 }
 
-/// What a try to open the store again gave up may land as late as what the commit did.
+/// A write that a reopening abandoned may land late, just like a write of a commit.
 #[test]
 fn a_replica_that_hung_while_it_was_opened_again_is_not_written_before_that_has_ended() {
     let world = world(3);
@@ -347,7 +347,7 @@ fn a_dead_member_can_be_removed_and_another_added() {
         world.run(async {
             let all: Vec<usize> = (0..members).collect();
             formatted(&world, &all).await;
-            // Not one commit in this opening before the disk dies.
+            // This opening commits nothing before the disk dies.
             let mut store = open(&world, &all).await.unwrap();
             world.die(0);
             let removed = store
@@ -359,7 +359,7 @@ fn a_dead_member_can_be_removed_and_another_added() {
             world.revive(0);
             let left: Vec<usize> = (1..=members).collect();
             every_majority_shows(&world, &left, 2).await;
-            // What was removed never speaks for the rest.
+            // A removed replica never outvotes the others.
             for disks in [vec![0], vec![0, 1]] {
                 let world = world.after(Stop::PowerCut, 3);
                 if let Ok(found) = open(&world, &disks).await {
@@ -371,7 +371,7 @@ fn a_dead_member_can_be_removed_and_another_added() {
 }
 
 #[test]
-fn verify_finds_every_damage_and_sets_it_right() {
+fn verify_finds_and_repairs_all_damage() {
     let world = world(3);
     world.run(async {
         let mut store = formatted(&world, &[0, 1, 2]).await;
@@ -406,7 +406,7 @@ fn verify_finds_every_damage_and_sets_it_right() {
             let world = world.after(Stop::Kill, 1);
             assert_eq!(contents(&open(&world, &pair).await.unwrap()).await, model);
         }
-        // On every replica: nothing can be done, and nothing is made worse.
+        // With damage on every replica, the repair fails and makes nothing worse.
         for disk in 0..3 {
             world.rot(
                 disk,

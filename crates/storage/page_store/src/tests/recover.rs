@@ -1,15 +1,15 @@
-//! Going on from a minority.
+//! Continuing from a minority of the replicas.
 
 use super::*;
 use block::simulation::Stop;
 
-async fn go_on(
+async fn continue_from(
     world: &SimWorld,
     disks: &[usize],
     from: usize,
 ) -> Result<PageStore<SimDevice>, StoreError> {
     let from = Uuid::from_u128(from as u128 + 1);
-    PageStore::go_on_from(IDENTITY, replicas(world, disks), from).await
+    PageStore::continue_from(IDENTITY, replicas(world, disks), from).await
 }
 
 /// A store on all disks after some commits; the last ones without the third disk.
@@ -31,7 +31,7 @@ async fn store(world: &SimWorld) -> Model {
 }
 
 #[test]
-fn it_is_as_before_until_the_first_header_lands_and_opens_from_then_on() {
+fn a_recovery_takes_effect_with_its_first_header() {
     let world = world(7);
     let (before, after) = block_on(async {
         let mut model = store(&world).await;
@@ -41,7 +41,7 @@ fn it_is_as_before_until_the_first_header_lands_and_opens_from_then_on() {
             Err(StoreError::LostQuorum { valid: 3, .. })
         ));
         world.record();
-        let mut store = go_on(&world, &[0, 1, 2], 1).await.unwrap();
+        let mut store = continue_from(&world, &[0, 1, 2], 1).await.unwrap();
         assert_eq!(store.members().len(), 2, "the third has another version");
         assert_eq!(contents(&store).await, before);
         world.mark(1);
@@ -60,8 +60,8 @@ fn it_is_as_before_until_the_first_header_lands_and_opens_from_then_on() {
                 Err(StoreError::LostQuorum { of: 7, .. }) => {
                     assert!(mark < Some(2));
                     lost += 1;
-                    // Nothing is gone: the choice can be made again, and the others still have their majority.
-                    let store = go_on(&world, &[0, 1, 2], 1).await.unwrap();
+                    // Nothing is lost: the operator can choose again, and the others still have their majority.
+                    let store = continue_from(&world, &[0, 1, 2], 1).await.unwrap();
                     assert_eq!(contents(&store).await, before);
                     let store = open(&world, &[0, 1, 2, 3, 4, 5, 6]).await.unwrap();
                     assert_eq!(contents(&store).await, before);
@@ -83,11 +83,11 @@ fn it_is_as_before_until_the_first_header_lands_and_opens_from_then_on() {
 }
 
 #[test]
-fn what_the_others_do_alone_never_wins() {
+fn commits_of_the_excluded_replicas_never_win() {
     let world = world(5);
     block_on(async {
         let mut model = store(&world).await;
-        let mut store = go_on(&world, &[0], 0).await.unwrap();
+        let mut store = continue_from(&world, &[0], 0).await.unwrap();
         let changes = changes(9, &mut model);
         store.commit(record(9), changes).await.unwrap();
         drop(store);
@@ -98,7 +98,7 @@ fn what_the_others_do_alone_never_wins() {
         let mut store = open(&world, &[0, 1, 2, 3, 4]).await.unwrap();
         assert_eq!(contents(&store).await, model);
         assert_eq!(store.members().len(), 1);
-        // One of them is taken in again: what it had is gone.
+        // One of them is added again, which overwrites its content.
         let back = replicas(&world, &[3]).remove(0);
         let record = *store.record();
         store.add_member(back, record, Vec::new()).await.unwrap();
@@ -110,26 +110,29 @@ fn what_the_others_do_alone_never_wins() {
 }
 
 #[test]
-fn two_that_know_nothing_of_each_other_are_a_fork() {
+fn two_independent_recoveries_are_a_fork() {
     let world = world(5);
     block_on(async {
         let model = store(&world).await;
         // One more claim that the first disk has not seen.
         drop(open(&world, &[1, 2, 3, 4]).await.unwrap());
         for disk in [0, 1] {
-            let mut store = go_on(&world, &[disk], disk).await.unwrap();
+            let mut store = continue_from(&world, &[disk], disk).await.unwrap();
             assert_eq!(contents(&store).await, model);
             store.commit(record(9), Vec::new()).await.unwrap();
         }
         let world = world.after(Stop::Kill, 1);
         let both = open(&world, &[0, 1, 2, 3, 4]).await;
         assert!(matches!(both, Err(StoreError::Fork { .. })));
-        // A person may choose once more.
-        let mut store = go_on(&world, &[0, 1], 1).await.unwrap();
+        // The operator can choose again.
+        let mut store = continue_from(&world, &[0, 1], 1).await.unwrap();
         store.commit(record(10), Vec::new()).await.unwrap();
         drop(store);
         let store = open(&world, &[0, 1, 2, 3, 4]).await.unwrap();
         assert_eq!(store.record()[0], 10);
-        assert!(go_on(&world, &[0, 1], 3).await.is_err(), "it is not given");
+        assert!(
+            continue_from(&world, &[0, 1], 3).await.is_err(),
+            "it is not given"
+        );
     });
 }

@@ -1,4 +1,4 @@
-//! A store that is opened again after a failure: what earlier attempts left behind never beats what is acknowledged later.
+//! Reopening a store after a failure. What earlier attempts left behind never outranks a later acknowledged commit.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ fn hang() -> Fault {
 }
 
 #[test]
-fn what_an_opening_gave_up_that_came_to_nothing_does_not_land_over_later_commits() {
+fn abandoned_writes_of_a_failed_opening_do_not_overwrite_later_commits() {
     let world = world(1);
     world.run(async {
         let mut store = formatted(&world, &[0]).await;
@@ -51,7 +51,7 @@ fn what_an_opening_gave_up_that_came_to_nothing_does_not_land_over_later_commits
 }
 
 #[test]
-fn a_minority_with_late_writes_of_an_opening_that_came_to_nothing_is_outvoted() {
+fn a_minority_with_late_writes_of_a_failed_opening_is_outvoted() {
     let world = world(3);
     world.run(async {
         let all = [0, 1, 2];
@@ -84,9 +84,9 @@ fn a_minority_with_late_writes_of_an_opening_that_came_to_nothing_is_outvoted() 
     });
 }
 
-/// One replica has the claim of the opening that came to nothing, and with it the header before.
+/// One replica has the claim of the failed opening, together with the previous header.
 #[test]
-fn after_an_opening_that_came_to_nothing_the_one_before_commits_nothing() {
+fn after_a_failed_reopening_the_old_opening_commits_nothing() {
     let world = world(3);
     world.run(async {
         let all = [0, 1, 2];
@@ -96,7 +96,7 @@ fn after_an_opening_that_came_to_nothing_the_one_before_commits_nothing() {
         for disk in [1, 2] {
             world.inject(disk, error().once());
         }
-        // It fails with its page: nothing has changed.
+        // The page write fails, so nothing has changed.
         let page = vec![(0, PageChange::Write(page(2)))];
         let failed = store.commit(record(2), page).await;
         assert!(matches!(failed, Err(StoreError::NotCommitted { .. })));
@@ -118,7 +118,7 @@ fn after_an_opening_that_came_to_nothing_the_one_before_commits_nothing() {
     });
 }
 
-/// The kernel tells once that a write was lost, and its cache goes on showing it.
+/// The kernel reports a lost write only once, and its cache still shows the data.
 #[test]
 fn what_one_replica_shows_is_durable_before_it_is_served() {
     let mut shown = 0;
@@ -140,8 +140,8 @@ fn what_one_replica_shows_is_durable_before_it_is_served() {
     assert!(shown > 0);
 }
 
-/// A write that fails may leave a whole header in a cache. When the next one goes over the durable one before that is on the
-/// medium too, a power cut leaves neither.
+/// A failed write may leave an intact header in a cache. If the next write replaces the durable header before the cached one is
+/// flushed, a power cut destroys both.
 #[test]
 fn a_header_that_only_a_cache_has_is_not_counted_on() {
     for (seed, disks) in random::seeds(0..40, 3).flat_map(|seed| [(seed, 2), (seed, 3)]) {

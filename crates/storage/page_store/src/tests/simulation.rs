@@ -1,6 +1,6 @@
-//! Random lives of a store, held against a model: commits, members that come and go, repairs, disks that hang, fail, die
-//! and come back, and crashes at any moment. What an opening finds is the last acknowledged commit, or one that was under
-//! way since; and it finds it whenever a majority of the members is there.
+//! Random histories of a store, compared with a model. They have commits, changes of members, repairs, crashes at any moment,
+//! and disks that hang, fail, die and return. An opening must succeed whenever a majority of the members is present. It must
+//! find the last acknowledged commit, or one that was started since.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +20,7 @@ struct Content {
 
 struct Model {
     acknowledged: Content,
-    /// What was begun since and may be found as well.
+    /// Commits that were started since, which an opening may also find.
     begun: Vec<Content>,
 }
 
@@ -42,7 +42,7 @@ impl Model {
                 self.acknowledged = wanted;
                 self.begun.clear();
             }
-            // A new member gets the header before the others: it may be there.
+            // A new member gets the header before the others, so the commit may be found there.
             Some(Err(StoreError::Unsettled { .. })) | None => self.begun.push(wanted),
             Some(Err(_)) if adds => self.begun.push(wanted),
             Some(Err(StoreError::NotCommitted { .. } | StoreError::LastMember)) => {}
@@ -65,8 +65,8 @@ fn members(store: &PageStore<SimDevice>) -> BTreeSet<usize> {
     members.map(|uuid| uuid.as_u128() as usize - 1).collect()
 }
 
-/// What the store holds, with the pages as the model has them where disks that are away keep them from being read.
-async fn read_what_can_be(store: &PageStore<SimDevice>, model: &Model) -> Content {
+/// The content of the store. If missing disks make the pages unreadable, they are taken from the model.
+async fn read_available(store: &PageStore<SimDevice>, model: &Model) -> Content {
     let used: Vec<u32> = store.used_pages().collect();
     if store.read_pages(&used).await.is_ok() {
         return read_all(store).await;
@@ -103,8 +103,8 @@ struct Seen {
     hangs: u32,
 }
 
-/// One life, from an opening to a crash.
-async fn live(
+/// Runs random operations, from an opening to a crash.
+async fn run_until_crash(
     world: &SimWorld,
     store: &mut PageStore<SimDevice>,
     model: &mut Model,
@@ -198,7 +198,7 @@ async fn live(
             let all = (0..DISKS).map(|disk| own(store, disk)).collect();
             if let Ok(again) = store.reopen(all).await {
                 seen.settled += 1;
-                let found = read_what_can_be(&again, model).await;
+                let found = read_available(&again, model).await;
                 seen.adopted += u32::from(found != model.acknowledged);
                 model.found(found);
                 *store = again;
@@ -206,7 +206,7 @@ async fn live(
                 return;
             }
         } else if random.one_in(5) {
-            let found = read_what_can_be(store, model).await;
+            let found = read_available(store, model).await;
             assert_eq!(found, model.acknowledged);
         }
         let hung = |disk: usize| handles[disk].device.abandoned() > 0;
@@ -286,7 +286,7 @@ fn history(seed: u64, seen: &mut Seen) {
                 Some(store) => store,
                 None => open_after(&world, &mut model, &mut random, seen).await,
             };
-            live(&world, &mut store, &mut model, &mut random, &mut step, seen).await;
+            run_until_crash(&world, &mut store, &mut model, &mut random, &mut step, seen).await;
         });
         let stop = if random.one_in(2) {
             Stop::PowerCut
@@ -301,7 +301,7 @@ fn history(seed: u64, seen: &mut Seen) {
 }
 
 #[test]
-fn lives_of_a_store() {
+fn random_histories_match_the_model() {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let first: u64 = number("RINGFENCE_SEED").unwrap_or(1);
     let count: u64 = number("RINGFENCE_SEEDS").unwrap_or(400);

@@ -1,8 +1,8 @@
-//! Replicas of different sizes: nothing is ever written behind the area of one.
+//! Replicas of different sizes. Nothing is ever written past the area of a replica.
 
 use super::*;
 
-/// The last of three replicas, with an area of which others have the rest.
+/// The third replica, with a quarter of the usual area. The rest belongs to others.
 fn small(world: &SimWorld) -> Replica<SimDevice> {
     Replica {
         length_bytes: AREA_BYTES / 4,
@@ -18,7 +18,7 @@ fn of_others(world: &SimWorld) -> Vec<u8> {
 }
 
 #[test]
-fn a_replica_that_is_too_small_is_not_written_and_the_others_go_on() {
+fn a_replica_that_is_too_small_is_not_written_and_the_others_continue() {
     let world = world(3);
     block_on(async {
         let mut all = replicas(&world, &[0, 1]);
@@ -27,7 +27,7 @@ fn a_replica_that_is_too_small_is_not_written_and_the_others_go_on() {
         let room = made.unwrap().capacity_pages();
         world.overwrite(2, 8192 + AREA_BYTES / 4, &[0x5a; 128 * 1024]);
         let before = of_others(&world);
-        // While the small one is away, nobody says how much it holds.
+        // While the small replica is missing, its capacity is unknown.
         let mut store = open(&world, &[0, 1]).await.unwrap();
         let beyond = |value| vec![(room, PageChange::Write(page(value)))];
         store.commit(record(1), beyond(1)).await.unwrap();
@@ -51,7 +51,7 @@ fn a_replica_that_is_too_small_is_not_written_and_the_others_go_on() {
 }
 
 #[test]
-fn an_access_behind_the_area_is_refused() {
+fn an_access_past_the_area_is_refused() {
     let world = world(3);
     let small = small(&world);
     let size = small.length_bytes;

@@ -1,4 +1,4 @@
-//! Whether the devices of a pool have one history, and which one counts if they do not: pure functions.
+//! Pure functions that decide whether the devices of a pool share one history, and which history counts if they do not.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,22 +7,23 @@ use uuid::Uuid;
 use super::{Counters, Lineage, Slots, merge};
 use crate::mark::Mark;
 
-/// What the counters of the devices and those that a machine remembers say together.
+/// The result of comparing the counters on the devices with those that a server remembers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Histories {
     /// Nothing contradicts anything else.
     One,
-    /// These devices contradict the machine. The others agree with it and with each other.
+    /// These devices contradict the server. The others agree with it and with each other.
     Foreign(BTreeSet<Uuid>),
-    /// The devices agree with each other, and each contradicts the machine.
+    /// The devices agree with each other, and each contradicts the server.
     Replaced,
-    /// The same, but another head has dealt with a rollback since: this machine remembers what was given up then.
+    /// The same, but another server has since handled a reverted disk. This server remembers the history that was discarded
+    /// then.
     Outdated,
     /// The devices of each history. Nothing shows which one counts.
     Undecided(Vec<Vec<Uuid>>),
 }
 
-/// Judges the counters that were `found` on the devices. With `is_head`, other machines serve the pool too.
+/// Judges the counters that were `found` on the devices. With `is_head`, other servers serve the pool too.
 pub fn histories(remembered: &Counters, found: &BTreeMap<Uuid, Slots>, is_head: bool) -> Histories {
     let is_foreign = |(device, _): &(&Uuid, &Slots)| found[*device].contradicts(remembered);
     let found: BTreeMap<Uuid, Slots> = found
@@ -62,7 +63,7 @@ fn groups<'a>(found: impl Iterator<Item = (&'a Uuid, &'a Slots)>) -> Vec<Vec<Uui
     groups.into_iter().map(devices).collect()
 }
 
-/// What a [`Follower`] has learned from one look at the devices.
+/// What a [`Follower`] has learned from one read of the devices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Learned {
     /// At most higher values. They are not worth a write to the state directory.
@@ -73,10 +74,10 @@ pub enum Learned {
     History,
 }
 
-/// What a head that stands by remembers of the counters.
+/// The counters as a standby remembers them.
 ///
-/// It learns only from devices on which the heartbeat advances. The serving head checks a device before each heartbeat, so these
-/// devices have the history that is being served.
+/// It learns only from devices on which the heartbeat advances. The active server checks a device before each heartbeat, so
+/// these devices have the history that is being served.
 #[derive(Debug, Default)]
 pub struct Follower {
     counters: Counters,
@@ -84,7 +85,7 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Begins with what this machine saved when it served the pool.
+    /// Starts with the counters that this server saved when it was active.
     pub fn new(counters: Counters) -> Self {
         Follower {
             counters,
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_memory_of_the_machine_decides_between_two_histories() {
+    fn only_the_counters_of_the_server_decide_between_two_histories() {
         let [a, b, c] = DEVICES;
         let undecided = Histories::Undecided(vec![vec![a], vec![b, c]]);
         for (remembered, of, expected) in [

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 /// How many openings a lineage remembers.
 pub const MAX_SPANS: usize = 26;
 
-/// How far the counter leaps after a rollback: past what another head, or a device that is away, may have recorded since.
+/// How far the counter leaps after a disk was reverted. It passes any value that another server or a missing device may have
+/// recorded since.
 pub(crate) const LEAP: u64 = 1_000_000;
 
 /// In place of an opening: it is not known which one wrote the values.
@@ -31,7 +32,7 @@ pub struct Lineage {
     pub(super) leapt_to: u64,
     /// The oldest first.
     pub(super) spans: Vec<Span>,
-    /// Openings that were found to have served a copy of the pool. Only a machine remembers them; no device does.
+    /// Openings that were found to have served a copy of the pool. Only a server stores them; no device does.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) refused: BTreeSet<u64>,
 }

@@ -20,7 +20,7 @@ struct State {
     version: u64,
     /// The identifier of this opening, from its first write of a counter on.
     opening: Option<u64>,
-    /// No other head can take the pool over.
+    /// No other server can take the pool over.
     is_alone: bool,
 }
 
@@ -34,7 +34,7 @@ impl State {
 }
 
 impl Recorded {
-    /// The pool is opened again, and knows `counters`.
+    /// Starts a new opening of the pool, with `counters` as the recorded values.
     pub fn begin(&self, counters: Counters) {
         let mut state = self.0.lock();
         *state = State {
@@ -50,14 +50,14 @@ impl Recorded {
             counters, opening, ..
         } = &mut *self.0.lock();
         *opening.get_or_insert_with(|| {
-            // With the values, it is new even where the random numbers repeat, as in a simulation.
+            // Adding the values makes it unique even where random numbers repeat, as in a simulation.
             let (high, low) = fresh_uuid().as_u64_pair();
             let values = counters.values().map(Lineage::value);
             values.fold(high ^ low, u64::wrapping_add).max(UNKNOWN + 1)
         })
     }
 
-    /// Says whether the pool has no other heads.
+    /// Sets whether the pool has no other servers.
     pub fn set_alone(&self, is_alone: bool) {
         self.0.lock().is_alone = is_alone;
     }
@@ -67,8 +67,8 @@ impl Recorded {
         self.0.lock().successor(slots).is_some()
     }
 
-    /// Whether a device has another history than the one that is being served. A head does not take the work of its successor for
-    /// one: the mark shows that it was overtaken.
+    /// Whether a device has another history than the one that is being served. If the pool has other servers, a later opening
+    /// does not count as another history. The mark shows such a takeover.
     ///
     /// A copy of an idle pool contradicts no recorded value, and after a restart it would look like a continuation. So the
     /// opening that served it is remembered with the counters.

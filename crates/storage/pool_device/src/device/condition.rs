@@ -1,4 +1,4 @@
-//! What a device is kept on: its space, its place, its size.
+//! The storage below a device: its allocation, its location and its size.
 
 use crate::error::VolumeError;
 use block::{BlockDevice, Changed, Condition};
@@ -6,10 +6,10 @@ use block::{BlockDevice, Changed, Condition};
 use super::Device;
 
 impl<D: BlockDevice> Device<D> {
-    /// Takes the space of a range (see [`BlockDevice::allocate`]).
+    /// Allocates a range (see [`BlockDevice::allocate`]).
     ///
     /// # Errors
-    /// [`VolumeError::Device`]; [`VolumeError::is_full`] when there is none.
+    /// [`VolumeError::Device`]; [`VolumeError::is_full`] when there is no space.
     pub async fn allocate(&self, offset_bytes: u64, length_bytes: u64) -> Result<(), VolumeError> {
         let opened = self.opened("allocate")?;
         let result = opened.inner.allocate(offset_bytes, length_bytes).await;
@@ -45,7 +45,7 @@ impl<D: BlockDevice> Device<D> {
         self.opened.load_full().inner.probe_deallocation().await;
     }
 
-    /// See [`BlockDevice::extend`]; for the present opening.
+    /// See [`BlockDevice::extend`]. It applies to the current incarnation.
     pub fn extend(&self, size_bytes: u64) {
         self.opened.load().inner.extend(size_bytes);
     }

@@ -22,9 +22,9 @@ const FLUSH_CACHE_AFTER: Duration = Duration::from_secs(30);
 pub(super) struct Activity {
     /// A write has ended since the last round began.
     written: AtomicBool,
-    /// Numbers moments, to order them with flushes.
+    /// A logical clock that orders writes and flushes.
     stamp: AtomicU64,
-    /// A flush that began after this moment has succeeded.
+    /// A flush that began at or after this stamp has succeeded.
     flushed: AtomicU64,
     progress: async_lock::Mutex<Progress>,
 }
@@ -33,7 +33,7 @@ pub(super) struct Activity {
 #[derive(Default)]
 struct Progress {
     has_begun: bool,
-    /// The moment of the last writes, until a value was written after their flush.
+    /// The stamp of the last writes. It is cleared when a value has been written after their flush.
     data: Option<u64>,
     /// The value that is to be recorded.
     value: Option<(u64, Unflushed)>,
@@ -54,7 +54,7 @@ struct Unflushed {
 }
 
 impl Activity {
-    /// A write has ended. This is on the data path: as a rule it only reads.
+    /// Notes that a write has ended. This is on the data path, so it usually only reads the flag.
     pub(super) fn note_write(&self) {
         if !self.written.load(Ordering::Relaxed) {
             self.written.store(true, Ordering::Relaxed);
@@ -99,7 +99,7 @@ impl<D: BlockDevice> Device<D> {
             true => FLUSH_CACHE_AFTER,
             false => FLUSH_AFTER,
         };
-        // Data that somebody has flushed is not left unprotected for long.
+        // If others are flushing data, the counter that protects it must follow soon.
         let others_flush = activity.flushed.load(Ordering::SeqCst) != progress.flushed;
         self.record(&opened, &mut progress, recorded, is_quiet)
             .await?;
@@ -143,7 +143,7 @@ impl<D: BlockDevice> Device<D> {
         Ok(())
     }
 
-    /// Records the value that waits, if a flush has covered it. With `now`, or when it is due, it flushes itself.
+    /// Records the pending value if a flush has covered it. With `now`, or when the value is due, this flushes the device.
     async fn record(
         &self,
         opened: &Opened<D>,
@@ -200,8 +200,8 @@ impl<D: BlockDevice> Device<D> {
         Ok(write.value)
     }
 
-    /// Takes the counter of a device that was rolled back above its recorded value, durably. From then on nothing shows the
-    /// rollback any more, so all that follows from it must be durable before.
+    /// Durably raises the counter of a reverted disk above its recorded value. Afterwards nothing shows that the disk was
+    /// reverted, so all consequences of that must be durable first.
     ///
     /// # Errors
     /// [`VolumeError::Device`].

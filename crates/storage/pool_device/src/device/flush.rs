@@ -9,36 +9,35 @@ use figures::Kind;
 use super::{Device, Opened};
 use crate::error::VolumeError;
 
-/// How often it is said how far a first flush is that takes long.
-const TELL_EVERY: Duration = Duration::from_secs(5);
+/// How often a long first flush logs its progress.
+const LOG_EVERY: Duration = Duration::from_secs(5);
 
 impl<D: BlockDevice> Device<D> {
     /// Makes every write that completed before this call, in this incarnation, durable. Concurrent callers share one
     /// flush of the device, which starts after all of their calls.
     ///
     /// # Errors
-    /// [`VolumeError::Device`]. A device that failed one flush is failed: the kernel reports a lost write once, and what
-    /// was lost stays lost.
+    /// [`VolumeError::Device`]. One failed flush fails the device, because the kernel reports a lost write only once.
     pub async fn flush(&self) -> Result<(), VolumeError> {
         let opened = self.opened("flush")?;
         self.flush_opened(&opened).await
     }
 
-    /// The first flush of an opening: what an earlier one wrote and nobody flushed is durable then. The device has `limit` for
-    /// each part of it. Afterwards it is known whether the device deallocates.
+    /// The first flush after opening, which makes unflushed writes of an earlier opening durable. `limit` applies to each part
+    /// of it. It also probes whether the device deallocates.
     ///
     /// # Errors
-    /// As of [`Device::flush`] and [`Device::in_time`].
+    /// As for [`Device::flush`] and [`Device::in_time`].
     pub async fn first_flush(&self, limit: Duration) -> Result<(), VolumeError> {
         let opened = self.opened("flush")?;
         let size_bytes = self.size_bytes();
-        let (mut done_bytes, mut told) = (0, self.clock.now());
+        let (mut done_bytes, mut logged_at) = (0, self.clock.now());
         while done_bytes < size_bytes {
             let part = opened.inner.write_back(done_bytes);
             let written = self.in_time(limit, "flush", part).await?;
             done_bytes = written.map_err(|source| self.failure(&opened, "flush", source))?;
-            if self.clock.now() - told >= TELL_EVERY {
-                told = self.clock.now();
+            if self.clock.now() - logged_at >= LOG_EVERY {
+                logged_at = self.clock.now();
                 let percent = done_bytes.saturating_mul(100) / size_bytes;
                 tracing::info!(
                     path = self.path(),
@@ -55,7 +54,7 @@ impl<D: BlockDevice> Device<D> {
     /// As [`Device::flush`], for writes that were made in `incarnation`.
     ///
     /// # Errors
-    /// [`VolumeError::Device`], also when the device was opened anew since.
+    /// [`VolumeError::Device`], also when the device was reopened since.
     pub async fn flush_since(&self, incarnation: u64) -> Result<(), VolumeError> {
         let opened = self.opened("flush")?;
         if opened.incarnation != incarnation {

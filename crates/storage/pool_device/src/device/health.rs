@@ -1,17 +1,17 @@
-//! What is known about the state of a device: whether it is used, and what has gone wrong on it.
+//! The health of a device, and its error counters.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 pub use pool_model::DeviceErrors;
 
-/// Whether a device is used.
+/// Whether a device is in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeviceHealth {
-    /// It is used.
+    /// It is in use.
     Online,
-    /// Every operation fails at once, until the device is opened anew.
+    /// Every operation fails at once, until the device is reopened.
     Failed {
-        /// Why: what broke, or who said so.
+        /// The error, or who failed it.
         reason: String,
     },
 }

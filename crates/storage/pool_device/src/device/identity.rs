@@ -34,7 +34,7 @@ pub(super) struct Expected {
 }
 
 impl Expected {
-    /// Judges the start of the label area and the counter. `floor` is from before they were read.
+    /// Checks the start of the label area and the counter. `floor` must have been loaded before they were read.
     fn judge(&self, labels: &[u8], slots: &Slots, floor: u64) -> Result<(), Changed> {
         if self.has_left.load(Ordering::SeqCst) {
             return Ok(());
@@ -63,12 +63,12 @@ impl Expected {
     }
 }
 
-/// Why a device is not used whose counter shows `value` and had reached `recorded`.
+/// The failure reason of a device whose counter shows `value` but had reached `recorded`.
 pub fn rolled_back(value: u64, recorded: u64) -> String {
     format!("{ROLLED_BACK}, such as a snapshot (its counter is {value} and was {recorded})")
 }
 
-/// Why a device is not used that has another history than the pool, and what to do.
+/// The failure reason of a device whose history differs from the pool's, with advice.
 pub fn diverged() -> String {
     format!(
         "{DIVERGED}, or the other devices were restored from a snapshot and served without it; keep the disk, because it may \
@@ -156,7 +156,7 @@ impl<D: BlockDevice> Device<D> {
             Ok(slots)
         };
         let looked = match look(IO_ALIGNMENT_BYTES).await {
-            // The first copy of the label may be damaged, or a read may have met a write.
+            // The first copy of the label may be damaged, or the read may have raced with a write.
             Err(error) if Changed::is_cause_of(&error) => look(LABEL_AREA_BYTES as usize).await,
             looked => looked,
         };

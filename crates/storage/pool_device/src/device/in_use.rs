@@ -1,26 +1,26 @@
-//! Whether clients use a device: for copies that give way to them.
+//! Whether clients use a device, so that background copies can yield to them.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Use by clients. Noting it costs a look at what hardly ever changes, unless somebody asks.
+/// Tracks use by clients. Noting a use usually only reads a flag, which changes only after [`InUse::ask`].
 #[derive(Default)]
 pub(super) struct InUse {
-    /// A client has used it since somebody asked.
+    /// A client has used the device since the last [`InUse::ask`].
     used: AtomicBool,
-    /// How often somebody asked and a client had.
+    /// How often [`InUse::ask`] found the flag set.
     count: AtomicU64,
 }
 
 impl InUse {
-    /// A client uses it.
+    /// Notes a use by a client.
     pub(super) fn note(&self) {
-        // One that is missed for a moment does not matter, nor does any order.
+        // Relaxed ordering is enough, and briefly missing a use does no harm.
         if !self.used.load(Ordering::Relaxed) {
             self.used.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Another number than before when a client has used it since anybody asked last.
+    /// A number that changes when a client has used the device since the last call.
     pub(super) fn ask(&self) -> u64 {
         if self.used.load(Ordering::Relaxed) && self.used.swap(false, Ordering::Relaxed) {
             self.count.fetch_add(1, Ordering::Relaxed);

@@ -9,7 +9,7 @@ use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
 /// Reads the label of a device.
 ///
 /// # Errors
-/// [`LabelError`], each verdict its own.
+/// [`LabelError`], with a separate variant for each cause.
 pub async fn read_label<D: BlockDevice>(device: &Device<D>) -> Result<Label, LabelError> {
     let size_bytes = device.size_bytes();
     if size_bytes < LABEL_AREA_BYTES {
@@ -29,8 +29,7 @@ pub async fn read_label<D: BlockDevice>(device: &Device<D>) -> Result<Label, Lab
     Ok(label)
 }
 
-/// Writes both copies, the first with `label.sequence` and durable before the second, with the number after it, is
-/// touched.
+/// Writes both copies. The first gets `label.sequence`, and is durable before the second is written with the next number.
 ///
 /// # Errors
 /// [`VolumeError::Device`].

@@ -1,4 +1,4 @@
-//! A device that is a local disk of one of the pool's machines.
+//! A device that is a local disk of one of the pool's servers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,19 +14,19 @@ impl<D: BlockDevice> Device<D> {
         self.opened.load().inner.machine().cloned()
     }
 
-    /// Whether a machine of the pool lends it.
+    /// Whether a server of the pool lends it.
     pub fn is_lent(&self) -> bool {
         self.opened.load().inner.machine().is_some()
     }
 
-    /// Whether it is out of use only because its machine stopped answering. That is not recorded as a failure.
+    /// Whether it is out of use only because its server stopped answering. That is not recorded as a failure.
     pub fn is_disconnected(&self) -> bool {
         self.opened.load().is_disconnected.load(Ordering::SeqCst)
     }
 
     /// From now on `lease` learns of a disconnection before any operation returns its error.
     pub fn report_to(&self, lease: &Arc<Lease>) {
-        // Its machine may have stopped answering while the pool was opened.
+        // Its server may have stopped answering while the pool was being opened.
         if self.lease.set(lease.clone()).is_ok() && self.is_disconnected() {
             lease.disconnected(self.uuid, self.clock.now());
         }

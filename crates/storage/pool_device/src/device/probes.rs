@@ -15,7 +15,7 @@ use crate::error::{Outage, VolumeError};
 const SLOW: Duration = Duration::from_millis(500);
 /// A device is slow when all its probes were slow for this long, and there were at least [`PROBES`].
 const SLOW_FOR: Duration = Duration::from_secs(15);
-/// It is well again after this many fast probes in a row.
+/// It stops counting as slow after this many fast probes in a row.
 const PROBES: u32 = 4;
 /// A device is unreadable when neither its label nor its counter could be read for this long.
 const UNREADABLE_FOR: Duration = Duration::from_secs(3);

@@ -68,8 +68,8 @@ fn what_is_done_is_counted_with_its_time_through_every_incarnation() {
         device.bring_online(world.device(0), "/a".into());
         device.read(0, aligned_buffer(8192)).await.0.unwrap();
         let figures = device.figures();
-        let told = Kind::ALL.map(|kind| (figures.of(kind).count(), figures.of(kind).bytes));
-        assert_eq!(told, [(1, 8192), (1, 4096), (1, 0), (0, 0)]);
+        let counted = Kind::ALL.map(|kind| (figures.of(kind).count(), figures.of(kind).bytes));
+        assert_eq!(counted, [(1, 8192), (1, 4096), (1, 0), (0, 0)]);
         let took = figures.of(Kind::Flush).latency.sum_ns;
         assert!(took >= late.as_nanos() as u64, "{took} ns");
         world.hang(0);
@@ -83,7 +83,7 @@ fn what_is_done_is_counted_with_its_time_through_every_incarnation() {
 }
 
 #[test]
-fn a_failed_device_is_not_touched_until_it_is_opened_anew() {
+fn a_failed_device_is_not_touched_until_it_is_reopened() {
     let (world, device) = device();
     block_on(async {
         let written_in = device.incarnation();
@@ -114,7 +114,7 @@ fn a_failed_device_is_not_touched_until_it_is_opened_anew() {
 }
 
 #[test]
-fn what_was_given_up_is_told_through_every_incarnation() {
+fn abandoned_operations_are_counted_across_incarnations() {
     let (world, device) = device();
     world.clone().run(async move {
         world.hang(0);
@@ -135,7 +135,7 @@ fn what_was_given_up_is_told_through_every_incarnation() {
 }
 
 #[test]
-fn a_flush_that_is_given_up_and_fails_later_fails_the_device() {
+fn an_abandoned_flush_that_fails_later_fails_the_device() {
     let (world, device) = device();
     world.clone().run(async move {
         let late = Fault::new(Effect::HangAndLoss(Duration::from_secs(9)));
@@ -176,7 +176,7 @@ fn a_failed_device_is_released_when_everything_has_ended() {
 }
 
 #[test]
-fn an_operation_without_end_is_given_up() {
+fn an_endless_operation_is_abandoned() {
     let (_, device) = device();
     block_on(async {
         let limit = Duration::from_secs(1);
@@ -272,9 +272,9 @@ fn a_device_that_was_cut_short_is_not_made_longer_again() {
 
 /// Each part has the limit for itself: much work is no hang.
 #[test]
-fn a_first_flush_may_take_long_and_must_go_on() {
+fn a_first_flush_may_take_long_but_must_make_progress() {
     let limit = Duration::from_secs(30);
-    for (seconds, is_well) in [(20, true), (40, false)] {
+    for (seconds, succeeds) in [(20, true), (40, false)] {
         let world = SimWorld::default();
         let inner = Arc::new(Odd {
             disk: world.add(1 << 20, 4096),
@@ -290,7 +290,7 @@ fn a_first_flush_may_take_long_and_must_go_on() {
             world.clock(),
         );
         let flushed = block_on(device.first_flush(limit));
-        assert_eq!(flushed.is_ok(), is_well, "{flushed:?}");
-        assert!(is_well || flushed.is_err_and(|error| error.is_hang()));
+        assert_eq!(flushed.is_ok(), succeeds, "{flushed:?}");
+        assert!(succeeds || flushed.is_err_and(|error| error.is_hang()));
     }
 }

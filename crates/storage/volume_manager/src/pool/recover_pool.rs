@@ -107,7 +107,7 @@ impl<D: BlockDevice> Recovery<D> {
                 missing,
             });
         };
-        let mut store = ConfigStore::go_on_from(pool, replicas, chosen).await?;
+        let mut store = ConfigStore::continue_from(pool, replicas, chosen).await?;
         check(store.config())?;
         let is_chosen = |version: &ConfigVersion| version.devices.contains(&chosen);
         // A device that failed is not written to once the pool is open: it would be a vote that is always missing. Unless a
@@ -115,7 +115,7 @@ impl<D: BlockDevice> Recovery<D> {
         let devices = store.config().devices.values();
         let failed = devices.filter(|record| record.failed.is_some());
         let failed: BTreeSet<Uuid> = failed.map(|record| record.uuid).collect();
-        let back: BTreeSet<Uuid> = if store.go_on_without(&failed) {
+        let back: BTreeSet<Uuid> = if store.continue_without(&failed) {
             BTreeSet::new()
         } else {
             let taken = copies.versions.iter().filter(|version| is_chosen(version));

@@ -157,7 +157,7 @@ pub(crate) async fn write_from<D: BlockDevice>(
             admitted.recheck()?;
         }
     }
-    // Looked at last: see `volume_manager::Volume::write_part`.
+    // This is checked last: see `volume::Volume::write_part`.
     match fua || unit.volume.is_durable() {
         true => flush(admitted, lba).await,
         false => Ok(()),

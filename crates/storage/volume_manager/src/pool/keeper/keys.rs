@@ -110,7 +110,7 @@ impl<D: BlockDevice> Pool<D> {
         if region.is_unsettled() == Some(true) {
             let there = keys_replicas(&snapshot.devices, &volume.record(), &volume.map());
             let settled = async {
-                region.are_there(there).await?;
+                region.add_candidates(there).await?;
                 region.recover().await
             };
             let settled = settled.await;

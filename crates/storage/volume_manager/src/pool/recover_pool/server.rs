@@ -87,7 +87,7 @@ impl<D: BlockDevice> Survivor<D> {
                 "these disks have no copy of the pool's configuration, because none of them had a vote",
             ));
         };
-        let mut store = ConfigStore::go_on_from(pool, replicas, from).await?;
+        let mut store = ConfigStore::continue_from(pool, replicas, from).await?;
         check(store.config())?;
         let records = store.config().devices.values();
         let failed: BTreeSet<Uuid> = records
@@ -95,7 +95,7 @@ impl<D: BlockDevice> Survivor<D> {
             .map(|it| it.uuid)
             .collect();
         // A failed device is used only if no other has this configuration.
-        let back: BTreeSet<Uuid> = match store.go_on_without(&failed) {
+        let back: BTreeSet<Uuid> = match store.continue_without(&failed) {
             true => BTreeSet::new(),
             false => newest.devices.iter().copied().collect(),
         };
