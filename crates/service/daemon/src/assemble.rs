@@ -43,8 +43,7 @@ pub fn all(
     orders: mpsc::Sender<Order>,
 ) -> Result<Assembled, Failure> {
     let (args, control) = (machine.args, machine.control());
-    let served = Arc::clone(&pool);
-    drop(control.spawn(move || async move { served.show_life().await }));
+    machine.threads.start_heartbeat(&pool);
 
     let (target_name, record) = {
         let (pool, given, log) = (
@@ -130,7 +129,8 @@ pub fn all(
             reactor::BackendKind::Epoll => "epoll".to_owned(),
         },
         reactors: machine.data.handles().len(),
-        control: control.clone(),
+        threads: machine.threads.clone(),
+        control: machine.threads.background.clone(),
         devices: files.devices.into(),
         opener: Arc::clone(&machine.opener),
         links: Arc::clone(&machine.links),
@@ -275,9 +275,7 @@ impl Units {
             Arc::clone(&audit),
         );
         serving.serve_all()?;
-        // It works beside the operators' requests and ends with the reactor.
-        let kept = Arc::clone(pool);
-        drop(control.spawn(move || async move { kept.keep().await }));
+        machine.threads.start_keeper(pool);
         Ok(Self {
             audit,
             target,

@@ -23,6 +23,7 @@ mod serving;
 mod standby;
 mod standby_handler;
 mod target_name;
+mod threads;
 mod wait_for_pool;
 mod witness;
 mod witness_handler;

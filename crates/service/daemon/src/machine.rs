@@ -28,6 +28,7 @@ use volume_manager::Server;
 
 use super::identity;
 use super::listeners::Listeners;
+use super::threads::Threads;
 
 /// What is the same whether the daemon stands by or serves.
 pub struct Machine<'a> {
@@ -61,8 +62,10 @@ pub struct Machine<'a> {
     pub alerts: Arc<Alerts>,
     /// Its tokens, webhooks and CHAP accounts.
     pub credentials: Arc<Credentials>,
+    /// The control, background and heartbeat reactors.
+    pub threads: Threads,
     // Last, so that a start that fails drops them after all that uses them.
-    control: reactor::Runtime,
+    runtimes: [reactor::Runtime; 3],
     /// The reactors of the connections.
     pub data: reactor::Runtime,
 }
@@ -90,7 +93,7 @@ impl<'a> Machine<'a> {
         alert::report_fences(&credentials.alerts, log)?;
         let identity = tls::Identity::of(args);
         let remote = identity.as_ref().map(RemoteClient::new).transpose()?;
-        let (data, control) = start_reactors(args)?;
+        let (data, (threads, runtimes)) = start_reactors(args)?;
         let mut devices = DeviceList::load(state)?;
         let server = identity::server(state)?;
         let mut membership = Membership::load(state)?;
@@ -101,8 +104,7 @@ impl<'a> Machine<'a> {
             open_file: disks::opener::open_to_lend,
             on_fenced: || restart::start_again("another server has fenced this server"),
         })?;
-        // A runtime has at least one reactor.
-        let (own, reactor) = (Opener::new(data.reactors(), &server), &control.handles()[0]);
+        let (own, reactor) = (Opener::new(data.reactors(), &server), &threads.control);
         crate::recovery::server::carry_out(&links, &own, reactor, &mut devices, &mut membership)?;
         let probes = Probes::new(&links, log);
         let requests = Requests::install(&links, &probes);
@@ -144,7 +146,8 @@ impl<'a> Machine<'a> {
             },
             alerts: Arc::clone(&credentials.alerts),
             credentials: Arc::clone(credentials),
-            control,
+            threads,
+            runtimes,
             data,
         };
         Ok((
@@ -156,10 +159,9 @@ impl<'a> Machine<'a> {
         ))
     }
 
-    /// The reactor of all that is not a connection.
+    /// The reactor that opens the pool, and then runs grants and fences.
     pub fn control(&self) -> &Handle {
-        // A runtime has at least one.
-        &self.control.handles()[0]
+        &self.threads.control
     }
 
     /// Who it is to iSCSI targets.
@@ -199,7 +201,7 @@ impl<'a> Machine<'a> {
     /// Ends the reactors.
     pub fn stop(self) {
         self.data.shutdown();
-        self.control.shutdown();
+        drop(self.runtimes);
     }
 }
 
@@ -207,7 +209,9 @@ impl<'a> Machine<'a> {
 /// longer than the next command of a client of depth 1 takes to come, and than a CPU takes to be woken.
 const SPIN: Duration = Duration::from_micros(50);
 
-fn start_reactors(args: &ServeArgs) -> Result<(reactor::Runtime, reactor::Runtime), Failure> {
+fn start_reactors(
+    args: &ServeArgs,
+) -> Result<(reactor::Runtime, (Threads, [reactor::Runtime; 3])), Failure> {
     let backend = match args.io {
         IoEngine::Auto => BackendChoice::Auto,
         IoEngine::IoUring => BackendChoice::IoUring,
@@ -221,22 +225,15 @@ fn start_reactors(args: &ServeArgs) -> Result<(reactor::Runtime, reactor::Runtim
     if let Some(reactors) = args.reactors {
         config.reactors = usize::from(reactors);
     }
-    let control = reactor::Config {
-        reactors: 1,
-        name: "control-reactor".to_owned(),
-        spin: Duration::ZERO,
-        ..config.clone()
-    };
-    let start = |config: &reactor::Config| {
-        reactor::Runtime::start(config).map_err(|error| {
-            let failure = Failure::failed(format!("the reactors cannot be started: {error}"));
-            match args.io {
-                IoEngine::IoUring => failure.advise(
-                    "this kernel or container forbids io_uring (see sysctl kernel.io_uring_disabled); use --io auto or --io epoll",
-                ),
-                _ => failure,
-            }
-        })
-    };
-    Ok((start(&config)?, start(&control)?))
+    let started =
+        reactor::Runtime::start(&config).and_then(|data| Ok((data, Threads::start(&config)?)));
+    started.map_err(|error| {
+        let failure = Failure::failed(format!("the reactors cannot be started: {error}"));
+        match args.io {
+            IoEngine::IoUring => failure.advise(
+                "this kernel or container forbids io_uring (see sysctl kernel.io_uring_disabled); use --io auto or --io epoll",
+            ),
+            _ => failure,
+        }
+    })
 }

@@ -193,7 +193,7 @@ impl<'a> Running<'a> {
         // A thread of ours that panicked has said so itself.
         let _ = self.chores.join();
         machine.links.hold_takes();
-        close(machine.control(), Arc::clone(&operations.pool))?;
+        close(&machine.threads.background, Arc::clone(&operations.pool))?;
         operations.save_counters();
         machine.log.record(Event::DaemonStopped {
             reason: reason.to_owned(),
@@ -211,8 +211,8 @@ const CLOSE_PATIENCE: Duration = Duration::from_secs(60);
 const LEAVE_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Makes everything durable and says on the devices that it was a clean stop.
-fn close(control: &Handle, pool: Arc<Pool<Disk>>) -> Result<(), Failure> {
-    let closed = on_reactor(control, move || async move {
+fn close(background: &Handle, pool: Arc<Pool<Disk>>) -> Result<(), Failure> {
+    let closed = on_reactor(background, move || async move {
         let closed = reactor::timeout(CLOSE_PATIENCE, pool.close()).await;
         if let Ok(Ok(())) = closed {
             // Without it others wait until the mark stands still.

@@ -55,7 +55,7 @@ impl Operations {
             lock(&allocation.bytes).retain(|uuid, _| present.contains(uuid));
         }
         let (pool, (ended, end)) = (Arc::clone(&self.pool), channel::<()>());
-        drop(self.control.spawn(move || async move {
+        drop(self.threads.background.spawn(move || async move {
             for volume in volumes {
                 // Health reports the device that fails.
                 match pool.allocated_bytes(&volume).await {

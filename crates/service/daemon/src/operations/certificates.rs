@@ -25,7 +25,7 @@ impl Operations {
         let (pool, certificates) = (Arc::clone(&self.pool), Arc::clone(&self.certificates));
         let owned = certificate.to_owned();
         let changed = self
-            .run(move || async move { certificates.change(&pool, owned, refuse).await })?
+            .on_control(move || async move { certificates.change(&pool, owned, refuse).await })?
             .map_err(|error| {
                 Failure::failed(format!(
                     "the list of refused certificates was not changed: {error}"
@@ -48,6 +48,6 @@ impl Operations {
     pub(crate) fn follow_certificates(&self) -> Result<(), Failure> {
         self.certificates.warn();
         let (pool, certificates) = (Arc::clone(&self.pool), Arc::clone(&self.certificates));
-        self.run(move || async move { certificates.follow(&pool).await })
+        self.on_control(move || async move { certificates.follow(&pool).await })
     }
 }

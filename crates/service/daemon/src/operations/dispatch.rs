@@ -36,7 +36,7 @@ impl Handler for Operations {
         self.check_anonymous(operator)?;
         let staying = self.shared()?;
         let pool = Arc::clone(&self.pool);
-        let own = self.run(move || async move { pool.uuid().await })?;
+        let own = self.on_control(move || async move { pool.uuid().await })?;
         // A tenant knows its own UUID as that of its pool.
         let uuid = match (own, request.tenant()) {
             (None, _) => None,

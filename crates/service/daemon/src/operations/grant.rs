@@ -113,7 +113,7 @@ impl Operations {
         let wanted = self::access(access);
         let pool = Arc::clone(&self.pool);
         let (owned, to) = (name.to_owned(), initiator.clone());
-        self.run(move || async move { pool.grant(&owned, &to, wanted).await })?
+        self.on_control(move || async move { pool.grant(&owned, &to, wanted).await })?
             .map_err(|error| explain(&error))?;
         let adopted = held.bring_in_line();
         self.audit.log().record(Event::GrantChanged {
@@ -169,7 +169,7 @@ impl Operations {
         let exists = before.iter().any(|grant| grant.initiator == initiator);
         let pool = Arc::clone(&self.pool);
         let (owned, to) = (name.to_owned(), initiator.clone());
-        self.run(move || async move { pool.forget_grant(&owned, &to).await })?
+        self.on_control(move || async move { pool.forget_grant(&owned, &to).await })?
             .map_err(|error| explain(&error))?;
         let adopted = held.bring_in_line();
         if exists {

@@ -143,7 +143,7 @@ impl Operations {
     /// This also finds out what became of a commit that failed, so that the caller decides by the state that counts.
     fn receipts(&self) -> Result<Vec<DocumentRecord>, Failure> {
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.settled_documents(KIND).await })?
+        self.on_control(move || async move { pool.settled_documents(KIND).await })?
             .map_err(|error| explain(&error))
     }
 
@@ -167,7 +167,7 @@ impl Operations {
         let mut ledger = self.ledger(name)?;
         change(&mut ledger)?;
         let (pool, name, body) = (Arc::clone(&self.pool), name.to_owned(), ledger.encode());
-        self.run(move || async move { pool.keep_document(KIND, &name, body).await })?
+        self.on_control(move || async move { pool.keep_document(KIND, &name, body).await })?
             .map_err(|error| {
                 explain(&error).about("the idempotency key cannot be stored in the pool")
             })

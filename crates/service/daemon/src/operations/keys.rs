@@ -24,7 +24,7 @@ impl Operations {
     /// Names of the pool's devices by identity.
     pub(super) fn device_names(&self) -> Result<DeviceNames, Failure> {
         let pool = Arc::clone(&self.pool);
-        let states = self.run(move || async move { pool.device_states().await })?;
+        let states = self.on_control(move || async move { pool.device_states().await })?;
         let named = states.into_iter().map(|state| (state.uuid, state.name));
         Ok(DeviceNames(named.collect()))
     }

@@ -38,9 +38,9 @@ impl Operations {
         let lun = held.volume().lun();
         let _acting = self.audit.acting(name, operator);
         let target = Arc::clone(&self.target);
-        self.run(
-            move || async move { target.remove_registrations(lun, &which, generation).await },
-        )?
+        self.on_control(move || async move {
+            target.remove_registrations(lun, &which, generation).await
+        })?
         .map_err(|error| explain(name, error))?;
         self.keys(name)
     }

@@ -77,12 +77,12 @@ use monitoring::alert::Alerts;
 use monitoring::job_endings::Endings;
 use monitoring::job_rates::Rates;
 use portals::Service;
-use reactor::Handle;
 pub(crate) use stream::stream_events;
 use volume_manager::{Pool, Volume};
 
 use super::locks::Locks;
 use super::serving::{Held, Serving};
+use super::threads::Threads;
 use crate::audit::Audit;
 use crate::certificates::Certificates;
 use crate::domains::Domains;
@@ -105,7 +105,9 @@ pub struct Operations {
     /// How many reactors serve data.
     pub(super) reactors: usize,
     /// Where the operations run.
-    pub(super) control: Handle,
+    pub(super) threads: Threads,
+    /// The reactor of the keeper, from `threads`.
+    pub(super) control: reactor::Handle,
     /// Which devices to open at start.
     pub(super) devices: Mutex<DeviceList>,
     /// Opens them.
@@ -207,14 +209,24 @@ api::handles! { Operations (self, operator, sink):
 }
 
 impl Operations {
-    /// Runs a future on the control reactor.
+    /// Runs an operation on the pool on the background reactor, beside the keeper.
     fn run<M, F>(&self, make: M) -> Result<F::Output, Failure>
     where
         M: FnOnce() -> F + Send + 'static,
         F: Future + 'static,
         F::Output: Send + 'static,
     {
-        disks::on_reactor::on_reactor(&self.control, make)
+        disks::on_reactor::on_reactor(&self.threads.background, make)
+    }
+
+    /// Runs a step of a grant or a fence, or anything that uses the domains or the logical units, on the control reactor.
+    fn on_control<M, F>(&self, make: M) -> Result<F::Output, Failure>
+    where
+        M: FnOnce() -> F + Send + 'static,
+        F: Future + 'static,
+        F::Output: Send + 'static,
+    {
+        disks::on_reactor::on_reactor(&self.threads.control, make)
     }
 
     /// For changes of the volumes with these names, whether or not there are any; it may last for hours, where one grows.

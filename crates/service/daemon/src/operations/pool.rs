@@ -152,7 +152,7 @@ impl Operations {
         drop((opened, witnesses));
         drop(list);
         let domains = Arc::clone(&self.domains);
-        let loaded = self.run(move || async move { domains.load().await })?;
+        let loaded = self.on_control(move || async move { domains.load().await })?;
         taken.and(loaded)?;
         self.renumber_portals()
             .map_err(|failure| failure.advise("the pool is imported; restart the daemon"))?;
@@ -328,7 +328,7 @@ impl Operations {
             let name = running.domain().name.clone();
             // Those that have ended already go on.
             let domains = Arc::clone(&self.domains);
-            self.run(move || async move { domains.load().await })??;
+            self.on_control(move || async move { domains.load().await })??;
             self.start_domains()?;
             return Err(Failure::refused(format!("an operation is in progress in fence domain {name}"))
                 .advise("wait until it finishes, or export the pool anyway with --force: fencing continues when the pool is imported"));
@@ -338,7 +338,7 @@ impl Operations {
 
     fn start_domains(&self) -> Result<(), Failure> {
         let (domains, service) = (Arc::clone(&self.domains), Arc::clone(&self.service));
-        self.run(move || async move { domains.start(&service).await })
+        self.on_control(move || async move { domains.start(&service).await })
     }
 
     /// Goes on with the pool, and says why.
@@ -354,7 +354,7 @@ impl Operations {
     /// Serves what is not served of the pool that could not be exported.
     fn serve_again(&self, held: &[Held]) -> Result<(), Failure> {
         let domains = Arc::clone(&self.domains);
-        self.run(move || async move { domains.load().await })??;
+        self.on_control(move || async move { domains.load().await })??;
         for held in held {
             held.bring_in_line()?;
         }

@@ -27,7 +27,7 @@ impl Operations {
         let _shared = self.shared()?;
         let _one = lock(&self.turns.quorum);
         let pool = Arc::clone(&self.pool);
-        let documents = self.run(move || async move { pool.documents(KIND).await })?;
+        let documents = self.on_control(move || async move { pool.documents(KIND).await })?;
         let kept = documents.into_iter().find(|document| document.name == name);
         let register = match &kept {
             None => QuorumRegister::default(),
@@ -54,7 +54,7 @@ impl Operations {
             body,
         };
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.put_document(document).await })?
+        self.on_control(move || async move { pool.put_document(document).await })?
             .map_err(|error| explain(&error))?;
         if let QuorumRequest::Ask(ask) = request {
             tracing::info!(register = name, epoch = ask.epoch, group = ?ask.group, "votes granted");

@@ -105,7 +105,7 @@ impl Operations {
 
     fn end_lost_information(&self, name: &str) -> Result<(), Failure> {
         let (target, lun) = (Arc::clone(&self.target), self.volume(name)?.lun());
-        self.run(move || async move { target.end_lost_information(lun).await })?
+        self.on_control(move || async move { target.end_lost_information(lun).await })?
             .map_err(|error| {
                 Failure::refused(format!(
                     "the keys of volume {name} are not cleared: {error}"

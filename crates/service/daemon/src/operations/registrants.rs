@@ -21,7 +21,7 @@ impl Operations {
         let lun = self.volume(name)?.lun();
         let target = Arc::clone(&self.target);
         let changed =
-            self.run(move || async move { target.identify(lun, registrants.into()).await })?;
+            self.on_control(move || async move { target.identify(lun, registrants.into()).await })?;
         if changed.map_err(|error| explain(name, &error))? {
             let event = Event::VolumeRegistrantsChanged {
                 volume: name.to_owned(),

@@ -48,7 +48,7 @@ impl Operations {
         let (report, result) = channel();
         let (working, seen) = (Arc::clone(device), Arc::clone(&done));
         // Nobody waits for the task itself: what it has to say comes through the channel.
-        drop(self.control.spawn(move || async move {
+        drop(self.threads.background.spawn(move || async move {
             let _ = report.send(write_back(&*working, &seen, PATIENCE).await);
         }));
         let total_bytes = device.size_bytes();

@@ -418,7 +418,9 @@ impl Operations {
             return Err(again(explain(&error)));
         }
         let domains = Arc::clone(&self.domains);
-        if let Err(error) = self.run(move || async move { domains.forget_boots(uuid).await })? {
+        if let Err(error) =
+            self.on_control(move || async move { domains.forget_boots(uuid).await })?
+        {
             tracing::warn!(domain = name, %error, "the record of the members' boots could not be removed; it stays in the pool, unused");
         }
         let volumes = self.volumes_of(&domain);

@@ -74,7 +74,7 @@ impl Operations {
         // Whatever became of it: the domain goes on as its document is.
         let domains = Arc::clone(&self.domains);
         let ended = Arc::clone(&running);
-        self.run(move || async move { domains.take_up(&ended).await })??;
+        self.on_control(move || async move { domains.take_up(&ended).await })??;
         made?;
         let described = self.describe_domain(&self.domain(name)?)?;
         self.audit

@@ -196,17 +196,19 @@ impl Operations {
     ) -> Result<(), Failure> {
         let (domains, running) = (Arc::clone(&self.domains), Arc::clone(running));
         let name = member.to_owned();
-        self.run(move || async move { domains.remember_boot(&running, &name, incarnation).await })?
-            .map_err(|error| {
-                let failure = explain(&error);
-                Failure::new(
-                    failure.kind,
-                    format!(
-                        "{member} has access, but its current boot could not be recorded: {}",
-                        failure.message
-                    ),
-                )
-                .advise("see 'ringfence device list', and try again when the pool can be written")
-            })
+        self.on_control(move || async move {
+            domains.remember_boot(&running, &name, incarnation).await
+        })?
+        .map_err(|error| {
+            let failure = explain(&error);
+            Failure::new(
+                failure.kind,
+                format!(
+                    "{member} has access, but its current boot could not be recorded: {}",
+                    failure.message
+                ),
+            )
+            .advise("see 'ringfence device list', and try again when the pool can be written")
+        })
     }
 }

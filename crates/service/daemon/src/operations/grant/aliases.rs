@@ -45,7 +45,7 @@ pub(in crate::operations) fn check(aliases: &[Alias]) -> Result<Aliases, Failure
 impl Operations {
     fn stored_aliases(&self) -> Result<Aliases, Failure> {
         let pool = Arc::clone(&self.pool);
-        let document = self.run(move || async move { pool.document(KIND, KIND).await })?;
+        let document = self.on_control(move || async move { pool.document(KIND, KIND).await })?;
         document.map_or(Ok(Aliases::new()), |document| {
             serde_json::from_slice(&document.body).map_err(|error| {
                 Failure::failed(format!("the pool's aliases cannot be read: {error}"))
@@ -70,7 +70,7 @@ impl Operations {
                 _ => pool.keep_document(KIND, KIND, body).await,
             }
         };
-        self.run(write)?.map_err(|error| explain(&error))
+        self.on_control(write)?.map_err(|error| explain(&error))
     }
 
     pub(in crate::operations) fn alias_list(&self) -> Result<Vec<Alias>, Failure> {

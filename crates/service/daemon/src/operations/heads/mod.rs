@@ -253,7 +253,9 @@ impl Operations {
             connections,
         };
         let pool = Arc::clone(&self.pool);
-        let told = self.run(move || async move { pool.tell_heads(notice.encode()).await })?;
+        // It writes the marks too, and the heartbeat must not wait for a busy thread to finish that.
+        let telling = move || async move { pool.tell_heads(notice.encode()).await };
+        let told = disks::on_reactor::on_reactor(&self.threads.heartbeat, telling)?;
         told.map_err(|error| Failure::failed(error.to_string()))
     }
 
@@ -277,7 +279,7 @@ impl Operations {
     /// How the devices stand. It costs the same however many volumes there are.
     fn device_states(&self) -> Result<Vec<DeviceState>, Failure> {
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.device_states().await })
+        self.on_control(move || async move { pool.device_states().await })
     }
 
     /// Has the pool know a head; durable when it returns.

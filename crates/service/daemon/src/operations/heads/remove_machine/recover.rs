@@ -40,7 +40,7 @@ impl Operations {
             links: &self.links,
             probes: &self.probes,
             opener: &self.opener,
-            control: &self.control,
+            control: &self.threads.control,
         };
         let plan = server.decide(request, operator)?;
         if plan.recovered {
