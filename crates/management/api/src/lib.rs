@@ -4,6 +4,7 @@ pub mod access;
 pub mod advertised;
 pub mod alert;
 pub mod credentials;
+pub mod data;
 pub mod defaults;
 pub mod events;
 pub mod failure;

@@ -19,6 +19,9 @@ pub enum LineError {
     /// Longer than [`LINE_MAX_BYTES`], or the other end stopped in the middle of a line.
     #[error("the line is truncated or too long")]
     Unfinished,
+    /// The data before a line exceeds the limits, or does not fit the line.
+    #[error("{0}")]
+    Data(String),
     /// Not what was expected.
     #[error("the line is not understood: {0}")]
     Malformed(#[from] serde_json::Error),

@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use api::defaults::SOCKET_NAME;
 use api::failure::{Failure, FailureKind};
 use api::line::{LineError, write_line};
-use api::protocol::{Answer, Command, Envelope, Frame, Reply, Request, receive};
+use api::protocol::{
+    Answer, Command, Encoding, Envelope, Frame, Reply, Request, greeting, receive,
+};
 use host::restart_mark::RestartMark;
 
 use crate::http::HttpClient;
@@ -16,6 +18,8 @@ use crate::http::HttpClient;
 pub struct Client {
     way: Way,
     tenant: Option<String>,
+    /// How this daemon takes data. It is asked before the first request that moves any.
+    encoding: Option<Encoding>,
 }
 
 /// How it is reached. There is one at a time: its size does not matter.
@@ -37,6 +41,7 @@ impl Client {
         Self {
             way: Way::Http(client),
             tenant: None,
+            encoding: None,
         }
     }
 
@@ -61,6 +66,7 @@ impl Client {
         match connected {
             Ok((stream, read_half)) => Ok(Self {
                 tenant: None,
+                encoding: None,
                 way: Way::Socket(Socket {
                     stream,
                     reader: BufReader::new(read_half),
@@ -79,10 +85,37 @@ impl Client {
         on_frame: &mut dyn FnMut(Frame) -> bool,
     ) -> Result<Answer, Failure> {
         let request = request.as_tenant(self.tenant.as_deref());
+        let encoding = match request.moves_data() {
+            true => self.encoding()?,
+            false => Encoding::Json,
+        };
         match &mut self.way {
-            Way::Socket(socket) => socket.request(request, on_frame),
-            Way::Http(client) => client.request(request, on_frame),
+            Way::Socket(socket) => {
+                let sent = encoding.write(&mut socket.stream, &Envelope::new(request));
+                socket.answer(sent, on_frame)
+            }
+            Way::Http(client) => client.request_in(encoding, request, on_frame),
         }
+    }
+
+    /// The best encoding of data that the daemon reads.
+    pub fn encoding(&mut self) -> Result<Encoding, Failure> {
+        if let Some(known) = self.encoding {
+            return Ok(known);
+        }
+        let answer = match &mut self.way {
+            Way::Socket(socket) => {
+                let sent = write_line(&mut socket.stream, &greeting());
+                socket.answer(sent, |_| true)
+            }
+            Way::Http(client) => client.greet(),
+        };
+        let encoding = match answer.and_then(<()>::from_answer) {
+            Ok(()) => Encoding::Bytes,
+            Err(failure) if failure.kind == FailureKind::Usage => Encoding::Json,
+            Err(failure) => return Err(failure),
+        };
+        Ok(*self.encoding.insert(encoding))
     }
 
     /// Sends a command and waits for its reply.
@@ -107,12 +140,13 @@ impl Client {
 }
 
 impl Socket {
-    fn request(
+    /// Waits for the answer to what was `sent`.
+    fn answer(
         &mut self,
-        request: Request,
+        sent: io::Result<()>,
         on_frame: impl FnMut(Frame) -> bool,
     ) -> Result<Answer, Failure> {
-        match write_line(&mut self.stream, &Envelope::new(request)) {
+        match sent {
             // A daemon with too many clients has said so before it hung up.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
             written => written.map_err(|error| self.lost(&error.into()))?,

@@ -8,7 +8,10 @@ use std::time::Duration;
 use api::defaults::DEFAULT_HTTP_PORT;
 use api::failure::{Failure, FailureKind};
 use api::model::ErrorObject;
-use api::protocol::{Answer, Envelope, Frame, POOL_HEADER, Request, WantedPool, receive};
+use api::protocol::{
+    Answer, Encoding, Envelope, Frame, OCTET_STREAM, POOL_HEADER, Request, WantedPool, greeting,
+    receive,
+};
 use api::web_address::WebAddress;
 use tls::authorities::authorities;
 use ureq::http::StatusCode;
@@ -100,21 +103,47 @@ impl HttpClient {
         request: Request,
         on_frame: impl FnMut(Frame) -> bool,
     ) -> Result<Answer, Failure> {
-        let body = serde_json::to_vec(&Envelope::new(request))
+        self.request_in(Encoding::Json, request, on_frame)
+    }
+
+    pub(crate) fn request_in(
+        &self,
+        encoding: Encoding,
+        request: Request,
+        on_frame: impl FnMut(Frame) -> bool,
+    ) -> Result<Answer, Failure> {
+        let mut body = Vec::new();
+        encoding
+            .write(&mut body, &Envelope::new(request))
             .map_err(|error| Failure::failed(format!("the request cannot be written: {error}")))?;
+        self.post(encoding, &body, on_frame)
+    }
+
+    pub(crate) fn greet(&self) -> Result<Answer, Failure> {
+        self.post(Encoding::Json, greeting().to_string().as_bytes(), |_| true)
+    }
+
+    fn post(
+        &self,
+        encoding: Encoding,
+        body: &[u8],
+        on_frame: impl FnMut(Frame) -> bool,
+    ) -> Result<Answer, Failure> {
+        let content_type = match encoding {
+            Encoding::Json => "application/json",
+            Encoding::Bytes => OCTET_STREAM,
+        };
         let mut post = self
             .agent
             .post(format!("{}api/v1/control", self.address))
-            .header("content-type", "application/json");
+            .header("content-type", content_type);
         if let Some(token) = &self.token {
             post = post.header("authorization", format!("Bearer {token}"));
         }
         if let Some(pool) = self.pool {
             post = post.header(POOL_HEADER, pool.to_string());
         }
-        let answer = post
-            .send(&body[..])
-            .map_err(|error| self.unreachable(&error))?;
+        let answer = post.send(body).map_err(|error| self.unreachable(&error))?;
         let status = answer.status();
         let mut reader = BufReader::new(answer.into_body().into_reader());
         if !status.is_success() {

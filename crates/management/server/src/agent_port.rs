@@ -220,7 +220,9 @@ fn converse(
     let mut reader = BufReader::new(tls);
     loop {
         slot.set_waiting(Instant::now());
-        let read = read_line(&mut reader);
+        // No command of this port carries data.
+        let read = read_line(&mut reader)
+            .map(|line| line.map(|line| (line, api::protocol::Pieces::default())));
         if !slot.set_busy() {
             return Ok(());
         }

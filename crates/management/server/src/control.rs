@@ -16,7 +16,9 @@ use api::defaults::SOCKET_NAME;
 use api::events::Operator;
 use api::failure::Failure;
 use api::line::{LineError, read_line, write_line};
-use api::protocol::{Answer, Envelope, Frame, Handler, PROTOCOL_VERSION, Request, Sink};
+use api::protocol::{
+    Answer, Encoding, Envelope, Frame, Handler, PROTOCOL_VERSION, Pieces, Request, Sink, greeting,
+};
 use host::connection_limit::{Close, ConnectionLimit, Slot};
 use parking_lot::RwLock;
 use rustix::io::Errno;
@@ -162,11 +164,11 @@ fn accept(listener: &UnixListener, handler: &Arc<dyn Handler>, busy: &Arc<Atomic
     }
 }
 
-struct StreamSink<'a>(&'a UnixStream);
+struct StreamSink<'a>(&'a UnixStream, Encoding);
 
 impl Sink for StreamSink<'_> {
     fn send(&mut self, frame: &Frame) -> io::Result<()> {
-        write_line(&mut self.0, frame)
+        self.1.write(&mut self.0, frame)
     }
 
     fn is_gone(&self) -> bool {
@@ -201,7 +203,6 @@ fn converse(
         rights: Rights::Local,
     };
     let mut reader = BufReader::new(stream);
-    let mut sink = StreamSink(stream);
     let leaves_room = |request: &Request| match request {
         Request::Events(commands::Events { follow: true, .. })
             if busy.load(Ordering::Relaxed) > FOLLOWERS_MAX =>
@@ -214,7 +215,11 @@ fn converse(
         _ => Ok(()),
     };
     loop {
-        let read = read_line(&mut reader);
+        let mut sink = StreamSink(stream, Encoding::Json);
+        let read = Pieces::read(&mut reader).and_then(|pieces| {
+            sink.1 = pieces.encoding();
+            Ok(read_line(&mut reader)?.map(|line| (line, pieces)))
+        });
         if !slot.set_busy() || !turn(read, handler, &caller, &mut sink, busy, leaves_room)? {
             return Ok(());
         }
@@ -225,16 +230,16 @@ fn converse(
 /// One request of a conversation, from the line that was read to the answer that was sent; false at the end of the conversation.
 /// `admits` says whether the listener takes the request now.
 pub(crate) fn turn(
-    read: Result<Option<serde_json::Value>, LineError>,
+    read: Result<Option<(serde_json::Value, Pieces)>, LineError>,
     handler: &dyn Handler,
     caller: &Caller,
     sink: &mut dyn Sink,
     busy: &AtomicUsize,
     admits: impl FnOnce(&Request) -> Result<(), Failure>,
 ) -> Result<bool, LineError> {
-    let value = match read {
+    let (line, pieces) = match read {
         Ok(None) => return Ok(false),
-        Ok(Some(value)) => value,
+        Ok(Some(message)) => message,
         Err(LineError::Io(error)) => return Err(error.into()),
         Err(error) => {
             // The stream is out of step: say so and hang up.
@@ -244,7 +249,10 @@ pub(crate) fn turn(
         }
     };
     busy.fetch_add(1, Ordering::Relaxed);
-    let result = understand(value).and_then(|request| {
+    let result = understand(line, pieces).and_then(|request| {
+        let Some(request) = request else {
+            return Ok(Answer::Done);
+        };
         admits(&request)?;
         carry_out(handler, caller, request, sink)
     });
@@ -258,8 +266,14 @@ pub(crate) fn turn(
     Ok(true)
 }
 
-/// The request in an envelope of this version.
-pub(crate) fn understand(value: serde_json::Value) -> Result<Request, Failure> {
+/// The request in an envelope of this version, with the data that came before it. `None` for the [`greeting`].
+pub(crate) fn understand(
+    value: serde_json::Value,
+    pieces: Pieces,
+) -> Result<Option<Request>, Failure> {
+    if value == greeting() {
+        return Ok(None);
+    }
     let version = value.get("version").and_then(serde_json::Value::as_u64);
     if version != Some(u64::from(PROTOCOL_VERSION)) {
         return Err(Failure::usage(format!(
@@ -270,12 +284,15 @@ pub(crate) fn understand(value: serde_json::Value) -> Result<Request, Failure> {
             "use a command line of the daemon's version, or restart the daemon after an upgrade",
         ));
     }
-    match serde_json::from_value::<Envelope>(value) {
-        Ok(envelope) => Ok(envelope.request),
-        Err(error) => Err(Failure::usage(format!(
-            "the request is not understood: {error}"
-        ))),
-    }
+    let request = match serde_json::from_value::<Envelope>(value) {
+        Ok(envelope) => pieces
+            .attach_to(envelope.request)
+            .map_err(|error| error.to_string()),
+        Err(error) => Err(error.to_string()),
+    };
+    request
+        .map(Some)
+        .map_err(|why| Failure::usage(format!("the request is not understood: {why}")))
 }
 
 #[cfg(test)]

@@ -9,10 +9,12 @@ use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
 use api::commands;
+use api::data::Data;
 use api::failure::{Code, Failure};
 use api::model::{
     ReceivedSnapshot, TRANSFER_BYTES, TRANSFER_PARTS, Transfer, TransferPart, Volume,
 };
+use bytes::Bytes;
 use client::connection::Client;
 use images::{ALIGNMENT_BYTES, Part, Source};
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -90,17 +92,17 @@ fn abort(
 /// What the reader and the writers share.
 struct Queue {
     /// `None` after a failure, so that the reader and the other writers stop too.
-    batches: Mutex<Option<Receiver<Vec<Part>>>>,
+    batches: Mutex<Option<Receiver<Vec<TransferPart>>>>,
     has_failed: AtomicBool,
     /// How much data a request is to have.
     batch_bytes: AtomicU64,
 }
 
-fn write(client: &mut Client, transfer: &Transfer, parts: &[Part]) -> Result<(), Failure> {
-    let parts = parts
-        .iter()
-        .map(|part| TransferPart::new(part.offset_bytes, part.length_bytes, part.data.as_deref()))
-        .collect();
+fn write(
+    client: &mut Client,
+    transfer: &Transfer,
+    parts: Vec<TransferPart>,
+) -> Result<(), Failure> {
     client.ask(commands::TransferWrite {
         volume: transfer.volume.clone(),
         id: transfer.id.clone(),
@@ -113,7 +115,7 @@ fn write_batches(mut client: Client, transfer: &Transfer, queue: &Queue) -> Resu
     let next = || batches().as_ref()?.recv().ok();
     while let Some(parts) = next() {
         let begun = Instant::now();
-        if let Err(failure) = write(&mut client, transfer, &parts) {
+        if let Err(failure) = write(&mut client, transfer, parts) {
             queue.has_failed.store(true, Relaxed);
             *batches() = None;
             return Err(failure);
@@ -132,28 +134,28 @@ fn write_batches(mut client: Client, transfer: &Transfer, queue: &Queue) -> Resu
 }
 
 /// The pieces in which a part is sent. Data is filled up to whole blocks.
-fn pieces(part: Part, into: Destination) -> Vec<Part> {
+fn pieces(part: Part, into: Destination) -> Vec<TransferPart> {
     let (start, end) = (
         part.offset_bytes,
         (part.offset_bytes + part.length_bytes).next_multiple_of(ALIGNMENT_BYTES),
     );
-    let data = part.data.as_deref().unwrap_or_default();
-    let step = if part.data.is_some() {
+    let data = part.data.map(|mut data| {
+        data.resize((end - start) as usize, 0);
+        Bytes::from(data)
+    });
+    let step = if data.is_some() {
         PIECE_BYTES
     } else {
         ZEROES_BYTES
     };
     let piece = |offset_bytes: u64| {
         let length_bytes = step.min(end - offset_bytes);
-        let own = data
-            .get((offset_bytes - start) as usize..)
-            .unwrap_or_default();
-        let own = &own[..own.len().min(length_bytes as usize)];
-        let has_data = own
-            .chunks(4096)
-            .any(|block| *block != [0; 4096][..block.len()]);
-        let data = has_data.then(|| [own, &vec![0; length_bytes as usize - own.len()]].concat());
-        (has_data || into == Destination::Base).then_some(Part {
+        let at = (offset_bytes - start) as usize;
+        let data = data
+            .as_ref()
+            .map(|all| Data(all.slice(at..at + length_bytes as usize)))
+            .filter(|data| data.0.chunks(4096).any(|block| *block != [0; 4096]));
+        (data.is_some() || into == Destination::Base).then_some(TransferPart {
             offset_bytes,
             length_bytes,
             data,
@@ -237,7 +239,7 @@ impl Copy<'_> {
             });
             let heartbeat = scope.spawn(move || {
                 while copied.recv_timeout(HEARTBEAT) == Err(RecvTimeoutError::Timeout) {
-                    write(&mut beating, transfer, &[])
+                    write(&mut beating, transfer, Vec::new())
                         .inspect_err(|_| queue.has_failed.store(true, Relaxed))?;
                 }
                 Ok(())
@@ -269,7 +271,7 @@ impl Copy<'_> {
     fn read(
         &mut self,
         context: &Context,
-        batches: SyncSender<Vec<Part>>,
+        batches: SyncSender<Vec<TransferPart>>,
         queue: &Queue,
     ) -> Result<(), Failure> {
         let known_bytes = self.source.data_bytes();

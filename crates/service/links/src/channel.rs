@@ -6,6 +6,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use api::failure::{Failure, FailureKind};
+use api::protocol::{Carrier, Encoding, Pieces};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, Connection, ServerConnection};
 use serde::de::DeserializeOwned;
@@ -180,8 +181,18 @@ impl Channel {
 
     /// Sends one line.
     pub fn send(&mut self, value: &impl Serialize) -> io::Result<()> {
+        api::line::write_line(&mut self.reader.get_mut().connection.writer(), value)?;
+        self.flush()
+    }
+
+    /// Sends one line with its data. [`Encoding::Bytes`] requires [`Version::Three`].
+    pub fn send_with_data(&mut self, encoding: Encoding, message: &impl Carrier) -> io::Result<()> {
+        encoding.write(&mut self.reader.get_mut().connection.writer(), message)?;
+        self.flush()
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
         let Tls { connection, socket } = self.reader.get_mut();
-        api::line::write_line(&mut connection.writer(), value)?;
         while connection.wants_write() {
             connection.write_tls(socket)?;
         }
@@ -200,6 +211,11 @@ impl Channel {
                 Err(error)
             }
         })
+    }
+
+    /// Reads the data before the next line, if there is any.
+    pub fn receive_data(&mut self) -> io::Result<Pieces> {
+        Pieces::read(&mut self.reader).map_err(line_error)
     }
 
     /// Reads one line.
@@ -259,11 +275,14 @@ impl Channel {
 }
 
 fn line<T: DeserializeOwned>(reader: &mut impl BufRead) -> io::Result<T> {
-    match api::line::read_line(reader) {
-        Ok(Some(value)) => Ok(value),
-        Ok(None) => Err(io::Error::other("the connection was closed")),
-        Err(api::line::LineError::Io(error)) => Err(plainly(error)),
-        Err(error) => Err(io::Error::other(error)),
+    let read = api::line::read_line(reader).map_err(line_error)?;
+    read.ok_or_else(|| io::Error::other("the connection was closed"))
+}
+
+fn line_error(error: api::line::LineError) -> io::Error {
+    match error {
+        api::line::LineError::Io(error) => plainly(error),
+        error => io::Error::other(error),
     }
 }
 

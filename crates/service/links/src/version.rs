@@ -7,10 +7,13 @@ pub enum Version {
     One,
     /// The machine answers that it does not support such a frame or request, and keeps the connection.
     Two,
+    /// Forwarded commands and their replies can carry data as [plain bytes](api::protocol::Encoding::Bytes).
+    Three,
 }
 
 /// The names in the handshake, the preferred one first.
-const NAMES: [(Version, &[u8]); 2] = [
+const NAMES: [(Version, &[u8]); 3] = [
+    (Version::Three, b"ringfence/3"),
     (Version::Two, b"ringfence/2"),
     (Version::One, b"ringfence/1"),
 ];

@@ -3,14 +3,33 @@
 use std::io;
 use std::time::Duration;
 
+use api::data::Data;
 use api::events::Operator;
 use api::failure::{Failure, FailureKind};
-use api::protocol::{Answer, Frame, Handler, Request, Sink};
+use api::protocol::{Answer, Carrier, Encoding, Frame, Handler, Pieces, Request, Sink};
 use heads::call::Call;
-use links::{Channel, Links};
+use links::{Channel, Links, Version};
+use serde::{Serialize, Serializer};
 
 /// How often a standby that waits for a long command checks that the serving head and the operator are still there.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
+
+/// A [`Call::Forward`], which is the only call that can carry data.
+#[derive(Clone)]
+struct Forward(Request, Operator);
+
+impl Serialize for Forward {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (request, operator) = (Box::new(self.0.clone()), self.1.clone());
+        Call::Forward { request, operator }.serialize(serializer)
+    }
+}
+
+impl Carrier for Forward {
+    fn data_mut(&mut self) -> Vec<&mut Data> {
+        self.0.data_mut()
+    }
+}
 
 /// Has `head` carry `request` out. `is_serving` says whether that head still serves.
 pub fn send(
@@ -31,12 +50,13 @@ pub fn send(
         *named = links.me().map(|me| me.name);
     }
     let mut channel = links.call(&links.peer(head)?)?;
-    let call = Call::Forward {
-        request: Box::new(request),
-        operator: operator.clone(),
+    let encoding = match request.moves_data() && channel.version() >= Version::Three {
+        true => Encoding::Bytes,
+        false => Encoding::Json,
     };
+    let call = Forward(request, operator.clone());
     let mut relay = || {
-        channel.send(&call)?;
+        channel.send_with_data(encoding, &call)?;
         loop {
             if !channel.wait(LOOK_EVERY)? {
                 match sink.is_gone() || !is_serving() {
@@ -44,7 +64,11 @@ pub fn send(
                     false => continue,
                 }
             }
-            match channel.receive()? {
+            let pieces = channel.receive_data()?;
+            match pieces
+                .attach_to(channel.receive::<Frame>()?)
+                .map_err(io::Error::other)?
+            {
                 Frame::Answer(answer) => return Ok(Ok(answer)),
                 Frame::Error(failure) => return Ok(Err(failure)),
                 frame => sink.send(&frame)?,
@@ -63,11 +87,14 @@ pub fn send(
 pub(crate) fn answer(
     handler: &dyn Handler,
     request: Request,
+    pieces: Pieces,
     operator: &Operator,
     channel: &mut Channel,
 ) -> io::Result<()> {
+    let encoding = pieces.encoding();
+    let request = pieces.attach_to(request).map_err(io::Error::other)?;
     let answer = handler.handle(request, operator, &mut Frames(channel));
-    channel.send(&answer.map_or_else(Frame::Error, Frame::Answer))
+    channel.send_with_data(encoding, &answer.map_or_else(Frame::Error, Frame::Answer))
 }
 
 struct Frames<'a>(&'a mut Channel);

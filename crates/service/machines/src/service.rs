@@ -80,9 +80,9 @@ impl Requests {
 
 impl Service for Requests {
     fn answer(&self, caller: &Caller, channel: &mut Channel) -> io::Result<()> {
-        let call: serde_json::Value = match caller.head() {
-            Ok(_) => channel.receive()?,
-            Err(_) => channel.receive_short()?,
+        let (pieces, call): (_, serde_json::Value) = match caller.head() {
+            Ok(_) => (channel.receive_data()?, channel.receive()?),
+            Err(_) => (api::protocol::Pieces::default(), channel.receive_short()?),
         };
         // The answer to an operator's command has another form.
         let is_command = call.get("forward").is_some();
@@ -129,7 +129,7 @@ impl Service for Requests {
             })),
             Call::Forward { request, operator } => match caller.head().and_then(|_| self.serving())
             {
-                Ok(head) => forward::answer(head, *request, &operator, channel),
+                Ok(head) => forward::answer(head, *request, pieces, &operator, channel),
                 Err(failure) => channel.send(&Frame::Error(failure)),
             },
             Call::Reaches(name) => channel.send(&caller.head().map(|_| {

@@ -1,12 +1,12 @@
 //! Snapshots.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::words::words;
+use crate::data::Data;
 
 words! {
     /// Whether a snapshot can be read.
@@ -137,26 +137,17 @@ pub struct SnapshotData {
     /// The UUID of the snapshot. It shows if another one has taken the name between two requests.
     pub uuid: String,
     /// The data in Base64. Null if all of it is zero.
-    pub base64: Option<String>,
+    #[serde(rename = "base64")]
+    #[schemars(with = "Option<String>")]
+    pub data: Option<Data>,
 }
 
 impl SnapshotData {
-    /// `data` is `None` for zeroes.
-    pub fn new(uuid: String, data: Option<&[u8]>) -> Self {
-        SnapshotData {
-            uuid,
-            base64: data.map(|data| STANDARD.encode(data)),
-        }
-    }
-
-    /// The data, which is to have `length` bytes. `None` if the reply has anything else.
-    pub fn bytes(&self, length: usize) -> Option<Vec<u8>> {
-        match &self.base64 {
-            Some(text) => STANDARD
-                .decode(text)
-                .ok()
-                .filter(|data| data.len() == length),
-            None => Some(vec![0; length]),
+    /// The data, which must have `length` bytes. `None` if it has another length.
+    pub fn into_bytes(self, length: usize) -> Option<Bytes> {
+        match self.data {
+            Some(Data(bytes)) => Some(bytes).filter(|bytes| bytes.len() == length),
+            None => Some(vec![0; length].into()),
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Transfers of images into volumes.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+use crate::data::Data;
 
 /// The most data in one request of a transfer.
 pub const TRANSFER_BYTES: u64 = 4 << 20;
@@ -29,26 +29,9 @@ pub struct TransferPart {
     /// Its length.
     pub length_bytes: u64,
     /// Its data in Base64. Leave it out for zeroes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub base64: Option<String>,
-}
-
-impl TransferPart {
-    /// `data` is `None` for zeroes.
-    pub fn new(offset_bytes: u64, length_bytes: u64, data: Option<&[u8]>) -> Self {
-        TransferPart {
-            offset_bytes,
-            length_bytes,
-            base64: data.map(|data| STANDARD.encode(data)),
-        }
-    }
-
-    /// Puts its data into a buffer of its length. False if it has other data than that.
-    pub fn decode_into(&self, buffer: &mut [u8]) -> bool {
-        self.base64
-            .as_ref()
-            .is_some_and(|text| STANDARD.decode_slice(text, buffer) == Ok(buffer.len()))
-    }
+    #[serde(rename = "base64", default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<String>")]
+    pub data: Option<Data>,
 }
 
 /// The snapshot that an image was sent from. The received one is given the same name, UUID and time.

@@ -6,6 +6,7 @@ mod backup;
 pub mod command;
 pub mod commands;
 mod dispatch;
+mod encoding;
 #[cfg(test)]
 mod tests;
 mod wanted_pool;
@@ -23,13 +24,14 @@ pub use backup::{
 pub use command::Command;
 pub use commands::{DomainCreate, DomainRace, MemberAdd, Request, VolumeCreate};
 pub use dispatch::{Call, Handle, Handler, NoFrames, OnStandby, Sink};
+pub use encoding::{Carrier, Encoding, OCTET_STREAM, Pieces, greeting, read_message};
 use serde::{Deserialize, Serialize};
 pub use wanted_pool::{POOL_HEADER, WantedPool};
 
 use super::model::Progress;
 use crate::events::LogEntry;
 use crate::failure::Failure;
-use crate::line::{LineError, read_line};
+use crate::line::LineError;
 
 /// The version of this protocol. It changes when a client of the one before would misunderstand an answer.
 pub const PROTOCOL_VERSION: u32 = 1;
@@ -77,7 +79,7 @@ pub fn receive(
     mut on_frame: impl FnMut(Frame) -> bool,
 ) -> Result<Result<Answer, Failure>, Option<LineError>> {
     loop {
-        match read_line(reader)?.ok_or(None)? {
+        match read_message(reader)?.ok_or(None)? {
             Frame::Answer(answer) => return Ok(Ok(answer)),
             Frame::Error(failure) => return Ok(Err(failure)),
             frame => {

@@ -8,11 +8,12 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use api::commands;
+use api::data::Data;
 use api::defaults::SOCKET_NAME;
 use api::events::Operator;
 use api::failure::{Failure, FailureKind};
-use api::model::{JobStatus, Progress};
-use api::protocol::{Answer, Frame, Handler, Request, Sink};
+use api::model::{JobStatus, Progress, SnapshotData, TransferPart};
+use api::protocol::{Answer, Encoding, Frame, Handler, Request, Sink};
 use client::connection::Client;
 
 use crate::control::Server;
@@ -47,6 +48,10 @@ impl Handler for Fake {
                 }
                 Ok(Answer::Done)
             }
+            Request::TransferWrite(mut write) => Ok(Answer::SnapshotData(SnapshotData {
+                uuid: write.id,
+                data: write.parts.pop().and_then(|part| part.data),
+            })),
             Request::SessionDrop(commands::SessionDrop { id }) => {
                 while !sink.is_gone() {
                     std::thread::sleep(Duration::from_millis(2));
@@ -67,6 +72,64 @@ fn server() -> (tempfile::TempDir, Server) {
     let state = tempfile::tempdir().unwrap();
     let server = Server::start(state.path(), fake()).unwrap();
     (state, server)
+}
+
+/// A guest's data that looks like a command.
+const COMMAND: &str = "\n{\"version\":1,\"request\":{\"op\":\"device-list\"}}\n";
+
+fn write_of_a_command() -> commands::TransferWrite {
+    let part = TransferPart {
+        offset_bytes: 0,
+        length_bytes: COMMAND.len() as u64,
+        data: Some(Data(COMMAND.into())),
+    };
+    commands::TransferWrite {
+        volume: "v".into(),
+        id: "i".into(),
+        parts: vec![part],
+    }
+}
+
+#[test]
+fn data_travels_as_bytes_in_both_directions() {
+    let (state, _server) = server();
+    let mut client = Client::connect(state.path()).unwrap();
+    let echo = SnapshotData {
+        uuid: "i".into(),
+        data: Some(Data(COMMAND.into())),
+    };
+    for _ in 0..2 {
+        let answer = client.request(write_of_a_command().into(), &mut |_| true);
+        assert_eq!(answer, Ok(Answer::SnapshotData(echo.clone())));
+    }
+    assert_eq!(client.encoding(), Ok(Encoding::Bytes));
+}
+
+#[test]
+fn a_daemon_that_refuses_the_greeting_gets_only_lines_of_json() {
+    let state = tempfile::tempdir().unwrap();
+    let listener = std::os::unix::net::UnixListener::bind(state.path().join(SOCKET_NAME)).unwrap();
+    let released = std::thread::spawn(move || {
+        let (stream, _) = listener.accept().unwrap();
+        let mut operations = Vec::new();
+        for line in BufReader::new(&stream).lines() {
+            let line: serde_json::Value = serde_json::from_str(&line.unwrap()).unwrap();
+            let frame = match line["request"]["op"].as_str() {
+                Some(op) => {
+                    operations.push(op.to_owned());
+                    Frame::Answer(Answer::Done)
+                }
+                None => Frame::Error(Failure::usage("no version")),
+            };
+            api::line::write_line(&mut &stream, &frame).unwrap();
+        }
+        operations
+    });
+    Client::connect(state.path())
+        .unwrap()
+        .ask(write_of_a_command())
+        .unwrap();
+    assert_eq!(released.join().unwrap(), ["transfer-write"]);
 }
 
 #[test]

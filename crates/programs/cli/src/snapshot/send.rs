@@ -14,7 +14,7 @@ use api::model::{SNAPSHOT_READ_BYTES, Snapshot, SnapshotChanges};
 use api::size::HumanSize;
 use clap::{Args, ValueEnum};
 use host::output::Output;
-use images::sent::{BACKING_NAME_BYTES, CLUSTER_BYTES, Image, Label, Run, Writer};
+use images::sent::{BACKING_NAME_BYTES, CLUSTER_BYTES, Image, Label, Run, Writer, checksums};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -26,7 +26,7 @@ use crate::Context;
 use crate::progress::Copying;
 
 /// How many parts are read at a time.
-const READERS: usize = 3;
+const READERS: usize = 4;
 
 /// The formats of images.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -256,7 +256,9 @@ fn write_qcow2(
     target: &mut Target,
 ) -> Result<(), Failure> {
     let mut writer = Writer::new(target, image, label).map_err(target::not_written)?;
-    source.read(|_, data| writer.put(data))?;
+    source.read(checksums, |_, data, sums| {
+        writer.put_with_checksums(data, &sums)
+    })?;
     writer.finish().map_err(target::not_written)
 }
 
@@ -270,11 +272,14 @@ fn uuid(text: &str) -> Result<Uuid, Failure> {
 
 fn write_raw(source: &Source, target: &mut Target) -> Result<(), Failure> {
     let mut written_bytes = 0;
-    source.read(|offset_bytes, data| {
-        target.put_zeroes(offset_bytes - written_bytes)?;
-        written_bytes = offset_bytes + data.len() as u64;
-        target.put(&data)
-    })?;
+    source.read(
+        |_| (),
+        |offset_bytes, data, ()| {
+            target.put_zeroes(offset_bytes - written_bytes)?;
+            written_bytes = offset_bytes + data.len() as u64;
+            target.put(data)
+        },
+    )?;
     target
         .put_zeroes(source.snapshot.size_bytes - written_bytes)
         .map_err(target::not_written)
@@ -289,8 +294,13 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// Calls `take` with the offset and the data of each part, in order, and shows the progress.
-    fn read(&self, mut take: impl FnMut(u64, Vec<u8>) -> io::Result<()>) -> Result<(), Failure> {
+    /// Calls `take` with the offset and the data of each part, in order, and shows the progress. `take` also gets the result of
+    /// `prepare`, which runs on the threads that read ahead.
+    fn read<T: Send>(
+        &self,
+        prepare: fn(&[u8]) -> T,
+        mut take: impl FnMut(u64, &[u8], T) -> io::Result<()>,
+    ) -> Result<(), Failure> {
         let snapshot = self.snapshot;
         let parts_of = |run: &Run| {
             let end = (run.clusters.end * CLUSTER_BYTES).min(snapshot.size_bytes);
@@ -319,11 +329,14 @@ impl Source<'_> {
                     if reply.uuid != snapshot.uuid {
                         return Err(replaced());
                     }
-                    reply.bytes(length_bytes as usize).ok_or_else(|| {
-                        Failure::failed(
-                            "the daemon's reply does not have the data that was asked for",
-                        )
-                    })
+                    reply
+                        .into_bytes(length_bytes as usize)
+                        .map(|data| (prepare(&data), data))
+                        .ok_or_else(|| {
+                            Failure::failed(
+                                "the daemon's reply does not have the data that was asked for",
+                            )
+                        })
                 };
                 // It ends when the receiver is dropped.
                 scope.spawn(move || {
@@ -342,10 +355,10 @@ impl Source<'_> {
             );
             for (&(offset_bytes, length_bytes), reader) in parts.iter().zip(readers.iter().cycle())
             {
-                let data = reader
+                let (prepared, data) = reader
                     .recv()
                     .map_err(|_| Failure::failed("a reader of the snapshot has ended early"))??;
-                take(offset_bytes, data).map_err(target::not_written)?;
+                take(offset_bytes, &data, prepared).map_err(target::not_written)?;
                 done_bytes += length_bytes;
                 meter.reach(done_bytes)?;
             }

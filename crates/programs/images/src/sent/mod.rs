@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 pub use catalog::{Catalog, Entry};
 pub use read::Reader;
-pub use write::{Image, Run, Writer};
+pub use write::{Image, Run, Writer, checksums};
 
 /// The size of a cluster.
 pub const CLUSTER_BYTES: u64 = 64 << 10;

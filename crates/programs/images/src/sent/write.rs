@@ -214,6 +214,19 @@ impl<W: Write> Write for Summed<W> {
     }
 }
 
+/// The zeroes that fill the last cluster of `data`.
+fn padding(data: &[u8]) -> Vec<u8> {
+    vec![0; data.len().next_multiple_of(CLUSTER_BYTES as usize) - data.len()]
+}
+
+/// The checksums of the clusters in `data`, as an image stores them.
+pub fn checksums(data: &[u8]) -> Vec<u8> {
+    let sum = |cluster| crc32c::crc32c_append(crc32c::crc32c(cluster), &padding(cluster));
+    data.chunks(CLUSTER_BYTES as usize)
+        .flat_map(|cluster| sum(cluster).to_be_bytes())
+        .collect()
+}
+
 /// Writes an image front to back.
 pub struct Writer<W> {
     out: W,
@@ -242,13 +255,18 @@ impl<W: Write> Writer<W> {
     ///
     /// # Errors
     /// Those of `out`.
-    pub fn put(&mut self, mut data: Vec<u8>) -> io::Result<()> {
-        data.resize(data.len().next_multiple_of(CLUSTER_BYTES as usize), 0);
-        self.sums.extend(
-            data.chunks(CLUSTER_BYTES as usize)
-                .flat_map(|cluster| crc32c::crc32c(cluster).to_be_bytes()),
-        );
-        self.out.write_all(&data)
+    pub fn put(&mut self, data: Vec<u8>) -> io::Result<()> {
+        self.put_with_checksums(&data, &checksums(&data))
+    }
+
+    /// The same, for data whose [`checksums`] another thread has computed.
+    ///
+    /// # Errors
+    /// Those of `out`.
+    pub fn put_with_checksums(&mut self, data: &[u8], checksums: &[u8]) -> io::Result<()> {
+        self.sums.extend(checksums);
+        self.out.write_all(data)?;
+        self.out.write_all(&padding(data))
     }
 
     /// Writes the checksums.

@@ -347,10 +347,10 @@ impl Operations {
                 .await
         })?;
         let data = read.map_err(|error| unreadable(volume, error))?;
-        Ok(SnapshotData::new(
-            uuid.to_string(),
-            Some(&data[..]).filter(|data| !block::is_zero(data)),
-        ))
+        Ok(SnapshotData {
+            uuid: uuid.to_string(),
+            data: (!block::is_zero(&data)).then(|| api::data::Data(data.freeze())),
+        })
     }
 
     fn snapshot(

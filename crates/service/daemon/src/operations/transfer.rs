@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api::data::Data;
 use api::events::schedule::ScheduleEvent;
 use api::events::{Event, Operator};
 use api::failure::Failure;
@@ -57,17 +58,29 @@ fn decode(part: &TransferPart, capacity_bytes: u64) -> Result<(u64, TransferData
             part.offset_bytes
         )));
     }
-    if part.base64.is_none() {
-        return Ok((part.offset_bytes, TransferData::Zeroes(part.length_bytes)));
-    }
-    let mut data = block::aligned_buffer(part.length_bytes as usize);
-    match part.decode_into(&mut data) {
-        true => Ok((part.offset_bytes, TransferData::Data(data.freeze()))),
-        false => Err(Failure::usage(format!(
-            "the part at byte {} does not have its length in Base64",
-            part.offset_bytes
-        ))),
-    }
+    let data = match &part.data {
+        None => TransferData::Zeroes(part.length_bytes),
+        Some(Data(bytes)) if bytes.len() as u64 != part.length_bytes => {
+            return Err(Failure::usage(format!(
+                "the data of the part at byte {} does not have its length",
+                part.offset_bytes
+            )));
+        }
+        Some(Data(bytes))
+            if bytes
+                .as_ptr()
+                .addr()
+                .is_multiple_of(block::IO_ALIGNMENT_BYTES) =>
+        {
+            TransferData::Data(bytes.clone())
+        }
+        Some(Data(bytes)) => {
+            let mut aligned = block::aligned_buffer(bytes.len());
+            aligned.copy_from_slice(bytes);
+            TransferData::Data(aligned.freeze())
+        }
+    };
+    Ok((part.offset_bytes, data))
 }
 
 impl Operations {
@@ -179,7 +192,7 @@ impl Operations {
     ) -> Result<(), Failure> {
         let data_bytes = parts
             .iter()
-            .filter(|part| part.base64.is_some())
+            .filter(|part| part.data.is_some())
             .fold(0, |sum: u64, part| sum.saturating_add(part.length_bytes));
         if parts.len() > TRANSFER_PARTS || data_bytes > TRANSFER_BYTES {
             return Err(Failure::usage(format!(

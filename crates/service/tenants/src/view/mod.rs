@@ -6,6 +6,7 @@
 
 mod answers;
 mod feed;
+mod limits;
 mod overview;
 mod requests;
 
@@ -14,7 +15,6 @@ use api::events::Operator;
 use api::failure::{Code, Failure, FailureKind};
 use api::model::{Job, JobEnd, JobKind, JobOutcome};
 use api::protocol::{Answer, Command, Frame, Handler, NoFrames, Reply, Sink};
-use logical_unit::Cost;
 
 use crate::Tenants;
 pub(crate) use feed::TenantFeed;
@@ -153,33 +153,6 @@ impl View<'_> {
                 self.answer(self.daemon.handle(request, by, &mut Progress(sink))?)?
             }
         })
-    }
-
-    /// Data that moves through the API counts towards the tenant's limits too.
-    fn pay(&self, request: &Request, sink: &dyn Sink) -> Result<(), Failure> {
-        let bytes = match request {
-            Request::SnapshotRead(read) => read.length_bytes,
-            Request::TransferWrite(write) => write
-                .parts
-                .iter()
-                .filter_map(|part| part.base64.as_ref())
-                .map(|text| text.len() as u64 / 4 * 3)
-                .sum(),
-            _ => return Ok(()),
-        };
-        let node = self.tenants.parts.target.node(Some(self.name));
-        while let Err(wait) = node.limiter.take(
-            Cost::Transfer(bytes.min(api::model::SNAPSHOT_READ_BYTES)),
-            std::time::Instant::now(),
-        ) {
-            if sink.is_gone() {
-                return Err(
-                    Failure::refused("the client is no longer waiting").with_code(Code::TryAgain)
-                );
-            }
-            std::thread::sleep(wait.min(std::time::Duration::from_millis(100)));
-        }
-        Ok(())
     }
 
     /// The filling of a clone. All other jobs are the provider's.

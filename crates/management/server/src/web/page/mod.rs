@@ -145,6 +145,8 @@ mod tests {
                 "POST /volumes/{volume}/snapshots/{name}/read",
                 // An increment is a qcow2 file, which only the command line reads.
                 "POST /volumes/{volume}/transfers",
+                // The page sends plain bytes to `.../data` instead.
+                "POST /volumes/{volume}/transfers/{id}/write",
             ]
         );
     }

@@ -110,6 +110,7 @@ pub fn document() -> Value {
             .or_insert_with(|| json!({}));
         path[format!("{:?}", operation.route.method).to_lowercase()] = describe(operation);
     }
+    paths.extend(super::data::paths());
     paths.insert("/events".to_owned(), json!({ "get": events() }));
     paths.insert("/visitor".to_owned(), json!({ "get": visitor() }));
     paths.insert("/parse".to_owned(), json!({ "get": parse() }));

@@ -1,5 +1,6 @@
 //! `/api/v1`: the requests of the control socket as addresses, with the objects of `--json` as answers.
 
+mod data;
 mod describe;
 mod events;
 mod frames;
@@ -21,7 +22,7 @@ use axum::extract::rejection::RawPathParamsRejection;
 use axum::extract::{Extension, RawPathParams, RawQuery, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodFilter, get, on, post};
+use axum::routing::{MethodFilter, get, on, post, put};
 use axum::{Json, Router};
 use operation::{OPERATIONS, Operation};
 use schemars::JsonSchema;
@@ -45,6 +46,8 @@ pub fn routes() -> Router<Daemon> {
     let mut router = Router::new()
         .route("/events", get(events::events))
         .route("/control", post(frames::control))
+        .route(data::SNAPSHOT_PATH, get(data::read))
+        .route(data::TRANSFER_PATH, put(data::write))
         .route("/visitor", get(visitor))
         .route("/parse", get(parse))
         .route("/openapi.json", get(document));

@@ -147,7 +147,7 @@ fn is_empty(
                 offset_bytes,
                 length_bytes,
             })?;
-            if read.base64.is_some() || read.uuid != snapshot.uuid {
+            if read.data.is_some() || read.uuid != snapshot.uuid {
                 return Ok(false);
             }
             done_bytes += length_bytes;

@@ -94,12 +94,17 @@ impl Target {
             Self::Stream(stream) => return stream.write_all(bytes),
             Self::File { partial, .. } => partial.as_file_mut(),
         };
-        bytes
-            .chunks(ZEROES.len())
-            .try_for_each(|part| match *part == ZEROES {
-                true => file.seek_relative(ZEROES.len() as i64),
-                false => file.write_all(part),
-            })
+        let are_zero = Vec::from_iter(bytes.chunks(ZEROES.len()).map(|part| *part == ZEROES));
+        let mut rest = bytes;
+        for run in are_zero.chunk_by(|one, next| one == next) {
+            let part;
+            (part, rest) = rest.split_at(rest.len().min(run.len() * ZEROES.len()));
+            match run[0] {
+                true => file.seek_relative(part.len() as i64)?,
+                false => file.write_all(part)?,
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn put_zeroes(&mut self, length_bytes: u64) -> io::Result<()> {

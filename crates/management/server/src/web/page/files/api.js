@@ -40,9 +40,9 @@ export const asRefusal = (error) =>
  * Sends a request, and returns the text of the answer.
  * @param {Route} route
  * @param {unknown} given the parameters of the path, and those of the query or the body
- * @param {{seconds?: number, secret?: string | null}} options how long to wait for a read, and the token
+ * @param {{seconds?: number, secret?: string | null, data?: Blob}} options how long to wait for a read, the token, and a body of plain bytes
  */
-export async function send(route, given, { seconds = 30, secret = token.get() } = {}) {
+export async function send(route, given, { seconds = 30, secret = token.get(), data } = {}) {
   const [method, template] = route.split(" ");
   const rest = new Map(Object.entries(given ?? {}).filter(([, value]) => value !== undefined));
   let path = template.replace(/\{(\w+)\}/g, (_, name) => {
@@ -53,8 +53,8 @@ export async function send(route, given, { seconds = 30, secret = token.get() } 
     return encodeURIComponent(value);
   });
   const isRead = method === "GET";
-  if (isRead && rest.size > 0) path += `?${new URLSearchParams([...rest])}`;
-  const headers = new Headers(isRead ? {} : { "content-type": "application/json" });
+  if ((isRead || data) && rest.size > 0) path += `?${new URLSearchParams([...rest])}`;
+  const headers = new Headers(isRead ? {} : { "content-type": data ? "application/octet-stream" : "application/json" });
   if (secret) headers.set("authorization", `Bearer ${secret}`);
   if (actingAs.get()) headers.set("ringfence-tenant", `${actingAs.get()}`);
   let body = isRead ? null : JSON.stringify(Object.fromEntries(rest));
@@ -64,7 +64,7 @@ export async function send(route, given, { seconds = 30, secret = token.get() } 
   const advice = isRead ? null : "the change may have been made; look before you try again";
   let response, text;
   try {
-    response = await fetch(`api/v1${path}`, { method, headers, body, signal });
+    response = await fetch(`api/v1${path}`, { method, headers, body: data ?? body, signal });
     text = await response.text();
   } catch {
     throw new Refusal(0, { message: "the daemon does not respond", advice });

@@ -18,13 +18,6 @@ const FORMATS = {
 /** @param {number} bytes */
 const padded = (bytes) => Math.ceil(bytes / 4096) * 4096;
 
-/** @param {Uint8Array} bytes */
-function binary(bytes) {
-  let all = "";
-  for (let at = 0; at < bytes.length; at += 8192) all += String.fromCharCode(...bytes.subarray(at, at + 8192));
-  return all;
-}
-
 /**
  * @param {File} file
  * @param {number} offset
@@ -47,7 +40,7 @@ export const upload = () => ({
   run: async (form, progress) => {
     const file = form.file("file");
     if (file.size === 0) throw new Error(`${file.name} is empty`);
-    const start = binary((await read(file, 0)).subarray(0, 512));
+    const start = String.fromCharCode(...(await read(file, 0)).subarray(0, 512));
     const [known] = Object.entries(FORMATS).find(([, magic]) => start.startsWith(magic)) ?? [];
     const format = known ?? (start.startsWith("ustar", 257) ? "tar or OVA" : undefined);
     if (format) throw new Error(`${file.name} is a ${format} file; unpack it or convert it to a raw image (the command line also reads qcow2)`);
@@ -56,8 +49,9 @@ export const upload = () => ({
       for (let offset_bytes = 0; offset_bytes < file.size; offset_bytes += PART_BYTES) {
         progress(`${size(offset_bytes)} of ${size(file.size)} sent`);
         const part = await read(file, offset_bytes);
-        const base64 = part.some(Boolean) ? btoa(binary(part)) : undefined;
-        await call("POST /volumes/{volume}/transfers/{id}/write", { volume, id, parts: [{ offset_bytes, length_bytes: part.length, base64 }] });
+        // A new volume has zeroes already, and an empty body keeps the transfer alive.
+        const data = new Blob(part.some(Boolean) ? [part] : []);
+        await call("PUT /volumes/{volume}/transfers/{id}/data", { volume, id, offset_bytes }, { data });
       }
     } catch (error) {
       // The daemon also undoes a transfer by itself, and the first error is the one that tells why.
