@@ -18,4 +18,4 @@ pub use events::PoolEvent;
 pub use human_size::HumanSize;
 pub use job::{ByteRange, JobName, Mismatch};
 pub use settings::{Limits, Persist, Writes};
-pub use store_kind::{STORE_LUNS, StoreKind};
+pub use store_kind::{StoreKind, VolumeKey};

@@ -1,34 +1,24 @@
 //! The kinds of *stores*: hidden volumes that hold what belongs to another volume.
 
-/// The numbers of stores begin here. No initiator can address such a number.
-pub const STORE_LUNS: u16 = 16_384;
+use serde::{Deserialize, Serialize};
 
 /// What a store holds. A volume has at most one of each kind.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum StoreKind {
     /// The old data of the volume's snapshots.
-    Snapshots = 1,
+    Snapshots,
     /// Which chunks of a clone are filled.
-    Clone = 2,
+    Clone,
     /// The checksums of the volume's data.
-    Checksums = 3,
+    Checksums,
+    /// Which chunks of a new or grown volume are zeroed.
+    Zeroing,
 }
 
 impl StoreKind {
     /// All kinds.
-    pub const ALL: [StoreKind; 3] = [Self::Snapshots, Self::Clone, Self::Checksums];
-
-    /// The kind of the store with this number. `None` for the LUN of a volume.
-    pub fn of(number: u16) -> Option<StoreKind> {
-        Self::ALL
-            .into_iter()
-            .find(|kind| *kind as u16 == number / STORE_LUNS)
-    }
-
-    /// The number of this store of the volume with a LUN.
-    pub fn number(self, lun: u16) -> u16 {
-        self as u16 * STORE_LUNS + lun % STORE_LUNS
-    }
+    pub const ALL: [StoreKind; 4] = [Self::Snapshots, Self::Clone, Self::Checksums, Self::Zeroing];
 
     /// The name of this store of a volume. No volume can be given such a name.
     pub fn name(self, owner: &str) -> String {
@@ -42,12 +32,51 @@ impl StoreKind {
             .find_map(|kind| Some((name.strip_suffix(kind.suffix())?, kind)))
     }
 
+    /// What it holds, as in "the snapshots of volume db".
+    pub fn content(self) -> &'static str {
+        match self {
+            Self::Snapshots => "the snapshots",
+            Self::Clone => "the map of the filled chunks",
+            Self::Checksums => "the checksums",
+            Self::Zeroing => "the map of the zeroed chunks",
+        }
+    }
+
     fn suffix(self) -> &'static str {
         match self {
             Self::Snapshots => ":snapshots",
             Self::Clone => ":clone",
             Self::Checksums => ":checksums",
+            Self::Zeroing => ":zeroing",
         }
+    }
+}
+
+/// Where a pool keeps a volume or a store in its table. Volumes sort before stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct VolumeKey {
+    /// The kind of a store. `None` stands for the volume itself.
+    pub kind: Option<StoreKind>,
+    /// The LUN of the volume, or of the store's owner.
+    pub lun: u16,
+}
+
+impl VolumeKey {
+    /// The key of the volume with this LUN.
+    pub fn volume(lun: u16) -> Self {
+        VolumeKey { kind: None, lun }
+    }
+
+    /// The key of a store of the volume with this LUN.
+    pub fn store(lun: u16, kind: StoreKind) -> Self {
+        let kind = Some(kind);
+        VolumeKey { kind, lun }
+    }
+
+    /// The keys of the volume with this LUN, and of every store that it can have.
+    pub fn all_of(lun: u16) -> impl Iterator<Item = Self> {
+        let stores = StoreKind::ALL.map(|kind| Self::store(lun, kind));
+        [Self::volume(lun)].into_iter().chain(stores)
     }
 }
 
@@ -56,23 +85,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_and_names_tell_the_kind() {
-        assert_eq!(
-            (StoreKind::of(STORE_LUNS - 1), StoreKind::in_name("db")),
-            (None, None)
-        );
-        assert_eq!(
-            (
-                StoreKind::Snapshots.number(7),
-                StoreKind::Snapshots.name("db")
-            ),
-            (16_391, "db:snapshots".into())
-        );
+    fn the_name_of_a_store_shows_its_owner_and_kind() {
+        assert_eq!(StoreKind::in_name("db"), None);
+        assert_eq!(StoreKind::Snapshots.name("db"), "db:snapshots");
         for kind in StoreKind::ALL {
-            assert_eq!(
-                [0, STORE_LUNS - 1].map(|lun| StoreKind::of(kind.number(lun))),
-                [Some(kind); 2]
-            );
             assert_eq!(StoreKind::in_name(&kind.name("db")), Some(("db", kind)));
         }
     }

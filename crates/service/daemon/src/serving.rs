@@ -18,7 +18,6 @@ use disks::on_reactor::on_reactor;
 use logical_unit::{RemoveError, Target};
 use reactor::Handle;
 use volume_manager::Pool;
-use volume_manager::config::STORE_LUNS;
 
 use super::locks::Locks;
 use crate::audit::Audit;
@@ -155,7 +154,6 @@ impl Serving {
         if !self.domains.are_known() {
             return;
         }
-        luns.retain(|lun| *lun < STORE_LUNS);
         luns.retain(|lun| !self.held.is_idle(lun) || !self.is_in_line(*lun));
         for lun in luns.iter().copied() {
             let served = || Some(Arc::clone(self.target.logical_unit(lun)?.volume()));

@@ -7,30 +7,31 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use pool_model::VolumeKey;
 
-/// The LUNs of a pool that were marked as changed.
+/// The volumes and stores of a pool that were marked as changed.
 #[derive(Default)]
 pub struct ChangeMarks {
-    for_keeper: Mutex<BTreeSet<u16>>,
+    for_keeper: Mutex<BTreeSet<VolumeKey>>,
     /// Each other reader has a set of its own.
     watchers: Mutex<Vec<Weak<Mutex<BTreeSet<u16>>>>>,
 }
 
 impl ChangeMarks {
     /// Marks these volumes as changed.
-    pub fn add(&self, luns: impl IntoIterator<Item = u16>) {
-        for lun in luns {
-            self.for_keeper.lock().insert(lun);
-            self.tell_watchers(&[lun]);
+    pub fn add(&self, keys: impl IntoIterator<Item = VolumeKey>) {
+        for key in keys {
+            self.for_keeper.lock().insert(key);
+            self.tell_watchers(&[key]);
         }
     }
 
     /// The volumes that were marked since the keeper last asked.
-    pub fn take(&self) -> BTreeSet<u16> {
+    pub fn take(&self) -> BTreeSet<VolumeKey> {
         std::mem::take(&mut *self.for_keeper.lock())
     }
 
-    /// A set that receives every LUN that is marked as changed from now on.
+    /// A set that receives every LUN that is marked as changed from now on. A store is reported by the LUN of its owner.
     pub fn watch(&self) -> Arc<Mutex<BTreeSet<u16>>> {
         let luns = Arc::default();
         self.watchers.lock().push(Arc::downgrade(&luns));
@@ -38,28 +39,30 @@ impl ChangeMarks {
     }
 
     /// Reports LUNs to all readers but the keeper.
-    pub fn tell_watchers<'a>(&self, luns: impl IntoIterator<Item = &'a u16> + Copy) {
+    pub fn tell_watchers<'a>(&self, keys: impl IntoIterator<Item = &'a VolumeKey> + Copy) {
         self.watchers.lock().retain(|watcher| {
             let watcher = watcher.upgrade();
-            watcher.map(|set| set.lock().extend(luns)).is_some()
+            watcher
+                .map(|set| set.lock().extend(keys.into_iter().map(|key| key.lun)))
+                .is_some()
         });
     }
 }
 
 /// How one volume is marked as changed. The default is that of a volume that no keeper looks after.
 #[derive(Clone, Default)]
-pub struct ChangeMark(Option<(Arc<ChangeMarks>, u16)>);
+pub struct ChangeMark(Option<(Arc<ChangeMarks>, VolumeKey)>);
 
 impl ChangeMark {
     /// The mark of one volume of a pool.
-    pub fn of(lun: u16, all: &Arc<ChangeMarks>) -> Self {
-        ChangeMark(Some((all.clone(), lun)))
+    pub fn of(key: VolumeKey, all: &Arc<ChangeMarks>) -> Self {
+        ChangeMark(Some((all.clone(), key)))
     }
 
     /// Marks the volume as changed.
     pub fn note(&self) {
-        if let Some((all, lun)) = &self.0 {
-            all.add([*lun]);
+        if let Some((all, key)) = &self.0 {
+            all.add([*key]);
         }
     }
 }

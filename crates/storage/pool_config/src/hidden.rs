@@ -1,16 +1,22 @@
 //! Stores: hidden volumes that hold what belongs to another volume. They are never served.
 
-pub use pool_model::{STORE_LUNS, StoreKind};
+pub use pool_model::{StoreKind, VolumeKey};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::VolumeRecord;
+use super::{VolumeRecord, numbered_stores};
 
-/// Marks a volume as a store. Its number says of which kind.
+/// Marks a volume as a store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreRecord {
     /// The volume that it belongs to.
     pub owner: Uuid,
+    /// What it holds.
+    #[serde(
+        default = "numbered_stores::kind_in_lun",
+        skip_serializing_if = "numbered_stores::is_numbered"
+    )]
+    pub kind: StoreKind,
     /// The unit of the owner's data that is saved, filled or summed: a power of two, from 4 KiB to 1 MiB.
     pub chunk_bytes: u32,
     /// Its content may be older than the owner's, so nothing in it counts.
@@ -51,6 +57,19 @@ impl SummedShape {
 }
 
 impl VolumeRecord {
+    /// What it holds, if it is a store.
+    pub fn store_kind(&self) -> Option<StoreKind> {
+        self.store.as_ref().map(|store| store.kind)
+    }
+
+    /// Its place in the pool's table of volumes.
+    pub fn key(&self) -> VolumeKey {
+        VolumeKey {
+            kind: self.store_kind(),
+            lun: self.lun,
+        }
+    }
+
     /// The shape for which it may keep checksums now: it is a mirror that is verified regularly.
     pub fn summed_shape(&self) -> Option<SummedShape> {
         let is_mirror = self.plexes.len() > 1 && self.origin.is_none();

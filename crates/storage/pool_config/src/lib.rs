@@ -7,6 +7,7 @@ pub mod envelope;
 mod format_doc;
 mod hidden;
 mod needs;
+mod numbered_stores;
 mod record;
 mod recover;
 mod repair;
@@ -14,7 +15,7 @@ mod snapshot;
 mod store;
 mod tenant;
 
-pub use hidden::{STORE_LUNS, StoreKind, StoreRecord, SummedShape, VerifyRecord};
+pub use hidden::{StoreKind, StoreRecord, SummedShape, VerifyRecord, VolumeKey};
 pub use needs::{NEED_KIND, TENANTS as TENANTS_NEED};
 pub use record::{
     Access, BlockSize, Column, DeviceRecord, DeviceRole, DocumentRecord, Extent, Job, JobKind,

@@ -54,8 +54,12 @@ const HOLDS: &str = "holds";
 /// The size of the volume is not a multiple of 4096. A reader that ignored this would serve a larger disk.
 const EXACT_SIZES: &str = "exact-sizes";
 
+/// A part of the volume is not zeroed yet, or it is the map of such a volume. A reader that ignored this would show earlier data.
+const ZEROING: &str = "zeroing";
+
 /// All names that are known.
-const KNOWN: [&str; 15] = [
+const KNOWN: [&str; 16] = [
+    ZEROING,
     TENANTS,
     LIMITS,
     EXACT_SIZES,
@@ -97,12 +101,15 @@ impl VolumeRecord {
         if self.rolled_back.is_some() {
             needs.push(ROLLED_BACK);
         }
-        let kind = StoreKind::of(self.lun);
+        let kind = self.store_kind();
         if !self.snapshots.is_empty() || kind == Some(StoreKind::Snapshots) {
             needs.push(SNAPSHOTS);
         }
         if self.origin.is_some() || kind == Some(StoreKind::Clone) {
             needs.push(CLONES);
+        }
+        if kind == Some(StoreKind::Zeroing) {
+            needs.push(ZEROING);
         }
         if self.incomplete || self.has_foreign_identity() {
             needs.push(IMPORTS);

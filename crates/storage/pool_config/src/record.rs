@@ -338,7 +338,7 @@ pub struct VolumeRecord {
     pub uuid: Uuid,
     /// The operator's name for it.
     pub name: String,
-    /// Logical unit number, 0 to 16383, for the life of the volume. A [store](Self::store) has a higher number.
+    /// Logical unit number, 0 to 16383, for the life of the volume. A [store](Self::store) has that of its owner.
     pub lun: u16,
     /// NAA designator (SPC-4 7.8.6.6) in hexadecimal digits. It is locally assigned (NAA=3h), unless it was kept from other
     /// storage. A kept EUI-64 (SPC-4 7.8.6.5) has `eui.` before its digits.

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::envelope::{self, Stored};
 use super::needs::{self, WithNeeds};
-use super::{DeviceRecord, DocumentRecord, PoolRecord, VolumeRecord};
+use super::{DeviceRecord, DocumentRecord, PoolRecord, VolumeRecord, numbered_stores};
 use block::BlockDevice;
 use page_store::{
     Finding, Geometry, Identity, PageChange, PageStore, RECORD_BYTES, Replica, ReplicaHealth,
@@ -405,6 +405,7 @@ fn encode<T: Serialize>(kind: u16, uuid: Uuid, record: &T) -> Result<Vec<Bytes>,
 /// The pages of a volume's record.
 pub(super) fn encode_volume(record: &VolumeRecord) -> Result<Vec<Bytes>, ConfigError> {
     let needs = record.needs();
+    let record = &*numbered_stores::encode(record);
     if needs.is_empty() {
         return encode(KIND_VOLUME, record.uuid, record);
     }
@@ -514,7 +515,8 @@ fn parse(pages: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Parsed, Config
                 uuid
             }
             KIND_VOLUME => {
-                let record: VolumeRecord = parse_record(&stored)?;
+                let record = numbered_stores::decode(parse_record(&stored)?)
+                    .map_err(|problem| ConfigError::Inconsistent { problem })?;
                 let uuid = record.uuid;
                 volumes.insert(uuid, record);
                 uuid

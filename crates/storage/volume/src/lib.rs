@@ -48,7 +48,7 @@ use durability::Durability;
 use layout::Generations;
 use mirror_write::Change;
 use pool_config::change_marks::ChangeMark;
-use pool_config::{Access, BlockSize, VolumeRecord};
+use pool_config::{Access, BlockSize, VolumeKey, VolumeRecord};
 use pool_device::error::VolumeError;
 use private_region::PrivateRegion;
 use refusal::Refusals;
@@ -112,7 +112,7 @@ impl<D> std::ops::Deref for LayoutGuard<D> {
 /// A volume of an open pool. Shared by all reactors.
 pub struct Volume<D> {
     uuid: Uuid,
-    lun: u16,
+    key: VolumeKey,
     block_size: BlockSize,
     clock: Clock,
     record: ArcSwap<VolumeRecord>,
@@ -173,7 +173,7 @@ impl<D: BlockDevice> Volume<D> {
 
     /// Where its failing plexes and its changes are reported; one for all volumes of a pool.
     pub fn with_reports(self, reports: Arc<Reports>) -> Volume<D> {
-        let change_mark = ChangeMark::of(self.lun, &reports.change_marks);
+        let change_mark = ChangeMark::of(self.key, &reports.change_marks);
         Volume {
             private_region: self
                 .private_region
@@ -188,7 +188,7 @@ impl<D: BlockDevice> Volume<D> {
     pub fn faulted(record: VolumeRecord, map: Arc<Map>, fault: String, clock: Clock) -> Volume<D> {
         Volume {
             uuid: record.uuid,
-            lun: record.lun,
+            key: record.key(),
             block_size: record.block_size,
             clock,
             durability: Arc::new(Durability::of(&record)),
@@ -234,14 +234,19 @@ impl<D: BlockDevice> Volume<D> {
         self.record.load_full()
     }
 
-    /// Logical unit number, 0 to 16383.
+    /// Logical unit number, 0 to 16383. A store has that of its owner.
     pub fn lun(&self) -> u16 {
-        self.lun
+        self.key.lun
+    }
+
+    /// Its place in the pool's table of volumes.
+    pub fn key(&self) -> VolumeKey {
+        self.key
     }
 
     /// Whether it is a store of another volume, which is never served.
     pub fn is_store(&self) -> bool {
-        self.lun >= pool_config::STORE_LUNS
+        self.key.kind.is_some()
     }
 
     /// Logical block size.

@@ -121,11 +121,9 @@ pub(super) fn describe(volume: &Volume) -> String {
             ]
             .contains(name)
         });
-        let what = match StoreKind::in_name(&volume.name) {
-            Some((_, StoreKind::Clone)) => "the map of the filled chunks",
-            Some((_, StoreKind::Checksums)) => "the checksums",
-            _ => "the snapshots",
-        };
+        let what = StoreKind::in_name(&volume.name)
+            .map_or(StoreKind::Snapshots, |(_, kind)| kind)
+            .content();
         rows.push(("Holds", format!("{what} of {owner}")));
     }
     rows.extend(

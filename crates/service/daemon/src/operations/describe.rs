@@ -134,7 +134,10 @@ impl Operations {
 
     pub(super) fn describe_volume(&self, volume: &PoolVolume<Disk>, view: &View) -> Volume {
         let record = volume.record();
-        let unit = self.target.logical_unit(volume.lun());
+        let unit = self
+            .target
+            .logical_unit(volume.lun())
+            .filter(|_| !volume.is_store());
         let fault = volume.fault();
         let fault = fault.or_else(|| unit.as_ref().and_then(|unit| unit.failure()));
         let keys = view.keys.get(&record.name).filter(|_| fault.is_none());

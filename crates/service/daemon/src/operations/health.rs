@@ -171,10 +171,10 @@ impl Operations {
         };
         let facts = self.facts(infos.into_iter().map(describe).collect(), volumes)?;
         let mut findings = judge(&facts, Timestamp::now());
-        findings.extend(lock(&self.watch.differences).findings(|uuid, lun| {
-            let volume = self.pool.volume_at(lun)?;
-            (volume.uuid() == uuid).then(|| volume.record().name.clone())
-        }));
+        findings.extend(
+            lock(&self.watch.differences)
+                .findings(|uuid, _| Some(self.pool.volume_with(uuid)?.record().name.clone())),
+        );
         findings.extend(self.verification_findings(Timestamp::now()));
         findings.extend(self.address_findings());
         findings.extend(

@@ -129,7 +129,6 @@ impl Operations {
             let volumes: Vec<_> = luns
                 .iter()
                 .filter_map(|lun| self.pool.volume_at(*lun))
-                .filter(|it| !it.is_store())
                 .collect();
             let view = if volumes.is_empty() {
                 continue;

@@ -6,6 +6,7 @@ use api::failure::Failure;
 use api::model::Volume;
 use monitoring::health::is_well;
 use volume_manager::DeviceInfo;
+use volume_manager::config::VolumeKey;
 use volume_manager::device::DeviceTrouble;
 use volume_manager::pool::ChangedVolumes;
 
@@ -15,7 +16,7 @@ use super::Operations;
 #[derive(Debug)]
 pub(super) struct UnwellVolumes {
     changed: ChangedVolumes,
-    /// Those to describe again in any case.
+    /// The LUNs whose volumes and stores are described again in any case.
     luns: BTreeSet<u16>,
     /// What of each device has a bearing on its volumes.
     devices: Vec<(String, bool, bool, Option<String>)>,
@@ -72,8 +73,11 @@ impl Operations {
             .luns
             .extend(readers.filter_map(|uuid| Some(self.pool.volume_with(*uuid)?.lun())));
 
-        let luns = known.luns.iter();
-        let volumes: Vec<_> = luns.filter_map(|lun| self.pool.volume_at(*lun)).collect();
+        let keys = known.luns.iter().copied().flat_map(VolumeKey::all_of);
+        let mut volumes: Vec<_> = keys
+            .filter_map(|key| self.pool.volume_by_key(key))
+            .collect();
+        volumes.sort_by_key(|volume| volume.key());
         let view = self.view(&volumes)?;
         let described = volumes
             .iter()

@@ -65,11 +65,7 @@ impl Operations {
                 return Err(Failure::failed("the client is no longer waiting"));
             }
             // It may take hours: volumes are renamed and deleted meanwhile.
-            let now = || {
-                self.pool
-                    .volume_at(listed.lun())
-                    .filter(|now| now.uuid() == listed.uuid())
-            };
+            let now = || self.pool.volume_with(listed.uuid());
             // A clone cannot be compared until it is filled, and is reported as not verified.
             let Some(volume) = now() else { continue };
             let name = volume.record().name.clone();

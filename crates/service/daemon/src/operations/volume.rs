@@ -382,7 +382,10 @@ impl Operations {
 
     /// What an initiator may do with a volume.
     pub(super) fn access_of(&self, volume: &PoolVolume<Disk>, initiator: &str) -> Access {
-        let unit = self.target.logical_unit(volume.lun());
+        let unit = self
+            .target
+            .logical_unit(volume.lun())
+            .filter(|_| !volume.is_store());
         let granted = unit.and_then(|unit| unit.granted(initiator));
         granted.map_or(Access::None, |(access, _)| access)
     }
@@ -394,7 +397,7 @@ impl Operations {
         volumes.sort_by_key(|volume| !volume.is_store());
         for mut volume in volumes {
             if volume.fault().is_some() {
-                let _held = self.serving.hold(Arc::clone(&volume));
+                let _held = (!volume.is_store()).then(|| self.serving.hold(Arc::clone(&volume)));
                 let (pool, name) = (Arc::clone(&self.pool), volume.record().name.clone());
                 let opened = self.run(move || async move { pool.volume_reopen(&name).await })?;
                 volume = opened.map_err(|error| explain(&error))?;

@@ -232,7 +232,7 @@ impl<D: BlockDevice> Pool<D> {
     /// Whether `volume` is the object through which a volume is served. Under the pool's lock.
     pub(in crate::pool) fn is_current(&self, volume: &Arc<Volume<D>>) -> bool {
         let volumes = self.volumes.load();
-        let current = volumes.get(volume.lun());
+        let current = volumes.get(volume.key());
         current.is_some_and(|current| Arc::ptr_eq(current, volume))
     }
 

@@ -8,9 +8,10 @@ use parking_lot::Mutex;
 use uuid::Uuid;
 
 use super::Pool;
+use pool_config::VolumeKey;
 use volume::Volume;
 
-/// The LUNs whose volumes may have changed, for one reader. See [`Pool::watch_volumes`].
+/// The LUNs whose volumes or stores may have changed, for one reader. See [`Pool::watch_volumes`].
 #[derive(Debug)]
 pub struct ChangedVolumes(Arc<Mutex<BTreeSet<u16>>>);
 
@@ -21,9 +22,8 @@ impl ChangedVolumes {
     }
 }
 
-/// Where volumes were last seen. An entry is checked when it is used.
-#[derive(Debug, Default)]
-pub(super) struct LunsByUuid(Mutex<HashMap<Uuid, u16>>);
+/// Where each volume and store is in the pool's table. The table changes only under this lock.
+pub(super) type KeysByUuid = Mutex<HashMap<Uuid, VolumeKey>>;
 
 impl<D: BlockDevice> Pool<D> {
     /// Reports every volume once, and then each one that is created, changed, opened again or deleted. The keeper adds all
@@ -37,15 +37,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// The volume with this identity.
     pub fn volume_with(&self, uuid: Uuid) -> Option<Arc<Volume<D>>> {
-        let volumes = self.volumes.load();
-        let find = |luns: &HashMap<Uuid, u16>| {
-            let volume = volumes.get(*luns.get(&uuid)?)?;
-            (volume.uuid() == uuid).then(|| volume.clone())
-        };
-        let mut luns = self.luns_by_uuid.0.lock();
-        find(&luns).or_else(|| {
-            *luns = volumes.values().map(|v| (v.uuid(), v.lun())).collect();
-            find(&luns)
-        })
+        let keys = self.keys_by_uuid.lock();
+        self.volume_by_key(*keys.get(&uuid)?)
     }
 }

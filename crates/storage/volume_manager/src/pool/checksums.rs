@@ -122,7 +122,7 @@ impl<D: BlockDevice> Pool<D> {
     ) -> Result<Option<Arc<Volume<D>>>, PoolError> {
         // Another opening of the volume has its own idea of the store.
         let is_current = || {
-            self.volume_at(volume.lun())
+            self.volume_by_key(volume.key())
                 .is_some_and(|now| std::ptr::eq(&raw const *now, volume))
         };
         if !is_current() || volume.is_closed() {

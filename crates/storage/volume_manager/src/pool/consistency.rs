@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::PoolError;
-use pool_config::{Config, STORE_LUNS};
+use pool_config::Config;
 use volume::translate::Map;
 
 /// Refuses records that contradict each other. The isolation of volumes depends on it.
@@ -13,15 +13,9 @@ pub(super) fn check(config: &Config) -> Result<(), PoolError> {
     let mut names = BTreeMap::new();
     let mut tenant_luns = BTreeSet::new();
     for record in config.volumes.values() {
-        if let Some(other) = luns.insert(record.lun, &record.name) {
+        if let Some(other) = luns.insert(record.key(), &record.name) {
             return Err(problem(format!(
                 "volumes {other} and {} have the same LUN {}",
-                record.name, record.lun
-            )));
-        }
-        if record.store.is_some() != (record.lun >= STORE_LUNS) {
-            return Err(problem(format!(
-                "volume {} cannot have the LUN {}",
                 record.name, record.lun
             )));
         }

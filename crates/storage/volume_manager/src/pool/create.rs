@@ -26,7 +26,7 @@ use super::{
 };
 use block::BlockDevice;
 use pool_config::{
-    Change, DeviceRole, MAX_PLEXES, OriginRecord, Plex, Reader, StoreKind, StoreRecord,
+    Change, DeviceRole, MAX_PLEXES, OriginRecord, Plex, Reader, StoreKind, StoreRecord, VolumeKey,
     VolumeRecord,
 };
 use pool_device::fresh_uuid::fresh_uuid;
@@ -63,7 +63,7 @@ pub(super) fn check_request(request: &CreateVolume) -> Result<(), PoolError> {
 pub(super) enum Purpose {
     /// It is empty.
     Plain,
-    Store(StoreKind, StoreRecord),
+    Store(StoreRecord),
     /// A clone or a view. Its data is not zeroed, because none of it is read before it is filled.
     Reader(Reader, OriginRecord),
     /// It is incomplete until this transfer has filled it.
@@ -101,15 +101,17 @@ impl<D: BlockDevice> Pool<D> {
             mut record,
             reserved,
         } = match (&purpose, wanted) {
-            (Purpose::Store(..), Some(lun)) => {
-                if self.volume_at(lun).is_some() || inner.making.values().any(|other| *other == lun)
+            (Purpose::Store(store), Some(lun)) => {
+                let key = VolumeKey::store(lun, store.kind);
+                if self.volume_by_key(key).is_some()
+                    || inner.making.values().any(|other| *other == key)
                 {
                     return Err(PoolError::NameTaken {
                         what: "store",
                         name,
                     });
                 }
-                draft(&mut inner, request, lun)?
+                draft(&mut inner, request, key)?
             }
             _ => {
                 let bytes = request.size_bytes.saturating_mul(request.mirrors as u64);
@@ -124,18 +126,18 @@ impl<D: BlockDevice> Pool<D> {
         };
         match &purpose {
             Purpose::Plain => {}
-            Purpose::Store(_, store) => record.store = Some(store.clone()),
+            Purpose::Store(store) => record.store = Some(store.clone()),
             Purpose::Reader(_, origin) => record.origin = Some(origin.clone()),
             Purpose::Import(_) => record.incomplete = true,
         }
         // Before any time is spent on zeroes.
         self.check_quota(&inner, &record)?;
-        let lun = record.lun;
+        let key = record.key();
         let map = map_of(&record)?;
         let replicas = keys_replicas(&inner.devices, &record, &map);
         let devices = inner.devices.clone();
         // A clone is filled before it is read, and so is each slot of a store of snapshots.
-        let is_filled = record.origin.is_some() || StoreKind::of(lun) == Some(StoreKind::Snapshots);
+        let is_filled = record.origin.is_some() || key.kind == Some(StoreKind::Snapshots);
         let columns = record
             .plexes
             .iter()
@@ -150,7 +152,7 @@ impl<D: BlockDevice> Pool<D> {
                 .copied()
                 .collect(),
         });
-        inner.making.insert(name.clone(), lun);
+        inner.making.insert(name.clone(), key);
         drop(inner);
         // Whatever was there before must be gone before the volume exists.
         let made = async {
@@ -181,7 +183,7 @@ impl<D: BlockDevice> Pool<D> {
         self.check_quota(&inner, &record)?;
         let mut pool = inner.config()?.pool.clone();
         if wanted.is_none() && record.tenancy.is_none() {
-            pool.next_lun = (lun + 1) % LUNS;
+            pool.next_lun = (key.lun + 1) % LUNS;
         }
         let of_tenant = super::tenants::give_lun(inner.config()?, &mut record, wanted, &luns_held)?;
         let mut changes = vec![Change::Pool(pool), Change::Volume(Box::new(record.clone()))];
@@ -197,7 +199,7 @@ impl<D: BlockDevice> Pool<D> {
             Purpose::Reader(..) => state.is_creating_clone = true,
             Purpose::Plain | Purpose::Store(..) => {}
         });
-        self.update_volumes(|volumes| volumes.insert(lun, volume.clone()));
+        self.update_volumes(|volumes| volumes.insert(key, volume.clone()));
         Ok(volume)
     }
 
@@ -215,11 +217,11 @@ impl<D: BlockDevice> Pool<D> {
                 })
         };
         match purpose {
-            Purpose::Store(kind, store) => {
+            Purpose::Store(store) => {
                 let edit = self.edit(inner, &find(store.owner)?, |owner| {
                     // The owner may have been renamed meanwhile.
                     (record.name, record.placement) =
-                        (kind.name(&owner.name), owner.placement.clone());
+                        (store.kind.name(&owner.name), owner.placement.clone());
 
                     Ok(())
                 });
@@ -273,7 +275,7 @@ impl<D: BlockDevice> Pool<D> {
                 .and_then(|()| check_beside(&drafts, request.identity.as_ref()))
                 .and_then(|()| self.draft(&mut inner, request))
                 .map_err(|error| (drafts.len(), error))?;
-            inner.making.insert(name, draft.record.lun);
+            inner.making.insert(name, draft.record.key());
             drafts.push(draft);
             Ok(())
         });
@@ -310,7 +312,7 @@ impl<D: BlockDevice> Pool<D> {
             Some(lun) => self.named_lun(inner, lun)?,
             None => self.free_lun(inner, &request.luns_held)?,
         };
-        let draft = draft(inner, request, lun)?;
+        let draft = draft(inner, request, VolumeKey::volume(lun))?;
         if draft.record.has_foreign_identity() {
             self.require(Feature::Imports, "identities from other storage")?;
         }
@@ -371,7 +373,7 @@ fn check_beside(drafts: &[Draft], given: Option<&VolumeIdentity>) -> Result<(), 
 fn draft<D: BlockDevice>(
     inner: &mut Inner<D>,
     request: CreateVolume,
-    lun: u16,
+    key: VolumeKey,
 ) -> Result<Draft, PoolError> {
     check_identity(inner, request.identity.as_ref())?;
     let placement = inner.named(&request.on, Some(DeviceRole::Data))?;
@@ -385,13 +387,13 @@ fn draft<D: BlockDevice>(
     let keys_wanted = keys_wanted(keys_placement.len())?;
     let placed = match inner.held.take_volume(&request) {
         Some(placed) => placed,
-        None => place(inner, &request, lun, &placement, &keys_placement)?,
+        None => place(inner, &request, key, &placement, &keys_placement)?,
     };
     let uuid = request.uuid.unwrap_or_else(fresh_uuid);
     let identity = request.identity;
     let identity = identity.unwrap_or_else(|| VolumeIdentity::of(uuid));
     // The commit that creates the volume gives it its LUN.
-    let is_of_tenant = iscsi_name::tenant::of(&request.name).is_some() && lun < LUNS;
+    let is_of_tenant = iscsi_name::tenant::of(&request.name).is_some() && key.kind.is_none();
     let tenancy = is_of_tenant.then_some(pool_config::Tenancy {
         lun: 0,
         is_mailbox: request.is_mailbox,
@@ -404,7 +406,7 @@ fn draft<D: BlockDevice>(
         name: request.name,
         tenancy,
         limits: request.limits,
-        lun,
+        lun: key.lun,
         naa: identity.naa,
         serial: identity.serial,
         size_bytes,
@@ -441,7 +443,7 @@ fn draft<D: BlockDevice>(
 fn place<D: BlockDevice>(
     inner: &Inner<D>,
     request: &CreateVolume,
-    lun: u16,
+    key: VolumeKey,
     placement: &[Uuid],
     keys_placement: &[Uuid],
 ) -> Result<Placed, PoolError> {
@@ -469,7 +471,7 @@ fn place<D: BlockDevice>(
     let keys_wanted = keys_wanted(keys_placement.len())?;
     let keys = placing.all_keys(&[], keys_placement, &keys_on, keys_wanted)?;
     // The keys of a store are empty, and are made again if they are lost. The keeper adds the replicas that are missing.
-    if StoreKind::of(lun).is_none() {
+    if key.kind.is_none() {
         placing.machines.check_keys(plexes.len(), keys.len())?;
     }
     Ok(Placed {

@@ -77,7 +77,7 @@ impl<D: BlockDevice> Pool<D> {
         self.update_volumes(|volumes| {
             doomed
                 .iter()
-                .for_each(|volume| volumes.remove(volume.lun()))
+                .for_each(|volume| volumes.remove(volume.key()))
         });
         let usable = extents
             .into_iter()

@@ -15,9 +15,10 @@ use block::BlockDevice;
 use uuid::Uuid;
 
 use super::keeper::{region_count, stale_in};
-use super::{LunTable, Pool};
+use super::{Pool, VolumeTable};
 use page_store::verdict::majority;
 use page_store::{ReplicaHealth, ReplicaInfo};
+use pool_config::VolumeKey;
 use volume::Volume;
 use volume::regions::Regions;
 
@@ -57,10 +58,10 @@ impl Forecast {
 struct Judged<D> {
     devices: BTreeSet<Uuid>,
     sequence: u64,
-    table: Weak<LunTable<Volume<D>>>,
-    /// The LUNs that did not rest at the last forecast.
-    awake: BTreeSet<u16>,
-    lacks: BTreeMap<u16, Lack>,
+    table: Weak<VolumeTable<Volume<D>>>,
+    /// The volumes that did not rest at the last forecast.
+    awake: BTreeSet<VolumeKey>,
+    lacks: BTreeMap<VolumeKey, Lack>,
 }
 
 /// The results of the latest forecasts, the newest last.
@@ -85,21 +86,22 @@ impl<D: BlockDevice> Pool<D> {
         };
         let mut kept = self.forecasts.0.lock().await;
         let table = self.volumes.load_full();
-        let awake: BTreeSet<u16> = self.awake_volumes().iter().map(|v| v.lun()).collect();
+        let awake: BTreeSet<VolumeKey> = self.awake_volumes().iter().map(|v| v.key()).collect();
         kept.retain(|old| old.sequence == sequence && old.table.as_ptr() == Arc::as_ptr(&table));
         let known = kept.iter().position(|old| old.devices == devices);
-        let (mut lacks, luns): (_, Vec<u16>) = match known.map(|at| kept.remove(at)) {
+        let (mut lacks, keys): (_, Vec<VolumeKey>) = match known.map(|at| kept.remove(at)) {
             Some(old) => (old.lacks, old.awake.union(&awake).copied().collect()),
-            None => (BTreeMap::new(), table.values().map(|v| v.lun()).collect()),
+            None => (BTreeMap::new(), table.values().map(|v| v.key()).collect()),
         };
-        for volume in luns.iter().filter_map(|lun| table.get(*lun)) {
+        for volume in keys.iter().filter_map(|key| table.get(*key)) {
             match lack(volume, &devices).await {
-                Some(lack) => lacks.insert(volume.lun(), lack),
-                None => lacks.remove(&volume.lun()),
+                Some(lack) => lacks.insert(volume.key(), lack),
+                None => lacks.remove(&volume.key()),
             };
         }
-        let named =
-            |(lun, lack): (&u16, &Lack)| Some((table.get(*lun)?.record().name.clone(), *lack));
+        let named = |(key, lack): (&VolumeKey, &Lack)| {
+            Some((table.get(*key)?.record().name.clone(), *lack))
+        };
         let forecast = Forecast {
             opens: true,
             unserved: lacks.len(),
@@ -115,7 +117,7 @@ impl<D: BlockDevice> Pool<D> {
             awake,
             lacks,
         });
-        (forecast, luns.len())
+        (forecast, keys.len())
     }
 
     /// If the pool would open: the devices that would be used, and the sequence of the configuration.

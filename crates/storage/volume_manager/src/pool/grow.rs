@@ -124,7 +124,7 @@ impl<D: BlockDevice> Pool<D> {
                 }
             }
             // No slot of a store is read before it is written. On a hard disk, zeroing would keep the guests' writes waiting.
-            let needs_zeroes = StoreKind::of(before.lun) != Some(StoreKind::Snapshots);
+            let needs_zeroes = before.store_kind() != Some(StoreKind::Snapshots);
             let zeroed: Vec<(Arc<Device<D>>, Extent)> = inner.on_devices(
                 grown
                     .zero

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use block::BlockDevice;
+use pool_config::VolumeKey;
 
 use super::volumes::LUNS;
 use super::{Inner, Pool, PoolError};
@@ -18,8 +19,9 @@ impl<D: BlockDevice> Pool<D> {
         if lun >= LUNS {
             return Err(PoolError::InvalidLun { lun });
         }
-        let making = inner.making.iter().find(|(_, other)| **other == lun);
-        let taken = match self.volumes.load().get(lun) {
+        let key = VolumeKey::volume(lun);
+        let making = inner.making.iter().find(|(_, other)| **other == key);
+        let taken = match self.volumes.load().get(key) {
             Some(volume) => Some(volume.record().name.clone()),
             None => making.map(|(name, _)| name.clone()),
         };
@@ -36,9 +38,10 @@ impl<D: BlockDevice> Pool<D> {
         held: &BTreeSet<u16>,
     ) -> Result<u16, PoolError> {
         let volumes = self.volumes.load();
-        let making: BTreeSet<u16> = inner.making.values().copied().collect();
+        let making: BTreeSet<VolumeKey> = inner.making.values().copied().collect();
         next_lun(inner.config()?.pool.next_lun, |lun| {
-            volumes.get(lun).is_none() && !making.contains(&lun) && !held.contains(&lun)
+            let key = VolumeKey::volume(lun);
+            volumes.get(key).is_none() && !making.contains(&key) && !held.contains(&lun)
         })
     }
 
@@ -55,7 +58,8 @@ impl<D: BlockDevice> Pool<D> {
         (0..LUNS)
             .rev()
             .find(|lun| {
-                volumes.get(*lun).is_none() && inner.making.values().all(|other| other != lun)
+                let key = VolumeKey::volume(*lun);
+                volumes.get(key).is_none() && inner.making.values().all(|other| *other != key)
             })
             .ok_or(PoolError::NoLun)
     }

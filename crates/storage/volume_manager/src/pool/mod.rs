@@ -52,7 +52,7 @@ use async_lock::Mutex;
 use uuid::Uuid;
 
 use block::{BlockDevice, Clock};
-use pool_config::{Change, Config, ConfigStore, DeviceRole};
+use pool_config::{Change, Config, ConfigStore, DeviceRole, VolumeKey};
 use pool_device::device::{Device, DeviceHealth};
 use volume::Volume;
 
@@ -82,6 +82,7 @@ pub use snapshots::{
 };
 use space::{Reserved, Space};
 pub use table::LunTable;
+use table::VolumeTable;
 pub use tenants::TenantUsage;
 pub use volumes::VolumeSettings;
 
@@ -91,9 +92,8 @@ pub struct Pool<D> {
     clock: Clock,
     life: keeper::Life,
     inner: Mutex<Inner<D>>,
-    /// By LUN.
-    volumes: ArcSwap<LunTable<Volume<D>>>,
-    luns_by_uuid: changed_volumes::LunsByUuid,
+    volumes: ArcSwap<VolumeTable<Volume<D>>>,
+    keys_by_uuid: changed_volumes::KeysByUuid,
     keeper: keeper::Keeper<D>,
     /// Volumes that are growing.
     growing: parking_lot::Mutex<BTreeSet<Uuid>>,
@@ -130,8 +130,8 @@ struct Inner<D> {
     space: Space,
     /// The names of the volumes; `None`: to be gathered again.
     names: Option<VolumeNames>,
-    /// Names and LUNs of volumes that are being created.
-    making: BTreeMap<String, u16>,
+    /// Names and keys of volumes that are being created.
+    making: BTreeMap<String, VolumeKey>,
     /// Names of devices that are being added.
     joining: BTreeSet<String>,
     /// Space of quorum regions that no document has yet, by the document that is to have it.
@@ -250,9 +250,14 @@ impl<D: BlockDevice> Pool<D> {
         self.volumes.load().values().cloned().collect()
     }
 
-    /// The volume with this LUN, or the store with this number.
+    /// The volume with this LUN.
     pub fn volume_at(&self, lun: u16) -> Option<Arc<Volume<D>>> {
-        self.volumes.load().get(lun).cloned()
+        self.volume_by_key(VolumeKey::volume(lun))
+    }
+
+    /// The volume or store with this key.
+    pub fn volume_by_key(&self, key: VolumeKey) -> Option<Arc<Volume<D>>> {
+        self.volumes.load().get(key).cloned()
     }
 
     /// A volume or a store by name.
@@ -329,14 +334,25 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Changes the list of volumes; the caller holds the lock of `inner`.
-    fn update_volumes(&self, change: impl FnOnce(&mut LunTable<Volume<D>>)) {
+    fn update_volumes(&self, change: impl FnOnce(&mut VolumeTable<Volume<D>>)) {
         let before = self.volumes.load_full();
-        let mut volumes = LunTable::clone(&before);
+        let mut volumes = VolumeTable::clone(&before);
         change(&mut volumes);
         let volumes = Arc::new(volumes);
-        self.volumes.store(volumes.clone());
+        let (new, gone) = (volumes.new_since(&before), before.new_since(&volumes));
+        {
+            let mut keys = self.keys_by_uuid.lock();
+            for volume in gone.iter().filter_map(|key| before.get(*key)) {
+                keys.remove(&volume.uuid());
+            }
+            keys.extend(
+                new.iter()
+                    .filter_map(|key| Some((volumes.get(*key)?.uuid(), *key))),
+            );
+            self.volumes.store(volumes);
+        }
         let change_marks = &self.keeper.reports.change_marks;
-        change_marks.add(volumes.new_since(&before).chain(before.new_since(&volumes)));
+        change_marks.add(new.into_iter().chain(gone));
     }
 }
 

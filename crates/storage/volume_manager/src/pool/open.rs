@@ -13,7 +13,7 @@ use super::devices::{PATIENCE, not_served};
 use super::keeper::{Head, Life, PendingFree};
 use super::machines::relocations;
 use super::recover_pool::doubtful;
-use super::table::LunTable;
+use super::table::VolumeTable;
 use super::verdict::{LabelReport, OfferedDevice, Standing, pool_of, standings, unusable};
 use super::{DeviceSource, Inner, Pool, PoolError};
 use block::join::{boxed, join_all};
@@ -114,7 +114,7 @@ impl<D: BlockDevice> Pool<D> {
             clock,
             inner: Mutex::new(Inner::default()),
             volumes: ArcSwap::default(),
-            luns_by_uuid: Default::default(),
+            keys_by_uuid: Default::default(),
             keeper: super::keeper::Keeper::default(),
             growing: parking_lot::Mutex::default(),
             quorum: Mutex::new(()),
@@ -257,7 +257,7 @@ impl<D: BlockDevice> Pool<D> {
         self.count_voters(inner);
         self.update_volumes(|table| {
             for volume in volumes {
-                table.insert(volume.lun(), volume);
+                table.insert(volume.key(), volume);
             }
         });
         Ok(())
@@ -290,10 +290,9 @@ impl<D: BlockDevice> Pool<D> {
         }
         inner.space.forget();
         inner.names = None;
-        let mut known: BTreeMap<u16, Arc<Volume<D>>> = BTreeMap::new();
+        let mut known = VolumeTable::default();
         let mut deleted = Vec::new();
         for volume in self.volumes_and_stores() {
-            let lun = volume.lun();
             match config.config().volumes.get(&volume.uuid()) {
                 // What is in flight is not waited for with the pool's lock in hand: it may need the keeper to end.
                 None => {
@@ -305,7 +304,7 @@ impl<D: BlockDevice> Pool<D> {
                         let layout = volume.prepare_layout(record, &inner.devices).ok();
                         volume.adopt(record.clone(), layout);
                     }
-                    known.insert(lun, volume);
+                    known.insert(volume.key(), volume);
                 }
             }
         }
@@ -321,15 +320,10 @@ impl<D: BlockDevice> Pool<D> {
                     self.restart(),
                 )
                 .await;
-                known.insert(record.lun, Arc::new(volume));
+                known.insert(record.key(), Arc::new(volume));
             }
         }
-        self.update_volumes(|volumes| {
-            *volumes = LunTable::default();
-            for (lun, volume) in known {
-                volumes.insert(lun, volume);
-            }
-        });
+        self.update_volumes(|volumes| *volumes = known);
         inner.config = Some(config);
         for volume in deleted {
             // Somebody may use it still.

@@ -332,7 +332,6 @@ impl<D: BlockDevice> Pool<D> {
         }
         let record = self.review_rollback(inner, record).await?;
         let map = Arc::new(map_of(&record)?);
-        let lun = record.lun;
         let mut opened = Arc::new(
             open_volume(self, &at_rest(&inner.devices), record, map, self.restart()).await,
         );
@@ -340,7 +339,7 @@ impl<D: BlockDevice> Pool<D> {
             let detached = self.detach_missing(store, &inner.devices, vec![opened.clone()]);
             opened = detached.await?.pop().unwrap_or(opened);
         }
-        self.update_volumes(|volumes| volumes.insert(lun, opened.clone()));
+        self.update_volumes(|volumes| volumes.insert(opened.key(), opened.clone()));
         Ok(opened)
     }
 }

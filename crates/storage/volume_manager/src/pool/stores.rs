@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::create::Purpose;
 use super::{CreateVolume, Pool, PoolError, SnapshotError};
-use pool_config::{Plex, STORE_LUNS, StoreKind, StoreRecord, VolumeRecord};
+use pool_config::{Plex, StoreKind, StoreRecord, VolumeKey, VolumeRecord};
 use volume::Volume;
 
 /// The copies that a volume has when its job is done.
@@ -25,7 +25,7 @@ pub(super) fn lasting_plexes(record: &VolumeRecord) -> impl Iterator<Item = &Ple
 impl<D: BlockDevice> Pool<D> {
     /// A store of a volume.
     pub fn store_of(&self, volume: &Volume<D>, kind: StoreKind) -> Option<Arc<Volume<D>>> {
-        let store = self.volume_at(kind.number(volume.lun()))?;
+        let store = self.volume_by_key(VolumeKey::store(volume.lun(), kind))?;
         store
             .record()
             .store
@@ -44,7 +44,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// The volume that a store belongs to.
     pub fn owner_of(&self, store: &Volume<D>) -> Option<Arc<Volume<D>>> {
-        let owner = self.volume_at(store.lun() % STORE_LUNS)?;
+        let owner = self.volume_at(store.lun())?;
         store
             .record()
             .store
@@ -100,7 +100,7 @@ impl<D: BlockDevice> Pool<D> {
             for on in [&own, &allowed].into_iter().filter(|on| !on.is_empty()) {
                 let request = CreateVolume {
                     name: kind.name(&record.name),
-                    lun: Some(kind.number(owner.lun())),
+                    lun: Some(owner.lun()),
                     size_bytes,
                     mirrors: attached.len(),
                     on: on.clone(),
@@ -109,6 +109,7 @@ impl<D: BlockDevice> Pool<D> {
                 };
                 let store = StoreRecord {
                     owner: owner.uuid(),
+                    kind,
                     chunk_bytes,
                     went_back: false,
                     summed: record
@@ -117,7 +118,7 @@ impl<D: BlockDevice> Pool<D> {
                 };
                 match self
                     .with_room(async || {
-                        self.create(request.clone(), Purpose::Store(kind, store.clone()))
+                        self.create(request.clone(), Purpose::Store(store.clone()))
                             .await
                     })
                     .await
@@ -136,7 +137,7 @@ impl<D: BlockDevice> Pool<D> {
             volume: record.name.clone(),
             what: match kind {
                 StoreKind::Snapshots => "the snapshots",
-                StoreKind::Clone => "the map",
+                StoreKind::Clone | StoreKind::Zeroing => "the map",
                 StoreKind::Checksums => "the checksums",
             },
             reason: refusal,

@@ -1,6 +1,9 @@
 //! What there is by LUN (volumes, logical units): a snapshot that readers share and a change that copies little of it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use pool_config::{StoreKind, VolumeKey};
 
 /// LUNs that share a chunk.
 const CHUNK: usize = 128;
@@ -33,22 +36,6 @@ impl<T> LunTable<T> {
             .iter()
             .flatten()
             .flat_map(|chunk| chunk.iter().flatten())
-    }
-
-    /// The value with the lowest LUN from `lun` on.
-    pub(crate) fn first_from(&self, lun: u16) -> Option<&Arc<T>> {
-        let chunks = self
-            .chunks
-            .iter()
-            .enumerate()
-            .skip(usize::from(lun) / CHUNK);
-        let mut values = chunks.flat_map(|(number, chunk)| {
-            let before = usize::from(lun).saturating_sub(number * CHUNK);
-            chunk
-                .iter()
-                .flat_map(move |chunk| chunk[before..].iter().flatten())
-        });
-        values.next()
     }
 
     /// The value of a LUN.
@@ -97,6 +84,57 @@ impl<T> LunTable<T> {
     }
 }
 
+/// The volumes of a pool and their stores: one [`LunTable`] for the volumes, and one for each kind of store.
+pub(super) struct VolumeTable<T>(BTreeMap<Option<StoreKind>, LunTable<T>>);
+
+impl<T> Default for VolumeTable<T> {
+    fn default() -> Self {
+        VolumeTable(BTreeMap::new())
+    }
+}
+
+impl<T> Clone for VolumeTable<T> {
+    fn clone(&self) -> Self {
+        VolumeTable(self.0.clone())
+    }
+}
+
+impl<T> VolumeTable<T> {
+    /// All volumes by LUN, and then the stores of each kind.
+    pub(super) fn values(&self) -> impl Iterator<Item = &Arc<T>> {
+        self.0.values().flat_map(LunTable::values)
+    }
+
+    pub(super) fn get(&self, key: VolumeKey) -> Option<&Arc<T>> {
+        self.0.get(&key.kind)?.get(key.lun)
+    }
+
+    pub(super) fn insert(&mut self, key: VolumeKey, value: Arc<T>) {
+        self.0.entry(key.kind).or_default().insert(key.lun, value);
+    }
+
+    pub(super) fn remove(&mut self, key: VolumeKey) {
+        self.0.entry(key.kind).or_default().remove(key.lun);
+    }
+
+    /// Whether any volume has a store of this kind.
+    pub(super) fn has_kind(&self, kind: StoreKind) -> bool {
+        self.0
+            .get(&Some(kind))
+            .is_some_and(|stores| stores.values().next().is_some())
+    }
+
+    /// The keys that have a value which `earlier` has not.
+    pub(super) fn new_since(&self, earlier: &Self) -> Vec<VolumeKey> {
+        let (mut keys, empty) = (Vec::new(), LunTable::default());
+        for (&kind, table) in &self.0 {
+            let luns = table.new_since(earlier.0.get(&kind).unwrap_or(&empty));
+            keys.extend(luns.map(|lun| VolumeKey { kind, lun }));
+        }
+        keys
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -104,6 +142,25 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_volume_and_each_kind_of_store_have_a_place_for_every_lun() {
+        let mut keys: Vec<_> = [0, 16_383]
+            .into_iter()
+            .flat_map(VolumeKey::all_of)
+            .collect();
+        let mut table = VolumeTable::default();
+        keys.iter()
+            .for_each(|key| table.insert(*key, Arc::new(*key)));
+        keys.sort();
+        assert!(table.values().map(|value| &**value).eq(&keys));
+        assert_eq!(table.new_since(&VolumeTable::default()), keys);
+        let before = table.clone();
+        let removed = [0, 16_383].map(|lun| VolumeKey::store(lun, StoreKind::Zeroing));
+        removed.into_iter().for_each(|key| table.remove(key));
+        assert_eq!(before.new_since(&table), removed);
+        assert!(table.has_kind(StoreKind::Clone) && !table.has_kind(StoreKind::Zeroing));
+    }
 
     proptest! {
         #[test]

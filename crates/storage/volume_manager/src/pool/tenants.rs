@@ -63,7 +63,7 @@ fn too_much(needed: u64, used: u64, quota: u64) -> String {
 /// The volume whose snapshots this record stores, if it is such a store.
 fn snapshots_owner(record: &VolumeRecord) -> Option<Uuid> {
     let store = record.store.as_ref()?;
-    (StoreKind::of(record.lun) == Some(StoreKind::Snapshots)).then_some(store.owner)
+    (store.kind == StoreKind::Snapshots).then_some(store.owner)
 }
 
 /// The document that makes older versions refuse a pool with tenants.

@@ -227,7 +227,7 @@ impl<D: BlockDevice> Pool<D> {
         self.update_volumes(|table| {
             for (volume, _) in closed.iter().filter(|(volume, _)| self.is_current(volume)) {
                 table.insert(
-                    volume.lun(),
+                    volume.key(),
                     with_fault(volume, format!("device {name} went back to an older state")),
                 );
                 self.keeper.forget_troubles(volume.uuid());

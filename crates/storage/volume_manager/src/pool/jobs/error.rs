@@ -303,7 +303,7 @@ fn how_to_delete(volume: &str) -> String {
         Some((owner, StoreKind::Snapshots)) => {
             format!("delete all snapshots of volume {owner} (`ringfence snapshot list {owner}`)")
         }
-        Some((owner, StoreKind::Clone)) => how_to_delete(owner),
+        Some((owner, StoreKind::Clone | StoreKind::Zeroing)) => how_to_delete(owner),
         Some((owner, StoreKind::Checksums)) => {
             format!(
                 "drop the checksums of volume {owner} (`ringfence volume set {owner} --verify-every never`)"

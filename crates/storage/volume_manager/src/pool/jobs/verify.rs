@@ -253,7 +253,7 @@ impl<D: BlockDevice> Pool<D> {
         volume: &Volume<D>,
         bytes: Range<u64>,
     ) -> Result<Vec<Range<u64>>, PoolError> {
-        let has_slots = StoreKind::of(volume.lun()) == Some(StoreKind::Snapshots);
+        let has_slots = volume.key().kind == Some(StoreKind::Snapshots);
         let Some(owner) = self.owner_of(volume).filter(|_| has_slots) else {
             return Ok(Vec::from([bytes]));
         };

@@ -13,7 +13,7 @@ use super::Snapshot;
 use crate::pool::Pool;
 use crate::pool::volumes::LUNS;
 use block::BlockDevice;
-use pool_config::{DeviceRecord, StoreKind};
+use pool_config::{DeviceRecord, VolumeKey};
 use volume::Volume;
 
 /// The clock marks all LUNs once in this time.
@@ -22,7 +22,7 @@ pub(super) const ROUND: Duration = Duration::from_secs(300);
 /// The volumes that do not rest.
 #[derive(Default)]
 pub(super) struct Awake {
-    luns: BTreeSet<u16>,
+    keys: BTreeSet<VolumeKey>,
     /// As they were at the last look.
     devices: Option<DevicesSeen>,
     /// When that was.
@@ -87,32 +87,30 @@ impl<D: BlockDevice> Pool<D> {
         let awake = &mut state.awake;
         let since = std::mem::replace(&mut awake.looked_at, now);
         if awake.devices.as_ref() == Some(&devices) {
-            marked.extend(by_the_clock(since..now));
-            let stores = by_the_clock(since..now)
-                .flat_map(|lun| StoreKind::ALL.map(|kind| kind.number(lun)));
-            marked.extend(stores.filter(|lun| volumes.get(*lun).is_some()));
+            let due = by_the_clock(since..now).flat_map(VolumeKey::all_of);
+            marked.extend(due.filter(|key| key.kind.is_none() || volumes.get(*key).is_some()));
         } else {
-            marked.extend(volumes.values().map(|volume| volume.lun()));
+            marked.extend(volumes.values().map(|volume| volume.key()));
             awake.devices = Some(devices);
         }
         self.keeper.reports.change_marks.tell_watchers(&marked);
-        for volume in marked.into_iter().filter_map(|lun| volumes.get(lun)) {
+        for volume in marked.into_iter().filter_map(|key| volumes.get(key)) {
             state.volumes.entry(volume.uuid()).or_default().change_marks += 1;
-            awake.luns.insert(volume.lun());
+            awake.keys.insert(volume.key());
         }
-        awake.luns.retain(|lun| volumes.get(*lun).is_some());
+        awake.keys.retain(|key| volumes.get(*key).is_some());
     }
 
     /// The volumes that did not rest at the keeper's last look: all that had a job then, or copies that differed, are among them.
     pub fn awake_volumes(&self) -> Vec<Arc<Volume<D>>> {
         let state = self.keeper.state.lock();
-        let luns = state.awake.luns.iter();
-        luns.filter_map(|lun| self.volume_at(*lun)).collect()
+        let keys = state.awake.keys.iter();
+        keys.filter_map(|key| self.volume_by_key(*key)).collect()
     }
 
     /// Nothing is to be done in this volume as it is.
-    pub(super) fn let_rest(&self, lun: u16) {
-        self.keeper.state.lock().awake.luns.remove(&lun);
+    pub(super) fn let_rest(&self, key: VolumeKey) {
+        self.keeper.state.lock().awake.keys.remove(&key);
     }
 }
 

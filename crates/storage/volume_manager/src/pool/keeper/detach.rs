@@ -52,7 +52,7 @@ impl<D: BlockDevice> Pool<D> {
             return;
         }
         let change_marks = &self.keeper.reports.change_marks;
-        change_marks.add(volume.map(|volume| volume.lun()));
+        change_marks.add(volume.map(|volume| volume.key()));
         if let (Reported::Awaited(error), Some(volume)) = (&report.what, volume) {
             let reason = format!(
                 "it does not answer, and the other copy failed ({error}): writes wait for its device or the path to it"

@@ -13,18 +13,18 @@ use crate::pool::machines::Machines;
 use crate::pool::placement::keys_goal;
 use crate::pool::{Inner, Pool, PoolError};
 use block::BlockDevice;
-use pool_config::{Access, DeviceRecord, VolumeRecord};
+use pool_config::{Access, DeviceRecord, VolumeKey, VolumeRecord};
 use private_region::MIN_REGION_BYTES;
 use volume::Volume;
 
 /// Bytes of a device that one copy of a volume's keys takes.
 pub const KEYS_COPY_BYTES: u64 = MIN_REGION_BYTES.next_multiple_of(PRIVATE_UNIT_BYTES);
 
-/// LUNs of the volumes that may need an operator. Their records decide.
+/// The volumes that may need an operator. Their records decide.
 #[derive(Default)]
 pub(super) struct Notices {
-    literal_grants: BTreeSet<u16>,
-    few_keys: BTreeSet<u16>,
+    literal_grants: BTreeSet<VolumeKey>,
+    few_keys: BTreeSet<VolumeKey>,
 }
 
 /// A grant that looks like a pattern but matches only an initiator of exactly that name.
@@ -82,11 +82,11 @@ fn without_keys<'a>(record: &'a VolumeRecord, open: &'a [Uuid]) -> impl Iterator
     devices.filter(|device| record.keys.iter().all(|keys| keys.extent.device != *device))
 }
 
-fn mark(luns: &mut BTreeSet<u16>, lun: u16, is: bool) {
+fn mark(list: &mut BTreeSet<VolumeKey>, key: VolumeKey, is: bool) {
     if is {
-        luns.insert(lun);
+        list.insert(key);
     } else {
-        luns.remove(&lun);
+        list.remove(&key);
     }
 }
 
@@ -103,20 +103,22 @@ impl<D: BlockDevice> Pool<D> {
         for volume in volumes {
             let record = volume.record();
             let is_literal = record.literal_patterns().next().is_some();
-            mark(&mut notices.literal_grants, record.lun, is_literal);
+            mark(&mut notices.literal_grants, record.key(), is_literal);
             mark(
                 &mut notices.few_keys,
-                record.lun,
+                record.key(),
                 lacks_keys(&record, &open, &snapshot.machines),
             );
         }
     }
 
-    fn noticed(&self, list: fn(&mut Notices) -> &mut BTreeSet<u16>) -> Vec<Arc<Volume<D>>> {
+    fn noticed(&self, list: fn(&mut Notices) -> &mut BTreeSet<VolumeKey>) -> Vec<Arc<Volume<D>>> {
         let mut state = self.keeper.state.lock();
-        let luns = list(&mut state.notices);
-        luns.retain(|lun| self.volume_at(*lun).is_some());
-        luns.iter().filter_map(|lun| self.volume_at(*lun)).collect()
+        let keys = list(&mut state.notices);
+        keys.retain(|key| self.volume_by_key(*key).is_some());
+        keys.iter()
+            .filter_map(|key| self.volume_by_key(*key))
+            .collect()
     }
 
     /// The grants that look like patterns but are literal, by LUN. A new one is listed after the keeper's next look.
@@ -156,7 +158,7 @@ impl<D: BlockDevice> Pool<D> {
                 return None;
             }
             let mut state = self.keeper.state.lock();
-            state.notices.few_keys.insert(volume.lun());
+            state.notices.few_keys.insert(volume.key());
         }
         let volumes = self.noticed(|notices| &mut notices.few_keys);
         let served = volumes.iter().filter(|volume| volume.fault().is_none());

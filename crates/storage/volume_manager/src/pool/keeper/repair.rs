@@ -50,7 +50,6 @@ pub(super) struct Repairs {
 /// A verdict that is being carried out.
 #[derive(Clone, Copy)]
 struct Order {
-    lun: u16,
     plex: Uuid,
     /// The job that it is about, if the volume had one.
     job: Option<Uuid>,
@@ -192,7 +191,6 @@ impl<D: BlockDevice> Pool<D> {
                     _ if is_held || failure.is_some_and(|f| f.holds(now, survey.free_bytes)) => {}
                     verdict => {
                         repairs.orders.entry(record.uuid).or_insert(Order {
-                            lun: record.lun,
                             plex: subject.plex,
                             job: record.job.as_ref().map(|job| job.uuid),
                             verdict,
@@ -273,10 +271,7 @@ impl<D: BlockDevice> Pool<D> {
                 .map_or(0, |failure| failure.attempts)
         };
         let mut done = Ok(());
-        if let Some(volume) = self
-            .volume_at(order.lun)
-            .filter(|volume| volume.uuid() == uuid)
-        {
+        if let Some(volume) = self.volume_with(uuid) {
             let record = volume.record();
             let job = record
                 .job

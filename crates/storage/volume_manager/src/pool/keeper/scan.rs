@@ -112,7 +112,7 @@ impl<D: BlockDevice> Pool<D> {
             let snapshots_rest = self.scan_snapshots(tasks, &volume, now);
             let rests = volume.fault().is_some() || self.scan_volume(snapshot, tasks, &volume, now);
             if rests && snapshots_rest {
-                self.let_rest(volume.lun());
+                self.let_rest(volume.key());
             }
         }
     }

@@ -82,9 +82,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Whether any volume has a store of snapshots. It does not visit the volumes.
     pub fn has_snapshots(&self) -> bool {
-        let volumes = self.volumes.load();
-        let first = volumes.first_from(StoreKind::Snapshots.number(0));
-        first.is_some_and(|it| StoreKind::of(it.lun()) == Some(StoreKind::Snapshots))
+        self.volumes.load().has_kind(StoreKind::Snapshots)
     }
 
     /// Creates the store for a volume's first snapshot.

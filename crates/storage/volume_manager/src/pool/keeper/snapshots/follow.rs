@@ -109,7 +109,7 @@ impl<D: BlockDevice> Pool<D> {
         match step {
             Step::Delete => {
                 let _turn = self.keeper.snapshots_change(owner.uuid()).lock_arc().await;
-                match StoreKind::of(store.lun()) {
+                match record.store_kind() {
                     Some(StoreKind::Snapshots) => self.delete_unused_store(owner).await,
                     _ => self.delete(store.uuid(), &record.name).await,
                 }
