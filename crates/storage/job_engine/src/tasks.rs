@@ -1,98 +1,56 @@
 //! Several futures of one thread, each with a key, polled only when they were woken.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::future::{Future, poll_fn};
-use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll};
 
-use parking_lot::Mutex;
+use futures_util::future::{FutureExt, LocalBoxFuture};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 
-/// Notes that its task is to be polled and wakes whoever polls the set.
-struct Flag {
-    woken: AtomicBool,
-    set: Arc<Mutex<Option<Waker>>>,
-}
-
-impl Wake for Flag {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        self.woken.store(true, Ordering::SeqCst);
-        let waker = self.set.lock().clone();
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-    }
-}
-
-struct Running<'a> {
-    flag: Arc<Flag>,
-    future: Pin<Box<dyn Future<Output = ()> + 'a>>,
-}
-
-/// The set. Dropping it drops what runs in it.
+/// A set of tasks with at most one for each key. Dropping the set drops its tasks.
+///
+/// Tasks are polled in the order in which they were started or woken, so a simulation stays deterministic.
 pub struct Tasks<'a, K> {
-    running: BTreeMap<K, Running<'a>>,
-    waker: Arc<Mutex<Option<Waker>>>,
+    keys: BTreeSet<K>,
+    /// Each task returns its key.
+    running: FuturesUnordered<LocalBoxFuture<'a, K>>,
 }
 
 impl<K> Default for Tasks<'_, K> {
     fn default() -> Self {
         Tasks {
-            running: BTreeMap::new(),
-            waker: Arc::new(Mutex::new(None)),
+            keys: BTreeSet::new(),
+            running: FuturesUnordered::new(),
         }
     }
 }
 
-impl<'a, K: Ord + Copy> Tasks<'a, K> {
-    /// Whether a task of this key runs.
+impl<'a, K: Ord + Copy + 'a> Tasks<'a, K> {
+    /// Whether a task with this key is running.
     pub fn has(&self, key: &K) -> bool {
-        self.running.contains_key(key)
+        self.keys.contains(key)
     }
 
-    /// How many tasks run whose key `is` says yes to.
-    pub fn count(&self, is: impl Fn(&K) -> bool) -> usize {
-        self.running.keys().filter(|key| is(key)).count()
+    /// The number of running tasks whose key matches.
+    pub fn count(&self, matches: impl Fn(&K) -> bool) -> usize {
+        self.keys.iter().filter(|key| matches(key)).count()
     }
 
-    /// Starts a task unless one of this key runs.
+    /// Starts a task, unless one with this key is running.
     pub fn start(&mut self, key: K, future: impl Future<Output = ()> + 'a) {
-        self.running.entry(key).or_insert_with(|| Running {
-            flag: Arc::new(Flag {
-                woken: AtomicBool::new(true),
-                set: self.waker.clone(),
-            }),
-            future: Box::pin(future),
-        });
+        if self.keys.insert(key) {
+            self.running.push(Box::pin(future.map(move |()| key)));
+        }
     }
 
-    /// Polls what was woken; ready when a task has ended.
+    /// Polls the tasks that were woken. Ready if a task has ended.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        *self.waker.lock() = Some(context.waker().clone());
-        let mut ended = false;
-        self.running.retain(|_, task| {
-            if !task.flag.woken.swap(false, Ordering::SeqCst) {
-                return true;
-            }
-            let waker = Waker::from(task.flag.clone());
-            let done = task
-                .future
-                .as_mut()
-                .poll(&mut Context::from_waker(&waker))
-                .is_ready();
-            ended |= done;
-            !done
-        });
-        if ended {
-            Poll::Ready(())
-        } else {
-            Poll::Pending
+        let mut ended = Poll::Pending;
+        while let Poll::Ready(Some(key)) = self.running.poll_next_unpin(context) {
+            self.keys.remove(&key);
+            ended = Poll::Ready(());
         }
+        ended
     }
 
     /// Runs the tasks until `until` is ready.

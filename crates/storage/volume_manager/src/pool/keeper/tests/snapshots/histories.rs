@@ -499,8 +499,13 @@ fn run(disks: Disks, seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
 
 #[test]
 fn every_snapshot_shows_one_instant_and_keeps_it_through_crashes() {
-    let counts = Rc::default();
-    random::seeds(0..100, 4).for_each(|seed| run(Disks::Sparse, seed, 300, &counts));
+    let counts: Rc<RefCell<Counts>> = Rc::default();
+    let seeds = random::seeds(0..100, 4);
+    // Every fourth history has a small snapshot store, and only some of those lose a snapshot. More of them run until one has.
+    let more = (seeds.end..100).filter(|seed| seed % 4 == 3);
+    for seed in seeds.chain(more.take_while(|_| counts.borrow().snapshots_lost == 0)) {
+        run(Disks::Sparse, seed, 300, &counts);
+    }
     let counts = counts.borrow();
     assert!(
         counts.snapshots_lost > 0
