@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use rustix::process::Signal;
 
+use super::control::Control;
 use super::load::{self, Subject};
 use super::pinned::{Client, Place, SPAN_MIB, ringfence};
 use super::plan::Plan;
 use super::session::{Pattern, identity};
 use super::table::{Bar, Row, grouped};
-use super::volumes::many::make_volumes;
 use super::{KIB_4, KIB_256};
 use e2e::targets::Target as _;
 use e2e::wire;
@@ -49,7 +49,7 @@ pub fn measure(folder: &Path, binary: &Path, volumes: u32, plan: &Plan) -> Resul
     let [in_runs, in_pages] = ["runs", "pages"].map(|name| start(name, SPAN_MIB * FAR));
     let long = [in_runs?, in_pages?];
     let (crowded_daemon, crowded) = start("crowded", SPAN_MIB)?;
-    make_volumes(&crowded_daemon, 0, volumes)?;
+    Control::connect(&crowded_daemon)?.create_volumes(0..volumes)?;
 
     let _client = Client::pin()?;
     let near = |pattern| Pattern {

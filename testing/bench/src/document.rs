@@ -29,6 +29,9 @@ const COLUMNS: [Column; 6] = [
     ("spread", RIGHT),
 ];
 
+/// The heading of the ratios in a table of times.
+const TIMES_AS_LONG: &str = "times as long";
+
 /// The results of one part.
 #[derive(Debug)]
 pub struct Measured<'a> {
@@ -83,7 +86,7 @@ fn on_hardware(mut page: String, hardware: &str) -> Result<String> {
 }
 
 impl Measured<'_> {
-    /// A table of the comparisons, a table of the other figures, and the command.
+    /// A table of compared rates, one of compared times, one of the other figures, and the command.
     fn block(&self) -> String {
         let rows: Vec<_> = self
             .rows
@@ -91,10 +94,16 @@ impl Measured<'_> {
             .filter(|row| !row.measure.starts_with(DETAIL))
             .collect();
         let mut text = String::new();
-        for (is_compared, columns) in [(true, &COLUMNS[..]), (false, &COLUMNS[..2])] {
+        let mut of_times = COLUMNS;
+        of_times[4].0 = TIMES_AS_LONG;
+        for (is_time, columns) in [
+            (Some(false), &COLUMNS[..]),
+            (Some(true), &of_times[..]),
+            (None, &COLUMNS[..2]),
+        ] {
             let chosen = rows
                 .iter()
-                .filter(|row| row.comparison().is_some() == is_compared);
+                .filter(|row| row.comparison().map(|_| row.is_time()) == is_time);
             let cells: Vec<_> = chosen.map(|row| row.cells()).collect();
             if !cells.is_empty() {
                 text += &(markdown::table(columns, cells) + "\n");
@@ -214,6 +223,7 @@ mod tests {
             ),
             Row::beside("… only printed", &[1.0], "tgt", &[1.0]),
             Row::alone("start, s", &[2.0]),
+            Row::beside("fence, ms", &[4.0], "idle", &[2.0]),
         ];
         let versions = [("SPDK", "1.2".to_owned()), ("tgt", "3.4".to_owned())];
         let measured = Measured {
@@ -251,8 +261,14 @@ mod tests {
     fn every_published_ratio_is_the_quotient_of_its_values_and_within_its_spread() {
         let number = |text: &str| text.replace(',', "").parse::<f64>().unwrap();
         let page = read(root(), PAGE).unwrap();
-        let rows = markdown::rows::<6>(&page).filter(|cells| cells[4].ends_with('x'));
-        for [measure, ours, _, theirs, ratio, spread] in rows {
+        let mut is_of_times = false;
+        for [measure, ours, _, theirs, ratio, spread] in markdown::rows::<6>(&page) {
+            if measure == COLUMNS[0].0 {
+                is_of_times = ratio == TIMES_AS_LONG;
+            }
+            if !ratio.ends_with('x') {
+                continue;
+            }
             let ratio = ratio.trim_end_matches('x');
             let decimals = ratio.split_once('.').unwrap().1.len();
             let quotient = number(&ours) / number(&theirs);
@@ -265,7 +281,10 @@ mod tests {
             }
             let unit = measure.rsplit(", ").next().unwrap();
             let is_rate = ["IOPS", "MiB/s"].contains(&unit) || unit.contains("per ");
-            assert!(is_rate, "higher must be better: {measure}");
+            match is_of_times {
+                true => assert_eq!(unit, "ms", "lower must be better: {measure}"),
+                false => assert!(is_rate, "higher must be better: {measure}"),
+            }
         }
     }
 
@@ -281,6 +300,8 @@ mod tests {
             format!(
                 "\n| measure | ringfence | compared with | its result | ratio | spread |\n\
                  | --- | ---: | --- | ---: | ---: | ---: |\n| {} {cells}\n\
+                 | measure | ringfence | compared with | its result | times as long | spread |\n\
+                 | --- | ---: | --- | ---: | ---: | ---: |\n| fence, ms | 4.0 | idle | 2.0 | 2.00x | one round |\n\n\
                  | measure | ringfence |\n| --- | ---: |\n| start, s | 2.0 |\n\n\
                  `cargo xtask bench --part cached --seconds 2`, 3 rounds, SPDK 1.2.\n\n",
                 HEADLINES[0].row

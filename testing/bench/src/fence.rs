@@ -1,17 +1,16 @@
 //! How fast a guest is fenced on very many volumes: `ringfence fence` beside loops on tgt and SPDK. fence_scsi sends PREEMPT AND
 //! ABORT, which neither implements. The loops send PREEMPT, which is less work, and neither peer makes it durable.
 
-use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use initiator::{Config, ReservationType, Session};
 use scsi::Lun;
-use serde_json::{Value, json};
+use serde_json::json;
 
+use super::control::Control;
 use super::plan::Plan;
 use super::reservations::{SPDK, TGT};
 use super::spdk::{Disk, LUNS_OF_A_TARGET, Spdk};
@@ -49,7 +48,8 @@ pub fn once(arguments: &Once) -> Result<()> {
     Ok(())
 }
 
-fn login(portal: SocketAddr, target: &str, name: &str, qualifier: u8) -> Result<Session> {
+/// Sessions of one initiator are separate if their `qualifier` differs.
+pub fn login(portal: SocketAddr, target: &str, name: &str, qualifier: u8) -> Result<Session> {
     let kind = iscsi::initiator::Session::Normal {
         target_name: target.to_owned(),
     };
@@ -117,28 +117,22 @@ fn rates(
     let spdk = spdk.map(|programs| Spdk::iscsi(&folder.join("spdk"), programs, &disks));
     let spdk = spdk.transpose()?;
 
-    let mut ours = [Pair::new(daemon.portals()[0], daemon.name(), our_luns)?];
-    let mut on_tgt = [Pair::new(tgt.portals()[0], tgt.name(), tgt_luns)?];
+    let mut ours = [Pair::new(daemon.portals()[0], daemon.name(), our_luns, 1)?];
+    let mut on_tgt = [Pair::new(tgt.portals()[0], tgt.name(), tgt_luns, 1)?];
     let mut on_spdk = Vec::new();
     if let Some(spdk) = &spdk {
         for (target, disks) in disks.chunks(LUNS_OF_A_TARGET).enumerate() {
             let luns = (0..disks.len() as u64).map(lun).collect::<Result<_>>()?;
-            on_spdk
-                .push(spdk.running(|| Pair::new(spdk.portal, &spdk.subject(target).name, luns))?);
+            on_spdk.push(
+                spdk.running(|| Pair::new(spdk.portal, &spdk.subject(target).name, luns, 1))?,
+            );
         }
     }
     let program = std::env::current_exe()?;
     plan.in_turn(3 + usize::from(spdk.is_some()), |side| {
         match (side, &spdk) {
             (0, _) => {
-                let rate = rate(&mut ours, |_| {
-                    let done = daemon.cli_json(&["fence", "d", "victim"])?;
-                    ensure!(
-                        done["proven"] == "reservation" && done["not_served"] == json!([]),
-                        "{done}"
-                    );
-                    Ok(())
-                })?;
+                let rate = rate(&mut ours, |_| fence_victim(&daemon))?;
                 daemon.cli_ok(&["unfence", "d", "victim"]).map(|_| rate)
             }
             (1, _) => rate(&mut on_tgt, |pair| {
@@ -154,7 +148,7 @@ fn rates(
     })
 }
 
-fn lun(number: u64) -> Result<Lun> {
+pub fn lun(number: u64) -> Result<Lun> {
     Lun::new(u16::try_from(number)?).context("a LUN below 16384")
 }
 
@@ -171,17 +165,17 @@ fn rate(pairs: &mut [Pair], fence: impl FnMut(&mut Pair) -> Result<()>) -> Resul
 }
 
 /// Two sessions, both registered on all volumes; the survivor holds the reservations.
-struct Pair {
+pub struct Pair {
     survivor: Session,
     victim: Session,
     luns: Vec<Lun>,
 }
 
 impl Pair {
-    fn new(portal: SocketAddr, target: &str, luns: Vec<Lun>) -> Result<Self> {
+    pub fn new(portal: SocketAddr, target: &str, luns: Vec<Lun>, qualifier: u8) -> Result<Self> {
         let mut pair = Self {
-            survivor: login(portal, target, SURVIVOR.0, 1)?,
-            victim: login(portal, target, VICTIM.0, 1)?,
+            survivor: login(portal, target, SURVIVOR.0, qualifier)?,
+            victim: login(portal, target, VICTIM.0, qualifier)?,
             luns,
         };
         for lun in pair.luns.clone() {
@@ -193,7 +187,7 @@ impl Pair {
     }
 
     /// The victim registers on all volumes.
-    fn register_victim(&mut self) -> Result<()> {
+    pub fn register_victim(&mut self) -> Result<()> {
         for lun in self.luns.clone() {
             self.victim.clear_unit_attentions(lun)?;
             self.victim.register_and_ignore(lun, VICTIM.1, false)?;
@@ -202,7 +196,7 @@ impl Pair {
     }
 
     /// The survivor preempts the victim on one volume after the other.
-    fn preempt(&mut self) -> Result<()> {
+    pub fn preempt(&mut self) -> Result<()> {
         for lun in &self.luns {
             self.survivor.preempt(*lun, SURVIVOR.1, VICTIM.1, TYPE)?;
         }
@@ -210,7 +204,7 @@ impl Pair {
     }
 
     /// The victim has no registration on any volume.
-    fn check_gone(&mut self) -> Result<()> {
+    pub fn check_gone(&mut self) -> Result<()> {
         for lun in self.luns.clone() {
             self.survivor.clear_unit_attentions(lun)?;
             let (_, keys) = self.survivor.read_keys(lun)?;
@@ -233,50 +227,40 @@ fn ringfence(folder: &Path, binary: &Path, number: u16) -> Result<(Ringfence, Ve
         add_direct_device(&daemon, device, 16 << 10)?;
     }
     let mut control = Control::connect(&daemon)?;
-    let mut luns = Vec::new();
+    let luns = control.create_volumes(0..number.into())?;
+    let luns = luns
+        .into_iter()
+        .map(|number| lun(number.into()))
+        .collect::<Result<_>>()?;
     let names: Vec<String> = (0..number).map(|number| format!("v{number}")).collect();
-    for name in &names {
-        let create = json!({"op": "volume-create", "name": name, "size_bytes": 1 << 20,
-                            "block_size_bytes": 512});
-        let volume = control.ask(&create)?;
-        luns.push(lun(volume["volume"]["lun"].as_u64().context("a LUN")?)?);
-    }
-    let create = json!({"op": "domain-create", "name": "d", "volumes": names,
-                        "quorum": {"device": "d1"}});
+    create_domain(&mut control, &names, DEVICES[0])?;
+    Ok((daemon, luns))
+}
+
+/// Creates the fence domain `d`. Its members are the two initiators of a [`Pair`], and may write its volumes.
+pub fn create_domain(control: &mut Control, volumes: &[String], quorum_device: &str) -> Result<()> {
+    let create = json!({"op": "domain-create", "name": "d", "volumes": volumes,
+                        "quorum": {"device": quorum_device}});
     control.ask(&create)?;
     for (member, initiator) in [("survivor", SURVIVOR.0), ("victim", VICTIM.0)] {
         control.ask(&json!({"op": "member-add", "domain": "d", "member": member,
                             "initiators": [initiator], "votes": 1}))?;
     }
-    for name in &names {
+    for name in volumes {
         control.ask(
             &json!({"op": "grant", "volume": name, "initiator": "domain:d",
                             "access": "rw"}),
         )?;
     }
-    Ok((daemon, luns))
+    Ok(())
 }
 
-/// The control socket, for very many requests.
-struct Control {
-    socket: UnixStream,
-    answers: BufReader<UnixStream>,
-}
-
-impl Control {
-    fn connect(daemon: &Ringfence) -> Result<Self> {
-        let socket = UnixStream::connect(daemon.state().join("control.sock"))?;
-        let answers = BufReader::new(socket.try_clone()?);
-        Ok(Self { socket, answers })
-    }
-
-    fn ask(&mut self, request: &Value) -> Result<Value> {
-        writeln!(self.socket, "{}", json!({"version": 1, "request": request}))?;
-        let mut line = String::new();
-        self.answers.read_line(&mut line)?;
-        let mut answer: Value = serde_json::from_str(&line)
-            .with_context(|| format!("the control socket says {line:?}"))?;
-        ensure!(answer.get("answer").is_some(), "{request}: {answer}");
-        Ok(answer["answer"].take())
-    }
+/// Runs `ringfence fence`, which must prove the fence on all volumes of the domain.
+pub fn fence_victim(daemon: &Ringfence) -> Result<()> {
+    let done = daemon.cli_json(&["fence", "d", "victim"])?;
+    ensure!(
+        done["proven"] == "reservation" && done["not_served"] == json!([]),
+        "{done}"
+    );
+    Ok(())
 }

@@ -4,6 +4,7 @@
 
 mod canned;
 mod conditions;
+mod control;
 mod cores;
 mod data_path;
 mod disturbance;
@@ -22,6 +23,7 @@ mod parts;
 mod pinned;
 mod plan;
 mod process_cost;
+mod release;
 mod reservations;
 mod servers;
 mod session;
@@ -90,6 +92,12 @@ struct Arguments {
     /// Compare with this ringfence program instead of SPDK or tgt, in the parts `cached`, `direct`, `tgt` and `memory`
     #[arg(long, value_name = "PATH")]
     baseline: Option<PathBuf>,
+    /// An optimized build of the last release for the part `release`, which otherwise builds it from the repository's history
+    #[arg(long, value_name = "PATH")]
+    released: Option<PathBuf>,
+    /// Divide sizes and numbers of volumes by this, to try the parts `busy`, `failover`, `large` and `release`
+    #[arg(long, value_name = "FACTOR", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    shrink: u64,
     /// The folder with SPDK's programs `iscsi_tgt`, `nvmf_tgt` and `spdk_nvme_perf`
     #[arg(long, value_name = "FOLDER", conflicts_with = "baseline")]
     spdk: Option<PathBuf>,
@@ -100,7 +108,7 @@ struct Arguments {
     #[arg(long)]
     alone: bool,
     /// Write each part to docs/benchmarks.md and README.md when it is measured. Parts that do not run keep their tables
-    #[arg(long, conflicts_with_all = ["quick", "only", "baseline", "alone"])]
+    #[arg(long, conflicts_with_all = ["quick", "only", "baseline", "alone", "shrink"])]
     write: bool,
 }
 
@@ -274,6 +282,7 @@ impl Arguments {
             tolerance_percent: (!self.quick && !self.alone)
                 .then(|| self.tolerance.unwrap_or(part.tolerance_percent())),
             limits: self.limits,
+            shrink: self.shrink,
         })
     }
 
@@ -326,6 +335,16 @@ fn measure(arguments: &Arguments, part: Part, disk: &Path, binary: &Path) -> Res
         Part::History => history::measure(disk, binary, plan),
         Part::Tenants => tenants::measure(memory, disk, binary, plan),
         Part::Many => volumes::many::measure(disk, binary, few.into(), many, &plan.at_most(3)),
+        Part::Busy => servers::busy::measure(disk, binary, &plan.at_most(3)),
+        Part::Failover => servers::failover::measure(disk, binary, &plan.at_most(3)),
+        Part::Large => volumes::large::measure(disk, binary, &plan.at_most(3)),
+        Part::Release => {
+            let released = match &arguments.released {
+                Some(program) => std::path::absolute(program)?,
+                None => e2e::released::optimized_binary(release::COMMIT)?,
+            };
+            release::measure(memory, disk, binary, &released, plan)
+        }
         Part::Web => web::measure(memory, binary, plan),
         Part::Metrics => figures::measure(memory, disk, binary, plan),
     }

@@ -41,6 +41,14 @@ pub enum Part {
     Tenants,
     /// Pools with thousands of volumes
     Many,
+    /// Fences, grants and lists while 500 clones fill or a disk fails, compared with an idle pool. Requires root
+    Busy,
+    /// The pause when a server dies, with 1,000 volumes or with many saved chunks
+    Failover,
+    /// A new volume of 1 TiB on a slow disk, and a clone of 4 TiB with little data. Requires root
+    Large,
+    /// Volumes without snapshots, compared with the last release. It builds that one, and runs only when it is named
+    Release,
     /// The web UI in Chromium, with 10,000 volumes. Runs only when it is named
     Web,
     /// The cost of collecting metrics. It builds ringfence a second time, and runs only when it is named
@@ -59,7 +67,7 @@ impl Part {
 
     /// Whether it runs when no part is named.
     pub fn is_default(self) -> bool {
-        !matches!(self, Self::Web | Self::Metrics)
+        !matches!(self, Self::Release | Self::Web | Self::Metrics)
     }
 
     pub fn is_in_readme(self) -> bool {
@@ -77,7 +85,11 @@ impl Part {
             | Self::Network
             | Self::Layer
             | Self::Tenants
-            | Self::Many => 30,
+            | Self::Many
+            | Self::Busy
+            | Self::Failover
+            | Self::Large
+            | Self::Release => 30,
             _ => 5,
         }
     }

@@ -63,6 +63,20 @@ impl Drop for Client {
     }
 }
 
+/// Binds a running daemon to so many processors, from the targets' on.
+///
+/// # Errors
+/// When it does not run.
+pub fn bind(target: &Ringfence, processors: usize) -> Result<()> {
+    let pid = target.pid().context("the target runs")?;
+    let list = format!("{TARGETS}-{}", TARGETS + processors - 1);
+    run_command(&mut command(
+        "taskset",
+        ["-a", "-p", "-c", &list, &pid.to_string()],
+    ))
+    .map(drop)
+}
+
 /// ringfence on so many processors from the targets' on, with one volume on one device.
 ///
 /// # Errors
@@ -82,12 +96,7 @@ pub fn ringfence(
         target = target.with_arguments(&["--nvme", "127.0.0.1:0"]);
     }
     target.start()?;
-    let pid = target.pid().context("the target runs")?;
-    let list = format!("{TARGETS}-{}", TARGETS + processors - 1);
-    run_command(&mut command(
-        "taskset",
-        ["-a", "-p", "-c", &list, &pid.to_string()],
-    ))?;
+    bind(&target, processors)?;
     let file = folder.join(DEVICE_FILE).display().to_string();
     let size = format!("{device_mib}M");
     let add = ["device", "add", "disk", &file, "--size", &size];

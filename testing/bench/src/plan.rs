@@ -22,11 +22,18 @@ pub struct Plan {
     pub tolerance_percent: Option<u32>,
     /// Whether the references that no target can beat are measured too.
     pub limits: bool,
+    /// What [`Plan::scaled`] divides by.
+    pub shrink: u64,
 }
 
 impl Plan {
     pub fn wants(&self, workload: &str) -> bool {
         workload.contains(&self.only)
+    }
+
+    /// A size or a number of volumes, divided for a trial run.
+    pub fn scaled(&self, full: u64) -> u64 {
+        full.div_ceil(self.shrink)
     }
 
     /// The same with fewer rounds, for measurements that take long.
@@ -158,6 +165,7 @@ mod tests {
             only: String::new(),
             tolerance_percent: None,
             limits: false,
+            shrink: 1,
         }
     }
 

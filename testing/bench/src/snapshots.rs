@@ -21,6 +21,8 @@ const CHUNK_BYTES: u64 = 64 << 10;
 /// The device is sparse. It has room for the volume whose size must not matter.
 const DEVICE_MIB: u64 = 11 << 20;
 const LIMIT: Duration = Duration::from_secs(600);
+/// The goal for sending and receiving, beside `dd`.
+const TRANSFER: Bar = Bar::RatioAtLeast(0.85);
 const READS: Pattern = Pattern {
     depth: 32,
     ..Pattern::reads(VOLUME_MIB << 20)
@@ -111,13 +113,9 @@ impl World<'_> {
             ]);
             Ok(VOLUME_MIB as f64 / seconds(|| run_within(&mut send, LIMIT))?)
         };
-        self.plan.at_most(3).compare(
-            "send to a file, MiB/s",
-            "dd",
-            Bar::RatioAtLeast(0.6),
-            ours,
-            || self.dd(),
-        )
+        self.plan
+            .at_most(3)
+            .compare("send to a file, MiB/s", "dd", TRANSFER, ours, || self.dd())
     }
 
     /// MiB/s of a copy of `sent.qcow2`.
@@ -157,7 +155,7 @@ impl World<'_> {
         };
         self.plan
             .at_most(3)
-            .compare("receive from a file, MiB/s", "dd", Bar::None, ours, || {
+            .compare("receive from a file, MiB/s", "dd", TRANSFER, ours, || {
                 self.dd()
             })
     }

@@ -1,4 +1,7 @@
-//! Rows of results. A row that compares holds rates, so that a ratio above 1 always means that ringfence is better.
+//! Rows of results. A row that compares holds rates, so that a ratio above 1 means that ringfence is better. The exception is
+//! a row whose unit is [`TIME`].
+
+use std::time::Duration;
 
 /// A goal of the project. The benchmark only prints it: a shared computer decides nothing.
 #[derive(Debug, Clone, Copy)]
@@ -7,7 +10,11 @@ pub enum Bar {
     None,
     /// The ratio is to be at least this.
     RatioAtLeast(f64),
-    /// As that, or the rate is to be within a twentieth of the limit beside it.
+    /// The ratio of two times is to be at most this.
+    RatioAtMost(f64),
+    /// The spread is to reach 1: ringfence is not slower in every round.
+    NotClearlyWorse,
+    /// As `RatioAtLeast`, or the rate is to be within a twentieth of the limit beside it.
     RatioOrLimit(f64),
     /// The value itself is to be at least this.
     AtLeast(f64),
@@ -33,6 +40,9 @@ pub struct Row {
 /// See [`Row::measure`].
 pub const DETAIL: &str = "…";
 
+/// How the measure of a row with times ends. Lower is better there.
+const TIME: &str = ", ms";
+
 /// The round with the median ratio, and the lowest and highest ratio of all rounds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Comparison {
@@ -53,7 +63,7 @@ impl Row {
         Self::beside(measure, ours, "", &[])
     }
 
-    /// Two rates, round by round.
+    /// Two rates or two times, round by round.
     pub fn beside(measure: &str, ours: &[f64], peer: &str, theirs: &[f64]) -> Self {
         Self {
             measure: measure.to_owned(),
@@ -87,6 +97,10 @@ impl Row {
         Self { limit, ..self }
     }
 
+    pub fn is_time(&self) -> bool {
+        self.measure.ends_with(TIME)
+    }
+
     /// Values are rounded first, so that a reader who divides them gets the ratio. Of two middle rounds, the worse counts.
     pub fn comparison(&self) -> Option<Comparison> {
         let rounds = self.ours.iter().zip(&self.theirs);
@@ -96,7 +110,7 @@ impl Row {
         let ratio = |(ours, theirs): &(f64, f64)| ours / theirs;
         rounds.sort_by(|one, other| ratio(one).total_cmp(&ratio(other)));
         let spread = (ratio(rounds.first()?), ratio(rounds.last()?));
-        let (ours, theirs) = rounds[(rounds.len() - 1) / 2];
+        let (ours, theirs) = rounds[(rounds.len() - usize::from(!self.is_time())) / 2];
         Some(Comparison {
             ours,
             theirs,
@@ -142,6 +156,11 @@ impl Row {
         let (text, met) = match self.bar {
             Bar::None => return String::new(),
             Bar::RatioAtLeast(bar) => (format!("≥ {bar}x"), ratio.map(|r| r >= bar)),
+            Bar::RatioAtMost(bar) => (format!("≤ {bar}x"), ratio.map(|r| r <= bar)),
+            Bar::NotClearlyWorse => (
+                "within the noise".to_owned(),
+                self.comparison().map(|it| it.spread.1 >= 1.0),
+            ),
             Bar::RatioOrLimit(bar) => {
                 let rates = value.zip(median(&self.limit));
                 let at_limit = rates.is_some_and(|(ours, limit)| ours >= 0.95 * limit);
@@ -169,6 +188,10 @@ pub fn render(rows: &[Row]) -> String {
         text.push_str(&format!("| {cells} | {} | {limit} |\n", row.bar()));
     }
     text
+}
+
+pub fn milliseconds(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3
 }
 
 /// The middle value, or the mean of the two middle ones.
@@ -242,6 +265,36 @@ mod tests {
     fn of_two_middle_rounds_the_worse_counts() {
         let row = Row::beside("reads", &[400.0, 300.0, 200.0, 100.0], "tgt", &[100.0; 4]);
         assert_eq!(row.cells()[4], "2.00x");
+    }
+
+    #[test]
+    fn of_two_times_the_longer_is_worse() {
+        let row = Row::beside(
+            "fence, ms",
+            &[400.0, 300.0, 200.0, 100.0],
+            "idle",
+            &[100.0; 4],
+        );
+        assert_eq!(row.cells()[4], "3.00x");
+        assert_eq!(
+            row.clone().with_bar(Bar::RatioAtMost(3.0)).bar(),
+            "≤ 3x met"
+        );
+        assert_eq!(
+            row.with_bar(Bar::RatioAtMost(2.5)).bar(),
+            "≤ 2.5x **missed**"
+        );
+    }
+
+    #[test]
+    fn a_row_that_is_slower_in_every_round_is_not_within_the_noise() {
+        let bar = |ours: &[f64]| {
+            Row::beside("reads", ours, "release", &[100.0; 3])
+                .with_bar(Bar::NotClearlyWorse)
+                .bar()
+        };
+        assert_eq!(bar(&[95.0, 98.0, 101.0]), "within the noise met");
+        assert_eq!(bar(&[95.0, 98.0, 99.0]), "within the noise **missed**");
     }
 
     #[test]

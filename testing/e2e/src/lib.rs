@@ -23,7 +23,7 @@ mod power_cut;
 mod proxmox;
 mod qemu;
 mod qemu_reconnect;
-mod released;
+pub mod released;
 mod servers;
 mod steps;
 mod storage;

@@ -11,8 +11,20 @@ use tools::process::{command, run, run_within};
 /// # Errors
 /// The checkout lacks the commit, or it does not compile.
 pub fn binary(commit: &str) -> Result<PathBuf> {
+    build(commit, "dev", "ringfence")
+}
+
+/// As [`binary`], optimized as in the packages of that commit.
+///
+/// # Errors
+/// As for [`binary`].
+pub fn optimized_binary(commit: &str) -> Result<PathBuf> {
+    build(commit, "dist", "ringfence-optimized")
+}
+
+fn build(commit: &str, profile: &str, name: &str) -> Result<PathBuf> {
     let cache = checkout::target_folder()?.join("released").join(commit);
-    let binary = cache.join("ringfence");
+    let binary = cache.join(name);
     if binary.exists() {
         return Ok(binary);
     }
@@ -25,10 +37,14 @@ pub fn binary(commit: &str) -> Result<PathBuf> {
     run(command("tar", ["-xf"]).arg(&archive).current_dir(&source))?;
     let mut build =
         checkout::cargo(&["build", "--locked", "-p", "ringfence", "--bin", "ringfence"]);
+    build.args(["--profile", profile]);
     build.arg("--target-dir").arg(source.join("target"));
     build.env("CARGO_PROFILE_DEV_DEBUG", "none");
     run_within(build.current_dir(&source), checkout::CARGO_LIMIT)?;
-    std::fs::rename(source.join("target/debug/ringfence"), &binary)?;
+    let built = source
+        .join("target")
+        .join(if profile == "dev" { "debug" } else { profile });
+    std::fs::rename(built.join("ringfence"), &binary)?;
     std::fs::remove_dir_all(&source)?;
     std::fs::remove_file(&archive)?;
     Ok(binary)

@@ -1,12 +1,17 @@
 //! Two servers and a witness, beside a single server with the same files. All daemons share this computer's processors and disk.
 
+pub mod busy;
 mod delay;
+pub mod failover;
+mod lease;
 mod pool;
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::thread::ScopedJoinHandle;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use e2e::targets::Target;
 use e2e::targets::loopback_portals;
 use e2e::targets::ringfence::Ringfence;
@@ -187,4 +192,26 @@ fn round_trips(folder: &Path, binary: &Path, plan: &Plan) -> Result<Row> {
         &counts,
     )
     .with_bar(Bar::AtMost(1.2)))
+}
+
+/// Calls `step` with a pause in between until `is_over` is set, and at least once. Returns its results.
+fn repeat_until<T>(
+    is_over: &AtomicBool,
+    pause: Duration,
+    mut step: impl FnMut() -> Result<T>,
+) -> Result<Vec<T>> {
+    let mut results = Vec::new();
+    loop {
+        std::thread::sleep(pause);
+        results.push(step()?);
+        if is_over.load(Relaxed) {
+            return Ok(results);
+        }
+    }
+}
+
+fn joined<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
+    thread
+        .join()
+        .map_err(|_| anyhow!("a thread has panicked"))?
 }

@@ -1,15 +1,25 @@
 //! Two servers and a witness on loopback, set up with the commands of the guide.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use e2e::Namespace;
 use e2e::targets::Target;
 use e2e::targets::ringfence::Ringfence;
+use failing_files::FailingFiles;
+use serde_json::Value;
+use tools::process::wait_paced;
 
 use super::delay::Delay;
+
+/// The size of a device with room for the configuration and the keys of thousands of volumes.
+pub(super) const POOL_MIB: u64 = 128 << 10;
+/// Only a hang takes this long.
+pub(super) const LIMIT: Duration = Duration::from_secs(600);
+const NAMES: [&str; 3] = ["a", "b", "c"];
+const DEVICE_FILE: &str = "disk.img";
 
 /// How the first server reaches the second.
 #[derive(Clone, Copy)]
@@ -23,11 +33,40 @@ pub(super) enum Link<'a> {
 /// The servers a and b, each with a device of its own name, and the witness c.
 pub(super) struct Pool {
     machines: Vec<Ringfence>,
+    /// The index of the active server.
+    active: usize,
+    /// The real files of the three devices.
+    voters: [PathBuf; 3],
     _namespace: Option<Namespace>,
 }
 
 impl Pool {
     pub(super) fn start(
+        folder: &Path,
+        binary: &Path,
+        link: Link<'_>,
+        device_mib: u64,
+    ) -> Result<Self> {
+        let pool = Self::without_second_device(folder, binary, link, device_mib)?;
+        pool.add_device(1, "b", device_mib, &["--head", "b"])?;
+        pool.wait_for_votes().map(|()| pool)
+    }
+
+    /// The device of the standby is the file `b` of `files`.
+    pub(super) fn start_on_failing_disk(
+        folder: &Path,
+        binary: &Path,
+        files: &FailingFiles,
+    ) -> Result<Self> {
+        let mut pool = Self::without_second_device(folder, binary, Link::Encrypted, POOL_MIB)?;
+        let path = files.create("b", POOL_MIB)?;
+        pool.head()
+            .cli_ok(&["device", "add", "b", &path.to_string_lossy(), "--head", "b"])?;
+        pool.voters[1] = files.backing("b");
+        pool.wait_for_votes().map(|()| pool)
+    }
+
+    fn without_second_device(
         folder: &Path,
         binary: &Path,
         link: Link<'_>,
@@ -47,7 +86,7 @@ impl Pool {
             Link::Encrypted | Link::Unencrypted => None,
         };
         let mut machines = Vec::new();
-        for (name, addresses) in [("a", a), ("b", b), ("c", c)] {
+        for (name, addresses) in NAMES.into_iter().zip([a, b, c]) {
             let mut machine = Ringfence::new(binary, &folder.join(name), vec![addresses.portal])?
                 .with_arguments(&["--head", name, "--link", &addresses.link.to_string()]);
             if let Some(namespace) = namespace.as_ref().filter(|_| name == "b") {
@@ -57,6 +96,12 @@ impl Pool {
             machines.push(machine);
         }
         let pool = Self {
+            active: 0,
+            voters: [
+                machines[0].path(DEVICE_FILE),
+                machines[1].path(DEVICE_FILE),
+                machines[2].state().join("pool-witness.disk"),
+            ],
             machines,
             _namespace: namespace,
         };
@@ -70,23 +115,75 @@ impl Pool {
             },
         )?;
         pool.join(2, &["--witness"])?;
-        pool.add_device(1, "b", device_mib, &["--head", "b"])?;
-        let all_vote = |list: &serde_json::Value| {
-            list.as_array()
-                .is_some_and(|all| all.iter().all(|it| it["votes"] == true))
-        };
-        pool.head().becomes(
-            "three votes",
-            Duration::from_secs(60),
-            &["machine", "list"],
-            all_vote,
-        )?;
         Ok(pool)
+    }
+
+    fn wait_for_votes(&self) -> Result<()> {
+        self.wait_for_all("machine", "three votes", |it| it["votes"] == true)
     }
 
     /// The server that serves.
     pub(super) fn head(&self) -> &Ringfence {
-        &self.machines[0]
+        &self.machines[self.active]
+    }
+
+    pub(super) fn head_name(&self) -> &'static str {
+        NAMES[self.active]
+    }
+
+    pub(super) fn standby(&self) -> &Ringfence {
+        &self.machines[1 - self.active]
+    }
+
+    pub(super) fn voters(&self) -> &[PathBuf; 3] {
+        &self.voters
+    }
+
+    /// Kills the active server. The other one counts as active from now on.
+    pub(super) fn kill_head(&mut self) -> Result<()> {
+        self.active = 1 - self.active;
+        self.machines[1 - self.active].kill()
+    }
+
+    pub(super) fn start_standby(&mut self) -> Result<()> {
+        self.machines[1 - self.active].start()
+    }
+
+    pub(super) fn restart_standby(&mut self) -> Result<()> {
+        self.machines[1 - self.active].kill()?;
+        self.start_standby()
+    }
+
+    /// Waits until all copies are current, and the pool would survive the loss of any of the three.
+    pub(super) fn wait_until_well(&self) -> Result<()> {
+        self.wait_for_all("volume", "current copies", |it| it["health"] == "good")?;
+        self.wait_for_all("machine", "a pool that survives a loss", |it| {
+            it["state"] == "online" && it["votes"] == true && it["survives_loss"] == true
+        })
+    }
+
+    /// Waits until every volume has a detached copy.
+    pub(super) fn wait_until_detached(&self) -> Result<()> {
+        self.wait_for_all("volume", "detached copies", |volume| {
+            let mut copies = volume["plexes"].as_array().into_iter().flatten();
+            copies.any(|it| it["state"] == "detached")
+        })
+    }
+
+    /// Waits until all items of `ringfence SUBJECT list` are as wanted.
+    fn wait_for_all(
+        &self,
+        subject: &str,
+        what: &str,
+        is_wanted: impl Fn(&Value) -> bool,
+    ) -> Result<()> {
+        let mut other = None;
+        let found = wait_paced(what, LIMIT, Duration::from_millis(200), || {
+            let list = self.head().cli_json(&[subject, "list"]).ok()?;
+            other = list.as_array()?.iter().find(|it| !is_wanted(it)).cloned();
+            other.is_none().then_some(())
+        });
+        found.with_context(|| format!("{subject} list shows {}", other.unwrap_or_default()))
     }
 
     fn add_device(
@@ -96,7 +193,7 @@ impl Pool {
         size_mib: u64,
         options: &[&str],
     ) -> Result<()> {
-        let path = self.machines[machine].path("disk.img");
+        let path = self.machines[machine].path(DEVICE_FILE);
         let path = path.to_str().context("a path in UTF-8")?;
         let add = [
             "device",

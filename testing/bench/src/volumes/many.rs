@@ -1,13 +1,11 @@
 //! A pool with very many volumes: how long it takes to take it up, and how much memory it needs.
 
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, bail};
-use serde_json::{Value, json};
+use anyhow::{Context as _, Result};
 
+use super::super::control::Control;
 use super::super::plan::Plan;
 use super::super::process_cost::resident_kib;
 use super::super::table::{Bar, Row, grouped};
@@ -25,7 +23,7 @@ const MEMORY_MIB: f64 = 256.0;
 /// When the daemon refuses a volume or does not come up.
 pub fn measure(folder: &Path, binary: &Path, few: u32, many: u32, plan: &Plan) -> Result<Vec<Row>> {
     let mut first = Pool::start(&folder.join("first"), binary)?;
-    make_volumes(&first.daemon, 0, few)?;
+    Control::connect(&first.daemon)?.create_volumes(0..few)?;
     let import_ms = plan.repeat(|_| {
         first.daemon.cli_ok(&["pool", "export"])?;
         Ok(first.import()? * 1e3)
@@ -39,7 +37,7 @@ pub fn measure(folder: &Path, binary: &Path, few: u32, many: u32, plan: &Plan) -
             .map(|()| begun.elapsed().as_secs_f64() * 1e3)
     })?;
     let with_few = first.resident_mib()?;
-    make_volumes(&first.daemon, few, many)?;
+    Control::connect(&first.daemon)?.create_volumes(few..many)?;
     let grown = first.resident_mib()?;
     first.daemon.terminate()?;
     first.daemon.start()?;
@@ -95,37 +93,4 @@ impl Pool {
             .cli_ok(&[&["pool", "import"], paths.as_slice()].concat())?;
         Ok(begun.elapsed().as_secs_f64())
     }
-}
-
-/// Makes the volumes from `from` to `to`, over one connection to the control socket: ten thousand processes would take
-/// longer than the volumes.
-///
-/// # Errors
-/// When the daemon refuses one.
-pub fn make_volumes(daemon: &Ringfence, from: u32, to: u32) -> Result<()> {
-    let mut socket = UnixStream::connect(daemon.state().join("control.sock"))?;
-    let mut answers = BufReader::new(socket.try_clone()?);
-    for number in from..to {
-        if number % 1000 == 0 {
-            eprintln!("volume {number} of {to}");
-        }
-        let request = json!({
-            "version": 1,
-            "request": {
-                "op": "volume-create",
-                "name": format!("v{number}"),
-                "size_bytes": 1 << 20,
-                "block_size_bytes": 512,
-            },
-        });
-        writeln!(socket, "{request}")?;
-        let mut line = String::new();
-        answers.read_line(&mut line)?;
-        let answer: Value = serde_json::from_str(&line)
-            .with_context(|| format!("the control socket says {line:?}"))?;
-        if answer.get("answer").is_none() {
-            bail!("volume {number}: {answer}");
-        }
-    }
-    Ok(())
 }

@@ -1,5 +1,6 @@
 //! Volumes: what the layer costs beside plain files, moves beside plain copies, and very many of them.
 
+pub mod large;
 pub mod layer;
 pub mod many;
 pub mod moves;
@@ -8,6 +9,9 @@ use anyhow::{Context as _, Result};
 use e2e::targets::ringfence::Ringfence;
 
 use super::load::Subject;
+
+/// The initiator that reads and writes where its name does not matter.
+pub const GUEST: &str = "iqn.2026-11.dev.ringfence:guest";
 
 /// Adds a new file that is used with direct I/O.
 pub fn add_direct_device(daemon: &Ringfence, name: &str, size_mib: u64) -> Result<()> {
@@ -34,10 +38,13 @@ pub fn create_volume(
     options: &[&str],
 ) -> Result<Subject> {
     let create = ["volume", "create", name, "--size", &format!("{size_mib}M")];
-    let created = daemon.cli_json(&[&create, options].concat())?;
+    daemon.cli_ok(&[&create, options].concat())?;
+    grant_to_all(daemon, name)
+}
+
+/// Lets every initiator write a volume.
+pub fn grant_to_all(daemon: &Ringfence, name: &str) -> Result<Subject> {
     daemon.cli_ok(&["grant", name, "*", "rw"])?;
-    Subject::of(
-        daemon,
-        u16::try_from(created["lun"].as_u64().context("a LUN")?)?,
-    )
+    let lun = daemon.cli_json(&["volume", "show", name])?["lun"].as_u64();
+    Subject::of(daemon, lun.context("a LUN")?.try_into()?)
 }

@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use serde_json::json;
 
+use super::super::control::Control;
 use super::super::load::{self, Subject};
 use super::super::plan::Plan;
 use super::super::session::Pattern;
@@ -18,7 +20,7 @@ const SIZE_MIB: u64 = 512;
 /// The size of each device.
 pub const DEVICE_MIB: u64 = SIZE_MIB + 256;
 const LIMIT: Duration = Duration::from_secs(600);
-const BESIDE_DD: Bar = Bar::RatioAtLeast(0.85);
+const BESIDE_DD: Bar = Bar::RatioAtLeast(0.9);
 /// Half as many commands a second of one command outstanding: twice the latency.
 const LATENCY: Bar = Bar::RatioAtLeast(0.5);
 
@@ -163,10 +165,17 @@ impl<'a> World<'a> {
         self.fill()?;
         let begun = Instant::now();
         self.daemon.cli_ok(&["device", "online", on])?;
-        wait_for("the end of the resynchronization", LIMIT, || {
-            let volume = self.daemon.cli_json(&["volume", "show", "moves"]).ok()?;
-            (volume["health"] == "good").then_some(())
-        })?;
+        // `wait_for` asks ever more rarely, which would add up to a tenth to the time.
+        let mut control = Control::connect(self.daemon)?;
+        while control.ask(&json!({"op": "volume-show", "name": "moves"}))?["volume"]["health"]
+            != "good"
+        {
+            ensure!(
+                begun.elapsed() < LIMIT,
+                "the resynchronization does not end"
+            );
+            std::thread::sleep(Duration::from_millis(10));
+        }
         let resynchronized = begun.elapsed();
         let remove = ["volume", "remove-mirror", "moves", "--on", on];
         self.daemon.cli_ok(&remove)?;
