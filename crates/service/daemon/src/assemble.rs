@@ -19,7 +19,7 @@ use volume_manager::Pool;
 
 use super::listen::{self, Listening};
 use super::machine::{Machine, PoolFiles};
-use super::operations::{Heads, Operations, Watch};
+use super::operations::{Heads, Operations, Receipts, Watch};
 use super::serving::Serving;
 use super::{runtime, target_name};
 use crate::audit::Audit;
@@ -130,13 +130,13 @@ pub fn all(
         },
         reactors: machine.data.handles().len(),
         threads: machine.threads.clone(),
-        control: machine.threads.background.clone(),
         devices: files.devices.into(),
         opener: Arc::clone(&machine.opener),
         links: Arc::clone(&machine.links),
         probes: Arc::clone(&machine.probes),
         alerts: Arc::clone(&machine.alerts),
         credentials: Arc::clone(&machine.credentials),
+        receipts: Receipts::new(control.clone(), Arc::clone(&pool)),
         pool,
         target: units.target,
         serving: units.serving,
@@ -154,7 +154,7 @@ pub fn all(
             (record, addresses, Arc::clone(&listening)),
         )?,
         watch: Watch::new(machine.state),
-        chores: Default::default(),
+        timer: Default::default(),
         turns: Default::default(),
         noted: Default::default(),
         web: Default::default(),

@@ -24,6 +24,7 @@ mod standby;
 mod standby_handler;
 mod target_name;
 mod threads;
+mod timer;
 mod wait_for_pool;
 mod witness;
 mod witness_handler;

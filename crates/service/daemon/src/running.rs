@@ -1,7 +1,6 @@
 //! A daemon that serves: it lets operators and initiators in, obeys signals, and stops in order.
 
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use api::events::Event;
@@ -26,7 +25,6 @@ use super::{Ended, pool, reload};
 pub struct Running<'a> {
     machine: &'a Machine<'a>,
     operations: Arc<Operations>,
-    chores: JoinHandle<()>,
     listeners: Listeners,
     api: Option<ApiServer>,
     mark: last_run::Mark,
@@ -43,7 +41,7 @@ impl<'a> Running<'a> {
             operations,
             listening,
         } = assembled;
-        let chores = operations.start_chores().map_err(|error| {
+        operations.start_chores().map_err(|error| {
             Failure::failed(format!(
                 "cannot start a thread for background tasks: {error}"
             ))
@@ -91,7 +89,6 @@ impl<'a> Running<'a> {
         let running = Self {
             machine,
             operations,
-            chores,
             listeners,
             api,
             mark,
@@ -190,8 +187,6 @@ impl<'a> Running<'a> {
         })?;
         operations.give_up_addresses();
         operations.stop_chores();
-        // A thread of ours that panicked has said so itself.
-        let _ = self.chores.join();
         machine.links.hold_takes();
         close(&machine.threads.background, Arc::clone(&operations.pool))?;
         operations.save_counters();

@@ -68,3 +68,104 @@ impl Threads {
         drop(self.background.spawn(keeping));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{Sender, channel};
+
+    use reactor::{FileDevice, OpenOptions};
+    use volume_manager::pool::keeper::{PoolEvent, PoolEvents};
+    use volume_manager::{CreateVolume, DeviceSource};
+
+    use super::*;
+
+    /// A pool of two files.
+    fn pool(state: &std::path::Path, threads: &Threads) -> Arc<Pool<Disk>> {
+        let sources = ["d0", "d1"].map(|name| {
+            let path = state.join(name);
+            std::fs::File::create(&path)
+                .unwrap()
+                .set_len(256 << 20)
+                .unwrap();
+            let device = FileDevice::open(&path, OpenOptions::default()).unwrap();
+            let device = Arc::new(Disk::file(device, Arc::default()));
+            let path = path.display().to_string();
+            (name, DeviceSource { path, device })
+        });
+        let server = crate::identity::server(state).unwrap();
+        let opened = threads.background.spawn(move || async move {
+            let opening = Pool::open_knowing(
+                Vec::new(),
+                server,
+                None,
+                Default::default(),
+                reactor::clock(),
+            );
+            let pool = opening.await.unwrap();
+            for (name, source) in sources {
+                pool.device_add(name, source).await.unwrap();
+            }
+            Arc::new(pool)
+        });
+        opened.wait().unwrap()
+    }
+
+    /// Blocks the thread of a reactor until the result is dropped.
+    fn block(reactor: &Handle) -> Sender<()> {
+        let ((release, released), (tell, told)) = (channel(), channel());
+        drop(reactor.spawn(move || async move {
+            tell.send(()).unwrap();
+            released.recv().unwrap_err();
+        }));
+        told.recv().unwrap();
+        release
+    }
+
+    #[test]
+    fn the_lease_is_renewed_while_the_control_and_background_threads_are_blocked() {
+        let state = tempfile::tempdir().unwrap();
+        let (threads, _runtimes) = Threads::start(&Config::default()).unwrap();
+        let pool = pool(state.path(), &threads);
+        threads.start_keeper(&pool);
+        let _blocked = [&threads.control, &threads.background].map(block);
+        let (lease, since) = (pool.lease(), reactor::now());
+        lease.limit(true);
+        threads.start_heartbeat(&pool);
+        // Only a mark that is written after `since` can make the lease last until then.
+        let later = since + Duration::from_secs(3);
+        assert!(!lease.is_in_force(later));
+        futures_lite::future::block_on(lease.in_force(|| later));
+    }
+
+    struct JobEndings(Sender<Option<String>>);
+
+    impl PoolEvents for JobEndings {
+        fn record(&self, event: PoolEvent) {
+            if matches!(event, PoolEvent::JobDone { .. }) {
+                let thread = std::thread::current().name().map(str::to_owned);
+                self.0.send(thread).unwrap();
+            }
+        }
+    }
+
+    #[test]
+    fn a_job_runs_on_the_background_thread_while_the_control_thread_is_blocked() {
+        let state = tempfile::tempdir().unwrap();
+        let (threads, _runtimes) = Threads::start(&Config::default()).unwrap();
+        let (pool, (tell, told)) = (pool(state.path(), &threads), channel());
+        pool.set_events(JobEndings(tell));
+        threads.start_keeper(&pool);
+        let _blocked = block(&threads.control);
+        let started = threads.background.spawn(move || async move {
+            let request = CreateVolume {
+                name: "v".to_owned(),
+                size_bytes: 4 << 20,
+                ..CreateVolume::default()
+            };
+            pool.volume_create(request).await.unwrap();
+            pool.volume_add_mirror("v", &[], None).await.unwrap();
+        });
+        started.wait().unwrap();
+        assert_eq!(told.recv().unwrap().as_deref(), Some("background-0"));
+    }
+}

@@ -294,6 +294,15 @@ mod tests {
         .unwrap()
     }
 
+    #[test]
+    fn a_request_concerns_only_the_receipts_of_its_tenant_and_of_the_provider() {
+        let conflicts = Conflicts::of(&grant("acme/db", "none")).unwrap();
+        let body = conflicts.topics[0].as_bytes();
+        assert!(conflicts.concern("acme/0", body) && conflicts.concern("17", body));
+        assert!(!conflicts.concern("other/0", body));
+        assert!(!conflicts.concern("acme/0", b"{}"));
+    }
+
     fn topic_of(request: &Request) -> Option<String> {
         Conflicts::of(request)?.topics.pop()
     }

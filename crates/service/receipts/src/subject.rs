@@ -1,5 +1,7 @@
 //! The requests that can be repeated after an interruption, and the requests that they conflict with.
 
+use std::collections::BTreeSet;
+
 use api::protocol::{Request, VolumeCreate};
 
 /// What a request changes, if it can be repeated.
@@ -87,6 +89,8 @@ pub struct Conflicts {
     pub lock: String,
     /// Its own topic, and then others. Unfinished requests on these are never repeated after it.
     pub topics: Vec<String>,
+    /// The tenants that own its volumes. Only their receipts and the provider's can be about the same thing.
+    pub tenants: BTreeSet<String>,
 }
 
 impl Conflicts {
@@ -121,11 +125,33 @@ impl Conflicts {
             .iter()
             .map(|kind| crate::digest(&[kind, name]))
             .collect();
+        let owned: Vec<&str> = match request {
+            Request::SnapshotCreate(new) => names(&new.volumes, &new.domain),
+            Request::SnapshotDelete(old) => names(&old.volumes, &old.domain),
+            _ => vec![name],
+        };
+        let tenants = owned.into_iter().filter_map(api::names::tenant::of);
         Some(Self {
+            tenants: tenants.map(str::to_owned).collect(),
             lock: format!("{}{}", topics[0], volume.map_or("", String::as_str)),
             topics,
         })
     }
+
+    /// Whether the document with this name and body may have a receipt that the request supersedes.
+    pub fn concern(&self, document: &str, body: &[u8]) -> bool {
+        let is_of_owner =
+            api::names::tenant::of(document).is_none_or(|it| self.tenants.contains(it));
+        is_of_owner
+            && self
+                .topics
+                .iter()
+                .any(|topic| crate::Ledger::mentions(body, topic))
+    }
+}
+
+fn names<'a>(volumes: &'a [String], domain: &'a Option<String>) -> Vec<&'a str> {
+    volumes.iter().chain(domain).map(String::as_str).collect()
 }
 
 /// Whether a request can only take access away. It is safe to carry it out twice, and it must not fail for lack of a receipt.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use event_listener::Event;
+use event_listener::{Event, EventListener};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
@@ -30,6 +30,7 @@ pub struct Lease {
     until: AtomicU64,
     heartbeats: Mutex<Heartbeats>,
     renewed: Event,
+    lost: Event,
 }
 
 #[derive(Debug, Default)]
@@ -50,6 +51,7 @@ impl Default for Lease {
             until: AtomicU64::new(FOR_EVER),
             heartbeats: Mutex::default(),
             renewed: Event::new(),
+            lost: Event::new(),
         }
     }
 }
@@ -104,6 +106,7 @@ impl Lease {
             heartbeats.has_ended = true;
         }
         self.renew(&heartbeats);
+        self.lost.notify(usize::MAX);
     }
 
     /// Ends it for good.
@@ -111,6 +114,12 @@ impl Lease {
         let mut heartbeats = self.heartbeats.lock();
         heartbeats.has_ended = true;
         self.renew(&heartbeats);
+        self.lost.notify(usize::MAX);
+    }
+
+    /// Resolves when a device is disconnected or the lease ends for good. Call it before [`Lease::has_ended`].
+    pub fn next_loss(&self) -> EventListener {
+        self.lost.listen()
     }
 
     /// Whether it has ended for good. The pool must be opened again.

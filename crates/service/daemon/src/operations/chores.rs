@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, TryLockError};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use api::events::Event;
@@ -19,16 +18,17 @@ use volume_manager::{DeviceInfo, DeviceSource};
 
 use super::{Operations, lock};
 use crate::explain::explain;
+use crate::timer::{Next, Task};
 use crate::witness;
 
 /// How often the speed of jobs is measured.
 const MEASURE: Duration = Duration::from_secs(1);
-/// How often the rest is looked after when nobody rings.
+/// How often the chores run when nothing wakes them.
 const LOOK: Duration = Duration::from_secs(5);
 /// How long a failure is left alone.
 const REST: Duration = Duration::from_secs(60);
 
-/// Wakes the one who does the chores, and ends it.
+/// Wakes a thread that waits, and ends it.
 #[derive(Debug, Default)]
 pub(crate) struct Wakeup {
     state: Mutex<BellState>,
@@ -98,60 +98,61 @@ impl Unfollowed {
 }
 
 impl Operations {
-    /// Starts the thread that does the chores; it ends after [`Wakeup::stop`].
-    pub(crate) fn start_chores(self: &Arc<Self>) -> std::io::Result<JoinHandle<()>> {
+    /// Starts the periodic work.
+    pub(crate) fn start_chores(self: &Arc<Self>) -> std::io::Result<()> {
         self.start_watching_health()?;
         self.start_schedules()?;
         self.start_verifying()?;
         self.start_history()?;
-        let operations = Arc::clone(self);
-        std::thread::Builder::new()
-            .name("chores".to_owned())
-            .spawn(move || operations.do_chores())
-    }
-
-    /// Lets the thread of the chores end.
-    pub(crate) fn stop_chores(&self) {
-        self.chores.stop();
-        self.stop_watching_health();
-        self.noted.scheduler.wakeup.stop();
-        self.noted.verifier.wakeup.stop();
-        self.noted.sampler.stop();
-    }
-
-    fn do_chores(&self) {
-        let begun = Instant::now();
-        let (mut next, mut follow, mut is_first) = (begun, begun, true);
+        let (this, begun) = (Arc::clone(self), Instant::now());
+        self.timer
+            .add(Task::JobRates, Next::After(MEASURE), move |_| {
+                this.measure(begun.elapsed());
+                Next::After(MEASURE)
+            })?;
+        let this = Arc::clone(self);
         let mut unfollowed = Unfollowed::new(self.pool.watch_volumes());
-        while let Some(rung) = self.chores.wait(MEASURE) {
-            self.measure(begun.elapsed());
-            let now = Instant::now();
-            if rung || now >= follow {
-                follow = now + LOOK;
-                self.follow_the_pool(&mut unfollowed);
-                self.save_counters();
-            }
-            if !rung && now < next {
-                continue;
-            }
-            next = now + LOOK;
-            if let Err(failure) = self.look_whose_devices() {
-                tracing::warn!(%failure, "cannot check whether this server still holds the devices");
-            }
-            if let Err(failure) = self.watch_devices() {
-                tracing::warn!(%failure, "the devices could not be checked");
-            }
-            if let Err(failure) = self.rebuild_rolled_back() {
-                tracing::warn!(%failure, "devices that went back");
-            }
-            if rung || std::mem::take(&mut is_first) {
-                self.health_may_have_changed();
-            }
-            if let Err(failure) = self.witness_and_list() {
-                report(&failure);
-                next = now + REST;
-            }
+        let (mut rest_until, mut is_first) = (begun, true);
+        self.timer
+            .add(Task::Chores, Next::After(MEASURE), move |is_woken| {
+                let now = Instant::now();
+                this.follow_the_pool(&mut unfollowed);
+                this.save_counters();
+                if is_woken || now >= rest_until {
+                    let has_changed = std::mem::take(&mut is_first) || is_woken;
+                    if let Err(failure) = this.look_after_devices(has_changed) {
+                        report(&failure);
+                        rest_until = now + REST;
+                    } else {
+                        rest_until = now;
+                    }
+                }
+                Next::After(LOOK)
+            })
+    }
+
+    /// Ends the periodic work, and waits for the chores, which may be adding or removing a device.
+    pub(crate) fn stop_chores(&self) {
+        self.timer.stop();
+        self.stop_watching_health();
+        self.noted.verifier.wakeup.stop();
+        self.timer.wait_for(Task::Chores);
+    }
+
+    fn look_after_devices(&self, has_changed: bool) -> Result<(), Failure> {
+        if let Err(failure) = self.look_whose_devices() {
+            tracing::warn!(%failure, "cannot check whether this server still holds the devices");
         }
+        if let Err(failure) = self.watch_devices() {
+            tracing::warn!(%failure, "the devices could not be checked");
+        }
+        if let Err(failure) = self.rebuild_rolled_back() {
+            tracing::warn!(%failure, "reverted disks could not be rebuilt");
+        }
+        if has_changed {
+            self.health_may_have_changed();
+        }
+        self.witness_and_list()
     }
 
     /// Has every logical unit be what the pool says. What somebody is changing now is left to him, and looked at the next time.
@@ -173,7 +174,7 @@ impl Operations {
     fn measure(&self, now: Duration) {
         let pool = Arc::clone(&self.pool);
         let jobs = self.run(move || async move { pool.jobs_of(&pool.awake_volumes()).await });
-        // The control reactor is gone only at the end of the daemon.
+        // The reactor is gone only at the end of the daemon.
         let jobs = jobs.unwrap_or_default();
         let mut rates = lock(&self.noted.rates);
         rates.retain(|id| jobs.iter().any(|job| job.id == id));

@@ -72,9 +72,10 @@ pub(super) struct View {
 impl Operations {
     /// The view for these volumes.
     pub(super) fn view(&self, volumes: &[Arc<PoolVolume<Disk>>]) -> Result<View, Failure> {
-        let (pool, volumes) = (Arc::clone(&self.pool), volumes.to_vec());
+        let pool = &self.pool;
         // Nothing here may ask about all volumes: this is done for each that is made or changed.
-        let (states, unreadable, jobs, plexes, keys) = self.run(move || async move {
+        // It does no I/O, and runs on the caller's thread: a list of thousands of volumes holds up no reactor.
+        let (states, unreadable, jobs, plexes, keys) = futures_lite::future::block_on(async {
             let states = pool.device_states().await;
             let away = states.iter().filter(|state| state.unusable.is_some());
             // Why is told of the device.
@@ -82,7 +83,7 @@ impl Operations {
                 .map(|state| (state.uuid, format!("device {} is out of use", state.name)))
                 .collect();
             let mut keys = BTreeMap::new();
-            for volume in &volumes {
+            for volume in volumes {
                 let record = volume.record();
                 let Ok(region) = volume.private_region() else {
                     continue;
@@ -100,18 +101,18 @@ impl Operations {
                 let quorum = Quorum::new(current, of);
                 keys.insert(record.name.clone(), KeyCopies { quorum, behind });
             }
-            let plexes = pool.plexes_of(&volumes).await;
+            let plexes = pool.plexes_of(volumes).await;
             let names = volumes.iter().map(|volume| volume.record().name.clone());
             let plexes: BTreeMap<String, Vec<PlexInfo>> = names.zip(plexes).collect();
             let unreadable = pool.unreadable_devices().await;
             (
                 states,
                 unreadable,
-                pool.jobs_of(&volumes).await,
+                pool.jobs_of(volumes).await,
                 plexes,
                 keys,
             )
-        })?;
+        });
         let names = states.iter().map(|state| (state.uuid, state.name.clone()));
         let devices = DeviceNames(names.collect());
         // Of a volume's two jobs, the first counts.

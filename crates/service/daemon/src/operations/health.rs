@@ -16,11 +16,11 @@ use monitoring::health::{
 use rustix::time::{ClockId, clock_gettime};
 use volume_manager::DeviceInfo;
 
-use super::chores::Wakeup;
 use super::device_state::describe_briefly;
 use super::grant::names::MistakenGrants;
 use super::unwell_volumes::UnwellVolumes;
 use super::{Operations, lock};
+use crate::timer::{Next, Task};
 
 /// How often health is judged for the alerts.
 const PERIOD: Duration = Duration::from_secs(5);
@@ -49,8 +49,6 @@ pub(crate) struct Watch {
     last_event: Option<Timestamp>,
     clock: Mutex<Clock>,
     inspections: Inspections<Result<Inspection, Failure>>,
-    /// Wakes the thread that informs the alerts.
-    wakeup: Wakeup,
 }
 
 impl Watch {
@@ -63,7 +61,6 @@ impl Watch {
             last_event: event_log::last_time(state),
             clock: Mutex::default(),
             inspections: Inspections::default(),
-            wakeup: Wakeup::default(),
         }
     }
 }
@@ -83,11 +80,11 @@ impl Operations {
         self.watch.without_http.get_or_init(|| failure.to_string());
     }
 
-    /// Starts the threads that inspect the pool and inform the alerts. They are apart from the chores, which wait for devices.
+    /// Starts the thread that inspects the pool on request, and the task that informs the alerts.
     pub(super) fn start_watching_health(self: &Arc<Self>) -> std::io::Result<()> {
-        let thread = |name: &str| std::thread::Builder::new().name(name.to_owned());
+        let thread = std::thread::Builder::new().name("inspections".to_owned());
         let this = Arc::clone(self);
-        thread("inspections").spawn(move || {
+        thread.spawn(move || {
             let mut unwell = UnwellVolumes::new(this.pool.watch_volumes());
             let mut mistaken = MistakenGrants::new(this.pool.watch_volumes());
             this.watch
@@ -95,24 +92,21 @@ impl Operations {
                 .serve(|| this.inspect(&mut unwell, &mut mistaken));
         })?;
         let this = Arc::clone(self);
-        thread("health").spawn(move || {
-            while this.watch.wakeup.wait(PERIOD).is_some() {
-                if let Err(failure) = this.watch_health() {
-                    tracing::warn!(%failure, "health");
-                }
+        self.timer.add(Task::Health, Next::After(PERIOD), move |_| {
+            if let Err(failure) = this.watch_health() {
+                tracing::warn!(%failure, "health");
             }
-        })?;
-        Ok(())
+            Next::After(PERIOD)
+        })
     }
 
     /// Has health judged for the alerts now.
     pub(super) fn health_may_have_changed(&self) {
-        self.watch.wakeup.wake();
+        self.timer.wake(Task::Health);
     }
 
-    /// Lets those threads end.
+    /// Ends the thread that inspects the pool.
     pub(super) fn stop_watching_health(&self) {
-        self.watch.wakeup.stop();
         self.watch.inspections.stop();
     }
 
@@ -235,7 +229,8 @@ impl Operations {
             crash: self.watch.crash.get().copied(),
             without_http: self.watch.without_http.get().cloned(),
             event_ahead: self.watch.last_event.filter(|event| *event > now),
-            clock_set: lock(&self.watch.clock).note(now, since_boot()),
+            // Both clocks are read at the same moment. The fields above may have waited for the pool.
+            clock_set: lock(&self.watch.clock).note(Timestamp::now(), since_boot()),
         };
         Ok(facts)
     }

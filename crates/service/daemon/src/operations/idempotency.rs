@@ -7,46 +7,108 @@ use api::events::Operator;
 use api::failure::{Code, Failure};
 use api::protocol::{Answer, Call, Reply, Request};
 use async_lock::MutexGuardArc;
+use disks::disk::Disk;
+use disks::on_reactor::on_reactor;
 use jiff::Timestamp;
+use reactor::Handle;
 use receipts::{Before, Conflicts, Found, Identity, KIND, Ledger, Subject};
 use uuid::Uuid;
-use volume_manager::{Feature, config::DocumentRecord};
+use volume_manager::{Feature, Pool, config::DocumentRecord};
 
 use super::Operations;
 use crate::explain::explain;
+use crate::locks::Locks;
 
-const KEYS: usize = 0;
-const TOPICS: usize = 1;
-const DOCUMENTS: usize = 2;
+/// The receipts in the pool's documents. A revoke may have one, so they are read and written on the control reactor.
+pub(crate) struct Receipts {
+    control: Handle,
+    pool: Arc<Pool<Disk>>,
+    // The locks are taken in this order.
+    keys: Locks<String>,
+    topics: Locks<String>,
+    documents: Locks<String>,
+}
+
+impl Receipts {
+    pub(crate) fn new(control: Handle, pool: Arc<Pool<Disk>>) -> Self {
+        Self {
+            control,
+            pool,
+            keys: Locks::default(),
+            topics: Locks::default(),
+            documents: Locks::default(),
+        }
+    }
+
+    /// Waits for other requests on the same topic. Then it makes sure that no unfinished one, other than `own`, is ever repeated.
+    fn take_topic(
+        &self,
+        conflicts: Conflicts,
+        own: Option<&Identity>,
+    ) -> Result<MutexGuardArc<()>, Failure> {
+        let (turn, topics) = (
+            self.topics.take(conflicts.lock.clone()),
+            conflicts.topics.clone(),
+        );
+        for document in self.find(move |it| conflicts.concern(&it.name, &it.body))? {
+            self.change_ledger(&document.name, |ledger| {
+                topics.iter().for_each(|topic| ledger.supersede(topic, own));
+                Ok(())
+            })?;
+        }
+        Ok(turn)
+    }
+
+    /// This also finds out what became of a commit that failed, so that the caller decides by the state that counts.
+    fn find(
+        &self,
+        wanted: impl Fn(&DocumentRecord) -> bool + Send + 'static,
+    ) -> Result<Vec<DocumentRecord>, Failure> {
+        let pool = Arc::clone(&self.pool);
+        let finding = move || async move { pool.find_documents(KIND, wanted).await };
+        on_reactor(&self.control, finding)?.map_err(|error| explain(&error))
+    }
+
+    fn ledger(&self, name: &str) -> Result<Ledger, Failure> {
+        let name = name.to_owned();
+        match self.find(move |document| document.name == name)?.first() {
+            Some(document) => Ledger::decode(&document.body),
+            None => Ok(Ledger::default()),
+        }
+    }
+
+    fn change_ledger(
+        &self,
+        name: &str,
+        change: impl FnOnce(&mut Ledger) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let _one = self.documents.take(name.to_owned());
+        let mut ledger = self.ledger(name)?;
+        change(&mut ledger)?;
+        let (pool, name, body) = (Arc::clone(&self.pool), name.to_owned(), ledger.encode());
+        let keeping = move || async move { pool.keep_document(KIND, &name, body).await };
+        on_reactor(&self.control, keeping)?.map_err(|error| {
+            explain(&error).about("the idempotency key cannot be stored in the pool")
+        })
+    }
+}
 
 api::handles! { Operations (self, operator, sink):
     Keyed(keyed) => self.once(keyed, Call { operator, sink }),
 }
 
 impl Operations {
-    /// Waits for other requests on the same topic. Then it makes sure that no unfinished one, other than `own`, is ever repeated.
+    /// See [`Receipts::take_topic`]. `None` for a request that has no topic.
     pub(super) fn take_topic(
         &self,
         request: &Request,
         own: Option<&Identity>,
     ) -> Result<Option<MutexGuardArc<()>>, Failure> {
-        let Some(Conflicts { lock, topics }) = Conflicts::of(request) else {
+        let Some(conflicts) = Conflicts::of(request) else {
             return Ok(None);
         };
         drop(self.shared()?);
-        let turn = self.turns.receipts[TOPICS].take(lock);
-        for document in self.receipts()? {
-            if topics
-                .iter()
-                .any(|topic| Ledger::mentions(&document.body, topic))
-            {
-                self.change_ledger(&document.name, |ledger| {
-                    topics.iter().for_each(|topic| ledger.supersede(topic, own));
-                    Ok(())
-                })?;
-            }
-        }
-        Ok(Some(turn))
+        self.receipts.take_topic(conflicts, own).map(Some)
     }
 
     fn once(
@@ -65,12 +127,15 @@ impl Operations {
             Failure::refused("the first request with this idempotency key is still running")
                 .with_code(Code::TryAgain)
         };
-        let _one = self.turns.receipts[KEYS]
+        let _one = self
+            .receipts
+            .keys
             .of(identity.key().to_owned())
             .try_lock_arc()
             .ok_or_else(running)?;
         let look_up = || {
-            self.ledger(&identity.document())?
+            self.receipts
+                .ledger(&identity.document())?
                 .look_up(&identity, Timestamp::now())
         };
         match look_up()? {
@@ -112,7 +177,7 @@ impl Operations {
                     ledger.begin(&identity, &request, before, Timestamp::now())
                 };
                 if let Err(failure) =
-                    begun.and_then(|()| self.change_ledger(&identity.document(), begin))
+                    begun.and_then(|()| self.receipts.change_ledger(&identity.document(), begin))
                 {
                     if !receipts::only_revokes(&request) {
                         return Err(failure);
@@ -129,7 +194,7 @@ impl Operations {
                 }
             }
         };
-        let stored = self.change_ledger(&identity.document(), |ledger| {
+        let stored = self.receipts.change_ledger(&identity.document(), |ledger| {
             ledger.finish(&identity, &result, Timestamp::now());
             Ok(())
         });
@@ -138,39 +203,6 @@ impl Operations {
             tracing::warn!(%failure, "the answer to a request with an idempotency key was not stored");
         }
         result
-    }
-
-    /// This also finds out what became of a commit that failed, so that the caller decides by the state that counts.
-    fn receipts(&self) -> Result<Vec<DocumentRecord>, Failure> {
-        let pool = Arc::clone(&self.pool);
-        self.on_control(move || async move { pool.settled_documents(KIND).await })?
-            .map_err(|error| explain(&error))
-    }
-
-    fn ledger(&self, name: &str) -> Result<Ledger, Failure> {
-        let found = self
-            .receipts()?
-            .into_iter()
-            .find(|document| document.name == name);
-        found.map_or_else(
-            || Ok(Ledger::default()),
-            |document| Ledger::decode(&document.body),
-        )
-    }
-
-    fn change_ledger(
-        &self,
-        name: &str,
-        change: impl FnOnce(&mut Ledger) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
-        let _one = self.turns.receipts[DOCUMENTS].take(name.to_owned());
-        let mut ledger = self.ledger(name)?;
-        change(&mut ledger)?;
-        let (pool, name, body) = (Arc::clone(&self.pool), name.to_owned(), ledger.encode());
-        self.on_control(move || async move { pool.keep_document(KIND, &name, body).await })?
-            .map_err(|error| {
-                explain(&error).about("the idempotency key cannot be stored in the pool")
-            })
     }
 
     /// What the request is about, as it is now.

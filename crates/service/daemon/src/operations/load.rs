@@ -8,6 +8,7 @@ use api::model::Load;
 use monitoring::usage::{Sample, VolumeUsage};
 
 use super::Operations;
+use crate::timer::{Next, Task};
 
 /// The time that is looked at.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -34,25 +35,20 @@ impl Operations {
         })
     }
 
-    /// Starts the thread that keeps the history.
+    /// Samples the counters for the history from now on.
     pub(super) fn start_history(self: &Arc<Self>) -> std::io::Result<()> {
-        let this = Arc::clone(self);
-        let keep = move || {
-            while this.noted.sampler.wait(this.history.next_in()).is_some() {
-                let pool = Arc::clone(&this.pool);
-                let Ok(devices) = this.run(move || async move { pool.device_usage().await }) else {
-                    return;
-                };
-                let devices: Vec<_> = devices.iter().map(|it| (it.uuid, it.figures)).collect();
-                this.history.sample(&this.target, &devices, |uuid| {
-                    this.pool.volume_with(uuid).is_some()
-                });
-            }
-        };
-        std::thread::Builder::new()
-            .name("history".to_owned())
-            .spawn(keep)
-            .map(drop)
+        let (this, first) = (Arc::clone(self), Next::After(self.history.next_in()));
+        self.timer.add(Task::History, first, move |_| {
+            let pool = Arc::clone(&this.pool);
+            let Ok(devices) = this.run(move || async move { pool.device_usage().await }) else {
+                return Next::Never;
+            };
+            let devices: Vec<_> = devices.iter().map(|it| (it.uuid, it.figures)).collect();
+            this.history.sample(&this.target, &devices, |uuid| {
+                this.pool.volume_with(uuid).is_some()
+            });
+            Next::After(this.history.next_in())
+        })
     }
 
     fn history(

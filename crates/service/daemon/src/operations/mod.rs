@@ -64,12 +64,12 @@ use ::credentials::Credentials;
 use api::failure::{Code, Failure};
 use api::model::{Portal, Status};
 use async_lock::MutexGuardArc;
-use chores::Wakeup;
 use disks::device_list::DeviceList;
 use disks::disk::Disk;
 use disks::opener::Opener;
 pub(crate) use heads::Heads;
 pub(crate) use health::Watch;
+pub(crate) use idempotency::Receipts;
 use links::Links;
 use logical_unit::Target;
 use machines::probe::Probes;
@@ -83,6 +83,7 @@ use volume_manager::{Pool, Volume};
 use super::locks::Locks;
 use super::serving::{Held, Serving};
 use super::threads::Threads;
+use super::timer::Timer;
 use crate::audit::Audit;
 use crate::certificates::Certificates;
 use crate::domains::Domains;
@@ -106,8 +107,6 @@ pub struct Operations {
     pub(super) reactors: usize,
     /// Where the operations run.
     pub(super) threads: Threads,
-    /// The reactor of the keeper, from `threads`.
-    pub(super) control: reactor::Handle,
     /// Which devices to open at start.
     pub(super) devices: Mutex<DeviceList>,
     /// Opens them.
@@ -144,8 +143,10 @@ pub struct Operations {
     pub(super) watch: Watch,
     /// The I/O of the last 24 hours.
     pub(super) history: Arc<monitoring::history::History>,
-    /// Wakes the thread of the chores.
-    pub(super) chores: Wakeup,
+    /// Runs the periodic work.
+    pub(super) timer: Timer,
+    /// The receipts of requests with an idempotency key.
+    pub(super) receipts: Receipts,
     pub(super) turns: Turns,
     pub(super) noted: Noted,
     /// The URLs of the web UI, once the listeners are open.
@@ -165,8 +166,6 @@ pub(super) struct Turns {
     quorum: Mutex<()>,
     /// One restore at a time: the pool holds the space of one plan.
     restore: Mutex<()>,
-    /// Idempotency keys, topics and the documents of receipts, taken in this order.
-    receipts: [Locks<String>; 3],
     /// Machines are invited, admitted and removed one at a time.
     machines: Mutex<()>,
 }
@@ -188,8 +187,6 @@ pub(super) struct Noted {
     verifier: verify_schedule::Verifier,
     allocation: Arc<allocation::Allocation>,
     watched: parking_lot::Mutex<Option<overview::Watched>>,
-    /// Ends the thread that keeps the history.
-    sampler: Wakeup,
 }
 
 /// The right to change volumes; the pool neither comes nor goes meanwhile.

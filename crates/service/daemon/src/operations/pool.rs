@@ -168,7 +168,8 @@ impl Operations {
             by: operator.clone(),
         });
         self.take_name_and_addresses()?;
-        self.chores.wake();
+        self.timer.wake(crate::timer::Task::Chores);
+        self.timer.wake(crate::timer::Task::Schedules);
         Ok(pool)
     }
 

@@ -101,7 +101,7 @@ impl Operations {
         let (report, result) = channel();
         let (pool, owned, seen) = (Arc::clone(&self.pool), name.to_owned(), Arc::clone(&shared));
         // Nobody waits for the task itself: what it has to say comes through the channel.
-        drop(self.control.spawn(move || async move {
+        drop(self.threads.background.spawn(move || async move {
             let progress = |done: u64, total: u64| {
                 seen.done_bytes.store(done, Relaxed);
                 seen.total_bytes.store(total, Relaxed);

@@ -112,6 +112,16 @@ struct Held {
 /// Keeps the addresses of the pool on this machine while it may serve.
 pub struct Addresses {
     held: Arc<Mutex<Vec<Held>>>,
+    /// Renews them. It is parked while there are none.
+    thread: std::thread::Thread,
+}
+
+impl Drop for Addresses {
+    fn drop(&mut self) {
+        // The thread ends when it finds the list gone.
+        self.held = Arc::default();
+        self.thread.unpark();
+    }
 }
 
 impl Addresses {
@@ -122,7 +132,7 @@ impl Addresses {
     pub fn new(lease: Arc<Lease>) -> io::Result<Self> {
         let held = Arc::<Mutex<Vec<Held>>>::default();
         let renewed = Arc::downgrade(&held);
-        std::thread::Builder::new()
+        let thread = std::thread::Builder::new()
             .name("addresses".to_owned())
             .spawn(move || {
                 while let Some(held) = renewed.upgrade() {
@@ -130,12 +140,17 @@ impl Addresses {
                     if lease.is_in_force(reactor::now()) && !all.is_empty() {
                         renew(&mut all);
                     }
+                    let is_idle = all.is_empty();
                     drop(all);
                     drop(held);
+                    if is_idle {
+                        std::thread::park();
+                    }
                     std::thread::sleep(RENEW_EVERY);
                 }
             })?;
-        Ok(Self { held })
+        let thread = thread.thread().clone();
+        Ok(Self { held, thread })
     }
 
     /// Takes an address; it is there when this returns.
@@ -153,6 +168,7 @@ impl Addresses {
         let mut here = Here::look().map_err(|error| not_taken(address.address, &error))?;
         taken.renew(&mut here)?;
         held.push(taken);
+        self.thread.unpark();
         Ok(())
     }
 

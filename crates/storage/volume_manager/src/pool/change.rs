@@ -17,10 +17,11 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_lock::{MutexGuard, MutexGuardArc};
+use async_lock::MutexGuardArc;
 
 use super::jobs::JobError;
 use super::keeper::PendingFree;
+use super::lock::PoolGuard;
 use super::{Inner, Pool, PoolError};
 use block::BlockDevice;
 use pool_config::{Change, Extent, VolumeRecord};
@@ -147,8 +148,15 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`] while that cannot be known.
-    pub(in crate::pool) async fn settled(&self) -> Result<MutexGuard<'_, Inner<D>>, PoolError> {
+    pub(in crate::pool) async fn settled(&self) -> Result<PoolGuard<'_, D>, PoolError> {
         let mut inner = self.inner.lock().await;
+        self.settle(&mut inner).await?;
+        Ok(inner)
+    }
+
+    /// As [`Pool::settled`], ahead of the keeper and of other commands. It is for grants, settings and documents.
+    pub(in crate::pool) async fn settled_first(&self) -> Result<PoolGuard<'_, D>, PoolError> {
+        let mut inner = self.inner.lock_first().await;
         self.settle(&mut inner).await?;
         Ok(inner)
     }

@@ -10,29 +10,35 @@ use pool_device::fresh_uuid::fresh_uuid;
 impl<D: BlockDevice> Pool<D> {
     /// All documents of a kind, by name.
     pub async fn documents(&self, kind: &str) -> Vec<DocumentRecord> {
-        let inner = self.inner.lock().await;
-        let Some(store) = &inner.config else {
-            return Vec::new();
-        };
-        let all = store.config().documents.values();
-        let mut found: Vec<_> = all.filter(|record| record.kind == kind).cloned().collect();
-        found.sort_by(|a, b| a.name.cmp(&b.name));
-        found
+        self.inner.lock_first().await.documents(kind, |_| true)
     }
 
-    /// As [`Pool::documents`], when it is known what became of a change that failed.
+    /// As [`Pool::documents`], when the outcome of the last commit is known.
     ///
     /// # Errors
     /// [`PoolError`] while that cannot be known.
     pub async fn settled_documents(&self, kind: &str) -> Result<Vec<DocumentRecord>, PoolError> {
-        drop(self.settled().await?);
-        Ok(self.documents(kind).await)
+        self.find_documents(kind, |_| true).await
+    }
+
+    /// As [`Pool::settled_documents`], but it copies only those that are `wanted`. That runs under the pool's lock.
+    ///
+    /// # Errors
+    /// As for [`Pool::settled_documents`].
+    pub async fn find_documents(
+        &self,
+        kind: &str,
+        wanted: impl Fn(&DocumentRecord) -> bool,
+    ) -> Result<Vec<DocumentRecord>, PoolError> {
+        Ok(self.settled_first().await?.documents(kind, wanted))
     }
 
     /// The document of a kind and name.
     pub async fn document(&self, kind: &str, name: &str) -> Option<DocumentRecord> {
-        let documents = self.documents(kind).await;
-        documents.into_iter().find(|document| document.name == name)
+        let inner = self.inner.lock_first().await;
+        inner
+            .documents(kind, |document| document.name == name)
+            .pop()
     }
 
     /// Makes `body` the content of the document of a kind and name, which has no extents; durable at `Ok`. Nothing is written
@@ -46,8 +52,8 @@ impl<D: BlockDevice> Pool<D> {
         name: &str,
         body: Vec<u8>,
     ) -> Result<(), PoolError> {
-        let kept = self.settled_documents(kind).await?;
-        let kept = kept.into_iter().find(|document| document.name == name);
+        let kept = self.find_documents(kind, |document| document.name == name);
+        let kept = kept.await?.pop();
         if kept.as_ref().is_some_and(|kept| kept.body == body) {
             return Ok(());
         }
@@ -68,7 +74,7 @@ impl<D: BlockDevice> Pool<D> {
     /// [`PoolError::NameTaken`] when another one of its kind has the name, [`PoolError::InvalidDocument`],
     /// [`PoolError::ConfigFull`]; the document is as before then.
     pub async fn put_document(&self, record: DocumentRecord) -> Result<(), PoolError> {
-        let mut inner = self.settled().await?;
+        let mut inner = self.settled_first().await?;
         let had = inner.config()?.documents.get(&record.uuid);
         let same = had.is_some_and(|had| had.extents == record.extents);
         let _quorum = if same || (had.is_none() && record.extents.is_empty()) {
@@ -77,7 +83,7 @@ impl<D: BlockDevice> Pool<D> {
         } else {
             drop(inner);
             let quorum = self.quorum.lock().await;
-            inner = self.settled().await?;
+            inner = self.settled_first().await?;
             Some(quorum)
         };
         let config = inner.config()?;
@@ -117,7 +123,7 @@ impl<D: BlockDevice> Pool<D> {
     /// [`PoolError`]; the document is as before then.
     pub async fn remove_document(&self, uuid: Uuid) -> Result<(), PoolError> {
         let _quorum = self.quorum.lock().await;
-        let mut inner = self.settled().await?;
+        let mut inner = self.settled_first().await?;
         let Some(record) = inner.config()?.documents.get(&uuid) else {
             return Ok(());
         };
@@ -130,6 +136,22 @@ impl<D: BlockDevice> Pool<D> {
 }
 
 impl<D: BlockDevice> Inner<D> {
+    /// Copies of the documents of a kind that are `wanted`, by name.
+    fn documents(
+        &self,
+        kind: &str,
+        wanted: impl Fn(&DocumentRecord) -> bool,
+    ) -> Vec<DocumentRecord> {
+        let all = self
+            .config
+            .iter()
+            .flat_map(|store| store.config().documents.values());
+        let found = all.filter(|record| record.kind == kind && wanted(record));
+        let mut found: Vec<_> = found.cloned().collect();
+        found.sort_by(|a, b| a.name.cmp(&b.name));
+        found
+    }
+
     /// The documents that have an extent on a device, as people call them.
     pub(super) fn documents_on(&self, device: Uuid) -> Vec<String> {
         self.config

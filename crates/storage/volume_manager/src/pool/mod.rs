@@ -23,6 +23,7 @@ mod identity;
 mod import;
 pub mod jobs;
 pub mod keeper;
+mod lock;
 mod luns;
 mod machines;
 mod model;
@@ -91,9 +92,10 @@ pub struct Pool<D> {
     boot_id: Uuid,
     clock: Clock,
     life: keeper::Life,
-    inner: Mutex<Inner<D>>,
+    inner: lock::PoolLock<D>,
     volumes: ArcSwap<VolumeTable<Volume<D>>>,
     keys_by_uuid: changed_volumes::KeysByUuid,
+    name_hints: names::NameHints,
     keeper: keeper::Keeper<D>,
     /// Volumes that are growing.
     growing: parking_lot::Mutex<BTreeSet<Uuid>>,
@@ -265,12 +267,23 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError::NoSuchVolume`].
     pub fn volume(&self, name: &str) -> Result<Arc<Volume<D>>, PoolError> {
-        self.volumes
+        let has_name = |volume: &Arc<Volume<D>>| volume.record().name == name;
+        let hinted = self.name_hints.get(name);
+        if let Some(volume) = hinted
+            .and_then(|key| self.volume_by_key(key))
+            .filter(has_name)
+        {
+            return Ok(volume);
+        }
+        let found = self
+            .volumes
             .load()
             .values()
-            .find(|volume| volume.record().name == name)
-            .cloned()
-            .ok_or_else(|| PoolError::NoSuchVolume { name: name.into() })
+            .find(|it| has_name(it))
+            .cloned();
+        let volume = found.ok_or_else(|| PoolError::NoSuchVolume { name: name.into() })?;
+        self.name_hints.note(name, volume.key());
+        Ok(volume)
     }
 
     /// What `pool show` tells; `None` when there is no pool.
@@ -326,11 +339,8 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Identity of the pool, when it has a device.
     pub async fn uuid(&self) -> Option<Uuid> {
-        let inner = self.inner.lock().await;
-        inner
-            .config
-            .as_ref()
-            .map(|config| config.config().pool.uuid)
+        let inner = self.inner.lock_first().await;
+        inner.config().ok().map(|config| config.pool.uuid)
     }
 
     /// Changes the list of volumes; the caller holds the lock of `inner`.

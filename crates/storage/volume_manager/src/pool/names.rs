@@ -1,8 +1,29 @@
-//! The names that volumes have, so that a new one need not be compared with each.
+//! Indexes of the names of volumes, so that a name need not be compared with each volume.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
-use pool_config::{Change, Config};
+use pool_config::{Change, Config, VolumeKey};
+
+/// The hints are forgotten when there are this many, because those of deleted volumes stay.
+const MOST_HINTS: usize = 1 << 16;
+
+/// Where names were last found. It is used without the pool's lock, so the caller checks each hint.
+#[derive(Default)]
+pub(super) struct NameHints(parking_lot::Mutex<HashMap<String, VolumeKey>>);
+
+impl NameHints {
+    pub(super) fn get(&self, name: &str) -> Option<VolumeKey> {
+        self.0.lock().get(name).copied()
+    }
+
+    pub(super) fn note(&self, name: &str, key: VolumeKey) {
+        let mut hints = self.0.lock();
+        if hints.len() >= MOST_HINTS {
+            hints.clear();
+        }
+        hints.insert(name.to_owned(), key);
+    }
+}
 
 /// The names of a pool's volumes.
 pub(super) struct VolumeNames(HashSet<String>);

@@ -164,7 +164,7 @@ impl<D: BlockDevice> Pool<D> {
         &self,
         document: Uuid,
     ) -> Result<(Replica<D>, Arc<Device<D>>), QuorumError> {
-        let inner = self.inner.lock().await;
+        let inner = self.inner.lock_first().await;
         let config = inner.config()?;
         let record = config.documents.get(&document);
         let extent = record.and_then(|record| record.extents.first());

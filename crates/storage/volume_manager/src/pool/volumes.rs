@@ -181,7 +181,7 @@ impl<D: BlockDevice> Pool<D> {
         name: &str,
         change: impl FnOnce(&mut VolumeRecord) -> Result<(), PoolError>,
     ) -> Result<(), PoolError> {
-        let mut inner = self.settled().await?;
+        let mut inner = self.settled_first().await?;
         let volume = self.own_volume(name)?;
         let edit = self.edit(&inner, &volume, change)?;
         self.commit(&mut inner, vec![edit], Vec::new()).await

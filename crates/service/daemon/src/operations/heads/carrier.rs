@@ -12,7 +12,7 @@ mod unreached;
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::defaults::DEFAULT_PORT;
@@ -24,6 +24,7 @@ use heads::proof::Checked;
 use portals::HeadRequests;
 
 use super::{Operations, lock};
+use crate::timer::{Next, Task};
 
 /// Between two checks of the links.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -52,14 +53,26 @@ struct Outage {
 }
 
 impl Operations {
-    /// Starts the thread that checks the links. It ends with a handover, or with the daemon.
+    /// Checks the links while other servers share the pool, until the pool is handed over.
     pub(super) fn watch_carrier(self: &Arc<Self>) -> Result<(), Failure> {
-        let operations = Arc::downgrade(self);
-        let thread = std::thread::Builder::new().name("carrier".to_owned());
-        let started = thread.spawn(move || watch(&operations));
-        let failed =
-            |error| Failure::failed(format!("cannot start a thread to watch the links: {error}"));
-        started.map(drop).map_err(failed)
+        let (this, mut outage) = (Arc::clone(self), Outage::default());
+        let again = Next::After(CHECK_EVERY);
+        let started = self.timer.add(Task::Carrier, again, move |_| {
+            match this.check_carrier(&mut outage) {
+                Ok(true) => return Next::Never,
+                Ok(false) => {}
+                Err(failure) => {
+                    tracing::warn!(%failure, "cannot check the links of the pool addresses");
+                }
+            }
+            match this.heads.are_there() || !lock(&this.heads.detours).is_empty() {
+                true => again,
+                false => Next::WhenWoken,
+            }
+        });
+        started.map_err(|error| {
+            Failure::failed(format!("cannot start a thread to watch the links: {error}"))
+        })
     }
 
     /// One check. True when the pool is being handed over.
@@ -192,21 +205,4 @@ fn listen(ip: IpAddr, port: u16) -> io::Result<TcpListener> {
     let listener = TcpListener::bind((ip, port))?;
     listener.set_nonblocking(true)?;
     Ok(listener)
-}
-
-fn watch(operations: &Weak<Operations>) {
-    let mut outage = Outage::default();
-    loop {
-        std::thread::sleep(CHECK_EVERY);
-        let Some(operations) = operations.upgrade() else {
-            return;
-        };
-        match operations.check_carrier(&mut outage) {
-            Ok(true) => return,
-            Ok(false) => {}
-            Err(failure) => {
-                tracing::warn!(%failure, "cannot check the links of the pool addresses")
-            }
-        }
-    }
 }

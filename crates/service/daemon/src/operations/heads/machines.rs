@@ -12,6 +12,7 @@ use api::model::{Job, Machine};
 use daemon_process::restart;
 use disks::device_list::Entry;
 use disks::disk::{Address, address, lent};
+use event_listener::Listener;
 use heads::call::{Join, Joined};
 use links::{Peer, Roster, WITNESS_PATH};
 use machines::invitation::MOST_LINKS;
@@ -21,7 +22,9 @@ use volume_manager::{DeviceSource, Feature};
 
 use crate::explain::explain;
 use crate::operations::{Operations, lock};
+use crate::timer::{Next, Task};
 
+/// How often a server is asked for its disks while they are missing.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How long a device is left alone that could not be taken back although its machine answers. The first failure is usually that
 /// its daemon restarts to stand by. Each further failure doubles the time.
@@ -86,50 +89,61 @@ impl Operations {
         if let Some(roster) = lock(&self.heads.record).roster.clone() {
             self.links.adopt(roster)?;
         }
-        let start = |name: &str, work: fn(&Self)| {
-            let this = Arc::clone(self);
-            let started = std::thread::Builder::new()
-                .name(name.to_owned())
-                .spawn(move || work(&this));
-            started.map_err(|error| {
-                Failure::failed(format!(
-                    "cannot start a thread that watches the other servers: {error}"
-                ))
-            })
+        let started = self.watch_majority().and_then(|()| self.watch_servers());
+        started.map_err(|error| {
+            Failure::failed(format!(
+                "cannot start a thread that watches the other servers: {error}"
+            ))
+        })
+    }
+
+    /// A server that has lost the majority cannot record what fails, and another may take over. It restarts as a standby. This has
+    /// a thread of its own, which waits for nothing but the lease.
+    fn watch_majority(&self) -> std::io::Result<()> {
+        let (lease, timer) = (self.pool.lease(), self.timer.clone());
+        let watch = move || {
+            while !timer.has_stopped() {
+                let loss = lease.next_loss();
+                if lease.has_ended() {
+                    restart::start_again(
+                        "it has lost the connection to a majority of the servers and witnesses",
+                    );
+                }
+                timer.wake(Task::Servers);
+                loss.wait();
+            }
         };
-        start("majority", Self::restart_without_majority)?;
-        start("machines", Self::look_after_machines).map(drop)
+        let thread = std::thread::Builder::new().name("majority".to_owned());
+        thread.spawn(watch).map(drop)
     }
 
-    /// A head that has lost the majority cannot record what fails, and another head may take over. It stands by.
-    fn restart_without_majority(&self) {
-        while !self.chores.has_stopped() {
-            if self.pool.lease().has_ended() {
-                restart::start_again(
-                    "it has lost the connection to a majority of the servers and witnesses",
-                );
-            }
-            std::thread::sleep(LOOK_EVERY);
-        }
-    }
-
-    fn look_after_machines(&self) {
-        let (mut rests, mut is_recorded) = (BTreeMap::new(), false);
+    /// Takes back the disks of servers that return. A lost connection or a change of the roster wakes the task.
+    fn watch_servers(self: &Arc<Self>) -> std::io::Result<()> {
+        let (this, mut rests, mut is_recorded) = (Arc::clone(self), BTreeMap::new(), false);
         let mut considered = Instant::now();
-        while !self.chores.has_stopped() {
-            if !is_recorded {
-                let me = self.own_peer().and_then(|me| self.announced(me));
-                is_recorded = me.and_then(|()| self.need_machines(true)).is_ok();
-            }
-            if considered.elapsed() >= GIVE_WAY_EVERY {
-                considered = Instant::now();
-                self.give_way();
-            }
-            if let Err(failure) = self.take_devices_back(&mut rests) {
+        self.timer.add(
+            Task::Servers,
+            Next::After(Duration::ZERO),
+            move |is_woken| {
+                if !is_recorded {
+                    let me = this.own_peer().and_then(|me| this.announced(me));
+                    is_recorded = me.and_then(|()| this.need_machines(true)).is_ok();
+                }
+                if considered.elapsed() >= GIVE_WAY_EVERY {
+                    considered = Instant::now();
+                    this.give_way();
+                }
+                let is_missing = this.take_devices_back(&mut rests).unwrap_or_else(|failure| {
                 tracing::warn!(%failure, "the devices of the other servers could not be checked");
-            }
-            std::thread::sleep(LOOK_EVERY);
-        }
+                true
+            });
+                // The lease hears of a lost connection a moment before the device shows it.
+                Next::After(match is_missing || is_woken || !is_recorded {
+                    true => LOOK_EVERY,
+                    false => GIVE_WAY_EVERY,
+                })
+            },
+        )
     }
 
     /// A head with only stale copies hands the pool to a server that it cannot reach, but a third machine can. Together those two
@@ -162,11 +176,13 @@ impl Operations {
         set.map_err(|error| explain(&error))
     }
 
-    /// Takes back each missing device whose machine answers, and adds the file of each new witness.
-    fn take_devices_back(&self, rests: &mut BTreeMap<PathBuf, Rest>) -> Result<(), Failure> {
+    /// Takes back each missing device whose machine answers, and adds the file of each new witness. Returns whether
+    /// anything was missing.
+    fn take_devices_back(&self, rests: &mut BTreeMap<PathBuf, Rest>) -> Result<bool, Failure> {
         let pool = Arc::clone(&self.pool);
         let devices = self.run(move || async move { pool.devices_without_volumes().await })?;
         rests.retain(|_, rest| rest.since.elapsed() < 2 * LONGEST_REST);
+        let mut is_missing = false;
         for peer in self
             .links
             .roster()
@@ -190,6 +206,7 @@ impl Operations {
                     None,
                 ));
             }
+            is_missing |= !wanted.is_empty();
             wanted.retain(|(path, _)| {
                 rests
                     .get(path)
@@ -220,7 +237,7 @@ impl Operations {
                 }
             }
         }
-        Ok(())
+        Ok(is_missing)
     }
 
     fn add_witness_of(&self, peer: &Peer, path: &Path) -> Result<(), Failure> {
@@ -256,6 +273,7 @@ impl Operations {
             .map(|before| before.machines)
             .unwrap_or_default();
         self.links.adopt(roster.clone())?;
+        self.timer.wake(Task::Servers);
         std::thread::scope(|scope| {
             // One that was removed learns of it too. The others get it with the next check of their links.
             for peer in before.iter().filter(|peer| peer.name != self.heads.name) {

@@ -229,6 +229,10 @@ impl Operations {
 
     /// Writes for the others what they have to know; with the chores too, since devices come and go.
     pub(super) fn tell_heads(&self) -> Result<(), Failure> {
+        if self.heads.are_there() {
+            // The first standby may have just joined.
+            self.timer.wake(crate::timer::Task::Carrier);
+        }
         let devices = self.device_states()?;
         let unreserved = self.pool.unreserved();
         let connections = self.connections_to_pool();

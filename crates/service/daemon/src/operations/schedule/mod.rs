@@ -18,7 +18,6 @@ use volume_manager::VolumeRecord;
 use volume_manager::config::MAX_DOCUMENT_BYTES;
 
 use self::rules::{STAMP_BYTES, Schedules, Stored, Subject};
-use super::chores::Wakeup;
 use super::{Operations, lock};
 
 const MAX_SCHEDULES: usize = 256;
@@ -34,7 +33,6 @@ pub(super) struct Scheduler {
     editing: Mutex<()>,
     /// The schedules whose last attempt failed.
     failures: Mutex<BTreeMap<String, run::Failed>>,
-    pub(super) wakeup: Wakeup,
 }
 
 api::handles! { Operations (self, operator, sink):
@@ -130,6 +128,7 @@ impl Operations {
         }
         let pool = Arc::clone(&self.pool);
         self.run(move || async move { store::save(&pool, &schedules).await })??;
+        self.timer.wake(crate::timer::Task::Schedules);
         Ok(result)
     }
 
@@ -214,7 +213,6 @@ impl Operations {
             },
         ));
         lock(&self.noted.scheduler.failures).remove(name);
-        self.noted.scheduler.wakeup.wake();
     }
 
     fn schedule_remove(&self, name: String, operator: &Operator) -> Result<(), Failure> {

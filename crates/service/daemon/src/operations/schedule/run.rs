@@ -1,4 +1,4 @@
-//! The thread that takes the snapshots of schedules.
+//! The task that takes the snapshots of schedules.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,9 +10,12 @@ use jiff::Timestamp;
 
 use super::rules::{Stored, expired, free_name};
 use crate::operations::{Operations, lock};
+use crate::timer::{Next, Task};
 
-/// How often the schedules are checked.
+/// How often a schedule is checked that is due and cannot run yet.
 const LOOK: Duration = Duration::from_millis(500);
+/// The longest wait for the next schedule. The clock may be set meanwhile.
+const LONGEST_WAIT: Duration = Duration::from_secs(5);
 /// The longest time between two attempts. An attempt may hold the guests' writes, so it is not repeated at once.
 const RETRY: Duration = Duration::from_secs(60);
 
@@ -23,21 +26,31 @@ pub(super) struct Failed {
 }
 
 impl Operations {
-    /// The thread is apart from the chores, because a snapshot waits for other changes of its volumes.
+    /// This task is apart from the chores, because a snapshot waits for other changes of its volumes.
     pub(in crate::operations) fn start_schedules(self: &Arc<Self>) -> std::io::Result<()> {
         let this = Arc::clone(self);
-        let run = move || {
-            while this.noted.scheduler.wakeup.wait(LOOK).is_some() {
+        self.timer
+            .add(Task::Schedules, Next::After(LOOK), move |_| {
                 // Health warns if they cannot be read.
-                for (name, stored) in &this.stored_schedules().unwrap_or_default() {
+                let schedules = this.stored_schedules().unwrap_or_default();
+                for (name, stored) in &schedules {
                     this.run_if_due(name, stored);
                 }
-            }
-        };
-        std::thread::Builder::new()
-            .name("schedules".to_owned())
-            .spawn(run)
-            .map(drop)
+                let (now, failures) = (Timestamp::now(), lock(&this.noted.scheduler.failures));
+                let waits = schedules
+                    .iter()
+                    .map(|(name, stored)| match failures.get(name) {
+                        Some(failed) => failed.retry.saturating_duration_since(Instant::now()),
+                        None => Duration::try_from(stored.next(now).duration_since(now))
+                            .unwrap_or_default(),
+                    });
+                Next::After(
+                    waits
+                        .min()
+                        .unwrap_or(LONGEST_WAIT)
+                        .clamp(LOOK, LONGEST_WAIT),
+                )
+            })
     }
 
     fn run_if_due(&self, name: &str, stored: &Stored) {
@@ -47,7 +60,7 @@ impl Operations {
             .get(name)
             .map(|failed| failed.retry);
         let is_due = retry.map_or(now >= stored.next(now), |retry| Instant::now() >= retry);
-        if !is_due || scheduler.wakeup.has_stopped() {
+        if !is_due || self.timer.has_stopped() {
             return;
         }
         // It may have been changed or removed while the schedules before it ran.
@@ -68,7 +81,7 @@ impl Operations {
             return;
         }
         let result = volumes.and_then(|volumes| self.take_and_expire(name, stored, &volumes, now));
-        if scheduler.wakeup.has_stopped() {
+        if self.timer.has_stopped() {
             return;
         }
         let mut failures = lock(&scheduler.failures);
@@ -188,9 +201,7 @@ impl Operations {
                     .push(volume.clone());
             }
         }
-        let mut old = old
-            .into_iter()
-            .take_while(|_| !self.noted.scheduler.wakeup.has_stopped());
+        let mut old = old.into_iter().take_while(|_| !self.timer.has_stopped());
         old.try_for_each(|(snapshot, volumes)| {
             self.snapshot_delete(volumes, snapshot, false, operator)
         })

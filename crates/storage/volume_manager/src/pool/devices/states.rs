@@ -4,7 +4,7 @@ use uuid::Uuid;
 
 use crate::pool::{Inner, Pool};
 use block::BlockDevice;
-use pool_config::{Config, ConfigStore, DeviceRole};
+use pool_config::{Config, DeviceRole};
 use pool_device::device::{Device, DeviceHealth, DeviceTrouble};
 
 /// How a device stands.
@@ -40,21 +40,18 @@ pub(super) fn trouble<D: BlockDevice>(
 impl<D: BlockDevice> Pool<D> {
     /// The names of the devices that are in use, but fail their reads.
     pub async fn unreadable_devices(&self) -> Vec<String> {
-        let inner = self.inner.lock().await;
-        let unreadable = inner.devices.values().filter(|it| it.is_unreadable());
+        let published = self.inner.published();
+        let unreadable = published.devices.values().filter(|it| it.is_unreadable());
         unreadable.map(|it| it.name().to_owned()).collect()
     }
 
     /// How all devices stand, by name.
     pub async fn device_states(&self) -> Vec<DeviceState> {
-        let inner = self.inner.lock().await;
-        let config = inner.config.as_ref().map(ConfigStore::config);
-        let records = config
-            .into_iter()
-            .flat_map(|config| config.devices.values());
+        let published = self.inner.published();
+        let records = published.records.values();
         let mut states: Vec<DeviceState> = records
             .map(|record| {
-                let (name, device) = (&record.name, inner.devices.get(&record.uuid));
+                let (name, device) = (&record.name, published.devices.get(&record.uuid));
                 let device = device.filter(|device| !device.is_disconnected());
                 let failed = match device.map(|device| device.health()) {
                     Some(DeviceHealth::Failed { reason }) => Some(reason),

@@ -32,6 +32,7 @@ impl<D: BlockDevice> Pool<D> {
     /// Attaches the detached plexes of a volume that are ready: their intents are erased, their logs written with what is
     /// stale now, and only then the configuration says `attached`. The copier does the rest.
     pub(super) async fn attach_ready(&self, volume: &Arc<Volume<D>>) {
+        let announced = self.keeper.commits.announce(self.clock.now());
         let plexes = self.change_plexes(volume).await;
         let snapshot = self.snapshot().await;
         if !snapshot.has_pool() {
@@ -47,9 +48,10 @@ impl<D: BlockDevice> Pool<D> {
         if coming.is_empty() {
             return;
         }
-        let attach = |record: &mut VolumeRecord| {
+        let attached = coming.clone();
+        let attach = move |record: &mut VolumeRecord| {
             for plex in &mut record.plexes {
-                if coming.contains(&plex.uuid) {
+                if attached.contains(&plex.uuid) {
                     plex.state = PlexState::Attached;
                 }
             }
@@ -65,15 +67,13 @@ impl<D: BlockDevice> Pool<D> {
             .prepare_attach(&next, &snapshot.devices, &stale)
             .await
             .map_err(|error| error.to_string());
+        drop(announced);
         if done.is_ok() {
             // Nothing that began before is left: whatever was said of them until now is old.
             self.note_reports(self.clock.now());
             self.forget_trouble(volume.uuid(), &coming);
             done = plexes
-                .commit(|record| {
-                    attach(record);
-                    Ok(())
-                })
+                .commit_shared(attach)
                 .await
                 .map_err(|error| error.to_string());
             if done.is_err() {

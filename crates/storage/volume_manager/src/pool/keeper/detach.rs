@@ -3,6 +3,9 @@
 //! The order: the regions that may be in flight become stale in the plexes that go, durably, in the logs of those that
 //! stay; the configuration says `detached`; a layout without them is published; then the writes that waited are
 //! answered. A crash after the first step leaves an attached plex with stale regions, which is resynchronized.
+//!
+//! Each volume has its own task. The tasks write their logs side by side, so they share the devices' flushes. Then they
+//! [share one commit](super::shared_commit).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +18,8 @@ use super::state::Trouble;
 use super::{Decision, PoolEvent, Snapshot, View, decide, position, region_count, stale_in};
 use crate::pool::change::PlexesChange;
 use crate::pool::jobs::JobError;
-use crate::pool::{Inner, Pool, PoolError};
+use crate::pool::lock::PoolGuard;
+use crate::pool::{Pool, PoolError};
 use block::BlockDevice;
 use pool_config::{Change, Plex, PlexState, VolumeRecord};
 use pool_device::lease::{MAJORITY_AGAIN, MAJORITY_PATIENCE};
@@ -41,8 +45,8 @@ impl<D: BlockDevice> Pool<D> {
 
     fn note(&self, report: Report, now: Duration) {
         // What is said of a plex that takes no part is old: it must not count against it when it comes back.
-        let volumes = self.volumes_and_stores();
-        let volume = volumes.iter().find(|v| v.uuid() == report.volume);
+        let volume = self.volume_with(report.volume);
+        let volume = volume.as_ref();
         let is_attached = volume.is_some_and(|volume| {
             let record = volume.record();
             let plex = record.plexes.iter().find(|p| p.uuid == report.plex);
@@ -150,6 +154,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Takes the troubled plexes of a volume out, or says that there is no other copy.
     pub(in crate::pool) async fn detach_troubled(&self, volume: &Arc<Volume<D>>) {
+        let mut announced = Some(self.keeper.commits.announce(self.clock.now()));
         let plexes = self.change_plexes(volume).await;
         let snapshot = self.snapshot().await;
         if !snapshot.has_pool() {
@@ -190,6 +195,7 @@ impl<D: BlockDevice> Pool<D> {
                         continue;
                     }
                 }
+                drop(announced.take());
                 self.commit_detach(&plexes, &going, &all, &snapshot).await;
             }
             for (plex, decision) in decisions {
@@ -278,30 +284,27 @@ impl<D: BlockDevice> Pool<D> {
         let before = volume.record();
         let mut patient_until = None;
         loop {
-            let changed = volume
-                .commit(|record| {
-                    for plex in &mut record.plexes {
-                        if going.contains(&plex.uuid) {
-                            plex.state = PlexState::Detached {
-                                reason: reason_of(&plex.uuid),
-                            };
-                        }
+            let reasons: BTreeMap<Uuid, String> =
+                going.iter().map(|plex| (*plex, reason_of(plex))).collect();
+            let detach = move |record: &mut VolumeRecord| {
+                for plex in &mut record.plexes {
+                    if let Some(reason) = reasons.get(&plex.uuid).cloned() {
+                        plex.state = PlexState::Detached { reason };
                     }
-                    Ok(())
-                })
-                .await;
-            let error = match changed {
-                Ok(()) => break,
-                // Exported or deleted meanwhile, or opened anew.
-                Err(
-                    PoolError::NoDevice
-                    | PoolError::NoSuchVolume { .. }
-                    | PoolError::Job(JobError::Changed { .. }),
-                ) => {
-                    return;
                 }
-                Err(error) => error,
             };
+            let Err(error) = volume.commit_shared(detach).await else {
+                break;
+            };
+            // The volume was exported, deleted or reopened meanwhile.
+            if matches!(
+                *error,
+                PoolError::NoDevice
+                    | PoolError::NoSuchVolume { .. }
+                    | PoolError::Job(JobError::Changed { .. })
+            ) {
+                return;
+            }
             if patient_until.is_none_or(|until| self.clock.now() < until) {
                 if patient_until.is_some() {
                     self.clock.sleep(MAJORITY_AGAIN).await;
@@ -416,11 +419,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Fails the handle of a device. Returns with the pool's lock.
-    pub(in crate::pool) async fn out_of_use(
-        &self,
-        device: Uuid,
-        reason: &str,
-    ) -> async_lock::MutexGuard<'_, Inner<D>> {
+    pub(in crate::pool) async fn out_of_use(&self, device: Uuid, reason: &str) -> PoolGuard<'_, D> {
         // Before the lock: a commit that waits for this very device has it, and waits no longer.
         if let Some(opened) = self.handle_of(device) {
             opened.fail(reason.to_owned());

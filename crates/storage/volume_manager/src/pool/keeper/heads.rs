@@ -19,11 +19,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use async_lock::MutexGuard;
 use uuid::Uuid;
 
 use super::life::{Life, mark_of, served};
-use crate::pool::{Inner, Pool, PoolError, devices};
+use crate::pool::lock::PoolGuard;
+use crate::pool::{Pool, PoolError, devices};
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Taken};
 use pool_device::device::Device;
@@ -241,7 +241,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Takes all devices that are online, or none, and then locks the pool: not while a device is waited for, so that fences go
     /// on.
-    async fn take_all(&self, key: u64) -> Result<MutexGuard<'_, Inner<D>>, PoolError> {
+    async fn take_all(&self, key: u64) -> Result<PoolGuard<'_, D>, PoolError> {
         let devices = self.settled().await?.devices.clone();
         let online = devices.values().filter(|device| device.bare().is_some());
         let taking = online.map(|device| boxed(take_one(device, key, &self.life.unreserved)));
@@ -325,12 +325,11 @@ impl<D: BlockDevice> Pool<D> {
             }
             *notice = (notice.0 + 1, text);
         }
-        let inner = self.inner.lock().await;
-        let Some(pool) = inner.config.as_ref().map(|store| store.config().pool.uuid) else {
+        let published = self.inner.published();
+        let Some(pool) = published.pool else {
             return Ok(());
         };
-        let devices: Vec<_> = inner.devices.values().cloned().collect();
-        drop(inner);
+        let devices: Vec<_> = published.devices.values().cloned().collect();
         self.life.write_all(pool, &devices, true).await;
         Ok(())
     }

@@ -23,6 +23,10 @@ use volume::Volume;
 const PATIENCE: Duration = Duration::from_secs(10);
 /// A private region that is busy for longer is looked at another time.
 const BUSY: Duration = Duration::from_secs(5);
+/// How many volumes have their keys repaired at once. They share their commits, and leave the disks time for guests and fences.
+pub(super) const REPAIRS_AT_ONCE: usize = 32;
+/// A repair that takes longer may be hanging, and no longer counts among those.
+const REPAIR_TURN: Duration = Duration::from_secs(2);
 
 /// Whether a witness has a use for keys: they can be on two disks, of which neither may be a majority.
 fn witness_is_needed(devices: &BTreeMap<Uuid, DeviceRecord>) -> bool {
@@ -97,13 +101,28 @@ impl<D: BlockDevice> Pool<D> {
     /// Looks at the replicas of one volume's keys and does what can be done now. True when nothing is to be done, until the
     /// volume or a device changes.
     pub(super) async fn look_after_keys(&self, volume: Arc<Volume<D>>) -> bool {
-        let Ok(region) = volume.private_region() else {
-            return true;
+        if let Some(are_well) = self.check_keys(&volume, false).await {
+            return are_well;
+        }
+        // Nothing of the volume is locked while it waits for its turn.
+        let turn = self.keeper.key_repairs.acquire().await;
+        let end_turn = async {
+            self.clock.sleep(REPAIR_TURN).await;
+            drop(turn);
+            std::future::pending().await
         };
-        let keys = self.change_keys(&volume).await;
+        or(self.check_keys(&volume, true), end_turn).await == Some(true)
+    }
+
+    /// As [`Pool::look_after_keys`]. `None` if the keys need a repair, and `may_repair` is false.
+    async fn check_keys(&self, volume: &Arc<Volume<D>>, may_repair: bool) -> Option<bool> {
+        let Ok(region) = volume.private_region() else {
+            return Some(true);
+        };
+        let keys = self.change_keys(volume).await;
         let snapshot = self.snapshot().await;
         if !snapshot.has_pool() {
-            return false;
+            return Some(false);
         }
         // A change of the replicas that was cut off, or a commit whose user does not come again: nothing can be changed there
         // until it is read again, and nobody else may do so for a long time.
@@ -119,7 +138,7 @@ impl<D: BlockDevice> Pool<D> {
                 let name = &volume.record().name;
                 tracing::debug!(volume = name, %error, "the keys cannot be read again yet");
                 known.keys.failed(self.clock.now());
-                return false;
+                return Some(false);
             }
             known.finish.worked();
         }
@@ -128,7 +147,7 @@ impl<D: BlockDevice> Pool<D> {
             None
         };
         let Some(Ok(mut health)) = or(async { Some(region.health_now().await) }, busy).await else {
-            return false;
+            return Some(false);
         };
         // The next commit would find out; it may be long in coming, and the next loss before it.
         for info in &mut health {
@@ -164,7 +183,10 @@ impl<D: BlockDevice> Pool<D> {
             && unneeded(&snapshot, &record).is_empty()
             && away_from_home(&snapshot, &record).is_empty();
         if are_in_place && members.len() >= snapshot.machines.keys_wanted(record.keys_wanted) {
-            return is_settled;
+            return Some(is_settled);
+        }
+        if !may_repair {
+            return None;
         }
         let done = keys.mend(region, &record, &health, &lost).await;
         let mut known = self.keeper.volume(record.uuid);
@@ -177,13 +199,13 @@ impl<D: BlockDevice> Pool<D> {
                 }
             }
             // There is no device for more of them.
-            Ok(false) => return are_in_place && is_settled,
+            Ok(false) => return Some(are_in_place && is_settled),
             Err(error) => {
                 tracing::debug!(volume = record.name, %error, "the keys could not be repaired yet");
                 known.keys.failed(self.clock.now());
             }
         }
-        false
+        Some(false)
     }
 
     /// Remembers since when replicas are not current and tells of new ones. Returns how long each has been so.
@@ -233,7 +255,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         record: &VolumeRecord,
         health: &[ReplicaInfo],
         lost: &BTreeMap<Uuid, Duration>,
-    ) -> Result<bool, PoolError> {
+    ) -> Result<bool, Arc<PoolError>> {
         let snapshot = self.pool.snapshot().await;
         let device_of = |uuid: Uuid| {
             let keys = record.keys.iter().find(|keys| keys.uuid == uuid);
@@ -393,7 +415,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         good: usize,
         dead: &[Uuid],
         home: bool,
-    ) -> Result<Option<KeysReplica>, PoolError> {
+    ) -> Result<Option<KeysReplica>, Arc<PoolError>> {
         let inner = self.pool.settled().await?;
         let data: Vec<Uuid> = record
             .plexes
@@ -459,11 +481,8 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         };
         let reserved = placing.finish();
         drop(inner);
-        self.commit(|record| {
-            record.keys.push(replica);
-            Ok(())
-        })
-        .await?;
+        self.commit_shared(move |record| record.keys.push(replica))
+            .await?;
         reserved.committed();
         Ok(Some(replica))
     }
@@ -484,15 +503,16 @@ impl<D: BlockDevice> KeysChange<'_, D> {
     }
 
     /// Replicas do not count any more, then the record does not have them any more.
-    async fn remove(&self, gone: &[Uuid]) -> Result<(), PoolError> {
-        let region = self.private_region()?;
+    async fn remove(&self, gone: &[Uuid]) -> Result<(), Arc<PoolError>> {
+        let region = self.private_region().map_err(PoolError::from)?;
         for uuid in gone {
-            region.remove_replica(*uuid).await?;
+            region
+                .remove_replica(*uuid)
+                .await
+                .map_err(PoolError::from)?;
         }
-        self.commit(|record| {
-            record.keys.retain(|keys| !gone.contains(&keys.uuid));
-            Ok(())
-        })
-        .await
+        let gone = gone.to_vec();
+        self.commit_shared(move |record| record.keys.retain(|keys| !gone.contains(&keys.uuid)))
+            .await
     }
 }

@@ -28,7 +28,6 @@ use crate::standby;
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Clock, IO_ALIGNMENT_BYTES, aligned_buffer};
 use job_engine::Tasks;
-use pool_config::ConfigStore;
 use pool_device::device::Device;
 use pool_device::lease::Lease;
 use pool_device::mark::{MARK_BYTES, MARK_OFFSET_BYTES, Mark, Server, is_marked};
@@ -412,29 +411,21 @@ impl<D: BlockDevice> Pool<D> {
     /// to [`Pool::leave`].
     pub async fn show_life(&self) {
         let mut tasks = Tasks::default();
-        let mut known = None;
         let mut next_round = Duration::ZERO;
         self.life.shown.store(true, Ordering::SeqCst);
         loop {
-            let woken = self.keeper.wake.listen();
-            let inner = match self.inner.try_lock() {
-                None if known.is_none() => Some(self.inner.lock().await),
-                inner => inner,
-            };
-            if let Some(inner) = inner {
-                let devices: Vec<_> = inner.devices.values().cloned().collect();
-                let config = inner.config.as_ref().map(ConfigStore::config);
-                if let Some(config) = config {
-                    self.count_voters(&inner);
-                    self.recorded
-                        .retain(|device| config.devices.contains_key(device));
-                }
-                known = config.map(|config| (config.pool.uuid, devices));
+            let changed = self.inner.next_publication();
+            // The heartbeat never waits for the lock. If that is held, this is done in a later round.
+            if let Some(inner) = self.inner.try_lock()
+                && let Ok(config) = inner.config()
+            {
+                self.count_voters(&inner);
+                self.recorded
+                    .retain(|device| config.devices.contains_key(device));
             }
-            let Some((pool, devices)) = known.as_ref().filter(|(_, devices)| !devices.is_empty())
-            else {
-                known = None;
-                tasks.drive(woken).await;
+            let published = self.inner.published();
+            let Some(pool) = published.pool.filter(|_| !published.devices.is_empty()) else {
+                tasks.drive(changed).await;
                 continue;
             };
             self.recorded.set_alone(!self.life.is_head());
@@ -442,7 +433,7 @@ impl<D: BlockDevice> Pool<D> {
             if is_round {
                 next_round = self.clock.now() + RENEW_EVERY;
             }
-            for device in devices {
+            for device in published.devices.values() {
                 if !self.keeper.hangs(device.uuid()) {
                     if is_round {
                         let device = device.clone();
@@ -450,7 +441,7 @@ impl<D: BlockDevice> Pool<D> {
                             self.count(&device, false).await;
                         });
                     }
-                    let (pool, device) = (*pool, device.clone());
+                    let device = device.clone();
                     tasks.start(Work::Mark(device.uuid()), async move {
                         self.life.write(pool, &device, true).await;
                     });

@@ -4,7 +4,11 @@
 //! One future, [`Pool::keep`], looks again and again ([`scan`]) at the devices and at the volumes that are [`awake`], and runs a
 //! task for everything that is to be done.
 //! Tasks of different volumes run beside one another; what hangs holds up nothing but itself. No task holds the pool's
-//! lock over anything longer than a commit.
+//! lock over anything longer than a commit. Tasks that detach or attach plexes, or move keys, share their commits
+//! ([`shared_commit`]).
+//!
+//! The keeper must run on the same thread as the operations that change devices, plexes, snapshots or jobs. Grants, documents,
+//! reports and the heartbeat may use other threads.
 //!
 //! Invariants:
 //! - Whoever changes which plexes a volume has, or which of them take part, holds the volume's `plexes` mutex from the
@@ -32,6 +36,7 @@ mod open;
 mod pending_free;
 mod repair;
 mod scan;
+mod shared_commit;
 mod snapshots;
 mod state;
 mod troubled_devices;
@@ -74,6 +79,10 @@ pub(super) use verbs::CopyStatus;
 const TICK: Duration = Duration::from_millis(500);
 /// Between two looks at least.
 const BREATH: Duration = Duration::from_millis(2);
+/// After a long look, the tasks have the thread for this many times its length. One of them may be holding the pool's lock.
+const TASKS_SHARE: u32 = 4;
+/// The longest pause that follows from that. A write may be waiting for the next look.
+const LONGEST_BREATH: Duration = Duration::from_millis(50);
 /// Events kept for a sink that comes later.
 const EARLY: usize = 1000;
 
@@ -94,6 +103,9 @@ pub(super) struct Keeper<D> {
     returns: Arc<Returns>,
     /// How many commands of operators keep repairs from starting.
     repair_holds: AtomicUsize,
+    commits: shared_commit::SharedCommits<D>,
+    /// A permit for each volume whose keys are being repaired.
+    key_repairs: async_lock::Semaphore,
 }
 
 impl<D> Default for Keeper<D> {
@@ -109,6 +121,8 @@ impl<D> Default for Keeper<D> {
             retired: parking_lot::Mutex::default(),
             returns: Arc::default(),
             repair_holds: AtomicUsize::new(0),
+            commits: Default::default(),
+            key_repairs: async_lock::Semaphore::new(keys::REPAIRS_AT_ONCE),
         }
     }
 }
@@ -213,7 +227,9 @@ impl<D: BlockDevice> Pool<D> {
             self.keeper
                 .handles
                 .store(Arc::new(snapshot.devices.clone()));
+            let began = self.clock.now();
             self.scan(&snapshot, &mut tasks);
+            let took = self.clock.now().saturating_sub(began);
             let tick = async {
                 match snapshot.has_pool() {
                     true => self.clock.sleep(TICK).await,
@@ -222,8 +238,9 @@ impl<D: BlockDevice> Pool<D> {
             };
             tasks.run(or(tick, or(woken, reported))).await;
             if snapshot.has_pool() {
-                // However often something ends or calls: the keeper never takes a processor for itself.
-                tasks.drive(self.clock.sleep(BREATH)).await;
+                // However often it is woken, the keeper never takes a processor for itself.
+                let breath = (TASKS_SHARE * took).clamp(BREATH, LONGEST_BREATH);
+                tasks.drive(self.clock.sleep(breath)).await;
             }
         }
     }

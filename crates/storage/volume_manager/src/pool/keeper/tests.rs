@@ -33,6 +33,7 @@ mod late;
 mod life;
 mod machines;
 mod majority;
+mod many_volumes;
 mod notices;
 mod pacing;
 mod recovery;

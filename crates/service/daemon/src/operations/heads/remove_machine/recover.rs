@@ -68,7 +68,7 @@ impl Operations {
 
     fn insist_on_recovery(&self) {
         let mut pause = FIRST_PAUSE;
-        while !self.chores.has_stopped() {
+        while !self.timer.has_stopped() {
             match self.try_to_finish_recovery() {
                 Ok(()) => return,
                 Err(failure) => {
