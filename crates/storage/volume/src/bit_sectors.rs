@@ -97,14 +97,14 @@ impl<D: BlockDevice> Volume<D> {
             for (number, sector) in
                 (start / SECTOR_BYTES as u64..).zip(data.chunks_exact(SECTOR_BYTES))
             {
-                if let Err(damaged) = decode(self.uuid, number, sector, bits, &mut set) {
+                if let Err(damaged) = decode(self.uuid(), number, sector, bits, &mut set) {
                     // Another copy may have it whole.
                     let copies = self
                         .read_copies(number * SECTOR_BYTES as u64, SECTOR_BYTES as u64)
                         .await;
                     if copies
                         .iter()
-                        .all(|copy| decode(self.uuid, number, copy, bits, &mut set).is_err())
+                        .all(|copy| decode(self.uuid(), number, copy, bits, &mut set).is_err())
                     {
                         salvage.then_some(()).ok_or(damaged)?;
                         let first = number as u32 * SECTOR_BITS;
@@ -140,7 +140,7 @@ impl<D: BlockDevice> Volume<D> {
         for (number, sector) in
             (start / SECTOR_BYTES as u64..).zip(data.chunks_exact_mut(SECTOR_BYTES))
         {
-            encode(self.uuid, number, &word, sector);
+            encode(self.uuid(), number, &word, sector);
         }
         self.write_part(start, data.freeze()).await
     }

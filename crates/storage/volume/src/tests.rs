@@ -1,6 +1,8 @@
 //! Tests of volumes on simulated disks, without a pool.
 
 use block::simulation::{SimDevice, SimWorld};
+use block::{Batched, Data};
+use bytes::BytesMut;
 use futures_lite::future::zip;
 use proptest::prelude::*;
 

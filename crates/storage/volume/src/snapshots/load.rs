@@ -6,10 +6,12 @@ use std::sync::Arc;
 use block::BlockDevice;
 use parking_lot::Mutex;
 
+use super::Snapshots;
 use super::index::{Point, readers};
 use super::sector::{Entry, NO_SLOT};
 use super::store::{Piece, Store, StoreError, Table};
 use crate::Volume;
+use crate::layer::Layer;
 
 /// The sizes that a chunk can have. A piece of the table is one chunk.
 const CHUNK_BYTES: std::ops::RangeInclusive<u64> = 4096..=1 << 20;
@@ -22,7 +24,7 @@ impl<D: BlockDevice> Store<D> {
     /// Reads the table for the snapshots `points` of `owner`. Without any, it begins an empty table. Also returns the generations
     /// of the snapshots whose saved data was found damaged.
     pub async fn load(
-        owner: &Volume<D>,
+        owner: &Snapshots<impl Layer, D>,
         volume: Arc<Volume<D>>,
         points: &[Point],
     ) -> Result<(Store<D>, BTreeSet<u32>), StoreError> {
@@ -122,7 +124,7 @@ impl<D: BlockDevice> Store<D> {
     /// is erased, durably: after the next batch it would not be checked again. Returns false if the content is nowhere.
     async fn check_entry(
         &self,
-        owner: &Volume<D>,
+        owner: &Snapshots<impl Layer, D>,
         piece: u32,
         entry: Entry,
     ) -> Result<bool, StoreError> {

@@ -11,10 +11,14 @@ use bytes::BytesMut;
 use thiserror::Error;
 use uuid::Uuid;
 
+use super::Snapshots;
 use super::index::{Place, Point, readers};
 use super::sector::NO_SLOT;
 use super::store::Store;
-use crate::Volume;
+use crate::chunks::push_range;
+use crate::layer::{Layer, Writer};
+use crate::origin::Purpose;
+use crate::requests::Refusal;
 use pool_config::SnapshotRecord;
 use pool_device::error::VolumeError;
 
@@ -58,13 +62,15 @@ pub enum SnapshotReadError {
     Volume(#[from] VolumeError),
 }
 
-/// Why a snapshot is read.
-#[derive(Clone, Copy)]
-pub enum Purpose {
-    /// The data is stored elsewhere. It is checked against the volume's checksums, for which whole MiBs are read.
-    Copy,
-    /// A guest reads a view or a clone. Like the guest's other reads, this one is not checked against them.
-    Guest,
+impl From<SnapshotReadError> for Refusal {
+    fn from(error: SnapshotReadError) -> Self {
+        match error {
+            SnapshotReadError::Lost(_)
+            | SnapshotReadError::Damaged { .. }
+            | SnapshotReadError::Volume(VolumeError::OriginLost { .. }) => Refusal::for_good(error),
+            _ => Refusal::for_now(error),
+        }
+    }
 }
 
 /// The space that the snapshots of a volume take.
@@ -76,17 +82,9 @@ pub struct SnapshotUsage {
     pub saved_bytes: BTreeMap<Uuid, u64>,
 }
 
-/// Adds a range that does not begin before the last one.
-fn extend(ranges: &mut Vec<Range<u64>>, range: Range<u64>) {
-    match ranges.last_mut() {
-        Some(last) if last.end >= range.start => last.end = last.end.max(range.end),
-        _ => ranges.push(range),
-    }
-}
-
-impl<D: BlockDevice> Volume<D> {
+impl<L: Layer, D: BlockDevice> Snapshots<L, D> {
     fn good_snapshot(&self, uuid: Uuid) -> Result<SnapshotRecord, SnapshotReadError> {
-        let record = self.record();
+        let record = self.context.record();
         let snapshot = record
             .snapshot_with(uuid)
             .ok_or(SnapshotReadError::Deleted)?;
@@ -100,9 +98,9 @@ impl<D: BlockDevice> Volume<D> {
     pub async fn loaded_store(&self) -> Result<Arc<Store<D>>, SnapshotReadError> {
         let waiting = async {
             loop {
-                let progress = self.guard.next_progress();
-                self.layout()?;
-                match self.guard.look(|state| {
+                let progress = self.requests.next_progress();
+                self.check_readable()?;
+                match self.look(|state| {
                     (
                         state.store.clone(),
                         state.trouble.clone(),
@@ -116,7 +114,7 @@ impl<D: BlockDevice> Volume<D> {
                 }
             }
         };
-        let found = self.clock.at_most(TABLE_PATIENCE, waiting).await;
+        let found = self.context.clock.at_most(TABLE_PATIENCE, waiting).await;
         found.unwrap_or_else(|| {
             Err(SnapshotReadError::Unavailable(
                 "its table is still being read".into(),
@@ -130,7 +128,7 @@ impl<D: BlockDevice> Volume<D> {
         let reading = store
             .volume
             .read_data(0, block::aligned_buffer(block::IO_ALIGNMENT_BYTES));
-        let why = match self.clock.at_most(PROBE_PATIENCE, reading).await {
+        let why = match self.context.clock.at_most(PROBE_PATIENCE, reading).await {
             // The store was opened again, and the saver is about to read its table.
             Some((Ok(()) | Err(VolumeError::NotServed { .. }), _)) => return Ok(store),
             Some((Err(error), _)) => error.to_string(),
@@ -157,8 +155,8 @@ impl<D: BlockDevice> Volume<D> {
             let result = read(&store).await;
             check()?;
             // A volume that was closed may have been opened again, with a saver of its own.
-            self.layout()?;
-            if self.guard.look(|state| {
+            self.check_readable()?;
+            if self.look(|state| {
                 state
                     .store
                     .as_ref()
@@ -169,22 +167,10 @@ impl<D: BlockDevice> Volume<D> {
         }
     }
 
-    /// Reads from a snapshot, in order to copy it. The range may have any alignment. What comes from the volume is checked
-    /// against the volume's checksums, where it has some.
+    /// Reads from a snapshot. The range may have any alignment.
     ///
     /// # Errors
     /// [`SnapshotReadError`]. It never returns other data than the volume had at the snapshot's instant.
-    pub async fn read_snapshot(
-        &self,
-        snapshot: Uuid,
-        offset_bytes: u64,
-        length_bytes: usize,
-    ) -> Result<BytesMut, SnapshotReadError> {
-        self.read_snapshot_for(Purpose::Copy, snapshot, offset_bytes, length_bytes)
-            .await
-    }
-
-    /// [`Volume::read_snapshot`] for any purpose.
     pub async fn read_snapshot_for(
         &self,
         purpose: Purpose,
@@ -242,7 +228,7 @@ impl<D: BlockDevice> Volume<D> {
             Purpose::Copy => (data, damaged) = boxed(self.read_checked(start, data)).await?,
             Purpose::Guest => {
                 let read;
-                (read, data) = self.read_data(start, data).await;
+                (read, data) = self.read(start, data, Writer::Patient).await;
                 read?;
             }
         }
@@ -255,7 +241,7 @@ impl<D: BlockDevice> Volume<D> {
         let mut offsets = unsaved.map(|(chunk, _)| store.offset_of(chunk));
         if let Some(offset_bytes) = offsets.find(|at| damaged.iter().any(|it| it.contains(at))) {
             return Err(SnapshotReadError::FailsChecksum {
-                volume: self.record().name.clone(),
+                volume: self.context.name(),
                 offset_bytes,
             });
         }
@@ -291,7 +277,7 @@ impl<D: BlockDevice> Volume<D> {
     fn report_damage(&self, store: &Store<D>, chunk: u32, generation: u32) {
         let table = store.table.lock();
         let damaged = table.index.find(chunk, generation);
-        self.guard.change(|state| {
+        self.change(|state| {
             let all: Vec<u32> = state
                 .points()
                 .iter()
@@ -330,15 +316,10 @@ impl<D: BlockDevice> Volume<D> {
         self.with_store(&both, async |store| {
             let mut ranges: Vec<Range<u64>> = Vec::new();
             let mut add = |range: Range<u64>| {
-                let (range, has_room) =
-                    (range.start.max(from_bytes)..range.end, ranges.len() < most);
-                match ranges.last_mut() {
-                    _ if range.is_empty() => {}
-                    Some(last) if last.end == range.start => last.end = range.end,
-                    _ if has_room => ranges.push(range),
-                    _ => return false,
-                }
-                true
+                push_range(&mut ranges, range.start.max(from_bytes)..range.end);
+                let has_room = ranges.len() <= most;
+                ranges.truncate(most);
+                has_room
             };
             let mut is_complete = true;
             let first = u32::try_from(from_bytes / store.chunk_bytes).unwrap_or(u32::MAX);
@@ -362,22 +343,11 @@ impl<D: BlockDevice> Volume<D> {
         .await
     }
 
-    /// The ranges from `from_bytes` on in which a snapshot may have other data than zeroes, sorted and not touching. Also returns
+    /// The ranges within `bytes` in which a snapshot may have other data than zeroes, sorted and not touching. Also returns
     /// where the next call continues, if there may be more. There are about `most` at a time.
     ///
     /// # Errors
     /// [`SnapshotReadError`].
-    pub async fn snapshot_allocation(
-        &self,
-        snapshot: Uuid,
-        from_bytes: u64,
-        most: usize,
-    ) -> Result<(Vec<Range<u64>>, Option<u64>), SnapshotReadError> {
-        self.snapshot_allocation_within(snapshot, from_bytes..u64::MAX, most)
-            .await
-    }
-
-    /// [`Volume::snapshot_allocation`] for a part of the snapshot.
     pub async fn snapshot_allocation_within(
         &self,
         snapshot: Uuid,
@@ -408,7 +378,7 @@ impl<D: BlockDevice> Volume<D> {
                     }
                     let read = versions.iter().find(|(entry, _)| *entry >= generation);
                     if start < end && read.is_some_and(|(_, place)| place.slot != NO_SLOT) {
-                        extend(
+                        push_range(
                             &mut saved,
                             start..store.offset_of(chunk) + store.chunk_bytes,
                         );
@@ -420,7 +390,7 @@ impl<D: BlockDevice> Volume<D> {
             ranges.sort_by_key(|range| range.start);
             let mut merged = Vec::new();
             for range in ranges.into_iter().filter(|range| range.start < end) {
-                extend(&mut merged, range.start..range.end.min(end));
+                push_range(&mut merged, range.start..range.end.min(end));
             }
             Ok((merged, (end < size_bytes).then_some(end)))
         })
@@ -432,7 +402,7 @@ impl<D: BlockDevice> Volume<D> {
     /// # Errors
     /// [`SnapshotReadError`].
     pub async fn snapshot_usage(&self) -> Result<SnapshotUsage, SnapshotReadError> {
-        let record = self.record();
+        let record = self.context.record();
         let points: Vec<Point> = record.good_snapshots().map(Point::from).collect();
         if points.is_empty() {
             return Ok(SnapshotUsage::default());

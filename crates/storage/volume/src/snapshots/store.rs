@@ -16,11 +16,14 @@ use futures_lite::future::yield_now;
 use parking_lot::Mutex;
 use thiserror::Error;
 
-use super::bitmap::SavedChunks;
+use super::Snapshots;
 use super::index::{Index, Point, Versions, readers};
 use super::sector::{Address, Entry, NO_SLOT, SECTOR_ENTRIES, Sector};
 use super::slots::Slots;
+use super::state::Saved;
 use crate::Volume;
+use crate::chunks::ChunkSet;
+use crate::layer::{Layer, Writer};
 use pool_config::Plex;
 use pool_device::error::VolumeError;
 
@@ -202,16 +205,18 @@ impl<D: BlockDevice> Store<D> {
     }
 
     /// An empty bitmap for a snapshot.
-    pub(super) fn bitmap_for(&self, point: Point) -> SavedChunks {
-        SavedChunks::new(
-            point.generation,
-            self.chunk_bytes,
-            self.chunks_in(point.size_bytes),
-        )
+    pub(super) fn bitmap_for(&self, point: Point) -> Saved {
+        Saved {
+            generation: point.generation,
+            chunks: Arc::new(ChunkSet::new(
+                self.chunk_bytes,
+                self.chunks_in(point.size_bytes),
+            )),
+        }
     }
 
     /// Makes `point` the owner's pending snapshot, and lets the held writes continue. Nothing is saved for it yet.
-    pub fn begin(&self, owner: &Volume<D>, point: Point, is_rollback: bool) {
+    pub fn begin(&self, owner: &Snapshots<impl Layer, D>, point: Point) {
         let mut table = self.table.lock();
         table.generation = point.generation;
         table.followed.push(point);
@@ -223,19 +228,19 @@ impl<D: BlockDevice> Store<D> {
                 missing: chunks.into(),
             });
         }
-        let saved = Arc::new(self.bitmap_for(point));
-        owner.guard.change(|state| {
-            (state.pending, state.is_pending_rollback) = (Some(point), is_rollback);
+        let saved = self.bitmap_for(point);
+        owner.change(|state| {
+            state.pending = Some(point);
             (state.saved, state.is_held) = (Some(saved), false);
         });
     }
 
     /// If the owner's snapshots have changed, frees the entries that none reads, and gives the owner the bitmap of the newest
     /// one. Returns whether they had. A snapshot that begins meanwhile reads no entry that exists.
-    pub async fn follow(&self, owner: &Volume<D>) -> bool {
+    pub async fn follow(&self, owner: &Snapshots<impl Layer, D>) -> bool {
         let (points, known) = {
             let mut table = self.table.lock();
-            let points = owner.guard.look(|state| state.points());
+            let points = owner.look(|state| state.points());
             if points == table.followed {
                 return false;
             }
@@ -268,7 +273,7 @@ impl<D: BlockDevice> Store<D> {
             }
             let newest = versions.last().map_or(0, |(generation, _)| *generation);
             if let Some(saved) = saved.as_ref().filter(|saved| newest >= saved.generation) {
-                saved.set(chunk);
+                saved.chunks.insert(chunk);
             }
             if let Some(reserve) = reserve
                 .as_mut()
@@ -287,35 +292,23 @@ impl<D: BlockDevice> Store<D> {
         table.followed = points.iter().chain(begun).copied().collect();
         table.reserve = table.reserve.filter(|it| it.generation > known).or(reserve);
         if table.generation == known {
-            owner
-                .guard
-                .change(|state| state.saved = saved.map(Arc::new));
+            owner.change(|state| state.saved = saved);
         }
         true
-    }
-
-    /// How many chunks the owner's newest snapshot may still have to save.
-    pub fn unsaved_chunks(&self, owner: &Volume<D>) -> u64 {
-        owner.guard.look(|state| {
-            state
-                .saved
-                .as_ref()
-                .map_or(0, |saved| saved.missing_count())
-        })
     }
 
     /// Saves the present content of chunks for the newest snapshot, with one flush. Then writes may change them.
     pub async fn save(
         &self,
-        owner: &Volume<D>,
+        owner: &Snapshots<impl Layer, D>,
         mut chunks: Vec<u32>,
         open: &mut Option<OpenPiece>,
     ) -> Result<Outcome, StoreError> {
         // No write changes a chunk that the present bitmap lacks, and a later bitmap lacks it too.
-        let Some(saved) = owner.guard.look(|state| state.saved.clone()) else {
+        let Some(saved) = owner.look(|state| state.saved.clone()) else {
             return Ok(Outcome::Saved);
         };
-        chunks.retain(|chunk| !saved.has(*chunk));
+        chunks.retain(|chunk| !saved.chunks.has(*chunk));
         chunks.sort_unstable();
         if chunks.is_empty() {
             return Ok(Outcome::Saved);
@@ -361,7 +354,7 @@ impl<D: BlockDevice> Store<D> {
             // In this order: a reader that has read the new content from the volume finds the entry.
             table.index.insert(entry, piece.number);
             table.pieces[piece.number as usize].used += 1;
-            saved.set(entry.chunk);
+            saved.chunks.insert(entry.chunk);
         }
         Ok(outcome)
     }
@@ -369,7 +362,7 @@ impl<D: BlockDevice> Store<D> {
     /// A whole chunk of the owner. Where the volume ends within it, the rest is zero.
     pub(super) async fn old_content(
         &self,
-        owner: &Volume<D>,
+        owner: &Snapshots<impl Layer, D>,
         chunk: u32,
     ) -> Result<Bytes, StoreError> {
         let offset_bytes = self.offset_of(chunk);
@@ -377,7 +370,11 @@ impl<D: BlockDevice> Store<D> {
             .chunk_bytes
             .min(owner.size_bytes().saturating_sub(offset_bytes));
         let (read, mut content) = owner
-            .read_data(offset_bytes, aligned_buffer(length as usize))
+            .read(
+                offset_bytes,
+                aligned_buffer(length as usize),
+                Writer::Patient,
+            )
             .await;
         read.map_err(|error| StoreError::Volume { chunk, error })?;
         if length < self.chunk_bytes {

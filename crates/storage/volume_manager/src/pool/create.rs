@@ -31,8 +31,8 @@ use pool_config::{
 };
 use pool_device::fresh_uuid::fresh_uuid;
 use private_region::PrivateRegion;
+use volume::activities::Transfer;
 use volume::regions::RegionTracker;
-use volume::snapshots::guard::Transfer;
 use volume::{Layout, Volume, region_bytes_for};
 
 /// Most plexes that a volume is created with, so that there is room for those of a job.
@@ -194,11 +194,11 @@ impl<D: BlockDevice> Pool<D> {
             Volume::new(record, layout, private_region, self.clock.clone())
                 .with_reports(self.keeper.reports.clone()),
         );
-        volume.guard().change(|state| match purpose {
-            Purpose::Import(transfer) => state.transfer = Some(transfer),
-            Purpose::Reader(..) => state.is_creating_clone = true,
+        match purpose {
+            Purpose::Import(transfer) => volume.transfer().change(|slot| *slot = Some(transfer)),
+            Purpose::Reader(..) => volume.origin().set_creating(true),
             Purpose::Plain | Purpose::Store(..) => {}
-        });
+        }
         self.update_volumes(|volumes| volumes.insert(key, volume.clone()));
         Ok(volume)
     }

@@ -62,7 +62,11 @@ impl<D: BlockDevice> Pool<D> {
         if let Some(why) = snapshot.state.loss() {
             return Err(unreadable(SnapshotReadError::Lost(why)).into());
         }
-        let store = owner.working_store().await.map_err(unreadable)?;
+        let store = owner
+            .snapshots()
+            .working_store()
+            .await
+            .map_err(unreadable)?;
         // A snapshot records the padded size. A volume never shrinks, so no initiator has ever seen its present padding.
         let least_bytes = match owner.record() {
             now if now.size_bytes == snapshot.size_bytes => now.capacity_bytes(),
@@ -117,7 +121,7 @@ impl<D: BlockDevice> Pool<D> {
             self.create_map(&volume).await?;
             if new.reader == Reader::Clone {
                 let needed_bytes = store
-                    .size_for_clones(&owner.guard().look(|state| state.points()))
+                    .size_for_clones(&owner.snapshots().look(|state| state.points()))
                     .await;
                 self.earmark(owner.uuid(), &store.volume, needed_bytes).await.map_err(|error| match error {
                     PoolError::NoSpace { .. } => SnapshotError::NoRoom {
@@ -141,9 +145,7 @@ impl<D: BlockDevice> Pool<D> {
         if let Err(error) = rest.await {
             let _turn = self.keeper.snapshots_change(volume.uuid()).lock_arc().await;
             let deleted = self.delete(volume.uuid(), &request.name).await;
-            volume
-                .guard()
-                .change(|state| state.is_creating_clone = false);
+            volume.origin().set_creating(false);
             return deleted.and(Err(error));
         }
         if let Some(job) = self.clone_job(&self.snapshot().await.records, &volume) {
@@ -155,9 +157,7 @@ impl<D: BlockDevice> Pool<D> {
                 to: job.to,
             });
         }
-        volume
-            .guard()
-            .change(|state| state.is_creating_clone = false);
+        volume.origin().set_creating(false);
         self.keeper.wake();
         Ok(volume)
     }
@@ -230,9 +230,7 @@ impl<D: BlockDevice> Pool<D> {
     /// How a view, or a clone that is not filled, is doing. `None` for any other volume. It waits for nothing.
     pub fn origin_status(&self, volume: &Volume<D>) -> Option<OriginStatus> {
         let origin = volume.record().origin.clone()?;
-        let (filled, stall) = volume
-            .guard()
-            .look(|state| (state.saved.clone(), state.stall.clone()));
+        let (filled, stall) = (volume.origin().filled(), volume.origin().stall());
         let missing_bytes = filled.map_or(origin.size_bytes, |filled| {
             filled.missing_count() * filled.chunk_bytes
         });
@@ -254,7 +252,7 @@ impl<D: BlockDevice> Pool<D> {
                 .outage(&owner)
                 .or_else(|| self.outage(&*self.store_of(&owner, StoreKind::Snapshots)?));
             let trouble = owner
-                .guard()
+                .snapshots()
                 .look(|state| state.trouble.clone())
                 .map(|why| SnapshotReadError::Unavailable(why).to_string());
             status.trouble = loss.or(fault).or(trouble).or(status.trouble);

@@ -46,15 +46,15 @@ pub struct NewSnapshot {
 /// A volume of which a snapshot is being taken. When it is dropped, the volume goes by its record alone.
 pub(super) struct Subject<D> {
     pub(super) volume: Arc<Volume<D>>,
-    /// The snapshot that the same commit begins to roll it back to.
+    /// The snapshot that the same commit begins to roll it back to. The caller has closed its data.
     pub(super) rollback_to: Option<Uuid>,
 }
 
 impl<D> Drop for Subject<D> {
     fn drop(&mut self) {
-        self.volume.guard().change(|state| {
+        self.volume.snapshots().change(|state| {
             (state.is_creating, state.is_held) = (false, false);
-            (state.pending, state.is_pending_rollback) = (None, false);
+            state.pending = None;
         });
         // The keeper deletes a store that has stayed unused.
         self.volume.mark_changed();
@@ -86,7 +86,7 @@ impl<D: BlockDevice> Subject<D> {
     }
 
     pub(super) async fn store(&self) -> Result<Arc<Store<D>>, SnapshotError> {
-        let loaded = self.volume.working_store().await;
+        let loaded = self.volume.snapshots().working_store().await;
         loaded.map_err(|source| SnapshotError::Unreadable {
             volume: self.volume.record().name.clone(),
             source,
@@ -219,14 +219,12 @@ impl<D: BlockDevice> Pool<D> {
             if volume.record().good_snapshots().next().is_none() {
                 self.create_snapshot_store(volume).await?;
             }
-            let sanitizers = volume.guard().change(|state| {
-                state.is_creating = true;
-                state.sanitizers
-            });
+            volume.snapshots().change(|state| state.is_creating = true);
+            let is_about_to_sanitize = volume.is_about_to_sanitize();
             volume.mark_changed();
             self.keeper.wake();
             let medium = volume.private_region()?.medium().await?;
-            if sanitizers > 0 || medium.sanitizing.is_some() {
+            if is_about_to_sanitize || medium.sanitizing.is_some() {
                 return Err(subject.not_now("is being sanitized"));
             }
             subjects.push(subject);
@@ -252,11 +250,7 @@ impl<D: BlockDevice> Pool<D> {
             .map(|(subject, store)| subject.snapshot(store, new, group));
         let snapshots = snapshots.collect::<Result<Vec<_>, _>>()?;
         for ((subject, store), snapshot) in subjects.iter().zip(&stores).zip(&snapshots) {
-            store.begin(
-                &subject.volume,
-                snapshot.into(),
-                subject.rollback_to.is_some(),
-            );
+            store.begin(subject.volume.snapshots(), snapshot.into());
         }
         let flushes = subjects.iter().map(|subject| boxed(subject.volume.flush()));
         join_all(flushes)
@@ -269,7 +263,7 @@ impl<D: BlockDevice> Pool<D> {
                 // The saver gives snapshots up under the pool's lock.
                 let is_kept = subject
                     .volume
-                    .guard()
+                    .snapshots()
                     .look(|state| state.pending == Some(Point::from(snapshot)));
                 let has_source = subject
                     .rollback_to
@@ -328,7 +322,7 @@ impl<D: BlockDevice> Pool<D> {
                 return Ok(());
             };
             for subject in subjects {
-                subject.volume.guard().change(|state| state.is_held = false);
+                subject.volume.release_writes();
             }
             if holds.next().is_none() {
                 return Err(busy.not_now("has I/O that has not ended within a second"));

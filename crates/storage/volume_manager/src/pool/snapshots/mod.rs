@@ -39,11 +39,7 @@ struct SnapshotsChange<D> {
 
 impl<D: BlockDevice> SnapshotsChange<D> {
     fn check_no_transfer(&self) -> Result<(), SnapshotError> {
-        match self
-            .volumes
-            .iter()
-            .find(|volume| volume.guard().look(|state| state.transfer.is_some()))
-        {
+        match self.volumes.iter().find(|volume| volume.is_receiving()) {
             Some(volume) => Err(SnapshotError::Receiving {
                 volume: volume.record().name.clone(),
             }),
@@ -132,9 +128,7 @@ impl<D: BlockDevice> Pool<D> {
         for volume in &change.volumes {
             let record = volume.record();
             let snapshot = named(&record, name)?;
-            if record.restoring == Some(snapshot.uuid)
-                && volume.guard().look(|state| state.transfer.is_some())
-            {
+            if record.restoring == Some(snapshot.uuid) && volume.is_receiving() {
                 return Err(SnapshotError::Receiving {
                     volume: record.name.clone(),
                 }

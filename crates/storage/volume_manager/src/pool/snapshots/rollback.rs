@@ -81,7 +81,7 @@ impl<D: BlockDevice> Pool<D> {
         // A write that is still in flight would land on top of the old data.
         self.hold_writes(subjects).await?;
         for subject in subjects {
-            subject.volume.guard().change(|state| state.is_held = false);
+            subject.volume.release_writes();
             subject.check_takes_writes()?;
         }
         let mut inner = self.settled().await?;
@@ -129,7 +129,11 @@ async fn plan<D: BlockDevice>(
         if let Some(why) = source.state.loss() {
             return Err(unreadable(SnapshotReadError::Lost(why)).into());
         }
-        let store = volume.working_store().await.map_err(unreadable)?;
+        let store = volume
+            .snapshots()
+            .working_store()
+            .await
+            .map_err(unreadable)?;
         let newest = record.good_snapshots().last().filter(|_| !with_undo);
         let slots = slots_needed(volume, &store, source, newest).await;
         let slots = slots.map_err(unreadable)?;

@@ -59,12 +59,13 @@ pub struct SnapshotStatus {
 impl<D: BlockDevice> Pool<D> {
     /// How the snapshots of a volume are doing. It waits for nothing.
     pub fn snapshot_status(&self, volume: &Volume<D>) -> SnapshotStatus {
-        let (loaded, mut status) = volume.guard().look(|state| {
+        let rollback = volume.rollback().get();
+        let (loaded, mut status) = volume.snapshots().look(|state| {
             let status = SnapshotStatus {
                 trouble: state.trouble.clone(),
                 shortage: state.shortage.clone(),
-                restored_bytes: state.restored_bytes,
-                stall: state.stall.clone(),
+                restored_bytes: rollback.restored_bytes,
+                stall: rollback.stall,
                 ..SnapshotStatus::default()
             };
             (state.store.clone(), status)
@@ -152,7 +153,7 @@ impl<D: BlockDevice> Pool<D> {
     /// one and three quarter steps, and is left alone.
     pub(in crate::pool) fn wanted_end(&self, owner: &Volume<D>, store: &Store<D>) -> Option<u32> {
         let (points, is_creating) = owner
-            .guard()
+            .snapshots()
             .look(|state| (state.points(), state.is_creating));
         let needed_bytes = store.needed_slots(&points)? * store.chunk_bytes;
         let step_bytes = self.step_bytes(needed_bytes);
@@ -170,7 +171,7 @@ impl<D: BlockDevice> Pool<D> {
     pub(in crate::pool) fn wanted_growth(&self, owner: &Volume<D>, store: &Store<D>) -> u64 {
         let step = self.step_bytes(store.volume.size_bytes()) / store.chunk_bytes;
         let (free, owed) = store.free_and_owed();
-        let most = store.slots_for(store.unsaved_chunks(owner));
+        let most = store.slots_for(owner.snapshots().look(|state| state.unsaved_chunks()));
         // A piece of the table may be opened before the last one is full.
         let most = most + u64::from(most > owed);
         match free < most.min(owed + step / 2) {

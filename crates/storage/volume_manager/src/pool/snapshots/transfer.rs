@@ -21,8 +21,8 @@ use crate::pool::keeper::PoolEvent;
 use crate::pool::{CreateVolume, Feature, Pool, PoolError, check_name};
 use pool_config::SnapshotRecord;
 use pool_device::fresh_uuid::fresh_uuid;
-use volume::snapshots::guard::Transfer;
-use volume::{SnapshotReadError, Volume, Writer};
+use volume::activities::Transfer;
+use volume::{Layer, SnapshotReadError, Volume, Writer};
 
 /// A transfer whose client is silent for this long is undone.
 pub const TRANSFER_PATIENCE: Duration = Duration::from_secs(30);
@@ -43,10 +43,8 @@ struct Request<'a, D: BlockDevice>(&'a Pool<D>, Arc<Volume<D>>);
 impl<D: BlockDevice> Drop for Request<'_, D> {
     fn drop(&mut self) {
         let now = self.0.clock.now();
-        self.1.guard().change(|state| {
-            state
-                .transfer
-                .iter_mut()
+        self.1.transfer().change(|slot| {
+            slot.iter_mut()
                 .for_each(|it| (it.running, it.seen_at) = (it.running - 1, now))
         });
     }
@@ -162,15 +160,10 @@ impl<D: BlockDevice> Pool<D> {
         };
         let base = refusal?;
         // Clients are refused from here on, so that none writes between the comparison and the commit.
-        let closed = super::create::Subject {
-            volume: found.clone(),
-            rollback_to: None,
-        };
-        found
-            .guard()
-            .change(|state| state.is_pending_rollback = true);
-        self.hold_writes(std::slice::from_ref(&closed)).await?;
-        found.guard().change(|state| state.is_held = false);
+        let _closed = found.close_data()?;
+        let subject = super::create::Subject::of(found);
+        self.hold_writes(std::slice::from_ref(&subject)).await?;
+        found.release_writes();
         if !is_unchanged(found, base)
             .await
             .map_err(|source| SnapshotError::Unreadable {
@@ -188,9 +181,7 @@ impl<D: BlockDevice> Pool<D> {
             self.grow(&volume, size_bytes).await?;
         }
         let transfer = self.new_transfer();
-        found
-            .guard()
-            .change(|state| state.transfer = Some(transfer));
+        found.transfer().change(|slot| *slot = Some(transfer));
         let request = Request(self, found.clone());
         let begun = self
             .change_settings(found, |record| {
@@ -201,7 +192,7 @@ impl<D: BlockDevice> Pool<D> {
         if begun.is_err() {
             // The commit may have happened all the same. The keeper would then undo what clients write.
             self.known_record(found).await;
-            found.guard().change(|state| state.transfer = None);
+            found.transfer().change(|slot| *slot = None);
         }
         drop(request);
         begun.map(|()| transfer.id)
@@ -213,9 +204,8 @@ impl<D: BlockDevice> Pool<D> {
             volume: volume.into(),
         };
         let found = self.own_volume(volume).map_err(|_| ended())?;
-        found.guard().change(|state| {
-            let transfer = state
-                .transfer
+        found.transfer().change(|slot| {
+            let transfer = slot
                 .as_mut()
                 .filter(|it| it.id == id && !it.is_ending)
                 .ok_or_else(ended)?;
@@ -237,27 +227,17 @@ impl<D: BlockDevice> Pool<D> {
         data: TransferData,
     ) -> Result<(), PoolError> {
         let request = self.request(volume, id, false)?;
-        // A new volume has no snapshots, so nothing is saved first.
-        let writer = if request.1.record().incomplete {
-            Writer::Filler
-        } else {
-            Writer::Rollback
-        };
+        let (layer, writer) = (request.1.snapshots(), Writer::Patient);
         let written = match data {
-            TransferData::Data(data) => request.1.write_copy(offset_bytes, data, writer).await,
+            TransferData::Data(data) => layer.write_sparse(offset_bytes, data, writer).await,
             TransferData::Zeroes(0) => Ok(()),
             TransferData::Zeroes(length_bytes) => {
-                request
-                    .1
-                    .write_hole(offset_bytes, length_bytes, writer)
-                    .await
+                layer.deallocate(offset_bytes, length_bytes, writer).await
             }
         };
         if written.is_err() {
-            request.1.guard().change(|state| {
-                state
-                    .transfer
-                    .iter_mut()
+            request.1.transfer().change(|slot| {
+                slot.iter_mut()
                     .for_each(|it| (it.is_ending, it.has_failed) = (true, true))
             });
         }
@@ -275,18 +255,17 @@ impl<D: BlockDevice> Pool<D> {
         snapshot: Option<&NewSnapshot>,
     ) -> Result<(), PoolError> {
         let request = self.request(volume, id, true)?;
-        let (found, guard) = (&request.1, request.1.guard());
+        let (found, transfer) = (&request.1, request.1.transfer());
         loop {
-            let progress = guard.next_progress();
-            if guard.look(|state| state.transfer.is_none_or(|it| it.running == 1)) {
+            let progress = transfer.next_change();
+            if transfer.get().is_none_or(|it| it.running == 1) {
                 break;
             }
             progress.await;
         }
         let change = self.change_snapshots(&[volume.to_owned()]).await?;
         // An earlier write may have failed meanwhile, or the volume may have been opened again.
-        if !Arc::ptr_eq(&change.volumes[0], found)
-            || guard.look(|state| state.transfer.is_none_or(|it| it.has_failed))
+        if !Arc::ptr_eq(&change.volumes[0], found) || transfer.get().is_none_or(|it| it.has_failed)
         {
             return Err(SnapshotError::NoTransfer {
                 volume: volume.into(),
@@ -315,7 +294,7 @@ impl<D: BlockDevice> Pool<D> {
                 }
             }
         }
-        guard.change(|state| state.transfer = None);
+        transfer.change(|slot| *slot = None);
         Ok(())
     }
 
@@ -326,8 +305,8 @@ impl<D: BlockDevice> Pool<D> {
     pub fn transfer_abort(&self, volume: &str, id: Uuid) -> Result<(), PoolError> {
         let found = self.own_volume(volume)?;
         // It may be ending already, after a request that has failed.
-        let is_known = found.guard().change(|state| {
-            let transfer = state.transfer.as_mut().filter(|it| it.id == id);
+        let is_known = found.transfer().change(|slot| {
+            let transfer = slot.as_mut().filter(|it| it.id == id);
             transfer
                 .map(|it| (it.is_ending, it.has_failed) = (true, true))
                 .is_some()
@@ -348,10 +327,10 @@ impl<D: BlockDevice> Pool<D> {
         let is_over = |it: &Transfer| {
             it.running == 0 && (it.is_ending || now >= it.seen_at + TRANSFER_PATIENCE)
         };
-        match volume.guard().look(|state| state.transfer) {
-            Some(transfer) if is_over(&transfer) => volume.guard().change(|state| {
-                state.transfer.take_if(|it| is_over(it));
-                state.transfer.is_some()
+        match volume.transfer().get() {
+            Some(transfer) if is_over(&transfer) => volume.transfer().change(|slot| {
+                slot.take_if(|it| is_over(it));
+                slot.is_some()
             }),
             transfer => transfer.is_some(),
         }

@@ -20,10 +20,10 @@ use crate::pool::{Pool, PoolError};
 use pool_config::{OriginRecord, Plex, StoreKind};
 use pool_device::device::Device;
 use volume::bit_sectors::{BitsError, page_of};
-use volume::snapshots::bitmap::SavedChunks;
-use volume::snapshots::guard::Refusal;
-use volume::snapshots::read::Purpose;
-use volume::{SnapshotReadError, Volume, Writer};
+use volume::chunks::ChunkSet;
+use volume::origin::Purpose;
+use volume::requests::Refusal;
+use volume::{Layer, SnapshotReadError, Volume, Writer};
 
 /// How many reads of clients, or pieces of a batch, are under way at a time.
 const TOGETHER: usize = 8;
@@ -79,7 +79,7 @@ impl<D: BlockDevice> Pool<D> {
             join_all((0..TOGETHER).map(|_| boxed(filler.serve_reads()))),
         )
         .await;
-        filler.volume.guard().change(|state| state.stall = None);
+        filler.volume.origin().set_stall(None);
         filler.volume.mark_changed();
     }
 }
@@ -94,13 +94,13 @@ impl<D: BlockDevice> Filler<'_, D> {
     }
 
     async fn serve_reads(&self) {
-        let guard = self.volume.guard();
+        let layer = self.volume.origin();
         loop {
-            let work = guard.next_work();
+            let work = layer.requests().next_work();
             let Some(origin) = self.origin() else { return };
-            match guard.take_read() {
+            match layer.take_read() {
                 Some(read) => {
-                    let result = self.read(Purpose::Guest, &origin, read.bytes.clone()).await;
+                    let result = self.read(read.purpose, &origin, read.bytes.clone()).await;
                     read.result.get_or_init(|| async { result }).await;
                     yield_now().await;
                 }
@@ -140,6 +140,7 @@ impl<D: BlockDevice> Filler<'_, D> {
         {
             Some((owner, snapshot, size_bytes)) => {
                 owner
+                    .snapshots()
                     .read_snapshot_for(
                         purpose,
                         snapshot,
@@ -159,13 +160,17 @@ impl<D: BlockDevice> Filler<'_, D> {
     }
 
     async fn fill(&self) {
-        let (guard, clock, mut pace) = (self.volume.guard(), &self.pool.clock, Pace::default());
+        let (requests, clock, mut pace) = (
+            self.volume.origin().requests(),
+            &self.pool.clock,
+            Pace::default(),
+        );
         loop {
-            let work = guard.next_work();
+            let work = requests.next_work();
             let Some(origin) = self.origin().filter(|origin| !origin.is_view) else {
                 return;
             };
-            if guard.look(|state| state.is_creating_clone) {
+            if self.volume.origin().is_creating() {
                 work.await;
                 continue;
             }
@@ -180,11 +185,11 @@ impl<D: BlockDevice> Filler<'_, D> {
                     let since = *pace.failing_since.get_or_insert(clock.now());
                     if refusal.is_final || clock.now() >= since + PATIENCE {
                         self.set_stall(&origin, Some(refusal.reason.clone()));
-                        guard.change(|state| state.refuse_waiters(refusal));
+                        requests.refuse_waiters(refusal);
                     }
-                    let work = guard.next_work();
+                    let work = requests.next_work();
                     clock.sleep(RETRY).await;
-                    if !guard.look(|state| state.has_waiters()) {
+                    if !requests.has_waiters() {
                         or(work, clock.sleep(IDLE_RETRY)).await;
                     }
                 }
@@ -193,8 +198,8 @@ impl<D: BlockDevice> Filler<'_, D> {
     }
 
     fn set_stall(&self, origin: &OriginRecord, stall: Option<String>) {
-        let guard = self.volume.guard();
-        if guard.look(|state| state.stall == stall) {
+        let layer = self.volume.origin();
+        if layer.stall() == stall {
             return;
         }
         let (volume, id, job) = (
@@ -202,10 +207,7 @@ impl<D: BlockDevice> Filler<'_, D> {
             origin.uuid,
             JobName::Clone,
         );
-        match (
-            guard.change(|state| std::mem::replace(&mut state.stall, stall.clone())),
-            stall,
-        ) {
+        match (layer.set_stall(stall.clone()), stall) {
             (None, Some(reason)) => self.pool.keeper.tell(PoolEvent::JobStalled {
                 volume,
                 id,
@@ -227,11 +229,11 @@ impl<D: BlockDevice> Filler<'_, D> {
         origin: &OriginRecord,
         pace: &mut Pace,
     ) -> Result<Option<Duration>, Refusal> {
-        let (guard, clock) = (self.volume.guard(), &self.pool.clock);
+        let (layer, clock) = (self.volume.origin(), &self.pool.clock);
         if self.pool.keeper.state.lock().closing {
             return Ok(None);
         }
-        let Some(filled) = guard.look(|state| state.saved.clone()) else {
+        let Some(filled) = layer.filled() else {
             self.load(origin).await?;
             return Ok(Some(Duration::ZERO));
         };
@@ -239,7 +241,7 @@ impl<D: BlockDevice> Filler<'_, D> {
             self.finish(origin).await.map_err(Refusal::for_now)?;
             return Ok(Some(Duration::ZERO));
         }
-        let mut asked = guard.take_asked(ASKED_CHUNKS);
+        let mut asked = layer.requests().take_asked(ASKED_CHUNKS);
         asked.retain(|chunk| !filled.has(*chunk));
         if !asked.is_empty() {
             asked.sort_unstable();
@@ -308,7 +310,7 @@ impl<D: BlockDevice> Filler<'_, D> {
     async fn next_batch(
         &self,
         origin: &OriginRecord,
-        filled: &SavedChunks,
+        filled: &ChunkSet,
         next: &mut u32,
         budget_bytes: u64,
     ) -> Result<(Vec<u32>, Vec<u32>), Refusal> {
@@ -320,6 +322,7 @@ impl<D: BlockDevice> Filler<'_, D> {
         let (ranges, known_until) = match self.source(origin)? {
             Some((owner, snapshot, _)) => {
                 owner
+                    .snapshots()
                     .snapshot_allocation_within(snapshot, start..end, 256)
                     .await?
             }
@@ -347,7 +350,7 @@ impl<D: BlockDevice> Filler<'_, D> {
     async fn copy(
         &self,
         origin: &OriginRecord,
-        filled: &SavedChunks,
+        filled: &ChunkSet,
         data: &[u32],
         holes: &[u32],
     ) -> Result<(), Refusal> {
@@ -367,16 +370,18 @@ impl<D: BlockDevice> Filler<'_, D> {
                 let written = match has_data {
                     true => {
                         self.volume
-                            .write_copy(
+                            .mirror()
+                            .write_sparse(
                                 bytes.start,
                                 self.read(Purpose::Copy, origin, bytes).await?,
-                                Writer::Filler,
+                                Writer::Patient,
                             )
                             .await
                     }
                     false => {
                         self.volume
-                            .write_hole(bytes.start, bytes.end - bytes.start, Writer::Filler)
+                            .mirror()
+                            .deallocate(bytes.start, bytes.end - bytes.start, Writer::Patient)
                             .await
                     }
                 };
@@ -411,8 +416,8 @@ impl<D: BlockDevice> Filler<'_, D> {
         map.flush().await.map_err(Refusal::for_now)?;
         data.iter()
             .chain(holes)
-            .for_each(|chunk| filled.set(*chunk));
-        self.volume.guard().wake_writers();
+            .for_each(|chunk| filled.insert(*chunk));
+        self.volume.origin().requests().wake_writers();
         Ok(())
     }
 
@@ -457,12 +462,11 @@ impl<D: BlockDevice> Filler<'_, D> {
         let chunks = chunks.filter(|_| {
             chunk_bytes.is_power_of_two() && (4096..=PIECE_BYTES).contains(&chunk_bytes)
         });
-        let filled = SavedChunks::new(
-            0,
+        let filled = ChunkSet::new(
             chunk_bytes,
             chunks.ok_or_else(|| Refusal::for_good("its map has an impossible chunk size"))?,
         );
-        map.read_bits(filled.chunks, is_forced, |chunk| filled.set(chunk))
+        map.read_bits(filled.chunks, is_forced, |chunk| filled.insert(chunk))
             .await
             .map_err(|error| match error {
                 BitsError::Damaged(_) => {
@@ -470,9 +474,7 @@ impl<D: BlockDevice> Filler<'_, D> {
                 }
                 BitsError::Store(error) => Refusal::for_now(error),
             })?;
-        self.volume
-            .guard()
-            .change(|state| state.saved = Some(Arc::new(filled)));
+        self.volume.origin().set_filled(Arc::new(filled));
         Ok(())
     }
 

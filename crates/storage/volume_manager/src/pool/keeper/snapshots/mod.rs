@@ -30,8 +30,7 @@ impl<D: BlockDevice> Pool<D> {
         let owner = match self.owner_of(volume) {
             Some(owner) => {
                 // The store may have been opened again, or have other copies.
-                owner.guard().wake_saver();
-                owner.guard().wake_writers();
+                owner.wake_layers();
                 owner
             }
             None => volume.clone(),
@@ -40,7 +39,7 @@ impl<D: BlockDevice> Pool<D> {
         // Before the record is read: a transfer that is completed changes the record first.
         let is_receiving = self.watch_transfer(&owner, now);
         let record = owner.record();
-        let needs_store = owner.guard().look(|state| state.needs_store());
+        let needs_store = owner.snapshots().look(|state| state.needs_store());
         if needs_store && is_open {
             tasks.start(Key::Save(uuid), self.run_saver(owner.clone()));
         }

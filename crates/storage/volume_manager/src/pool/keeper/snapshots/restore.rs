@@ -9,7 +9,7 @@ use block::join::{boxed, join_all};
 use crate::pool::keeper::PoolEvent;
 use crate::pool::{Pool, PoolError, SnapshotError};
 use pool_config::SnapshotRecord;
-use volume::{SnapshotReadError, Volume, Writer};
+use volume::{Layer, SnapshotReadError, Volume, Writer};
 
 /// The most that is read and written as one.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -29,12 +29,12 @@ impl<D: BlockDevice> Pool<D> {
             .filter(|it| it.is_good())
             .cloned()
             && !volume.is_closed()
-            && volume.guard().look(|state| state.transfer.is_none())
+            && !volume.is_receiving()
             && !self.keeper.state.lock().closing
         {
             let restored = self.restore_once(&volume, &source).await;
             volume
-                .guard()
+                .rollback()
                 .change(|state| state.stall = restored.as_ref().err().map(ToString::to_string));
             if restored.is_err() {
                 volume.mark_changed();
@@ -42,7 +42,7 @@ impl<D: BlockDevice> Pool<D> {
             }
         }
         volume
-            .guard()
+            .rollback()
             .change(|state| (state.restored_bytes, state.stall) = (0, None));
         volume.mark_changed();
     }
@@ -88,7 +88,7 @@ impl<D: BlockDevice> Pool<D> {
                     .collect::<Result<(), _>>()
                     .map_err(unreadable)?;
                 at = *end;
-                volume.guard().change(|state| state.restored_bytes = at);
+                volume.rollback().change(|state| state.restored_bytes = at);
             }
         }
         volume.flush().await?;
@@ -121,12 +121,14 @@ async fn write_back<D: BlockDevice>(
             .read_snapshot(source.uuid, start, (middle - start) as usize)
             .await?;
         volume
-            .write_copy(start, old.freeze(), Writer::Rollback)
+            .snapshots()
+            .write_sparse(start, old.freeze(), Writer::Patient)
             .await?;
     }
     if middle < end {
         volume
-            .write_hole(middle, end - middle, Writer::Rollback)
+            .snapshots()
+            .deallocate(middle, end - middle, Writer::Patient)
             .await?;
     }
     Ok(())

@@ -17,7 +17,7 @@ use crate::pool::keeper::PoolEvent;
 use crate::pool::{Pool, PoolError};
 use pool_config::{SnapshotState, StoreKind};
 use pool_device::error::VolumeError;
-use volume::snapshots::guard::Refusal;
+use volume::requests::Refusal;
 use volume::snapshots::store::{OpenPiece, Outcome, Store, StoreError};
 use volume::{HANG_LIMIT, Volume};
 
@@ -62,8 +62,7 @@ impl<D: BlockDevice> Pool<D> {
         let saving = async {
             saver.save().await;
             has_ended.set(true);
-            saver.owner.guard().wake_writers();
-            saver.owner.guard().wake_saver();
+            saver.owner.snapshots().requests().wake_all();
         };
         zip(
             saving,
@@ -79,18 +78,18 @@ impl<D: BlockDevice> Pool<D> {
 
 impl<D: BlockDevice> Saver<'_, D> {
     fn loaded(&self) -> Option<Arc<Store<D>>> {
-        self.owner.guard().look(|state| state.store.clone())
+        self.owner.snapshots().look(|state| state.store.clone())
     }
 
     fn has_waiters(&self) -> bool {
-        self.owner.guard().look(|state| state.has_waiters())
+        self.owner.snapshots().requests().has_waiters()
     }
 
     async fn save(&self) {
-        let (guard, mut open) = (self.owner.guard(), None);
+        let (layer, mut open) = (self.owner.snapshots(), None);
         loop {
-            let work = guard.next_work();
-            if self.owner.is_closed() || !guard.look(|state| state.needs_store()) {
+            let work = layer.requests().next_work();
+            if self.owner.is_closed() || !layer.look(|state| state.needs_store()) {
                 return;
             }
             self.busy_since.set(Some(self.pool.clock.now()));
@@ -113,7 +112,7 @@ impl<D: BlockDevice> Saver<'_, D> {
 
     /// Does the next thing. `None` if there is nothing to do.
     async fn step(&self, open: &mut Option<OpenPiece>) -> Result<Option<Outcome>, StoreError> {
-        let guard = self.owner.guard();
+        let layer = self.owner.snapshots();
         let Some(store) = self
             .loaded()
             .filter(|store| self.pool.is_current(&store.volume))
@@ -122,7 +121,7 @@ impl<D: BlockDevice> Saver<'_, D> {
             return self.load().await.map(|()| Some(Outcome::Saved));
         };
         // Before any batch, after which the damage would not be found at the next start.
-        let damaged = guard.look(|state| state.damaged.clone());
+        let damaged = layer.look(|state| state.damaged.clone());
         if !damaged.is_empty() {
             self.give_up(
                 SnapshotState::Damaged,
@@ -132,40 +131,40 @@ impl<D: BlockDevice> Saver<'_, D> {
             .await;
             return Ok(Some(Outcome::Saved));
         }
-        if store.follow(&self.owner).await {
+        if store.follow(layer).await {
             *open = None;
             self.owner.mark_changed();
             return Ok(Some(Outcome::Saved));
         }
-        let chunks = guard.take_asked(BATCH_CHUNKS);
+        let chunks = layer.requests().take_asked(BATCH_CHUNKS);
         if chunks.is_empty() {
             if self.compact(&store).await? {
                 *open = None;
-                guard.wake_writers();
+                layer.requests().wake_writers();
                 return Ok(Some(Outcome::Saved));
             }
             // A new snapshot may be reserving the space of those slots, and a rollback has done so.
             if !store.has_slots_to_erase()
-                || guard.look(|state| state.is_creating)
-                || guard.is_restoring()
+                || layer.look(|state| state.is_creating)
+                || self.owner.is_restoring()
             {
                 return Ok(None);
             }
             store.erase_some().await?;
-            guard.wake_writers();
+            layer.requests().wake_writers();
             return Ok(Some(Outcome::Saved));
         }
-        let outcome = store.save(&self.owner, chunks, open).await?;
+        let outcome = store.save(layer, chunks, open).await?;
         if outcome == Outcome::Saved {
             self.stalled_since.set(None);
         }
-        guard.wake_writers();
+        layer.requests().wake_writers();
         Ok(Some(outcome))
     }
 
     async fn load(&self) -> Result<(), StoreError> {
-        let guard = self.owner.guard();
-        let points = guard.change(|state| {
+        let layer = self.owner.snapshots();
+        let points = layer.change(|state| {
             state.store = None;
             state.points()
         });
@@ -184,13 +183,13 @@ impl<D: BlockDevice> Saver<'_, D> {
             }
             .into());
         }
-        let (store, damaged) = Store::load(&self.owner, volume, &points).await?;
+        let (store, damaged) = Store::load(layer, volume, &points).await?;
         store.end_at(self.end.get());
         if self.owner.record().restoring.is_some() {
             // The rollback has taken space that it may not need.
             store.erase_free_slots();
         }
-        guard.change(|state| {
+        layer.change(|state| {
             (state.store, state.trouble) = (Some(Arc::new(store)), None);
             state.damaged.extend(damaged);
         });
@@ -221,14 +220,14 @@ impl<D: BlockDevice> Saver<'_, D> {
             return;
         }
         // No guest is waiting, and the snapshot that undoes the rollback may be the only copy of its data.
-        if self.owner.guard().is_restoring() {
+        if self.owner.is_restoring() {
             return self.refuse("its snapshots have no room".into());
         }
-        let points = self.owner.guard().look(|state| state.points());
+        let points = self.owner.snapshots().look(|state| state.points());
         // If the least is reserved, the file system below a sparse file has not kept its promise.
         match points.iter().min_by_key(|point| point.worth) {
             Some(oldest) => {
-                let shortage = self.owner.guard().look(|state| state.shortage.clone());
+                let shortage = self.owner.snapshots().look(|state| state.shortage.clone());
                 let detail = shortage
                     .unwrap_or_else(|| "the snapshot store could not take more data".into());
                 self.give_up(loss, &detail, |generation| generation == oldest.generation)
@@ -239,10 +238,10 @@ impl<D: BlockDevice> Saver<'_, D> {
     }
 
     async fn handle_failure(&self, error: StoreError) {
-        let (guard, clock, text) = (self.owner.guard(), &self.pool.clock, error.to_string());
+        let (layer, clock, text) = (self.owner.snapshots(), &self.pool.clock, error.to_string());
         let store = self.loaded();
         if !matches!(error, StoreError::Volume { .. }) {
-            let before = guard.change(|state| {
+            let before = layer.change(|state| {
                 state.store = None;
                 state.trouble.replace(text.clone())
             });
@@ -258,7 +257,7 @@ impl<D: BlockDevice> Saver<'_, D> {
                 return self.give_up(SnapshotState::WentBack, &text, |_| true).await;
             }
             _ if !self.has_waiters() => {
-                let work = guard.next_work();
+                let work = layer.requests().next_work();
                 clock.sleep(RETRY).await;
                 return or(work, clock.sleep(IDLE_RETRY)).await;
             }
@@ -269,7 +268,7 @@ impl<D: BlockDevice> Saver<'_, D> {
         // No snapshot is given up for a write that would fail anyway, or for a rollback.
         let is_unserved = matches!(&error, StoreError::Volume { error, .. } if !matches!(error, VolumeError::Device { .. }));
         if is_unserved
-            || guard.is_restoring()
+            || self.owner.is_restoring()
             || self.owner.flush_in_time(HANG_LIMIT).await.is_err()
         {
             return self.refuse(text);
@@ -287,11 +286,11 @@ impl<D: BlockDevice> Saver<'_, D> {
     /// The waiting writes fail, and their initiators repeat them.
     fn refuse(&self, reason: String) {
         self.stalled_since.set(None);
-        self.owner.guard().change(|state| {
-            state.refuse_waiters(Refusal::for_now(format!(
-                "old data cannot be saved for its snapshots: {reason}"
-            )))
-        });
+        let reason = format!("old data cannot be saved for its snapshots: {reason}");
+        self.owner
+            .snapshots()
+            .requests()
+            .refuse_waiters(Refusal::for_now(reason));
     }
 
     /// Records snapshots as lost, by their generations. If that fails, the waiting writes are refused.
@@ -327,7 +326,7 @@ impl<D: BlockDevice> Saver<'_, D> {
         })?;
         self.pool.commit(&mut inner, vec![edit], Vec::new()).await?;
         self.owner
-            .guard()
+            .snapshots()
             .change(|state| state.pending.take_if(|pending| is_lost(pending.generation)));
         for snapshot in names {
             self.pool.keeper.tell(PoolEvent::SnapshotLost {
@@ -342,9 +341,9 @@ impl<D: BlockDevice> Saver<'_, D> {
 
     /// Gives all snapshots up if writes wait for a store that hangs on a device which the volume does not need.
     async fn watch_for_hang(&self, has_ended: &Cell<bool>) {
-        let guard = self.owner.guard();
+        let layer = self.owner.snapshots();
         loop {
-            let work = guard.next_work();
+            let work = layer.requests().next_work();
             if has_ended.get() {
                 return;
             }
@@ -354,7 +353,7 @@ impl<D: BlockDevice> Saver<'_, D> {
                 .is_some_and(|since| self.pool.clock.now() >= since + HANG_PATIENCE);
             if is_late
                 && self.has_waiters()
-                && !guard.is_restoring()
+                && !self.owner.is_restoring()
                 && self.store_hangs_alone().await
             {
                 self.give_up(
@@ -363,7 +362,7 @@ impl<D: BlockDevice> Saver<'_, D> {
                     |_| true,
                 )
                 .await;
-                guard.change(|state| state.store = None);
+                layer.change(|state| state.store = None);
             }
             if is_late {
                 self.pool.clock.sleep(PATIENCE).await;

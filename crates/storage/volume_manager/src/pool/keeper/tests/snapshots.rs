@@ -332,7 +332,9 @@ fn deleting_frees_what_was_said_and_the_store_goes_with_the_last_snapshot() {
         case.delete("one").await.unwrap();
         assert_eq!(case.pool.volumes_and_stores().len(), 1);
         assert_eq!(case.pool.info().await.unwrap().free_bytes, free_bytes);
-        assert!(case.pool.features_in_use().await.is_empty() && !case.v.guard().is_on());
+        assert!(
+            case.pool.features_in_use().await.is_empty() && !case.v.snapshots().requests().is_on()
+        );
     });
 }
 

@@ -103,10 +103,10 @@ impl<D: BlockDevice> Saver<'_, D> {
 
     /// Keeps the store at the right size, and its space allocated while a snapshot is reserved.
     pub(super) async fn resize(&self, has_ended: &Cell<bool>) {
-        let (pool, guard) = (self.pool, self.owner.guard());
+        let (pool, layer) = (self.pool, self.owner.snapshots());
         let (mut earmark, mut shrink_at) = (Earmark::default(), Duration::ZERO);
         loop {
-            let progress = guard.next_progress();
+            let progress = layer.requests().next_progress();
             if has_ended.get() {
                 return;
             }
@@ -138,12 +138,12 @@ impl<D: BlockDevice> Saver<'_, D> {
             }
             let lack = self.keep_earmark(&store, &mut earmark).await;
             let shortage = done.as_ref().err().map(ToString::to_string).or(lack);
-            if guard.look(|state| state.shortage != shortage) {
-                guard.change(|state| state.shortage = shortage);
+            if layer.look(|state| state.shortage != shortage) {
+                layer.change(|state| state.shortage = shortage);
                 self.owner.mark_changed();
             }
             if done.is_err() {
-                let progress = guard.next_progress();
+                let progress = layer.requests().next_progress();
                 pool.clock.sleep(RETRY).await;
                 or(progress, pool.clock.sleep(IDLE_RETRY)).await;
             } else if !must_allocate && wanted_bytes == 0 {
@@ -157,7 +157,7 @@ impl<D: BlockDevice> Saver<'_, D> {
 
     /// Finds out to which size the store may have to grow for clones.
     async fn follow_clones(&self, store: &Store<D>, earmark: &mut Earmark) {
-        let points = self.owner.guard().look(|state| state.points());
+        let points = self.owner.snapshots().look(|state| state.points());
         if points != earmark.points {
             let size_bytes = store.size_for_clones(&points).await;
             if size_bytes != earmark.size_bytes {

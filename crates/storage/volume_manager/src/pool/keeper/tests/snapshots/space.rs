@@ -228,7 +228,7 @@ fn a_reader_with_an_outdated_table_does_not_give_up_a_snapshot_whose_chunk_has_m
         let moving = async {
             case.world.clock().sleep(Duration::from_millis(100)).await;
             // As after a failed write to the store, the saver reads the table again.
-            case.v.guard().change(|state| state.store = None);
+            case.v.snapshots().change(|state| state.store = None);
             case.delete("old").await.unwrap();
             case.world.clock().sleep(Duration::from_secs(2)).await;
             case.world.overwrite(0, start, &numbered(9, end - start));

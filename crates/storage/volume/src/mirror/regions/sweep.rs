@@ -7,7 +7,7 @@
 //! while it was under way. The sweep looks at touched and clears dirty while it holds the table still. So a write either
 //! is seen, or ended before the flush began, or finds its region clean and makes it dirty again.
 //!
-//! A region that has [checksums](crate::checksums) stays dirty until they are recorded as void.
+//! A region that has [checksums](crate::mirror::checksums) stays dirty until they are recorded as void.
 //!
 //! The bits are durable later, with the next change: what the log has too much of costs time after a crash, no more. What
 //! detached plexes miss is in their stale sets, which are not touched here.
@@ -15,9 +15,9 @@
 use std::sync::atomic::Ordering;
 
 use super::{RegionTracker, Regions};
-use crate::Volume;
-use crate::regions::copy::SyncError;
-use crate::write_table::WriteTable;
+use crate::mirror::Mirror;
+use crate::mirror::regions::copy::SyncError;
+use crate::mirror::write_table::WriteTable;
 use block::BlockDevice;
 
 impl<D> RegionTracker<D> {
@@ -72,7 +72,7 @@ impl<D> Drop for Load<'_, D> {
     }
 }
 
-impl<D: BlockDevice> Volume<D> {
+impl<D: BlockDevice> Mirror<D> {
     /// Clears the dirty regions that have been idle since the last sweep. Costs nothing when there are none.
     ///
     /// # Errors

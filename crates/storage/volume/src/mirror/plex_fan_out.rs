@@ -43,7 +43,7 @@ use std::time::Duration;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use super::Volume;
+use super::Mirror;
 use super::regions::RegionTracker;
 use super::reports::{Report, Trouble};
 use block::BlockDevice;
@@ -106,7 +106,7 @@ pub type Failure = (Uuid, String);
 
 /// The operation.
 pub(super) struct PlexFanOut<'a, D> {
-    pub(super) volume: &'a Volume<D>,
+    pub(super) volume: &'a Mirror<D>,
     pub(super) tracker: &'a RegionTracker<D>,
     pub(super) what: OperationKind,
     /// The plexes.
@@ -323,7 +323,7 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
             })
             .map(|part| part.device);
         self.volume.report(Report {
-            volume: self.volume.uuid(),
+            volume: self.volume.uuid,
             plex: self.names[plex],
             device,
             regions: self.regions.clone(),

@@ -1,4 +1,4 @@
-//! Reads that are checked against a mirror's [checksums](crate::checksums). Whatever copies a volume's data reads in this
+//! Reads that are checked against a mirror's [checksums](crate::mirror::checksums). Whatever copies a volume's data reads in this
 //! way, so that it does not spread the damage of one copy. The reads of guests are not checked.
 
 use std::ops::Range;
@@ -10,8 +10,9 @@ use bytes::{Bytes, BytesMut};
 
 use super::RegionTracker;
 use super::copy::{CHUNK_BYTES, Read};
-use crate::checksums::{Pin, decode};
-use crate::{Layout, Volume};
+use crate::Volume;
+use crate::mirror::checksums::{Pin, decode};
+use crate::mirror::{Layout, Mirror};
 use pool_device::error::VolumeError;
 
 /// How long readers wait for the keeper to open or delete the store of checksums, and how often they look.
@@ -20,7 +21,7 @@ const LOOK: Duration = Duration::from_millis(20);
 
 /// The checksums of one region.
 pub(super) struct RegionSums<'a, D> {
-    volume: &'a Volume<D>,
+    volume: &'a Mirror<D>,
     store: Arc<Volume<D>>,
     tracker: Arc<RegionTracker<D>>,
     pin: Pin<'a>,
@@ -46,7 +47,7 @@ impl<D: BlockDevice> RegionSums<'_, D> {
     }
 }
 
-impl<D: BlockDevice> Volume<D> {
+impl<D: BlockDevice> Mirror<D> {
     /// The store of checksums, if there is one that counts. After a start, the keeper has to read it first.
     async fn opened_checksum_store(&self) -> Option<Arc<Volume<D>>> {
         loop {
@@ -146,16 +147,16 @@ impl<D: BlockDevice> Volume<D> {
         passing
     }
 
-    /// [`Volume::read_data`] from a copy that passes its checksum, where there is a checksum. Also returns the parts that no copy
+    /// [`Mirror::read_range`] from a copy that passes its checksum, where there is a checksum. Also returns the parts that no copy
     /// passes.
-    pub(crate) async fn read_checked(
+    pub(in crate::mirror) async fn read_against_checksums(
         &self,
         offset_bytes: u64,
         mut buf: BytesMut,
     ) -> Result<(BytesMut, Vec<Range<u64>>), VolumeError> {
         let record = self.record();
         if record.summed_shape().is_none() {
-            let (read, buf) = self.read_data(offset_bytes, buf).await;
+            let (read, buf) = self.read_range(offset_bytes, buf).await;
             return read.map(|()| (buf, Vec::new()));
         }
         let (mut at, end) = (offset_bytes, offset_bytes + buf.len() as u64);
@@ -173,7 +174,7 @@ impl<D: BlockDevice> Volume<D> {
                 };
                 let part = at..range.end.min(region_end);
                 let length = (range.end - range.start) as usize;
-                let (read, data) = self.read_data(range.start, aligned_buffer(length)).await;
+                let (read, data) = self.read_range(range.start, aligned_buffer(length)).await;
                 read?;
                 let mut data = data.freeze();
                 // A write may come at any moment. A difference is damage only if the checksum still counts afterwards.

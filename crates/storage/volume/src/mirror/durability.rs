@@ -6,10 +6,9 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-use super::Volume;
+use super::Mirror;
 use block::BlockDevice;
 use pool_config::{VolumeRecord, Writes};
-use pool_device::error::VolumeError;
 
 /// Who wants it.
 #[derive(Debug, Default)]
@@ -38,7 +37,7 @@ impl Durability {
     }
 }
 
-impl<D: BlockDevice> Volume<D> {
+impl<D: BlockDevice> Mirror<D> {
     /// Whether changes of the data are durable when they are answered.
     pub fn is_durable(&self) -> bool {
         self.durability.is_wanted()
@@ -48,13 +47,5 @@ impl<D: BlockDevice> Volume<D> {
     /// true of what was answered before. Returns what was so before.
     pub fn make_durable(&self, wanted: bool) -> bool {
         self.durability.by_initiators.swap(wanted, SeqCst)
-    }
-
-    /// Whoever has changed data goes through here before it is answered.
-    pub(super) async fn settle_change(&self) -> Result<(), VolumeError> {
-        match self.is_durable() {
-            true => self.flush().await,
-            false => Ok(()),
-        }
     }
 }

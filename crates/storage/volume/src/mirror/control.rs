@@ -11,7 +11,7 @@ use super::plex_fan_out::{Failure, OperationKind};
 use super::regions::copy::SyncError;
 use super::regions::{DetachError, RegionTracker, Regions};
 use super::write_table::{RangeGuard, Use};
-use super::{HANG_LIMIT, Layout, Volume};
+use super::{HANG_LIMIT, Layout, Mirror};
 use crate::translate::Map;
 use block::BlockDevice;
 use pool_config::VolumeRecord;
@@ -20,7 +20,7 @@ use pool_device::error::VolumeError;
 
 type Devices<D> = std::collections::BTreeMap<Uuid, Arc<Device<D>>>;
 
-/// A volume that is about to grow; see [`Volume::begin_grow`].
+/// A volume that is about to grow; see [`Mirror::begin_grow`].
 pub struct Grow<'a, D> {
     /// Nobody reads or writes meanwhile.
     _everything: Option<RangeGuard<'a>>,
@@ -30,12 +30,12 @@ pub struct Grow<'a, D> {
     new: Option<Arc<RegionTracker<D>>>,
 }
 
-impl<D: BlockDevice> Volume<D> {
+impl<D: BlockDevice> Mirror<D> {
     // ---- layouts
 
     /// The layout of a record that is about to be committed, with the volume's own tracker. Also where one plex stays:
     /// operations of the layout before may write there what they read before, and only the write table keeps them from
-    /// doing so after a later write. [`Volume::drop_region_log`] lets go of the tracker.
+    /// doing so after a later write. [`Mirror::drop_region_log`] lets go of the tracker.
     ///
     /// # Errors
     /// What is missing or impossible, in words.
@@ -74,13 +74,18 @@ impl<D: BlockDevice> Volume<D> {
         let record = VolumeRecord::clone(&self.record());
         let map = Map::new(&record).map_err(|error| error.to_string())?;
         let layout = Layout::new(&record, map, devices, None)?;
-        self.publish(record, layout);
+        self.set_layout(record, layout, |_| {});
         Ok(())
     }
 
     /// Puts a committed record, and the layout made for it, in place. Operations that began before go on with the layout
-    /// that they have; see [`Volume::drained`].
-    pub fn publish(&self, record: VolumeRecord, mut layout: Layout<D>) {
+    /// that they have; see [`Mirror::drained`].
+    pub(crate) fn set_layout(
+        &self,
+        record: VolumeRecord,
+        mut layout: Layout<D>,
+        follow: impl FnOnce(&VolumeRecord),
+    ) {
         let attached: Vec<Uuid> = layout.plexes.iter().map(|plex| plex.uuid).collect();
         let recorded: Vec<Uuid> = record.plexes.iter().map(|plex| plex.uuid).collect();
         let generation = self.generations.begin();
@@ -93,7 +98,7 @@ impl<D: BlockDevice> Volume<D> {
         }
         self.map.store(layout.map.clone());
 
-        self.set_record(record);
+        self.set_record(record, follow);
         let old = self.layout.swap(Some(Arc::new(layout)));
         if let Some(tracker) = &tracker {
             tracker.after_publish(number, &attached, &recorded);
@@ -114,23 +119,13 @@ impl<D: BlockDevice> Volume<D> {
         self.change_mark.note();
     }
 
-    /// Puts a committed record in place, and the layout made from it if that changes.
-    pub fn adopt(&self, record: VolumeRecord, layout: Option<Layout<D>>) {
-        match layout {
-            Some(layout) => self.publish(record, layout),
-            None => {
-                self.set_record(record);
-                self.change_mark.note();
-            }
-        }
-    }
-
-    fn set_record(&self, record: VolumeRecord) {
+    /// Puts a committed record in place. `follow` passes it on to the layers above.
+    pub(crate) fn set_record(&self, record: VolumeRecord, follow: impl FnOnce(&VolumeRecord)) {
         let record = Arc::new(record);
         self.durability.follow(&record);
         // In this order: a reader of a snapshot must see that it is lost before any write may change its data.
         self.record.store(record.clone());
-        self.guard.follow(&record);
+        follow(&record);
     }
 
     /// Waits until nobody uses a layout that was published before the present one. Plexes that came with it take part in
@@ -142,25 +137,22 @@ impl<D: BlockDevice> Volume<D> {
         }
     }
 
-    /// Ends the I/O of a deleted volume: what comes later fails, what is in flight is waited for.
-    pub async fn close(&self) {
-        self.shut();
+    /// Waits until no request is in flight. The mirror must be shut.
+    pub(crate) async fn all_ended(&self) {
         self.generations.all_ended().await;
     }
 
-    /// As [`Volume::close`], without waiting: that remains to be done before anybody else gets the space.
-    pub fn shut(&self) {
+    /// Makes all later requests fail.
+    pub(crate) fn shut(&self) {
         self.refuse_as_deleted();
         drop(self.layout.swap(None));
-        self.guard.wake_writers();
-        self.guard.wake_saver();
         if let Some(tracker) = self.tracker.load_full() {
             // Those who wait for a plex see that there is no layout any more.
             tracker.notify();
         }
     }
 
-    /// Whether [`Volume::close`] or [`Volume::shut`] was called.
+    /// Whether [`Volume::close`](crate::Volume::close) or [`Volume::shut`](crate::Volume::shut) was called.
     pub fn is_closed(&self) -> bool {
         self.layout.load().is_none()
     }
@@ -204,7 +196,7 @@ impl<D: BlockDevice> Volume<D> {
         }
     }
 
-    /// Where a plex is not read: as [`Volume::stale_of`], but a region that was copied counts until that is recorded durably.
+    /// Where a plex is not read: as [`Mirror::stale_of`], but a region that was copied counts until that is recorded durably.
     /// This is what operators are shown.
     pub fn missing_in(&self, plex: Uuid) -> Option<Regions> {
         let mut stale = self.stale_of(plex)?;
@@ -218,7 +210,7 @@ impl<D: BlockDevice> Volume<D> {
         Some(stale)
     }
 
-    /// The bytes of [`Volume::missing_in`]. All of them for a plex that the region log does not know.
+    /// The bytes of [`Mirror::missing_in`]. All of them for a plex that the region log does not know.
     pub fn missing_bytes(&self, plex: Uuid) -> u64 {
         let missing = self.missing_in(plex);
         missing.map_or(self.size_bytes(), |missing| self.bytes_in(&missing))
@@ -311,7 +303,7 @@ impl<D: BlockDevice> Volume<D> {
         silent
     }
 
-    /// Whether a detach of the plex has begun ([`Volume::begin_detach`]) and has not ended.
+    /// Whether a detach of the plex has begun ([`Mirror::begin_detach`]) and has not ended.
     pub fn is_leaving(&self, plex: Uuid) -> bool {
         let tracker = self.tracker.load();
         let slot = tracker.as_ref().and_then(|tracker| tracker.slot(plex));
@@ -381,7 +373,7 @@ impl<D: BlockDevice> Volume<D> {
     /// Before the commit of a record with attached plexes that do not take part yet (new ones, or ones that come back):
     /// their logs are formatted, and written from now on with all others. `stale` says where they have no valid data;
     /// for one that comes back that is added to what is known and to what its own log has. Next come
-    /// [`Volume::prepare_layout`], the commit, [`Volume::publish`] and [`Volume::drained`]; or [`Volume::abort_attach`].
+    /// [`Mirror::prepare_layout`], the commit, [`Volume::publish`](crate::Volume::publish) and [`Mirror::drained`]; or [`Mirror::abort_attach`].
     ///
     /// Nothing that was given up may be in flight on their devices. It ends within a few times [`HANG_LIMIT`]: who calls it keeps
     /// plexes that fail meanwhile from being taken out.
@@ -482,8 +474,8 @@ impl<D: BlockDevice> Volume<D> {
     // ---- growing
 
     /// Before the commit of a larger record: with a region log, stops reads and writes for a moment and writes the logs for
-    /// the new size. Next come [`Volume::prepare_layout`], the commit and [`Volume::publish`], then the result is dropped;
-    /// or [`Volume::cancel_grow`]. Whoever calls it has the lock under which the configuration is committed, and keeps it
+    /// the new size. Next come [`Mirror::prepare_layout`], the commit and [`Volume::publish`](crate::Volume::publish), then the result is dropped;
+    /// or [`Mirror::cancel_grow`]. Whoever calls it has the lock under which the configuration is committed, and keeps it
     /// until the end: a detach in between would wait for it for ever. The new bytes read as zeroes on every attached plex.
     ///
     /// # Errors
@@ -502,7 +494,7 @@ impl<D: BlockDevice> Volume<D> {
         // An operation that waits for a plex to be detached may take as long as the keeper does, and the keeper may wait
         // for the caller.
         // A store grows by itself and tries again, so it keeps no commit of a fence waiting.
-        let patience = if self.is_store() {
+        let patience = if self.record().store.is_some() {
             HANG_LIMIT / 50
         } else {
             2 * HANG_LIMIT

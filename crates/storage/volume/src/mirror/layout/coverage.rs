@@ -3,10 +3,10 @@
 use block::BlockDevice;
 use uuid::Uuid;
 
-use crate::Volume;
-use crate::regions::Regions;
+use crate::mirror::Mirror;
+use crate::mirror::regions::Regions;
 
-impl<D: BlockDevice> Volume<D> {
+impl<D: BlockDevice> Mirror<D> {
     /// The number of bytes for which none of these plexes has valid data. It is 0 for a volume without a region log.
     pub fn bytes_missing_in_all(&self, plexes: impl IntoIterator<Item = Uuid>) -> u64 {
         let count = self.regions();

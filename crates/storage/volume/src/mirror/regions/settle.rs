@@ -9,10 +9,10 @@ use std::ops::Range;
 
 use super::copy::CHUNK_BYTES;
 use super::{RegionTracker, Regions};
-use crate::mirror_write::push_copies;
-use crate::plex_fan_out::OperationKind;
-use crate::write_table::Use;
-use crate::{Layout, Volume};
+use crate::mirror::plex_fan_out::OperationKind;
+use crate::mirror::write::push_copies;
+use crate::mirror::write_table::Use;
+use crate::mirror::{Layout, Mirror};
 use block::BlockDevice;
 use pool_device::error::VolumeError;
 
@@ -79,7 +79,7 @@ impl<D> RegionTracker<D> {
     }
 }
 
-impl<D: BlockDevice> Volume<D> {
+impl<D: BlockDevice> Mirror<D> {
     /// Settles the chunks of a range, for a read.
     pub(crate) async fn settle(
         &self,

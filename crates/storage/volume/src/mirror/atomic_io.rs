@@ -10,18 +10,19 @@ use uuid::Uuid;
 
 use super::atomic_write::{HEADER_BYTES, INTENT_SLOT_BYTES, INTENT_SLOTS, Intent};
 use super::layout::PlexView;
-use super::mirror_write::{Change, push_writes};
 use super::plex_fan_out::{Failure, OperationKind};
 use super::refusal::PendingIntent;
 use super::regions::RegionTracker;
+use super::write::{Change, push_writes};
 use super::write_table::Use;
-use super::{HANG_LIMIT, Layout, LayoutGuard, Volume, Writer};
+use super::{HANG_LIMIT, Layout, LayoutGuard, Mirror};
+use crate::layer::Admission;
 use crate::translate::Area;
 use block::{BlockDevice, aligned_buffer};
 use page_store::{QUORUM_PATIENCE, READ_PATIENCE};
 use pool_device::error::VolumeError;
 
-impl<D: BlockDevice> Volume<D> {
+impl<D: BlockDevice> Mirror<D> {
     /// On a volume with one plex.
     pub(super) async fn atomic_write_only(
         &self,
@@ -61,7 +62,7 @@ impl<D: BlockDevice> Volume<D> {
         mut layout: LayoutGuard<D>,
         offset_bytes: u64,
         data: Bytes,
-        writer: Writer<'_>,
+        admission: impl Admission,
     ) -> Result<(), VolumeError> {
         loop {
             let range = self.bounds(&layout, offset_bytes, data.len() as u64)?;
@@ -75,7 +76,7 @@ impl<D: BlockDevice> Volume<D> {
             if tracker.is_retired() {
                 drop((locked, slot, layout));
                 layout = self
-                    .admit_change(offset_bytes, data.len() as u64, writer)
+                    .admit_change(offset_bytes, data.len() as u64, admission)
                     .await?;
                 continue;
             }

@@ -12,8 +12,8 @@ use super::log::{Image, Member, Page, PlexLog, State};
 use super::log_page::{Geometry, Kind, LOG_BYTES, LOG_OFFSET, PAGES};
 use super::merge::{LogPages, Merged, merge, page_of, read_log};
 use super::{RegionTracker, Regions, Slot};
-use crate::HANG_LIMIT;
-use crate::atomic_write::{HEADER_BYTES, INTENT_SLOT_BYTES, INTENT_SLOTS};
+use crate::mirror::HANG_LIMIT;
+use crate::mirror::atomic_write::{HEADER_BYTES, INTENT_SLOT_BYTES, INTENT_SLOTS};
 use crate::translate::{Area, Map};
 use block::join::{boxed, join_all};
 use block::{BlockDevice, aligned_buffer};
@@ -142,7 +142,7 @@ impl<D: BlockDevice> RegionTracker<D> {
 
     /// Reads the logs of the attached plexes of a volume with more than one. It always gives an answer: an attached plex
     /// whose devices are not there, or whose log cannot be read, is one that is to be detached
-    /// ([`super::super::Volume::to_detach`]), and what cannot be proven counts as dirty, or stale.
+    /// ([`super::crate::Mirror::to_detach`]), and what cannot be proven counts as dirty, or stale.
     ///
     /// # Errors
     /// [`VolumeError::NotServed`] when there are more regions than can be.

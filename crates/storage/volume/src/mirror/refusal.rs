@@ -2,7 +2,7 @@
 //!
 //! An atomic write whose intent could not be removed is *stuck*: what opens the volume next would write its data in place,
 //! over whatever was written since. So nothing is written, and nobody is told that somebody is fenced, until it has an end.
-//! Opening the volume is one; [`Volume::finish_intents`], for the keeper, is the other, and does the same: where writing in
+//! Opening the volume is one; [`Mirror::finish_intents`], for the keeper, is the other, and does the same: where writing in
 //! place may have begun, the data is written in place again, everywhere; then the intent is erased, everywhere. From there on the
 //! volume takes writes as before. Nobody sees the difference to a write that ended before its sender got the error: meanwhile
 //! nothing is written, what it may change is not read, and no fence is answered.
@@ -12,9 +12,9 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::Volume;
+use super::Mirror;
 use super::atomic_write::{HEADER_BYTES, INTENT_SLOT_BYTES, IntentSlot};
-use super::mirror_write::Change;
+use super::write::Change;
 use super::write_table::Use;
 use block::{BlockDevice, aligned_buffer};
 use pool_device::error::VolumeError;
@@ -54,7 +54,7 @@ struct Stuck {
 
 /// An atomic write under way. Dropped before its intent is gone it is stuck.
 pub(super) struct PendingIntent<'a, D: BlockDevice> {
-    volume: &'a Volume<D>,
+    volume: &'a Mirror<D>,
     /// Free again when it is dropped.
     slot: Option<IntentSlot<'a>>,
     offset_bytes: u64,
@@ -66,7 +66,7 @@ pub(super) struct PendingIntent<'a, D: BlockDevice> {
 impl<'a, D: BlockDevice> PendingIntent<'a, D> {
     /// From the first byte of the intent until [`PendingIntent::done`].
     pub(super) fn new(
-        volume: &'a Volume<D>,
+        volume: &'a Mirror<D>,
         slot: IntentSlot<'a>,
         offset_bytes: u64,
         data: Bytes,
@@ -106,7 +106,7 @@ impl<D: BlockDevice> Drop for PendingIntent<'_, D> {
     }
 }
 
-impl<D: BlockDevice> Volume<D> {
+impl<D: BlockDevice> Mirror<D> {
     fn change_refusals(&self, change: impl FnOnce(&mut Refusals)) {
         let mut refusals = self.refusals.lock();
         change(&mut refusals);
@@ -152,7 +152,7 @@ impl<D: BlockDevice> Volume<D> {
         self.change_refusals(|refusals| refusals.keeper = Some(reason));
     }
 
-    /// Takes [`Volume::refuse_writes`] back. What a stuck intent refuses stays refused.
+    /// Takes [`Mirror::refuse_writes`] back. What a stuck intent refuses stays refused.
     pub fn allow_writes(&self) {
         self.change_refusals(|refusals| refusals.keeper = None);
     }

@@ -8,11 +8,11 @@ use uuid::Uuid;
 
 use super::RegionTracker;
 use super::copy::{BLOCK_BYTES, CHUNK_BYTES, Found, Pace, SyncError};
-use crate::mirror_write::{Change, push_copies};
-use crate::plex_fan_out::OperationKind;
+use crate::mirror::plex_fan_out::OperationKind;
+use crate::mirror::write::{Change, push_copies};
+use crate::mirror::write_table::Use;
+use crate::mirror::{Layout, Mirror};
 use crate::translate::Area;
-use crate::write_table::Use;
-use crate::{Layout, Volume};
 use block::BlockDevice;
 
 /// What is done where plexes differ.
@@ -61,7 +61,7 @@ pub struct Compared {
     pub sums: Vec<Option<u32>>,
 }
 
-impl<D: BlockDevice> Volume<D> {
+impl<D: BlockDevice> Mirror<D> {
     /// Compares all plexes that have valid data in a region, block by block, and repairs as `repair` says. `stored`
     /// has the checksums of the region's chunks, or is empty. The caller keeps the region from becoming clean meanwhile.
     ///

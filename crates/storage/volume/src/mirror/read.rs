@@ -15,12 +15,12 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use super::mirror_write::{Change, push_copies};
 use super::plex_fan_out::{HANG_LIMIT, OperationKind};
 use super::regions::{RegionTracker, Slot};
 use super::reports::{Report, Trouble};
+use super::write::{Change, push_copies};
 use super::write_table::Use;
-use super::{Layout, LayoutGuard, Volume};
+use super::{Layout, LayoutGuard, Mirror};
 use crate::translate::Area;
 use block::{Allocation, BlockDevice, aligned_buffer};
 use pool_device::error::VolumeError;
@@ -112,7 +112,7 @@ impl<D: BlockDevice> Layout<D> {
     }
 }
 
-impl<D: BlockDevice> Volume<D> {
+impl<D: BlockDevice> Mirror<D> {
     /// Reads what the best plex has at hand, when nobody is writing it and nothing must be settled first. Most reads of a
     /// mirror end here.
     pub(super) fn mirror_read_now(

@@ -1,6 +1,6 @@
 //! A layout: the addresses of a volume and the devices they lead to, replaced as a whole.
 //!
-//! **Replacing.** An operation holds the layout that it began with to its end. [`Volume::publish`](super::Volume::publish)
+//! **Replacing.** An operation holds the layout that it began with to its end. [`Volume::publish`](crate::Volume::publish)
 //! puts a new one in place at once; [`Generations::drained`] tells when nobody uses an older one any more. A write that
 //! waits for a failed plex to be taken out holds the old layout meanwhile. That is no deadlock: what it waits for is the
 //! *publication* of a layout without the plex, never the end of the old one; it then ends, and only then is the old
@@ -40,7 +40,7 @@ pub struct Layout<D> {
     pub(super) plexes: SmallVec<[PlexView; 1]>,
     /// Which regions are where, once a volume has had more than one plex. Without it the volume has one plex, and
     /// operations go straight to it.
-    pub(super) tracker: Option<Arc<RegionTracker<D>>>,
+    pub(crate) tracker: Option<Arc<RegionTracker<D>>>,
     /// The plexes that are in another machine, by bit.
     pub(super) remote: u8,
     /// Some plex shares extents with another one.

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::log_page::{self, Geometry, Kind, LOG_OFFSET, PAGE_BYTES, PAGES};
 use super::{RegionTracker, Regions, Slot};
-use crate::HANG_LIMIT;
+use crate::mirror::HANG_LIMIT;
 use block::BlockDevice;
 use block::join::{boxed, join_all};
 use pool_device::device::Device;

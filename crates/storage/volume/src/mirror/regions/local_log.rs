@@ -8,7 +8,7 @@
 //!
 //! With a third plex this would not hold: two others could differ in a region that only the missing log has. Stale bits always go
 //! to all logs, because a plex that is found alone must know what it has missed. So does the dirty bit of a region with
-//! [checksums](crate::checksums), which it makes void.
+//! [checksums](crate::mirror::checksums), which it makes void.
 
 use std::future::pending;
 use std::ops::Range;
@@ -22,7 +22,7 @@ use super::log::{Image, State};
 use super::log_page::{Geometry, Kind};
 use super::merge::{LogPages, merge};
 use super::{RegionTracker, Regions};
-use crate::{Layout, Volume};
+use crate::mirror::{Layout, Mirror};
 use pool_config::VolumeRecord;
 use pool_device::error::VolumeError;
 
@@ -56,7 +56,7 @@ impl<D> Layout<D> {
     }
 }
 
-impl<D: BlockDevice> Volume<D> {
+impl<D: BlockDevice> Mirror<D> {
     /// Whether the machines of the pool lend its devices.
     pub fn is_lent(&self) -> bool {
         self.layout().is_ok_and(|layout| layout.is_lent())

@@ -10,7 +10,7 @@ use event_listener::{Event, EventListener};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use super::MAX_ATOMIC_BYTES;
+use crate::MAX_ATOMIC_BYTES;
 use block::aligned_buffer;
 
 /// Length of an intent's header in bytes.

@@ -3,7 +3,7 @@
 //! **Filling.** A region that is filled is *copying* in the plexes that are stale there, so that every write goes to them
 //! too. It is copied in chunks; each has its range in the write table to itself, so that a client waits for one chunk at
 //! most: a write that came before is in what is copied, one that comes later goes to the plex itself. When all chunks
-//! are there, [`Volume::finish`] flushes the plexes and clears the bits. A client's write that fails on a plex that is
+//! are there, [`Mirror::finish`] flushes the plexes and clears the bits. A client's write that fails on a plex that is
 //! being filled takes the plex out of copying there, and the region stays stale.
 //!
 //! Where a region has checksums, a copy that passes them is the source. If none does, the data is copied as it is. The checksums
@@ -21,12 +21,12 @@ use thiserror::Error;
 use uuid::Uuid;
 
 use super::{RegionTracker, Regions, Slot};
-use crate::mirror_write::{Change, push_copies};
-use crate::plex_fan_out::{Failure, HANG_LIMIT, OperationKind};
-use crate::reports::{Report, Trouble};
+use crate::mirror::plex_fan_out::{Failure, HANG_LIMIT, OperationKind};
+use crate::mirror::reports::{Report, Trouble};
+use crate::mirror::write::{Change, push_copies};
+use crate::mirror::write_table::Use;
+use crate::mirror::{Layout, LayoutGuard, Mirror};
 use crate::translate::Area;
-use crate::write_table::Use;
-use crate::{Layout, LayoutGuard, Volume};
 use block::{BlockDevice, aligned_buffer};
 use pool_device::error::VolumeError;
 
@@ -89,7 +89,7 @@ pub(crate) struct Found {
 
 impl Found {
     /// It as changes: data, and zeroes that are given back; nothing for what could not be read.
-    pub(crate) fn changes(&self) -> Vec<(Range<u64>, Change)> {
+    pub(in crate::mirror) fn changes(&self) -> Vec<(Range<u64>, Change)> {
         let mut changes: Vec<(Range<u64>, Change)> = Vec::new();
         let mut at = self.range.start;
         for hole in self
@@ -134,7 +134,7 @@ impl Found {
     }
 }
 
-impl<D: BlockDevice> Volume<D> {
+impl<D: BlockDevice> Mirror<D> {
     /// The present layout and its tracker.
     pub(crate) fn tracked(&self) -> Result<Tracked<D>, SyncError> {
         let layout = self.layout()?;
@@ -230,7 +230,7 @@ impl<D: BlockDevice> Volume<D> {
             Some((Err(_), _)) => Read::Failed,
             None => {
                 self.report(Report {
-                    volume: self.uuid(),
+                    volume: self.uuid,
                     plex: plex.uuid,
                     device: None,
                     regions: 0..0,
@@ -243,7 +243,7 @@ impl<D: BlockDevice> Volume<D> {
         }
     }
 
-    /// Fills a region in all attached plexes that are stale there. It stays stale until [`Volume::finish`].
+    /// Fills a region in all attached plexes that are stale there. It stays stale until [`Mirror::finish`].
     ///
     /// # Errors
     /// [`SyncError`]; the region is as stale as before.
@@ -505,7 +505,7 @@ impl<D> Tracked<D> {
     pub(crate) fn tracker(&self) -> &Arc<RegionTracker<D>> {
         match &self.0.tracker {
             Some(tracker) => tracker,
-            // `Volume::tracked`, the only constructor, checked it.
+            // `Mirror::tracked`, the only constructor, checked it.
             None => unreachable!("a layout without a tracker"),
         }
     }

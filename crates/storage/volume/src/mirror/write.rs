@@ -16,7 +16,8 @@ use super::plex_fan_out::{OperationKind, PlexFanOut};
 use super::regions::RegionTracker;
 use super::reports::Report;
 use super::write_table::Use;
-use super::{Layout, LayoutGuard, Volume, Writer};
+use super::{Layout, LayoutGuard, Mirror};
+use crate::layer::{Admission, bounds};
 use crate::translate::{Area, DeviceRange};
 use block::BlockDevice;
 use pool_device::device::Device;
@@ -164,7 +165,7 @@ impl<D: BlockDevice> Layout<D> {
     }
 }
 
-impl<D: BlockDevice> Volume<D> {
+impl<D: BlockDevice> Mirror<D> {
     /// The bytes of an operation.
     ///
     /// # Errors
@@ -175,15 +176,7 @@ impl<D: BlockDevice> Volume<D> {
         offset_bytes: u64,
         length_bytes: u64,
     ) -> Result<Range<u64>, VolumeError> {
-        let size_bytes = layout.map.size_bytes();
-        match offset_bytes.checked_add(length_bytes) {
-            Some(end) if end <= size_bytes => Ok(offset_bytes..end),
-            _ => Err(VolumeError::OutOfBounds {
-                offset_bytes,
-                length_bytes,
-                size_bytes,
-            }),
-        }
+        bounds(offset_bytes, length_bytes, layout.map.size_bytes())
     }
 
     /// Zeroes go to the devices in pieces: each takes its own time over them, and the slower one must not count as hung.
@@ -193,7 +186,7 @@ impl<D: BlockDevice> Volume<D> {
         offset_bytes: u64,
         length_bytes: u64,
         deallocate: bool,
-        writer: Writer<'_>,
+        admission: impl Admission,
     ) -> Result<(), VolumeError> {
         let range = self.bounds(&layout, offset_bytes, length_bytes)?;
         let mut at = range.start;
@@ -204,12 +197,12 @@ impl<D: BlockDevice> Volume<D> {
                 length_bytes: end - at,
                 deallocate,
             };
-            self.mirror_write(layout, at, change, writer).await?;
+            self.mirror_write(layout, at, change, admission).await?;
             if end == range.end {
                 return Ok(());
             }
             at = end;
-            layout = self.admit_change(at, range.end - at, writer).await?;
+            layout = self.admit_change(at, range.end - at, admission).await?;
         }
     }
 
@@ -218,7 +211,7 @@ impl<D: BlockDevice> Volume<D> {
         layout: LayoutGuard<D>,
         offset_bytes: u64,
         change: Change,
-        writer: Writer<'_>,
+        admission: impl Admission,
     ) -> Result<(), VolumeError> {
         let mut layout = layout.counted();
         loop {
@@ -240,7 +233,7 @@ impl<D: BlockDevice> Volume<D> {
             let locked = self.table.take(layout.locked(&range), Use::Write).await;
             if tracker.is_retired() {
                 drop((locked, layout));
-                let admitted = self.admit_change(offset_bytes, change.length_bytes(), writer);
+                let admitted = self.admit_change(offset_bytes, change.length_bytes(), admission);
                 layout = admitted.await?.counted();
                 continue;
             }

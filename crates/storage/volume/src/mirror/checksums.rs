@@ -13,10 +13,11 @@ use block::{BlockDevice, aligned_buffer};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use super::Volume;
-use super::bit_sectors::{BitsError, bytes_for};
+use super::Mirror;
 use super::regions::copy::CHUNK_BYTES;
 use super::regions::{MAX_REGIONS, Regions};
+use crate::Volume;
+use crate::bit_sectors::{BitsError, bytes_for};
 use pool_config::VolumeRecord;
 use pool_device::error::VolumeError;
 
@@ -192,7 +193,7 @@ impl Checksums {
     }
 }
 
-impl<D: BlockDevice> Volume<D> {
+impl<D: BlockDevice> Mirror<D> {
     /// Which of its regions have checksums.
     pub fn checksums(&self) -> &Checksums {
         &self.checksums
@@ -217,7 +218,7 @@ impl<D: BlockDevice> Volume<D> {
         shape.is_some() && record.store.as_ref().is_some_and(fits)
     }
 
-    /// The store that [`Volume::update_checksums`] has last opened, unless it was closed since.
+    /// The store that [`Mirror::update_checksums`] has last opened, unless it was closed since.
     pub(super) fn checksum_store(&self) -> Option<Arc<Volume<D>>> {
         let store = self.checksum_store.lock().upgrade();
         store.filter(|store| !store.is_closed())
@@ -233,11 +234,11 @@ impl<D: BlockDevice> Volume<D> {
         self.bytes_in(&summed)
     }
 
-    /// Whether [`Volume::update_checksums`] has something to do even without new checksums.
+    /// Whether [`Mirror::update_checksums`] has something to do even without new checksums.
     pub fn are_checksums_behind(&self, store: &Arc<Volume<D>>) -> bool {
         let is_opened = std::ptr::eq(self.checksum_store.lock().as_ptr(), Arc::as_ptr(store));
         self.checksums
-            .bits(store.uuid)
+            .bits(store.uuid())
             .filter(|_| is_opened)
             .is_none_or(|(maybe, _)| self.dirty().iter().any(|region| maybe.get(region)))
     }
@@ -250,12 +251,12 @@ impl<D: BlockDevice> Volume<D> {
     ) -> Result<(), BitsError> {
         let know = |maybe: &Regions, surely: &Regions| {
             self.checksums.state.lock().known = Known::Bits {
-                store: store.uuid,
+                store: store.uuid(),
                 maybe: maybe.clone(),
                 surely: surely.clone(),
             };
         };
-        let (mut maybe, mut surely) = match self.checksums.bits(store.uuid) {
+        let (mut maybe, mut surely) = match self.checksums.bits(store.uuid()) {
             Some(bits) => bits,
             None => {
                 let mut found = Regions::new(MAX_REGIONS, false);
@@ -306,7 +307,7 @@ impl<D: BlockDevice> Volume<D> {
         let is_summed = match &self.checksums.state.lock().known {
             Known::Bits {
                 store: of, surely, ..
-            } => *of == store.uuid && surely.get(pin.1),
+            } => *of == store.uuid() && surely.get(pin.1),
             _ => false,
         };
         is_summed.then(|| place_of(&self.record(), pin.1))

@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use uuid::Uuid;
 
 use super::bitmap::Regions;
-use crate::atomic_write;
+use crate::mirror::atomic_write;
 use block::{SECTOR_BYTES, aligned_buffer};
 use pool_config::MAX_PLEXES;
 

@@ -219,7 +219,7 @@ impl<D: BlockDevice> Layout<D> {
         Ok(())
     }
 
-    /// See [`super::Volume::allocation`].
+    /// See [`crate::Volume::allocation`].
     pub(super) async fn allocation(
         &self,
         area: Area,

@@ -1,0 +1,142 @@
+//! What commands do with a volume's layers: they close its data, hold its writes, and read its snapshots.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use block::BlockDevice;
+use bytes::BytesMut;
+use pool_device::error::VolumeError;
+use uuid::Uuid;
+
+use crate::Volume;
+use crate::activities::{RollbackProgress, SanitizeTurn, Transfer, Watched};
+use crate::origin::Purpose;
+use crate::snapshots::state::State;
+use crate::snapshots::store::Store;
+use crate::snapshots::{SnapshotReadError, SnapshotUsage};
+
+/// While it lives, guests can neither read nor write the data of a volume.
+#[must_use]
+pub struct ClosedData<D>(Arc<Volume<D>>);
+
+impl<D> Drop for ClosedData<D> {
+    fn drop(&mut self) {
+        self.0.stack.reopen();
+        // The saver does not free space while the data is closed.
+        self.0.snapshots().requests().wake_all();
+    }
+}
+
+impl<D: BlockDevice> Volume<D> {
+    /// Refuses the reads and writes of guests, as during a rollback. A command that must not run under a guest calls this first,
+    /// and then checks the sessions. A guest that logs in later sees nothing of the present data.
+    ///
+    /// # Errors
+    /// [`VolumeError::NotServed`]. Such a volume may be opened again at any time, and would not be closed then.
+    pub fn close_data(self: &Arc<Self>) -> Result<ClosedData<D>, VolumeError> {
+        self.check_served()?;
+        self.stack.close();
+        self.snapshots().requests().wake_all();
+        Ok(ClosedData(Arc::clone(self)))
+    }
+
+    /// Whether its data is closed to guests, because it is being rolled back to a snapshot or filled from an image.
+    pub fn is_restoring(&self) -> bool {
+        self.stack.is_closed()
+    }
+
+    /// The transfer that writes an image to it.
+    pub fn transfer(&self) -> &Watched<Option<Transfer>> {
+        &self.transfer
+    }
+
+    /// Whether an image is being written to it.
+    pub fn is_receiving(&self) -> bool {
+        self.transfer.get().is_some()
+    }
+
+    /// How its rollback is doing.
+    pub fn rollback(&self) -> &Watched<RollbackProgress> {
+        &self.rollback
+    }
+
+    /// Keeps snapshots from being taken until a SANITIZE is recorded in the private region. `None` if a snapshot keeps data of
+    /// the volume, which SANITIZE would not erase.
+    pub fn sanitize_turn(&self) -> Option<SanitizeTurn<'_>> {
+        self.sanitizers.turn(|| {
+            let has_snapshots = self.snapshots().look(State::needs_store);
+            let record = self.record();
+            !has_snapshots
+                && record.origin.is_none()
+                && record.restoring.is_none()
+                && !record.incomplete
+        })
+    }
+
+    /// Whether a [`SanitizeTurn`] lives.
+    pub fn is_about_to_sanitize(&self) -> bool {
+        self.sanitizers.any()
+    }
+
+    /// Makes all new writes wait. When [`Mirror::drained`](crate::Mirror::drained) returns, the earlier ones have ended. The caller
+    /// has the pool's lock.
+    pub fn hold_writes(&self) {
+        self.snapshots().change(|state| state.is_held = true);
+        self.mirror().renew_layout();
+    }
+
+    /// Ends [`Volume::hold_writes`].
+    pub fn release_writes(&self) {
+        self.snapshots().change(|state| state.is_held = false);
+    }
+
+    /// Reads from a snapshot in order to copy it, so the data is checked against checksums where there are some.
+    ///
+    /// # Errors
+    /// [`SnapshotReadError`].
+    pub async fn read_snapshot(
+        &self,
+        snapshot: Uuid,
+        offset_bytes: u64,
+        length_bytes: usize,
+    ) -> Result<BytesMut, SnapshotReadError> {
+        self.snapshots()
+            .read_snapshot_for(Purpose::Copy, snapshot, offset_bytes, length_bytes)
+            .await
+    }
+
+    /// See [`Snapshots::snapshot_changes`](crate::snapshots::Snapshots::snapshot_changes).
+    pub async fn snapshot_changes(
+        &self,
+        since: Uuid,
+        until: Option<Uuid>,
+        from_bytes: u64,
+        most: usize,
+    ) -> Result<Vec<Range<u64>>, SnapshotReadError> {
+        self.snapshots()
+            .snapshot_changes(since, until, from_bytes, most)
+            .await
+    }
+
+    /// [`Snapshots::snapshot_allocation_within`](crate::snapshots::Snapshots::snapshot_allocation_within) from `from_bytes` on.
+    pub async fn snapshot_allocation(
+        &self,
+        snapshot: Uuid,
+        from_bytes: u64,
+        most: usize,
+    ) -> Result<(Vec<Range<u64>>, Option<u64>), SnapshotReadError> {
+        self.snapshots()
+            .snapshot_allocation_within(snapshot, from_bytes..u64::MAX, most)
+            .await
+    }
+
+    /// See [`Snapshots::snapshot_usage`](crate::snapshots::Snapshots::snapshot_usage).
+    pub async fn snapshot_usage(&self) -> Result<SnapshotUsage, SnapshotReadError> {
+        self.snapshots().snapshot_usage().await
+    }
+
+    /// See [`Snapshots::loaded_store`](crate::snapshots::Snapshots::loaded_store).
+    pub async fn loaded_store(&self) -> Result<Arc<Store<D>>, SnapshotReadError> {
+        self.snapshots().loaded_store().await
+    }
+}

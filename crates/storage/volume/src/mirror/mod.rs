@@ -1,0 +1,258 @@
+//! The bottom layer, which keeps the data in one copy or in several. The code and the on-disk format call a copy a *plex*.
+//!
+//! A volume with one copy and no job has a [`Layout`] without a tracker. Its requests are translated and go to the device, with no
+//! lock and no log. Any other volume has a [`regions::RegionTracker`] beside its layout, and its requests go through the write
+//! table and the region log (`write`, `read`). One path for both would cost a plain volume a quarter of its cached 4 KiB writes,
+//! and a tenth of its direct ones.
+
+mod atomic_io;
+pub mod atomic_write;
+mod awaited;
+pub mod checksums;
+mod control;
+mod durability;
+mod io;
+mod layer;
+mod layout;
+mod plex_fan_out;
+mod read;
+mod refusal;
+pub mod regions;
+pub mod reports;
+mod write;
+mod write_table;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use block::{BlockDevice, Clock};
+use pool_config::VolumeRecord;
+use pool_config::change_marks::ChangeMark;
+use pool_device::error::VolumeError;
+use uuid::Uuid;
+
+use crate::Volume;
+use crate::layer::{Context, Layer};
+use crate::translate::Map;
+use atomic_write::IntentSlots;
+use awaited::AllAwaited;
+use checksums::Checksums;
+use durability::Durability;
+use layout::Generations;
+use refusal::Refusals;
+use regions::RegionTracker;
+use reports::Reports;
+use write_table::WriteTable;
+
+pub use awaited::Awaited;
+pub use control::ClientLoad;
+pub use layout::Layout;
+pub use plex_fan_out::HANG_LIMIT;
+
+/// A layout in use. In the common case it does not touch the layout's reference count.
+pub(crate) struct LayoutGuard<D>(arc_swap::Guard<Option<Arc<Layout<D>>>>);
+
+impl<D> LayoutGuard<D> {
+    /// Takes a reference count, for a request that will wait. A thread has only a few uncounted guards, and loading is slow when
+    /// all are in use.
+    fn counted(self) -> Self {
+        LayoutGuard(arc_swap::Guard::from_inner(arc_swap::Guard::into_inner(
+            self.0,
+        )))
+    }
+}
+
+impl<D> std::ops::Deref for LayoutGuard<D> {
+    type Target = Layout<D>;
+
+    fn deref(&self) -> &Layout<D> {
+        match &*self.0 {
+            Some(layout) => layout,
+            // `Mirror::layout` is the only constructor and has checked it. A guard's content does not change.
+            None => unreachable!("a guard without a layout"),
+        }
+    }
+}
+
+/// The copies of a volume's data.
+pub struct Mirror<D> {
+    uuid: Uuid,
+    clock: Clock,
+    record: Arc<ArcSwap<VolumeRecord>>,
+    durability: Arc<Durability>,
+    map: ArcSwap<Map>,
+    layout: ArcSwapOption<Layout<D>>,
+    /// Why the volume is not served.
+    fault: Option<String>,
+    refusals: parking_lot::Mutex<Refusals>,
+    /// There are `refusals`. Every write reads it.
+    refuses_writes: AtomicBool,
+    /// Some of `refusals` are atomic writes that are stuck. Every read reads it.
+    is_undecided: AtomicBool,
+    /// What is being read and written now. Without a tracker, it has only the writes whose device needs whole blocks.
+    table: WriteTable,
+    intent_slots: IntentSlots,
+    generations: Arc<Generations>,
+    /// Held while copies are detached and while the volume grows, so that neither misses the other.
+    changing: async_lock::Mutex<()>,
+    /// The tracker that the next layout gets.
+    tracker: ArcSwapOption<RegionTracker<D>>,
+    /// Where failing copies are reported.
+    reports: Arc<Reports>,
+    change_mark: ChangeMark,
+    awaited: AllAwaited,
+    /// Which regions have checksums.
+    checksums: Checksums,
+    /// The hidden volume with those checksums, once the keeper has opened it.
+    checksum_store: parking_lot::Mutex<std::sync::Weak<Volume<D>>>,
+}
+
+impl<D: BlockDevice> Mirror<D> {
+    /// The copies of a volume that is served.
+    pub fn new(mut layout: Layout<D>, context: Context) -> Self {
+        let mut mirror = Mirror::faulted(layout.map.clone(), String::new(), context);
+        mirror.fault = None;
+        mirror.tracker.store(layout.tracker.clone());
+        layout.generation = Some(mirror.generations.begin());
+        layout.durability = mirror.durability.clone();
+        mirror.layout.store(Some(Arc::new(layout)));
+        mirror
+    }
+
+    /// The copies of a volume that is not served, and the reason.
+    pub(crate) fn faulted(map: Arc<Map>, fault: String, context: Context) -> Self {
+        let record = context.record();
+        Mirror {
+            uuid: record.uuid,
+            clock: context.clock,
+            record: context.record,
+            durability: Arc::new(Durability::of(&record)),
+            checksums: Checksums::of(&record),
+            checksum_store: parking_lot::Mutex::default(),
+            map: ArcSwap::new(map),
+            layout: ArcSwapOption::empty(),
+            fault: Some(fault),
+            refusals: parking_lot::Mutex::default(),
+            refuses_writes: AtomicBool::new(false),
+            is_undecided: AtomicBool::new(false),
+            table: WriteTable::default(),
+            intent_slots: IntentSlots::default(),
+            generations: Arc::default(),
+            changing: async_lock::Mutex::new(()),
+            tracker: ArcSwapOption::empty(),
+            reports: Arc::default(),
+            change_mark: ChangeMark::default(),
+            awaited: AllAwaited::default(),
+        }
+    }
+
+    pub(crate) fn report_to(&mut self, reports: Arc<Reports>, change_mark: ChangeMark) {
+        (self.reports, self.change_mark) = (reports, change_mark);
+    }
+
+    fn record(&self) -> Arc<VolumeRecord> {
+        self.record.load_full()
+    }
+
+    fn size_bytes(&self) -> u64 {
+        self.record.load().size_bytes
+    }
+
+    /// What writes wait for, when one copy has failed them and the other one does not answer.
+    pub fn awaited(&self) -> Option<Awaited> {
+        self.awaited.first()
+    }
+
+    /// Where the data is now. A volume that is not served has a map too.
+    pub fn map(&self) -> Arc<Map> {
+        self.map.load_full()
+    }
+
+    /// Why the volume is not served, for example a missing device. `None` if it is served.
+    pub fn fault(&self) -> Option<String> {
+        self.fault.clone()
+    }
+
+    /// Fails if the volume could not be opened.
+    pub fn check_served(&self) -> Result<(), VolumeError> {
+        self.fault
+            .as_ref()
+            .map_or(Ok(()), |_| Err(self.not_served()))
+    }
+
+    pub(crate) fn not_served(&self) -> VolumeError {
+        VolumeError::NotServed {
+            volume: self.record.load().name.clone(),
+            reason: match &self.fault {
+                Some(fault) => fault.clone(),
+                None => "it was deleted, or is being reopened after a failure of its device".into(),
+            },
+        }
+    }
+
+    /// A request holds the result while it runs. A layout that was replaced lives until its last request has ended.
+    pub(crate) fn layout(&self) -> Result<LayoutGuard<D>, VolumeError> {
+        let guard = self.layout.load();
+        if guard.is_none() {
+            return Err(self.not_served());
+        }
+        Ok(LayoutGuard(guard))
+    }
+
+    fn writable(&self) -> Result<LayoutGuard<D>, VolumeError> {
+        if let Some(reason) = self.writes_refused() {
+            return Err(VolumeError::WritesRefused {
+                volume: self.record.load().name.clone(),
+                reason,
+            });
+        }
+        self.layout()
+    }
+
+    /// Whether the path that does not wait is worth a try. It is not if every device has to be waited for.
+    pub fn answers_now(&self) -> bool {
+        self.layout().is_ok_and(|layout| layout.answers_now)
+    }
+
+    /// Whether every copy can make a range read as zeroes without writing it. `None` while the volume is not served. The answer
+    /// changes when copies come and go.
+    pub fn deallocates(&self) -> Option<bool> {
+        self.layout().ok().map(|layout| layout.deallocates())
+    }
+
+    /// Replaces the layout with an equal one, so that [`Mirror::drained`] waits for the requests that are in flight now.
+    pub(crate) fn renew_layout(&self) {
+        let Some(old) = self.layout.load_full() else {
+            return;
+        };
+        let renewed = old.renewed(self.generations.begin());
+        // It fails only if the volume was closed meanwhile.
+        self.layout.compare_and_swap(&old, Some(Arc::new(renewed)));
+    }
+
+    /// Flushes, and waits for at most `limit`.
+    ///
+    /// # Errors
+    /// [`VolumeError`]. If the time is up, it names the devices that have not answered.
+    pub async fn flush_in_time(&self, limit: Duration) -> Result<(), VolumeError> {
+        if let Some(flushed) = self.clock.at_most(limit, self.flush()).await {
+            return flushed;
+        }
+        let layout = self.layout()?;
+        let hung = layout.count_hangs(0..layout.map.data_devices().len());
+        let device = match hung.is_empty() {
+            true => format!("of volume {}", self.record.load().name),
+            false => hung.join(", "),
+        };
+        Err(VolumeError::hang(device, "flush", limit))
+    }
+}
+
+impl<D> Mirror<D> {
+    /// Makes the keeper and the health check look at the volume again.
+    pub fn mark_changed(&self) {
+        self.change_mark.note();
+    }
+}

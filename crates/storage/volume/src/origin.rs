@@ -1,0 +1,449 @@
+//! The layer that supplies the data which a view or a clone does not have itself.
+//!
+//! A read of a chunk that is not filled asks the volume's *filler* for the data, and waits. It has no I/O in flight on the
+//! source's devices, so a fence can withdraw it at any moment. A write waits until the filler has filled its chunks. The filler
+//! writes to the layer below, and changes nothing that a reader of this layer can see.
+//!
+//! A chunk that is filled and overwritten during a read may be returned as it was, because the read began before that write.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+
+use async_lock::OnceCell;
+use block::join::boxed;
+use block::{Allocation, Batched, IO_ALIGNMENT_BYTES};
+use bytes::{Bytes, BytesMut};
+use futures_lite::future::or;
+use parking_lot::Mutex;
+use pool_config::VolumeRecord;
+use pool_device::error::VolumeError;
+
+use crate::chunks::ChunkSet;
+use crate::layer::{
+    Admission, Checked, Condition, Context, Layer, Read, Writer, bounds, one_by_one,
+};
+use crate::requests::{Refusal, Requests, pause};
+
+/// Why a snapshot is read.
+#[derive(Clone, Copy)]
+pub enum Purpose {
+    /// The data is stored elsewhere. It is checked against the volume's checksums, for which whole MiBs are read.
+    Copy,
+    /// A guest reads a view or a clone. Like the guest's other reads, this one is not checked against them.
+    Guest,
+}
+
+/// A read that the filler does from the source.
+pub struct OriginRead {
+    /// The range of the source.
+    pub bytes: Range<u64>,
+    /// Whether the data has to be checked.
+    pub purpose: Purpose,
+    /// The answer.
+    pub result: OnceCell<Result<Bytes, Refusal>>,
+}
+
+/// Reads from a source what the layer below does not have yet. Without a source it passes everything down.
+pub struct Origin<L> {
+    pub(crate) below: L,
+    context: Context,
+    requests: Requests,
+    state: Mutex<State>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Kind {
+    /// The layer below has all data.
+    #[default]
+    Complete,
+    /// Only the first `size_bytes` can come from the source.
+    Clone { size_bytes: u64 },
+    /// All data comes from the source.
+    View { size_bytes: u64 },
+}
+
+#[derive(Default)]
+struct State {
+    kind: Kind,
+    /// The source was deleted by force.
+    is_forced: bool,
+    /// The command that creates the clone has not ended, and may still delete it.
+    is_creating: bool,
+    /// `None` until the filler has read the clone's map.
+    filled: Option<Arc<ChunkSet>>,
+    /// The reads that wait for the filler. A read that was withdrawn is skipped.
+    reads: VecDeque<Weak<OriginRead>>,
+    stall: Option<String>,
+}
+
+/// The parts of a read that come from the source, and the source's data from the first of them to the last.
+#[derive(Default)]
+struct Fetched {
+    parts: Vec<Range<u64>>,
+    data: Bytes,
+}
+
+impl Fetched {
+    fn covers(&self, buf: &[u8]) -> bool {
+        self.parts
+            .iter()
+            .map(|part| part.end - part.start)
+            .sum::<u64>()
+            == buf.len() as u64
+    }
+
+    fn copy_to(&self, offset_bytes: u64, buf: &mut [u8]) {
+        for part in &self.parts {
+            let within = |start: u64| (part.start - start) as usize..(part.end - start) as usize;
+            buf[within(offset_bytes)].copy_from_slice(&self.data[within(self.parts[0].start)]);
+        }
+    }
+}
+
+impl<L> Origin<L> {
+    /// The layer over `below`, as the record of the context says.
+    pub fn new(below: L, context: Context) -> Self {
+        let origin = Origin {
+            below,
+            context,
+            requests: Requests::default(),
+            state: Mutex::default(),
+        };
+        origin.follow(&origin.context.record());
+        origin
+    }
+
+    /// Takes over what a committed record says.
+    pub(crate) fn follow(&self, record: &VolumeRecord) {
+        let origin = record.origin.as_ref();
+        let is_forced = origin.is_some_and(|origin| origin.source.is_none());
+        self.change(|state| {
+            if is_forced && !state.is_forced {
+                // The snapshot that the filler was waiting for is gone.
+                state.stall = None;
+            }
+            state.is_forced = is_forced;
+            state.kind = match origin {
+                None => Kind::Complete,
+                Some(origin) if origin.is_view => Kind::View {
+                    // Copies of a volume include its padding.
+                    size_bytes: record
+                        .capacity_bytes()
+                        .next_multiple_of(IO_ALIGNMENT_BYTES as u64),
+                },
+                Some(origin) => Kind::Clone {
+                    size_bytes: origin.size_bytes,
+                },
+            };
+        });
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+        let is_on = state.kind != Kind::Complete;
+        state.filled.take_if(|_| !is_on);
+        self.requests.publish(is_on, state.filled.clone());
+        drop(state);
+        self.requests.wake_all();
+        result
+    }
+
+    /// What writes have asked the filler for.
+    pub fn requests(&self) -> &Requests {
+        &self.requests
+    }
+
+    /// The chunks of a clone that are filled. `None` until its map has been read.
+    pub fn filled(&self) -> Option<Arc<ChunkSet>> {
+        self.state.lock().filled.clone()
+    }
+
+    /// Puts the map of a clone into use. The filler adds a chunk to it when that is durable, and then wakes the writers.
+    pub fn set_filled(&self, filled: Arc<ChunkSet>) {
+        self.change(|state| state.filled = Some(filled));
+    }
+
+    /// Why the filling does not continue.
+    pub fn stall(&self) -> Option<String> {
+        self.state.lock().stall.clone()
+    }
+
+    /// Replaces [`Origin::stall`], and returns what it was.
+    pub fn set_stall(&self, stall: Option<String>) -> Option<String> {
+        self.change(|state| std::mem::replace(&mut state.stall, stall))
+    }
+
+    /// Whether the command that creates the clone is still running. The filler waits for its end.
+    pub fn is_creating(&self) -> bool {
+        self.state.lock().is_creating
+    }
+
+    /// Sets [`Origin::is_creating`].
+    pub fn set_creating(&self, is_creating: bool) {
+        self.change(|state| state.is_creating = is_creating);
+    }
+
+    /// The read that has waited longest.
+    pub fn take_read(&self) -> Option<Arc<OriginRead>> {
+        let mut state = self.state.lock();
+        std::iter::from_fn(|| state.reads.pop_front()).find_map(|read| read.upgrade())
+    }
+
+    fn ask_to_read(&self, bytes: Range<u64>, purpose: Purpose) -> Arc<OriginRead> {
+        let read = Arc::new(OriginRead {
+            bytes,
+            purpose,
+            result: OnceCell::new(),
+        });
+        let mut state = self.state.lock();
+        while state
+            .reads
+            .back()
+            .is_some_and(|last| last.strong_count() == 0)
+        {
+            state.reads.pop_back();
+        }
+        state.reads.push_back(Arc::downgrade(&read));
+        drop(state);
+        self.requests.wake_task();
+        read
+    }
+
+    fn kind_and_filled(&self) -> (Kind, Option<Arc<ChunkSet>>) {
+        let state = self.state.lock();
+        (state.kind, state.filled.clone())
+    }
+
+    /// The parts of a range that the layer below does not have. `None` while that is not known.
+    fn unfilled(&self, bytes: Range<u64>) -> Option<Vec<Range<u64>>> {
+        match self.kind_and_filled() {
+            (Kind::Complete, _) => Some(Vec::new()),
+            (Kind::View { .. }, _) => Some(Vec::from_iter(Some(bytes))),
+            (Kind::Clone { .. }, filled) => Some(filled?.missing_ranges(bytes).collect()),
+        }
+    }
+}
+
+impl<L: Layer> Origin<L> {
+    /// Gets the unfilled parts of a range from the filler.
+    async fn fetch(
+        &self,
+        offset_bytes: u64,
+        length_bytes: usize,
+        purpose: Purpose,
+        admission: impl Admission,
+    ) -> Result<Fetched, VolumeError> {
+        let bytes = bounds(offset_bytes, length_bytes as u64, self.size_bytes())?;
+        let refused = |refusal: Refusal| refusal.into_error(&self.context);
+        let (mut asked, mut waiting) = (None, None);
+        loop {
+            let progress = self.requests.next_progress();
+            self.below.check_readable()?;
+            match self.unfilled(bytes.clone()) {
+                Some(parts) if parts.is_empty() => return Ok(Fetched::default()),
+                Some(parts) => {
+                    // The parts of the first round are kept, because later ones lie within them.
+                    let span = parts[0].start..parts[parts.len() - 1].end;
+                    let (parts, read) =
+                        asked.get_or_insert_with(|| (parts, self.ask_to_read(span, purpose)));
+                    if let Some(result) = read.result.get() {
+                        let data = result.clone().map_err(refused)?;
+                        let parts = std::mem::take(parts);
+                        return Ok(Fetched { parts, data });
+                    }
+                }
+                // The filler refuses the waiting requests if it cannot read the map.
+                None => {
+                    let waiting = waiting.get_or_insert_with(|| self.requests.begin_waiting());
+                    waiting.ask(0..0).map_err(refused)?;
+                }
+            }
+            admission.check()?;
+            let answered = async {
+                match &asked {
+                    Some((_, read)) => drop(read.result.wait().await),
+                    None => std::future::pending().await,
+                }
+            };
+            pause(&self.context.clock, or(progress, answered)).await;
+        }
+    }
+
+    async fn read_unfilled(
+        &self,
+        offset_bytes: u64,
+        mut buf: BytesMut,
+        admission: impl Admission,
+    ) -> Read {
+        let fetched = match self
+            .fetch(offset_bytes, buf.len(), Purpose::Guest, admission)
+            .await
+        {
+            Ok(fetched) => fetched,
+            Err(error) => return (Err(error), buf),
+        };
+        let mut result = Ok(());
+        if !fetched.covers(&buf) {
+            (result, buf) = self.below.read(offset_bytes, buf, admission).await;
+        }
+        fetched.copy_to(offset_bytes, &mut buf);
+        (result, buf)
+    }
+}
+
+impl<L: Layer> Condition for Origin<L> {
+    fn is_met(&self, offset_bytes: u64, length_bytes: u64) -> bool {
+        self.requests.is_ready(offset_bytes, length_bytes)
+    }
+
+    fn check(&self) -> Result<(), VolumeError> {
+        match self.requests.is_on() && matches!(self.state.lock().kind, Kind::View { .. }) {
+            true => Err(VolumeError::WritesRefused {
+                volume: self.context.name(),
+                reason: "it is a read-only view".into(),
+            }),
+            false => Ok(()),
+        }
+    }
+
+    async fn wait(&self, bytes: Range<u64>, above: impl Admission) -> Result<(), VolumeError> {
+        let check = || self.check_writable().and_then(|()| above.check());
+        self.requests.wait(&self.context, bytes, check).await
+    }
+}
+
+impl<L: Layer> Layer for Origin<L> {
+    fn size_bytes(&self) -> u64 {
+        let kind = self.requests.is_on().then(|| self.state.lock().kind);
+        match kind {
+            Some(Kind::View { size_bytes }) => size_bytes,
+            _ => self.below.size_bytes(),
+        }
+    }
+
+    fn check_writable(&self) -> Result<(), VolumeError> {
+        self.below.check_writable()?;
+        self.check()
+    }
+
+    fn read_now(&self, offset_bytes: u64, buf: &mut [u8]) -> bool {
+        self.is_met(offset_bytes, buf.len() as u64) && self.below.read_now(offset_bytes, buf)
+    }
+
+    fn batch_now(&self, batch: &mut [Batched<'_>], admission: impl Admission) {
+        let is_filled =
+            |one: &Batched<'_>| self.is_met(one.offset_bytes, one.length_bytes() as u64);
+        match !self.requests.is_on() || batch.iter().all(is_filled) {
+            true => self.below.batch_now(batch, admission.and(self)),
+            false => one_by_one(self, batch, admission),
+        }
+    }
+
+    async fn read(&self, offset_bytes: u64, buf: BytesMut, admission: impl Admission) -> Read {
+        match self.is_met(offset_bytes, buf.len() as u64) {
+            true => self.below.read(offset_bytes, buf, admission).await,
+            // Boxed, so that the reads of other volumes need no room for it.
+            false => boxed(self.read_unfilled(offset_bytes, buf, admission)).await,
+        }
+    }
+
+    async fn read_checked(
+        &self,
+        offset_bytes: u64,
+        mut buf: BytesMut,
+    ) -> Result<Checked, VolumeError> {
+        let fetched = self
+            .fetch(offset_bytes, buf.len(), Purpose::Copy, Writer::Patient)
+            .await?;
+        let mut damaged = Vec::new();
+        if !fetched.covers(&buf) {
+            (buf, damaged) = self.below.read_checked(offset_bytes, buf).await?;
+        }
+        fetched.copy_to(offset_bytes, &mut buf);
+        Ok((buf, damaged))
+    }
+
+    /// What comes from the source counts as allocated. The source's holes are not looked for.
+    async fn allocation(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+    ) -> Result<Allocation, VolumeError> {
+        let end = offset_bytes.saturating_add(length_bytes);
+        let unfilled = match self.kind_and_filled() {
+            (Kind::Complete, _) => None,
+            (_, Some(filled)) => filled.missing_ranges(offset_bytes..end).next(),
+            (Kind::Clone { size_bytes } | Kind::View { size_bytes }, None) => {
+                Some(offset_bytes..end.min(size_bytes))
+            }
+        };
+        let Some(unfilled) = unfilled.filter(|range| !range.is_empty()) else {
+            return self.below.allocation(offset_bytes, length_bytes).await;
+        };
+        bounds(offset_bytes, length_bytes, self.size_bytes())?;
+        if unfilled.start > offset_bytes {
+            return self
+                .below
+                .allocation(offset_bytes, unfilled.start - offset_bytes)
+                .await;
+        }
+        Ok(Allocation {
+            allocated: true,
+            length_bytes: unfilled.end - offset_bytes,
+        })
+    }
+
+    fn check_readable(&self) -> Result<(), VolumeError> {
+        self.below.check_readable()
+    }
+
+    fn write_now(&self, offset_bytes: u64, data: &[u8], admission: impl Admission) -> bool {
+        self.below
+            .write_now(offset_bytes, data, admission.and(self))
+    }
+
+    fn write(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+        admission: impl Admission,
+    ) -> impl Future<Output = Result<(), VolumeError>> {
+        self.below.write(offset_bytes, data, admission.and(self))
+    }
+
+    fn write_atomic(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+        admission: impl Admission,
+    ) -> impl Future<Output = Result<(), VolumeError>> {
+        self.below
+            .write_atomic(offset_bytes, data, admission.and(self))
+    }
+
+    fn zero(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+        admission: impl Admission,
+    ) -> impl Future<Output = Result<(), VolumeError>> {
+        self.below
+            .zero(offset_bytes, length_bytes, admission.and(self))
+    }
+
+    fn deallocate(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+        admission: impl Admission,
+    ) -> impl Future<Output = Result<(), VolumeError>> {
+        self.below
+            .deallocate(offset_bytes, length_bytes, admission.and(self))
+    }
+
+    fn flush(&self) -> impl Future<Output = Result<(), VolumeError>> {
+        self.below.flush()
+    }
+}
