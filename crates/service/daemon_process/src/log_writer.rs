@@ -1,7 +1,7 @@
 //! Writing the daemon's log without ever stopping a reactor for long.
 //!
 //! A write to standard error blocks while its reader does not read: journald on a stalled disk, a full pipe, a paused terminal.
-//! The control reactor logs, and it also writes the heartbeat. So one thread writes the log. Whoever logs waits a moment for that
+//! The reactors that fence and write the heartbeat log too. So one thread writes the log. Whoever logs waits a moment for that
 //! thread, so that lines are normally out before the process ends. While the thread is stuck, nobody waits, and lines are queued
 //! up to a limit.
 

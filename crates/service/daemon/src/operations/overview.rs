@@ -16,7 +16,7 @@ use super::Operations;
 /// How long a request waits for another one, which may wait for a device.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// How many volumes are described at once. The control reactor also runs fences.
+/// How many volumes are described at once.
 const BATCH: usize = 128;
 
 /// It exists from the first request on.

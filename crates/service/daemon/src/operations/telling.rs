@@ -1,4 +1,4 @@
-//! Waiting for work on the control reactor, and telling who asked how far it is.
+//! Waiting for work on the background reactor, and reporting its progress to the client.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};

@@ -437,29 +437,30 @@ impl<D: BlockDevice> Pool<D> {
 
     /// All devices by name.
     pub async fn devices(&self) -> Vec<DeviceInfo> {
-        self.all_devices(info).await
+        self.devices_with_volumes(|_| true).await
     }
 
     /// The same with empty [`DeviceInfo::volumes`], for what runs periodically: it does not visit every volume.
     pub async fn devices_without_volumes(&self) -> Vec<DeviceInfo> {
-        self.all_devices(info_without_volumes).await
+        infos_without_volumes(&*self.inner.lock().await)
     }
 
-    async fn all_devices(
-        &self,
-        info: fn(&Inner<D>, Uuid) -> Option<DeviceInfo>,
-    ) -> Vec<DeviceInfo> {
+    /// The devices that are `wanted`. The volumes are visited without the pool's lock.
+    async fn devices_with_volumes(&self, wanted: impl Fn(&DeviceInfo) -> bool) -> Vec<DeviceInfo> {
         let inner = self.inner.lock().await;
-        let Some(config) = &inner.config else {
-            return Vec::new();
-        };
-        let mut infos: Vec<DeviceInfo> = config
-            .config()
-            .devices
-            .keys()
-            .filter_map(|uuid| info(&inner, *uuid))
-            .collect();
-        infos.sort_by(|a, b| a.name.cmp(&b.name));
+        let mut infos = infos_without_volumes(&inner);
+        infos.retain(wanted);
+        let documents: Vec<_> = infos.iter().map(|it| inner.documents_on(it.uuid)).collect();
+        let volumes = self.volumes.load_full();
+        drop(inner);
+        let mut records: Vec<_> = volumes.values().map(|volume| volume.record()).collect();
+        records.sort_by(|a, b| a.name.cmp(&b.name));
+        for (info, documents) in infos.iter_mut().zip(documents) {
+            let users = records
+                .iter()
+                .filter(|it| it.extents().any(|extent| extent.device == info.uuid));
+            info.volumes = users.map(|it| it.name.clone()).chain(documents).collect();
+        }
         infos
     }
 
@@ -468,12 +469,25 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError::NoSuchDevice`].
     pub async fn device(&self, name: &str) -> Result<DeviceInfo, PoolError> {
-        self.devices()
+        let found = self
+            .devices_with_volumes(|info| info.name == name)
             .await
-            .into_iter()
-            .find(|info| info.name == name)
-            .ok_or_else(|| PoolError::NoSuchDevice { name: name.into() })
+            .pop();
+        found.ok_or_else(|| PoolError::NoSuchDevice { name: name.into() })
     }
+}
+
+/// All devices by name.
+fn infos_without_volumes<D: BlockDevice>(inner: &Inner<D>) -> Vec<DeviceInfo> {
+    let devices = inner
+        .config
+        .iter()
+        .flat_map(|it| it.config().devices.keys());
+    let mut infos: Vec<_> = devices
+        .filter_map(|uuid| info_without_volumes(inner, *uuid))
+        .collect();
+    infos.sort_by(|a, b| a.name.cmp(&b.name));
+    infos
 }
 
 /// Makes a device ready: what is to be erased is gone; with a pool, it has its label.

@@ -178,3 +178,63 @@ fn the_heartbeat_and_the_states_of_devices_need_no_lock() {
         until(&world, 5, "the blank disk is noticed", is_noticed).await;
     });
 }
+
+#[test]
+fn a_shared_commit_that_fails_refuses_the_writes_of_all_volumes_until_it_succeeds() {
+    let world = SimWorld::seeded(4907);
+    world.run(async {
+        let (pool, _) = mirrored(&world, 3, VOLUMES).await;
+        world.fail(2, false, true, false);
+        lose(&pool, "d1");
+        let refusing = || {
+            let volumes = pool.volumes();
+            volumes
+                .iter()
+                .filter(|it| it.writes_refused().is_some())
+                .count()
+        };
+        until(&world, 10, "writes are refused", || refusing() == VOLUMES).await;
+        assert_eq!(degraded(&pool), 0);
+        world.fail(2, false, false, false);
+        until(&world, 30, "writes are allowed", || refusing() == 0).await;
+        assert_eq!(degraded(&pool), VOLUMES);
+    });
+}
+
+#[test]
+fn a_record_that_does_not_fit_fails_alone() {
+    let world = SimWorld::seeded(4908);
+    world.run(async {
+        let (pool, _) = pool(&world, &[64, 64, 64]).await;
+        for name in ["a", "b", "c", "d", "e"] {
+            pool.volume_create(request(name, 1, 1, &[])).await.unwrap();
+        }
+        for (size, number) in [1 << 20, 1 << 16, 1].into_iter().zip(0..) {
+            for count in 0.. {
+                let name = format!("{number}-{count}");
+                match pool.keep_document("filler", &name, vec![0; size]).await {
+                    Ok(()) => {}
+                    Err(PoolError::ConfigFull { .. }) => break,
+                    Err(error) => panic!("{error}"),
+                }
+            }
+        }
+        let (pool, volumes) = (&pool, pool.volumes());
+        let changes = volumes.iter().map(|volume| {
+            block::join::boxed(async move {
+                let length = if volume.record().name == "c" {
+                    10_000
+                } else {
+                    1
+                };
+                let label = move |record: &mut VolumeRecord| {
+                    record.labels.insert("n".into(), "x".repeat(length));
+                };
+                pool.change_plexes(volume).await.commit_shared(label).await
+            })
+        });
+        let outcomes = block::join::join_all(changes).await;
+        let worked: Vec<bool> = outcomes.iter().map(Result::is_ok).collect();
+        assert_eq!(worked, [true, true, false, true, true]);
+    });
+}
