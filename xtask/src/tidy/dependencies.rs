@@ -33,7 +33,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("reactor", "block"),
     ("scsi_client", "block scsi"),
     // storage
-    ("job_engine", "block pool_model"),
+    ("job_engine", "block pool_device pool_model"),
     ("logical_unit", "block buffers figures iscsi_name reservation scsi volume_manager"),
     ("page_store", "block pool_device"),
     ("pool_config", "block iscsi_name page_store pool_device pool_model"),

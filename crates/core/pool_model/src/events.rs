@@ -96,14 +96,15 @@ pub enum PoolEvent {
         volume: String,
     },
     /// A job began.
-    #[display("{volume}: {job} to {} began", to.join(", "))]
+    #[display("{volume}: {job}{}{} began", if to.is_empty() { "" } else { " to " }, to.join(", "))]
     JobStarted {
         /// The volume.
         volume: String,
         /// Identity of the job; nil when it is read from a log.
         #[serde(skip)]
         id: Uuid,
-        /// `add-mirror`, `migrate`, `evacuate`, `replace`, `repair`, `resync` or `clone`.
+        /// `add-mirror`, `migrate`, `evacuate`, `replace`, `repair`, `resync`, `clone`, `zero`, `rollback`, `verify`, `send` or
+        /// `receive`.
         job: JobName,
         /// The device that is evacuated or replaced; not in the log.
         #[serde(skip)]
@@ -167,6 +168,19 @@ pub enum PoolEvent {
         id: Uuid,
         /// As in `job-started`.
         job: JobName,
+    },
+    /// A job failed, and is not tried again.
+    #[display("{volume}: {job} FAILED: {reason}")]
+    JobFailed {
+        /// The volume.
+        volume: String,
+        /// Identity of the job; nil when it is read from a log.
+        #[serde(skip)]
+        id: Uuid,
+        /// As in `job-started`.
+        job: JobName,
+        /// The reason.
+        reason: String,
     },
     /// A lost copy is due to be rebuilt, but the job cannot start.
     #[display("{volume}: repair BLOCKED: {reason}")]

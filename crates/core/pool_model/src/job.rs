@@ -3,6 +3,8 @@
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
+use crate::HumanSize;
+
 /// What a job does: one word, in the event log too.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 #[display(rename_all = "kebab-case")]
@@ -22,6 +24,24 @@ pub enum JobName {
     Repair,
     /// A clone is filled from its snapshot.
     Clone,
+    /// The space of a new or grown volume is zeroed.
+    Zero,
+    /// A volume is rolled back to a snapshot.
+    Rollback,
+    /// The copies of a volume are compared.
+    Verify,
+    /// A client reads a snapshot.
+    Send,
+    /// A client writes an image or a snapshot stream into a volume.
+    Receive,
+}
+
+impl JobName {
+    /// Whether the job fills new copies of its volume. A volume has at most one such job.
+    pub fn moves_data(self) -> bool {
+        use JobName::{AddMirror, Evacuate, Migrate, Repair, Replace};
+        matches!(self, AddMirror | Migrate | Evacuate | Replace | Repair)
+    }
 }
 
 /// A range of a volume, in bytes.
@@ -31,6 +51,25 @@ pub struct ByteRange {
     pub offset_bytes: u64,
     /// Length in bytes.
     pub length_bytes: u64,
+}
+
+impl ByteRange {
+    /// The first few of `ranges`, for people.
+    pub fn list(ranges: &[ByteRange]) -> String {
+        const SHOWN: usize = 8;
+        if ranges.is_empty() {
+            return "nothing".into();
+        }
+        let text = |range: &ByteRange| {
+            let (length, offset) = (HumanSize(range.length_bytes), HumanSize(range.offset_bytes));
+            format!("{length} at {offset}")
+        };
+        let mut parts: Vec<String> = ranges.iter().take(SHOWN).map(text).collect();
+        if ranges.len() > SHOWN {
+            parts.push(format!("{} more ranges", ranges.len() - SHOWN));
+        }
+        parts.join(", ")
+    }
 }
 
 /// A range in which the copies of a volume differ.

@@ -46,6 +46,7 @@ pub use health::{DeviceErrors, DeviceHealth};
 use identity::Expected;
 pub use identity::{diverged, rolled_back};
 use in_use::InUse;
+pub use in_use::in_background;
 pub use labels::{erase_label, read_label, write_label};
 pub use probes::DeviceTrouble;
 use probes::Probes;

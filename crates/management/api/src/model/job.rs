@@ -118,6 +118,16 @@ words! {
         Resync => "resync",
         /// Fills a clone from its snapshot.
         Clone => "clone",
+        /// Zeroes the space of a new or grown volume.
+        Zero => "zero",
+        /// Rolls the volume back to a snapshot.
+        Rollback => "rollback",
+        /// Compares the copies of the volume.
+        Verify => "verify",
+        /// Sends a snapshot to a client.
+        Send => "send",
+        /// Receives an image or a snapshot stream from a client.
+        Receive => "receive",
         /// The daemon no longer knows the kind. This occurs only in the result of a job that has ended.
         Unknown => "job",
     }
@@ -133,7 +143,23 @@ impl From<JobName> for JobKind {
             JobName::Repair => Self::Repair,
             JobName::Resync => Self::Resync,
             JobName::Clone => Self::Clone,
+            JobName::Zero => Self::Zero,
+            JobName::Rollback => Self::Rollback,
+            JobName::Verify => Self::Verify,
+            JobName::Send => Self::Send,
+            JobName::Receive => Self::Receive,
         }
+    }
+}
+
+impl JobKind {
+    /// Whether every client knows this word. A reply has other kinds only if the request asks for them.
+    pub fn is_basic(self) -> bool {
+        use JobKind::{AddMirror, Clone, Evacuate, Migrate, Repair, Replace, Resync, Unknown};
+        matches!(
+            self,
+            AddMirror | Migrate | Evacuate | Replace | Repair | Resync | Clone | Unknown
+        )
     }
 }
 

@@ -43,7 +43,7 @@ impl Operations {
             let rate = rates.bytes_per_second(info.id);
             describe(info, rate)
         });
-        jobs.collect()
+        jobs.filter(|job| job.job.is_basic()).collect()
     }
 
     pub(super) fn job_infos(&self) -> Result<Vec<JobInfo>, Failure> {
@@ -231,7 +231,7 @@ fn no_job(volume: &str) -> Failure {
 /// A job as the command line shows it, at `rate` bytes per second.
 pub(super) fn describe(info: JobInfo, rate: Option<u64>) -> Job {
     let (state, reason, ranges) = match info.state {
-        JobState::Running => (JobStatus::Running, None, Vec::new()),
+        JobState::Running | JobState::Queued { .. } => (JobStatus::Running, None, Vec::new()),
         JobState::Paused => (JobStatus::Paused, None, Vec::new()),
         JobState::Stalled { reason, ranges } => (JobStatus::Stalled, Some(reason), ranges),
     };

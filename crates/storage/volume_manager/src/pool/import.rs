@@ -52,6 +52,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         // What still ended after the export of the last one has said something of that one.
         self.keeper.forget_pool();
+        self.engine.jobs().iter().for_each(job_engine::Job::leave);
         self.assemble(&mut inner, devices).await?;
         // `Pool::close` came before the export of the last one.
         self.resume();

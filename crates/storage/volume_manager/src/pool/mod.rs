@@ -97,6 +97,7 @@ pub struct Pool<D> {
     keys_by_uuid: changed_volumes::KeysByUuid,
     name_hints: names::NameHints,
     keeper: keeper::Keeper<D>,
+    engine: job_engine::Engine,
     /// Volumes that are growing.
     growing: parking_lot::Mutex<BTreeSet<Uuid>>,
     /// Held while a quorum region is read, written, made or given back. Taken before `inner`.
@@ -360,6 +361,12 @@ impl<D: BlockDevice> Pool<D> {
                     .filter_map(|key| Some((volumes.get(*key)?.uuid(), *key))),
             );
             self.volumes.store(volumes);
+        }
+        for old in gone.iter().filter_map(|key| before.get(*key)) {
+            if self.volume_with(old.uuid()).is_none() {
+                let jobs = self.engine.jobs_of(old.uuid());
+                jobs.iter().for_each(job_engine::Job::leave);
+            }
         }
         let change_marks = &self.keeper.reports.change_marks;
         change_marks.add(new.into_iter().chain(gone));

@@ -108,7 +108,10 @@ impl<D: BlockDevice> Pool<D> {
         counters: Counters,
         clock: Clock,
     ) -> Result<Pool<D>, PoolError> {
+        let keeper = super::keeper::Keeper::default();
+        let events = keeper.events.clone();
         let pool = Pool {
+            engine: job_engine::Engine::new(clock.clone(), move |event| events.record(event)),
             boot_id,
             life: Life::new(server, head, clock.clone()),
             clock,
@@ -116,7 +119,7 @@ impl<D: BlockDevice> Pool<D> {
             name_hints: Default::default(),
             volumes: ArcSwap::default(),
             keys_by_uuid: Default::default(),
-            keeper: super::keeper::Keeper::default(),
+            keeper,
             growing: parking_lot::Mutex::default(),
             quorum: Mutex::new(()),
             secured: parking_lot::Mutex::default(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::pool::jobs::{ByteRange, JobError, text_of};
+use crate::pool::jobs::{ByteRange, JobError};
 use crate::pool::keeper::PoolEvent;
 use crate::pool::{Inner, Pool, PoolError};
 use block::BlockDevice;
@@ -70,7 +70,7 @@ impl fmt::Display for Loss {
             Loss::Data { volume, ranges } => write!(
                 f,
                 "volume {volume} loses the only valid copy of {}",
-                text_of(ranges)
+                ByteRange::list(ranges)
             ),
             Loss::Keys { volume, have, need } => write!(
                 f,

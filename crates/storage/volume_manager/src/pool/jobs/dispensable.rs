@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use uuid::Uuid;
 
-use super::progress::{ranges_of, text_of};
+use super::progress::ranges_of;
 use super::{ByteRange, JobError};
 use crate::pool::change::PlexesChange;
 use crate::pool::keeper::{Decision, Trouble, region_count, stale_in};
@@ -73,7 +73,7 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
         Err(JobError::LastCopy {
             volume: record.name.clone(),
             what: what.into(),
-            ranges: text_of(&ranges),
+            ranges: ByteRange::list(&ranges),
             advice: "another copy does not answer: bring its device back first",
         }
         .into())
@@ -112,7 +112,7 @@ impl<D: BlockDevice> Pool<D> {
         Err(JobError::LastCopy {
             volume: record.name.clone(),
             what: what.into(),
-            ranges: text_of(&ranges),
+            ranges: ByteRange::list(&ranges),
             advice: "bring other copies back or wait until they are complete",
         }
         .into())

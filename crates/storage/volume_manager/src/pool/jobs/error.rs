@@ -39,6 +39,28 @@ pub enum JobError {
         /// The volume.
         volume: String,
     },
+    /// The job cannot be cancelled, because the volume needs it.
+    #[error(
+        "the {job} job of volume {volume} cannot be cancelled, because {reason}; it can be paused or limited"
+    )]
+    MustFinish {
+        /// The volume.
+        volume: String,
+        /// The kind of job.
+        job: super::JobName,
+        /// Why the volume needs it.
+        reason: &'static str,
+    },
+    /// A job was cancelled, but its requests have not ended.
+    #[error(
+        "the {job} job of volume {volume} is cancelled, but has not stopped yet; `ringfence job list` shows it until it has"
+    )]
+    Stopping {
+        /// The volume.
+        volume: String,
+        /// The kind of job.
+        job: super::JobName,
+    },
     /// The only valid copy of something would go.
     #[error("volume {volume}: {what} holds the only valid copy of {ranges}; {advice}")]
     LastCopy {
@@ -272,6 +294,8 @@ impl JobError {
             JobError::Busy { .. }
             | JobError::Resync { .. }
             | JobError::Clone { .. }
+            | JobError::MustFinish { .. }
+            | JobError::Stopping { .. }
             | JobError::LastCopy { .. }
             | JobError::OnlyOnDead { .. }
             | JobError::TooManyPlexes { .. }

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::moved::moved_ranges;
 use super::plexes::{devices_of, new_job};
-use super::progress::text_of;
+use super::progress::ByteRange;
 use super::start::Draft;
 use super::{JobError, JobInfo};
 use crate::pool::change::Edit;
@@ -156,7 +156,7 @@ impl<D: BlockDevice> Pool<D> {
                     device: devices
                         .get(&from)
                         .map_or_else(String::new, |d| d.name.clone()),
-                    ranges: text_of(&ranges),
+                    ranges: ByteRange::list(&ranges),
                 }
                 .into());
             }

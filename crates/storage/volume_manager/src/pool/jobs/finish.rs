@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::{JobError, JobInfo, JobName, JobState};
+use super::{JobError, JobInfo, JobState};
 use crate::pool::change::KeysChange;
-use crate::pool::keeper::{PoolEvent, stale_in};
+use crate::pool::keeper::stale_in;
 use crate::pool::placement::keys_wanted_after;
 use crate::pool::{Pool, PoolError};
 use block::BlockDevice;
+use job_engine::Outcome;
 use pool_config::{Job, VolumeRecord};
 use volume::Volume;
 
@@ -36,7 +37,7 @@ impl<D: BlockDevice> Pool<D> {
         // record any more must not become members, because no opening would look for them.
         let keys = self.change_keys(volume).await;
         let record = volume.record();
-        let Some(job) = &record.job else {
+        let (Some(job), Some(registered)) = (&record.job, self.move_job(volume)) else {
             return Ok(false);
         };
         // An atomic write that is stuck is in the logs of plexes that would go.
@@ -84,11 +85,7 @@ impl<D: BlockDevice> Pool<D> {
             let state = JobState::Running;
             self.list_until_free(now.uuid, JobInfo { state, ..info });
         }
-        self.keeper.tell(PoolEvent::JobDone {
-            volume: now.name.clone(),
-            id: job.uuid,
-            job: JobName::from(&job),
-        });
+        registered.end(Outcome::Done);
         Ok(true)
     }
 }

@@ -19,10 +19,12 @@
 
 mod cancel;
 mod clone;
+mod control;
 mod dispensable;
 mod error;
 mod evacuate;
 mod finish;
+mod kinds;
 mod moved;
 mod plexes;
 mod progress;
@@ -32,7 +34,7 @@ mod verify;
 
 pub use super::devices::Loss;
 pub use error::JobError;
-pub(in crate::pool) use progress::text_of;
+pub(in crate::pool) use progress::move_stall;
 pub use progress::{ByteRange, JobInfo, JobName, JobState, PlexInfo};
 pub(in crate::pool) use repair::repair_targets;
 pub use verify::{Mismatch, Verified};
@@ -77,4 +79,16 @@ pub enum JobControl {
     Cancel,
     /// Copy at most so many bytes per second; `None`: as clients allow.
     Rate(Option<u64>),
+}
+
+impl JobControl {
+    /// Changes a job's pause and rate accordingly.
+    pub(in crate::pool) fn apply(self, paused: &mut bool, rate: &mut Option<u64>) {
+        match self {
+            JobControl::Pause => *paused = true,
+            JobControl::Resume => *paused = false,
+            JobControl::Rate(new) => *rate = new,
+            JobControl::Cancel => {}
+        }
+    }
 }

@@ -1,35 +1,21 @@
 //! What operators see of jobs.
 
+pub use job_engine::JobState;
 pub use pool_model::{ByteRange, JobName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use uuid::Uuid;
 
+use super::kinds::writes_volume;
 use super::moved::moved_ranges;
-use crate::pool::keeper::{CopyStatus, Snapshot, Stall, region_count, stale_in};
+use crate::pool::keeper::{CopyStatus, Snapshot, region_count, stale_in};
 use crate::pool::{Pool, PoolError};
 use block::BlockDevice;
+use job_engine::{Settings, Stall};
 use pool_config::{DeviceRecord, Job, Plex, PlexLayout, PlexState, VolumeRecord};
-use pool_model::HumanSize;
 use volume::Volume;
 use volume::regions::Regions;
-
-/// Whether a job goes on.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum JobState {
-    /// It does.
-    Running,
-    /// An operator paused it.
-    Paused,
-    /// It cannot; it goes on by itself when what it lacks is back.
-    Stalled {
-        /// Why.
-        reason: String,
-        /// What has no valid copy now; empty when something else is missing.
-        ranges: Vec<ByteRange>,
-    },
-}
 
 /// A job as it stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,24 +86,31 @@ pub(super) fn ranges_of(regions: &Regions, region_bytes: u64, size_bytes: u64) -
     ranges
 }
 
-/// Ranges for people; the first few of many.
-pub(in crate::pool) fn text_of(ranges: &[ByteRange]) -> String {
-    const SHOWN: usize = 8;
-    if ranges.is_empty() {
-        return "nothing".into();
-    }
-    let mut parts: Vec<String> = ranges
-        .iter()
-        .take(SHOWN)
-        .map(|range| {
-            let (length, offset) = (HumanSize(range.length_bytes), HumanSize(range.offset_bytes));
-            format!("{length} at {offset}")
+/// Why the job of a record cannot continue: the copier's reason, or a new copy that is detached.
+pub(in crate::pool) fn move_stall(
+    devices: &BTreeMap<Uuid, DeviceRecord>,
+    record: &VolumeRecord,
+    of_copier: Option<Stall>,
+) -> Option<Stall> {
+    let job = record.job.as_ref()?;
+    let is_away = |plex: &&Plex| job.fresh.contains(&plex.uuid) && !plex.is_attached();
+    let away = || record.plexes.iter().filter(is_away);
+    of_copier.or_else(|| {
+        away().next().map(|_| Stall {
+            reason: format!(
+                "a new copy is detached; it waits for {}",
+                devices_by_name(devices, away()).join(", ")
+            ),
+            ranges: Vec::new(),
         })
-        .collect();
-    if ranges.len() > SHOWN {
-        parts.push(format!("{} more ranges", ranges.len() - SHOWN));
-    }
-    parts.join(", ")
+    })
+}
+
+/// The bytes that are left to copy in `regions`. Regions can be large, so the copied part of each counts as done.
+fn left_bytes(record: &VolumeRecord, regions: &Regions, copier: &CopyStatus) -> u64 {
+    let ahead = copier.ahead.iter().filter(|(at, _)| regions.get(**at));
+    let bytes = u64::from(regions.count_ones()).saturating_mul(record.region_bytes);
+    (bytes.min(record.size_bytes)).saturating_sub(ahead.map(|(_, bytes)| bytes).sum())
 }
 
 /// Bytes that a job has to copy in all: what its fresh plexes do not share.
@@ -154,7 +147,7 @@ pub(super) fn devices_by_name<'a>(
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// What goes on now, by LUN: at most one job or resync for each volume, and then the filling of a clone.
+    /// The current jobs by LUN. For each volume: the job that moves data, the resync, the filling of a clone, and then the others.
     pub async fn jobs(&self) -> Vec<JobInfo> {
         self.jobs_of(&self.volumes_and_stores()).await
     }
@@ -171,106 +164,116 @@ impl<D: BlockDevice> Pool<D> {
                     volume: record.name.clone(),
                     ..job
                 });
-                let moving = ending.or_else(|| self.job_info(&snapshot.records, volume, &record));
-                moving
-                    .into_iter()
-                    .chain(self.clone_job(&snapshot.records, volume))
+                let mut jobs = self.current_jobs(&snapshot.records, volume);
+                jobs.retain(|job| ending.as_ref().is_none_or(|ending| ending.id != job.id));
+                ending.into_iter().chain(jobs)
             })
             .collect()
     }
 
+    /// The jobs of a volume that have not ended. This changes nothing, so any thread may call it.
+    pub(super) fn current_jobs(
+        &self,
+        devices: &BTreeMap<Uuid, DeviceRecord>,
+        volume: &Volume<D>,
+    ) -> Vec<JobInfo> {
+        let record = volume.record();
+        let mut jobs = Vec::from_iter(self.job_info(devices, volume, &record));
+        jobs.extend(self.resync_info(devices, volume, &record));
+        let clone = self.clone_job(devices, volume);
+        jobs.extend(clone.filter(|clone| self.engine.job(clone.id).is_none()));
+        let mut others = self.engine.jobs_of(record.uuid);
+        others.retain(|job| !job.kind().moves_data() && job.kind() != JobName::Resync);
+        others.sort_by_key(|job| job.kind() != JobName::Clone);
+        jobs.extend(others.iter().filter_map(|job| {
+            let status = job.status()?;
+            let written = record.plexes.iter().filter(|_| writes_volume(job.kind()));
+            Some(JobInfo {
+                id: job.id(),
+                volume: record.name.clone(),
+                kind: job.kind(),
+                device: None,
+                state: status.state,
+                done_bytes: status.done_bytes,
+                total_bytes: status.total_bytes,
+                limit_bytes_per_second: status.settings.rate,
+                from: Vec::new(),
+                to: devices_by_name(devices, written),
+            })
+        }));
+        jobs
+    }
+
+    /// The state of a job of the copier. The engine learns of a pause or a stall only at the keeper's next look.
+    fn copier_state(&self, id: Uuid, paused: bool, stall: Option<Stall>) -> JobState {
+        let status = self.engine.job(id).and_then(|job| job.status());
+        match (stall, status.map(|status| status.state)) {
+            _ if paused => JobState::Paused,
+            (Some(Stall { reason, ranges }), _) => JobState::Stalled { reason, ranges },
+            (None, Some(queued @ JobState::Queued { .. })) => queued,
+            _ => JobState::Running,
+        }
+    }
+
+    fn resync_info(
+        &self,
+        devices: &BTreeMap<Uuid, DeviceRecord>,
+        volume: &Volume<D>,
+        record: &VolumeRecord,
+    ) -> Option<JobInfo> {
+        if record.plexes.len() == 1 || volume.fault().is_some() {
+            return None;
+        }
+        let fresh: &[Uuid] = record.job.as_ref().map_or(&[], |job| &job.fresh);
+        let takes_part = |plex: &&Plex| plex.is_attached() && !fresh.contains(&plex.uuid);
+        let plexes = || record.plexes.iter().filter(takes_part);
+        let mut left = Regions::new(region_count(record), false);
+        left.union(&volume.unsettled());
+        for plex in plexes() {
+            let missing = volume.missing_in(plex.uuid);
+            let missing = missing.filter(|missing| missing.count() == left.count());
+            left.union(&missing.unwrap_or_else(|| stale_in(volume, record, plex.uuid)));
+        }
+        if left.is_empty() {
+            return None;
+        }
+        let copier = self.keeper.copy_status(record.uuid);
+        let left_bytes = left_bytes(record, &left, &copier);
+        let status = self.engine.job(record.uuid).and_then(|job| job.status());
+        let total_bytes = status.map_or(0, |it| it.total_bytes).max(left_bytes);
+        let is_behind = |plex: &&Plex| volume.missing_bytes(plex.uuid) > 0;
+        let Settings { paused, rate } = copier.resync;
+        Some(JobInfo {
+            id: record.uuid,
+            volume: record.name.clone(),
+            kind: JobName::Resync,
+            device: None,
+            state: self.copier_state(record.uuid, paused, copier.stall),
+            done_bytes: total_bytes - left_bytes,
+            total_bytes,
+            limit_bytes_per_second: rate,
+            from: devices_by_name(devices, plexes().filter(|plex| !is_behind(plex))),
+            to: devices_by_name(devices, plexes().filter(is_behind)),
+        })
+    }
+
+    /// The job of a volume's record, which moves data or adds a copy.
     pub(in crate::pool) fn job_info(
         &self,
         devices: &BTreeMap<Uuid, DeviceRecord>,
         volume: &Volume<D>,
         record: &VolumeRecord,
     ) -> Option<JobInfo> {
-        if record.plexes.len() == 1 && record.job.is_none() || volume.fault().is_some() {
-            return None;
-        }
-        let region_bytes = record.region_bytes;
-        let bytes = |regions: u64| regions.saturating_mul(region_bytes).min(record.size_bytes);
-        let CopyStatus {
-            stall,
-            resync_paused,
-            resync_rate,
-            resync_bytes,
-            ahead,
-        } = self.keeper.copy_status(record.uuid);
-        // Regions may be large: what is done of one that is not done counts, too.
-        let left_of = |left: &Regions| {
-            let done = ahead.iter().filter(|(region, _)| left.get(**region));
-            let done: u64 = done.map(|(_, bytes)| bytes).sum();
-            bytes(u64::from(left.count_ones())).saturating_sub(done)
-        };
-        let stalled = |stall: Option<Stall>| match stall {
-            Some(stall) => JobState::Stalled {
-                reason: stall.reason,
-                ranges: stall.ranges,
-            },
-            None => JobState::Running,
-        };
-        let Some(job) = &record.job else {
-            let mut left = Regions::new(region_count(record), false);
-            left.union(&volume.unsettled());
-            for plex in record.plexes.iter().filter(|plex| plex.is_attached()) {
-                let missing = volume.missing_in(plex.uuid);
-                let missing = missing.filter(|missing| missing.count() == left.count());
-                left.union(&missing.unwrap_or_else(|| stale_in(volume, record, plex.uuid)));
-            }
-            if left.is_empty() {
-                return None;
-            }
-            let left_bytes = left_of(&left);
-            let total_bytes = resync_bytes.unwrap_or(0).max(left_bytes);
-            let behind = |plex: &&Plex| plex.is_attached() && volume.missing_bytes(plex.uuid) > 0;
-            return Some(JobInfo {
-                id: record.uuid,
-                volume: record.name.clone(),
-                kind: JobName::Resync,
-                device: None,
-                state: if resync_paused {
-                    JobState::Paused
-                } else {
-                    stalled(stall)
-                },
-                done_bytes: total_bytes - left_bytes,
-                total_bytes,
-                limit_bytes_per_second: resync_rate,
-                from: devices_by_name(
-                    devices,
-                    record
-                        .plexes
-                        .iter()
-                        .filter(|p| p.is_attached() && !behind(p)),
-                ),
-                to: devices_by_name(devices, record.plexes.iter().filter(behind)),
-            });
-        };
+        let job = record.job.as_ref().filter(|_| volume.fault().is_none())?;
+        let copier = self.keeper.copy_status(record.uuid);
+        let total_bytes = total_bytes(record, job, record.region_bytes);
+        let left_in = |plex: &Uuid| left_bytes(record, &stale_in(volume, record, *plex), &copier);
+        let left: u64 = job.fresh.iter().map(left_in).sum();
         let fresh = |plex: &&Plex| job.fresh.contains(&plex.uuid);
-        let away: Vec<&Plex> = record
-            .plexes
-            .iter()
-            .filter(|plex| fresh(plex) && !plex.is_attached())
-            .collect();
-        let stall = stall.or_else(|| {
-            (!away.is_empty()).then(|| Stall {
-                reason: format!(
-                    "a new copy is detached; it waits for {}",
-                    devices_by_name(devices, away.iter().copied()).join(", ")
-                ),
-                ranges: Vec::new(),
-            })
-        });
-        let total_bytes = total_bytes(record, job, region_bytes);
-        let left: u64 = job
-            .fresh
-            .iter()
-            .map(|plex| left_of(&stale_in(volume, record, *plex)))
-            .sum();
         let sources = record.plexes.iter().filter(|plex| {
             !fresh(plex) && (job.retire.is_empty() || job.retire.contains(&plex.uuid))
         });
+        let stall = move_stall(devices, record, copier.stall);
         Some(JobInfo {
             id: job.uuid,
             volume: record.name.clone(),
@@ -279,11 +282,7 @@ impl<D: BlockDevice> Pool<D> {
                 let record = devices.get(&device);
                 record.map_or_else(|| device.to_string(), |record| record.name.clone())
             }),
-            state: if job.paused {
-                JobState::Paused
-            } else {
-                stalled(stall)
-            },
+            state: self.copier_state(job.uuid, job.paused, stall),
             done_bytes: total_bytes.saturating_sub(left),
             total_bytes,
             limit_bytes_per_second: job.rate_bytes_per_second,

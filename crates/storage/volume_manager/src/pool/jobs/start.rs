@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::{JobError, JobInfo};
 use crate::pool::change::PlexesChange;
-use crate::pool::keeper::{PendingFree, PoolEvent};
+use crate::pool::keeper::PendingFree;
 use crate::pool::placement::Placing;
 use crate::pool::{Inner, Pool, PoolError};
 use block::BlockDevice;
@@ -194,14 +194,8 @@ impl<D: BlockDevice> Pool<D> {
         for volume in volumes {
             let record = volume.record();
             let info = self.job_info(&snapshot.records, &volume, &record);
-            if let Some(info) = info {
-                self.keeper.tell(PoolEvent::JobStarted {
-                    volume: info.volume.clone(),
-                    id: info.id,
-                    job: info.kind,
-                    device: info.device.clone(),
-                    to: info.to.clone(),
-                });
+            if let Some((info, job)) = info.zip(self.move_job(&volume)) {
+                job.announce_move(info.device.clone(), info.to.clone());
                 infos.push(info);
             }
             self.keeper.job_begins(record.uuid);

@@ -2,7 +2,6 @@
 
 pub use pool_model::Mismatch;
 use std::ops::Range;
-use std::sync::Arc;
 
 use uuid::Uuid;
 
@@ -10,7 +9,7 @@ use super::JobError;
 use crate::pool::keeper::stale_in;
 use crate::pool::{Pool, PoolError, SnapshotError};
 use block::BlockDevice;
-use job_engine::Pacer;
+use job_engine::Settings;
 use page_store::Finding;
 use pool_config::{Plex, StoreKind};
 use volume::Volume;
@@ -112,11 +111,15 @@ impl<D: BlockDevice> Pool<D> {
             verified.stopped = !progress(size_bytes, size_bytes);
             return Ok(verified);
         }
-        let load = {
-            let volume = volume.clone();
-            move || volume.client_load()
-        };
-        let pacer = Arc::new(Pacer::new(self.clock.clone(), Box::new(load)));
+        let id = pool_device::fresh_uuid::fresh_uuid();
+        let job = self.register_job(
+            &volume,
+            id,
+            super::JobName::Verify,
+            Settings::default(),
+            &[],
+        );
+        let _listed = job.leave_on_drop();
         let opened = self.open_checksums(&volume).await;
         verified.no_checksums = opened.as_ref().err().map(ToString::to_string);
         let (store, mut summed) = (opened.ok().flatten(), Vec::new());
@@ -131,6 +134,7 @@ impl<D: BlockDevice> Pool<D> {
             let length_bytes = record
                 .region_bytes
                 .min(record.size_bytes.saturating_sub(start));
+            job.set_progress(start, record.size_bytes);
             if !progress(start, record.size_bytes) {
                 verified.stopped = true;
                 return Ok(verified);
@@ -170,12 +174,7 @@ impl<D: BlockDevice> Pool<D> {
                     None => None,
                 };
             let compared = match volume
-                .compare_region(
-                    region - 1,
-                    how,
-                    stored.as_deref().unwrap_or_default(),
-                    &pacer,
-                )
+                .compare_region(region - 1, how, stored.as_deref().unwrap_or_default(), &job)
                 .await
             {
                 Ok(compared) => compared,
@@ -191,6 +190,10 @@ impl<D: BlockDevice> Pool<D> {
                     .into());
                 }
             };
+            if compared.stopped && job.check().is_err() {
+                verified.stopped = true;
+                return Ok(verified);
+            }
             if compared.stopped {
                 // The volume has grown: its regions may have other numbers now.
                 region = 0;

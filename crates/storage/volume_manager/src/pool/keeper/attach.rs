@@ -102,7 +102,7 @@ impl<D: BlockDevice> Pool<D> {
         known.copy.worked();
         if done.is_ok() && record.job.as_ref().is_some_and(|job| job.repair) {
             // One pass copies each region once. The next pass begins with what the old copy missed, which is far less.
-            known.pacer.iter().for_each(|pacer| pacer.stop());
+            known.stop_pass();
         }
         drop(known);
         match done {

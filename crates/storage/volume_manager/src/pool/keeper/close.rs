@@ -28,12 +28,9 @@ impl<D: BlockDevice> Pool<D> {
         {
             let mut state = self.keeper.state.lock();
             state.closing = true;
-            for known in state.volumes.values() {
-                if let Some(pacer) = &known.pacer {
-                    pacer.stop();
-                }
-            }
+            state.volumes.values().for_each(|known| known.stop_pass());
         }
+        self.engine.set_closed(true);
         // A commit that is under way comes to its end first.
         drop(self.inner.lock().await);
         for batch in self.volumes_and_stores().chunks(TOGETHER) {
@@ -77,6 +74,7 @@ impl<D: BlockDevice> Pool<D> {
     pub fn resume(&self) {
         self.life.go_on();
         self.keeper.state.lock().closing = false;
+        self.engine.set_closed(false);
         self.keeper.wake();
     }
 }

@@ -1,38 +1,42 @@
-//! Copying what plexes miss: resynchronization and the work of jobs.
+//! The copier: it resynchronizes the copies of a volume, and fills the new copies of its job.
+//!
+//! The engine knows these as two jobs. One task does both, one after the other, because a region must not be copied twice at the
+//! same time.
 
-use std::cell::RefCell;
-use std::collections::BTreeSet;
-use std::future::pending;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_lite::future::{or, yield_now};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use uuid::Uuid;
 
-use super::{PoolEvent, Stall, region_count, stale_in};
+use super::pass::{Pass, PassPace};
+use super::{region_count, stale_in};
 use crate::pool::Pool;
-use crate::pool::jobs::ByteRange;
+use crate::pool::jobs::{ByteRange, JobName, move_stall};
 use block::BlockDevice;
-use job_engine::Pacer;
-use job_engine::Tasks;
-use pool_config::{Plex, VolumeRecord};
+use job_engine::{Job, Outcome, Settings, Stall};
+use pool_config::{DeviceRecord, VolumeRecord};
 use volume::Volume;
 use volume::regions::Regions;
 use volume::regions::copy::{SyncError, Synced};
 
-/// Regions of one volume that are copied at the same time.
+/// How many regions of one volume are copied at the same time.
 const TOGETHER: usize = 8;
-/// Copied regions whose bits are cleared with one commit of the log, and how long they wait for it at most.
+/// How many copied regions one flush makes valid, and how long they wait for it at most.
 const FINISH_REGIONS: usize = 512;
 const FINISH_AFTER: Duration = Duration::from_secs(1);
 
-/// What is to be done in a volume.
+/// What has to be copied in a volume.
 pub(super) struct Work {
-    /// Plexes may differ there in writes that nobody acknowledged.
-    pub(super) unsettled: Regions,
-    /// Stale in plexes that are not being filled by a job.
-    pub(super) resync: Regions,
+    /// The plexes may differ here, in writes that were not acknowledged.
+    unsettled: Regions,
+    /// Stale in plexes that no job fills.
+    resync: Regions,
     /// Stale in plexes that a job fills.
-    pub(super) fresh: Regions,
+    fresh: Regions,
 }
 
 impl Work {
@@ -57,251 +61,317 @@ impl Work {
         }
     }
 
-    /// Whether there is something that may be done now.
+    /// Whether anything may be copied now.
     pub(super) fn is_open(&self, job_paused: bool, resync_paused: bool) -> bool {
         !self.unsettled.is_empty()
             || !self.resync.is_empty() && !resync_paused
             || !self.fresh.is_empty() && !job_paused
     }
+
+    /// What the resync may do now. A pause does not hold back the unsettled regions.
+    fn urgent(&self, resync_paused: bool) -> Regions {
+        let mut regions = self.unsettled.clone();
+        if !resync_paused {
+            regions.union(&self.resync);
+        }
+        regions
+    }
 }
 
-/// One step.
+#[derive(Clone, Copy)]
 enum Step {
-    Settle,
-    Copy,
-}
-
-/// What runs at the same time.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Task {
-    Region(u32),
-    Finish,
+    Settle(u32),
+    Copy(u32),
 }
 
 /// How a step ended.
 enum Ended {
     /// These copied regions were made valid, or not.
-    Finished(Vec<u32>, Result<(), String>),
+    Finished(Vec<u32>, Result<(), SyncError>),
     Copied(u32),
     Settled(u32),
+    /// The pass was stopped, or the volume has grown and has other regions now.
     Stopped(u32),
-    /// No valid copy of these bytes.
+    /// These bytes have no valid copy.
     Lost(u32, Vec<std::ops::Range<u64>>),
-    Failed(u32, String),
+    Failed(u32, SyncError),
+}
+
+/// The state of one pass.
+struct Copier<'a, D> {
+    pool: &'a Pool<D>,
+    volume: &'a Arc<Volume<D>>,
+    pass: &'a Pass,
+    /// The regions that were copied or given up. What is stale again waits for the next pass.
+    tried: BTreeSet<u32>,
+    settled: BTreeSet<u32>,
+    lost: Vec<ByteRange>,
+    failure: Option<String>,
+}
+
+impl<D: BlockDevice> Copier<'_, D> {
+    /// Up to `count` steps of `job`, in regions that are not `busy`.
+    fn next_steps(&self, job: &Job, busy: &BTreeSet<u32>, count: usize) -> Vec<Step> {
+        let work = Work::of(self.volume, &self.volume.record());
+        let is_open = |region: &u32| !busy.contains(region) && !self.tried.contains(region);
+        let is_resync = job.kind() == JobName::Resync;
+        let must_settle = |region: &u32| {
+            is_resync && work.unsettled.get(*region) && !self.settled.contains(region)
+        };
+        let settling = work.unsettled.iter().filter(is_open).filter(must_settle);
+        let stale = if is_resync { &work.resync } else { &work.fresh };
+        let copying = stale.iter().filter(is_open).filter(|it| !must_settle(it));
+        let copying = copying.take(if job.settings().paused { 0 } else { count });
+        let steps = settling.map(Step::Settle).chain(copying.map(Step::Copy));
+        steps.take(count).collect()
+    }
+
+    /// Does all that `job` can do now.
+    async fn run(&mut self, job: &Job) {
+        let (volume, pass, clock) = (self.volume, self.pass, &self.pool.clock);
+        let is_unqueued = job.kind() == JobName::Resync && job.settings().paused;
+        if self.next_steps(job, &BTreeSet::new(), 1).is_empty() {
+            return;
+        }
+        // A queued job begins no region, because guests' writes to that region would go to the stale plexes too.
+        if !is_unqueued && (pass.unless_stopped(async { job.ready().await.ok() }).await).is_none() {
+            return pass.stop();
+        }
+        let pace = PassPace {
+            pass,
+            job,
+            is_unqueued,
+        };
+        let (mut steps, mut flush) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let (mut busy, mut copied) = (BTreeSet::new(), Vec::new());
+        let mut flush_at = clock.now() + FINISH_AFTER;
+        loop {
+            // Devices that never wait must not keep the thread from its other work.
+            yield_now().await;
+            if job.check().is_err() {
+                pass.stop();
+            }
+            if !pass.is_stopped() && busy.len() < TOGETHER {
+                for step in self.next_steps(job, &busy, TOGETHER - busy.len()) {
+                    let (Step::Settle(region) | Step::Copy(region)) = step;
+                    busy.insert(region);
+                    steps.push(step_of(volume, step, pace));
+                }
+            }
+            let is_due =
+                busy.is_empty() || clock.now() >= flush_at || copied.len() >= FINISH_REGIONS;
+            if flush.is_empty() && !copied.is_empty() && is_due {
+                flush_at = clock.now() + FINISH_AFTER;
+                // Copying continues during the flush.
+                flush.push(make_valid(volume, job, std::mem::take(&mut copied)));
+            }
+            if busy.is_empty() && flush.is_empty() {
+                return;
+            }
+            let waits_for_flush = flush.is_empty() && !copied.is_empty();
+            let timer = async {
+                match waits_for_flush {
+                    true => clock.sleep(flush_at.saturating_sub(clock.now())).await,
+                    false => std::future::pending().await,
+                }
+                None
+            };
+            let ended = or(or(next_of(&mut flush), next_of(&mut steps)), timer).await;
+            if let Some(region) = ended.and_then(|ended| self.note(ended, &mut copied)) {
+                busy.remove(&region);
+            }
+        }
+    }
+
+    /// Returns the region whose step has ended.
+    fn note(&mut self, ended: Ended, copied: &mut Vec<u32>) -> Option<u32> {
+        let given_up = match ended {
+            Ended::Finished(regions, result) => {
+                regions.iter().for_each(|region| self.pass.forget(*region));
+                if let Err(error) = result {
+                    self.failure.get_or_insert(error.to_string());
+                }
+                return None;
+            }
+            Ended::Copied(region) => {
+                self.tried.insert(region);
+                copied.push(region);
+                return Some(region);
+            }
+            Ended::Settled(region) => {
+                self.settled.insert(region);
+                return Some(region);
+            }
+            Ended::Stopped(region) => region,
+            Ended::Lost(region, ranges) => {
+                self.lost.extend(ranges.into_iter().map(|range| ByteRange {
+                    offset_bytes: range.start,
+                    length_bytes: range.end - range.start,
+                }));
+                region
+            }
+            Ended::Failed(region, error) => {
+                self.failure.get_or_insert(error.to_string());
+                region
+            }
+        };
+        self.pass.forget(given_up);
+        self.tried.insert(given_up);
+        Some(given_up)
+    }
+
+    async fn resync(&mut self) {
+        let (pool, volume) = (self.pool, self.volume);
+        let mut record = VolumeRecord::clone(&volume.record());
+        // A plex that is being detached has stale regions too, but nothing is copied to it.
+        record.plexes.retain(|plex| !volume.is_leaving(plex.uuid));
+        let regions = Work::of(volume, &record).urgent(false);
+        if !regions.is_empty() {
+            let job = pool.resync_job(volume);
+            if job.status().is_some_and(|status| status.total_bytes == 0) {
+                let bytes = u64::from(regions.count_ones()) * record.region_bytes;
+                job.set_progress(0, bytes.min(record.size_bytes));
+            }
+            job.announce();
+            let moving = pool.move_job(volume);
+            let wait_for = |what: Option<&str>| {
+                moving
+                    .iter()
+                    .for_each(|job| job.wait_for(what.map(String::from)));
+            };
+            wait_for(Some("the resync of this volume"));
+            self.run(&job).await;
+            wait_for(None);
+        }
+        let record = volume.record();
+        let work = Work::of(volume, &record);
+        self.pass.end_resync(work.urgent(pool.paused(&record).1));
+        pool.end_resync_if_done(volume, &work);
+    }
+
+    /// Notes whether the next pass must wait, and why.
+    fn end(mut self) {
+        let (keeper, now) = (&self.pool.keeper, self.pool.clock.now());
+        let record = self.volume.record();
+        let (job_paused, resync_paused) = self.pool.paused(&record);
+        let is_open = Work::of(self.volume, &record).is_open(job_paused, resync_paused);
+        let mut known = keeper.volume(record.uuid);
+        known.pass = None;
+        if !self.lost.is_empty() || self.failure.is_some() {
+            self.lost.sort_by_key(|range| range.offset_bytes);
+            known.copy.failed(now);
+            known.stall = Some(Stall {
+                reason: (self.failure).unwrap_or_else(|| "there is no valid copy of a part".into()),
+                ranges: merged(self.lost),
+            });
+        } else if self.pass.is_stopped() {
+            known.copy.worked();
+        } else {
+            known.stall = None;
+            match is_open {
+                // A region became stale or unsettled again during the pass.
+                true => known.copy.failed(now),
+                false => known.copy.worked(),
+            }
+        }
+        drop(known);
+        keeper.wake();
+    }
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// Copies until there is nothing left that can be copied now, or the pacer was stopped.
+    /// Runs one pass: until nothing more can be copied now, or the pass is stopped.
     pub(super) async fn copy(&self, volume: &Arc<Volume<D>>) {
-        let snapshot = self.snapshot().await;
-        if !snapshot.has_pool() {
+        if self.volume_with(volume.uuid()).is_none() {
             return;
         }
-        let record = volume.record();
-        let load = {
-            let volume = volume.clone();
-            let plexes = record.plexes.iter();
-            let uuids: BTreeSet<Uuid> = plexes.flat_map(Plex::extents).map(|e| e.device).collect();
-            let devices = uuids.iter().filter_map(|uuid| snapshot.devices.get(uuid));
-            let devices: Vec<_> = devices.cloned().collect();
-            // Also those of other volumes on its devices: a disk is as slow for them.
-            move || {
-                let mut load = volume.client_load();
-                for device in &devices {
-                    load.operations = load.operations.wrapping_add(device.client_uses());
-                }
-                load
-            }
+        let pass = Arc::new(Pass::default());
+        self.keeper.volume(volume.uuid()).pass = Some(pass.clone());
+        let mut copier = Copier {
+            pool: self,
+            volume,
+            pass: &pass,
+            tried: BTreeSet::new(),
+            settled: BTreeSet::new(),
+            lost: Vec::new(),
+            failure: None,
         };
-        let pacer = Arc::new(Pacer::new(self.clock.clone(), Box::new(load)));
-        {
-            let mut state = self.keeper.state.lock();
-            let known = state.volumes.entry(volume.uuid()).or_default();
-            known.pacer = Some(pacer.clone());
-            let job = record.job.as_ref();
-            let rate = job.map_or(known.resync_rate, |job| job.rate_bytes_per_second);
-            pacer.set_limit(state.limit(&record, rate));
-        }
-        // Nothing may be copied to a plex while somebody writes through a layout that does not have it.
+        // Nothing may be copied to a plex while a write uses a layout without it.
         volume.drained().await;
-        self.tell_resync(volume);
-        let mut lost: Vec<ByteRange> = Vec::new();
-        let mut skipped: BTreeSet<u32> = BTreeSet::new();
-        // Once each: what becomes unsettled again is for the next time.
-        let mut settled: BTreeSet<u32> = BTreeSet::new();
-        let mut failure: Option<String> = None;
-        let mut copied: Vec<u32> = Vec::new();
-        let mut finished_at = self.clock.now();
-        let ended: RefCell<Vec<Ended>> = RefCell::default();
-        let mut running: Tasks<'_, Task> = Tasks::default();
-        loop {
-            // A copier that has nothing to wait for must not keep the others of its thread from going on.
-            futures_lite::future::yield_now().await;
-            for outcome in ended.borrow_mut().drain(..) {
-                match outcome {
-                    Ended::Copied(region) => {
-                        // Once each: what is stale again, or still, is for the next time.
-                        skipped.insert(region);
-                        copied.push(region);
-                    }
-                    Ended::Finished(regions, finished) => {
-                        regions.iter().for_each(|region| pacer.forget(*region));
-                        match finished {
-                            Ok(()) => pacer.gets_on(),
-                            Err(error) => drop(failure.get_or_insert(error)),
-                        }
-                    }
-                    Ended::Settled(region) => drop(settled.insert(region)),
-                    // The volume has grown, perhaps: its regions are others now.
-                    Ended::Stopped(region) => {
-                        pacer.forget(region);
-                        skipped.insert(region);
-                    }
-                    Ended::Lost(region, ranges) => {
-                        pacer.forget(region);
-                        skipped.insert(region);
-                        lost.extend(ranges.into_iter().map(|range| ByteRange {
-                            offset_bytes: range.start,
-                            length_bytes: range.end - range.start,
-                        }));
-                    }
-                    Ended::Failed(region, error) => {
-                        pacer.forget(region);
-                        skipped.insert(region);
-                        failure.get_or_insert(error);
-                    }
-                }
-            }
-            // What is still to be done; a region that was copied waits for `finish` and is not copied again.
-            let record = volume.record();
-            let busy = running.count(|task| *task != Task::Finish);
-            if !pacer.is_stopped() && busy < TOGETHER {
-                let (job_paused, resync_paused) = self.paused(&record);
-                let work = Work::of(volume, &record);
-                let next = |regions: &Regions, running: &Tasks<'_, Task>, but: &BTreeSet<u32>| {
-                    regions.iter().find(|region| {
-                        !running.has(&Task::Region(*region))
-                            && !skipped.contains(region)
-                            && !but.contains(region)
-                    })
-                };
-                let none = BTreeSet::new();
-                let mut free = TOGETHER - busy;
-                while free > 0 {
-                    let unsettled = next(&work.unsettled, &running, &settled);
-                    let copy = || {
-                        next(&work.resync, &running, &none)
-                            .filter(|_| !resync_paused)
-                            .or_else(|| next(&work.fresh, &running, &none).filter(|_| !job_paused))
-                            .map(|region| (region, Step::Copy))
-                    };
-                    let step = unsettled.map(|region| (region, Step::Settle)).or_else(copy);
-                    let Some((region, step)) = step else { break };
-                    let (ended, pacer) = (&ended, &pacer);
-                    running.start(Task::Region(region), async move {
-                        let outcome = step_of(volume, region, step, pacer).await;
-                        ended.borrow_mut().push(outcome);
-                    });
-                    free -= 1;
-                }
-            }
-            let idle = running.count(|_| true) == 0;
-            let due = self.clock.now().saturating_sub(finished_at) >= FINISH_AFTER;
-            if !copied.is_empty()
-                && (idle || due || copied.len() >= FINISH_REGIONS)
-                && !running.has(&Task::Finish)
-            {
-                let (regions, ended) = (std::mem::take(&mut copied), &ended);
-                finished_at = self.clock.now();
-                // Copying continues during the flush.
-                running.start(Task::Finish, async move {
-                    let finished = volume
-                        .finish(&regions)
-                        .await
-                        .map(drop)
-                        .map_err(|error| error.to_string());
-                    ended.borrow_mut().push(Ended::Finished(regions, finished));
-                });
-            } else if idle {
-                break;
-            }
-            running.run(pending()).await;
+        copier.resync().await;
+        if let Some(job) = self.move_job(volume).filter(|_| !pass.is_stopped()) {
+            copier.run(&job).await;
         }
-        drop(running);
-        self.copy_ended(volume, self.clock.now(), lost, failure, pacer.is_stopped());
+        copier.end();
     }
 
     /// Whether an operator paused the job, and the resync.
     pub(super) fn paused(&self, record: &VolumeRecord) -> (bool, bool) {
         let job = record.job.as_ref().is_some_and(|job| job.paused);
-        (job, self.keeper.volume(record.uuid).resync_paused)
+        (job, self.keeper.volume(record.uuid).resync.paused)
     }
 
-    fn tell_resync(&self, volume: &Volume<D>) {
-        let mut record = VolumeRecord::clone(&volume.record());
-        // A plex that is being detached has stale regions too, but nothing is copied to it.
-        record.plexes.retain(|plex| !volume.is_leaving(plex.uuid));
-        let work = Work::of(volume, &record);
-        let mut regions = work.resync;
-        regions.union(&work.unsettled);
-        if regions.is_empty() {
-            return;
-        }
-        let size_bytes =
-            (u64::from(regions.count_ones()) * record.region_bytes).min(record.size_bytes);
-        let mut known = self.keeper.volume(record.uuid);
-        if known.resync_bytes.is_some() {
-            return;
-        }
-        known.resync_bytes = Some(size_bytes);
-        drop(known);
-        self.keeper.tell(PoolEvent::ResyncStarted {
-            volume: record.name.clone(),
-            size_bytes,
-        });
+    /// The volume's resync in the engine. It has the volume's ID.
+    pub(in crate::pool) fn resync_job(&self, volume: &Arc<Volume<D>>) -> Job {
+        let settings = self.keeper.volume(volume.uuid()).resync;
+        self.register_job(volume, volume.uuid(), JobName::Resync, settings, &[])
     }
 
-    fn copy_ended(
+    /// The job of the volume's record in the engine, with the record's settings.
+    pub(in crate::pool) fn move_job(&self, volume: &Arc<Volume<D>>) -> Option<Job> {
+        let record = volume.record();
+        let stored = record.job.as_ref()?;
+        let settings = Settings {
+            paused: stored.paused,
+            rate: stored.rate_bytes_per_second,
+        };
+        let job = self.register_job(volume, stored.uuid, stored.into(), settings, &[]);
+        job.configure(|old| *old = settings);
+        Some(job)
+    }
+
+    fn end_resync_if_done(&self, volume: &Volume<D>, work: &Work) {
+        let job = self.engine.job(volume.uuid());
+        if let Some(job) = job.filter(|_| work.urgent(false).is_empty()) {
+            job.end(Outcome::Done);
+        }
+    }
+
+    /// Makes the engine agree with the volume's record and region log.
+    pub(super) fn follow_copy_jobs(
         &self,
-        volume: &Volume<D>,
-        now: Duration,
-        mut lost: Vec<ByteRange>,
-        failure: Option<String>,
-        stopped: bool,
+        devices: &BTreeMap<Uuid, DeviceRecord>,
+        volume: &Arc<Volume<D>>,
     ) {
         let record = volume.record();
+        let mut jobs = self.engine.jobs_of(record.uuid);
+        jobs.retain(|job| job.kind().moves_data() || job.kind() == JobName::Resync);
+        if jobs.is_empty() && record.job.is_none() {
+            return;
+        }
+        let (stall, pass, resync) = {
+            let known = self.keeper.volume(record.uuid);
+            (known.stall.clone(), known.pass.clone(), known.resync)
+        };
         let work = Work::of(volume, &record);
-        lost.sort_by_key(|range| range.offset_bytes);
-        let (job_paused, resync_paused) = self.paused(&record);
-        let still_open = work.is_open(job_paused, resync_paused);
-        let mut known = self.keeper.volume(record.uuid);
-        known.pacer = None;
-        if lost.is_empty() && failure.is_none() {
-            if !stopped {
-                known.stall = None;
-            }
-            if still_open && !stopped {
-                // Something became stale or unsettled again while it was copied.
-                known.copy.failed(now);
-            } else {
-                known.copy.worked();
-            }
-        } else {
-            known.copy.failed(now);
-            known.stall = Some(Stall {
-                reason: failure.unwrap_or_else(|| "there is no valid copy of a part".into()),
-                ranges: merged(lost),
-            });
+        if pass.as_ref().is_none_or(|pass| !pass.is_resyncing()) {
+            self.end_resync_if_done(volume, &work);
         }
-        let resynced = work.resync.is_empty() && work.unsettled.is_empty();
-        let told = resynced && known.resync_bytes.take().is_some();
-        drop(known);
-        if told {
-            self.keeper.tell(PoolEvent::ResyncDone {
-                volume: record.name.clone(),
-            });
+        if let Some(pass) = pass {
+            pass.make_way_for(work.urgent(resync.paused));
         }
-        self.keeper.wake();
+        let moving = self.move_job(volume);
+        for job in jobs {
+            if job.kind() == JobName::Resync {
+                job.set_stall(stall.clone());
+            } else if moving.as_ref().is_none_or(|it| it.id() != job.id()) {
+                // The code that ends or cancels the job has its own handle, and records the event.
+                job.leave();
+            }
+        }
+        if let Some(job) = moving {
+            job.set_stall(move_stall(devices, &record, stall));
+        }
     }
 
     /// Ends the job of a volume when everything is copied.
@@ -309,7 +379,7 @@ impl<D: BlockDevice> Pool<D> {
         let outcome = self.finish_job(volume).await;
         let mut known = self.keeper.volume(volume.uuid());
         match outcome {
-            Ok(true) => known.gets_on(),
+            Ok(true) => known.clear_stall(),
             Ok(false) => {}
             Err(error) => {
                 tracing::warn!(volume = volume.record().name, %error, "a job cannot end yet");
@@ -325,20 +395,28 @@ impl<D: BlockDevice> Pool<D> {
     }
 }
 
-async fn step_of<D: BlockDevice>(
-    volume: &Volume<D>,
-    region: u32,
-    step: Step,
-    pacer: &Arc<Pacer>,
-) -> Ended {
-    let failed = |error: SyncError| Ended::Failed(region, error.to_string());
+/// The next result of a set. It waits for ever if the set is empty.
+async fn next_of<F: Future>(set: &mut FuturesUnordered<F>) -> Option<F::Output> {
+    match set.is_empty() {
+        true => std::future::pending().await,
+        false => set.next().await,
+    }
+}
+
+async fn make_valid<D: BlockDevice>(volume: &Volume<D>, job: &Job, regions: Vec<u32>) -> Ended {
+    let _busy = job.hold();
+    let result = volume.finish(&regions).await.map(drop);
+    Ended::Finished(regions, result)
+}
+
+async fn step_of<D: BlockDevice>(volume: &Volume<D>, step: Step, pace: PassPace<'_>) -> Ended {
     match step {
-        Step::Settle => match volume.settle_region(region, pacer).await {
+        Step::Settle(region) => match volume.settle_region(region, &pace).await {
             Ok(Synced { stopped: true, .. }) => Ended::Stopped(region),
             Ok(_) => Ended::Settled(region),
-            Err(error) => failed(error),
+            Err(error) => Ended::Failed(region, error),
         },
-        Step::Copy => match volume.sync_region(region, pacer).await {
+        Step::Copy(region) => match volume.sync_region(region, &pace).await {
             Ok(Synced { stopped: true, .. }) => Ended::Stopped(region),
             Ok(Synced { unreadable, .. }) if !unreadable.is_empty() => {
                 Ended::Lost(region, unreadable)
@@ -350,12 +428,12 @@ async fn step_of<D: BlockDevice>(
                 let end = (start + record.region_bytes).min(record.size_bytes);
                 Ended::Lost(region, std::iter::once(start..end).collect())
             }
-            Err(error) => failed(error),
+            Err(error) => Ended::Failed(region, error),
         },
     }
 }
 
-/// Neighbours put together; the ranges are sorted.
+/// Joins the neighbours among sorted ranges.
 fn merged(ranges: Vec<ByteRange>) -> Vec<ByteRange> {
     let mut all: Vec<ByteRange> = Vec::new();
     for range in ranges {

@@ -2,7 +2,42 @@
 
 use std::sync::Arc;
 
+use arc_swap::ArcSwapOption;
 pub use pool_model::PoolEvent;
+
+/// How many events are kept for a sink that comes later.
+const EARLY: usize = 1000;
+
+/// Passes the events of the keeper and the job engine to the pool's sink.
+#[derive(Default)]
+pub(in crate::pool) struct Recorder {
+    sink: ArcSwapOption<Box<dyn PoolEvents>>,
+    /// What happened before there was a sink.
+    early: parking_lot::Mutex<Vec<PoolEvent>>,
+}
+
+impl Recorder {
+    pub(in crate::pool) fn record(&self, event: PoolEvent) {
+        tracing::info!(?event, "pool");
+        match &*self.sink.load() {
+            Some(sink) => sink.record(event),
+            None => {
+                let mut early = self.early.lock();
+                if early.len() < EARLY {
+                    early.push(event);
+                }
+            }
+        }
+    }
+
+    /// The sink first gets the events that were kept.
+    pub(super) fn set_sink(&self, sink: impl PoolEvents + 'static) {
+        let sink: Arc<Box<dyn PoolEvents>> = Arc::new(Box::new(sink));
+        self.sink.store(Some(sink.clone()));
+        let early = std::mem::take(&mut *self.early.lock());
+        early.into_iter().for_each(|event| sink.record(event));
+    }
+}
 
 /// Where events go. The call must not block and must not call the pool.
 pub trait PoolEvents: Send + Sync {

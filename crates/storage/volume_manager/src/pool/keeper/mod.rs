@@ -33,6 +33,7 @@ mod keys;
 mod life;
 mod notices;
 mod open;
+mod pass;
 mod pending_free;
 mod repair;
 mod scan;
@@ -48,7 +49,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwap;
 use event_listener::Event;
 use futures_lite::future::or;
 use uuid::Uuid;
@@ -72,7 +73,7 @@ use pending_free::Returns;
 pub(super) use pending_free::{PendingFree, wait_until_quiet};
 use scan::Key;
 use state::State;
-pub(super) use state::{Stall, Trouble};
+pub(super) use state::Trouble;
 pub(super) use verbs::CopyStatus;
 
 /// Between two looks when nothing wakes the keeper.
@@ -83,21 +84,17 @@ const BREATH: Duration = Duration::from_millis(2);
 const TASKS_SHARE: u32 = 4;
 /// The longest pause that follows from that. A write may be waiting for the next look.
 const LONGEST_BREATH: Duration = Duration::from_millis(50);
-/// Events kept for a sink that comes later.
-const EARLY: usize = 1000;
 
 /// The keeper's own part of a pool.
 pub(super) struct Keeper<D> {
-    sink: ArcSwapOption<Box<dyn PoolEvents>>,
-    /// What happened before there was a sink.
-    early: parking_lot::Mutex<Vec<PoolEvent>>,
+    pub(super) events: Arc<events::Recorder>,
     /// There may be something to do.
     wake: Event,
     /// [`Pool::keep`] runs.
     running: AtomicBool,
     pub(super) reports: Arc<Reports>,
     /// The devices as the last look found them.
-    handles: ArcSwap<BTreeMap<Uuid, Arc<Device<D>>>>,
+    pub(super) handles: Arc<ArcSwap<BTreeMap<Uuid, Arc<Device<D>>>>>,
     state: parking_lot::Mutex<State>,
     retired: parking_lot::Mutex<Vec<PendingFree<D>>>,
     returns: Arc<Returns>,
@@ -111,12 +108,11 @@ pub(super) struct Keeper<D> {
 impl<D> Default for Keeper<D> {
     fn default() -> Self {
         Keeper {
-            sink: ArcSwapOption::empty(),
-            early: parking_lot::Mutex::default(),
+            events: Arc::default(),
             wake: Event::new(),
             running: AtomicBool::new(false),
             reports: Arc::default(),
-            handles: ArcSwap::default(),
+            handles: Arc::default(),
             state: parking_lot::Mutex::default(),
             retired: parking_lot::Mutex::default(),
             returns: Arc::default(),
@@ -203,13 +199,7 @@ impl<D: BlockDevice> Snapshot<D> {
 impl<D: BlockDevice> Pool<D> {
     /// Where events go from now on, those of the opening first. To be called before [`Pool::keep`].
     pub fn set_events(&self, sink: impl PoolEvents + 'static) {
-        self.keeper.sink.store(Some(Arc::new(Box::new(sink))));
-        let early = std::mem::take(&mut *self.keeper.early.lock());
-        if let Some(sink) = &*self.keeper.sink.load() {
-            for event in early {
-                sink.record(event);
-            }
-        }
+        self.keeper.events.set_sink(sink);
     }
 
     /// Does what has to be done by itself, for ever: see the [module](self). One at a time may run.

@@ -6,17 +6,13 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::copy::Work;
-use super::{PendingFree, PoolEvent, Snapshot};
+use super::{PendingFree, Snapshot};
 use crate::pool::Pool;
-use crate::pool::jobs::{JobState, text_of};
 use block::BlockDevice;
 use job_engine::Tasks;
 use pool_config::{Plex, VolumeRecord};
 use volume::Volume;
 
-/// Volumes that are copied at the same time; one that has not got on for [`STUCK_AFTER`] does not count.
-const COPIES: usize = 4;
-const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// Between two sweeps of a region log.
 const SWEEP_EVERY: Duration = Duration::from_secs(2);
 /// Between two tries to end atomic writes that are stuck.
@@ -169,6 +165,7 @@ impl<D: BlockDevice> Pool<D> {
                 self.detach_troubled(&volume).await;
             });
         }
+        self.follow_copy_jobs(&snapshot.records, volume);
         let is_stuck = volume.has_stuck_intents();
         if is_stuck {
             self.scan_intents(tasks, volume, now);
@@ -308,7 +305,7 @@ impl<D: BlockDevice> Pool<D> {
         let work = Work::of(&volume, record);
         let (job_paused, resync_paused) = self.paused(record);
         if work.is_open(job_paused, resync_paused) {
-            if copy_due && self.copies(tasks, now) < COPIES {
+            if copy_due {
                 let volume = volume.clone();
                 tasks.start(Key::Copy(uuid), async move { self.copy(&volume).await });
             }
@@ -319,57 +316,9 @@ impl<D: BlockDevice> Pool<D> {
                 self.end_job(&volume).await;
             });
         }
-        self.tell_stall(snapshot, &volume, record);
         is_drained
             && record.job.is_none()
             && !work.is_open(false, false)
             && volume.dirty().is_empty()
-    }
-
-    /// Tells of a job that cannot go on by itself, once, and of one that can again.
-    fn tell_stall(&self, snapshot: &Snapshot<D>, volume: &Volume<D>, record: &VolumeRecord) {
-        if record.job.is_none() {
-            return;
-        }
-        let Some(info) = self.job_info(&snapshot.records, volume, record) else {
-            return;
-        };
-        let reason = match &info.state {
-            JobState::Stalled { reason, ranges } if ranges.is_empty() => Some(reason.clone()),
-            JobState::Stalled { reason, ranges } => Some(format!("{reason}: {}", text_of(ranges))),
-            JobState::Running => None,
-            JobState::Paused => return,
-        };
-        let told = {
-            let mut known = self.keeper.volume(record.uuid);
-            std::mem::replace(&mut known.stall_told, reason.is_some())
-        };
-        match reason {
-            Some(reason) if !told => self.keeper.tell(PoolEvent::JobStalled {
-                volume: info.volume,
-                id: info.id,
-                job: info.kind,
-                reason,
-            }),
-            None if told => self.keeper.tell(PoolEvent::JobResumed {
-                volume: info.volume,
-                id: info.id,
-                job: info.kind,
-            }),
-            _ => {}
-        }
-    }
-
-    /// Copies that get on.
-    fn copies(&self, tasks: &Tasks<'_, Key>, now: Duration) -> usize {
-        let state = self.keeper.state.lock();
-        tasks.count(|key| match key {
-            Key::Copy(volume) => state
-                .volumes
-                .get(volume)
-                .and_then(|known| known.pacer.as_ref())
-                .is_none_or(|pacer| !pacer.is_stuck(now, STUCK_AFTER)),
-            _ => false,
-        })
     }
 }

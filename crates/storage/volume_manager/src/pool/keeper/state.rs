@@ -10,12 +10,13 @@ use uuid::Uuid;
 
 use super::awake::Awake;
 use super::notices::Notices;
+use super::pass::Pass;
 use super::pending_free::Release;
 use super::repair::Repairs;
-use crate::pool::jobs::{ByteRange, JobInfo};
+use crate::pool::jobs::JobInfo;
 use crate::pool::space::Reserved;
-use job_engine::{Limit, Pacer};
-use pool_config::{JobKind, VolumeRecord};
+use job_engine::{Settings, Stall};
+use pool_config::VolumeRecord;
 
 /// Waits that grow while something goes on failing.
 #[derive(Clone, Copy, Debug, Default)]
@@ -76,13 +77,6 @@ impl Trouble {
     }
 }
 
-/// Why copying does not go on by itself.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::pool) struct Stall {
-    pub(in crate::pool) reason: String,
-    pub(in crate::pool) ranges: Vec<ByteRange>,
-}
-
 /// What the keeper knows of a volume. Others speak to it through `Keeper`.
 #[derive(Default)]
 pub(super) struct VolumeKeeper {
@@ -110,21 +104,16 @@ pub(super) struct VolumeKeeper {
     pub(super) drained: Option<Arc<VolumeRecord>>,
     /// Detached plexes, and when to attach them again.
     pub(super) attach: BTreeMap<Uuid, Backoff>,
-    pub(super) pacer: Option<Arc<Pacer>>,
+    pub(super) pass: Option<Arc<Pass>>,
     pub(super) copy: Backoff,
     pub(super) stall: Option<Stall>,
-    /// The stall was told of.
-    pub(super) stall_told: bool,
     pub(super) finish: Backoff,
     /// The return of the extents that a commit last took from the volume.
     pub(super) release: Weak<Release>,
     /// A job that has ended, and the return of the extents that it left.
     pub(super) ending: Option<Box<(JobInfo, Weak<Release>)>>,
-    /// An operator paused the resync.
-    pub(super) resync_paused: bool,
-    pub(super) resync_rate: Option<u64>,
-    /// Bytes of the resync that was told of, at its start; `None` when there is none.
-    pub(super) resync_bytes: Option<u64>,
+    /// What an operator has set for the resyncs of the volume.
+    pub(super) resync: Settings,
     pub(super) sweep_at: Duration,
     /// When it is tried next to end atomic writes that are stuck.
     pub(super) intents_at: Duration,
@@ -138,11 +127,15 @@ pub(super) struct VolumeKeeper {
 }
 
 impl VolumeKeeper {
-    /// The job of the volume, or its end, is not held up by anything.
-    pub(super) fn gets_on(&mut self) {
+    /// Nothing holds up the job of the volume, or its end.
+    pub(super) fn clear_stall(&mut self) {
         self.finish.worked();
         self.stall = None;
-        self.stall_told = false;
+    }
+
+    /// Stops the copier after the pieces that are in flight.
+    pub(super) fn stop_pass(&self) {
+        self.pass.iter().for_each(|pass| pass.stop());
     }
 }
 
@@ -180,30 +173,9 @@ pub(super) struct State {
     pub(super) notices: Notices,
     pub(super) repairs: Repairs,
     pub(super) devices: BTreeMap<Uuid, DeviceKeeper>,
-    /// Rates that the jobs which empty a device keep to together, by device and rate.
-    limits: BTreeMap<(Uuid, u64), Weak<Limit>>,
     /// When the copies of the configuration are looked at next.
     pub(super) config_at: Duration,
     /// The configuration could not be changed; told of.
     pub(super) config_lost: bool,
     pub(super) closing: bool,
-}
-
-impl State {
-    /// The limit of a rate for the job of a volume, or its resynchronization. Jobs that empty one device at the same rate share
-    /// it: the rate is the operator's for all of them.
-    pub(super) fn limit(&mut self, record: &VolumeRecord, rate: Option<u64>) -> Option<Arc<Limit>> {
-        let rate = rate?;
-        let kind = record.job.as_ref().map(|job| &job.kind);
-        let Some(JobKind::Evacuate { device } | JobKind::Replace { old: device, .. }) = kind else {
-            return Some(Limit::new(rate));
-        };
-        self.limits.retain(|_, limit| limit.strong_count() > 0);
-        let shared = self.limits.entry((*device, rate)).or_default();
-        Some(shared.upgrade().unwrap_or_else(|| {
-            let limit = Limit::new(rate);
-            *shared = Arc::downgrade(&limit);
-            limit
-        }))
-    }
 }

@@ -8,37 +8,25 @@ use std::time::Duration;
 use parking_lot::{MappedMutexGuard, MutexGuard};
 use uuid::Uuid;
 
-use super::state::{DeviceKeeper, Stall, VolumeKeeper};
-use super::{EARLY, Keeper, PoolEvent};
-use crate::pool::jobs::JobControl;
+use super::state::{DeviceKeeper, VolumeKeeper};
+use super::{Keeper, PoolEvent};
+use crate::pool::jobs::{JobControl, JobName};
 use crate::pool::space::Reserved;
 use block::BlockDevice;
-use pool_config::VolumeRecord;
+use job_engine::{Job, Settings, Stall};
 
 /// How the copying in a volume stands.
 pub(in crate::pool) struct CopyStatus {
     pub(in crate::pool) stall: Option<Stall>,
-    /// An operator paused the resync.
-    pub(in crate::pool) resync_paused: bool,
-    pub(in crate::pool) resync_rate: Option<u64>,
-    /// Bytes of the resync at its start.
-    pub(in crate::pool) resync_bytes: Option<u64>,
+    /// What an operator has set for the resyncs of the volume.
+    pub(in crate::pool) resync: Settings,
     /// Bytes that are done of regions that do not count as done yet, by region.
     pub(in crate::pool) ahead: BTreeMap<u32, u64>,
 }
 
 impl<D: BlockDevice> Keeper<D> {
     pub(in crate::pool) fn tell(&self, event: PoolEvent) {
-        tracing::info!(?event, "pool");
-        match &*self.sink.load() {
-            Some(sink) => sink.record(event),
-            None => {
-                let mut early = self.early.lock();
-                if early.len() < EARLY {
-                    early.push(event);
-                }
-            }
-        }
+        self.events.record(event);
     }
 
     /// Makes the keeper look again soon.
@@ -120,7 +108,7 @@ impl<D: BlockDevice> Keeper<D> {
     pub(in crate::pool) fn job_begins(&self, volume: Uuid) {
         let mut known = self.volume(volume);
         known.copy.worked();
-        known.gets_on();
+        known.clear_stall();
         known.ending = None;
     }
 
@@ -128,52 +116,41 @@ impl<D: BlockDevice> Keeper<D> {
     pub(in crate::pool) fn job_is_cancelled(&self, volume: Uuid, fresh: &[Uuid]) {
         let mut known = self.volume(volume);
         known.stall = None;
-        known.stall_told = false;
         known.trouble.retain(|plex, _| !fresh.contains(plex));
     }
 
-    /// Does what an operator says of the job of a volume, or of its resync where it has no job. What is being copied for a job
-    /// that is cancelled stops.
-    pub(in crate::pool) fn control(&self, record: &VolumeRecord, control: JobControl) {
-        let is_resync = record.job.is_none();
-        let mut state = self.state.lock();
-        let limit = match control {
-            JobControl::Rate(rate) => state.limit(record, rate),
-            _ => None,
-        };
-        let known = state.volumes.entry(record.uuid).or_default();
+    /// Tells the copier what an operator has done with a job.
+    pub(in crate::pool) fn control(&self, job: &Job, control: JobControl) {
+        let is_resync = job.kind() == JobName::Resync;
+        if !is_resync && !job.kind().moves_data() {
+            return;
+        }
+        let mut known = self.volume(job.volume());
+        if is_resync {
+            let Settings { paused, rate } = &mut known.resync;
+            control.apply(paused, rate);
+        }
         match control {
-            // Both kinds of work go on with a new pacer when only one of them is paused.
-            JobControl::Pause | JobControl::Cancel => {
-                known.resync_paused |= is_resync;
-                known.pacer.iter().for_each(|pacer| pacer.stop());
-            }
+            // The next pass does the work of the job that is not paused.
+            JobControl::Pause | JobControl::Cancel => known.stop_pass(),
             JobControl::Resume => {
-                known.resync_paused &= !is_resync;
                 known.copy.worked();
                 known.finish.worked();
-            }
-            JobControl::Rate(rate) => {
                 if is_resync {
-                    known.resync_rate = rate;
-                }
-                if let Some(pacer) = &known.pacer {
-                    pacer.set_limit(limit);
+                    known.stop_pass();
                 }
             }
+            JobControl::Rate(_) => {}
         }
     }
 
-    /// How the copying in a volume stands.
+    /// The state of the copier of a volume.
     pub(in crate::pool) fn copy_status(&self, volume: Uuid) -> CopyStatus {
         let known = self.volume(volume);
-        let pacer = known.pacer.as_ref();
         CopyStatus {
             stall: known.stall.clone(),
-            resync_paused: known.resync_paused,
-            resync_rate: known.resync_rate,
-            resync_bytes: known.resync_bytes,
-            ahead: pacer.map(|pacer| pacer.ahead()).unwrap_or_default(),
+            resync: known.resync,
+            ahead: known.pass.as_ref().map(|it| it.ahead()).unwrap_or_default(),
         }
     }
 
@@ -199,6 +176,7 @@ impl<D: BlockDevice> Keeper<D> {
         known.hopeless.clear();
         known.attach.clear();
         known.drained = None;
+        known.stop_pass();
     }
 
     // ---- devices

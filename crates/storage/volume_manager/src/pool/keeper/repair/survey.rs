@@ -225,7 +225,7 @@ impl<D: BlockDevice> Pool<D> {
         let is_complete = |plex: &Plex| survey.works(plex) && volume.stale_count(plex.uuid) == 0;
         let info = self.job_info(&survey.snapshot.records, &volume, record)?;
         let (state, problem) = match info.state {
-            JobState::Running => (RepairState::Running, String::new()),
+            JobState::Running | JobState::Queued { .. } => (RepairState::Running, String::new()),
             JobState::Paused => (RepairState::Paused, String::new()),
             JobState::Stalled { reason, .. } => (RepairState::Stalled, reason),
         };
@@ -269,7 +269,9 @@ impl<D: BlockDevice> Pool<D> {
         };
         let job_runs = record.job.as_ref().map(|_| {
             let info = self.job_info(&survey.snapshot.records, &volume, record);
-            info.is_some_and(|info| info.state == JobState::Running)
+            info.is_some_and(|info| {
+                matches!(info.state, JobState::Running | JobState::Queued { .. })
+            })
         });
         let state = self.keeper.state.lock();
         let failure = state.repairs.failures.get(&record.uuid);

@@ -1,0 +1,121 @@
+//! Pausing, resuming, limiting and cancelling a job of any kind.
+
+use std::sync::Arc;
+
+use uuid::Uuid;
+
+use super::cancel::PATIENCE;
+use super::kinds::stored_settings;
+use super::{JobControl, JobError, JobInfo, JobName};
+use crate::pool::{Feature, Pool, PoolError};
+use block::BlockDevice;
+use job_engine::{Job, Rules};
+use pool_config::VolumeRecord;
+use volume::Volume;
+
+impl<D: BlockDevice> Pool<D> {
+    /// Controls the first job that is listed for a volume.
+    ///
+    /// # Errors
+    /// As of [`Pool::job_control_of`].
+    pub async fn job_control(
+        &self,
+        volume: &str,
+        control: JobControl,
+    ) -> Result<JobInfo, PoolError> {
+        self.job_control_of(volume, None, control).await
+    }
+
+    /// Controls the job of a volume that has this ID, or else its first job. Returns the job as it is afterwards, or as it was
+    /// when it was cancelled.
+    ///
+    /// # Errors
+    /// [`JobError::NoJob`]. A cancel can also fail with:
+    /// - [`JobError::Resync`], [`JobError::Clone`] or [`JobError::MustFinish`] for a kind that cannot be cancelled.
+    /// - [`JobError::LastCopy`] if it would lose data.
+    /// - [`JobError::NotNow`] if another change of the volume does not end. Nothing was changed.
+    /// - [`JobError::NotKnown`] if the result shows only when the configuration has a quorum again.
+    /// - [`JobError::Stopping`] if the job has not stopped yet.
+    pub async fn job_control_of(
+        &self,
+        volume: &str,
+        id: Option<Uuid>,
+        control: JobControl,
+    ) -> Result<JobInfo, PoolError> {
+        let found = self.volume(volume)?;
+        let no_job = || JobError::NoJob {
+            volume: volume.into(),
+        };
+        let devices = self.snapshot().await.records;
+        let find = |id: Option<Uuid>| {
+            let mut jobs = self.current_jobs(&devices, &found).into_iter();
+            jobs.find(|job| id.is_none_or(|id| job.id == id))
+        };
+        let info = find(id).ok_or_else(no_job)?;
+        let job = match info.kind {
+            JobName::Resync => Some(self.resync_job(&found)),
+            kind if kind.moves_data() => self.move_job(&found),
+            JobName::Clone if self.engine.job(info.id).is_none() => {
+                return self.control_clone(&devices, &found, control).await;
+            }
+            _ => self.engine.job(info.id),
+        };
+        let job = job.ok_or_else(no_job)?;
+        if control == JobControl::Cancel {
+            self.cancel_any(&found, &job).await?;
+            return Ok(info);
+        }
+        let mut record = VolumeRecord::clone(&found.record());
+        if stored_settings(&mut record, job.kind(), job.id()).is_some() {
+            self.change_settings(&found, |record| {
+                let stored = stored_settings(record, job.kind(), job.id());
+                let (paused, rate) = stored.ok_or_else(no_job)?;
+                control.apply(paused, rate);
+                Ok(())
+            })
+            .await?;
+        }
+        match control {
+            JobControl::Rate(rate) => job.configure(|settings| settings.rate = rate),
+            _ => job.set_paused(control == JobControl::Pause),
+        }
+        self.keeper.control(&job, control);
+        self.keeper.wake();
+        // It may have ended by now.
+        Ok(find(Some(info.id)).unwrap_or(info))
+    }
+
+    async fn cancel_any(&self, found: &Arc<Volume<D>>, job: &Job) -> Result<(), PoolError> {
+        let record = found.record();
+        let volume = record.name.clone();
+        if let Some(reason) = Rules::of(job.kind()).must_finish {
+            return Err(match job.kind() {
+                JobName::Resync => JobError::Resync { volume },
+                JobName::Clone => JobError::Clone { volume },
+                job => JobError::MustFinish {
+                    volume,
+                    job,
+                    reason,
+                },
+            }
+            .into());
+        }
+        let Some(moving) = record.job.as_ref().filter(|it| it.uuid == job.id()) else {
+            job.cancel();
+            let stopping = JobError::Stopping {
+                volume,
+                job: job.kind(),
+            };
+            let gone = self.clock.at_most(PATIENCE, job.gone()).await;
+            return Ok(gone.ok_or(stopping)?);
+        };
+        // This comes first, so that the keeper does not start the repair again. It starts none while a server is too old.
+        if moving.repair && self.may_write(Feature::AutomaticRepair) {
+            self.change_repair(|repair| repair.cancelled.extend([record.uuid]))
+                .await?;
+        }
+        self.cancel_job(found, moving).await?;
+        self.wait_for_release(record.uuid).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,110 @@
+//! What connects the pool to the job engine: how a job is registered, and what each kind stores and shows.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use arc_swap::ArcSwap;
+use uuid::Uuid;
+
+use super::JobName;
+use crate::pool::Pool;
+use block::BlockDevice;
+use job_engine::{ClientLoad, Job, Settings, Spec, Subject};
+use pool_config::{JobKind, Plex, VolumeRecord};
+use pool_device::device::Device;
+use volume::Volume;
+
+/// Where a volume's record keeps the pause and the rate of a job. `None` if they last only until a restart.
+pub(super) fn stored_settings(
+    record: &mut VolumeRecord,
+    kind: JobName,
+    id: Uuid,
+) -> Option<(&mut bool, &mut Option<u64>)> {
+    match kind {
+        kind if kind.moves_data() => {
+            let job = record.job.as_mut().filter(|job| job.uuid == id)?;
+            Some((&mut job.paused, &mut job.rate_bytes_per_second))
+        }
+        JobName::Clone => {
+            let origin = record.origin.as_mut().filter(|origin| origin.uuid == id)?;
+            Some((&mut origin.paused, &mut origin.rate_bytes_per_second))
+        }
+        _ => None,
+    }
+}
+
+/// Whether the job writes to the volume's devices, which are then listed as its destination.
+pub(super) fn writes_volume(kind: JobName) -> bool {
+    !matches!(kind, JobName::Verify | JobName::Send)
+}
+
+/// The volume of a job. It keeps neither volumes nor devices open.
+struct JobVolume<D> {
+    /// The name when the job was last registered.
+    name: String,
+    volume: Weak<Volume<D>>,
+    /// Other volumes whose disks the job uses.
+    others: Vec<Weak<Volume<D>>>,
+    devices: Arc<ArcSwap<BTreeMap<Uuid, Arc<Device<D>>>>>,
+    /// The job copies between plexes, so all requests that the volume counts are those of others.
+    is_below_mirror: bool,
+}
+
+impl<D: BlockDevice> Subject for JobVolume<D> {
+    fn name(&self) -> String {
+        let volume = self.volume.upgrade();
+        volume.map_or_else(|| self.name.clone(), |volume| volume.record().name.clone())
+    }
+
+    /// Guests of other volumes on the same devices count too, because the job slows them as much.
+    fn load(&self) -> ClientLoad {
+        let volume = self.volume.upgrade().filter(|_| self.is_below_mirror);
+        let mut load = volume.map(|it| it.client_load()).unwrap_or_default();
+        let devices = self.devices.load();
+        let volumes = self.others.iter().chain([&self.volume]);
+        for record in volumes.filter_map(|volume| Some(volume.upgrade()?.record())) {
+            let extents = record.plexes.iter().flat_map(Plex::extents);
+            for device in extents.filter_map(|extent| devices.get(&extent.device)) {
+                load.operations = load.operations.wrapping_add(device.client_uses());
+            }
+        }
+        load
+    }
+}
+
+impl<D: BlockDevice> Pool<D> {
+    /// Registers a job of `volume`, or returns the one that has this ID. `others` are other volumes whose disks it uses.
+    pub(in crate::pool) fn register_job(
+        &self,
+        volume: &Arc<Volume<D>>,
+        id: Uuid,
+        kind: JobName,
+        settings: Settings,
+        others: &[&Arc<Volume<D>>],
+    ) -> Job {
+        let record = volume.record();
+        let moving = record.job.as_ref().filter(|job| job.uuid == id);
+        let is_lost = |plex: &Plex| {
+            !plex.is_attached() && moving.is_some_and(|job| job.retire.contains(&plex.uuid))
+        };
+        self.engine.register(Spec {
+            id,
+            kind,
+            volume: record.uuid,
+            subject: Arc::new(JobVolume {
+                name: record.name.clone(),
+                volume: Arc::downgrade(volume),
+                others: others.iter().copied().map(Arc::downgrade).collect(),
+                devices: self.keeper.handles.clone(),
+                is_below_mirror: kind.moves_data() || kind == JobName::Resync,
+            }),
+            settings,
+            // The rate of an evacuation applies to all its volumes together.
+            rate_group: moving.and_then(|job| match job.kind {
+                JobKind::Evacuate { device } | JobKind::Replace { old: device, .. } => Some(device),
+                _ => None,
+            }),
+            restores_redundancy: record.plexes.iter().any(is_lost),
+        })
+    }
+}
