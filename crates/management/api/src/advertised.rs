@@ -4,6 +4,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
+use crate::names::HostPort;
+
 /// The port of an address that names none (RFC 7143, IANA).
 const DEFAULT_PORT: u16 = 3260;
 /// The longest host name (RFC 1035 2.3.4), in bytes.
@@ -83,10 +85,9 @@ fn outside(text: &str) -> Option<String> {
         let address = SocketAddr::new(ip, port.unwrap_or(DEFAULT_PORT));
         return (!ip.is_unspecified() && address.port() != 0).then(|| address.to_string());
     }
-    let (host, port) = match text.split_once(':') {
-        Some((host, port)) => (host, port.parse().ok().filter(|port| *port != 0)?),
-        None => (text, DEFAULT_PORT),
-    };
+    let HostPort { host, port, .. } =
+        HostPort::parse(text).filter(|it| !it.has_brackets && it.port != Some(0))?;
+    let port = port.unwrap_or(DEFAULT_PORT);
     let is_label = |label: &str| {
         !label.is_empty()
             && label

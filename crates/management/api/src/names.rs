@@ -1,10 +1,12 @@
 //! Rules for the names of devices, volumes, domains and members, and of initiators.
 
 mod several;
+mod url;
 
 pub use ::iscsi_name::{fold, is_nqn, tenant};
 use rustls_pki_types::ServerName;
 pub use several::{Mistake, comment_in, mistake};
+pub(crate) use url::{HostPort, UrlParts};
 
 use crate::defaults::DEFAULT_API_PORT;
 use crate::pasted::pasted_initiator;
@@ -120,21 +122,10 @@ pub fn host_port(text: &str) -> Result<String, String> {
     let wrong = || {
         "give the server as HOST:PORT, like arbiter.example:7654 or [2001:db8::1]:7654".to_owned()
     };
-    let (host, port) = text.rsplit_once(':').ok_or_else(wrong)?;
-    let bare = host
-        .strip_prefix('[')
-        .and_then(|host| host.strip_suffix(']'));
-    let fine = match bare {
-        Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
-        None => {
-            let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
-            !host.is_empty() && host.len() <= 253 && host.chars().all(allowed)
-        }
-    };
-    match port.parse::<u16>() {
-        Ok(port) if port > 0 && fine => Ok(text.to_owned()),
-        _ => Err(wrong()),
-    }
+    let parsed = HostPort::parse(text).filter(|it| {
+        it.is_address_or_name("-.") && it.host.len() <= 253 && it.port.is_some_and(|port| port > 0)
+    });
+    parsed.map(|_| text.to_owned()).ok_or_else(wrong)
 }
 
 /// Host and port of `HOST`, `HOST:PORT`, `[V6]` or `[V6]:PORT`.
@@ -151,25 +142,11 @@ pub fn host_and_port(text: &str) -> Result<(&str, u16), String> {
 /// It is none of these.
 pub fn host_and_port_or(text: &str, default_port: u16) -> Result<(&str, u16), String> {
     let wrong = || format!("{text:?} is not of the form HOST, HOST:PORT, [V6] or [V6]:PORT");
-    let port = |text: &str| {
-        text.parse::<u16>()
-            .ok()
-            .filter(|port| *port != 0)
-            .ok_or_else(wrong)
-    };
-    let (host, port) = if let Some(rest) = text.strip_prefix('[') {
-        let (host, after) = rest.split_once(']').ok_or_else(wrong)?;
-        match after.strip_prefix(':') {
-            Some(number) => (host, port(number)?),
-            None if after.is_empty() => (host, default_port),
-            None => return Err(wrong()),
-        }
-    } else {
-        match text.split_once(':') {
-            Some((_, rest)) if rest.contains(':') => (text, default_port),
-            Some((host, number)) => (host, port(number)?),
-            None => (text, default_port),
-        }
+    let (host, port) = match HostPort::parse(text) {
+        Some(HostPort { port: Some(0), .. }) => return Err(wrong()),
+        Some(HostPort { host, port, .. }) => (host, port.unwrap_or(default_port)),
+        // It may be an IPv6 address without brackets.
+        None => (text, default_port),
     };
     if ServerName::try_from(host).is_err() {
         return Err(wrong());

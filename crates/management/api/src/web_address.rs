@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use crate::defaults::DEFAULT_HTTP_PORT;
-use crate::names::host_and_port_or;
+use crate::names::{UrlParts, host_and_port_or};
 
 /// The longest address, in bytes.
 const LENGTH_MAX_BYTES: usize = 2048;
@@ -40,15 +40,17 @@ impl WebAddress {
                     .to_owned(),
             );
         }
-        let text = text.trim().split(['?', '#']).next().unwrap_or_default();
-        let (is_encrypted, default_port, rest) = match text.split_once("://") {
-            None => (None, DEFAULT_HTTP_PORT, text),
-            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => (Some(false), 80, rest),
-            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => (Some(true), 443, rest),
-            Some(_) => return Err(format!("{text:?} does not start with http:// or https://")),
+        let url = UrlParts::of(text.trim());
+        let (is_encrypted, default_port) = match url.scheme {
+            None => (None, DEFAULT_HTTP_PORT),
+            Some(scheme) if scheme.eq_ignore_ascii_case("http") => (Some(false), 80),
+            Some(scheme) if scheme.eq_ignore_ascii_case("https") => (Some(true), 443),
+            Some(scheme) => {
+                let shown = format!("{scheme}://{}{}", url.authority, url.path);
+                return Err(format!("{shown:?} does not start with http:// or https://"));
+            }
         };
-        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let (host, port) = host_and_port_or(authority, default_port)?;
+        let (host, port) = host_and_port_or(url.authority, default_port)?;
         let host = match host.parse::<IpAddr>() {
             Ok(address) => address.to_string(),
             Err(_) => host.to_ascii_lowercase(),
@@ -57,7 +59,7 @@ impl WebAddress {
             is_encrypted: is_encrypted.unwrap_or(!is_local(&host)),
             host,
             port,
-            prefix: prefix(path)?,
+            prefix: prefix(url.path)?,
         })
     }
 
@@ -232,7 +234,7 @@ mod tests {
                     let changed = format!("{}{other}{rest}", &text[..at]);
                     if let Ok(address) = WebAddress::parse(&changed) {
                         let shown = address.to_string();
-                        assert!(shown.parse::<axum::http::Uri>().is_ok(), "{changed:?}");
+                        assert!(shown.parse::<http::Uri>().is_ok(), "{changed:?}");
                         assert_eq!(WebAddress::parse(&shown), Ok(address), "{changed:?}");
                     }
                 }

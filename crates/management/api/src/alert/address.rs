@@ -4,7 +4,10 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use http::Uri;
 use percent_encoding::percent_decode_str;
+
+use crate::names::{HostPort, UrlParts};
 
 /// The longest address in bytes.
 const MAX_BYTES: usize = 4096;
@@ -34,9 +37,15 @@ impl<'a> Address<'a> {
     /// # Errors
     /// What is wrong with it. The text never quotes the address.
     pub fn parse(url: &'a str) -> Result<Self, &'static str> {
-        let (scheme, rest) = url
-            .split_once("://")
-            .filter(|(scheme, _)| matches!(*scheme, "http" | "https"))
+        let UrlParts {
+            scheme,
+            user,
+            authority,
+            path,
+            query,
+        } = UrlParts::of(url);
+        let scheme = scheme
+            .filter(|scheme| matches!(*scheme, "http" | "https"))
             .ok_or("it does not begin with https:// or http://")?;
         if url.len() > MAX_BYTES {
             return Err("it is longer than 4096 bytes");
@@ -44,17 +53,8 @@ impl<'a> Address<'a> {
         if url.contains(|c: char| c.is_whitespace() || c.is_control()) {
             return Err("it contains a space or a control character");
         }
-        let rest = rest.split('#').next().unwrap_or(rest);
-        let (rest, query) = match rest.split_once('?') {
-            Some((rest, query)) => (rest, Some(query)),
-            None => (rest, None),
-        };
-        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let (user, authority) = match authority.rsplit_once('@') {
-            Some((user, authority)) => (Some(user), authority),
-            None => (None, authority),
-        };
-        let (host, port) = host_and_port(authority).ok_or(
+        let parsed = HostPort::parse(authority).filter(|it| it.is_address_or_name("-._"));
+        let HostPort { host, port, .. } = parsed.ok_or(
             "its host or port is not valid (in a password, write / as %2F, ? as %3F and # as %23)",
         )?;
         Ok(Self {
@@ -69,11 +69,18 @@ impl<'a> Address<'a> {
     }
 
     /// The address to request: without the user and password.
-    pub fn target(&self) -> String {
-        let path = if self.path.is_empty() { "/" } else { self.path };
+    ///
+    /// # Errors
+    /// HTTP does not allow its path or query. Older versions have stored such addresses, so [`Address::parse`] accepts them.
+    pub fn target(&self) -> Result<Uri, &'static str> {
         let query = self.query.map(|query| format!("?{query}"));
-        let (scheme, authority) = (self.scheme, self.authority);
-        format!("{scheme}://{authority}{path}{}", query.unwrap_or_default())
+        let (scheme, authority, path) = (self.scheme, self.authority, self.path);
+        let target = format!(
+            "{scheme}://{authority}/{}{}",
+            path.get(1..).unwrap_or_default(),
+            query.unwrap_or_default()
+        );
+        Uri::try_from(target).map_err(|_| "it has a character that needs a percent escape")
     }
 
     /// The credentials of HTTP Basic authentication (RFC 7617), with percent escapes decoded.
@@ -114,23 +121,6 @@ impl<'a> Address<'a> {
 
 fn decoded(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
-}
-
-fn host_and_port(authority: &str) -> Option<(&str, Option<u16>)> {
-    let (host, rest) = match authority.strip_prefix('[') {
-        Some(inner) => inner
-            .split_once(']')
-            .filter(|(host, _)| host.parse::<std::net::Ipv6Addr>().is_ok())?,
-        None => {
-            let (host, rest) = authority.split_at(authority.find(':').unwrap_or(authority.len()));
-            let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
-            (!host.is_empty() && host.chars().all(allowed)).then_some((host, rest))?
-        }
-    };
-    match rest {
-        "" => Some((host, None)),
-        rest => Some((host, Some(rest.strip_prefix(':')?.parse().ok()?))),
-    }
 }
 
 /// What may be shown of `url`: `https://HOST:PORT/...`. Applying it twice changes nothing.
@@ -207,7 +197,7 @@ mod tests {
         // The example of RFC 7617, section 2.
         let address = Address::parse("http://Al%61ddin:open%20sesame@h/a%2Fb?c=%3D#d").unwrap();
         assert_eq!(address.basic().unwrap(), "QWxhZGRpbjpvcGVuIHNlc2FtZQ==");
-        assert_eq!(address.target(), "http://h/a%2Fb?c=%3D");
+        assert_eq!(address.target().unwrap(), "http://h/a%2Fb?c=%3D");
         assert_eq!(address.parameter("c").unwrap(), "=");
         assert_eq!((address.host, address.port), ("h", 80));
     }
@@ -222,7 +212,8 @@ mod tests {
                     let url = format!("https://user:{a}{b}{c}QQ@host/path");
                     assert!(!shown(&url).contains("QQ"), "{url}");
                     if let Ok(address) = Address::parse(&url) {
-                        assert!(!hide(&address.target(), address.secrets()).contains("QQ"));
+                        let target = address.target().unwrap().to_string();
+                        assert!(!hide(&target, address.secrets()).contains("QQ"));
                     }
                 }
             }

@@ -16,7 +16,7 @@ use host::program;
 use jiff::Timestamp;
 use rustls::CertificateError;
 use tls::authorities::{authorities, certificates};
-use ureq::http::{HeaderMap, HeaderName, HeaderValue, Request, Uri, header};
+use ureq::http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use ureq::tls::{RootCerts, TlsConfig, TlsProvider};
 
 /// How long a webhook may take.
@@ -73,9 +73,7 @@ pub fn check(alert: &Alert) -> Result<(), Failure> {
     };
     let invalid = |why: &str| Failure::usage(format!("the webhook's address is not valid: {why}"));
     let address = Address::parse(url).map_err(invalid)?;
-    if address.target().parse::<Uri>().is_err() {
-        return Err(invalid("it has a character that needs a percent escape"));
-    }
+    address.target().map_err(invalid)?;
     if alert.format() == Format::Telegram && format::chat_id(&alert.to).is_none() {
         return Err(invalid("it does not name a Telegram chat").advise("add ?chat_id=ID to it"));
     }
@@ -162,7 +160,7 @@ pub fn probe(alert: &Alert) -> Result<(), String> {
         Destination::Webhook(url) => Address::parse(url)?,
         Destination::Command(path) => return check_program(path),
     };
-    let uri = address.target().parse::<Uri>();
+    let uri = address.target();
     let proxy = ureq::Proxy::try_from_env();
     let proxy = proxy.filter(|proxy| !uri.is_ok_and(|uri| proxy.is_no_proxy(&uri)));
     let (host, port) = match &proxy {
@@ -181,7 +179,8 @@ pub fn probe(alert: &Alert) -> Result<(), String> {
 }
 
 fn post(alert: &Alert, url: &str, body: Body) -> Result<(), Undelivered> {
-    let address = Address::parse(url).map_err(|why| format!("the address is not valid: {why}"))?;
+    let invalid = |why| format!("the address is not valid: {why}");
+    let address = Address::parse(url).map_err(invalid)?;
     let mut tls = TlsConfig::builder()
         .provider(TlsProvider::Rustls)
         .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()));
@@ -200,7 +199,7 @@ fn post(alert: &Alert, url: &str, body: Body) -> Result<(), Undelivered> {
         .user_agent(concat!("ringfence/", env!("CARGO_PKG_VERSION")))
         .build()
         .new_agent();
-    let mut request = Request::post(address.target());
+    let mut request = Request::post(address.target().map_err(invalid)?);
     if let Some(basic) = address.basic() {
         request = request.header(header::AUTHORIZATION, format!("Basic {basic}"));
     }
