@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-/// How a connection begins that is none of an initiator: no login has such a first byte.
+/// How a connection of another server begins. The TLS handshake follows. No iSCSI login has this first byte.
+pub const TLS_OPENING: &[u8] = b"RINGFENCE-HEAD 2\n";
+
+/// How a connection of another server begins in versions up to 00fb285. A signed or encrypted line follows.
 pub const OPENING: &[u8] = b"RINGFENCE-HEAD 1\n";
 
 /// The longest line in bytes.

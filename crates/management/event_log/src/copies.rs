@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use api::events::filter::Selection;
 use api::events::{CopiedFrom, LogEntry};
+use host::state_file::{Layout, StateFile};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -26,6 +26,11 @@ const READ_MAX: usize = 2000;
 
 /// For the key of each head, the last sequence number of its log that was copied.
 type Progress = BTreeMap<u64, u64>;
+
+/// It is in the directory of the copies.
+const PROGRESS: StateFile<Progress> = StateFile::new("copied.json")
+    .layout(Layout::Compact)
+    .advice("the events of the other servers are copied again");
 
 /// What one head sends to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -72,8 +77,7 @@ pub struct Copies {
 impl Copies {
     /// For the head with this name and key. If the record of earlier copies cannot be read, the events are copied again.
     pub fn new(log: &EventLog, head: &str, key: u64) -> Self {
-        let stored = std::fs::read(progress_file(log)).ok();
-        let copied = stored.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let copied = PROGRESS.load_or_ignore(&log.directory().join(DIRECTORY_NAME));
         Self {
             log: log.clone(),
             head: head.to_owned(),
@@ -179,13 +183,10 @@ impl Copies {
         self.log.record_copies(entries.collect());
         // The events come first: a crash in between repeats a batch, and loses none.
         self.log.settle();
-        create_directory(&self.log.directory().join(DIRECTORY_NAME))?;
-        host::state_file::replace(&progress_file(&self.log), &serde_json::to_vec(&*copied)?)
+        let directory = self.log.directory().join(DIRECTORY_NAME);
+        create_directory(&directory)?;
+        PROGRESS.write(&directory, &copied)
     }
-}
-
-fn progress_file(log: &EventLog) -> PathBuf {
-    log.directory().join(DIRECTORY_NAME).join("copied.json")
 }
 
 #[cfg(test)]

@@ -11,11 +11,12 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::random_bytes::{hexadecimal, random_bytes};
-use crate::state_file;
+use crate::state_file::{StateFile, Unusable};
 
 /// The file in the state directory.
 pub const FILE: &str = "tokens.json";
 const VERSION: u32 = 1;
+const TOKENS: StateFile<Content> = StateFile::new(FILE).version(VERSION);
 /// The beginning of every token, by which a leaked one is recognized.
 const PREFIX: &str = "ringfence_";
 /// Random bytes in each token. It cannot be guessed, so a plain hash protects it.
@@ -47,7 +48,7 @@ struct Content {
 
 /// The tokens that a daemon accepts.
 pub struct Tokens {
-    path: PathBuf,
+    directory: PathBuf,
     /// Sorted by name.
     tokens: Mutex<Vec<Stored>>,
     suspended: AtomicBool,
@@ -62,13 +63,8 @@ impl Tokens {
     ///
     /// # Errors
     /// Why it cannot be used.
-    pub fn read(state: &Path) -> Result<Option<Vec<Stored>>, String> {
-        match state_file::read_json::<Content>(&state.join(FILE))? {
-            Some(content) if content.version != VERSION => {
-                Err(format!("it has version {}", content.version))
-            }
-            content => Ok(content.map(|content| content.tokens)),
-        }
+    pub fn read(state: &Path) -> Result<Option<Vec<Stored>>, Unusable> {
+        Ok(TOKENS.read(state)?.map(|content| content.tokens))
     }
 
     /// These tokens, which are kept in the directory `state`.
@@ -78,7 +74,7 @@ impl Tokens {
             .is_ok_and(|mut logs| logs.next().is_some());
         Self {
             of_tenants: Mutex::new(had_tenants.then(Default::default)),
-            path: state.join(FILE),
+            directory: state.to_owned(),
             tokens: Mutex::new(tokens),
             suspended: AtomicBool::new(false),
             knows_tenants: AtomicBool::new(false),
@@ -203,7 +199,7 @@ impl Tokens {
     fn write(&self, mut tokens: Vec<Stored>) -> Result<(), Failure> {
         tokens.retain(Stored::is_for_older_versions);
         let version = VERSION;
-        state_file::write_json(&self.path, &Content { version, tokens })
+        TOKENS.store(&self.directory, &Content { version, tokens })
     }
 }
 

@@ -89,11 +89,6 @@ impl Document {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// Reads the stored form; `None` if this version does not understand it.
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        serde_json::from_slice(bytes).ok()
-    }
-
     /// The webhooks as alerts, with names that differ from each other and from those of `commands`.
     pub fn alerts(&self, commands: &[Alert]) -> Vec<Alert> {
         let mut names: BTreeSet<&str> = commands.iter().map(|alert| alert.name.as_str()).collect();

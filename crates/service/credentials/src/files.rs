@@ -9,8 +9,8 @@ use std::path::Path;
 
 use api::alert::Alert;
 use api::credentials::Webhook;
-use host::token::{Stored, Tokens};
-use host::{state_file, token};
+use host::state_file::{StateFile, Unusable};
+use host::token::{self, Stored, Tokens};
 use jiff::Timestamp;
 use monitoring::alert;
 use monitoring::alert::Alerts;
@@ -20,8 +20,8 @@ use uuid::Uuid;
 
 use super::document::{Document, id_of, token_id};
 
-/// The name of the copy.
-pub const FILE: &str = "credentials.json";
+/// This server's copy.
+pub const FILE: StateFile<Cache> = StateFile::new("credentials.json");
 
 /// The content of `credentials.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,8 +52,7 @@ pub struct Loaded {
 /// Reads the three files. One that cannot be used is set aside, and the others stand in for it.
 pub fn load(state: &Path) -> Loaded {
     let mut damaged = Vec::new();
-    let read = state_file::read_json::<Cache>(&state.join(FILE));
-    let mut cache = usable(state, FILE, read, &mut damaged).unwrap_or_default();
+    let mut cache = usable(state, FILE.name, FILE.read(state), &mut damaged).unwrap_or_default();
     let tokens = usable(state, token::FILE, Tokens::read(state), &mut damaged);
     let alerts = usable(state, alert::FILE, Alerts::read(state), &mut damaged);
     if let Some(tokens) = &tokens {
@@ -81,7 +80,7 @@ pub fn load(state: &Path) -> Loaded {
 fn usable<T>(
     state: &Path,
     file: &'static str,
-    read: Result<Option<T>, String>,
+    read: Result<Option<T>, Unusable>,
     damaged: &mut Vec<Damaged>,
 ) -> Option<T> {
     let (path, aside) = (state.join(file), state.join(format!("{file}.damaged")));
@@ -94,6 +93,7 @@ fn usable<T>(
             "it was damaged at an earlier start".to_owned(),
         ),
         Err(why) => {
+            let why = why.to_string();
             tracing::error!(path = %path.display(), why, "the file cannot be used, and was set aside");
             let older = state.join(format!("{file}.damaged.{}", since.as_nanosecond()));
             let has_room = !aside.exists() || std::fs::rename(&aside, older).is_ok();

@@ -21,7 +21,6 @@ pub use chap::combine as accounts_in_force;
 pub use document::Document;
 use files::Cache;
 use host::chap_file::Accounts;
-use host::state_file;
 use host::token::Tokens;
 use jiff::Timestamp;
 use monitoring::alert::Alerts;
@@ -48,7 +47,7 @@ pub struct Credentials {
     pub alerts: Arc<Alerts>,
     /// The tokens in force.
     pub tokens: Arc<Tokens>,
-    path: PathBuf,
+    directory: PathBuf,
     state: Mutex<State>,
     /// Held while the serving head merges with the pool, so that an older document never overwrites a newer one.
     pub storing: Mutex<()>,
@@ -82,7 +81,7 @@ impl Credentials {
         let this = Self {
             alerts: Alerts::start(state, loaded.alerts)?,
             tokens: Arc::new(Tokens::new(state, Vec::new())),
-            path: state.join(files::FILE),
+            directory: state.to_owned(),
             storing: Mutex::new(()),
             state: Mutex::new(State {
                 digests: loaded.cache.document.digests(),
@@ -132,16 +131,20 @@ impl Credentials {
         document
     }
 
-    /// This head serves `pool`, whose document is `stored`.
+    /// This server is the active server of `pool`. `stored` is the result of loading the pool's document.
     ///
     /// # Errors
     /// This version does not understand the document. No token is accepted then, and CHAP is required.
-    pub fn serve(&self, pool: Option<Uuid>, stored: Option<&[u8]>) -> Result<Document, Failure> {
+    pub fn serve(
+        &self,
+        pool: Option<Uuid>,
+        stored: serde_json::Result<Option<Document>>,
+    ) -> Result<Document, Failure> {
         let mut state = self.state.lock();
         if let Some(pool) = pool {
             self.belong_to(&mut state, pool);
         }
-        let document = stored.map_or_else(|| Some(Document::default()), Document::decode);
+        let document = stored.ok().map(Option::unwrap_or_default);
         let was_unreadable = state.unreadable.is_some();
         let since = state.unreadable.unwrap_or_else(Timestamp::now);
         state.unreadable = document.is_none().then_some(since);
@@ -247,7 +250,7 @@ impl Credentials {
         state.announce_chap();
         let saved = tokens
             .and(alerts)
-            .and_then(|()| state_file::write_json(&self.path, &state.cache));
+            .and_then(|()| files::FILE.store(&self.directory, &state.cache));
         note(&mut state.unsaved, saved.as_ref().err());
     }
 }

@@ -125,7 +125,7 @@ fn any_one_file_may_be_empty_and_nothing_is_lost() {
 #[test]
 fn old_files_bring_back_nothing() {
     let mut head = Head::new();
-    head.credentials.serve(Some(POOL), None).unwrap();
+    head.credentials.serve(Some(POOL), Ok(None)).unwrap();
     let token = head.add_token("t");
     head.add_alert("hook", webhook("a"));
     let old = FILES.map(|file| fs::read(head.file(file)).unwrap());
@@ -140,7 +140,9 @@ fn old_files_bring_back_nothing() {
         }
         head.restart();
         if count == FILES.len() {
-            head.credentials.serve(Some(POOL), Some(&in_pool)).unwrap();
+            head.credentials
+                .serve(Some(POOL), serde_json::from_slice(&in_pool))
+                .unwrap();
         }
         assert!(
             !head.accepts(&token) && head.accepts(&newer) && head.alerts() == ["newer"],
@@ -163,7 +165,9 @@ fn what_an_older_version_removes_stays_removed_and_what_it_drops_is_kept() {
         stays.retain(|field, _| !["id", "format", "fences"].contains(&field.as_str()));
     });
     head.restart();
-    head.credentials.serve(Some(POOL), Some(&in_pool)).unwrap();
+    head.credentials
+        .serve(Some(POOL), serde_json::from_slice(&in_pool))
+        .unwrap();
     assert!(!head.accepts(&token));
     assert_eq!(head.alerts(), ["stays"]);
     assert!(head.credentials.alerts.list()[0].options.fences);
@@ -218,7 +222,9 @@ fn a_document_of_a_newer_version_lets_nobody_in() {
     let head = Head::new();
     let token = head.add_token("t");
     let newer = br#"{"tenants":{}}"#;
-    head.credentials.serve(Some(POOL), Some(newer)).unwrap_err();
+    head.credentials
+        .serve(Some(POOL), serde_json::from_slice(newer))
+        .unwrap_err();
     assert!(!head.accepts(&token));
     let accounts = head.credentials.chap().unwrap();
     assert!(accounts.iscsi.initiators.is_empty() && accounts.hosts.is_empty());

@@ -16,9 +16,10 @@ use server::agent_port::Guard;
 use tls::Identity;
 use tls::validity::Certificate;
 use volume_manager::Pool;
+use volume_manager::config::DocumentKind;
 
 /// Kind and name of the document in which the pool keeps what is refused. A daemon that does not know it leaves it alone.
-const KIND: &str = "certificates";
+const KIND: DocumentKind<BTreeSet<String>> = DocumentKind::new("certificates");
 const NAME: &str = "refused";
 
 /// How often the same thing is recorded.
@@ -152,12 +153,10 @@ impl Certificates {
 
     /// Refuses what the pool says.
     pub async fn follow(&self, pool: &Pool<Disk>) {
-        let refused = match pool.document(KIND, NAME).await {
-            None => Ok(BTreeSet::new()),
-            Some(document) => serde_json::from_slice(&document.body).map_err(|error| {
-                format!("the pool's list of refused certificates cannot be understood: {error}")
-            }),
-        };
+        let refused = pool.documents_of(KIND).load(NAME).await;
+        let refused = refused.map(Option::unwrap_or_default).map_err(|error| {
+            format!("the pool's list of refused certificates cannot be understood: {error}")
+        });
         *lock(&self.refused) = refused;
     }
 
@@ -183,8 +182,8 @@ impl Certificates {
         if !changed {
             return Ok(false);
         }
-        let body = serde_json::to_vec(&refused).map_err(|error| error.to_string())?;
-        pool.keep_document(KIND, NAME, body)
+        pool.documents_of(KIND)
+            .store(NAME, &refused)
             .await
             .map_err(|error| error.to_string())?;
         *lock(&self.refused) = Ok(refused);

@@ -4,9 +4,8 @@ use api::alert::{Alert, Options};
 use api::events::{Event, Operator, ServiceEvent};
 use api::failure::Failure;
 use credentials::{Credentials, Document, Sharing};
-use disks::disk::Disk;
 use event_log::writer::EventLog;
-use volume_manager::{Pool, PoolError};
+use volume_manager::config::DocumentKind;
 
 /// Lets a head handle the commands on alerts, tokens and CHAP accounts, through its method `with_credentials`.
 macro_rules! handles_credentials {
@@ -24,17 +23,8 @@ macro_rules! handles_credentials {
 pub(super) use handles_credentials;
 
 /// Kind and name of the pool's document of credentials. Older versions leave it alone.
-pub const KIND: &str = "credentials";
+pub const KIND: DocumentKind<Document> = DocumentKind::new("credentials");
 pub const NAME: &str = "credentials";
-
-/// Removes the document, so that the last device can leave the pool. The head keeps its copy, and stores it again if the pool
-/// stays.
-pub(crate) async fn remove_document(pool: &Pool<Disk>) -> Result<(), PoolError> {
-    match pool.document(KIND, NAME).await {
-        Some(document) => pool.remove_document(document.uuid).await,
-        None => Ok(()),
-    }
-}
 
 /// What a head has in common with other heads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

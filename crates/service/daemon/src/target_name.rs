@@ -112,10 +112,13 @@ pub async fn remove_device(pool: &Pool<Disk>, device: &str, served: &str) -> Res
         pool.remove_document(document.uuid).await?;
     }
     if is_last {
-        if let Some(document) = pool.document(target_ports::KIND, target_ports::NAME).await {
-            pool.remove_document(document.uuid).await?;
-        }
-        crate::credentials::remove_document(pool).await?;
+        pool.documents_of(target_ports::KIND)
+            .remove(target_ports::NAME)
+            .await?;
+        // The server keeps its copy of the credentials, and stores it again if the pool stays.
+        pool.documents_of(crate::credentials::KIND)
+            .remove(crate::credentials::NAME)
+            .await?;
         for document in pool.documents(receipts::KIND).await {
             pool.remove_document(document.uuid).await?;
         }

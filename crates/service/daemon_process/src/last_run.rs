@@ -7,6 +7,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use api::events::Crash;
+use host::state_file::{StateFile, Unusable};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -14,6 +15,7 @@ use crate::state_dir::if_room;
 
 /// The name of the file in the state directory.
 const NAME: &str = "running.json";
+const FILE: StateFile<Running> = StateFile::new(NAME);
 
 /// What the file says.
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,19 +35,18 @@ impl Mark {
     /// The state directory cannot be written.
     pub fn set(state: &Path, boot_id: Uuid) -> io::Result<(Self, Option<Crash>)> {
         let path = state.join(NAME);
-        let crash = match std::fs::read(&path) {
-            Ok(bytes) => Some(match serde_json::from_slice::<Running>(&bytes) {
-                Ok(before) if before.boot_id == boot_id => Crash::Daemon,
-                // A machine that goes down may leave half a file behind.
-                _ => Crash::Machine,
-            }),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => return Err(error),
+        let crash = match FILE.read(state) {
+            Ok(None) => None,
+            Ok(Some(before)) if before.boot_id == boot_id => Some(Crash::Daemon),
+            // A server that goes down may leave half a file behind.
+            Ok(Some(_)) | Err(Unusable::Content(_)) => Some(Crash::Machine),
+            Err(Unusable::Io(error)) => return Err(error),
         };
         let running = Running {
             pid: std::process::id(),
             boot_id,
         };
+        // It is written in place, because even an empty file on a full file system shows a crash.
         let write = || {
             let mut file = File::create(&path)?;
             file.write_all(&serde_json::to_vec(&running)?)?;

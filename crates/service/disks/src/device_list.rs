@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use api::failure::Failure;
-use host::state_file;
+use host::state_file::{Layout, StateFile};
 use known::Known;
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +19,7 @@ use crate::disk::address;
 pub const LIST_NAME: &str = "devices.json";
 
 const VERSION: u32 = 1;
+const FILE: StateFile<Content> = StateFile::new(LIST_NAME).version(VERSION).layout(Layout::Text).without_secrets().advice("it lists the paths of the pool's devices; repair or restore it (or remove it to start without any device)");
 
 /// A device to open.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,26 +68,9 @@ impl DeviceList {
     /// Reads the list of `state`; there is none before the first device. One that cannot be understood is an
     /// error: to start without the devices would look as if there were no volumes.
     pub fn load(state: &Path) -> Result<Self, Failure> {
-        let path = state.join(LIST_NAME);
-        let advice = "it lists the paths of the pool's devices; repair or restore it (or remove it to start without any device)";
-        let damaged = |why: String| {
-            Failure::failed(format!("{} cannot be used: {why}", path.display())).advise(advice)
-        };
-        let entries = match std::fs::read(&path) {
-            Ok(bytes) => {
-                let content: Content =
-                    serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
-                if content.version != VERSION {
-                    return Err(damaged(format!(
-                        "it has version {}, but this program supports version {VERSION}",
-                        content.version
-                    )));
-                }
-                content.devices
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(error) => return Err(damaged(error.to_string())),
-        };
+        let entries = FILE
+            .load(state)?
+            .map_or_else(Vec::new, |content| content.devices);
         Ok(Self {
             state: state.to_owned(),
             entries,
@@ -165,9 +149,7 @@ impl DeviceList {
             version: VERSION,
             devices: entries,
         };
-        let mut bytes = serde_json::to_vec_pretty(&content)?;
-        bytes.push(b'\n');
-        state_file::replace(&self.state.join(LIST_NAME), &bytes)?;
+        FILE.write(&self.state, &content)?;
         self.entries = content.devices;
         let followed = match self.known.take() {
             None => Ok(()),

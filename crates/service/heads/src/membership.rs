@@ -1,18 +1,17 @@
 //! `STATE/head.json`: whether this daemon shares its pool with others.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use api::failure::Failure;
 use host::random_bytes::random_bytes;
-use host::state_file;
+use host::state_file::StateFile;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// The name of the file in the state directory.
-pub const NAME: &str = "head.json";
-
 const VERSION: u32 = 1;
+const FILE: StateFile<Content> = StateFile::new("head.json").version(VERSION).without_secrets().advice(
+    "it records the pool for which this server is a standby; remove it, restart the daemon, and join with 'ringfence server join'",
+);
 
 /// What the file says.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +24,7 @@ struct Content {
 /// What this daemon is among the heads.
 #[derive(Clone, Debug)]
 pub struct Membership {
-    path: PathBuf,
+    state: PathBuf,
     /// What it takes devices with: never 0, and always the same.
     pub key: u64,
     /// The pool that it shares with other heads.
@@ -35,33 +34,13 @@ pub struct Membership {
 impl Membership {
     /// Reads the file of `state`; before there is one, the daemon shares nothing.
     pub fn load(state: &Path) -> Result<Self, Failure> {
-        let path = state.join(NAME);
-        let damaged = |why: String| {
-            Failure::failed(format!("{} cannot be used: {why}", path.display())).advise(
-                "it records the pool for which this server is a standby; remove it, restart the daemon, and join with 'ringfence server join'",
-            )
+        let (key, pool) = match FILE.load(state)? {
+            Some(Content { key: 0, .. }) => return Err(FILE.unusable(state, "its key is 0")),
+            Some(content) => (content.key, content.pool),
+            None => (fresh_key()?, None),
         };
-        let content = match std::fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice::<Content>(&bytes)
-                .map_err(|error| damaged(error.to_string()))?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Content {
-                version: VERSION,
-                key: fresh_key()?,
-                pool: None,
-            },
-            Err(error) => return Err(damaged(error.to_string())),
-        };
-        if content.version != VERSION || content.key == 0 {
-            return Err(damaged(format!(
-                "it has version {}, but this program supports version {VERSION}",
-                content.version
-            )));
-        }
-        Ok(Self {
-            path,
-            key: content.key,
-            pool: content.pool,
-        })
+        let state = state.to_owned();
+        Ok(Self { state, key, pool })
     }
 
     /// From now on, and after each start, it shares this pool, or none. Durable when it returns.
@@ -71,15 +50,7 @@ impl Membership {
             key: self.key,
             pool,
         };
-        serde_json::to_vec_pretty(&content)
-            .map_err(io::Error::other)
-            .and_then(|bytes| state_file::replace(&self.path, &bytes))
-            .map_err(|error| {
-                Failure::failed(format!(
-                    "{} cannot be written: {error}",
-                    self.path.display()
-                ))
-            })?;
+        FILE.store(&self.state, &content)?;
         self.pool = pool;
         Ok(())
     }
@@ -110,7 +81,7 @@ mod tests {
         membership.set(None).unwrap();
         let again = Membership::load(dir.path()).unwrap();
         assert_eq!((again.key, again.pool), (membership.key, None));
-        std::fs::write(dir.path().join(NAME), "{").unwrap();
+        std::fs::write(FILE.path(dir.path()), "{").unwrap();
         assert!(Membership::load(dir.path()).unwrap_err().advice.is_some());
     }
 }

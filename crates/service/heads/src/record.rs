@@ -7,13 +7,14 @@ use disks::disk::Disk;
 use jiff::Timestamp;
 use links::Roster;
 use serde::{Deserialize, Serialize};
+use volume_manager::config::{Config, DocumentKind};
 use volume_manager::{Feature, Pool};
 
 use crate::notice::KnownHead;
 use crate::proof::missing_features;
 
 /// The kind of the document. A daemon that does not know it leaves it alone.
-pub const KIND: &str = "heads";
+const KIND: DocumentKind<Record> = DocumentKind::new("heads");
 const NAME: &str = "heads";
 
 /// The content of the document. Later versions add fields.
@@ -51,11 +52,19 @@ pub struct LocalGuest {
 }
 
 impl Record {
-    /// What the pool has; nothing where there is no document.
+    /// The pool's record. It is empty if the document is missing or cannot be read.
     pub async fn load(pool: &Pool<Disk>) -> Record {
-        let document = pool.document(KIND, NAME).await;
-        document
-            .and_then(|document| serde_json::from_slice(&document.body).ok())
+        pool.documents_of(KIND)
+            .load(NAME)
+            .await
+            .unwrap_or_default()
+            .unwrap_or_default()
+    }
+
+    /// As [`Record::load`], for a pool that is not open.
+    pub fn of(config: &Config) -> Record {
+        KIND.read(config, NAME)
+            .unwrap_or_default()
             .unwrap_or_default()
     }
 
@@ -80,8 +89,7 @@ impl Record {
     /// # Errors
     /// In words; what was kept before stays.
     pub async fn keep(&self, pool: &Pool<Disk>) -> Result<(), String> {
-        let body = serde_json::to_vec(self).map_err(|error| error.to_string())?;
-        let kept = pool.keep_document(KIND, NAME, body).await;
+        let kept = pool.documents_of(KIND).store(NAME, self).await;
         kept.map_err(|error| error.to_string())
     }
 }

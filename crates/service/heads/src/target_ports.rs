@@ -10,9 +10,10 @@ use std::net::SocketAddr;
 use disks::disk::Disk;
 use serde::{Deserialize, Serialize};
 use volume_manager::Pool;
+use volume_manager::config::DocumentKind;
 
 /// The kind of the document. A daemon that does not know it leaves it alone.
-pub const KIND: &str = "target";
+pub const KIND: DocumentKind<TargetPorts> = DocumentKind::new("target");
 /// Its name.
 pub const NAME: &str = "ports";
 /// How many addresses are remembered that are no longer in use.
@@ -42,10 +43,8 @@ pub struct TargetPorts {
 impl TargetPorts {
     /// What the pool remembers; nothing where there is no document.
     pub async fn load(pool: &Pool<Disk>) -> Self {
-        let Some(document) = pool.document(KIND, NAME).await else {
-            return Self::default();
-        };
-        serde_json::from_slice(&document.body).unwrap_or_else(|error| {
+        let stored = pool.documents_of(KIND).load(NAME).await;
+        stored.map(Option::unwrap_or_default).unwrap_or_else(|error| {
             tracing::warn!(%error, "the stored target ports cannot be read, so the portals are numbered by position");
             Self::default()
         })
@@ -59,8 +58,7 @@ impl TargetPorts {
         if pool.device_states().await.is_empty() {
             return Ok(());
         }
-        let body = serde_json::to_vec(self).map_err(|error| error.to_string())?;
-        let kept = pool.keep_document(KIND, NAME, body).await;
+        let kept = pool.documents_of(KIND).store(NAME, self).await;
         kept.map_err(|error| format!("the pool cannot store the target ports: {error}"))
     }
 

@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use api::defaults::DEFAULT_LINK_PORT;
 use api::failure::Failure;
 use block::BlockDevice;
-use host::state_file;
 use parking_lot::{Mutex, RwLock};
 use reactor::{FileDevice, Reactors};
 
@@ -86,7 +85,7 @@ impl Links {
     /// Reads the roster, if the machine has one.
     pub fn new(setup: Setup) -> Result<Arc<Self>, Failure> {
         Ok(Arc::new(Self {
-            roster: Arc::new(RwLock::new(Roster::load(&setup.state)?)),
+            roster: Arc::new(RwLock::new(roster::FILE.load(&setup.state)?)),
             moved: Moved::load(&setup.state),
             is_disowned: Mutex::default(),
             setup,
@@ -197,7 +196,7 @@ impl Links {
         let _changing = self.changing.lock();
         let is_known = |own: &Roster| own.pool != roster.pool || own.revision >= roster.revision;
         if !self.roster.read().as_ref().is_some_and(is_known) {
-            state_file::write_json(&self.setup.state.join(roster::NAME), &roster)?;
+            roster::FILE.store(&self.setup.state, &roster)?;
             self.moved.follow(&roster);
             *self.roster.write() = Some(roster);
         }
@@ -207,7 +206,7 @@ impl Links {
     /// This machine leaves its pool.
     pub fn forget(&self) -> Result<(), Failure> {
         let _changing = self.changing.lock();
-        for name in [WITNESS_FILE, moved::NAME, roster::NAME] {
+        for name in [WITNESS_FILE, moved::NAME, roster::FILE.name] {
             let path = self.setup.state.join(name);
             match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {

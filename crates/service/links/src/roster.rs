@@ -1,16 +1,14 @@
 //! `STATE/machines.json`: the machines of the pool. The pool has the original, and the serving head sends it to each machine.
 
 use std::net::SocketAddr;
-use std::path::Path;
 
-use api::failure::Failure;
-use host::state_file;
+use host::state_file::StateFile;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::identity::Fingerprint;
 
-pub(crate) const NAME: &str = "machines.json";
+pub(crate) const FILE: StateFile<Roster> = StateFile::new("machines.json").advice("it lists the servers and the witness of the pool, and is the same on each: copy it from another server");
 
 /// The machines of a pool. Later versions add fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,13 +56,5 @@ impl Roster {
         self.machines.retain(|other| other.name != peer.name);
         self.machines.push(peer);
         self.machines.sort_by(|a, b| a.name.cmp(&b.name));
-    }
-
-    pub(crate) fn load(state: &Path) -> Result<Option<Self>, Failure> {
-        let path = state.join(NAME);
-        state_file::read_json(&path).map_err(|why| {
-            Failure::failed(format!("{} cannot be used: {why}", path.display()))
-                .advise("it lists the servers and the witness of the pool, and is the same on each: copy it from another server")
-        })
     }
 }

@@ -8,14 +8,15 @@ use api::failure::{Code, Failure};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use host::random_bytes::{hexadecimal, random_bytes};
-use host::state_file;
+use host::state_file::StateFile;
 use jiff::{SignedDuration, Timestamp};
 use links::Fingerprint;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 const PREFIX: &str = "rf1-";
-const NAME: &str = "invitations.json";
+const FILE: StateFile<Vec<Issued>> =
+    StateFile::new("invitations.json").advice("remove it, and invite the server or witness again");
 /// The longest time for which an invitation is valid.
 pub const VALID_MAX_SECONDS: u64 = 24 * 3600;
 /// The most invitations that are open. A new one replaces the oldest.
@@ -141,16 +142,9 @@ fn digest(secret: &str) -> String {
 
 /// Those that have not expired.
 fn load(state: &Path, now: Timestamp) -> Result<Vec<Issued>, Failure> {
-    let path = state.join(NAME);
-    let issued: Option<Vec<Issued>> = state_file::read_json(&path).map_err(|why| {
-        Failure::failed(format!("{} cannot be used: {why}", path.display()))
-            .advise("remove it, and invite the server or witness again")
-    })?;
-    Ok(issued
-        .into_iter()
-        .flatten()
-        .filter(|it| it.expires > now)
-        .collect())
+    let mut issued = FILE.load(state)?.unwrap_or_default();
+    issued.retain(|it| it.expires > now);
+    Ok(issued)
 }
 
 /// Records a new invitation, and gives its secret. The caller serializes this with [`redeem`].
@@ -180,7 +174,7 @@ pub fn issue(
     let mut issued = load(state, now)?;
     issued.push(new.clone());
     issued.drain(..issued.len().saturating_sub(MOST_OPEN));
-    state_file::write_json(&state.join(NAME), &issued)?;
+    FILE.store(state, &issued)?;
     Ok((secret, new))
 }
 
@@ -193,7 +187,7 @@ pub fn redeem(
 ) -> Result<Issued, Failure> {
     let (mut issued, at) = find(state, secret, machine, now)?;
     issued[at].used_by = Some(machine.clone());
-    state_file::write_json(&state.join(NAME), &issued)?;
+    FILE.store(state, &issued)?;
     Ok(issued.swap_remove(at))
 }
 
@@ -231,7 +225,7 @@ fn find(
 pub fn withdraw(state: &Path, machine: &Fingerprint, now: Timestamp) -> Result<(), Failure> {
     let mut issued = load(state, now)?;
     issued.retain(|it| it.used_by.as_ref() != Some(machine));
-    state_file::write_json(&state.join(NAME), &issued)
+    FILE.store(state, &issued)
 }
 
 #[cfg(test)]

@@ -98,21 +98,8 @@ fn already_done() -> Failure {
 }
 
 impl Ledger {
-    /// Reads the body of a document.
-    ///
-    /// # Errors
-    /// A newer version has written it.
-    pub fn decode(body: &[u8]) -> Result<Self, Failure> {
-        serde_json::from_slice(body).map_err(|error| {
-            Failure::failed(format!(
-                "the pool's idempotency keys cannot be read: {error}"
-            ))
-            .advise("use the version of ringfence that wrote them")
-        })
-    }
-
     /// The body of its document.
-    pub fn encode(&self) -> Vec<u8> {
+    fn encode(&self) -> Vec<u8> {
         // All keys are strings, so this cannot fail.
         serde_json::to_vec(self).unwrap_or_default()
     }
@@ -312,7 +299,7 @@ mod tests {
     }
 
     fn code(ledger: &Ledger, identity: &Identity, seconds: i64) -> Result<Option<Found>, Code> {
-        Ledger::decode(&ledger.encode())
+        serde_json::from_slice::<Ledger>(&ledger.encode())
             .unwrap()
             .look_up(identity, at(seconds))
             .map_err(|failure| failure.code)

@@ -11,11 +11,12 @@ use api::names::{object_name, tenant};
 use host::token;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use volume_manager::config::{DocumentKind, DocumentRecord};
 
 use crate::Tenants;
 
 /// The kind of these documents.
-pub(crate) const KIND: &str = "tenant-access";
+pub(crate) const KIND: DocumentKind<Access> = DocumentKind::new("tenant-access");
 
 const TOKENS_MAX: usize = 64;
 const ACCOUNTS_MAX: usize = 256;
@@ -30,8 +31,9 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    pub(crate) fn decode(tenant: &str, body: &[u8]) -> Result<Self, Failure> {
-        serde_json::from_slice(body).map_err(|_| {
+    pub(crate) fn decode(tenant: &str, document: &DocumentRecord) -> Result<Self, Failure> {
+        // The error may quote a secret.
+        KIND.decode(document).map_err(|_| {
             Failure::failed(format!(
                 "the tokens and CHAP accounts of tenant {tenant} cannot be read"
             ))
@@ -101,10 +103,8 @@ impl Tenants {
             self.put_in_force(self.read()?);
             let mut access = Arc::unwrap_or_clone(self.get(name)?.access);
             let result = edit(&mut access)?;
-            let body =
-                serde_json::to_vec(&access).map_err(|error| Failure::failed(error.to_string()))?;
             let document = tenant::join(Some(name), "access");
-            self.on_pool(async move |pool| pool.keep_document(KIND, &document, body).await)
+            self.on_pool(async move |pool| pool.documents_of(KIND).store(&document, &access).await)
                 .map(|()| result)
         })
     }

@@ -117,17 +117,17 @@ impl Tenants {
             Ok((
                 pool.uuid().await.is_some(),
                 pool.tenants().await?,
-                pool.documents(access::KIND).await,
+                pool.documents(access::KIND.kind).await,
             ))
         })?;
         let documents: BTreeMap<_, _> = documents
             .iter()
-            .map(|document| (tenant::of(&document.name), &document.body))
+            .map(|document| (tenant::of(&document.name), document))
             .collect();
         let stored = tenants.into_iter().map(|(name, (uuid, record))| {
             let access = documents
                 .get(&Some(&*name))
-                .map_or_else(|| Ok(Access::default()), |body| Access::decode(&name, body))?;
+                .map_or_else(|| Ok(Access::default()), |it| Access::decode(&name, it))?;
             // It changes with each new volume, and concerns only the pool.
             let record = TenantRecord {
                 next_lun: 0,

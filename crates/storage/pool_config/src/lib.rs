@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod change_marks;
+mod document;
 pub mod envelope;
 #[cfg(test)]
 mod format_doc;
@@ -15,6 +16,7 @@ mod snapshot;
 mod store;
 mod tenant;
 
+pub use document::DocumentKind;
 pub use hidden::{StoreKind, StoreRecord, SummedShape, VerifyRecord, VolumeKey};
 pub use needs::{NEED_KIND, TENANTS as TENANTS_NEED};
 pub use record::{

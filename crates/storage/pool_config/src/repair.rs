@@ -8,10 +8,10 @@ pub use pool_model::repair::RepairAfter;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Config, DocumentRecord};
+use super::{Config, DocumentKind, DocumentRecord};
 use pool_device::fresh_uuid::fresh_uuid;
 
-const KIND: &str = "repair";
+const KIND: DocumentKind<RepairRecord> = DocumentKind::new("repair");
 const NAME: &str = "pool";
 
 /// The content of the document.
@@ -34,23 +34,22 @@ pub struct RepairRecord {
 impl RepairRecord {
     /// Whether a document is the one of repair.
     pub fn is_document(document: &DocumentRecord) -> bool {
-        document.kind == KIND && document.name == NAME
+        document.kind == KIND.kind && document.name == NAME
     }
 
     /// The record of a pool. An unreadable record counts as unset, so nothing is rebuilt and the operator gets a warning.
     pub fn of(config: &Config) -> RepairRecord {
-        let document = config.documents.values().find(|d| Self::is_document(d));
-        let read = document.and_then(|document| serde_json::from_slice(&document.body).ok());
-        read.unwrap_or_default()
+        KIND.read(config, NAME)
+            .unwrap_or_default()
+            .unwrap_or_default()
     }
 
     /// The document that replaces the one of `config`.
     pub fn document(&self, config: Option<&Config>) -> DocumentRecord {
-        let mut documents = config.into_iter().flat_map(|c| c.documents.values());
-        let old = documents.find(|document| Self::is_document(document));
+        let old = config.and_then(|config| KIND.find(config, NAME));
         DocumentRecord {
             uuid: old.map_or_else(fresh_uuid, |old| old.uuid),
-            kind: KIND.to_owned(),
+            kind: KIND.kind.to_owned(),
             name: NAME.to_owned(),
             extents: Vec::new(),
             // Numbers and identities always serialize.

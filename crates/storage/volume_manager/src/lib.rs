@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 pub mod allocator;
+pub mod documents;
 #[cfg(test)]
 mod format_doc;
 pub mod pool;

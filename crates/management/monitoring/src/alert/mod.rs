@@ -22,7 +22,7 @@ use causes::Causes;
 use deliver::Undelivered;
 pub use deliver::check;
 pub use fences::report as report_fences;
-use host::state_file;
+use host::state_file::{StateFile, Unusable};
 use jiff::Timestamp;
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
@@ -30,6 +30,7 @@ use serde::{Deserialize, Serialize};
 /// The name of the file in the state directory.
 pub const FILE: &str = "alerts.json";
 const VERSION: u32 = 1;
+const ALERTS: StateFile<Content> = StateFile::new(FILE).version(VERSION);
 /// A daemon that has not checked its health for this long sends no heartbeat.
 const HEALTH_MAX_AGE: Duration = Duration::from_secs(120);
 
@@ -57,7 +58,7 @@ pub struct Receiver {
 
 /// All alerts of a daemon.
 pub struct Alerts {
-    path: PathBuf,
+    directory: PathBuf,
     machine: String,
     state: Mutex<State>,
     /// Signalled when an alert or its queue has changed.
@@ -81,20 +82,15 @@ impl Alerts {
     ///
     /// # Errors
     /// Why it cannot be used. The text quotes nothing from the file.
-    pub fn read(state: &Path) -> Result<Option<Vec<Alert>>, String> {
-        match state_file::read_json::<Content>(&state.join(FILE))? {
-            Some(content) if content.version != VERSION => {
-                Err(format!("it has version {}", content.version))
-            }
-            content => Ok(content.map(|content| content.alerts)),
-        }
+    pub fn read(state: &Path) -> Result<Option<Vec<Alert>>, Unusable> {
+        Ok(ALERTS.read(state)?.map(|content| content.alerts))
     }
 
     /// Starts to deliver `alerts`, which are kept in the directory `state`.
     pub fn start(state: &Path, alerts: Vec<Alert>) -> Result<Arc<Self>, Failure> {
         let told = alerts.iter().flat_map(|alert| alert.told.keys().cloned());
         let this = Arc::new(Self {
-            path: state.join(FILE),
+            directory: state.to_owned(),
             machine: rustix::system::uname()
                 .nodename()
                 .to_string_lossy()
@@ -250,7 +246,7 @@ impl Alerts {
             version: VERSION,
             alerts: state.alerts.values().cloned().collect(),
         };
-        state_file::write_json(&self.path, &content)
+        ALERTS.store(&self.directory, &content)
     }
 
     /// Adds an alert and starts its thread.

@@ -6,19 +6,19 @@ use std::path::{Path, PathBuf};
 use api::health::Level;
 use api::model::Verified;
 use api::size::HumanSize;
-use host::state_file;
+use host::state_file::StateFile;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::Finding;
 
-/// The name of the file in the state directory.
-const NAME: &str = "differences.json";
+const FILE: StateFile<BTreeMap<Uuid, Difference>> =
+    StateFile::new("differences.json").advice("run 'ringfence volume verify --all' again");
 
 /// The results that still need a repair. They survive a restart of the daemon.
 #[derive(Debug)]
 pub struct Differences {
-    path: PathBuf,
+    state: PathBuf,
     volumes: BTreeMap<Uuid, Difference>,
 }
 
@@ -31,16 +31,10 @@ struct Difference {
 impl Differences {
     /// Reads the results that the previous daemon stored.
     pub fn load(state: &Path) -> Self {
-        let path = state.join(NAME);
-        let volumes = state_file::read_json(&path).unwrap_or_else(|error| {
-            tracing::warn!(
-                error,
-                "{NAME} cannot be read; run 'ringfence volume verify --all' again"
-            );
-            None
-        });
-        let volumes = volumes.unwrap_or_default();
-        Self { path, volumes }
+        Self {
+            state: state.to_owned(),
+            volumes: FILE.load_or_ignore(state).unwrap_or_default(),
+        }
     }
 
     /// Records the result of a comparison. One that skipped a part of the volume does not clear an earlier difference.
@@ -51,7 +45,7 @@ impl Differences {
             0 => found.skipped_bytes == 0 && self.volumes.remove(&volume).is_some(),
             _ => self.volumes.insert(volume, difference) != Some(difference),
         };
-        if has_changed && let Err(failure) = state_file::write_json(&self.path, &self.volumes) {
+        if has_changed && let Err(failure) = FILE.store(&self.state, &self.volumes) {
             tracing::warn!(%failure, "the result of the verification will not survive a restart");
         }
     }

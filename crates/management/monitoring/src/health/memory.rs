@@ -4,19 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use api::health::Problem;
-use host::state_file;
+use host::state_file::{Layout, StateFile};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::Finding;
 
-/// The name of the file in the state directory.
-const NAME: &str = "health.json";
+const FILE: StateFile<Content> = StateFile::new("health.json")
+    .layout(Layout::Compact)
+    .expendable()
+    .advice("the current problems count as new");
 
 /// What was wrong when somebody looked last. It is kept over restarts of the daemon.
 #[derive(Debug, Default)]
 pub struct Memory {
-    path: Option<PathBuf>,
+    state: Option<PathBuf>,
     content: Content,
     /// The problems that were reported the last time. They have no grace period any more.
     reported: BTreeSet<String>,
@@ -31,14 +33,9 @@ struct Content {
 impl Memory {
     /// Reads what the daemon before this one knew. What cannot be read is forgotten: problems begin now.
     pub fn load(state: &Path) -> Memory {
-        let path = state.join(NAME);
-        let content = std::fs::read(&path)
-            .ok()
-            .and_then(|bytes| serde_json::from_slice(&bytes).ok())
-            .unwrap_or_default();
         Memory {
-            path: Some(path),
-            content,
+            state: Some(state.to_owned()),
+            content: FILE.load_or_ignore(state).unwrap_or_default(),
             reported: BTreeSet::new(),
         }
     }
@@ -74,10 +71,10 @@ impl Memory {
     }
 
     fn store(&self) -> std::io::Result<()> {
-        let Some(path) = &self.path else {
+        let Some(state) = &self.state else {
             return Ok(());
         };
-        state_file::replace_if_room(path, &serde_json::to_vec(&self.content)?)
+        FILE.write(state, &self.content)
     }
 }
 

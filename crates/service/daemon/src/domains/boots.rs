@@ -10,13 +10,13 @@ use fencing::coordinator::Input;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use volume_manager::PoolError;
-use volume_manager::config::DocumentRecord;
+use volume_manager::config::DocumentKind;
 
 use super::Domains;
 use super::running::Running;
 
 /// The kind of these documents; each has the domain's identity as its name.
-const KIND: &str = "domain-boots";
+const KIND: DocumentKind<Boots> = DocumentKind::new("domain-boots");
 
 /// What the document says.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,24 +25,22 @@ struct Boots {
     members: BTreeMap<String, Uuid>,
 }
 
-async fn read(domains: &Domains, domain: Uuid) -> (Option<DocumentRecord>, Boots) {
-    let kept = domains.pool.document(KIND, &domain.to_string()).await;
-    let boots = kept.as_ref().map(|kept| serde_json::from_slice(&kept.body));
-    let boots = match boots {
-        None => Boots::default(),
-        Some(Ok(boots)) => boots,
-        Some(Err(error)) => {
-            tracing::warn!(%domain, %error, "the record of which boots of the domain's members have access cannot be parsed, and is \
-                 ignored");
-            Boots::default()
-        }
-    };
-    (kept, boots)
+async fn read(domains: &Domains, domain: Uuid) -> Boots {
+    let boots = domains
+        .pool
+        .documents_of(KIND)
+        .load(&domain.to_string())
+        .await;
+    boots.map(Option::unwrap_or_default).unwrap_or_else(|error| {
+        tracing::warn!(%domain, %error, "the record of which boots of the domain's members have access cannot be parsed, and is \
+             ignored");
+        Boots::default()
+    })
 }
 
 /// Tells the coordinator of a domain what is remembered.
 pub(super) async fn recall(domains: &Domains, running: &Running) {
-    let (_, boots) = read(domains, running.uuid).await;
+    let boots = read(domains, running.uuid).await;
     for (member, incarnation) in boots.members {
         running.input(Input::Admitted {
             member,
@@ -62,7 +60,7 @@ pub(super) async fn remember(
     incarnation: Option<Uuid>,
 ) -> Result<(), PoolError> {
     let _one = running.boots.lock().await;
-    let (_, mut boots) = read(domains, running.uuid).await;
+    let mut boots = read(domains, running.uuid).await;
     let before = match incarnation {
         Some(incarnation) => boots.members.insert(member.to_owned(), incarnation),
         None => boots.members.remove(member),
@@ -74,17 +72,15 @@ pub(super) async fn remember(
     boots
         .members
         .retain(|member, _| domain.members.contains_key(member));
-    let body = serde_json::to_vec(&boots).map_err(|error| PoolError::InvalidDocument {
-        problem: error.to_string(),
-    })?;
     let name = running.uuid.to_string();
-    domains.pool.keep_document(KIND, &name, body).await
+    domains.pool.documents_of(KIND).store(&name, &boots).await
 }
 
 /// Forgets the boots of a domain that is deleted.
 pub(super) async fn forget(domains: &Domains, domain: Uuid) -> Result<(), PoolError> {
-    match read(domains, domain).await {
-        (Some(kept), _) => domains.pool.remove_document(kept.uuid).await,
-        (None, _) => Ok(()),
-    }
+    domains
+        .pool
+        .documents_of(KIND)
+        .remove(&domain.to_string())
+        .await
 }

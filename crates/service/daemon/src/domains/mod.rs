@@ -40,13 +40,14 @@ use reactor::Handle;
 use running::Item;
 pub use running::Running;
 use uuid::Uuid;
-use volume_manager::config::DocumentRecord;
+use volume_manager::config::{DocumentKind, DocumentRecord};
 use volume_manager::{Pool, PoolError, Volume as PoolVolume};
 
 use crate::audit::Audit;
 
 /// The kind of document that a domain is kept as.
 pub const KIND: &str = "domain";
+const DOMAINS: DocumentKind<Domain> = DocumentKind::new(KIND);
 /// How long a domain may take to say whether something is under way.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
 /// Between two looks at a configuration that has no quorum.
@@ -409,8 +410,9 @@ fn parse(document: &DocumentRecord) -> Result<Domain, Failure> {
         .advise("no volume is served, because it is unknown which members are fenced: use the version of ringfence that wrote the \
              configuration")
     };
-    let domain: Domain =
-        serde_json::from_slice(&document.body).map_err(|error| wrong(error.to_string()))?;
+    let domain = DOMAINS
+        .decode(document)
+        .map_err(|error| wrong(error.to_string()))?;
     domain.check().map_err(|error| wrong(error.to_string()))?;
     if domain.uuid != document.uuid || domain.name != document.name {
         return Err(wrong("the record belongs to another domain".to_owned()));
@@ -426,11 +428,8 @@ pub fn document(
     domain: &Domain,
     extents: Vec<volume_manager::config::Extent>,
 ) -> Result<DocumentRecord, String> {
-    Ok(DocumentRecord {
-        uuid: domain.uuid,
-        kind: KIND.to_owned(),
-        name: domain.name.clone(),
-        extents,
-        body: serde_json::to_vec(domain).map_err(|error| error.to_string())?,
-    })
+    let record = DOMAINS
+        .encode(domain.uuid, &domain.name, domain)
+        .map_err(|error| error.to_string())?;
+    Ok(DocumentRecord { extents, ..record })
 }

@@ -6,7 +6,7 @@ use api::credentials::{Digests, Saved};
 use api::events::Operator;
 use api::failure::Failure;
 use api::model::SessionAuth;
-use credentials::{Sharing, exchange};
+use credentials::{Document, Sharing, exchange};
 use volume_manager::Feature;
 
 use super::{Operations, lock};
@@ -38,7 +38,7 @@ impl Operations {
     /// Puts the pool's credentials in force, before anybody may log in. It writes nothing to the pool.
     pub(crate) fn read_credentials(&self) -> Result<(), Failure> {
         let (pool, stored) = self.stored_credentials()?;
-        if let Err(failure) = self.credentials.serve(pool, stored.as_deref()) {
+        if let Err(failure) = self.credentials.serve(pool, stored) {
             tracing::error!(%failure, "no token is accepted, and CHAP is required");
         }
         Ok(())
@@ -58,11 +58,14 @@ impl Operations {
         Ok(())
     }
 
-    fn stored_credentials(&self) -> Result<(Option<uuid::Uuid>, Option<Vec<u8>>), Failure> {
+    /// The identity of the pool, and its document.
+    fn stored_credentials(
+        &self,
+    ) -> Result<(Option<uuid::Uuid>, serde_json::Result<Option<Document>>), Failure> {
         let pool = Arc::clone(&self.pool);
         self.run(move || async move {
-            let document = pool.document(KIND, NAME).await;
-            (pool.uuid().await, document.map(|document| document.body))
+            let document = pool.documents_of(KIND).load(NAME).await;
+            (pool.uuid().await, document)
         })
     }
 
@@ -71,7 +74,9 @@ impl Operations {
         let _storing = self.credentials.storing.lock();
         let _shared = self.shared()?;
         let (uuid, stored) = self.stored_credentials()?;
-        let in_pool = self.credentials.serve(uuid, stored.as_deref())?;
+        let is_stored = matches!(stored, Ok(Some(_)));
+        let in_pool = self.credentials.serve(uuid, stored)?;
+        let differs = is_stored && in_pool != self.credentials.document();
         let result = if uuid.is_none() {
             Ok(Sharing::NoPool)
         } else if !self.pool.may_write(Feature::PoolCredentials) {
@@ -86,7 +91,7 @@ impl Operations {
                     pool.set_needed(Feature::PoolCredentials, true).await?;
                 }
                 if document != in_pool {
-                    pool.keep_document(KIND, NAME, document.encode()).await?;
+                    pool.documents_of(KIND).store(NAME, &document).await?;
                 }
                 pool.set_needed(Feature::PoolCredentials, has_accounts)
                     .await
@@ -95,8 +100,7 @@ impl Operations {
                 .map_err(|error| explain(&error))
         };
         // Before the pool has a document, each head has its own credentials, as in older versions.
-        let is_behind = result == Ok(Sharing::Withheld)
-            && stored.is_some_and(|stored| stored != self.credentials.document().encode());
+        let is_behind = result == Ok(Sharing::Withheld) && differs;
         let older = is_behind.then(older_head);
         self.credentials
             .note_sharing(result.as_ref().err().or(older.as_ref()));

@@ -11,13 +11,18 @@ use disks::disk::Disk;
 use disks::on_reactor::on_reactor;
 use jiff::Timestamp;
 use reactor::Handle;
-use receipts::{Before, Conflicts, Found, Identity, KIND, Ledger, Subject};
+use receipts::{Before, Conflicts, Found, Identity, Ledger, Subject};
 use uuid::Uuid;
-use volume_manager::{Feature, Pool, config::DocumentRecord};
+use volume_manager::{
+    Feature, Pool,
+    config::{DocumentKind, DocumentRecord},
+};
 
 use super::Operations;
 use crate::explain::explain;
 use crate::locks::Locks;
+
+const KIND: DocumentKind<Ledger> = DocumentKind::new(receipts::KIND);
 
 /// The receipts in the pool's documents. A revoke may have one, so they are read and written on the control reactor.
 pub(crate) struct Receipts {
@@ -65,14 +70,19 @@ impl Receipts {
         wanted: impl Fn(&DocumentRecord) -> bool + Send + 'static,
     ) -> Result<Vec<DocumentRecord>, Failure> {
         let pool = Arc::clone(&self.pool);
-        let finding = move || async move { pool.find_documents(KIND, wanted).await };
+        let finding = move || async move { pool.find_documents(KIND.kind, wanted).await };
         on_reactor(&self.control, finding)?.map_err(|error| explain(&error))
     }
 
     fn ledger(&self, name: &str) -> Result<Ledger, Failure> {
         let name = name.to_owned();
         match self.find(move |document| document.name == name)?.first() {
-            Some(document) => Ledger::decode(&document.body),
+            Some(document) => KIND.decode(document).map_err(|error| {
+                Failure::failed(format!(
+                    "the pool's idempotency keys cannot be read: {error}"
+                ))
+                .advise("use the version of ringfence that wrote them")
+            }),
             None => Ok(Ledger::default()),
         }
     }
@@ -85,8 +95,8 @@ impl Receipts {
         let _one = self.documents.take(name.to_owned());
         let mut ledger = self.ledger(name)?;
         change(&mut ledger)?;
-        let (pool, name, body) = (Arc::clone(&self.pool), name.to_owned(), ledger.encode());
-        let keeping = move || async move { pool.keep_document(KIND, &name, body).await };
+        let (pool, name) = (Arc::clone(&self.pool), name.to_owned());
+        let keeping = move || async move { pool.documents_of(KIND).store(&name, &ledger).await };
         on_reactor(&self.control, keeping)?.map_err(|error| {
             explain(&error).about("the idempotency key cannot be stored in the pool")
         })

@@ -17,19 +17,19 @@ use disks::disk::{Disk, lent};
 use disks::on_reactor::on_reactor;
 use disks::opener::Opener;
 use heads::Membership;
-use heads::record::{self, Record};
-use host::state_file;
+use heads::record::Record;
+use host::state_file::StateFile;
 use links::{Address, Links, Peer, Roster};
 use machines::probe::Probes;
 use reactor::Handle;
 use serde::{Deserialize, Serialize};
 use volume_manager::DeviceSource;
-use volume_manager::config::Config;
 use volume_manager::pool::{Surviving, Survivor};
 
 use crate::explain::explain;
 
-const NAME: &str = "recovery.json";
+const FILE: StateFile<Decision> = StateFile::new("recovery.json")
+    .advice("remove it, start the daemon, and repeat 'ringfence pool recover --lost'");
 /// Makes the new roster newer than any that a lost machine may have, so that such a machine is told that it was removed.
 const REVISION_LEAP: u64 = 1 << 20;
 /// How long a server may take to accept a connection.
@@ -56,20 +56,16 @@ pub(crate) struct Decision {
 impl Decision {
     /// The recovery that is under way, if there is one.
     pub(crate) fn load(state: &Path) -> Result<Option<Self>, Failure> {
-        let path = state.join(NAME);
-        state_file::read_json(&path).map_err(|why| {
-            Failure::failed(format!("{} cannot be used: {why}", path.display()))
-                .advise("remove it, start the daemon, and repeat 'ringfence pool recover --lost'")
-        })
+        FILE.load(state)
     }
 
     pub(crate) fn store(&self, state: &Path) -> Result<(), Failure> {
-        state_file::write_json(&state.join(NAME), self)
+        FILE.store(state, self)
     }
 
     /// The recovery is complete.
     pub(crate) fn remove(state: &Path) -> Result<(), Failure> {
-        let path = state.join(NAME);
+        let path = FILE.path(state);
         std::fs::remove_file(&path).map_err(|error| {
             Failure::failed(format!("{} cannot be removed: {error}", path.display()))
         })
@@ -95,7 +91,7 @@ impl Server<'_> {
         let sources = self.open(&request.paths)?;
         let survivor = survey(self.control, sources, request.keep_snapshots)?;
         let (config, name) = (survivor.config(), survivor.machine.clone());
-        let record = record_of(config);
+        let record = Record::of(config);
         let rosters = [self.links.roster(), record.roster].into_iter().flatten();
         let roster = rosters.max_by_key(|roster| roster.revision);
         let roster = roster
@@ -263,14 +259,6 @@ fn check_older(plan: &ServerRecovery, is_accepted: bool) -> Result<(), Failure> 
     )))
 }
 
-/// What the pool has recorded of its heads, machines and addresses.
-fn record_of(config: &Config) -> Record {
-    let document = config.documents.values().find(|it| it.kind == record::KIND);
-    document
-        .and_then(|it| serde_json::from_slice(&it.body).ok())
-        .unwrap_or_default()
-}
-
 fn open_one(opener: &Opener, path: PathBuf) -> Result<DeviceSource<Disk>, Failure> {
     // Nothing but this process has the disk, so the page cache is not out of date.
     let entry = Entry {
@@ -319,7 +307,7 @@ pub(crate) fn carry_out(
             .about("the recovery of the pool cannot continue")
             .advise(format!(
                 "attach the disks at the paths that {} lists, and start again",
-                state.join(NAME).display()
+                FILE.path(&state).display()
             ))
     };
     let sources = open_all(opener, &decision.paths).map_err(stuck)?;

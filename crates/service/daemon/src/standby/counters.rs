@@ -4,25 +4,20 @@
 //! Where devices come from a copy of the pool that was served separately, it shows which history this machine served. It
 //! may be older than the devices, or missing: then less is noticed, and nothing is reported wrongly.
 
-use std::io;
 use std::path::Path;
 
-use host::state_file;
+use host::state_file::{Layout, StateFile};
 use volume_manager::counter::Counters;
 
-/// The name of the file in the state directory.
-const NAME: &str = "counters.json";
+const FILE: StateFile<Counters> = StateFile::new("counters.json")
+    .layout(Layout::Compact)
+    .expendable()
+    .without_secrets()
+    .advice("if all disks were reverted at once, that is not noticed at this start");
 
 /// The counters that were saved. A file that cannot be used is logged, and replaced by the next [`save`].
 pub fn load(state: &Path) -> Counters {
-    let path = state.join(NAME);
-    let read = std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-    read.unwrap_or_else(|error| {
-        if error.kind() != io::ErrorKind::NotFound {
-            tracing::warn!(path = %path.display(), %error, "not used: if all disks were reverted at once, that is not noticed at this start");
-        }
-        Counters::new()
-    })
+    FILE.load_or_ignore(state).unwrap_or_default()
 }
 
 /// Saves `counters`, unless they are `saved` already. An error is logged: the devices still have them.
@@ -30,12 +25,10 @@ pub fn save(state: &Path, counters: Counters, saved: &mut Counters) {
     if counters == *saved {
         return;
     }
-    let path = state.join(NAME);
-    let text = serde_json::to_vec(&counters).map_err(io::Error::from);
-    match text.and_then(|text| state_file::replace_if_room(&path, &text)) {
+    match FILE.store(state, &counters) {
         Ok(()) => *saved = counters,
-        Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "the counters of the devices were not saved")
+        Err(failure) => {
+            tracing::warn!(%failure, "the counters of the devices were not saved")
         }
     }
 }
@@ -56,7 +49,7 @@ mod tests {
         let counters = Counters::from([(Uuid::from_u128(7), lineage)]);
         save(state.path(), counters.clone(), &mut Counters::new());
         assert_eq!(load(state.path()), counters);
-        std::fs::write(state.path().join(NAME), "").unwrap();
+        std::fs::write(FILE.path(state.path()), "").unwrap();
         assert_eq!(load(state.path()), Counters::new());
     }
 }

@@ -7,13 +7,15 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use host::state_file;
+use host::state_file::{Layout, StateFile};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{Entry, LIST_NAME};
 
-const NAME: &str = "device-labels.json";
+const FILE: StateFile<Content> = StateFile::new("device-labels.json")
+    .layout(Layout::Text)
+    .advice("the labels at the listed paths identify the pool");
 
 /// The pool and its devices, those that are missing included.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,8 +84,7 @@ impl Known {
 
     /// What the file says, if it belongs to the list as that is now. Without it, the labels at the listed paths tell the pool.
     pub fn load(state: &Path) -> Option<Self> {
-        let content: Content =
-            serde_json::from_slice(&std::fs::read(state.join(NAME)).ok()?).ok()?;
+        let content = FILE.load_or_ignore(state)?;
         (content.list_modified == list_modified(state).ok()?).then_some(content.known)
     }
 
@@ -93,13 +94,11 @@ impl Known {
             list_modified: list_modified(state)?,
             known: self.clone(),
         };
-        let mut bytes = serde_json::to_vec_pretty(&content)?;
-        bytes.push(b'\n');
-        state_file::replace(&state.join(NAME), &bytes)
+        FILE.write(state, &content)
     }
 
     /// Removes the file.
     pub fn forget(state: &Path) -> io::Result<()> {
-        std::fs::remove_file(state.join(NAME))
+        std::fs::remove_file(FILE.path(state))
     }
 }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use api::failure::Failure;
-use host::state_file;
+use host::state_file::StateFile;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +18,8 @@ use crate::identity::Fingerprint;
 use crate::roster::{Peer, Roster};
 
 pub(super) const NAME: &str = "new-addresses.json";
+const FILE: StateFile<Vec<Move>> =
+    StateFile::new(NAME).advice("'ringfence server address' names the addresses again");
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Move {
@@ -29,7 +31,7 @@ struct Move {
 
 /// The content of the file.
 pub(super) struct Moved {
-    path: PathBuf,
+    state: PathBuf,
     moves: RwLock<Vec<Move>>,
     /// Held while the file is written. A connection does not wait for that.
     writing: Mutex<()>,
@@ -37,14 +39,9 @@ pub(super) struct Moved {
 
 impl Moved {
     pub(super) fn load(state: &Path) -> Self {
-        let path = state.join(NAME);
-        let moves: Option<Vec<Move>> = state_file::read_json(&path).unwrap_or_else(|why| {
-            tracing::warn!(path = %path.display(), why, "not used; 'ringfence server address' names the addresses again");
-            None
-        });
         Self {
-            path,
-            moves: RwLock::new(moves.unwrap_or_default()),
+            state: state.to_owned(),
+            moves: RwLock::new(FILE.load_or_ignore(state).unwrap_or_default()),
             writing: Mutex::default(),
         }
     }
@@ -74,7 +71,7 @@ impl Moved {
         let mut moves = self.moves.read().clone();
         change(&mut moves);
         if moves != *self.moves.read() {
-            state_file::write_json(&self.path, &moves)?;
+            FILE.store(&self.state, &moves)?;
             *self.moves.write() = moves;
         }
         Ok(())

@@ -10,9 +10,12 @@ use super::volumes::LUNS;
 use super::{Feature, Inner, Pool, PoolError};
 use crate::{HumanSize, VolumeRecord};
 use pool_config::{
-    Change, Config, DocumentRecord, NEED_KIND, StoreKind, TENANT_KIND, TENANTS_NEED, TenantRecord,
+    Change, Config, DocumentKind, DocumentRecord, NEED_KIND, StoreKind, TENANT_KIND, TENANTS_NEED,
+    TenantRecord,
 };
 use pool_device::fresh_uuid::fresh_uuid;
+
+const TENANTS: DocumentKind<TenantRecord> = DocumentKind::new(TENANT_KIND);
 
 /// What a tenant has taken.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,29 +27,30 @@ pub struct TenantUsage {
 }
 
 fn decode(document: &DocumentRecord) -> Result<TenantRecord, PoolError> {
-    serde_json::from_slice(&document.body).map_err(|error| PoolError::Inconsistent {
-        problem: format!("tenant {} cannot be read: {error}", document.name),
-    })
+    TENANTS
+        .decode(document)
+        .map_err(|error| PoolError::Inconsistent {
+            problem: format!("tenant {} cannot be read: {error}", document.name),
+        })
 }
 
 fn find(config: &Config, name: &str) -> Result<(Uuid, TenantRecord), PoolError> {
-    let mut documents = config.documents.values();
-    let document = documents.find(|document| document.kind == TENANT_KIND && document.name == name);
-    let document = document.ok_or_else(|| PoolError::NoSuchTenant {
-        name: name.to_owned(),
-    })?;
+    let document = TENANTS
+        .find(config, name)
+        .ok_or_else(|| PoolError::NoSuchTenant {
+            name: name.to_owned(),
+        })?;
     Ok((document.uuid, decode(document)?))
 }
 
-fn stored(uuid: Uuid, name: &str, tenant: &TenantRecord) -> Change {
-    Change::Document(Box::new(DocumentRecord {
-        uuid,
-        kind: TENANT_KIND.to_owned(),
-        name: name.to_owned(),
-        extents: Vec::new(),
-        // Numbers and strings always serialize.
-        body: serde_json::to_vec(tenant).unwrap_or_default(),
-    }))
+fn stored(uuid: Uuid, name: &str, tenant: &TenantRecord) -> Result<Change, PoolError> {
+    let document =
+        TENANTS
+            .encode(uuid, name, tenant)
+            .map_err(|error| PoolError::InvalidDocument {
+                problem: error.to_string(),
+            })?;
+    Ok(Change::Document(Box::new(document)))
 }
 
 fn too_much(needed: u64, used: u64, quota: u64) -> String {
@@ -118,7 +122,7 @@ pub(super) fn give_lun(
         !taken.contains_key(&lun) && !held.contains(&lun)
     })?;
     tenant.next_lun = (tenancy.lun + 1) % LUNS;
-    Ok(Some(stored(uuid, name, &tenant)))
+    stored(uuid, name, &tenant).map(Some)
 }
 
 impl<D: BlockDevice> Pool<D> {
@@ -149,7 +153,7 @@ impl<D: BlockDevice> Pool<D> {
         let mut inner = self.settled().await?;
         match find(inner.config()?, name) {
             Err(PoolError::NoSuchTenant { .. }) => {
-                let mut changes = vec![stored(fresh_uuid(), name, tenant)];
+                let mut changes = vec![stored(fresh_uuid(), name, tenant)?];
                 if need(inner.config()?).is_none() {
                     changes.push(Change::Document(Box::new(DocumentRecord {
                         uuid: fresh_uuid(),
@@ -180,7 +184,7 @@ impl<D: BlockDevice> Pool<D> {
         let mut inner = self.settled().await?;
         let (uuid, mut tenant) = find(inner.config()?, name)?;
         change(&mut tenant);
-        inner.commit(vec![stored(uuid, name, &tenant)]).await
+        inner.commit(vec![stored(uuid, name, &tenant)?]).await
     }
 
     /// Deletes a tenant that has no volumes. The documents that are named after it go in the same commit.

@@ -7,12 +7,14 @@ use api::events::{Event, Operator, ServiceEvent};
 use api::failure::Failure;
 use api::model::Alias;
 use api::names::{initiator_name, object_name};
+use volume_manager::config::DocumentKind;
 
 use crate::explain::explain;
 use crate::operations::{Operations, lock};
 
 /// Kind and name of the document. A daemon that does not know it leaves it alone.
-const KIND: &str = "aliases";
+const KIND: DocumentKind<Aliases> = DocumentKind::new("aliases").removed_when(Aliases::is_empty);
+const NAME: &str = "aliases";
 
 /// Held while the document is read, changed and written.
 static EDITING: Mutex<()> = Mutex::new(());
@@ -45,12 +47,9 @@ pub(in crate::operations) fn check(aliases: &[Alias]) -> Result<Aliases, Failure
 impl Operations {
     fn stored_aliases(&self) -> Result<Aliases, Failure> {
         let pool = Arc::clone(&self.pool);
-        let document = self.on_control(move || async move { pool.document(KIND, KIND).await })?;
-        document.map_or(Ok(Aliases::new()), |document| {
-            serde_json::from_slice(&document.body).map_err(|error| {
-                Failure::failed(format!("the pool's aliases cannot be read: {error}"))
-            })
-        })
+        self.on_control(move || async move { pool.documents_of(KIND).load(NAME).await })?
+            .map(Option::unwrap_or_default)
+            .map_err(|error| Failure::failed(format!("the pool's aliases cannot be read: {error}")))
     }
 
     fn edit_aliases(
@@ -60,17 +59,9 @@ impl Operations {
         let (_pool, _editing) = (self.shared()?, lock(&EDITING));
         let mut aliases = self.stored_aliases()?;
         edit(&mut aliases)?;
-        let body =
-            serde_json::to_vec(&aliases).map_err(|error| Failure::failed(error.to_string()))?;
         let pool = Arc::clone(&self.pool);
-        let write = move || async move {
-            match pool.document(KIND, KIND).await {
-                // An empty document would keep the last device from leaving the pool.
-                Some(document) if aliases.is_empty() => pool.remove_document(document.uuid).await,
-                _ => pool.keep_document(KIND, KIND, body).await,
-            }
-        };
-        self.on_control(write)?.map_err(|error| explain(&error))
+        self.on_control(move || async move { pool.documents_of(KIND).store(NAME, &aliases).await })?
+            .map_err(|error| explain(&error))
     }
 
     pub(in crate::operations) fn alias_list(&self) -> Result<Vec<Alias>, Failure> {

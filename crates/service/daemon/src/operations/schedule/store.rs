@@ -12,13 +12,21 @@ use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use volume_manager::Pool;
+use volume_manager::config::DocumentKind;
 
 use super::rules::{Schedules, Stored};
 use crate::explain::explain;
 
-/// The kind of both documents, and the name of the first.
-const KIND: &str = "schedules";
-const CALENDARS: &str = "calendars";
+/// Each document with its name. Both have the same kind.
+type Document<T> = (DocumentKind<T>, &'static str);
+const SCHEDULES: Document<Schedules> = (
+    DocumentKind::new("schedules").removed_when(Schedules::is_empty),
+    "schedules",
+);
+const CALENDARS: Document<Vec<Entry>> = (
+    DocumentKind::new("schedules").removed_when(Vec::is_empty),
+    "calendars",
+);
 
 /// The calendar of a schedule. It no longer applies if an older head has replaced the schedule or changed its period.
 #[derive(Clone, Serialize, Deserialize)]
@@ -35,35 +43,28 @@ impl Entry {
     }
 }
 
-async fn read<T: DeserializeOwned + Default>(pool: &Pool<Disk>, name: &str) -> Result<T, Failure> {
-    pool.document(KIND, name)
-        .await
-        .map_or(Ok(T::default()), |document| {
-            serde_json::from_slice(&document.body).map_err(|error| {
-                Failure::failed(format!("the pool's schedules cannot be read: {error}"))
-            })
-        })
+async fn read<T: Serialize + DeserializeOwned + Default>(
+    pool: &Pool<Disk>,
+    (kind, name): Document<T>,
+) -> Result<T, Failure> {
+    let content = pool.documents_of(kind).load(name).await;
+    content
+        .map(Option::unwrap_or_default)
+        .map_err(|error| Failure::failed(format!("the pool's schedules cannot be read: {error}")))
 }
 
-/// An empty document is removed, because it would keep the last device from leaving the pool.
-async fn write(
+async fn write<T: Serialize + DeserializeOwned>(
     pool: &Pool<Disk>,
-    name: &str,
-    content: &impl Serialize,
-    is_empty: bool,
+    (kind, name): Document<T>,
+    content: &T,
 ) -> Result<(), Failure> {
-    let body = serde_json::to_vec(content).map_err(|error| Failure::failed(error.to_string()))?;
-    let written = match (is_empty, pool.document(KIND, name).await) {
-        (false, _) => pool.keep_document(KIND, name, body).await,
-        (true, Some(document)) => pool.remove_document(document.uuid).await,
-        (true, None) => Ok(()),
-    };
+    let written = pool.documents_of(kind).store(name, content).await;
     written.map_err(|error| explain(&error))
 }
 
 pub(super) async fn load(pool: &Pool<Disk>) -> Result<Schedules, Failure> {
-    let mut schedules: Schedules = read(pool, KIND).await?;
-    for entry in read::<Vec<Entry>>(pool, CALENDARS).await? {
+    let mut schedules: Schedules = read(pool, SCHEDULES).await?;
+    for entry in read(pool, CALENDARS).await? {
         if let Some(stored) = schedules
             .get_mut(&entry.schedule)
             .filter(|it| entry.is_for(it))
@@ -92,7 +93,7 @@ pub(super) async fn save(pool: &Pool<Disk>, schedules: &Schedules) -> Result<(),
             .is_some_and(|it| old.is_for(it))
     });
     both.extend(new.iter().cloned());
-    write(pool, CALENDARS, &both, both.is_empty()).await?;
-    write(pool, KIND, schedules, schedules.is_empty()).await?;
-    write(pool, CALENDARS, &new, new.is_empty()).await
+    write(pool, CALENDARS, &both).await?;
+    write(pool, SCHEDULES, schedules).await?;
+    write(pool, CALENDARS, &new).await
 }
