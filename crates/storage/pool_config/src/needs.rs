@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{DocumentRecord, StoreKind, VolumeRecord, Writes};
+use super::{DocumentRecord, SnapshotState, StoreKind, VolumeRecord, Writes};
 
 /// The writes of the volume are durable when they are answered.
 const DURABLE_WRITES: &str = "durable-writes";
@@ -29,6 +29,10 @@ const SNAPSHOTS: &str = "snapshots";
 
 /// The volume is a view, a clone that is not filled, or the map of one. A reader that ignored this would serve wrong data.
 const CLONES: &str = "clones";
+
+/// A clone that is not filled has snapshots, or has lost them with its source. A reader that ignored this would take the chunks
+/// that are saved for those that are filled.
+const CLONE_SNAPSHOTS: &str = "clone-snapshots";
 
 /// The volume is an incomplete import, or has the identity of another maker's disk.
 const IMPORTS: &str = "imports";
@@ -58,7 +62,7 @@ const EXACT_SIZES: &str = "exact-sizes";
 const ZEROING: &str = "zeroing";
 
 /// All names that are known.
-const KNOWN: [&str; 16] = [
+const KNOWN: [&str; 17] = [
     ZEROING,
     TENANTS,
     LIMITS,
@@ -71,6 +75,7 @@ const KNOWN: [&str; 16] = [
     MACHINES,
     SNAPSHOTS,
     CLONES,
+    CLONE_SNAPSHOTS,
     IMPORTS,
     CHECKSUMS,
     HOLDS,
@@ -107,6 +112,10 @@ impl VolumeRecord {
         }
         if self.origin.is_some() || kind == Some(StoreKind::Clone) {
             needs.push(CLONES);
+        }
+        let mut snapshots = self.snapshots.iter();
+        if snapshots.any(|it| self.origin.is_some() || it.state == SnapshotState::SourceDeleted) {
+            needs.push(CLONE_SNAPSHOTS);
         }
         if kind == Some(StoreKind::Zeroing) {
             needs.push(ZEROING);

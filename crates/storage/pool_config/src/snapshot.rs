@@ -25,6 +25,9 @@ pub enum SnapshotState {
     /// Lost: the volume, its store or the configuration may have been reverted.
     #[serde(rename = "back")]
     WentBack,
+    /// Lost: the volume was a clone that was not filled, and the snapshot that it read from was deleted by force.
+    #[serde(rename = "gone")]
+    SourceDeleted,
 }
 
 impl SnapshotState {
@@ -37,6 +40,9 @@ impl SnapshotState {
             Self::Damaged => Some("its snapshot store is damaged"),
             Self::WentBack => {
                 Some("the pool was recovered, or a device went back to an older state")
+            }
+            Self::SourceDeleted => {
+                Some("its volume was an unfilled clone of a snapshot that was deleted by force")
             }
         }
     }
@@ -161,6 +167,21 @@ impl VolumeRecord {
         self.origin.as_ref().filter(|origin| !origin.is_view)
     }
 
+    /// Whether it is a clone whose snapshot was deleted by force. Its unfilled part has no defined content until its job ends.
+    pub fn has_lost_source(&self) -> bool {
+        self.filling().is_some_and(|origin| origin.source.is_none())
+    }
+
+    /// Cuts a clone off from its snapshot. Its own snapshots read their unfilled part from there, so they are lost.
+    pub fn lose_source(&mut self) {
+        if let Some(origin) = &mut self.origin {
+            (origin.source, origin.paused) = (None, false);
+        }
+        for snapshot in self.snapshots.iter_mut().filter(|it| it.is_good()) {
+            snapshot.state = SnapshotState::SourceDeleted;
+        }
+    }
+
     /// The size that initiators see.
     pub fn capacity_bytes(&self) -> u64 {
         let view = self.origin.as_ref().filter(|origin| origin.is_view);
@@ -194,7 +215,7 @@ mod tests {
     #[test]
     fn a_loss_does_not_lengthen_the_record() {
         let length = |state| serde_json::to_vec(&state).unwrap().len();
-        for state in [NoRoom, Failed, Damaged, WentBack] {
+        for state in [NoRoom, Failed, Damaged, WentBack, SourceDeleted] {
             assert_eq!(length(state), length(Good), "{state:?}");
         }
     }

@@ -240,6 +240,10 @@ impl<D: BlockDevice> Volume<D> {
     fn follow(&self, record: &VolumeRecord) {
         self.origin().follow(record);
         self.snapshots().follow(record);
+        if record.has_lost_source() {
+            // A snapshot that is not committed yet has lost its unfilled part too. Its command fails.
+            self.snapshots().change(|state| state.pending = None);
+        }
         self.stack.follow(record);
         self.wake_layers();
     }

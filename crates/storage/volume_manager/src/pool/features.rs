@@ -27,6 +27,8 @@ pub enum Feature {
     Snapshots,
     /// Clones and views of snapshots.
     Clones,
+    /// Snapshots of a clone that is not filled yet.
+    CloneSnapshots,
     /// Volumes that are filled from an image, and identities that are kept from other storage.
     Imports,
     /// Scheduled verification, and the checksums that it keeps.
@@ -53,7 +55,7 @@ pub enum Feature {
 
 impl Feature {
     /// All that this version understands.
-    pub const ALL: [Feature; 18] = [
+    pub const ALL: [Feature; 19] = [
         Feature::DeviceCounters,
         Feature::PrefixGrants,
         Feature::AutomaticRepair,
@@ -61,6 +63,7 @@ impl Feature {
         Feature::Machines,
         Feature::Snapshots,
         Feature::Clones,
+        Feature::CloneSnapshots,
         Feature::Imports,
         Feature::Checksums,
         Feature::Nvme,
@@ -84,6 +87,7 @@ impl Feature {
             Feature::Machines => "machines",
             Feature::Snapshots => "snapshots",
             Feature::Clones => "clones",
+            Feature::CloneSnapshots => "clone-snapshots",
             Feature::Imports => "imports",
             Feature::Checksums => "checksums",
             Feature::Nvme => "nvme",

@@ -102,6 +102,9 @@ impl<D: BlockDevice> Subject<D> {
     ) -> Result<SnapshotRecord, PoolError> {
         self.check_takes_writes()?;
         let record = self.volume.record();
+        if record.has_lost_source() {
+            return Err(self.not_now("has lost the snapshot that it was cloned from"));
+        }
         if store.chunks_in(record.size_bytes) == u32::MAX {
             return Err(SnapshotError::TooLarge {
                 volume: record.name.clone(),
@@ -181,6 +184,33 @@ impl<D: BlockDevice> Pool<D> {
         self.take_snapshots(&subjects, new).await
     }
 
+    /// A snapshot of a clone reads its unfilled part from the clone's source. So that source must be readable.
+    fn check_origin(&self, volume: &Volume<D>) -> Result<(), PoolError> {
+        let record = volume.record();
+        let Some(origin) = &record.origin else {
+            return Ok(());
+        };
+        let name = record.name.clone();
+        if origin.is_view {
+            return Err(SnapshotError::IsView { volume: name }.into());
+        }
+        if record.has_lost_source() {
+            return Err(SnapshotError::IsFilling { volume: name }.into());
+        }
+        self.require(
+            Feature::CloneSnapshots,
+            "snapshots of a clone that is not filled yet",
+        )?;
+        let why = match self.origin_status(volume).and_then(|status| status.trouble) {
+            Some(trouble) => format!("cannot read its unfilled part ({trouble})"),
+            None if !origin.has_map || volume.origin().is_creating() => {
+                "is still being created".to_owned()
+            }
+            None => return Ok(()),
+        };
+        Err(SnapshotError::NotNow { volume: name, why }.into())
+    }
+
     /// Checks the request, and gives each volume a store.
     pub(super) async fn prepare(
         &self,
@@ -192,15 +222,7 @@ impl<D: BlockDevice> Pool<D> {
         for volume in &change.volumes {
             let record = volume.record();
             volume.check_served()?;
-            if let Some(origin) = &record.origin {
-                let volume = record.name.clone();
-                return Err(if origin.is_view {
-                    SnapshotError::IsView { volume }
-                } else {
-                    SnapshotError::IsFilling { volume }
-                }
-                .into());
-            }
+            self.check_origin(volume)?;
             if let Some(same) = record
                 .snapshot(&new.name)
                 .or_else(|| record.snapshot_with(new.uuid?))

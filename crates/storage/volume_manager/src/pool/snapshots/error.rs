@@ -89,7 +89,7 @@ pub enum SnapshotError {
         /// The volume.
         volume: String,
     },
-    /// A clone has no snapshots or checksums until it is filled.
+    /// A clone has no checksums until it is filled. After its source was deleted by force, it has no snapshots until then.
     #[error(
         "volume {volume} is a clone that is not filled yet; wait for that with `ringfence job wait {volume}`"
     )]
@@ -110,7 +110,7 @@ pub enum SnapshotError {
     /// A clone is being filled from the snapshot.
     #[error(
         "clone {clone} is still being filled from snapshot {snapshot}; wait with `ringfence job wait {clone}`, or delete the \
-         clone, or use --force to leave its unfilled part zeroed"
+         clone, or use --force to leave its unfilled part zeroed and lose its own snapshots"
     )]
     HasClone {
         /// The snapshot, with its volume.

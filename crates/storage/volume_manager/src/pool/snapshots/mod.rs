@@ -48,6 +48,10 @@ impl<D: BlockDevice> SnapshotsChange<D> {
     }
 }
 
+fn is_among<D: BlockDevice>(volumes: &[Arc<Volume<D>>], volume: &Volume<D>) -> bool {
+    volumes.iter().any(|other| other.uuid() == volume.uuid())
+}
+
 fn named<'a>(record: &'a VolumeRecord, name: &str) -> Result<&'a SnapshotRecord, SnapshotError> {
     record
         .snapshot(name)
@@ -112,7 +116,8 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Deletes the snapshot `name` of each volume, with one commit. The keeper frees their data afterwards, and deletes a store
     /// with its last snapshot. The source of a rollback is deleted only by `force`. That ends the rollback, with the data as it
-    /// is. So is the source of a clone, whose unfilled part is zeroed then. The source of a view is never deleted.
+    /// is. So is the source of a clone, whose unfilled part is zeroed then, and whose own snapshots are lost.
+    /// The source of a view is never deleted.
     ///
     /// # Errors
     /// [`PoolError`]. No snapshot is deleted then.
@@ -155,13 +160,7 @@ impl<D: BlockDevice> Pool<D> {
                         }
                         .into());
                     }
-                    (false, true) => orphans.push(self.edit(&inner, &reader, |record| {
-                        record
-                            .origin
-                            .iter_mut()
-                            .for_each(|origin| (origin.source, origin.paused) = (None, false));
-                        Ok(())
-                    })),
+                    (false, true) => orphans.push(reader),
                 }
             }
         }
@@ -180,10 +179,23 @@ impl<D: BlockDevice> Pool<D> {
                     .into());
                 }
                 record.snapshots.retain(|other| other.uuid != snapshot.uuid);
+                if is_among(&orphans, volume) {
+                    record.lose_source();
+                }
                 Ok(())
             })
         });
-        let edits = edits.chain(orphans).collect::<Result<_, _>>()?;
+        // A commit has one edit for each volume, and a clone may be among the volumes that have the snapshot.
+        let others = orphans
+            .iter()
+            .filter(|clone| !is_among(&change.volumes, clone));
+        let others = others.map(|clone| {
+            self.edit(&inner, clone, |record| {
+                record.lose_source();
+                Ok(())
+            })
+        });
+        let edits = edits.chain(others).collect::<Result<_, _>>()?;
         self.commit(&mut inner, edits, Vec::new()).await?;
         drop(inner);
         for volume in &change.volumes {
