@@ -39,7 +39,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("pool_config", "block iscsi_name page_store pool_device pool_model"),
     ("pool_device", "block figures pool_model"),
     ("private_region", "block page_store pool_config pool_device reservation"),
-    ("volume", "block job_engine page_store pool_config pool_device private_region"),
+    ("volume", "block buffers job_engine page_store pool_config pool_device private_region"),
     ("volume_manager", "block figures iscsi_name job_engine page_store pool_config pool_device pool_model private_region \
         reservation volume"),
     // management

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// The size of a piece, and the number in flight, while no guest is active.
-const IDLE_CHUNK_BYTES: u64 = 1 << 20;
+/// The size of a piece, and the number in flight, while no guest is active. With more bytes in flight, a slow disk would seem
+/// to hang.
+pub(crate) const IDLE_CHUNK_BYTES: u64 = 512 * 1024;
 pub(crate) const IDLE_DEPTH: u32 = 8;
 /// The size of a piece while guests are active, or at a low rate.
 const BUSY_CHUNK_BYTES: u64 = 128 * 1024;
@@ -114,7 +115,7 @@ impl Pacer {
     pub(crate) fn chunk_bytes(&self, now: Duration) -> u64 {
         match &self.limit {
             None if self.yields(now) => BUSY_CHUNK_BYTES,
-            Some(limit) if limit.bytes_per_second < 16 * IDLE_CHUNK_BYTES => BUSY_CHUNK_BYTES,
+            Some(limit) if limit.bytes_per_second < 4 * IDLE_CHUNK_BYTES => BUSY_CHUNK_BYTES,
             _ => IDLE_CHUNK_BYTES,
         }
     }

@@ -15,7 +15,7 @@ use pool_model::{JobName, PoolEvent};
 use uuid::Uuid;
 
 use super::*;
-use crate::pacer::{IDLE_DEPTH, QUIET};
+use crate::pacer::{IDLE_CHUNK_BYTES as CHUNK, IDLE_DEPTH, QUIET};
 
 const MIB: u64 = 1 << 20;
 const PIECE: Duration = Duration::from_millis(10);
@@ -119,7 +119,7 @@ fn state(job: &Job) -> JobState {
 fn a_rate_is_kept() {
     lab(async |lab| {
         let job = lab.work(lab.job(JobName::Migrate));
-        for rate in [300_000, MIB, 50 * MIB] {
+        for rate in [300_000, MIB, 25 * MIB] {
             job.configure(|settings| settings.rate = Some(rate));
             let (bytes, expected) = (lab.done_in(20_000, &[&job]).await, rate * 20);
             let close = expected * 9 / 10..expected * 11 / 10 + MIB;
@@ -156,8 +156,8 @@ fn a_job_rests_while_guests_are_active() {
             lab.guests.0.fetch_add(1, Ordering::SeqCst);
             busy += lab.done_in(50, &[&job]).await;
         }
-        // A quarter of the time, and pieces of an eighth.
-        assert!(busy < idle / 20 && busy > idle / 40, "{busy} {idle}");
+        // A quarter of the time, and pieces of a quarter.
+        assert!(busy < idle / 10 && busy > idle / 30, "{busy} {idle}");
         lab.clock.sleep(QUIET).await;
         assert!(lab.done_in(2000, &[&job]).await > idle * 8 / 10);
     });
@@ -184,13 +184,13 @@ fn a_resync_takes_the_place_of_a_clone_after_one_piece() {
         let clone = lab.work(lab.job(JobName::Clone));
         assert!(lab.done_in(95, &[&clone]).await > 0);
         let resync = lab.work(lab.job(JobName::Resync));
-        assert_eq!(lab.done_in(5000, &[&clone]).await, MIB);
+        assert_eq!(lab.done_in(5000, &[&clone]).await, CHUNK);
         let waits_for = "a place (limit 1; running: 1 resync)".into();
         assert_eq!(state(&clone), JobState::Queued { waits_for });
         assert_eq!(state(&resync), JobState::Running);
         // One turn in each ten seconds.
         let turns = lab.done_in(20_000, &[&clone]).await;
-        assert!((380 * MIB..420 * MIB).contains(&turns), "{turns}");
+        assert!((380 * CHUNK..420 * CHUNK).contains(&turns), "{turns}");
         resync.end(Outcome::Done);
         assert!(lab.done_in(50, &[&clone]).await > 0);
     });
@@ -211,7 +211,7 @@ fn a_job_that_does_nothing_holds_no_place() {
             if case == "slow" {
                 first.configure(|settings| settings.rate = Some(100));
             }
-            let mut permit = Some(first.permit(MIB).await.unwrap());
+            let mut permit = Some(first.permit(CHUNK).await.unwrap());
             let second = lab.work(lab.job(JobName::Zero));
             assert_eq!(lab.done_in(500, &[&second]).await, 0, "{case}");
             permit.take_if(|_| case != "hung");
@@ -224,7 +224,7 @@ fn a_job_that_does_nothing_holds_no_place() {
             lab.sleep_ms(within_ms).await;
             // Longer than a turn.
             let done = lab.done_in(5000, &[&second]).await;
-            assert!(done > 490 * MIB, "{case}: {done}");
+            assert!(done > 490 * CHUNK, "{case}: {done}");
         });
     }
 }
@@ -245,7 +245,7 @@ fn queued_jobs_are_not_polled() {
         }
         lab.sleep_ms(100).await;
         polls.set(0);
-        assert!(lab.done_in(5000, &running.each_ref()).await > 1900 * MIB);
+        assert!(lab.done_in(5000, &running.each_ref()).await > 1900 * CHUNK);
         // About 2,000 pieces ran. Only the job that keeps the timer was polled.
         assert!(polls.get() < 50, "{}", polls.get());
     });
@@ -267,24 +267,24 @@ fn run_does_each_byte_once_and_returns_at_a_pause() {
             in_flight.set(in_flight.get() - 1);
             Ok::<(), ()>(())
         };
-        let ranges = [4096..8192, MIB + 4096..40 * MIB];
+        let ranges = [4096..8192, CHUNK + 4096..40 * CHUNK];
         let ran = job.run(ranges, 4096, pending(), &work).await.unwrap();
-        assert_eq!((ran.reached, ran.is_complete), (20 * MIB, false));
+        assert_eq!((ran.reached, ran.is_complete), (20 * CHUNK, false));
         assert_eq!((in_flight.get(), most.get()), (0, IDLE_DEPTH));
         job.set_paused(false);
-        let rest = std::iter::once(ran.reached..40 * MIB);
+        let rest = std::iter::once(ran.reached..40 * CHUNK);
         let ran = job.run(rest, 4096, pending(), &work).await.unwrap();
         assert!(ran.is_complete);
-        let mut expected = vec![4096..8192, MIB + 4096..2 * MIB];
-        expected.extend((2..40).map(|at| at * MIB..(at + 1) * MIB));
+        let mut expected = vec![4096..8192, CHUNK + 4096..2 * CHUNK];
+        expected.extend((2..40).map(|at| at * CHUNK..(at + 1) * CHUNK));
         assert_eq!(*pieces.borrow(), expected);
 
-        let fail = async |piece: std::ops::Range<u64>| match piece.start / MIB {
+        let fail = async |piece: std::ops::Range<u64>| match piece.start / CHUNK {
             3 => Err("bad"),
             4..20 | 0..3 => Ok(()),
             _ => panic!("a piece began long after the failure"),
         };
-        let all = std::iter::once(0..40 * MIB);
+        let all = std::iter::once(0..40 * CHUNK);
         assert_eq!(job.run(all, 4096, pending(), fail).await, Err("bad"));
     });
 }

@@ -91,6 +91,9 @@ pub struct PoolRecord {
     /// The devices that a recovery on one server went on without. They may have newer writes than the pool.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub given_up: Vec<Uuid>,
+    /// How many jobs run at a time, if an operator has set that. An older version ignores it, and may drop it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job_limit: Option<u16>,
 }
 
 /// A device of the pool.

@@ -255,6 +255,9 @@ impl<D: BlockDevice> Pool<D> {
         // Plexes that cannot take part do not, durably, before anything is served.
         let volumes = self.detach_missing(&mut config, &handles, volumes).await?;
         inner.devices = handles;
+        let job_limit = config.config().pool.job_limit;
+        self.engine
+            .set_limit(job_limit.map_or(job_engine::DEFAULT_LIMIT, usize::from));
         inner.config = Some(config);
         inner.space.forget();
         inner.names = None;
@@ -328,6 +331,9 @@ impl<D: BlockDevice> Pool<D> {
             }
         }
         self.update_volumes(|volumes| *volumes = known);
+        let job_limit = config.config().pool.job_limit;
+        self.engine
+            .set_limit(job_limit.map_or(job_engine::DEFAULT_LIMIT, usize::from));
         inner.config = Some(config);
         for volume in deleted {
             // Somebody may use it still.

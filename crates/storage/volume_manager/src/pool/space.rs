@@ -420,6 +420,7 @@ mod tests {
         };
         let config = Config {
             pool: PoolRecord {
+                job_limit: None,
                 uuid: Uuid::from_u128(2),
                 next_lun: 0,
                 handover: false,

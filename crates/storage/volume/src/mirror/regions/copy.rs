@@ -13,6 +13,7 @@
 //! regions, so the keeper runs them beside its other work.
 
 pub use job_engine::Pace;
+use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -27,6 +28,7 @@ use crate::mirror::write::{Change, push_copies};
 use crate::mirror::write_table::Use;
 use crate::mirror::{Layout, LayoutGuard, Mirror};
 use crate::translate::Area;
+use block::join::{boxed, join_all};
 use block::{BlockDevice, aligned_buffer};
 use pool_device::error::VolumeError;
 
@@ -36,6 +38,8 @@ pub const CHUNK_BYTES: u64 = 1 << 20;
 pub(super) const BLOCK_BYTES: u64 = 4096;
 /// The unit in which zeroes are given back, in bytes.
 const HOLE_BYTES: usize = 64 * 1024;
+/// How many chunks of one region ask the pace for a permit at the same time.
+const TOGETHER: u64 = 8;
 
 /// What was done for a region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -223,7 +227,8 @@ impl<D: BlockDevice> Mirror<D> {
         let area = Area::Public {
             plex: plex.position,
         };
-        let buf = aligned_buffer((range.end - range.start) as usize);
+        // Huge pages that are used again: a fresh buffer costs a page fault and a disk segment for each 4 KiB.
+        let buf = buffers::to_fill((range.end - range.start) as usize);
         let read = layout.read(area, range.start, buf);
         match self.ask_plex(layout, plex.position, read).await {
             Some((Ok(()), buf)) => Read::Done(buf),
@@ -287,6 +292,7 @@ impl<D: BlockDevice> Mirror<D> {
         Ok((tracker.clone(), targets))
     }
 
+    /// Copies a region with several chunks in flight. None is in flight when it returns.
     async fn fill<P: Pace>(
         &self,
         tracker: &Arc<RegionTracker<D>>,
@@ -296,113 +302,164 @@ impl<D: BlockDevice> Mirror<D> {
         synced: &mut Synced,
     ) -> Result<(), SyncError> {
         let sums = self.region_checksums(region).await;
-        let chunk_bytes = match sums {
+        let bytes = || -> Result<Range<u64>, SyncError> {
+            Ok(tracker.bytes_of(region, self.tracked()?.layout().map.size_bytes()))
+        };
+        let chunk_bytes = || match sums {
             Some(_) => CHUNK_BYTES,
             None => pace.chunk_bytes().clamp(BLOCK_BYTES, CHUNK_BYTES),
         };
-        let mut at = tracker.bytes_of(region, self.size_bytes()).start;
-        loop {
-            // No layout is held while the pace makes it wait: somebody may wait for its end.
-            let Some(_permit) = pace.permit(chunk_bytes).await else {
-                synced.stopped = true;
-                return Ok(());
-            };
-            let tracked = self.tracked()?;
-            let layout = tracked.layout();
-            let end = tracker.bytes_of(region, layout.map.size_bytes()).end;
-            if at >= end {
-                return Ok(());
-            }
-            let chunk = at..(at + chunk_bytes).min(end);
-            let _locked = self.table.take(chunk.clone(), Use::Write).await;
-            let mut mask = 0u8;
-            for (index, plex) in layout.plexes.iter().enumerate() {
-                // Whoever failed on a target has taken it out of copying.
-                let copying = plex.slot.as_ref().is_some_and(|slot| {
-                    targets.iter().any(|target| Arc::ptr_eq(target, slot))
-                        && slot.copying.get(region)
-                });
-                mask |= u8::from(copying) << index;
-            }
-            if mask == 0 || tracker.is_retired() || !Arc::ptr_eq(tracked.tracker(), tracker) {
-                synced.stopped = true;
-                return Ok(());
-            }
-            for (index, plex) in layout.plexes.iter().enumerate() {
-                // Looked at again with the range held: a write that was given up had it until now.
-                if mask >> index & 1 == 1 && layout.abandoned(plex.position) > 0 {
-                    return Err(SyncError::Abandoned(plex.uuid));
+        let whole = bytes()?;
+        let filling = Filling {
+            tracker,
+            region,
+            targets,
+            data_until: Cell::new(0),
+            synced: RefCell::default(),
+        };
+        let (next, has_ended) = (Cell::new(whole.start), Cell::new(false));
+        let copy_chunks = async || -> Result<(), SyncError> {
+            while !has_ended.get() {
+                let chunk = next.get()..(next.get() + chunk_bytes()).min(bytes()?.end);
+                if chunk.is_empty() {
+                    break;
+                }
+                next.set(chunk.end);
+                // No layout is held during this wait, because a change of the layout may wait for its end.
+                let permit = pace.permit(chunk.end - chunk.start).await;
+                let summed = sums.as_ref().and_then(|sums| sums.at(chunk.start));
+                let sum = summed.and_then(|(bytes, sum)| (bytes == chunk).then_some(sum));
+                if permit.is_some()
+                    && !has_ended.get()
+                    && self.fill_chunk(&filling, &chunk, sum).await?
+                {
+                    pace.done(region, chunk.end - chunk.start);
+                } else {
+                    filling.synced.borrow_mut().stopped = true;
+                    has_ended.set(true);
                 }
             }
-            let summed = sums.as_ref().and_then(|sums| sums.at(chunk.start));
-            let sum = summed.and_then(|(bytes, sum)| (bytes == chunk).then_some(sum));
-            self.fill_chunk(layout, tracker, mask, &chunk, sum, synced)
-                .await?;
-            pace.done(region, chunk.end - chunk.start);
-            at = chunk.end;
-            if at >= end {
-                return Ok(());
-            }
-        }
+            Ok(())
+        };
+        let chunks = whole
+            .end
+            .saturating_sub(whole.start)
+            .div_ceil(chunk_bytes());
+        let workers = (0..chunks.clamp(1, TOGETHER))
+            .map(|_| boxed(async { copy_chunks().await.inspect_err(|_| has_ended.set(true)) }));
+        let results = join_all(workers).await;
+        *synced = filling.synced.take();
+        synced.unreadable.sort_by_key(|range| range.start);
+        results.into_iter().collect()
     }
 
-    /// Copies a chunk that the caller has to itself.
+    /// Locks a chunk against guests' writes and copies it. Returns false if the region can no longer be filled.
     async fn fill_chunk(
         &self,
-        layout: &Layout<D>,
-        tracker: &RegionTracker<D>,
-        targets: u8,
+        filling: &Filling<'_, D>,
         chunk: &Range<u64>,
         sum: Option<u32>,
-        synced: &mut Synced,
-    ) -> Result<(), SyncError> {
-        let region = tracker.regions_of(chunk).start;
+    ) -> Result<bool, SyncError> {
+        let (tracker, region) = (filling.tracker, filling.region);
+        let tracked = self.tracked()?;
+        let layout = tracked.layout();
+        let _locked = self.table.take(chunk.clone(), Use::Write).await;
+        let mut targets = 0u8;
+        for (index, plex) in layout.plexes.iter().enumerate() {
+            // A write that failed on a target has taken it out of copying.
+            let is_target = |slot: &Arc<Slot>| {
+                filling.targets.iter().any(|it| Arc::ptr_eq(it, slot)) && slot.copying.get(region)
+            };
+            targets |= u8::from(plex.slot.as_ref().is_some_and(is_target)) << index;
+        }
+        let end = tracker.bytes_of(region, layout.map.size_bytes()).end;
+        if targets == 0
+            || chunk.end > end
+            || tracker.is_retired()
+            || !Arc::ptr_eq(tracked.tracker(), tracker)
+        {
+            return Ok(false);
+        }
+        for (index, plex) in layout.plexes.iter().enumerate() {
+            // Checked again under the lock, because a write that was given up may have held the range until now.
+            if targets >> index & 1 == 1 && layout.abandoned(plex.position) > 0 {
+                return Err(SyncError::Abandoned(plex.uuid));
+            }
+        }
         let sources = layout.readable(region) & !targets;
         if sources == 0 {
             return Err(SyncError::NoCopy(region));
         }
-        let mut found = match self.hole(layout, sources, chunk).await {
-            Some(hole) => hole,
-            None => self.read_any(layout, sources, chunk).await,
+        let is_hole = self
+            .is_hole(layout, sources, chunk, end, &filling.data_until)
+            .await;
+        let length_bytes = chunk.end - chunk.start;
+        let changes = if is_hole && sum.is_none_or(|sum| sum == crc_of_zeroes(length_bytes)) {
+            let zeroes = Change::Zeroes {
+                length_bytes,
+                deallocate: true,
+            };
+            vec![(chunk.clone(), zeroes)]
+        } else {
+            let mut found = self.read_any(layout, sources, chunk).await;
+            if let Some(sum) = sum
+                && (!found.unreadable.is_empty() || crc32c::crc32c(&found.data) != sum)
+                && let Some((source, data)) = self.passing_copy(layout, region, chunk, sum).await
+            {
+                (found.source, found.data) = (Some(source), data);
+                found.unreadable.clear();
+            }
+            let unreadable = found.unreadable.iter().cloned();
+            filling.synced.borrow_mut().unreadable.extend(unreadable);
+            found.changes()
         };
-        if let Some(sum) = sum
-            && (!found.unreadable.is_empty() || crc32c::crc32c(&found.data) != sum)
-            && let Some((source, data)) = self.passing_copy(layout, region, chunk, sum).await
-        {
-            (found.source, found.data) = (Some(source), data);
-            found.unreadable.clear();
-        }
-        synced.unreadable.extend(found.unreadable.iter().cloned());
-        let regions = region..region + 1;
-        // A plex that is replaced shares places with the one that is filled: clients write there, whichever was read from.
+        // A plex that is replaced shares places with the one that is filled. Guests write there, whichever plex was read.
         let having = layout.valid(region) & !targets;
-        let mut fan_out = self.fan_out(layout, tracker, OperationKind::Write, regions);
-        for (part, change) in found.changes() {
-            let length_bytes = part.end - part.start;
+        let mut fan_out = self.fan_out(layout, tracker, OperationKind::Write, region..region + 1);
+        for (part, change) in changes {
+            let mut synced = filling.synced.borrow_mut();
             match change {
-                Change::Data(_) => synced.copied_bytes += length_bytes,
-                Change::Zeroes { .. } => synced.zero_bytes += length_bytes,
+                Change::Data(_) => synced.copied_bytes += part.end - part.start,
+                Change::Zeroes { .. } => synced.zero_bytes += part.end - part.start,
             }
             push_copies(&mut fan_out, layout, having, targets, &part, &change)?;
         }
-        fan_out.for_keeper().await.map_err(SyncError::Failed)
+        fan_out.for_keeper().await.map_err(SyncError::Failed)?;
+        Ok(true)
     }
 
-    /// A range that the first source has no storage for: zeroes that need not be read.
-    async fn hole(&self, layout: &Layout<D>, sources: u8, range: &Range<u64>) -> Option<Found> {
-        let index = sources.trailing_zeros() as usize;
-        let plex = layout.plexes.get(index)?.position;
-        let area = Area::Public { plex };
-        let length_bytes = range.end - range.start;
-        let asked = layout.allocation(area, range.start, length_bytes);
-        let answer = self.ask_plex(layout, plex, asked).await?.ok()?;
-        (!answer.allocated && answer.length_bytes >= length_bytes).then(|| Found {
-            range: range.clone(),
-            data: vec![0; length_bytes as usize].into(),
-            source: Some(index),
-            bad: Vec::new(),
-            unreadable: Vec::new(),
-        })
+    /// Whether the first of `sources` has no storage for a locked chunk.
+    ///
+    /// It asks about everything up to `end`, and notes in `data_until` how far the data reaches, so that the next chunks need not
+    /// ask. That is safe without their locks, because a hole that counts as data is only read. A hole is never remembered.
+    async fn is_hole(
+        &self,
+        layout: &Layout<D>,
+        sources: u8,
+        chunk: &Range<u64>,
+        end: u64,
+        data_until: &Cell<u64>,
+    ) -> bool {
+        let Some(source) = layout.plexes.get(sources.trailing_zeros() as usize) else {
+            return false;
+        };
+        let (plex, mut at) = (source.position, chunk.start);
+        if at < data_until.get() {
+            return false;
+        }
+        // An answer covers at most one extent or stripe unit.
+        while at < chunk.end {
+            let asked = layout.allocation(Area::Public { plex }, at, end - at);
+            match self.ask_plex(layout, plex, asked).await {
+                Some(Ok(answer)) if !answer.allocated => at += answer.length_bytes,
+                Some(Ok(answer)) => {
+                    data_until.set(data_until.get().max(at + answer.length_bytes));
+                    return false;
+                }
+                _ => return false,
+            }
+        }
+        true
     }
 
     /// Makes regions that were filled valid: flushes the plexes, clears the bits, durably. Returns those of `regions` that
@@ -487,6 +544,20 @@ impl<D: BlockDevice> Mirror<D> {
 
 /// A tracker, and the plexes that are being filled.
 type Copying<D> = (Arc<RegionTracker<D>>, Vec<Arc<Slot>>);
+
+/// What the chunks of a region share while it is filled.
+struct Filling<'a, D> {
+    tracker: &'a Arc<RegionTracker<D>>,
+    region: u32,
+    targets: &'a [Arc<Slot>],
+    /// The source is known to have data before this offset.
+    data_until: Cell<u64>,
+    synced: RefCell<Synced>,
+}
+
+fn crc_of_zeroes(length_bytes: u64) -> u32 {
+    crc32c::crc32c(&vec![0; length_bytes as usize])
+}
 
 pub(super) enum Read {
     Done(BytesMut),

@@ -223,6 +223,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         prepare(&joining, claim, None).await?;
         let pool = PoolRecord {
+            job_limit: None,
             uuid: fresh_uuid(),
             next_lun: 0,
             handover: false,
@@ -237,6 +238,7 @@ impl<D: BlockDevice> Pool<D> {
         let config = ConfigStore::create(pool, record, replica, repair.document(None)).await?;
         // The label last: with it the pool is there, and whole.
         pool_device::device::write_label(&joining.device, &label).await?;
+        self.engine.set_limit(job_engine::DEFAULT_LIMIT);
         inner.config = Some(config);
         self.resume();
         self.joined(inner, joining)

@@ -9,11 +9,30 @@ use super::kinds::stored_settings;
 use super::{JobControl, JobError, JobInfo, JobName};
 use crate::pool::{Feature, Pool, PoolError};
 use block::BlockDevice;
-use job_engine::{Job, Rules};
-use pool_config::VolumeRecord;
+use job_engine::{DEFAULT_LIMIT, Job, Rules};
+use pool_config::{Change, VolumeRecord};
 use volume::Volume;
 
 impl<D: BlockDevice> Pool<D> {
+    /// How many jobs run at a time.
+    pub fn job_limit(&self) -> usize {
+        self.engine.limit()
+    }
+
+    /// Sets how many jobs run at a time, durably. `None` is the default.
+    ///
+    /// # Errors
+    /// Those of a commit.
+    pub async fn set_job_limit(&self, limit: Option<u16>) -> Result<(), PoolError> {
+        let mut inner = self.settled().await?;
+        let mut pool = inner.config()?.pool.clone();
+        pool.job_limit = limit;
+        inner.commit(vec![Change::Pool(pool)]).await?;
+        self.engine
+            .set_limit(limit.map_or(DEFAULT_LIMIT, usize::from));
+        Ok(())
+    }
+
     /// Controls the first job that is listed for a volume.
     ///
     /// # Errors
@@ -46,7 +65,7 @@ impl<D: BlockDevice> Pool<D> {
         let no_job = || JobError::NoJob {
             volume: volume.into(),
         };
-        let devices = self.snapshot().await.records;
+        let devices = self.inner.published().records.clone();
         let find = |id: Option<Uuid>| {
             let mut jobs = self.current_jobs(&devices, &found).into_iter();
             jobs.find(|job| id.is_none_or(|id| job.id == id))

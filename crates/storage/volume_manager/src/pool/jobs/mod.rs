@@ -34,6 +34,7 @@ mod verify;
 
 pub use super::devices::Loss;
 pub use error::JobError;
+pub use job_engine::DEFAULT_LIMIT as DEFAULT_JOB_LIMIT;
 pub(in crate::pool) use progress::move_stall;
 pub use progress::{ByteRange, JobInfo, JobName, JobState, PlexInfo};
 pub(in crate::pool) use repair::repair_targets;

@@ -152,9 +152,19 @@ impl<D: BlockDevice> Pool<D> {
         self.jobs_of(&self.volumes_and_stores()).await
     }
 
+    /// As [`Pool::jobs`], at a cost that does not depend on the number of idle volumes. A resync that has just begun may be missing.
+    pub async fn known_jobs(&self) -> Vec<JobInfo> {
+        let mut volumes = self.awake_volumes();
+        let jobs = self.engine.jobs();
+        volumes.extend(jobs.iter().filter_map(|job| self.volume_with(job.volume())));
+        volumes.sort_by_key(|volume| volume.key());
+        volumes.dedup_by_key(|volume| volume.key());
+        self.jobs_of(&volumes).await
+    }
+
     /// The jobs that some of `volumes` have. A job is listed until the space that it left is free.
     pub async fn jobs_of(&self, volumes: &[Arc<Volume<D>>]) -> Vec<JobInfo> {
-        let snapshot = self.snapshot().await;
+        let devices = self.inner.published();
         volumes
             .iter()
             .filter(|volume| volume.fault().is_none())
@@ -164,7 +174,7 @@ impl<D: BlockDevice> Pool<D> {
                     volume: record.name.clone(),
                     ..job
                 });
-                let mut jobs = self.current_jobs(&snapshot.records, volume);
+                let mut jobs = self.current_jobs(&devices.records, volume);
                 jobs.retain(|job| ending.as_ref().is_none_or(|ending| ending.id != job.id));
                 ending.into_iter().chain(jobs)
             })

@@ -23,8 +23,11 @@ use volume::Volume;
 use volume::regions::Regions;
 use volume::regions::copy::{SyncError, Synced};
 
-/// How many regions of one volume are copied at the same time.
+/// The most regions of one volume that are copied at the same time.
 const TOGETHER: usize = 8;
+/// Fewer regions are copied together if they are larger than this in all. Each has several chunks in flight, and a hard disk is
+/// faster with few streams.
+const TOGETHER_BYTES: u64 = 16 << 20;
 /// How many copied regions one flush makes valid, and how long they wait for it at most.
 const FINISH_REGIONS: usize = 512;
 const FINISH_AFTER: Duration = Duration::from_secs(1);
@@ -121,7 +124,11 @@ impl<D: BlockDevice> Copier<'_, D> {
         let settling = work.unsettled.iter().filter(is_open).filter(must_settle);
         let stale = if is_resync { &work.resync } else { &work.fresh };
         let copying = stale.iter().filter(is_open).filter(|it| !must_settle(it));
-        let copying = copying.take(if job.settings().paused { 0 } else { count });
+        let together = (TOGETHER_BYTES / self.volume.record().region_bytes).max(2) as usize;
+        let copying = copying.take(match job.settings().paused {
+            true => 0,
+            false => together.saturating_sub(busy.len()),
+        });
         let steps = settling.map(Step::Settle).chain(copying.map(Step::Copy));
         steps.take(count).collect()
     }

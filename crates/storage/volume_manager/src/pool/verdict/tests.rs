@@ -70,6 +70,7 @@ fn config(text: &str) -> Config {
         .collect();
     Config {
         pool: PoolRecord {
+            job_limit: None,
             uuid: Uuid::from_u128(P),
             next_lun: 0,
             handover: false,

@@ -32,6 +32,7 @@ fn config() -> Config {
     };
     Config {
         pool: PoolRecord {
+            job_limit: None,
             uuid: OURS,
             next_lun: 0,
             handover: false,

@@ -1,7 +1,7 @@
 //! How fast copies go, and what they tell of it.
 
 use super::*;
-use crate::pool::jobs::JobControl;
+use crate::pool::jobs::{JobControl, JobName, JobState};
 
 fn is_done(event: &PoolEvent) -> bool {
     matches!(event, PoolEvent::JobDone { .. })
@@ -102,5 +102,70 @@ fn a_copy_of_large_regions_gets_on() {
             assert!((40 * MIB..60 * MIB).contains(&more), "{more}");
             before = done;
         }
+    });
+}
+
+async fn states(pool: &Pool<SimDevice>) -> Vec<(JobName, bool)> {
+    let jobs = pool.jobs().await.into_iter();
+    let is_queued = |state: &JobState| matches!(state, JobState::Queued { .. });
+    jobs.map(|job| (job.kind, is_queued(&job.state))).collect()
+}
+
+#[test]
+fn a_resync_takes_the_place_of_a_new_copy_and_each_job_of_a_volume_is_controlled() {
+    let world = SimWorld::seeded(273);
+    world.run(async {
+        let (pool, events) = pool(&world, &[256; 4]).await;
+        pool.set_job_limit(Some(1)).await.unwrap();
+        let (slow, second) = (Some(2 * MIB), Duration::from_secs(1));
+        pool.volume_create(request("a", 32, 1, &["d0"]))
+            .await
+            .unwrap();
+        let volume = pool
+            .volume_create(request("v", 16, 2, &["d0", "d1"]))
+            .await
+            .unwrap();
+        for name in ["a", "v"] {
+            pool.volume_add_mirror(name, &names(&["d2"]), slow)
+                .await
+                .unwrap();
+        }
+        world.clock().sleep(second).await;
+        let adding = JobName::AddMirror;
+        assert_eq!(states(&pool).await, [(adding, false), (adding, true)]);
+        assert_eq!(pool.jobs().await[1].done_bytes, 0);
+
+        pool.device_fail("d1").await.unwrap();
+        without_holes(&volume).await;
+        pool.keeper.volume(volume.uuid()).resync.rate = slow;
+        pool.device_online("d1", source(&world, 1)).await.unwrap();
+        world.clock().sleep(2 * second).await;
+        let resyncing = [(adding, true), (adding, true), (JobName::Resync, false)];
+        assert_eq!(states(&pool).await, resyncing);
+        let before = pool.jobs().await;
+        world.clock().sleep(second).await;
+        let after = pool.jobs().await;
+        assert_eq!(after[0].done_bytes, before[0].done_bytes);
+        assert!(after[2].done_bytes > before[2].done_bytes);
+
+        let resync = Some(volume.uuid());
+        let paused = pool
+            .job_control_of("v", resync, JobControl::Pause)
+            .await
+            .unwrap();
+        assert_eq!(
+            (paused.kind, paused.state),
+            (JobName::Resync, JobState::Paused)
+        );
+        world.clock().sleep(second).await;
+        assert!(pool.jobs().await[0].done_bytes > before[0].done_bytes);
+        assert!(!volume.record().job.as_ref().unwrap().paused);
+        pool.job_control_of("v", resync, JobControl::Resume)
+            .await
+            .unwrap();
+        world.clock().sleep(60 * second).await;
+        assert_eq!(states(&pool).await, []);
+        assert_eq!(events.all().iter().filter(|it| is_done(it)).count(), 2);
+        assert!(pool.engine.jobs().is_empty());
     });
 }
