@@ -236,7 +236,8 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     async fn is_config_below(&self, percent: usize) -> bool {
-        let inner = self.inner.lock().await;
+        // A tenant's revoke with an idempotency key asks this.
+        let inner = self.inner.lock_first().await;
         !inner
             .config
             .as_ref()

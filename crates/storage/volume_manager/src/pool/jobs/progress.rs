@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::kinds::writes_volume;
 use super::moved::moved_ranges;
-use crate::pool::keeper::{CopyStatus, Snapshot, region_count, stale_in};
+use crate::pool::keeper::{CopyStatus, device_names, region_count, stale_in};
 use crate::pool::{Pool, PoolError};
 use block::BlockDevice;
 use job_engine::{Settings, Stall};
@@ -307,20 +307,23 @@ impl<D: BlockDevice> Pool<D> {
     /// [`PoolError::NoSuchVolume`].
     pub async fn plexes(&self, volume: &str) -> Result<Vec<PlexInfo>, PoolError> {
         let volume = self.volume(volume)?;
-        Ok(plexes(&self.snapshot().await, &volume))
+        Ok(plexes(&self.inner.published().records, &volume))
     }
 
     /// The copies of each of `volumes`.
     pub async fn plexes_of(&self, volumes: &[Arc<Volume<D>>]) -> Vec<Vec<PlexInfo>> {
-        let snapshot = self.snapshot().await;
+        let devices = self.inner.published();
         volumes
             .iter()
-            .map(|volume| plexes(&snapshot, volume))
+            .map(|volume| plexes(&devices.records, volume))
             .collect()
     }
 }
 
-fn plexes<D: BlockDevice>(snapshot: &Snapshot<D>, volume: &Volume<D>) -> Vec<PlexInfo> {
+fn plexes<D: BlockDevice>(
+    devices: &BTreeMap<Uuid, DeviceRecord>,
+    volume: &Volume<D>,
+) -> Vec<PlexInfo> {
     let record = volume.record();
     let listed = |plex: &Plex, list: fn(&Job) -> &[Uuid]| {
         let job = record.job.as_ref();
@@ -337,7 +340,7 @@ fn plexes<D: BlockDevice>(snapshot: &Snapshot<D>, volume: &Volume<D>) -> Vec<Ple
             state: plex.state.clone(),
             fresh: listed(plex, |job| &job.fresh),
             retiring: listed(plex, |job| &job.retire),
-            devices: snapshot.names(plex),
+            devices: device_names(devices, plex),
             stale_bytes: if tracked {
                 volume.missing_bytes(plex.uuid)
             } else {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::{PoolEvent, Snapshot, position, region_count};
+use super::{DeviceView, PoolEvent, position, region_count};
 use crate::pool::Pool;
 use block::BlockDevice;
 use pool_config::{Plex, PlexState, VolumeRecord};
@@ -13,7 +13,7 @@ use volume::regions::Regions;
 
 impl<D: BlockDevice> Pool<D> {
     /// Whether every device of a plex answers, and has nothing in flight that could still land.
-    pub(super) fn is_ready(&self, snapshot: &Snapshot<D>, plex: &Plex) -> bool {
+    pub(super) fn is_ready(&self, snapshot: &DeviceView<D>, plex: &Plex) -> bool {
         plex.extents().all(|extent| {
             snapshot.unusable(extent.device).is_none()
                 && snapshot

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::Snapshot;
+use super::DeviceView;
 use crate::pool::Pool;
 use crate::pool::volumes::LUNS;
 use block::BlockDevice;
@@ -53,7 +53,7 @@ struct OpenedSeen {
 }
 
 impl DevicesSeen {
-    fn of<D: BlockDevice>(snapshot: &Snapshot<D>) -> Self {
+    fn of<D: BlockDevice>(snapshot: &DeviceView<D>) -> Self {
         let opened = snapshot.devices.values().map(|device| OpenedSeen {
             uuid: device.uuid(),
             incarnation: device.incarnation(),
@@ -78,7 +78,7 @@ fn by_the_clock(time: Range<Duration>) -> impl Iterator<Item = u16> {
 
 impl<D: BlockDevice> Pool<D> {
     /// Wakes the volumes that are to be looked at now.
-    pub(super) fn wake_changed(&self, snapshot: &Snapshot<D>, now: Duration) {
+    pub(super) fn wake_changed(&self, snapshot: &DeviceView<D>, now: Duration) {
         let mut marked = self.keeper.reports.change_marks.take();
         let devices = DevicesSeen::of(snapshot);
         let volumes = self.volumes.load();

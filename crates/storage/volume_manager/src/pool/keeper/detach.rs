@@ -15,7 +15,7 @@ use futures_lite::future::or;
 use uuid::Uuid;
 
 use super::state::Trouble;
-use super::{Decision, PoolEvent, Snapshot, View, decide, position, region_count, stale_in};
+use super::{Decision, DeviceView, PoolEvent, View, decide, position, region_count, stale_in};
 use crate::pool::change::PlexesChange;
 use crate::pool::jobs::JobError;
 use crate::pool::lock::PoolGuard;
@@ -114,7 +114,7 @@ impl<D: BlockDevice> Pool<D> {
     /// its end.
     pub(super) fn troubled(
         &self,
-        snapshot: &Snapshot<D>,
+        snapshot: &DeviceView<D>,
         volume: &Volume<D>,
         record: &VolumeRecord,
         now: Duration,
@@ -274,7 +274,7 @@ impl<D: BlockDevice> Pool<D> {
         volume: &PlexesChange<'_, D>,
         going: &[Uuid],
         trouble: &BTreeMap<Uuid, Trouble>,
-        snapshot: &Snapshot<D>,
+        snapshot: &DeviceView<D>,
     ) {
         let reason_of = |plex: &Uuid| {
             trouble

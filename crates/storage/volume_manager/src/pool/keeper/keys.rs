@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_lite::future::or;
 use uuid::Uuid;
 
-use super::{PoolEvent, Snapshot};
+use super::{DeviceView, PoolEvent};
 use crate::pool::change::KeysChange;
 use crate::pool::open::{keys_replicas, map_of};
 use crate::pool::placement::keys_goal;
@@ -36,7 +36,7 @@ fn witness_is_needed(devices: &BTreeMap<Uuid, DeviceRecord>) -> bool {
 
 /// Replicas on a witness that has no use, or is to go, unless an operator wants them there. In a pool of machines: those that
 /// belong elsewhere.
-fn unneeded<D: BlockDevice>(snapshot: &Snapshot<D>, record: &VolumeRecord) -> Vec<Uuid> {
+fn unneeded<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRecord) -> Vec<Uuid> {
     if snapshot.machines.exist() {
         let is_open = |device| {
             snapshot
@@ -75,7 +75,7 @@ fn unneeded<D: BlockDevice>(snapshot: &Snapshot<D>, record: &VolumeRecord) -> Ve
 
 /// Replicas on other devices than an operator named, while a named one is there without any: what took the place of one
 /// that was away.
-fn away_from_home<D: BlockDevice>(snapshot: &Snapshot<D>, record: &VolumeRecord) -> Vec<Uuid> {
+fn away_from_home<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRecord) -> Vec<Uuid> {
     let has = |device: &Uuid| record.keys.iter().any(|keys| keys.extent.device == *device);
     let is_free = |device: &Uuid| {
         let known = snapshot.records.get(device);

@@ -139,8 +139,8 @@ impl Drop for Running<'_> {
     }
 }
 
-/// The devices as they are now.
-pub(super) struct Snapshot<D> {
+/// The devices of the pool at one moment, for one decision of the keeper.
+pub(super) struct DeviceView<D> {
     pub(super) devices: BTreeMap<Uuid, Arc<Device<D>>>,
     pub(super) records: BTreeMap<Uuid, DeviceRecord>,
     /// The witness that stays, if it works.
@@ -150,27 +150,19 @@ pub(super) struct Snapshot<D> {
     pub(super) machines: Machines,
 }
 
-impl<D: BlockDevice> Snapshot<D> {
+impl<D: BlockDevice> DeviceView<D> {
     /// Not before the first device is added, nor after an export.
     fn has_pool(&self) -> bool {
         !self.devices.is_empty()
     }
 
     pub(super) fn name(&self, device: Uuid) -> String {
-        self.records
-            .get(&device)
-            .map_or_else(|| device.to_string(), |record| record.name.clone())
+        device_name(&self.records, device)
     }
 
     /// Names of the devices of a plex, each once, in order of their appearance.
     pub(super) fn names(&self, plex: &Plex) -> Vec<String> {
-        let mut uuids: Vec<Uuid> = Vec::new();
-        for extent in plex.extents() {
-            if !uuids.contains(&extent.device) {
-                uuids.push(extent.device);
-            }
-        }
-        uuids.into_iter().map(|uuid| self.name(uuid)).collect()
+        device_names(&self.records, plex)
     }
 
     /// Why operations of a device cannot succeed, when that is so.
@@ -240,9 +232,9 @@ impl<D: BlockDevice> Pool<D> {
         self.keeper.handles.load().get(&device).cloned()
     }
 
-    pub(super) async fn snapshot(&self) -> Snapshot<D> {
+    pub(super) async fn snapshot(&self) -> DeviceView<D> {
         let inner = self.inner.lock().await;
-        Snapshot {
+        DeviceView {
             devices: inner.devices.clone(),
             records: inner
                 .config
@@ -256,6 +248,25 @@ impl<D: BlockDevice> Pool<D> {
             machines: inner.machines(),
         }
     }
+}
+
+fn device_name(records: &BTreeMap<Uuid, DeviceRecord>, device: Uuid) -> String {
+    let record = records.get(&device);
+    record.map_or_else(|| device.to_string(), |record| record.name.clone())
+}
+
+/// The names of the devices of a plex, each once, in the order of its extents.
+pub(super) fn device_names(records: &BTreeMap<Uuid, DeviceRecord>, plex: &Plex) -> Vec<String> {
+    let mut uuids: Vec<Uuid> = Vec::new();
+    for extent in plex.extents() {
+        if !uuids.contains(&extent.device) {
+            uuids.push(extent.device);
+        }
+    }
+    uuids
+        .into_iter()
+        .map(|uuid| device_name(records, uuid))
+        .collect()
 }
 
 /// Number of regions of a volume.

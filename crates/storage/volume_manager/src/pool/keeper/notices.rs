@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::Snapshot;
+use super::DeviceView;
 use crate::allocator::{DATA_UNIT_BYTES, PRIVATE_UNIT_BYTES};
 use crate::pool::machines::Machines;
 use crate::pool::placement::keys_goal;
@@ -92,7 +92,7 @@ fn mark(list: &mut BTreeSet<VolumeKey>, key: VolumeKey, is: bool) {
 
 impl<D: BlockDevice> Pool<D> {
     /// Brings the lists up to date for volumes that may have changed.
-    pub(super) fn scan_notices(&self, snapshot: &Snapshot<D>, volumes: &[Arc<Volume<D>>]) {
+    pub(super) fn scan_notices(&self, snapshot: &DeviceView<D>, volumes: &[Arc<Volume<D>>]) {
         if volumes.is_empty() {
             return;
         }

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::scan::Key;
 use super::state::Backoff;
-use super::{Keeper, PoolEvent, Snapshot};
+use super::{DeviceView, Keeper, PoolEvent};
 use crate::pool::jobs::JobError;
 use crate::pool::repair::{RepairState, RepairStatus};
 use crate::pool::{Pool, PoolError};
@@ -124,7 +124,7 @@ impl<D: BlockDevice> Pool<D> {
 
     pub(super) fn scan_repairs<'a>(
         &'a self,
-        snapshot: &Snapshot<D>,
+        snapshot: &DeviceView<D>,
         tasks: &mut Tasks<'a, Key>,
         awake: &[Arc<Volume<D>>],
         now: Duration,

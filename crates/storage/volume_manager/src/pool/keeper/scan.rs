@@ -6,7 +6,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::copy::Work;
-use super::{PendingFree, Snapshot};
+use super::{DeviceView, PendingFree};
 use crate::pool::Pool;
 use block::BlockDevice;
 use job_engine::Tasks;
@@ -64,7 +64,7 @@ pub(super) enum Key {
 }
 
 impl<D: BlockDevice> Pool<D> {
-    pub(super) fn scan<'a>(&'a self, snapshot: &Snapshot<D>, tasks: &mut Tasks<'a, Key>) {
+    pub(super) fn scan<'a>(&'a self, snapshot: &DeviceView<D>, tasks: &mut Tasks<'a, Key>) {
         if !snapshot.has_pool() {
             return;
         }
@@ -115,7 +115,7 @@ impl<D: BlockDevice> Pool<D> {
 
     fn scan_devices<'a>(
         &'a self,
-        snapshot: &Snapshot<D>,
+        snapshot: &DeviceView<D>,
         tasks: &mut Tasks<'a, Key>,
         now: Duration,
     ) {
@@ -150,7 +150,7 @@ impl<D: BlockDevice> Pool<D> {
     /// True when nothing is to be done in it, neither now nor after some time.
     fn scan_volume<'a>(
         &'a self,
-        snapshot: &Snapshot<D>,
+        snapshot: &DeviceView<D>,
         tasks: &mut Tasks<'a, Key>,
         volume: &Arc<Volume<D>>,
         now: Duration,
@@ -247,7 +247,7 @@ impl<D: BlockDevice> Pool<D> {
     /// True when its plexes are the same, and its log says so.
     fn scan_mirror<'a>(
         &'a self,
-        snapshot: &Snapshot<D>,
+        snapshot: &DeviceView<D>,
         tasks: &mut Tasks<'a, Key>,
         volume: Arc<Volume<D>>,
         record: &VolumeRecord,

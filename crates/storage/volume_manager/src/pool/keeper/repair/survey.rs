@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::decide::{Case, Down, Fit, Lost, Policy, Repairing, Verdict, decide};
 use crate::pool::jobs::{JobState, repair_targets};
-use crate::pool::keeper::Snapshot;
+use crate::pool::keeper::DeviceView;
 use crate::pool::repair::{RepairState, VolumeRepair};
 use crate::pool::{Feature, Pool};
 use block::BlockDevice;
@@ -25,7 +25,7 @@ pub(super) struct Survey<D> {
     pub(super) down: BTreeMap<Uuid, Down>,
     /// Bytes that are free for data on devices that can be used.
     pub(super) free_bytes: u64,
-    snapshot: Snapshot<D>,
+    snapshot: DeviceView<D>,
     /// The devices that new data can go to, and their free bytes.
     usable: Vec<Uuid>,
     room: BTreeMap<Uuid, u64>,
