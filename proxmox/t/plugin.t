@@ -240,14 +240,11 @@ subtest 'a clone that is still filling becomes a template' => sub {
         last if error_of( sub { $rig->cli( qw(job pause), $clone ) } ) eq 'no error';
         $rig->cli( qw(volume delete), $clone );
     }
-    my $seconds = 0;
-    local *Ringfence::Storage::now = sub () { $seconds++ };
     is $plugin->create_base( 'san', $san, 'vm-109-disk-0' ), 'base-109-disk-0';
-    like error_of( sub { $plugin->clone_image( $san, 'san', 'base-109-disk-0', 110 ) } ), qr/\d+%[ ]done.*try[ ]again/x;
+    activate( $plugin->clone_image( $san, 'san', 'base-109-disk-0', 110 ) );
+    ok io( 'vm-110-disk-0', 'read -P 8 0 48M' ), 'it can be cloned before it is filled';
     $rig->cli( qw(job resume), $clone =~ s/[.]vm-/.base-/xr );
     filled('base-109-disk-0');
-    activate( $plugin->clone_image( $san, 'san', 'base-109-disk-0', 110 ) );
-    ok io( 'vm-110-disk-0', 'read -P 8 0 48M' );
     filled('vm-110-disk-0');
 };
 

@@ -210,15 +210,15 @@ sub snapshot ( $self, $name, $snapshot, %options ) {
     return $self->_call( GET => $name, '/snapshots/' . escape($snapshot), %options );
 }
 
+# While a server of the pool runs an older version, a linked clone can have no snapshot until it is filled.
 sub take_snapshot ( $self, $name, $snapshot, $reserve ) {
+    my $body     = { name => $snapshot, volumes => [ $self->full_name($name) ], reserve => $reserve ? JSON::true : JSON::false };
     my $deadline = now() + $FILLING_S;
-    while ( ( my $volume = $self->volume($name) )->{origin} ) {
-        my $progress = $volume->{job} ? " ($volume->{job}{percent}% done)" : q{};
-        die "$name is a linked clone that is still being filled in the background$progress; try again when that has finished\n"
-          if now() > $deadline;
+    while ( $self->volume($name)->{origin} && now() < $deadline ) {
+        my $taken = $self->request( POST => '/snapshots', body => $body, accept => ['head-too-old'] );
+        return $taken if $taken;
         sleep $POLL_S;
     }
-    my $body = { name => $snapshot, volumes => [ $self->full_name($name) ], reserve => $reserve ? JSON::true : JSON::false };
     return $self->request( POST => '/snapshots', body => $body );
 }
 

@@ -24,7 +24,8 @@ impl<D: BlockDevice> Volume<D> {
         self.stack.read_now(offset_bytes, buf)
     }
 
-    /// [`Volume::read`] after [`Volume::read_now`] has failed. The `reader` may withdraw while it waits for the source of a clone.
+    /// [`Volume::read`] after [`Volume::read_now`] has failed. The `reader` may withdraw while it waits for the source of a
+    /// clone.
     pub fn read_waiting(
         &self,
         offset_bytes: u64,
@@ -51,7 +52,8 @@ impl<D: BlockDevice> Volume<D> {
         self.flush_if_durable().await
     }
 
-    /// Writes a part of a larger request. After the last part, the caller checks whether the volume is durable, and flushes if so.
+    /// Writes a part of a larger request. After the last part, the caller checks whether the volume is durable, and flushes if
+    /// so.
     ///
     /// # Errors
     /// Those of [`Volume::write`].
@@ -86,8 +88,8 @@ impl<D: BlockDevice> Volume<D> {
         self.stack.write(offset_bytes, data, writer)
     }
 
-    /// Writes at most [`MAX_ATOMIC_BYTES`](crate::MAX_ATOMIC_BYTES), durably. After a power cut the range has all of `data` or none
-    /// of it (WRITE ATOMIC (16), SBC-4 5.48). The caller has to exclude concurrent reads and writes of the range.
+    /// Writes at most [`MAX_ATOMIC_BYTES`](crate::MAX_ATOMIC_BYTES), durably. After a power cut the range has all of `data` or
+    /// none of it (WRITE ATOMIC (16), SBC-4 5.48). The caller has to exclude concurrent reads and writes of the range.
     ///
     /// # Errors
     /// [`VolumeError`]. If the intent cannot be removed, its replay would undo later writes. So they are refused until the keeper

@@ -7,7 +7,8 @@
 //! passes the write down. The bottom layer registers the write as in flight, and only then tests all conditions. If one is not
 //! met, it takes the registration back and waits. This gives two guarantees:
 //!
-//! - After a condition was changed, every write either sees the change or is found by [`Mirror::drained`](crate::Mirror::drained).
+//! - After a condition was changed, every write either sees the change or is found by
+//!   [`Mirror::drained`](crate::Mirror::drained).
 //! - A waiting write has no I/O in flight and holds no lock, so a fence can withdraw it.
 
 use std::ops::Range;

@@ -11,11 +11,14 @@ use pool_config::Plex;
 
 mod batches;
 mod chaos;
+mod conformance;
 mod crashes;
 mod lab;
+mod layers;
 mod mirror;
 mod model;
 mod races;
+mod table;
 
 const MIB: u64 = 1 << 20;
 const SECTOR: usize = 512;

@@ -1,6 +1,6 @@
 //! Snapshots.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api::events::{Event, Operator};
@@ -39,8 +39,8 @@ api::handles! { Operations (self, operator, sink):
             Some(volume) => vec![self.volume(&volume)?],
             None => self.volumes_listed(tenant.as_deref()),
         };
-        let all = self.snapshots_of(volumes, None)?;
-        api::page::page(all, |snapshot| format!("{}@{}", snapshot.volume, snapshot.name), after.as_deref(), limit)
+        let name = |it: &Listed| format!("{}@{}", it.volume_name, it.snapshot.name);
+        self.describe_listed(api::page::page(listed(volumes).collect(), name, after.as_deref(), limit)?)
     },
     SnapshotShow { volume, name } => self.snapshot_show(&volume, &name),
     SnapshotDelete { name, volumes, domain, force } => {
@@ -107,7 +107,7 @@ impl Operations {
 
     fn named_snapshots(&self, volumes: &[String], name: &str) -> Result<Vec<Snapshot>, Failure> {
         let volumes = volumes.iter().map(|volume| self.volume(volume));
-        self.snapshots_of(volumes.collect::<Result<_, _>>()?, Some(name))
+        self.snapshots_of(volumes.collect::<Result<_, _>>()?, name)
     }
 
     pub(super) fn snapshot_create(
@@ -139,9 +139,7 @@ impl Operations {
     }
 
     pub(super) fn snapshot_show(&self, volume: &str, name: &str) -> Result<Snapshot, Failure> {
-        let found = self
-            .snapshots_of(vec![self.volume(volume)?], Some(name))?
-            .pop();
+        let found = self.snapshots_of(vec![self.volume(volume)?], name)?.pop();
         found.ok_or_else(|| {
             explain(
                 &SnapshotError::NoSuchSnapshot {
@@ -363,37 +361,52 @@ impl Operations {
             .map_err(|error| explain(&error))
     }
 
-    /// The snapshots of some volumes, or only those with a name.
+    /// The snapshots with a name that some volumes have.
     fn snapshots_of(
         &self,
-        mut volumes: Vec<Arc<Volume<Disk>>>,
-        name: Option<&str>,
+        volumes: Vec<Arc<Volume<Disk>>>,
+        name: &str,
     ) -> Result<Vec<Snapshot>, Failure> {
-        volumes.retain(|volume| !volume.record().snapshots.is_empty());
-        let found = self.run(move || async move {
-            let mut found = Vec::new();
-            for volume in volumes {
-                let usage = volume
-                    .snapshot_usage()
-                    .await
-                    .map_err(|error| error.to_string());
-                found.push((volume.record(), usage));
+        self.describe_listed(
+            listed(volumes)
+                .filter(|it| it.snapshot.name == name)
+                .collect(),
+        )
+    }
+
+    /// Counting the space of a snapshot walks the whole table of its volume. So a list is cut to its page before this is called.
+    fn describe_listed(&self, listed: Vec<Listed>) -> Result<Vec<Snapshot>, Failure> {
+        let volumes: BTreeMap<_, _> = listed
+            .iter()
+            .map(|it| (it.volume.uuid(), it.volume.clone()))
+            .collect();
+        let pool = Arc::clone(&self.pool);
+        let usages = self.run(move || async move {
+            let mut usages = BTreeMap::new();
+            for (uuid, volume) in volumes {
+                // The snapshots of an unfilled clone cannot be read while its source cannot.
+                let origin = pool.origin_status(&volume).filter(|it| it.source.is_some());
+                let usage = match origin.and_then(|it| it.trouble) {
+                    Some(trouble) => Err(format!(
+                        "its volume is a clone whose unfilled part cannot be read: {trouble}"
+                    )),
+                    None => volume
+                        .snapshot_usage()
+                        .await
+                        .map_err(|error| error.to_string()),
+                };
+                usages.insert(uuid, usage);
             }
-            found
+            usages
         })?;
-        let all = found.iter().flat_map(|(record, usage)| {
-            let wanted = record
-                .snapshots
-                .iter()
-                .filter(|it| name.is_none_or(|name| it.name == name));
-            wanted.map(|snapshot| Snapshot {
-                used_by: snapshot
-                    .readers
-                    .keys()
-                    .map(|uuid| self.volume_name(*uuid))
-                    .collect(),
-                ..describe(&record.name, snapshot, usage)
-            })
+        let all = listed.iter().map(|it| Snapshot {
+            used_by: it
+                .snapshot
+                .readers
+                .keys()
+                .map(|uuid| self.volume_name(*uuid))
+                .collect(),
+            ..describe(&it.volume_name, &it.snapshot, &usages[&it.volume.uuid()])
         });
         Ok(all.collect())
     }
@@ -455,6 +468,25 @@ fn unreadable(volume: &str, source: SnapshotReadError) -> Failure {
         }
         .into(),
     )
+}
+
+/// A snapshot as its volume's record has it.
+struct Listed {
+    volume: Arc<Volume<Disk>>,
+    volume_name: String,
+    snapshot: SnapshotRecord,
+}
+
+fn listed(volumes: Vec<Arc<Volume<Disk>>>) -> impl Iterator<Item = Listed> {
+    volumes.into_iter().flat_map(|volume| {
+        let record = volume.record();
+        let each = record.snapshots.iter().map(|snapshot| Listed {
+            volume: volume.clone(),
+            volume_name: record.name.clone(),
+            snapshot: snapshot.clone(),
+        });
+        each.collect::<Vec<_>>()
+    })
 }
 
 fn describe(

@@ -373,7 +373,8 @@ impl<D: BlockDevice> Mirror<D> {
     /// Before the commit of a record with attached plexes that do not take part yet (new ones, or ones that come back):
     /// their logs are formatted, and written from now on with all others. `stale` says where they have no valid data;
     /// for one that comes back that is added to what is known and to what its own log has. Next come
-    /// [`Mirror::prepare_layout`], the commit, [`Volume::publish`](crate::Volume::publish) and [`Mirror::drained`]; or [`Mirror::abort_attach`].
+    /// [`Mirror::prepare_layout`], the commit, [`Volume::publish`](crate::Volume::publish) and [`Mirror::drained`]; or
+    /// [`Mirror::abort_attach`].
     ///
     /// Nothing that was given up may be in flight on their devices. It ends within a few times [`HANG_LIMIT`]: who calls it keeps
     /// plexes that fail meanwhile from being taken out.
@@ -474,9 +475,10 @@ impl<D: BlockDevice> Mirror<D> {
     // ---- growing
 
     /// Before the commit of a larger record: with a region log, stops reads and writes for a moment and writes the logs for
-    /// the new size. Next come [`Mirror::prepare_layout`], the commit and [`Volume::publish`](crate::Volume::publish), then the result is dropped;
-    /// or [`Mirror::cancel_grow`]. Whoever calls it has the lock under which the configuration is committed, and keeps it
-    /// until the end: a detach in between would wait for it for ever. The new bytes read as zeroes on every attached plex.
+    /// the new size. Next come [`Mirror::prepare_layout`], the commit and [`Volume::publish`](crate::Volume::publish), then the
+    /// result is dropped; or [`Mirror::cancel_grow`]. Whoever calls it has the lock under which the configuration is committed,
+    /// and keeps it until the end: a detach in between would wait for it for ever. The new bytes read as zeroes on every attached
+    /// plex.
     ///
     /// # Errors
     /// [`SyncError`]; also when operations in flight do not end in time. The volume is as before.

@@ -209,16 +209,16 @@ mod tests {
             }
             let point = |&generation| Point { generation, size_bytes: 0, worth: Worth::Ordinary };
             let points: Vec<Point> = generations.iter().map(point).collect();
-            let (mut first, mut told) = (0, BTreeSet::new());
+            let (mut first, mut listed) = (0, BTreeSet::new());
             while let chunks @ [.., (last, _)] = &index.chunks_from(first, step)[..] {
                 for (_, place, readers) in chunks.iter().flat_map(|(_, versions)| readers(versions, &points)) {
-                    told.extend(readers.iter().map(|reader| (reader.generation, place.slot)));
+                    listed.extend(readers.iter().map(|reader| (reader.generation, place.slot)));
                 }
                 first = last + 1;
             }
             let reads = generations.iter().flat_map(|generation| (0..6).map(move |chunk| (chunk, *generation)));
             let found = reads.filter_map(|(chunk, generation)| Some((generation, index.find(chunk, generation)?.slot)));
-            prop_assert_eq!(told, found.collect());
+            prop_assert_eq!(listed, found.collect());
         }
     }
 

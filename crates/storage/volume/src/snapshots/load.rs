@@ -1,16 +1,24 @@
 //! Reading a store's table, and repairing what a crash has left of its last batch.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
-use block::BlockDevice;
+use block::join::{boxed, join_all};
+use block::{BlockDevice, aligned_buffer};
+use bytes::BytesMut;
+use futures_lite::future::yield_now;
 use parking_lot::Mutex;
+use pool_device::error::VolumeError;
 
 use super::Snapshots;
 use super::index::{Point, readers};
-use super::sector::{Entry, NO_SLOT};
+use super::sector::{Address, Entry, NO_SLOT, Sector};
+use super::slots::Slots;
+use super::store::placement::run_length;
 use super::store::{Piece, Store, StoreError, Table};
 use crate::Volume;
+use crate::chunks::ChunkSet;
 use crate::layer::Layer;
 
 /// The sizes that a chunk can have. A piece of the table is one chunk.
@@ -49,8 +57,8 @@ impl<D: BlockDevice> Store<D> {
         let last_batch = store.read_table().await?;
         store.take_used_slots(points).await?;
         let mut lost = BTreeSet::new();
-        for (piece, entry) in last_batch {
-            if !store.check_entry(owner, piece, entry).await? {
+        for (piece, entry) in store.without_content(last_batch).await? {
+            if !store.erase_entry(owner, piece, entry).await? {
                 let table = store.table.lock();
                 let reads_it = |generation: &u32| {
                     table
@@ -68,11 +76,18 @@ impl<D: BlockDevice> Store<D> {
     async fn read_table(&self) -> Result<Vec<(u32, Entry)>, StoreError> {
         self.take_in_growth(&mut self.table.lock());
         let (mut slot, mut last_batch) = (0, Vec::new());
+        // What was read beyond the last piece, and the slot at which that begins.
+        let (mut ahead, mut expected) = (BytesMut::new(), None);
         loop {
+            yield_now().await;
             if !self.table.lock().free.remove(slot) {
                 return Err(damaged(format!("slot {slot} cannot be its next piece")));
             }
-            let sectors = self.read_piece(slot).await?;
+            let is_consecutive = expected.replace(slot + 1) == Some(slot);
+            if !is_consecutive || ahead.is_empty() {
+                ahead = self.read_ahead(slot, is_consecutive).await?;
+            }
+            let sectors = self.decode_piece(slot, &ahead.split_to(self.chunk_bytes as usize))?;
             let mut table = self.table.lock();
             let piece = table.pieces.len() as u32;
             table.pieces.push(Piece { slot, used: 0 });
@@ -96,9 +111,25 @@ impl<D: BlockDevice> Store<D> {
         }
     }
 
+    /// Reads the slot of a piece. If that follows the piece before it, the slots that may have the next ones are read too.
+    async fn read_ahead(&self, slot: u32, is_consecutive: bool) -> Result<BytesMut, VolumeError> {
+        let end = {
+            let table = self.table.lock();
+            slot.saturating_add(run_length(table.pieces.len()))
+                .min(table.slots)
+        };
+        // The other slots may be free, and an unreadable one among them must do no harm.
+        if is_consecutive && let Ok(run) = self.read_slots(slot..end).await {
+            return Ok(run);
+        }
+        self.read_slot(slot).await
+    }
+
     /// Keeps the entries that a snapshot reads. The slots of the others may have been used again.
     async fn take_used_slots(&self, points: &[Point]) -> Result<(), StoreError> {
         let mut impossible = BTreeSet::new();
+        // Taking each slot out of the free runs would split them again and again.
+        let used = ChunkSet::new(1, self.table.lock().slots);
         self.walk(0, |table, chunk, versions| {
             for (generation, place, readers) in readers(versions, points) {
                 if readers.is_empty() {
@@ -106,13 +137,24 @@ impl<D: BlockDevice> Store<D> {
                     continue;
                 }
                 table.pieces[place.piece as usize].used += 1;
-                if place.slot != NO_SLOT && !table.free.remove(place.slot) {
+                if place.slot == NO_SLOT {
+                    continue;
+                }
+                if used.has(place.slot) || !table.free.contains(place.slot) {
                     impossible.insert(place.slot);
                 }
+                used.insert(place.slot);
             }
             impossible.is_empty()
         })
         .await;
+        let (mut table, mut free) = (self.table.lock(), Slots::default());
+        for run in table.free.runs() {
+            for part in used.missing_ranges(run.start.into()..run.end.into()) {
+                free.add(part.start as u32..part.end as u32);
+            }
+        }
+        table.free = free;
         impossible.first().map_or(Ok(()), |slot| {
             Err(damaged(format!(
                 "slot {slot} is used twice, or does not exist"
@@ -120,21 +162,37 @@ impl<D: BlockDevice> Store<D> {
         })
     }
 
-    /// An entry of the last batch may be on the devices without its content. No write has changed its chunk then, and the entry
-    /// is erased, durably: after the next batch it would not be checked again. Returns false if the content is nowhere.
-    async fn check_entry(
+    /// The entries of the last batch that are in use, and whose slots fail their checksums.
+    async fn without_content(
+        &self,
+        mut batch: Vec<(u32, Entry)>,
+    ) -> Result<Vec<(u32, Entry)>, VolumeError> {
+        batch.retain(|(_, entry)| entry.slot != NO_SLOT && self.table.lock().index.contains(entry));
+        batch.sort_by_key(|(_, entry)| entry.slot);
+        let runs = || batch.chunk_by(|(_, one), (_, next)| one.slot + 1 == next.slot);
+        let reads = runs()
+            .map(|run| boxed(self.read_slots(run[0].1.slot..run[0].1.slot + run.len() as u32)));
+        let mut failing = Vec::new();
+        for (run, data) in runs().zip(join_all(reads).await) {
+            let data = data?;
+            let found = run.iter().zip(data.chunks(self.chunk_bytes as usize));
+            failing.extend(
+                found
+                    .filter(|((_, entry), content)| crc32c::crc32c(content) != entry.crc)
+                    .map(|(it, _)| *it),
+            );
+        }
+        Ok(failing)
+    }
+
+    /// A crash may leave an entry of the last batch without its content. No write has changed its chunk then. The entry is
+    /// erased, durably, because it would not be checked again after the next batch. Returns false if the content is nowhere.
+    async fn erase_entry(
         &self,
         owner: &Snapshots<impl Layer, D>,
         piece: u32,
         entry: Entry,
     ) -> Result<bool, StoreError> {
-        let is_used = self.table.lock().index.contains(&entry);
-        if !is_used
-            || entry.slot == NO_SLOT
-            || crc32c::crc32c(&self.read_slot(entry.slot).await?) == entry.crc
-        {
-            return Ok(true);
-        }
         let is_in_volume = self.newest_entry(entry.chunk) == entry.generation
             && crc32c::crc32c(&self.old_content(owner, entry.chunk).await?) == entry.crc;
         if !is_in_volume {
@@ -153,5 +211,37 @@ impl<D: BlockDevice> Store<D> {
         table.pieces[piece as usize].used -= 1;
         table.free.add(entry.slot..entry.slot + 1);
         Ok(true)
+    }
+
+    async fn read_slots(&self, slots: Range<u32>) -> Result<BytesMut, VolumeError> {
+        let buf = aligned_buffer(slots.len() * self.chunk_bytes as usize);
+        let (read, data) = self.volume.read(self.offset_of(slots.start), buf).await;
+        read.map(|()| data)
+    }
+
+    pub(super) async fn read_slot(&self, slot: u32) -> Result<BytesMut, VolumeError> {
+        self.read_slots(slot..slot + 1).await
+    }
+
+    pub(super) async fn read_piece(&self, slot: u32) -> Result<Vec<Sector>, StoreError> {
+        self.decode_piece(slot, &self.read_slot(slot).await?)
+    }
+
+    fn decode_piece(&self, slot: u32, data: &[u8]) -> Result<Vec<Sector>, StoreError> {
+        let store = self.volume.uuid();
+        let decode = |(number, bytes)| {
+            let sector = Sector::decode(
+                Address {
+                    store,
+                    slot,
+                    number,
+                },
+                bytes,
+            );
+            sector.ok_or_else(|| {
+                damaged(format!("sector {number} of slot {slot} fails its checksum"))
+            })
+        };
+        (0..).zip(data.as_chunks().0).map(decode).collect()
     }
 }

@@ -76,6 +76,19 @@ impl Slots {
         None
     }
 
+    /// The runs, lowest first.
+    pub(super) fn runs(&self) -> impl Iterator<Item = Range<u32>> {
+        self.runs.iter().map(|(start, end)| *start..*end)
+    }
+
+    /// The lowest slot that is not below `slot`.
+    pub(super) fn first_from(&self, slot: u32) -> Option<u32> {
+        match self.contains(slot) {
+            true => Some(slot),
+            false => self.runs.range(slot..).next().map(|(start, _)| *start),
+        }
+    }
+
     /// The highest run.
     pub(super) fn last(&self) -> Option<Range<u32>> {
         self.runs.last_key_value().map(|(start, end)| *start..*end)
@@ -123,6 +136,7 @@ mod tests {
                 prop_assert_eq!(slots.count(), oracle.len() as u64);
                 prop_assert_eq!(slots.contains(number), oracle.contains(&number));
                 prop_assert_eq!(slots.last().map(|run| run.end), oracle.last().map(|slot| slot + 1));
+                prop_assert_eq!(slots.first_from(number), oracle.range(number..).next().copied());
                 let nth = oracle.iter().nth(number as usize % 5);
                 prop_assert_eq!(slots.end_of_lowest(u64::from(number % 5) + 1), nth.map(|slot| slot + 1));
             }

@@ -4,6 +4,7 @@
 //! devices is not known. The store is then dropped, and its table is read again.
 
 mod compact;
+pub(super) mod placement;
 mod space;
 
 use std::ops::Range;
@@ -11,7 +12,7 @@ use std::sync::Arc;
 
 use block::join::{boxed, join_all};
 use block::{BlockDevice, IO_ALIGNMENT_BYTES, SECTOR_BYTES, aligned_buffer};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_lite::future::yield_now;
 use parking_lot::Mutex;
 use thiserror::Error;
@@ -81,6 +82,8 @@ pub(super) struct Table {
     pub(super) index: Index,
     pub(super) pieces: Vec<Piece>,
     pub(super) free: Slots,
+    /// Free slots that chunks get last, so that the next pieces are consecutive.
+    kept_for_pieces: Range<u32>,
     /// Free slots that may still take space on their devices.
     to_erase: Slots,
     /// Slots that the saver has taken in its present step, and may not have written yet.
@@ -416,7 +419,7 @@ impl<D: BlockDevice> Store<D> {
                 return None;
             }
             let slot = match crc {
-                Some(_) => table.take_slot()?,
+                Some(_) => table.take_chunk_slot(u32::MAX)?,
                 None => NO_SLOT,
             };
             if let Some(reserve) = table.reserve.as_mut().filter(|_| is_owed) {
@@ -493,12 +496,12 @@ impl<D: BlockDevice> Store<D> {
             let is_owed = chunks.iter().any(|chunk| Self::is_owed(&table, *chunk));
             // Opening a piece costs a read, which a few entries are not worth.
             let wants_new = has_spare && used > capacity / 8 * 7 || is_owed && used == capacity;
-            match wants_new.then(|| table.take_slot()).flatten() {
-                Some(new) => (
-                    table.pieces.len() as u32,
-                    table.pieces.last().map_or(0, |last| last.slot),
-                    Some(new),
-                ),
+            let last = table.pieces.last().map_or(0, |last| last.slot);
+            match wants_new
+                .then(|| table.take_piece_slot(last, u32::MAX))
+                .flatten()
+            {
+                Some(new) => (table.pieces.len() as u32, last, Some(new)),
                 None if used == capacity => return Ok(None),
                 None => (number, slot, None),
             }
@@ -557,34 +560,5 @@ impl<D: BlockDevice> Store<D> {
             self.offset_of(slot) + (numbers.start * SECTOR_BYTES) as u64,
             data.freeze(),
         )
-    }
-
-    pub(super) async fn read_slot(&self, slot: u32) -> Result<BytesMut, VolumeError> {
-        let (read, data) = self
-            .volume
-            .read(
-                self.offset_of(slot),
-                aligned_buffer(self.chunk_bytes as usize),
-            )
-            .await;
-        read.map(|()| data)
-    }
-
-    pub(super) async fn read_piece(&self, slot: u32) -> Result<Vec<Sector>, StoreError> {
-        let data = self.read_slot(slot).await?;
-        let decode = |(number, bytes)| {
-            let sector = Sector::decode(
-                Address {
-                    store: self.volume.uuid(),
-                    slot,
-                    number,
-                },
-                bytes,
-            );
-            sector.ok_or_else(|| {
-                StoreError::Damaged(format!("sector {number} of slot {slot} fails its checksum"))
-            })
-        };
-        (0..).zip(data.as_chunks().0).map(decode).collect()
     }
 }

@@ -177,8 +177,8 @@ impl Lab {
             .collect()
     }
 
-    /// A volume as it was opened, with what has to be detached still in it.
-    pub(super) async fn opened(&self, create: bool) -> (Devices, Arc<Volume<SimDevice>>) {
+    /// The devices, the record, and the layout with its region log.
+    pub(super) async fn layout(&self, create: bool) -> (Devices, VolumeRecord, Layout<SimDevice>) {
         let devices = self.devices();
         for device in devices.values() {
             device.flush().await.unwrap();
@@ -191,6 +191,12 @@ impl Lab {
             RegionTracker::open_if_needed(&record, &map, &devices).await
         };
         let layout = Layout::new(&record, map, &devices, tracker.unwrap()).unwrap();
+        (devices, record, layout)
+    }
+
+    /// A volume as it was opened, with what has to be detached still in it.
+    pub(super) async fn opened(&self, create: bool) -> (Devices, Arc<Volume<SimDevice>>) {
+        let (devices, record, layout) = self.layout(create).await;
         let region = PrivateRegion::create(
             record.uuid,
             vec![page_store::Replica {

@@ -147,8 +147,8 @@ impl<D: BlockDevice> Mirror<D> {
         passing
     }
 
-    /// [`Mirror::read_range`] from a copy that passes its checksum, where there is a checksum. Also returns the parts that no copy
-    /// passes.
+    /// [`Mirror::read_range`] from a copy that passes its checksum, where there is a checksum. Also returns the parts that no
+    /// copy passes.
     pub(in crate::mirror) async fn read_against_checksums(
         &self,
         offset_bytes: u64,

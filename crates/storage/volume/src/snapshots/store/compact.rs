@@ -7,21 +7,13 @@ use block::BlockDevice;
 use block::join::{boxed, join_all};
 use bytes::Bytes;
 
-use super::{Store, StoreError, Table};
+use super::{Store, StoreError};
 use crate::snapshots::index::Place;
 use crate::snapshots::sector::Entry;
 use pool_device::error::VolumeError;
 
 /// How many bytes are moved at a time. A write that needs the saver waits for at most that.
 const MOVED_AT_ONCE: u64 = 4 << 20;
-
-impl Table {
-    /// A free slot below `end`, which is then in use.
-    fn take_below(&mut self, end: u32) -> Option<u32> {
-        self.free.end_of_lowest(1).filter(|it| *it <= end)?;
-        self.take_slot()
-    }
-}
 
 impl<D: BlockDevice> Store<D> {
     /// How many pieces the table has.
@@ -54,7 +46,7 @@ impl<D: BlockDevice> Store<D> {
             let readable = high.into_iter().zip(contents);
             let readable = readable.filter_map(|(entry, content)| Some((entry, content.ok()??)));
             readable
-                .map_while(|(entry, content)| Some((entry, table.take_below(end)?, content)))
+                .map_while(|(entry, content)| Some((entry, table.take_chunk_slot(end)?, content)))
                 .collect()
         };
         if moves.is_empty() {
@@ -137,7 +129,8 @@ impl<D: BlockDevice> Store<D> {
         let found = {
             let mut table = self.table.lock();
             let before = number.checked_sub(1).filter(|_| old >= end);
-            before.and_then(|before| Some((table.pieces[before].slot, table.take_below(end)?)))
+            let before = before.map(|before| table.pieces[before].slot);
+            before.and_then(|before| Some((before, table.take_piece_slot(before, end)?)))
         };
         let Some((before, new)) = found else {
             return Ok(false);

@@ -5,6 +5,7 @@ use std::ops::Range;
 use block::BlockDevice;
 
 use super::{Store, Table};
+use crate::chunks::push_range;
 use crate::snapshots::index::{Point, Worth, readers};
 use crate::snapshots::sector::NO_SLOT;
 use crate::snapshots::slots::Slots;
@@ -15,14 +16,6 @@ use pool_device::error::VolumeError;
 const ERASED_AT_ONCE: u64 = 8 << 20;
 
 impl Table {
-    /// Takes the lowest free slot.
-    pub(super) fn take_slot(&mut self) -> Option<u32> {
-        let slot = self.free.take(1)?.start;
-        self.to_erase.remove(slot);
-        self.unwritten.add(slot..slot + 1);
-        Some(slot)
-    }
-
     /// Frees a slot that was in use.
     pub(super) fn release(&mut self, slot: u32) {
         self.free.add(slot..slot + 1);
@@ -104,11 +97,7 @@ impl<D: BlockDevice> Store<D> {
         let slots = self.chunks_in(bytes.start)..self.chunks_in(bytes.end).min(table.slots);
         let mut written: Vec<Range<u64>> = Vec::new();
         for slot in slots.filter(|it| !table.free.contains(*it) && !table.unwritten.contains(*it)) {
-            let (start, end) = (self.offset_of(slot), self.offset_of(slot + 1));
-            match written.last_mut() {
-                Some(last) if last.end == start => last.end = end,
-                _ => written.push(start..end),
-            }
+            push_range(&mut written, self.offset_of(slot)..self.offset_of(slot + 1));
         }
         written
     }

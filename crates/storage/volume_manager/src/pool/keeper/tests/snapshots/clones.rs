@@ -3,6 +3,7 @@
 use futures_lite::future::zip;
 
 use super::*;
+use crate::pool::Feature;
 use crate::pool::NewClone;
 use crate::pool::jobs::{JobControl, JobState};
 use pool_config::{Reader, StoreKind};
@@ -211,6 +212,11 @@ fn a_clone_without_room_is_refused_or_loses_only_its_unfilled_part() {
             case.pool.jobs().await[0].state,
             JobState::Stalled { .. }
         ));
+        let refused = case.pool.snapshot_create(&names(&["c"]), &new("t")).await;
+        assert!(matches!(
+            refused,
+            Err(PoolError::Snapshot(SnapshotError::NotNow { .. }))
+        ));
         case.pool
             .snapshot_delete(&names(&["v"]), "s", true)
             .await
@@ -301,6 +307,146 @@ fn a_damaged_map_is_read_from_its_other_copy_or_stops_the_clone() {
                 );
             })
             .await;
+        });
+    }
+}
+
+/// The numbers in the sector at 12 MiB, and in the last one.
+fn probes(numbers: &[u64]) -> [u64; 2] {
+    [
+        numbers[(12 * MIB / BLOCK) as usize],
+        numbers[numbers.len() - 1],
+    ]
+}
+
+#[test]
+fn an_unfilled_clone_has_snapshots_which_can_be_cloned_viewed_and_rolled_back_to() {
+    case(&[72, 160], 16, &["d0"], async |case| {
+        let (pool, c) = (&case.pool, names(&["c"]));
+        case.take("s").await;
+        let clone = case.paused_clone(Reader::Clone, &["d1"]).await;
+        pool.withhold([Feature::CloneSnapshots].into());
+        let refused = pool.snapshot_create(&c, &new("t")).await;
+        assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
+        pool.withhold([].into());
+        clone.write(12 * MIB, numbered(7, BLOCK)).await.unwrap();
+        pool.snapshot_create(&c, &new("t")).await.unwrap();
+        assert!(
+            pool.features_in_use()
+                .await
+                .contains(&Feature::CloneSnapshots)
+        );
+        overwrite(&case.v, 2).await;
+        pool.volume_grow("c", 17 * MIB).await.unwrap();
+        for at in [12 * MIB, 16 * MIB - BLOCK, 17 * MIB - BLOCK] {
+            clone.write(at, numbered(8, BLOCK)).await.unwrap();
+        }
+        let mut expected = vec![1; (16 * MIB / BLOCK) as usize];
+        expected[(12 * MIB / BLOCK) as usize] = 7;
+        for (name, reader) in [("view", Reader::View), ("second", Reader::Clone)] {
+            let source = NewClone {
+                volume: "c".into(),
+                snapshot: "t".into(),
+                reader,
+            };
+            let volume = pool
+                .volume_clone(request(name, 0, 1, &["d1"]), &source)
+                .await
+                .unwrap();
+            let (read, data) = volume.read(0, aligned_buffer(16 * MIB as usize)).await;
+            assert!(read.is_ok() && numbers(&data) == expected, "{name}");
+        }
+        let second = pool.volume("second").unwrap();
+        until(&case.world, 60, "the second clone is filled", || {
+            second.record().origin.is_none()
+        })
+        .await;
+        assert!(live(&second).await.unwrap() == expected);
+        pool.snapshot_rollback(&c, "t", None).await.unwrap();
+        until(&case.world, 60, "the rollback ends", || {
+            !clone.is_restoring()
+        })
+        .await;
+        assert_eq!(probes(&live(&clone).await.unwrap()), [7, 0]);
+        assert!(
+            clone.record().origin.is_some(),
+            "the case needs unfilled chunks"
+        );
+        pool.job_control("c", JobControl::Resume).await.unwrap();
+        case.until_filled().await;
+        case.delete("s").await.unwrap();
+        assert!(content(&clone, "t").await.unwrap() == expected);
+        assert!(
+            !pool
+                .features_in_use()
+                .await
+                .contains(&Feature::CloneSnapshots)
+        );
+    });
+}
+
+#[test]
+fn the_snapshots_of_a_clone_are_lost_when_its_source_is_deleted_by_force() {
+    for volumes in [&["v"][..], &["v", "c"]] {
+        case(&[72, 72], 16, &["d0"], async |case| {
+            case.take("s").await;
+            let clone = case.paused_clone(Reader::Clone, &["d1"]).await;
+            clone.write(12 * MIB, numbered(7, BLOCK)).await.unwrap();
+            for name in ["s", "t"] {
+                case.pool
+                    .snapshot_create(&names(&["c"]), &new(name))
+                    .await
+                    .unwrap();
+            }
+            assert_eq!(probes(&content(&clone, "t").await.unwrap()), [7, 1]);
+            case.pool
+                .snapshot_delete(&names(volumes), "s", true)
+                .await
+                .unwrap();
+            assert_eq!(clone.record().snapshot("s").is_some(), volumes.len() == 1);
+            assert!(matches!(
+                content(&clone, "t").await,
+                Err(SnapshotReadError::Lost(_))
+            ));
+            case.until_filled().await;
+            assert_eq!(probes(&live(&clone).await.unwrap()), [7, 0]);
+            assert!(
+                case.pool
+                    .features_in_use()
+                    .await
+                    .contains(&Feature::CloneSnapshots)
+            );
+        });
+    }
+}
+
+#[test]
+fn a_snapshot_that_is_taken_while_the_source_is_deleted_is_never_good_with_other_data() {
+    for delay_ms in [0, 2, 5, 20] {
+        case(&[72, 72], 16, &["d0"], async |case| {
+            case.take("s").await;
+            let (clone, c) = (
+                case.paused_clone(Reader::Clone, &["d1"]).await,
+                names(&["c"]),
+            );
+            case.pool.snapshot_create(&c, &new("first")).await.unwrap();
+            case.world.slow(1, 5);
+            let deleting = async {
+                case.world
+                    .clock()
+                    .sleep(Duration::from_millis(delay_ms))
+                    .await;
+                case.pool
+                    .snapshot_delete(&names(&["v"]), "s", true)
+                    .await
+                    .unwrap();
+            };
+            drop(zip(case.pool.snapshot_create(&c, &new("t")), deleting).await);
+            assert_eq!(
+                clone.record().good_snapshots().count(),
+                0,
+                "after {delay_ms} ms"
+            );
         });
     }
 }

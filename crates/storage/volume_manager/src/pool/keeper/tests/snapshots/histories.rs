@@ -6,8 +6,10 @@
 
 use super::oracle::{Content, Group, Oracle, RUN, WRITERS, Write};
 use super::*;
+use crate::pool::NewClone;
+use crate::pool::jobs::JobControl;
 
-/// The volume `x` has durable writes, and `y` has cached ones.
+/// The volume `x` has durable writes, and `y` has cached ones. In some histories `y` begins as a clone that is not filled.
 const VOLUMES: [&str; 2] = ["x", "y"];
 const DISKS: usize = 4;
 const STEPS: u64 = 40;
@@ -19,6 +21,8 @@ struct Counts {
     histories: u64,
     crash_points: u64,
     crashes_in_rollbacks: u64,
+    crashes_with_snapshots_of_clones: u64,
+    clones_filled: u64,
     second_crashes: u64,
     snapshots_taken: u64,
     snapshots_lost: u64,
@@ -60,6 +64,8 @@ impl History {
             let name = VOLUMES[self.world.chance(0..2) as usize];
             let volume = self.volume(name);
             let rounds = volume.size_bytes() / BLOCK / (RUN * WRITERS) as u64;
+            // The second half of a clone is left to its job.
+            let rounds = rounds >> u32::from(volume.record().origin.is_some());
             let start = (self.world.chance(0..rounds) as usize * WRITERS + writer) * RUN;
             let sectors = start..start + self.world.chance(1..RUN as u64 + 1) as usize;
             let (at, length) = (start as u64 * BLOCK, sectors.len() as u64 * BLOCK);
@@ -389,6 +395,9 @@ impl History {
         counts.crash_points += 1;
         counts.second_crashes += u64::from(!may_continue);
         counts.crashes_in_rollbacks += u64::from(oracle.rollback.is_some());
+        let y = self.volume("y").record();
+        counts.crashes_with_snapshots_of_clones +=
+            u64::from(y.origin.is_some() && !y.snapshots.is_empty());
         drop(counts);
         world.run(async {
             let (pool, _) = open(&world, &Vec::from_iter(0..DISKS)).await;
@@ -424,6 +433,44 @@ impl History {
     }
 }
 
+/// Creates a clone with its job paused. Half of its data is in the snapshot store of its source. Returns its content.
+async fn create_clone(pool: &TestPool, wanted: CreateVolume) -> Vec<u64> {
+    let size_bytes = wanted.size_bytes;
+    let original = CreateVolume {
+        size_bytes,
+        ..request("original", 0, 2, &["d2", "d3"])
+    };
+    let original = pool.volume_create(original).await.unwrap();
+    // Numbers that no writer reaches, and a hole at the end.
+    let mut content: Vec<u64> = (0..size_bytes / BLOCK * 7 / 8)
+        .map(|sector| 1 << 40 | sector)
+        .collect();
+    let data: Vec<u8> = content
+        .iter()
+        .flat_map(|number| numbered(*number, BLOCK))
+        .collect();
+    original.write(0, data.into()).await.unwrap();
+    pool.snapshot_create(&names(&["original"]), &new("base"))
+        .await
+        .unwrap();
+    original
+        .write(size_bytes / 4, numbered(1 << 41, size_bytes / 2))
+        .await
+        .unwrap();
+    let source = NewClone {
+        volume: "original".into(),
+        snapshot: "base".into(),
+        reader: pool_config::Reader::Clone,
+    };
+    let clone = pool.volume_clone(wanted, &source).await.unwrap();
+    // The job would end before the pause is committed.
+    clone.origin().set_creating(true);
+    pool.job_control("y", JobControl::Pause).await.unwrap();
+    clone.origin().set_creating(false);
+    content.resize((size_bytes / BLOCK) as usize, 0);
+    content
+}
+
 /// Runs a history. On average, one of `landings` writes to a disk is followed by a crash point.
 fn run(disks: Disks, seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
     let world = SimWorld::seeded(seed);
@@ -435,22 +482,25 @@ fn run(disks: Disks, seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
             chunk_bytes: 4096 << (seed % 3),
             step_bytes: MIB,
         };
+        let (has_clone, mut oracle) = (seed % 4 == 1, Oracle::default());
         for (name, kib, writes) in [("x", 400, Writes::Durable), ("y", 200, Writes::Cached)] {
             let mirrors = world.chance(1..3) as usize;
             let on = &["d0", "d1"][..mirrors];
-            pool.volume_create(CreateVolume {
+            let wanted = CreateVolume {
                 size_bytes: kib << 10,
                 writes,
                 ..request(name, 0, mirrors, on)
-            })
-            .await
-            .unwrap();
+            };
+            match has_clone && name == "y" {
+                true => oracle.start_from([(name, create_clone(&pool, wanted).await)].into()),
+                false => drop(pool.volume_create(wanted).await.unwrap()),
+            }
         }
         let history = History {
             seed,
             world: world.clone(),
             pool,
-            oracle: Rc::default(),
+            oracle: Rc::new(RefCell::new(oracle)),
             is_tight,
             is_paused: Rc::default(),
             counts: counts.clone(),
@@ -482,6 +532,10 @@ fn run(disks: Disks, seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
         for step in 0..STEPS {
             history.sleep(if is_tight { 400 } else { 100 }).await;
             history.operate(step).await;
+            if has_clone && step >= STEPS * 2 / 3 {
+                // It may reach a job that changes the copies, or the clone may be filled already.
+                drop(history.pool.job_control("y", JobControl::Resume).await);
+            }
         }
         history.check_snapshots().await;
         for name in VOLUMES.iter().filter(|_| !is_tight) {
@@ -489,6 +543,8 @@ fn run(disks: Disks, seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
         }
         let mut counts = counts.borrow_mut();
         counts.histories += 1;
+        counts.clones_filled +=
+            u64::from(has_clone && history.volume("y").record().origin.is_none());
         counts.snapshots_lost += events
             .all()
             .iter()
@@ -511,6 +567,8 @@ fn every_snapshot_shows_one_instant_and_keeps_it_through_crashes() {
         counts.snapshots_lost > 0
             && counts.rollbacks > 0
             && counts.second_crashes > 0
+            && counts.crashes_with_snapshots_of_clones > 0
+            && counts.clones_filled > 0
             && counts.jobs > 0,
         "{counts:?}"
     );
