@@ -1,10 +1,10 @@
-//! How a standby and the serving head exchange their documents. The lines are encrypted, because the documents have secrets.
-//! A replayed request changes nothing, because merging a document twice changes nothing.
+//! How a standby and the active server exchange their documents. A repeated request changes nothing, because merging a document
+//! twice changes nothing.
 
 use std::time::Duration;
 
 use api::failure::Failure;
-use heads::encrypted::CREDENTIALS;
+use heads::request::Topic;
 use heads::route::Route;
 use serde::{Deserialize, Serialize};
 
@@ -25,14 +25,9 @@ pub struct Offer {
 /// The merged document, after the pool has stored it.
 pub type Reply = Result<Document, Failure>;
 
-/// Answers a line; `None` if its sender does not know `secret`.
-pub fn respond(secret: &str, line: &[u8], answer: impl FnOnce(Offer) -> Reply) -> Option<Vec<u8>> {
-    CREDENTIALS.respond(secret, line, answer)
-}
-
-/// Sends `offer` to the serving head.
-pub fn ask(route: &Route, secret: &str, offer: &Offer) -> Reply {
-    let answer = CREDENTIALS.ask::<Reply>(route, secret, offer, ANSWER);
+/// Sends `offer` to the active server.
+pub fn ask(route: &Route, offer: &Offer) -> Reply {
+    let answer = route.ask::<Reply>(Topic::Credentials, offer, ANSWER);
     answer.map_err(|failure| {
         Failure::refused(failure.message)
             .advise("'ringfence server list' shows whether a server is active")
@@ -48,7 +43,9 @@ mod tests {
     fn the_largest_document_fits_into_a_line() {
         let mut document = Document::default();
         document.removed.insert("x".repeat(MAX_BYTES));
-        let bytes = CREDENTIALS.line_bytes(&Offer { key: 1, document }).unwrap();
+        let bytes =
+            heads::route::longest_line_bytes(Topic::Credentials, &Offer { key: 1, document })
+                .unwrap();
         assert!((bytes as u64) < api::head_line::LINE_MAX_BYTES);
     }
 }

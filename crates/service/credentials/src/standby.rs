@@ -35,7 +35,6 @@ pub(super) struct Standby {
 #[derive(Clone)]
 struct Serving {
     route: Route,
-    secret: String,
     /// `None` if some head of the pool is of an older version.
     digests: Option<Digests>,
 }
@@ -80,7 +79,6 @@ impl Credentials {
             (standby.serving.as_ref()).is_none_or(|old| old.digests != notice.credentials);
         standby.serving = Some(Serving {
             route,
-            secret: notice.secret.clone(),
             digests: notice.credentials.clone(),
         });
         let differs = (notice.credentials.as_ref()).is_some_and(|theirs| *theirs != state.digests);
@@ -123,7 +121,7 @@ impl Credentials {
             return Ok(Sharing::Withheld);
         }
         let document = self.publish();
-        let reply = exchange::ask(&serving.route, &serving.secret, &Offer { key, document });
+        let reply = exchange::ask(&serving.route, &Offer { key, document });
         self.note_sharing(reply.as_ref().err());
         let theirs = reply?;
         self.merge(&theirs);

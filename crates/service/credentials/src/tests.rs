@@ -187,7 +187,7 @@ fn a_standby_accepts_no_token_until_it_knows_every_removal() {
                 credentials,
                 ..Notice::default()
             },
-            heads::route::Route::Portals(Vec::new()),
+            heads::route::Route::to_portals(&Notice::default()),
         );
     };
     assert!(!standby.accepts(&kept), "before it has read the devices");

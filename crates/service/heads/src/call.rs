@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::search::Search;
 use crate::proof::Sender;
+use crate::request::Envelope;
 
 /// A request. Unless it says otherwise, only a head may send it, and its answer is one line with a `Result`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -21,7 +22,9 @@ pub enum Call {
     Join(Box<Join>),
     /// Any machine of the pool says where it listens. The answer is whether the other end serves the pool.
     Announce(Peer),
-    /// A line for the serving head, as [`talk`](crate::talk) sends it. The answer is a line of the same kind.
+    /// A request of a standby for the active server.
+    Standby(Envelope),
+    /// The same as a signed or encrypted line, if one of the two servers runs a version up to 00fb285. The answer is such a line.
     HeadLine(String),
     /// An operator's command for the serving head. The frames of the control socket come back.
     Forward {

@@ -20,8 +20,10 @@ pub struct Notice {
     pub version: String,
     /// Where it listens.
     pub portals: Vec<SocketAddr>,
-    /// Whoever knows this can read the devices, and may ask.
+    /// A request with this secret comes from a server that can read the devices.
     pub secret: String,
+    /// The fingerprint of the active server's certificate. Versions up to 00fb285 have none, and are asked without TLS.
+    pub certificate: Option<links::Fingerprint>,
     /// All devices of the pool.
     pub devices: Vec<NoticeDevice>,
     /// All heads, the one that serves included.

@@ -28,8 +28,8 @@ pub struct View {
     pub heads: Option<(Vec<Head>, Instant)>,
     /// What keeps this one from taking over, or from knowing whether it can.
     pub problems: Vec<String>,
-    /// How to ask the head that serves: the way there, its secret, and the latest proof.
-    pub talk: Option<(Route, String, Request)>,
+    /// The route to the active server, and the latest proof.
+    pub talk: Option<(Route, Request)>,
     /// When it last had no problem, or else when it began to stand by.
     pub since: Timestamp,
     /// Whoever serves has shown a sign of life a moment ago.
@@ -227,7 +227,7 @@ impl View {
 
     /// Asks the head that serves.
     pub fn ask(&self, ask: Ask) -> Reply {
-        let Some((route, secret, request)) = &self.talk else {
+        let Some((route, request)) = &self.talk else {
             return Err(Failure::refused("this server reaches no active server")
                 .advise("'ringfence server list' shows when one does"));
         };
@@ -235,7 +235,7 @@ impl View {
             ask,
             ..request.clone()
         };
-        talk::ask(route, secret, &request)
+        talk::ask(route, &request)
     }
 }
 

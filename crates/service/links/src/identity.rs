@@ -86,9 +86,12 @@ impl Identity {
     }
 }
 
+pub(crate) fn self_signed() -> Result<rcgen::CertifiedKey<rcgen::KeyPair>, rcgen::Error> {
+    rcgen::generate_simple_self_signed(["ringfence".to_owned()])
+}
+
 fn generate(path: &Path) -> io::Result<Vec<u8>> {
-    let made =
-        rcgen::generate_simple_self_signed(["ringfence".to_owned()]).map_err(io::Error::other)?;
+    let made = self_signed().map_err(io::Error::other)?;
     let pem = made.cert.pem() + &made.signing_key.serialize_pem();
     state_file::replace(path, pem.as_bytes())?;
     Ok(pem.into_bytes())
@@ -96,7 +99,7 @@ fn generate(path: &Path) -> io::Result<Vec<u8>> {
 
 /// Accepts every certificate whose key has signed the handshake. The fingerprint is compared before anything is sent or done.
 #[derive(Debug)]
-struct OwnsItsKey(Arc<CryptoProvider>);
+pub(crate) struct OwnsItsKey(pub(crate) Arc<CryptoProvider>);
 
 /// The methods that both traits of verifiers have.
 macro_rules! signatures {

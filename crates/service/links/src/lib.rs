@@ -14,6 +14,7 @@ mod hub;
 mod identity;
 mod lender;
 mod listener;
+pub mod pinned;
 mod remote;
 mod roster;
 mod serve;

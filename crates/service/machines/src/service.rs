@@ -9,6 +9,7 @@ use api::failure::{Code, Failure};
 use api::protocol::{Frame, Handler};
 use disks::new_file::Space;
 use heads::call::{Call, Join, Joined};
+use heads::request::Envelope;
 use links::{Caller, Channel, Links, Peer, Service};
 use parking_lot::Mutex;
 
@@ -23,7 +24,9 @@ pub trait ServingHead: Handler {
     fn is_restarting(&self) -> bool;
     /// A machine of the pool says where it listens.
     fn announced(&self, peer: Peer) -> Result<(), Failure>;
-    /// Answers a line of another head; `None` if the line is not signed with the current secret.
+    /// Answers the request of a standby; `None` if it does not have the current secret.
+    fn standby_request(&self, envelope: Envelope) -> Option<Result<serde_json::Value, Failure>>;
+    /// The same for a standby of a version up to 00fb285.
     fn head_line(&self, line: &[u8]) -> Option<Vec<u8>>;
 }
 
@@ -78,6 +81,10 @@ impl Requests {
     }
 }
 
+fn old_secret() -> Failure {
+    Failure::refused("the active server has a newer secret; it is asked again")
+}
+
 impl Service for Requests {
     fn answer(&self, caller: &Caller, channel: &mut Channel) -> io::Result<()> {
         let (pieces, call): (_, serde_json::Value) = match caller.head() {
@@ -120,11 +127,14 @@ impl Service for Requests {
                 })
                 .map(|()| true)
             })),
+            Call::Standby(envelope) => channel.send(&caller.head().and_then(|_| {
+                self.serving()?
+                    .standby_request(envelope)
+                    .ok_or_else(old_secret)?
+            })),
             Call::HeadLine(line) => channel.send(&caller.head().and_then(|_| {
                 let answer = self.serving()?.head_line(line.as_bytes());
-                let answer = answer.ok_or_else(|| {
-                    Failure::refused("the active server has a newer secret; it is asked again")
-                })?;
+                let answer = answer.ok_or_else(old_secret)?;
                 Ok(String::from_utf8_lossy(&answer).into_owned())
             })),
             Call::Forward { request, operator } => match caller.head().and_then(|_| self.serving())

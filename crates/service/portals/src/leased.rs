@@ -25,11 +25,10 @@ impl LeasedStream {
         self.stream.send_vectored(chunks).await
     }
 
-    /// Answers another head that has connected instead of an initiator, and ends the connection. This needs no lease.
-    pub(crate) async fn answer_head(&self, line: Vec<u8>) {
-        // The head that asked may have gone.
-        let _ = self.stream.send_vectored(vec![line.into()]).await;
-        self.close();
+    /// Sends to another server that has connected instead of an initiator. This needs no lease.
+    pub(crate) async fn send_to_server(&self, bytes: Vec<u8>) {
+        // If that server has gone, the next receive fails.
+        let _ = self.stream.send_vectored(vec![bytes.into()]).await;
     }
 
     /// See [`TcpStream::recv_at_most`].

@@ -18,6 +18,7 @@ mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -87,11 +88,14 @@ pub struct RefusedLogin<'a> {
     pub reason: &'a str,
 }
 
-/// Answers the requests of other heads, which arrive at the portals. The protocol is in `heads::talk`.
+/// Answers the requests of other servers, which arrive at the portals. The protocol is in `heads::responder`.
 pub trait HeadRequests: Send + Sync + 'static {
-    /// The answer to a line; `None` when it is of nobody who may ask. It may take its time.
-    fn answer(&self, line: &[u8]) -> Option<Vec<u8>>;
+    /// The state of a new connection.
+    fn accept(self: Arc<Self>) -> HeadConnection;
 }
+
+/// Takes the bytes that another server has sent, and returns bytes for it. After `Break`, the connection is closed. It may block.
+pub type HeadConnection = Box<dyn FnMut(&[u8]) -> ControlFlow<Vec<u8>, Vec<u8>> + Send>;
 
 /// What the portals serve.
 pub struct ServiceConfig<D: BlockDevice> {

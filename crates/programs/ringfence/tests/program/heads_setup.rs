@@ -208,11 +208,13 @@ fn ask_as(storage: &Daemon, features: Vec<String>, ask: Ask) -> Reply {
         },
         ask,
     };
-    talk::ask(
-        &heads::route::Route::Portals(notice.portals),
-        &notice.secret,
-        &request,
-    )
+    assert!(notice.certificate.is_some(), "newer standbys use TLS");
+    // Such a server does not know the certificate, and signs its request.
+    let notice = Notice {
+        certificate: None,
+        ..notice
+    };
+    talk::ask(&heads::route::Route::to_portals(&notice), &request)
 }
 
 #[test]

@@ -122,26 +122,24 @@ impl Operations {
         is_shared.then(|| self.credentials.digests())
     }
 
-    /// Answers a standby that exchanges credentials; `secret` is that of the notice.
-    pub(super) fn answer_credentials(&self, line: &[u8], secret: &str) -> Option<Vec<u8>> {
-        exchange::respond(secret, line, |offer| {
-            let heads = lock(&self.heads.record).heads.clone();
-            let Some(head) = heads.into_iter().find(|head| head.key == offer.key) else {
-                return Err(Failure::refused("the pool does not know this server"));
-            };
-            if !self.pool.may_write(Feature::PoolCredentials) {
-                return Err(older_head());
-            }
-            self.still_serves()?;
-            let changes = self.credentials.merge(&offer.document);
-            record_changes(
-                self.audit.log(),
-                &changes,
-                &Operator::Head { head: head.name },
-            );
-            self.share_and_tell()?;
-            Ok(self.credentials.document())
-        })
+    /// Answers a standby that exchanges credentials.
+    pub(super) fn answer_credentials(&self, offer: &exchange::Offer) -> exchange::Reply {
+        let heads = lock(&self.heads.record).heads.clone();
+        let Some(head) = heads.into_iter().find(|head| head.key == offer.key) else {
+            return Err(Failure::refused("the pool does not know this server"));
+        };
+        if !self.pool.may_write(Feature::PoolCredentials) {
+            return Err(older_head());
+        }
+        self.still_serves()?;
+        let changes = self.credentials.merge(&offer.document);
+        record_changes(
+            self.audit.log(),
+            &changes,
+            &Operator::Head { head: head.name },
+        );
+        self.share_and_tell()?;
+        Ok(self.credentials.document())
     }
 
     /// Restores the credentials of a backup, or only checks them. Returns warnings.

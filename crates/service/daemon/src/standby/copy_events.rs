@@ -8,7 +8,7 @@ use api::failure::Failure;
 use api::head_line::VALID;
 use event_log::copies::{Copies, Message};
 use heads::Notice;
-use heads::encrypted::EVENTS;
+use heads::request::Topic;
 use heads::route::Route;
 use links::Links;
 
@@ -39,11 +39,10 @@ impl EventCopier {
         self.due = Instant::now() + EVERY;
         let last = self.running.take().and_then(|it| it.join().ok()).flatten();
         let (copies, route) = (Arc::clone(&self.copies), Route::to(notice, links));
-        let secret = notice.secret.clone();
         let thread = std::thread::Builder::new().name("copy-events".to_owned());
         let started = thread.spawn(move || {
             // Health reports a head that does not answer, and a state directory that is full.
-            exchange(&copies, &route, &secret, last)
+            exchange(&copies, &route, last)
                 .inspect_err(|failure| tracing::debug!(%failure, "the events were not copied"))
                 .ok()
         });
@@ -52,16 +51,11 @@ impl EventCopier {
 }
 
 /// Exchanges messages until neither head has more events.
-fn exchange(
-    copies: &Copies,
-    route: &Route,
-    secret: &str,
-    mut last: Option<Message>,
-) -> Result<Message, Failure> {
+fn exchange(copies: &Copies, route: &Route, mut last: Option<Message>) -> Result<Message, Failure> {
     let failed = |error: std::io::Error| Failure::failed(error.to_string());
     loop {
         let request = copies.message(last.as_ref()).map_err(failed)?;
-        let answer = EVENTS.ask::<Result<Message, Failure>>(route, secret, &request, VALID)??;
+        let answer = route.ask::<Result<Message, Failure>>(Topic::Events, &request, VALID)??;
         copies.receive(&answer).map_err(failed)?;
         if last.is_some() && !request.is_partial() && !answer.is_partial() {
             return Ok(answer);

@@ -31,8 +31,8 @@ pub(crate) struct Conversation {
     /// When the latest proof was made.
     spoke: Option<Instant>,
     speaking: Option<JoinHandle<Reply>>,
-    /// The way to the serving head, its secret, and the latest proof.
-    pub(crate) talk: Option<(Route, String, Request)>,
+    /// The route to the active server, and the latest proof.
+    pub(crate) talk: Option<(Route, Request)>,
     /// What the latest proof found wrong.
     pub(crate) problems: Vec<String>,
     /// The latest list of heads, and when the proof was made that it answers.
@@ -109,13 +109,13 @@ impl Standby {
             ask: Ask::Here,
         };
         let route = Route::to(&notice, &self.links);
-        self.conversation.talk = Some((route.clone(), notice.secret.clone(), request.clone()));
+        self.conversation.talk = Some((route.clone(), request.clone()));
         let is_complete = self.away.is_empty() && self.members.iter().all(Member::has_heartbeat);
         if !is_complete && self.started.elapsed() < FIRST_LOOKS {
             self.conversation.spoke = None;
         } else if !self.is_removed() {
             let thread = std::thread::Builder::new().name("heads".to_owned());
-            let ask = move || talk::ask(&route, &notice.secret, &request);
+            let ask = move || talk::ask(&route, &request);
             self.conversation.speaking = thread.spawn(ask).ok();
         }
         Ok(())

@@ -1,40 +1,64 @@
-//! Connections of other heads, which begin differently from those of initiators.
+//! Connections of other servers, which begin differently from those of initiators.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::head_line::{LINE_MAX_BYTES, OPENING};
+use api::head_line::{OPENING, TLS_OPENING};
 use block::BlockDevice;
 use bytes::BytesMut;
 
 use crate::Service;
 use crate::leased::LeasedStream;
 
-/// How long a head may take to ask.
+/// How long a server may take to send its request.
 const ASKING: Duration = Duration::from_secs(5);
 /// How long a shutdown waits for replies to other heads.
 const REPLYING: Duration = Duration::from_secs(1);
 
-/// Whether a connection that begins so is of a head.
+/// Whether a connection with these first bytes comes from another server.
 pub(super) fn is_head(begins: &[u8]) -> bool {
-    begins.starts_with(OPENING)
+    begins.starts_with(TLS_OPENING) || begins.starts_with(OPENING)
 }
 
-/// Answers a head, which has sent `begins` so far. Whoever may not ask hears nothing.
+/// Answers a server, which has sent `begins` so far, and closes the connection.
 pub(super) async fn answer<D: BlockDevice>(
     service: &Service<D>,
     stream: &LeasedStream,
     begins: &[u8],
 ) {
-    let Some(door) = service.heads.get().cloned() else {
+    let Some(requests) = service.heads.get().cloned() else {
         return;
     };
-    let line = reactor::timeout(ASKING, rest_of_line(stream, &begins[OPENING.len()..])).await;
-    let Ok(Some(line)) = line else { return };
-    let _unanswered = Arc::clone(&service.answering);
-    let answering = reactor::unblock(move || door.answer(&line));
-    if let Ok(Some(answer)) = answering.await {
-        stream.answer_head(answer).await;
+    let deadline = Instant::now() + ASKING;
+    let (mut connection, mut buf) = (requests.accept(), BytesMut::from(begins));
+    loop {
+        let answering = Arc::clone(&service.answering);
+        // The handshake and the request do not run on the reactor, which carries the data of guests.
+        let step = reactor::unblock(move || (connection(&buf), connection)).await;
+        let reply;
+        (reply, connection) = match step {
+            Ok((ControlFlow::Continue(reply), connection)) => (reply, connection),
+            Ok((ControlFlow::Break(reply), _)) if !reply.is_empty() => {
+                stream.send_to_server(reply).await;
+                return stream.close();
+            }
+            _ => return,
+        };
+        drop(answering);
+        let next = async {
+            if !reply.is_empty() {
+                stream.send_to_server(reply).await;
+            }
+            stream
+                .recv_at_most(BytesMut::with_capacity(16 * 1024), usize::MAX)
+                .await
+        };
+        buf = match reactor::timeout(deadline.saturating_duration_since(Instant::now()), next).await
+        {
+            Ok((Ok(1..), received)) if Instant::now() < deadline => received,
+            _ => return,
+        };
     }
 }
 
@@ -44,19 +68,4 @@ pub(crate) async fn wait_for_replies<D: BlockDevice>(service: &Service<D>) {
     while Arc::strong_count(&service.answering) > 1 && Instant::now() < deadline {
         reactor::sleep(Duration::from_millis(2)).await;
     }
-}
-
-async fn rest_of_line(stream: &LeasedStream, begins: &[u8]) -> Option<Vec<u8>> {
-    let mut line = begins.to_vec();
-    let mut buf = BytesMut::with_capacity(16 * 1024);
-    while line.last() != Some(&b'\n') {
-        buf.clear();
-        let (received, returned) = stream.recv_at_most(buf, usize::MAX).await;
-        buf = returned;
-        if received.ok()? == 0 || (line.len() + buf.len()) as u64 > LINE_MAX_BYTES {
-            return None;
-        }
-        line.extend_from_slice(&buf);
-    }
-    Some(line)
 }

@@ -10,18 +10,19 @@
 
 mod unreached;
 
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::defaults::DEFAULT_PORT;
 use api::events::{Event, HeadEvent};
 use api::failure::Failure;
-use api::head_line::{LINE_MAX_BYTES, OPENING, VALID};
+use api::head_line::VALID;
 use heads::addresses;
 use heads::proof::Checked;
-use portals::HeadRequests;
+use heads::responder::Connection;
 
 use super::{Operations, lock};
 use crate::timer::{Next, Task};
@@ -176,28 +177,20 @@ impl Operations {
     fn answer_at(&self, mut stream: TcpStream) -> io::Result<()> {
         stream.set_write_timeout(Some(ASKING))?;
         let deadline = Instant::now() + ASKING;
-        let mut reader = BufReader::new(Until(&stream, deadline).take(LINE_MAX_BYTES));
-        let (mut opening, mut line) = (Vec::new(), Vec::new());
-        reader.read_until(b'\n', &mut opening)?;
-        if opening == OPENING {
-            reader.read_until(b'\n', &mut line)?;
+        let (mut connection, mut buf) = (Connection::default(), vec![0; 16 * 1024]);
+        loop {
+            // A timeout of zero is an error, which ends the connection at the deadline.
+            stream.set_read_timeout(Some(deadline.saturating_duration_since(Instant::now())))?;
+            let received = match stream.read(&mut buf) {
+                Ok(0) => return Ok(()),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                read => &buf[..read?],
+            };
+            match connection.receive(received, &self.heads.responder, self) {
+                ControlFlow::Continue(reply) => stream.write_all(&reply)?,
+                ControlFlow::Break(reply) => return stream.write_all(&reply),
+            }
         }
-        match self.answer(&line) {
-            Some(answer) => stream.write_all(&answer),
-            None => Ok(()),
-        }
-    }
-}
-
-/// A connection that is read until a deadline.
-struct Until<'a>(&'a TcpStream, Instant);
-
-impl Read for Until<'_> {
-    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        // A timeout of zero is an error, which is what is wanted here.
-        let left = self.1.saturating_duration_since(Instant::now());
-        self.0.set_read_timeout(Some(left))?;
-        self.0.read(buf)
     }
 }
 

@@ -136,8 +136,7 @@ impl Operations {
             ))
             .advise("upgrade it first")),
             Some(notice) => talk::ask(
-                &Route::Portals(notice.portals.clone()),
-                &notice.secret,
+                &Route::to_portals(notice),
                 &Request {
                     pool,
                     opening: mark.opening,

@@ -14,10 +14,10 @@ use disks::device_list::Entry;
 use disks::disk::{Address, address, lent};
 use event_listener::Listener;
 use heads::call::{Join, Joined};
+use heads::request::Envelope;
 use links::{Peer, Roster, WITNESS_PATH};
 use machines::invitation::MOST_LINKS;
 use machines::service::ServingHead;
-use portals::HeadRequests;
 use volume_manager::{DeviceSource, Feature};
 
 use crate::explain::explain;
@@ -75,8 +75,12 @@ impl ServingHead for Operations {
         Ok(())
     }
 
+    fn standby_request(&self, envelope: Envelope) -> Option<Result<serde_json::Value, Failure>> {
+        self.heads.responder.answer(envelope, self)
+    }
+
     fn head_line(&self, line: &[u8]) -> Option<Vec<u8>> {
-        self.answer(line)
+        self.heads.responder.answer_released(line, self)
     }
 }
 

@@ -28,8 +28,8 @@ use heads::notice::{KnownHead, NoticeDevice};
 use heads::options::Digests;
 use heads::proof::{Initiator, Sender, own_features};
 use heads::record::Record;
+use heads::responder::Responder;
 use heads::{Membership, Notice, Options, addresses};
-use host::random_bytes::{hexadecimal, random_bytes};
 use volume_manager::pool::DeviceState;
 
 use super::{Operations, lock};
@@ -58,8 +58,8 @@ pub(crate) struct Heads {
     /// Since when it collects the reports of the others.
     since: Mutex<Instant>,
     membership: Mutex<Membership>,
-    /// Whoever knows it can read the devices.
-    secret: Mutex<String>,
+    /// The certificate and the secret with which the other servers ask this one.
+    responder: Responder,
     /// What the other heads must have too.
     options: Options,
     /// Where the end of this daemon is asked for.
@@ -98,7 +98,7 @@ impl Heads {
             initiator,
             since: Mutex::new(Instant::now()),
             membership: Mutex::new(membership),
-            secret: Mutex::new(fresh_secret()?),
+            responder: Responder::new()?,
             options,
             orders,
             before,
@@ -129,7 +129,7 @@ impl Heads {
 
     /// What other heads authenticate with. It changes when a head is removed.
     fn secret(&self) -> String {
-        lock(&self.secret).clone()
+        self.responder.secret()
     }
 
     fn me(&self) -> KnownHead {
@@ -151,10 +151,6 @@ impl Heads {
         // The daemon ends already.
         let _ = self.orders.send(order);
     }
-}
-
-fn fresh_secret() -> Result<String, Failure> {
-    Ok(hexadecimal(&random_bytes::<32>()?))
 }
 
 /// How the head with this key is fenced.
@@ -241,6 +237,7 @@ impl Operations {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             portals: self.portals_for_heads(),
             secret: self.heads.secret(),
+            certificate: Some(self.heads.responder.fingerprint()),
             devices: devices
                 .into_iter()
                 .map(|device| NoticeDevice {

@@ -12,7 +12,7 @@ use heads::fences::{Fences, Progress};
 use heads::notice::KnownHead;
 
 use super::list::unknown;
-use super::{Operations, fresh_secret, lock};
+use super::{Operations, lock};
 
 /// How many keys of removed heads the pool remembers.
 const REMEMBERED: usize = 64;
@@ -68,14 +68,14 @@ impl Operations {
 
     /// Removes a head from the record, and changes the secret that it knew.
     pub(super) fn forget_head(&self, key: u64) -> Result<(), Failure> {
-        let secret = fresh_secret()?;
+        let secret = heads::responder::fresh_secret()?;
         self.change_record(|record| {
             record.heads.retain(|other| other.key != key);
             record.removed.push(key);
             let surplus = record.removed.len().saturating_sub(REMEMBERED);
             record.removed.drain(..surplus);
         })?;
-        *lock(&self.heads.secret) = secret;
+        self.heads.responder.set_secret(secret);
         // The digests in the reports of the others were made with the old secret. They report again within a second.
         lock(&self.heads.heard).clear();
         *lock(&self.heads.since) = Instant::now();

@@ -7,11 +7,13 @@ use api::events::{Event, HeadEvent, Operator};
 use api::failure::{Failure, FailureKind};
 use daemon_process::signals::Order;
 use event_log::copies::{Copies, Message};
-use heads::encrypted::{CREDENTIALS, EVENTS};
 use heads::notice::KnownHead;
+use heads::request::{Handler, Topic, typed};
+use heads::responder::Connection;
 use heads::talk;
 use heads::talk::{Ask, Now, Reply, Request};
-use portals::HeadRequests;
+use portals::{HeadConnection, HeadRequests};
+use serde_json::Value;
 
 use super::{Heard, Operations, SILENT, lock, methods_of};
 
@@ -123,30 +125,40 @@ impl Operations {
             .and_then(|()| copies.message(Some(theirs)));
         answer.map_err(|error| Failure::failed(format!("the events cannot be copied: {error}")))
     }
-}
 
-impl HeadRequests for Operations {
-    fn answer(&self, line: &[u8]) -> Option<Vec<u8>> {
-        if EVENTS.has(line) {
-            return EVENTS.respond(&self.heads.secret(), line, |theirs| {
-                self.exchange_events(&theirs)
-            });
-        }
-        if CREDENTIALS.has(line) {
-            return self.answer_credentials(line, &self.heads.secret());
-        }
+    /// The heartbeats that a request may name; `None` without a pool.
+    fn recent_heartbeats(&self) -> Option<Now> {
         let pool = Arc::clone(&self.pool);
         let uuid = self.run(move || async move { pool.uuid().await }).ok()??;
         let (opening, counter) = self.pool.last_sign();
         let devices = self.device_states().ok()?.len() as u64;
-        let now = Now {
+        Some(Now {
             pool: uuid,
             opening,
             // Each device has signs of its own.
             signs: counter.saturating_sub(SIGNS * devices)..=counter,
-        };
-        talk::respond(&self.heads.secret(), line, &now, |request| {
-            self.ask_of_head(request)
         })
+    }
+}
+
+impl Handler for Operations {
+    fn handle(&self, topic: Topic, request: Value) -> Option<serde_json::Result<Value>> {
+        Some(match topic {
+            Topic::Events => typed(request, |theirs| self.exchange_events(&theirs)),
+            Topic::Credentials => typed(request, |offer| self.answer_credentials(&offer)),
+            Topic::Servers => {
+                let now = self.recent_heartbeats()?;
+                typed(request, |request| {
+                    talk::respond(request, &now, |request| self.ask_of_head(request))
+                })
+            }
+        })
+    }
+}
+
+impl HeadRequests for Operations {
+    fn accept(self: Arc<Self>) -> HeadConnection {
+        let mut connection = Connection::default();
+        Box::new(move |bytes| connection.receive(bytes, &self.heads.responder, &*self))
     }
 }

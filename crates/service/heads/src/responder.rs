@@ -1,0 +1,192 @@
+//! The active server's end of the [requests](crate::request) of standbys. It uses no sockets: the caller moves the bytes.
+
+#[cfg(test)]
+mod tests;
+
+use std::io::{self, BufRead, Write};
+use std::ops::ControlFlow;
+
+use api::failure::Failure;
+use api::head_line::{LINE_MAX_BYTES, OPENING, TLS_OPENING};
+use host::random_bytes::{hexadecimal, random_bytes};
+use links::Fingerprint;
+use links::pinned::Certificate;
+use parking_lot::Mutex;
+use rustls::ServerConnection;
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+use crate::released;
+use crate::request::{Envelope, Handler};
+
+/// The certificate and the secret that the active server publishes in its [notice](crate::notice).
+pub struct Responder {
+    certificate: Certificate,
+    secret: Mutex<String>,
+}
+
+/// A new secret for a [`Responder`].
+///
+/// # Errors
+/// The kernel gives no random numbers.
+pub fn fresh_secret() -> Result<String, Failure> {
+    Ok(hexadecimal(&random_bytes::<32>()?))
+}
+
+impl Responder {
+    /// Creates a certificate and a secret. It writes no file, so a full state directory cannot stop a takeover.
+    ///
+    /// # Errors
+    /// The kernel gives no random numbers.
+    pub fn new() -> Result<Self, Failure> {
+        Ok(Self {
+            certificate: Certificate::generate()?,
+            secret: Mutex::new(fresh_secret()?),
+        })
+    }
+
+    /// The fingerprint of the certificate.
+    pub fn fingerprint(&self) -> Fingerprint {
+        self.certificate.fingerprint.clone()
+    }
+
+    /// The secret that a request must have.
+    pub fn secret(&self) -> String {
+        self.secret.lock().clone()
+    }
+
+    /// Replaces the secret, after a server was removed.
+    pub fn set_secret(&self, secret: String) {
+        *self.secret.lock() = secret;
+    }
+
+    /// Answers a request that has arrived over TLS. One with another secret gets no answer.
+    pub fn answer(
+        &self,
+        envelope: Envelope,
+        handler: &dyn Handler,
+    ) -> Option<Result<Value, Failure>> {
+        // The time that a comparison of digests takes shows nothing of the secret.
+        if Sha256::digest(&envelope.secret) != Sha256::digest(self.secret()) {
+            return None;
+        }
+        let answer = match serde_json::from_value(envelope.topic) {
+            Ok(topic) => handler.handle(topic, envelope.request)?,
+            Err(error) => Err(error),
+        };
+        Some(answer.map_err(|error| links::unknown_request(&error)))
+    }
+
+    /// Answers a signed or encrypted line of a version up to 00fb285. One made with another secret gets no answer.
+    pub fn answer_released(&self, line: &[u8], handler: &dyn Handler) -> Option<Vec<u8>> {
+        released::respond(&self.secret(), line, handler)
+    }
+}
+
+/// A connection of another server to a portal.
+#[derive(Default)]
+pub struct Connection {
+    stage: Stage,
+    /// The line that is being received: first the opening, then the request.
+    line: Vec<u8>,
+    received_bytes: u64,
+}
+
+#[derive(Default)]
+enum Stage {
+    #[default]
+    Opening,
+    Tls(Box<ServerConnection>),
+    Released,
+}
+
+/// A connection may send this much: a line, and room for the handshake and the headers of TLS.
+const RECEIVED_MAX_BYTES: u64 = LINE_MAX_BYTES + (16 << 10);
+
+impl Connection {
+    /// Takes bytes from the other server, and returns bytes for it. After `Break`, the connection is closed. When the request is
+    /// complete, this waits for the handler.
+    pub fn receive(
+        &mut self,
+        bytes: &[u8],
+        responder: &Responder,
+        handler: &dyn Handler,
+    ) -> ControlFlow<Vec<u8>, Vec<u8>> {
+        self.advance(bytes, responder, handler)
+            .unwrap_or_else(|error| {
+                tracing::debug!(%error, "a connection that began like that of a server was closed");
+                ControlFlow::Break(Vec::new())
+            })
+    }
+
+    fn advance(
+        &mut self,
+        mut bytes: &[u8],
+        responder: &Responder,
+        handler: &dyn Handler,
+    ) -> io::Result<ControlFlow<Vec<u8>, Vec<u8>>> {
+        self.received_bytes += bytes.len() as u64;
+        if self.received_bytes > RECEIVED_MAX_BYTES {
+            return Err(io::Error::other("the request is too long"));
+        }
+        let refused = || io::Error::other("the request is not from a server of this pool");
+        let line = &mut self.line;
+        loop {
+            match &mut self.stage {
+                Stage::Opening | Stage::Released if !read_line(&mut bytes, line)? => {
+                    return Ok(ControlFlow::Continue(Vec::new()));
+                }
+                Stage::Opening => {
+                    self.stage = match &std::mem::take(line)[..] {
+                        TLS_OPENING => Stage::Tls(Box::new(
+                            responder.certificate.accept().map_err(io::Error::other)?,
+                        )),
+                        OPENING => Stage::Released,
+                        _ => return Err(refused()),
+                    };
+                }
+                Stage::Released => {
+                    let answer = responder.answer_released(line, handler);
+                    return answer.map(ControlFlow::Break).ok_or_else(refused);
+                }
+                Stage::Tls(tls) if bytes.is_empty() => {
+                    return output(tls).map(ControlFlow::Continue);
+                }
+                Stage::Tls(tls) => {
+                    // It takes nothing after the other end has closed the session.
+                    if tls.read_tls(&mut bytes)? == 0 {
+                        return Err(io::ErrorKind::UnexpectedEof.into());
+                    }
+                    tls.process_new_packets().map_err(io::Error::other)?;
+                    if read_line(&mut tls.reader(), line)? {
+                        // The error of a parser may quote the line, which has secrets.
+                        let envelope = serde_json::from_slice(line).map_err(|_| refused())?;
+                        let answer = responder.answer(envelope, handler).ok_or_else(refused)?;
+                        let mut text = serde_json::to_vec(&answer)?;
+                        text.push(b'\n');
+                        tls.writer().write_all(&text)?;
+                        tls.send_close_notify();
+                        return output(tls).map(ControlFlow::Break);
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Appends what has arrived to `line`, up to a newline. Returns whether the line is complete.
+fn read_line(from: &mut impl BufRead, line: &mut Vec<u8>) -> io::Result<bool> {
+    match from.read_until(b'\n', line) {
+        Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
+        _ => Ok(line.ends_with(b"\n")),
+    }
+}
+
+/// The bytes that TLS has for the other server.
+fn output(tls: &mut ServerConnection) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    while tls.wants_write() {
+        tls.write_tls(&mut bytes)?;
+    }
+    Ok(bytes)
+}
