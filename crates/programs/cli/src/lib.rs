@@ -26,6 +26,7 @@ mod place;
 pub mod pool;
 mod program;
 pub mod progress;
+mod reconnect;
 pub mod server;
 mod server_table;
 pub mod session;

@@ -10,7 +10,7 @@ use host::output::Output;
 use crate::demo::DemoArgs;
 
 /// The work that a command does in its own process, instead of asking a daemon.
-pub trait Program {
+pub trait Program: Sync {
     /// Runs the daemon until it is stopped.
     fn serve(&self, state: &Path, options: ServeArgs, output: Output) -> Result<(), Failure>;
 

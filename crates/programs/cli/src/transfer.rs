@@ -1,38 +1,33 @@
-//! Writes an image to a volume through the daemon. If anything fails, the daemon undoes it.
+//! Writes an image to a volume through the daemon. The transfer continues after a restart of the daemon or a failover. After any
+//! other failure, the daemon undoes it.
+
+mod backlog;
+mod delivery;
 
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::ScopedJoinHandle;
-use std::time::{Duration, Instant};
+use std::sync::atomic::Ordering::Relaxed;
 
 use api::commands;
 use api::data::Data;
-use api::failure::{Code, Failure};
+use api::failure::Failure;
 use api::model::{
     ReceivedSnapshot, TRANSFER_BYTES, TRANSFER_PARTS, Transfer, TransferPart, Volume,
 };
 use bytes::Bytes;
-use client::connection::Client;
 use images::{ALIGNMENT_BYTES, Part, Source};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag::register_conditional_default;
 use signal_hook::iterator::Signals;
 
+use self::delivery::Delivery;
 use crate::Context;
 use crate::progress::Copying;
 
-/// How many requests are under way at a time.
-const WRITERS: usize = 3;
-/// The least data in a request. They are made smaller when they take longer than [`REQUEST_TIME`], for slow links.
+/// The most data in one part, and the least in a batch.
 const PIECE_BYTES: u64 = 256 << 10;
-const REQUEST_TIME: Duration = Duration::from_secs(2);
 /// They undo the transfer at once. SIGHUP is left alone, so that `nohup` works.
 const SIGNALS: [i32; 2] = [SIGINT, SIGTERM];
-/// The daemon hears from the client this often, even while the source is slow.
-const HEARTBEAT: Duration = Duration::from_secs(5);
 /// The most zeroes in one request. A disk may have to write them all.
 const ZEROES_BYTES: u64 = 256 << 20;
 
@@ -82,55 +77,8 @@ pub(crate) fn unreadable(name: &str, error: &io::Error) -> Failure {
     }
 }
 
-fn abort(
-    client: Result<Client, Failure>,
-    Transfer { volume, id }: Transfer,
-) -> Result<(), Failure> {
-    client?.ask(commands::TransferAbort { volume, id })
-}
-
-/// What the reader and the writers share.
-struct Queue {
-    /// `None` after a failure, so that the reader and the other writers stop too.
-    batches: Mutex<Option<Receiver<Vec<TransferPart>>>>,
-    has_failed: AtomicBool,
-    /// How much data a request is to have.
-    batch_bytes: AtomicU64,
-}
-
-fn write(
-    client: &mut Client,
-    transfer: &Transfer,
-    parts: Vec<TransferPart>,
-) -> Result<(), Failure> {
-    client.ask(commands::TransferWrite {
-        volume: transfer.volume.clone(),
-        id: transfer.id.clone(),
-        parts,
-    })
-}
-
-fn write_batches(mut client: Client, transfer: &Transfer, queue: &Queue) -> Result<(), Failure> {
-    let batches = || queue.batches.lock().unwrap_or_else(PoisonError::into_inner);
-    let next = || batches().as_ref()?.recv().ok();
-    while let Some(parts) = next() {
-        let begun = Instant::now();
-        if let Err(failure) = write(&mut client, transfer, parts) {
-            queue.has_failed.store(true, Relaxed);
-            *batches() = None;
-            return Err(failure);
-        }
-        let bytes = queue.batch_bytes.load(Relaxed);
-        let bytes = if begun.elapsed() < REQUEST_TIME {
-            bytes * 2
-        } else {
-            bytes / 2
-        };
-        queue
-            .batch_bytes
-            .store(bytes.clamp(PIECE_BYTES, TRANSFER_BYTES), Relaxed);
-    }
-    Ok(())
+fn abort(context: &Context, Transfer { volume, id }: Transfer) -> Result<(), Failure> {
+    context.ask(commands::TransferAbort { volume, id })
 }
 
 /// The pieces in which a part is sent. Data is filled up to whole blocks.
@@ -161,10 +109,18 @@ fn pieces(part: Part, into: Destination) -> Vec<TransferPart> {
             data,
         })
     };
-    (start..end)
+    let mut pieces: Vec<TransferPart> = (start..end)
         .step_by(step as usize)
         .filter_map(piece)
-        .collect()
+        .collect();
+    // A piece is kept until it is durable, and must not keep the zeroes around it in memory.
+    if pieces.iter().filter(|it| it.data.is_some()).count() < (end - start).div_ceil(step) as usize
+    {
+        for data in pieces.iter_mut().filter_map(|it| it.data.as_mut()) {
+            data.0 = Bytes::copy_from_slice(&data.0);
+        }
+    }
+    pieces
 }
 
 impl Copy<'_> {
@@ -174,24 +130,23 @@ impl Copy<'_> {
         context: &Context,
         snapshot: Option<ReceivedSnapshot>,
     ) -> Result<Volume, Failure> {
-        let Transfer { volume, id } = self.transfer.clone();
-        let copied = self.copy(context);
-        let is_whole = copied.is_ok();
-        let finished = copied.and_then(|()| {
-            context.ask(commands::TransferFinish {
-                volume: volume.clone(),
-                id,
-                snapshot,
-            })
+        let (volume, mut may_be_finished) = (self.transfer.volume.clone(), false);
+        let finished = Delivery::begin(context, &self.transfer).and_then(|(delivery, first)| {
+            let finished = self.copy(context, &delivery, || {
+                delivery.deliver(context, first, snapshot.as_ref())
+            });
+            // From now on, a signal ends the program as usual.
+            may_be_finished = delivery.is_finishing.swap(true, Relaxed);
+            finished
         });
         finished.map_err(|failure| {
-            let undone = match (abort(context.connect(), self.transfer), self.into) {
+            let undone = match (abort(context, self.transfer), self.into) {
                 (Ok(()), Destination::New) => format!("volume {volume} was not created"),
                 (Ok(()), Destination::Empty) => format!("volume {volume} is emptied again"),
                 (Ok(()), Destination::Base) => {
                     format!("volume {volume} is rolled back to the data that it had")
                 }
-                (Err(_), _) if is_whole => {
+                (Err(_), _) if may_be_finished => {
                     format!("'ringfence volume show {volume}' says whether the image has arrived")
                 }
                 (Err(_), _) => "the daemon undoes the transfer by itself".to_owned(),
@@ -203,77 +158,48 @@ impl Copy<'_> {
         })
     }
 
-    fn copy(&mut self, context: &Context) -> Result<(), Failure> {
-        // After the first signal, and after the copy, a signal ends the program as usual.
-        let is_default = Arc::new(AtomicBool::new(false));
+    /// Reads the source on this thread, while `deliver` runs on another one.
+    fn copy(
+        &mut self,
+        context: &Context,
+        delivery: &Delivery,
+        deliver: impl FnOnce() -> Result<Volume, Failure> + Send,
+    ) -> Result<Volume, Failure> {
+        let is_default = &delivery.is_finishing;
         let defaults = SIGNALS.into_iter().try_for_each(|signal| {
             register_conditional_default(signal, is_default.clone()).map(drop)
         });
         let mut signals = defaults
             .and_then(|()| Signals::new(SIGNALS))
             .map_err(|error| Failure::failed(error.to_string()))?;
-        let clients = (0..WRITERS)
-            .map(|_| context.connect())
-            .collect::<Result<Vec<_>, _>>()?;
-        let (mut beating, spare) = (context.connect()?, context.connect()?);
-        let (transfer, handle, is_default) =
-            (&self.transfer.clone(), signals.handle(), &*is_default);
-        let ((sender, receiver), (copying, copied)) = (sync_channel(1), sync_channel::<()>(0));
-        let queue = &Queue {
-            batches: Mutex::new(Some(receiver)),
-            has_failed: AtomicBool::new(false),
-            batch_bytes: AtomicU64::new(PIECE_BYTES),
-        };
+        let (transfer, handle) = (self.transfer.clone(), signals.handle());
         std::thread::scope(|scope| {
             scope.spawn(move || {
                 if let Some(signal) = signals.forever().next() {
+                    // A second signal ends the program as usual.
                     is_default.store(true, Relaxed);
                     eprintln!(
                         "\ninterrupted; the transfer to volume {} is undone",
                         transfer.volume
                     );
                     // Otherwise the daemon does so when it hears nothing more.
-                    let _ = abort(Ok(spare), transfer.clone());
+                    let _ = abort(context, transfer);
                     std::process::exit(128 + signal);
                 }
             });
-            let heartbeat = scope.spawn(move || {
-                while copied.recv_timeout(HEARTBEAT) == Err(RecvTimeoutError::Timeout) {
-                    write(&mut beating, transfer, Vec::new())
-                        .inspect_err(|_| queue.has_failed.store(true, Relaxed))?;
-                }
-                Ok(())
-            });
-            let writers: Vec<_> = clients
-                .into_iter()
-                .map(|client| scope.spawn(move || write_batches(client, transfer, queue)))
-                .collect();
-            let mut results = vec![self.read(context, sender, queue)];
-            let join = |thread: ScopedJoinHandle<_>| {
-                thread
-                    .join()
-                    .unwrap_or_else(|_| Err(Failure::failed("a writer has ended early")))
-            };
-            results.extend(writers.into_iter().map(join));
-            drop(copying);
-            results.push(join(heartbeat));
-            is_default.store(true, Relaxed);
+            let delivering = scope.spawn(deliver);
+            let read = self.read(context, delivery);
+            delivery.end_of_source(read.is_ok());
+            let delivered = delivering
+                .join()
+                .unwrap_or_else(|_| Err(Failure::failed("the writer has ended early")));
             handle.close();
-            // The first failure has ended the transfer, and is the one that says why.
-            let failures = results.into_iter().filter_map(Result::err);
-            failures
-                .min_by_key(|failure| failure.code == Code::TryAgain)
-                .map_or(Ok(()), Err)
+            read.and(delivered)
         })
     }
 
-    /// Returns early if a request has failed. Its thread reports why.
-    fn read(
-        &mut self,
-        context: &Context,
-        batches: SyncSender<Vec<TransferPart>>,
-        queue: &Queue,
-    ) -> Result<(), Failure> {
+    /// Returns early if the delivery has failed.
+    fn read(&mut self, context: &Context, delivery: &Delivery) -> Result<(), Failure> {
         let known_bytes = self.source.data_bytes();
         let mut progress = Copying::new(
             context.output,
@@ -282,7 +208,7 @@ impl Copy<'_> {
             known_bytes.unwrap_or(self.source.size_bytes()),
         );
         let (mut batch, mut batch_bytes, mut data_bytes) = (Vec::new(), 0, 0);
-        while !queue.has_failed.load(Relaxed)
+        while !delivery.is_over()
             && let Some(part) = self
                 .source
                 .next_part()
@@ -292,24 +218,19 @@ impl Copy<'_> {
             progress
                 .reach(known_bytes.map_or(part.offset_bytes + part.length_bytes, |_| data_bytes))?;
             for piece in pieces(part, self.into) {
-                batch_bytes += piece.length_bytes
-                    / if piece.data.is_some() {
-                        1
-                    } else {
-                        ZEROES_BYTES / TRANSFER_BYTES
-                    };
+                batch_bytes += match piece.data {
+                    Some(_) => piece.length_bytes,
+                    None => piece.length_bytes / (ZEROES_BYTES / TRANSFER_BYTES),
+                };
                 batch.push(piece);
-                if batch_bytes + PIECE_BYTES > queue.batch_bytes.load(Relaxed)
+                if batch_bytes + PIECE_BYTES > delivery.batch_bytes()
                     || batch.len() == TRANSFER_PARTS
                 {
-                    batch_bytes = 0;
-                    if batches.send(std::mem::take(&mut batch)).is_err() {
-                        return Ok(());
-                    }
+                    delivery.push(std::mem::take(&mut batch), std::mem::take(&mut batch_bytes));
                 }
             }
         }
-        let _ = batches.send(batch);
+        delivery.push(batch, batch_bytes);
         Ok(())
     }
 }

@@ -27,6 +27,8 @@ pub enum Task {
     Health,
     /// Takes scheduled snapshots.
     Schedules,
+    /// Starts and resumes verifications, and records their results.
+    Verification,
     /// Samples the counters for the history.
     History,
     /// Measures the speed of jobs.

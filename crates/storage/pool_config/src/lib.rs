@@ -12,6 +12,7 @@ mod numbered_stores;
 mod record;
 mod recover;
 mod repair;
+mod resume;
 mod snapshot;
 mod store;
 mod tenant;
@@ -27,6 +28,7 @@ pub use record::{
 pub use recover::{ConfigCopies, ConfigVersion};
 pub use repair::RepairAfter;
 pub use repair::RepairRecord;
+pub use resume::{Findings, Resume, RollbackRecord, StoredJob, VerificationRecord, VerifyOptions};
 pub use snapshot::{OriginRecord, Reader, SnapshotRecord, SnapshotState, Source};
 pub use store::{Change, Config, ConfigError, ConfigStore};
 pub use tenant::{Limits, TENANT_KIND, Tenancy, TenantRecord};

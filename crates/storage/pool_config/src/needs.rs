@@ -58,15 +58,19 @@ const HOLDS: &str = "holds";
 /// The size of the volume is not a multiple of 4096. A reader that ignored this would serve a larger disk.
 const EXACT_SIZES: &str = "exact-sizes";
 
+/// A transfer can be resumed. A reader that ignored this would undo a part of it, and a later one would then resume it.
+const RESUMABLE_TRANSFERS: &str = "resumable-transfers";
+
 /// A part of the volume is not zeroed yet, or it is the map of such a volume. A reader that ignored this would show earlier data.
 const ZEROING: &str = "zeroing";
 
 /// All names that are known.
-const KNOWN: [&str; 17] = [
+const KNOWN: [&str; 18] = [
     ZEROING,
     TENANTS,
     LIMITS,
     EXACT_SIZES,
+    RESUMABLE_TRANSFERS,
     LABELS,
     DURABLE_WRITES,
     PREFIX_GRANTS,
@@ -125,6 +129,9 @@ impl VolumeRecord {
         }
         if self.verify.is_some() || kind == Some(StoreKind::Checksums) {
             needs.push(CHECKSUMS);
+        }
+        if self.resume.transfer.is_some() {
+            needs.push(RESUMABLE_TRANSFERS);
         }
         if self.has_eui() {
             needs.push(EUI_64);

@@ -411,6 +411,9 @@ pub struct VolumeRecord {
     /// It was created for an image that has not arrived whole. Its data is not served, and it is deleted if the transfer ends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub incomplete: bool,
+    /// Where its rollback, transfer and verifications continue after a restart.
+    #[serde(default, skip_serializing_if = "super::Resume::is_empty")]
+    pub resume: super::Resume,
     /// Set if its copies are compared regularly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<VerifyRecord>,

@@ -202,6 +202,7 @@ impl VolumeRecord {
         }
         // The import may have been completed since, so the volume must not be deleted.
         self.incomplete = false;
+        self.set_restoring(self.restoring);
         if let Some(verify) = &mut self.verify {
             verify.epoch += 1;
         }

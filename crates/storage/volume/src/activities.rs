@@ -1,4 +1,4 @@
-//! What is being done to a volume as a whole: a transfer, a rollback or a SANITIZE. It is kept only in memory.
+//! What is being done to a volume as a whole: a transfer or a SANITIZE. It is kept only in memory.
 
 use std::time::Duration;
 
@@ -32,11 +32,13 @@ impl<T: Clone> Watched<T> {
     }
 }
 
-/// A transfer that writes an image to a volume. A crash or a failover ends it.
+/// A transfer that writes an image to a volume.
 #[derive(Clone, Copy, Debug)]
 pub struct Transfer {
-    /// Identifies the transfer.
+    /// The ID that its requests must name. It changes each time the transfer is resumed.
     pub id: Uuid,
+    /// Its first ID, which is also that of its job.
+    pub job: Uuid,
     /// When its client was last heard from.
     pub seen_at: Duration,
     /// How many of its requests are running.
@@ -45,15 +47,6 @@ pub struct Transfer {
     pub is_ending: bool,
     /// One of its writes has failed, so it cannot be completed.
     pub has_failed: bool,
-}
-
-/// How a rollback is doing.
-#[derive(Clone, Debug, Default)]
-pub struct RollbackProgress {
-    /// The part that is done, in bytes of the volume.
-    pub restored_bytes: u64,
-    /// Why it does not continue.
-    pub stall: Option<String>,
 }
 
 /// Counts the SANITIZE commands that are about to begin.

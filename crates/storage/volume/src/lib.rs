@@ -34,7 +34,7 @@ use pool_device::error::VolumeError;
 use private_region::PrivateRegion;
 use uuid::Uuid;
 
-use activities::{RollbackProgress, Sanitizers, Transfer, Watched};
+use activities::{Sanitizers, Transfer, Watched};
 use layer::Context;
 use origin::Origin;
 use reports::Reports;
@@ -78,7 +78,6 @@ pub struct Volume<D> {
     private_region: Option<PrivateRegion<D>>,
     stack: Shutter<Snapshots<Origin<Mirror<D>>, D>>,
     transfer: Watched<Option<Transfer>>,
-    rollback: Watched<RollbackProgress>,
     sanitizers: Sanitizers,
 }
 
@@ -142,7 +141,6 @@ impl<D: BlockDevice> Volume<D> {
             context,
             private_region,
             transfer: Watched::default(),
-            rollback: Watched::default(),
             sanitizers: Sanitizers::default(),
         }
     }

@@ -9,7 +9,7 @@ use pool_device::error::VolumeError;
 use uuid::Uuid;
 
 use crate::Volume;
-use crate::activities::{RollbackProgress, SanitizeTurn, Transfer, Watched};
+use crate::activities::{SanitizeTurn, Transfer, Watched};
 use crate::origin::Purpose;
 use crate::snapshots::state::State;
 use crate::snapshots::store::Store;
@@ -50,14 +50,9 @@ impl<D: BlockDevice> Volume<D> {
         &self.transfer
     }
 
-    /// Whether an image is being written to it.
+    /// Whether an image is being written to it, or the transfer waits for its client to resume it.
     pub fn is_receiving(&self) -> bool {
-        self.transfer.get().is_some()
-    }
-
-    /// How its rollback is doing.
-    pub fn rollback(&self) -> &Watched<RollbackProgress> {
-        &self.rollback
+        self.transfer.get().is_some() || self.record().resume.transfer.is_some()
     }
 
     /// Keeps snapshots from being taken until a SANITIZE is recorded in the private region. `None` if a snapshot keeps data of

@@ -20,7 +20,7 @@ pub mod standby;
 
 pub use pool_device::{counter, device, error, label, lease, mark, notice};
 pub use volume::translate;
-pub use {page_store, pool_config as config, private_region, volume};
+pub use {job_engine, page_store, pool_config as config, private_region, volume};
 
 pub use config::{Access, BlockSize, DeviceRecord, Persist, VolumeRecord, Writes};
 pub use device::Device;

@@ -192,7 +192,7 @@ async fn verify(life: &Life) {
     let Some(name) = name(life) else { return };
     let _active = life.begin("verify", 0);
     let repair = life.one_in(2);
-    let result = life.pool.volume_verify(&name, repair, |_, _| true).await;
+    let result = life.pool.volume_verify(&name, repair).await;
     if let Ok(verified) = went_well(life, "verify", result)
         && life.model.borrow().trouble.is_none()
         && !verified.mismatches.is_empty()

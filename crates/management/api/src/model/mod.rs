@@ -61,7 +61,9 @@ pub use snapshot::{
 };
 pub use tenant::Tenant;
 pub use token::{Token, TokenRole};
-pub use transfer::{ReceivedSnapshot, TRANSFER_BYTES, TRANSFER_PARTS, Transfer, TransferPart};
+pub use transfer::{
+    ReceivedSnapshot, SendProgress, TRANSFER_BYTES, TRANSFER_PARTS, Transfer, TransferPart,
+};
 pub use volume::{
     LayoutName, MapEntry, MapRegion, NotVerified, PersistMode, Plex, PlexStatus, Verified,
     VerifiedAll, VerifySchedule, Volume, VolumeHealth, VolumeMap, VolumeState,

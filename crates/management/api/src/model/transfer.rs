@@ -34,6 +34,18 @@ pub struct TransferPart {
     pub data: Option<Data>,
 }
 
+/// How far a client is that reads a whole snapshot. With it, the reads are listed as a job, which can be paused and limited.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SendProgress {
+    /// A UUID that the client chooses, and repeats in each read.
+    pub id: String,
+    /// The bytes of all reads before this one. The job ends when this reaches `total_bytes`, with a read of no bytes.
+    pub done_bytes: u64,
+    /// The bytes of all reads.
+    pub total_bytes: u64,
+}
+
 /// The snapshot that an image was sent from. The received one is given the same name, UUID and time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

@@ -64,6 +64,9 @@ impl Definition {
             "PoolExport",
             "SnapshotRead",
             "TransferWrite",
+            // A stored answer would say nothing about the writes since.
+            "TransferFlush",
+            "TransferResume",
         ];
         // The other commands of an admin carry secrets, or must work without a pool.
         let is_of_tenants = self.role == Role::Admin && self.name.starts_with("Tenant");

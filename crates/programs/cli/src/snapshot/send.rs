@@ -1,6 +1,7 @@
 //! `snapshot send`: a snapshot as an image. `docs/on-disk-format.md` describes what ringfence adds to qcow2.
 
 mod base;
+mod reader;
 mod target;
 
 use std::io;
@@ -18,6 +19,7 @@ use images::sent::{BACKING_NAME_BYTES, CLUSTER_BYTES, Image, Label, Run, Writer,
 use serde_json::json;
 use uuid::Uuid;
 
+use self::reader::{Part, Sending};
 use self::target::Target;
 use super::backup::hold::keep_for_next_increment;
 use super::name::{self, One};
@@ -308,62 +310,51 @@ impl Source<'_> {
                 (run.clusters.start * CLUSTER_BYTES..end).step_by(SNAPSHOT_READ_BYTES as usize);
             starts.map(move |start| (start, SNAPSHOT_READ_BYTES.min(end - start)))
         };
-        let parts: &[(u64, u64)] = &self
+        let (mut parts, mut total_bytes) = (Vec::new(), 0);
+        for (offset_bytes, length_bytes) in self
             .runs
             .iter()
             .filter(|run| run.has_data)
             .flat_map(parts_of)
-            .collect::<Vec<_>>();
+        {
+            parts.push(Part {
+                offset_bytes,
+                length_bytes,
+                done_bytes: total_bytes,
+            });
+            total_bytes += length_bytes;
+        }
+        let (parts, sending) = (&parts, &Sending::new(self.context, snapshot, total_bytes));
         std::thread::scope(|scope| {
             let mut readers = Vec::new();
             for number in 0..READERS {
-                let (mut client, (sender, receiver)) = (self.context.connect()?, sync_channel(1));
-                let mut read = move |&(offset_bytes, length_bytes): &(u64, u64)| {
-                    let (volume, name) = (snapshot.volume.clone(), snapshot.name.clone());
-                    let reply = client.ask(commands::SnapshotRead {
-                        volume,
-                        name,
-                        offset_bytes,
-                        length_bytes,
-                    })?;
-                    if reply.uuid != snapshot.uuid {
-                        return Err(replaced());
-                    }
-                    reply
-                        .into_bytes(length_bytes as usize)
-                        .map(|data| (prepare(&data), data))
-                        .ok_or_else(|| {
-                            Failure::failed(
-                                "the daemon's reply does not have the data that was asked for",
-                            )
-                        })
-                };
-                // It ends when the receiver is dropped.
+                let ((sender, receiver), mut connection) = (sync_channel(1), None);
+                // It ends after a failure, or when the receiver is dropped.
                 scope.spawn(move || {
-                    parts
-                        .iter()
-                        .skip(number)
-                        .step_by(READERS)
-                        .all(|part| sender.send(read(part)).is_ok())
+                    parts.iter().skip(number).step_by(READERS).all(|part| {
+                        let read = sending.read(&mut connection, *part);
+                        let is_read = read.is_ok();
+                        sender.send(read.map(|data| (prepare(&data), data))).is_ok() && is_read
+                    })
                 });
                 readers.push(receiver);
             }
-            let total_bytes: u64 = parts.iter().map(|(_, length_bytes)| length_bytes).sum();
-            let (mut meter, mut done_bytes) = (
-                Copying::new(self.output, &snapshot.volume, "send", total_bytes),
-                0,
-            );
-            for (&(offset_bytes, length_bytes), reader) in parts.iter().zip(readers.iter().cycle())
-            {
-                let (prepared, data) = reader
-                    .recv()
-                    .map_err(|_| Failure::failed("a reader of the snapshot has ended early"))??;
-                take(offset_bytes, &data, prepared).map_err(target::not_written)?;
-                done_bytes += length_bytes;
-                meter.reach(done_bytes)?;
-            }
-            Ok(())
-        })
+            let mut meter = Copying::new(self.output, &snapshot.volume, "send", total_bytes);
+            let taken = parts
+                .iter()
+                .zip(readers.iter().cycle())
+                .try_for_each(|(part, reader)| {
+                    let (prepared, data) = reader.recv().map_err(|_| {
+                        Failure::failed("a reader of the snapshot has ended early")
+                    })??;
+                    take(part.offset_bytes, &data, prepared).map_err(target::not_written)?;
+                    meter.reach(part.done_bytes + part.length_bytes)
+                });
+            sending.stop();
+            taken
+        })?;
+        sending.finish();
+        Ok(())
     }
 }
 

@@ -23,7 +23,8 @@ const NAMED: usize = 8;
 The command reads and compares all copies of the data and of the keys. Without --repair, it writes nothing. If copies of \
 the data differ and no checksum or majority decides, it changes them only with --believe.
 
-Exit code 1 means that a difference remains, or that a volume could not be compared. Ctrl-C stops the comparison.")]
+Exit code 1 means that a difference remains, or that a volume could not be compared. Ctrl-C cancels the job. After a \
+restart or a failover the job continues by itself, and the same command waits for its result again.")]
 pub struct VerifyArgs {
     /// The volume's name
     #[arg(value_parser = volume_or_store_name, required_unless_present = "all")]

@@ -2,6 +2,7 @@
 
 mod backups;
 mod formats;
+mod resuming;
 mod rot;
 
 use std::fs;
@@ -156,7 +157,7 @@ fn a_chain_is_received_and_a_damaged_image_changes_nothing() {
 }
 
 #[test]
-fn a_transfer_is_undone_after_a_crash_or_an_interrupt_and_spares_a_guests_writes() {
+fn a_transfer_is_undone_without_its_client_and_spares_a_guests_writes() {
     let (chain, mut daemon) = (chain(), empty_daemon());
     let begin = |daemon: &Daemon, image: &[u8]| {
         let child = receiving(daemon, &image[..image.len() - 100]);
@@ -170,12 +171,13 @@ fn a_transfer_is_undone_after_a_crash_or_an_interrupt_and_spares_a_guests_writes
             let mut child = begin(&daemon, image);
             if is_crash {
                 daemon.kill();
+                child.kill().unwrap();
                 daemon.restart(&PORTAL);
-                let _ = child
-                    .stdin
-                    .take()
-                    .unwrap()
-                    .write_all(&image[image.len() - 100..]);
+                // The daemon would wait 30 s for the client. The simulation covers that.
+                wait_until("the job is cancelled", || {
+                    daemon.run(&["job", "cancel", "copy"]).status.success()
+                        || daemon.json(&["volume", "list"])[0]["receiving"] != true
+                });
             } else {
                 tools::process::signal(child.id(), rustix::process::Signal::INT).unwrap();
             }

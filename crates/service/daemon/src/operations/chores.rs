@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, TryLockError};
+use std::sync::{Arc, TryLockError};
 use std::time::{Duration, Instant};
 
 use api::events::Event;
@@ -27,48 +27,6 @@ const MEASURE: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_secs(5);
 /// How long a failure is left alone.
 const REST: Duration = Duration::from_secs(60);
-
-/// Wakes a thread that waits, and ends it.
-#[derive(Debug, Default)]
-pub(crate) struct Wakeup {
-    state: Mutex<BellState>,
-    rung: Condvar,
-}
-
-#[derive(Debug, Default)]
-struct BellState {
-    rung: bool,
-    stop: bool,
-}
-
-impl Wakeup {
-    /// There may be something to do.
-    pub(crate) fn wake(&self) {
-        lock(&self.state).rung = true;
-        self.rung.notify_all();
-    }
-
-    /// No more.
-    pub(crate) fn stop(&self) {
-        lock(&self.state).stop = true;
-        self.rung.notify_all();
-    }
-
-    /// Whether the daemon is stopping.
-    pub(super) fn has_stopped(&self) -> bool {
-        lock(&self.state).stop
-    }
-
-    /// Waits for the wakeup for at most `patience`; `None` when it is over, else whether it rang.
-    pub(super) fn wait(&self, patience: Duration) -> Option<bool> {
-        let state = lock(&self.state);
-        let waited = self
-            .rung
-            .wait_timeout_while(state, patience, |state| !state.rung && !state.stop);
-        let (mut state, _) = waited.unwrap_or_else(std::sync::PoisonError::into_inner);
-        (!state.stop).then(|| std::mem::take(&mut state.rung))
-    }
-}
 
 /// The logical units that may differ from what the pool and the fence domains say.
 struct Unfollowed {
@@ -135,7 +93,6 @@ impl Operations {
     pub(crate) fn stop_chores(&self) {
         self.timer.stop();
         self.stop_watching_health();
-        self.noted.verifier.wakeup.stop();
         self.timer.wait_for(Task::Chores);
     }
 

@@ -37,6 +37,7 @@ mod repair;
 mod restore;
 mod rollback;
 mod schedule;
+mod send;
 mod session;
 mod set;
 mod snapshot;
@@ -185,6 +186,7 @@ pub(super) struct Noted {
     rollbacks: Mutex<rollback::Rollbacks>,
     scheduler: schedule::Scheduler,
     verifier: verify_schedule::Verifier,
+    sends: send::Sends,
     allocation: Arc<allocation::Allocation>,
     watched: parking_lot::Mutex<Option<overview::Watched>>,
 }

@@ -7,8 +7,7 @@ use api::events::{Event, Operator};
 use api::failure::{Code, Failure};
 use api::health::Level;
 use api::model::{
-    ChangedRange, Rollback, SNAPSHOT_READ_BYTES, Snapshot, SnapshotChanges, SnapshotData,
-    SnapshotState, VolumeSnapshots,
+    ChangedRange, Rollback, Snapshot, SnapshotChanges, SnapshotState, VolumeSnapshots,
 };
 use api::names::{first_few, object_name, shell_word};
 use api::size::HumanSize;
@@ -69,7 +68,6 @@ api::handles! { Operations (self, operator, sink):
         self.create_volume(with_prefixes(*new), Content::Clone(NewClone { volume, snapshot: name, reader }), operator).map(|(volume, _)| volume)
     },
     SnapshotChanges { volume, name, since, from_bytes } => self.snapshot_changes(volume, name, since, from_bytes),
-    SnapshotRead { volume, name, offset_bytes, length_bytes } => self.snapshot_read(&volume, &name, offset_bytes, length_bytes),
 }
 
 impl Operations {
@@ -319,39 +317,7 @@ impl Operations {
         })
     }
 
-    fn snapshot_read(
-        &self,
-        volume: &str,
-        name: &str,
-        offset_bytes: u64,
-        length_bytes: u64,
-    ) -> Result<SnapshotData, Failure> {
-        let (
-            found,
-            SnapshotRecord {
-                uuid, size_bytes, ..
-            },
-        ) = self.snapshot(volume, name)?;
-        if length_bytes > SNAPSHOT_READ_BYTES
-            || offset_bytes.saturating_add(length_bytes) > size_bytes
-        {
-            return Err(Failure::usage(format!(
-                "a read can have at most {SNAPSHOT_READ_BYTES} bytes, and must end within the snapshot's {size_bytes} bytes"
-            )));
-        }
-        let read = self.run(move || async move {
-            found
-                .read_snapshot(uuid, offset_bytes, length_bytes as usize)
-                .await
-        })?;
-        let data = read.map_err(|error| unreadable(volume, error))?;
-        Ok(SnapshotData {
-            uuid: uuid.to_string(),
-            data: (!block::is_zero(&data)).then(|| api::data::Data(data.freeze())),
-        })
-    }
-
-    fn snapshot(
+    pub(super) fn snapshot(
         &self,
         volume: &str,
         name: &str,
@@ -460,7 +426,7 @@ impl Operations {
     }
 }
 
-fn unreadable(volume: &str, source: SnapshotReadError) -> Failure {
+pub(super) fn unreadable(volume: &str, source: SnapshotReadError) -> Failure {
     explain(
         &SnapshotError::Unreadable {
             volume: volume.into(),

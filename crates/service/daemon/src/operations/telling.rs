@@ -1,6 +1,7 @@
-//! Waiting for work on the background reactor, and reporting its progress to the client.
+//! Waits for work on a reactor, and reports its progress to the client.
 
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use api::failure::Failure;
@@ -8,20 +9,82 @@ use api::model::{JobStatus, Progress};
 use api::protocol::{Frame, Sink};
 use monitoring::job_rates::{Rates, eta_s};
 use uuid::Uuid;
+use volume_manager::job_engine::{Job, JobState};
 
-/// How often the one who waits is told how far it is.
+/// How often the client gets a report.
 const TELL: Duration = Duration::from_millis(500);
 
-/// Waits for what the work called `job` on `name` sends to `result`; `None` when it ended without. `reached` says how many bytes
-/// are done, and of how many.
+/// A future that is ready when the client no longer waits.
+pub(super) type ClientGone = futures_lite::future::BoxedLocal<()>;
+
+/// Waits for what the work called `job` on `name` sends to `result`; `None` if it ends without a result. `reached` returns the
+/// bytes that are done, and the bytes in all.
 ///
 /// # Errors
-/// Who asked has gone; the work goes on.
+/// The client has gone. The work continues.
 pub(super) fn wait<T>(
     result: &Receiver<T>,
     sink: &mut dyn Sink,
     (name, job): (&str, &str),
     reached: impl Fn() -> (u64, u64),
+) -> Result<Option<T>, Failure> {
+    report_until(result, sink, name, || {
+        Some((job.to_owned(), JobStatus::Running, reached()))
+    })
+}
+
+/// The same for work that belongs to the `job` of a volume. The reports also keep a proxy from closing the connection while the
+/// job is paused or queued.
+pub(super) fn wait_for_job<T>(
+    result: &Receiver<T>,
+    sink: &mut dyn Sink,
+    volume: &str,
+    job: impl Fn() -> Option<Job>,
+) -> Result<Option<T>, Failure> {
+    report_until(result, sink, volume, || {
+        let job = job()?;
+        let status = job.status()?;
+        let state = match status.state {
+            JobState::Paused => JobStatus::Paused,
+            JobState::Stalled { .. } => JobStatus::Stalled,
+            JobState::Running | JobState::Queued { .. } => JobStatus::Running,
+        };
+        Some((
+            job.kind().to_string(),
+            state,
+            (status.done_bytes, status.total_bytes),
+        ))
+    })
+}
+
+/// Runs `work` on a reactor, and [waits](wait_for_job) for it.
+pub(super) fn run_for_job<F>(
+    reactor: &reactor::Handle,
+    work: impl FnOnce(ClientGone) -> F + Send + 'static,
+    sink: &mut dyn Sink,
+    volume: &str,
+    job: impl Fn() -> Option<Job>,
+) -> Result<F::Output, Failure>
+where
+    F: Future + 'static,
+    F::Output: Send + 'static,
+{
+    let ((report, result), presence) = (channel(), Arc::new(async_lock::Mutex::new(())));
+    let _present = presence.try_lock_arc();
+    drop(reactor.spawn(move || async move {
+        let gone = Box::pin(async move { drop(presence.lock().await) });
+        // The client may have gone.
+        let _ = report.send(work(gone).await);
+    }));
+    wait_for_job(&result, sink, volume, job)?
+        .ok_or_else(|| Failure::failed("the request did not finish"))
+}
+
+fn report_until<T>(
+    result: &Receiver<T>,
+    sink: &mut dyn Sink,
+    volume: &str,
+    progress: impl Fn() -> Option<(String, JobStatus, (u64, u64))>,
 ) -> Result<Option<T>, Failure> {
     let (begun, mut rates) = (Instant::now(), Rates::default());
     loop {
@@ -30,19 +93,21 @@ pub(super) fn wait<T>(
             Err(RecvTimeoutError::Disconnected) => return Ok(None),
             Err(RecvTimeoutError::Timeout) => {}
         }
-        let (done_bytes, total_bytes) = reached();
+        let Some((job, state, (done_bytes, total_bytes))) = progress() else {
+            continue;
+        };
         rates.note(Uuid::nil(), begun.elapsed(), done_bytes);
         let rate = rates.bytes_per_second(Uuid::nil());
-        let told = sink.send(&Frame::Progress(Progress {
-            volume: name.to_owned(),
-            job: job.to_owned(),
-            state: JobStatus::Running,
+        let sent = sink.send(&Frame::Progress(Progress {
+            volume: volume.to_owned(),
+            job,
+            state,
             done_bytes,
             total_bytes,
             rate_bytes_per_second: rate,
             eta_s: eta_s(total_bytes.saturating_sub(done_bytes), rate),
         }));
-        if told.is_err() || sink.is_gone() {
+        if sent.is_err() || sink.is_gone() {
             return Err(Failure::failed("the client is no longer waiting"));
         }
     }

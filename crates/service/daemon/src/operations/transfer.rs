@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 use api::data::Data;
 use api::events::schedule::ScheduleEvent;
 use api::events::{Event, Operator};
-use api::failure::Failure;
+use api::failure::{Code, Failure, FailureKind};
 use api::model::{
     ReceivedSnapshot, Snapshot, TRANSFER_BYTES, TRANSFER_PARTS, Transfer, TransferPart, Volume,
 };
-use block::join::{boxed, join_all};
+use api::protocol::Sink;
 use uuid::Uuid;
-use volume_manager::pool::{KeepSnapshot, NewSnapshot, TransferData};
+use volume_manager::pool::{KeepSnapshot, NewSnapshot, PoolError, SnapshotError, TransferData};
 
-use super::Operations;
 use super::volume::{Content, with_prefixes};
+use super::{Operations, telling};
 use crate::explain::explain;
 
 /// How long the request that aborts a transfer waits until it is undone.
@@ -28,7 +28,12 @@ api::handles! { Operations (self, operator, sink):
         Ok(Transfer { volume: volume.name, id: id.unwrap_or_default().to_string() })
     },
     TransferIncrement { volume, base_uuid, snapshot, size_bytes } => self.transfer_increment(volume, uuid(&base_uuid)?, snapshot, size_bytes, operator),
-    TransferWrite { volume, id, parts } => self.transfer_write(volume, uuid(&id)?, &parts),
+    TransferWrite { volume, id, parts } => self.transfer_write(volume, uuid(&id)?, &parts, sink),
+    TransferResume { volume, id } => self.transfer_resume(volume, uuid(&id)?),
+    TransferFlush { volume, id } => {
+        let (_shared, pool, id) = (self.shared()?, Arc::clone(&self.pool), uuid(&id)?);
+        self.run(move || async move { pool.transfer_flush(&volume, id).await })?.map_err(|error| explain(&error))
+    },
     TransferFinish { volume, id, snapshot } => self.transfer_finish(volume, uuid(&id)?, snapshot, operator),
     TransferAbort { volume, id } => self.transfer_abort(&volume, uuid(&id)?),
     SnapshotKeep { name, volumes, domain, held, last_sent, base } => {
@@ -42,7 +47,7 @@ api::handles! { Operations (self, operator, sink):
     },
 }
 
-fn uuid(text: &str) -> Result<Uuid, Failure> {
+pub(super) fn uuid(text: &str) -> Result<Uuid, Failure> {
     text.parse()
         .map_err(|_| Failure::usage(format!("{text:?} is not a UUID")))
 }
@@ -189,6 +194,7 @@ impl Operations {
         volume: String,
         id: Uuid,
         parts: &[TransferPart],
+        sink: &mut dyn Sink,
     ) -> Result<(), Failure> {
         let data_bytes = parts
             .iter()
@@ -205,21 +211,34 @@ impl Operations {
             .volume(&volume)
             .map_or(0, |it| it.capacity_bytes());
         let writes = parts.iter().map(|part| decode(part, capacity_bytes));
-        let mut writes = writes.collect::<Result<Vec<_>, _>>()?;
-        if writes.is_empty() {
-            writes.push((0, TransferData::Zeroes(0)));
+        let writes = writes.collect::<Result<Vec<_>, _>>()?;
+        let (_shared, pool, name) = (self.shared()?, Arc::clone(&self.pool), volume.clone());
+        let write = move |client_gone: telling::ClientGone| async move {
+            pool.transfer_write(&name, id, writes, client_gone).await
+        };
+        let job = || self.pool.transfer_job(&*self.pool.volume(&volume).ok()?);
+        telling::run_for_job(&self.threads.background, write, sink, &volume, job)?
+            .map_err(|error| explain(&error))
+    }
+
+    fn transfer_resume(&self, volume: String, first_id: Uuid) -> Result<Transfer, Failure> {
+        // A request that finishes the transfer may still be running, although its client has lost the connection.
+        let _changing = self.change_volumes([&*volume])?;
+        let (pool, name) = (Arc::clone(&self.pool), volume.clone());
+        match self.run(move || async move { pool.transfer_resume(&name, first_id).await })? {
+            Ok(id) => Ok(Transfer {
+                volume,
+                id: id.to_string(),
+            }),
+            Err(error @ PoolError::Snapshot(SnapshotError::NoTransfer { .. })) => {
+                Err(Failure::not_found(error.to_string()))
+            }
+            Err(error) => Err(match explain(&error) {
+                // After a failover, the volume's devices may not be back yet.
+                failure if failure.kind == FailureKind::Failed => failure.with_code(Code::TryAgain),
+                failure => failure,
+            }),
         }
-        let (_shared, pool) = (self.shared()?, Arc::clone(&self.pool));
-        let written = self.run(move || async move {
-            let writes = writes.into_iter().map(|(offset_bytes, data)| {
-                boxed(pool.transfer_write(&volume, id, offset_bytes, data))
-            });
-            join_all(writes)
-                .await
-                .into_iter()
-                .collect::<Result<(), _>>()
-        })?;
-        written.map_err(|error| explain(&error))
     }
 
     fn transfer_finish(

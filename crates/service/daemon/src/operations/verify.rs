@@ -1,27 +1,45 @@
-//! `volume verify`.
+//! `volume verify`, and the verifications that run without a command.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{Receiver, channel};
 
 use api::events::{Event, Operator};
-use api::failure::Failure;
+use api::failure::{Failure, FailureKind};
 use api::model::{NotVerified, Verified, VerifiedAll};
 use api::protocol::Sink;
+use disks::disk::Disk;
+use volume_manager::Volume;
+use volume_manager::job_engine::{Job, Stopped};
+use volume_manager::pool::PoolError;
+use volume_manager::pool::jobs::{self, Verification, VerifyOptions};
 
 use super::{Operations, lock, telling};
 use crate::explain::explain;
 
-/// Differences that are listed of each volume when all are compared.
+/// How many differences of each volume are listed when all volumes are verified.
 const LISTED_OF_EACH: usize = 10;
 
-/// How far it is, shared with the reactor that does it.
-#[derive(Default)]
-struct Shared {
-    done_bytes: AtomicU64,
-    total_bytes: AtomicU64,
-    stop: AtomicBool,
+/// How a verification has ended. `None` if its task was dropped.
+pub(super) type Ending = Option<Result<jobs::Verified, PoolError>>;
+
+/// A verification that runs on the background reactor.
+pub(super) struct Run {
+    pub(super) volume: Arc<Volume<Disk>>,
+    pub(super) job: Job,
+    pub(super) options: VerifyOptions,
+    pub(super) result: Receiver<Result<jobs::Verified, PoolError>>,
+}
+
+impl Run {
+    /// Who started it. That is a schedule if a later version has stored an unknown kind of operator.
+    pub(super) fn operator(&self) -> Operator {
+        serde_json::from_value(self.options.by.clone())
+            .unwrap_or_else(|_| super::verify_schedule::operator())
+    }
+
+    pub(super) fn is_scheduled(&self) -> bool {
+        matches!(self.operator(), Operator::Schedule { .. })
+    }
 }
 
 api::handles! { Operations (self, operator, sink):
@@ -30,8 +48,7 @@ api::handles! { Operations (self, operator, sink):
 }
 
 impl Operations {
-    /// Compares the copies; ends early when `sink` has gone.
-    pub(super) fn volume_verify(
+    fn volume_verify(
         &self,
         name: &str,
         repair: bool,
@@ -39,18 +56,27 @@ impl Operations {
         operator: &Operator,
         sink: &mut dyn Sink,
     ) -> Result<Verified, Failure> {
-        self.volume_or_store(name)?;
+        let volume = self.volume_or_store(name)?;
         if believe.is_some() && !repair {
             return Err(Failure::usage(
                 "a device can be named as the trusted copy only for a repair",
             )
             .advise("request a repair as well"));
         }
-        self.compare(name, repair, believe, operator, sink)?
+        let believe = match believe {
+            Some(device) => {
+                let (pool, name) = (Arc::clone(&self.pool), name.to_owned());
+                let found =
+                    self.run(move || async move { pool.device_to_believe(&name, &device).await })?;
+                Some(found.map_err(|error| explain(&error))?)
+            }
+            None => None,
+        };
+        self.verify_and_wait(volume, (repair, believe), operator, sink)?
     }
 
-    /// Compares the copies of every volume. One that cannot be compared does not stop the others.
-    pub(super) fn volume_verify_all(
+    /// Verifies every volume. One that cannot be compared does not stop the others.
+    fn volume_verify_all(
         &self,
         repair: bool,
         operator: &Operator,
@@ -69,12 +95,13 @@ impl Operations {
             // A clone cannot be compared until it is filled, and is reported as not verified.
             let Some(volume) = now() else { continue };
             let name = volume.record().name.clone();
-            match self.compare(&name, repair, None, operator, sink)? {
+            match self.verify_and_wait(volume, (repair, None), operator, sink)? {
                 Ok(mut found) => {
                     found.mismatches.truncate(LISTED_OF_EACH);
                     all.volumes.push(found);
                 }
                 Err(_) if now().is_none() => {}
+                Err(failure) if failure.kind == FailureKind::Unreachable => return Err(failure),
                 Err(failure) => all.not_verified.push(NotVerified {
                     volume: name,
                     reason: failure.message,
@@ -84,52 +111,77 @@ impl Operations {
         Ok(all)
     }
 
-    /// The outer error says that nobody waits for the answer any more; the inner one is the volume's.
-    fn compare(
+    /// Takes over the same command's verification if a restart has interrupted it, or else begins one. The outer error says that
+    /// the client has gone, which cancels the job. The inner one is the volume's.
+    fn verify_and_wait(
         &self,
-        name: &str,
-        repair: bool,
-        believe: Option<String>,
+        volume: Arc<Volume<Disk>>,
+        (repair, believe): (bool, Option<uuid::Uuid>),
         operator: &Operator,
         sink: &mut dyn Sink,
     ) -> Result<Result<Verified, Failure>, Failure> {
-        let (uuid, lun) = match self.volume_or_store(name) {
-            Ok(volume) => (volume.uuid(), volume.lun()),
-            Err(failure) => return Ok(Err(failure)),
-        };
-        let shared = Arc::new(Shared::default());
+        self.resume_verifications(&volume);
+        let resumed = self.noted.verifier.take(|run| {
+            let is_same = run.job.volume() == volume.uuid()
+                && (run.options.repair, run.options.believe) == (repair, believe);
+            is_same && !run.is_scheduled() && run.job.check().is_ok()
+        });
+        let run = resumed.unwrap_or_else(|| {
+            let options = VerifyOptions {
+                repair,
+                believe,
+                by: serde_json::json!(operator),
+            };
+            self.spawn_verification(Verification::begin(&self.pool, volume, options))
+        });
+        let name = run.volume.record().name.clone();
+        let ending = telling::wait_for_job(&run.result, sink, &name, || Some(run.job.clone()));
+        let ending = ending.inspect_err(|_| run.job.cancel())?;
+        Ok(self.conclude_verification(&run, ending))
+    }
+
+    pub(super) fn spawn_verification(&self, verification: Verification<Disk>) -> Run {
         let (report, result) = channel();
-        let (pool, owned, seen) = (Arc::clone(&self.pool), name.to_owned(), Arc::clone(&shared));
-        // Nobody waits for the task itself: what it has to say comes through the channel.
-        drop(self.threads.background.spawn(move || async move {
-            let progress = |done: u64, total: u64| {
-                seen.done_bytes.store(done, Relaxed);
-                seen.total_bytes.store(total, Relaxed);
-                !seen.stop.load(Relaxed)
-            };
-            let verified = match believe {
-                Some(device) => {
-                    pool.volume_repair_believing(&owned, &device, progress)
-                        .await
-                }
-                None => pool.volume_verify(&owned, repair, progress).await,
-            };
-            // Who asked may have gone.
-            let _ = report.send(verified);
-        }));
-        let reached = || {
-            let (done, total) = (&shared.done_bytes, &shared.total_bytes);
-            (done.load(Relaxed), total.load(Relaxed))
+        let run = Run {
+            volume: Arc::clone(&verification.volume),
+            job: verification.job.clone(),
+            options: verification.options().clone(),
+            result,
         };
-        let verified = telling::wait(&result, sink, (name, "verify"), reached)
-            .inspect_err(|_| shared.stop.store(true, Relaxed))?
-            .ok_or_else(|| Failure::failed("the comparison did not finish"))?;
+        let pool = Arc::clone(&self.pool);
+        drop(self.threads.background.spawn(move || async move {
+            // The command may have gone.
+            let _ = report.send(verification.run(&pool).await);
+        }));
+        run
+    }
+
+    /// Gives the result of a verification to health and to the event log.
+    pub(super) fn conclude_verification(
+        &self,
+        run: &Run,
+        ending: Ending,
+    ) -> Result<Verified, Failure> {
+        let name = run.volume.record().name.clone();
+        let verified = ending.transpose().map_err(|error| explain(&error))?;
         let verified = match verified {
-            Ok(verified) => verified,
-            Err(error) => return Ok(Err(explain(&error))),
+            Some(verified) if verified.stopped.is_none() => verified,
+            Some(verified) if verified.stopped == Some(Stopped::Cancelled) => {
+                return Err(Failure::failed(format!(
+                    "the verification of volume {name} was cancelled"
+                )));
+            }
+            _ => {
+                self.volume_or_store(&name)?;
+                let message = format!(
+                    "the verification of volume {name} was interrupted, because the daemon is stopping"
+                );
+                return Err(Failure::new(FailureKind::Unreachable, message)
+                    .advise("repeat the command when a server is active; it continues from the last stored position"));
+            }
         };
         let found = Verified {
-            volume: name.to_owned(),
+            volume: name.clone(),
             checked_bytes: verified.checked_bytes,
             skipped_bytes: verified.skipped_bytes,
             mismatched_bytes: verified.mismatched_bytes,
@@ -144,14 +196,14 @@ impl Operations {
                 .map(|difference| format!("{} ({})", difference.device_name, difference.problem))
                 .collect(),
         };
-        lock(&self.watch.differences).note(uuid, lun, &found);
+        lock(&self.watch.differences).note(run.volume.uuid(), run.volume.lun(), &found);
         self.health_may_have_changed();
         self.audit.log().record(Event::VolumeVerified {
-            volume: name.to_owned(),
+            volume: name,
             mismatched_bytes: found.mismatched_bytes,
             repaired_bytes: found.repaired_bytes,
-            by: operator.clone(),
+            by: run.operator(),
         });
-        Ok(Ok(found))
+        Ok(found)
     }
 }

@@ -1,23 +1,29 @@
-//! Scheduled verification: a thread compares and repairs the volumes that are due, one at a time.
+//! Scheduled verification, one volume at a time, and the verifications that continue after a restart.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::mpsc::TryRecvError;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::events::Operator;
 use api::failure::Failure;
 use api::health::Level;
-use api::protocol::{Frame, Sink};
+use disks::disk::Disk;
 use jiff::{SignedDuration, Timestamp};
 use monitoring::health::Finding;
+use uuid::Uuid;
+use volume_manager::Volume;
 use volume_manager::config::StoreKind;
+use volume_manager::job_engine::Stopped;
+use volume_manager::pool::jobs::{Verification, VerifyOptions};
 
-use super::chores::Wakeup;
+use super::verify::{Ending, Run};
 use super::{Operations, lock};
 use crate::explain::explain;
+use crate::timer::{Next, Task};
 
-/// How often the thread looks for volumes that are due.
+/// How often the daemon looks for volumes that are due.
 const LOOK: Duration = Duration::from_secs(1);
 /// The longest time until a verification that has failed is tried again.
 const RETRY: SignedDuration = SignedDuration::from_mins(10);
@@ -27,58 +33,100 @@ const OVERDUE: SignedDuration = SignedDuration::from_hours(24);
 struct Planned {
     due: Timestamp,
     period: SignedDuration,
-    /// Why the last attempt failed, and when the next one is.
-    failure: Option<(String, Timestamp)>,
+    /// When the next attempt is, and why the last one failed. One that was cancelled has no reason.
+    postponed: Option<(Timestamp, Option<String>)>,
 }
 
-/// The volumes that are verified regularly, by LUN.
+/// The volumes that are verified regularly, and the verifications that no command waits for.
 #[derive(Default)]
 pub(super) struct Verifier {
+    /// By LUN.
     planned: Mutex<BTreeMap<u16, Planned>>,
     /// Why the last verification of a volume could not store checksums.
-    without_checksums: Mutex<BTreeMap<uuid::Uuid, String>>,
-    pub(super) wakeup: Wakeup,
+    without_checksums: Mutex<BTreeMap<Uuid, String>>,
+    unattended: Mutex<Vec<Run>>,
+    /// When each job was last resumed. One that fails at once, and whose end cannot be stored, must not run again and again.
+    resumed_at: Mutex<BTreeMap<Uuid, Timestamp>>,
 }
 
-/// Nobody watches. The comparison stops with the daemon, or when its volume's schedule is removed.
-struct Unwatched<'a>(&'a Operations, u16);
+/// The operator of scheduled verifications.
+pub(super) fn operator() -> Operator {
+    Operator::Schedule {
+        schedule: "verify-every".to_owned(),
+    }
+}
 
-impl Sink for Unwatched<'_> {
-    fn send(&mut self, _: &Frame) -> io::Result<()> {
-        Ok(())
+impl Verifier {
+    /// Hands an unattended verification to a command.
+    pub(super) fn take(&self, is_wanted: impl Fn(&Run) -> bool) -> Option<Run> {
+        lock(&self.unattended)
+            .extract_if(.., |run| is_wanted(run))
+            .next()
     }
 
-    fn is_gone(&self) -> bool {
-        self.0.noted.verifier.wakeup.has_stopped()
-            || self
-                .0
-                .pool
-                .volume_at(self.1)
-                .is_none_or(|it| it.record().verify.is_none())
+    fn take_ended(&self) -> Vec<(Run, Ending)> {
+        let (mut unattended, mut ended) = (lock(&self.unattended), Vec::new());
+        for run in std::mem::take(&mut *unattended) {
+            match run.result.try_recv() {
+                Err(TryRecvError::Empty) => unattended.push(run),
+                ending => ended.push((run, ending.ok())),
+            }
+        }
+        ended
+    }
+
+    /// The LUNs that have a scheduled verification, and whether all of those are paused.
+    fn scheduled(&self) -> (BTreeSet<u16>, bool) {
+        let unattended = lock(&self.unattended);
+        let mut runs = unattended.iter().filter(|run| run.is_scheduled());
+        let luns = runs.clone().map(|run| run.volume.lun()).collect();
+        (luns, runs.all(|run| run.job.settings().paused))
     }
 }
 
 impl Operations {
     pub(super) fn start_verifying(self: &Arc<Self>) -> io::Result<()> {
-        let this = Arc::clone(self);
-        let run = move || {
-            let changed = this.pool.watch_volumes();
-            this.plan_verification(
-                this.pool
-                    .volumes()
-                    .iter()
-                    .map(|volume| volume.lun())
-                    .collect(),
-            );
-            while this.noted.verifier.wakeup.wait(LOOK).is_some() {
-                this.plan_verification(changed.take().into_iter().collect());
+        let (this, changed) = (Arc::clone(self), self.pool.watch_volumes());
+        self.timer
+            .add(Task::Verification, Next::After(Duration::ZERO), move |_| {
+                let luns = Vec::from_iter(changed.take());
+                for volume in luns.iter().filter_map(|lun| this.pool.volume_at(*lun)) {
+                    this.resume_verifications(&volume);
+                    for store in StoreKind::ALL
+                        .into_iter()
+                        .filter_map(|kind| this.pool.store_of(&volume, kind))
+                    {
+                        this.resume_verifications(&store);
+                    }
+                }
+                this.conclude_unattended();
+                this.plan_verification(luns);
                 this.verify_next();
+                Next::After(LOOK)
+            })
+    }
+
+    /// Continues the verifications that a volume's record has from before a restart or a failover.
+    pub(super) fn resume_verifications(&self, volume: &Arc<Volume<Disk>>) {
+        if volume.record().resume.verifications.is_empty() || volume.fault().is_some() {
+            return;
+        }
+        let (verifier, now) = (&self.noted.verifier, Timestamp::now());
+        let mut resumed_at = lock(&verifier.resumed_at);
+        resumed_at.retain(|_, time| now < *time + RETRY);
+        for stored in Verification::interrupted(&self.pool, volume) {
+            if let std::collections::btree_map::Entry::Vacant(entry) =
+                resumed_at.entry(stored.job.uuid)
+            {
+                entry.insert(now);
+                let run = self.spawn_verification(Verification::resume(
+                    &self.pool,
+                    Arc::clone(volume),
+                    stored,
+                ));
+                lock(&verifier.unattended).push(run);
             }
-        };
-        std::thread::Builder::new()
-            .name("verification".to_owned())
-            .spawn(run)
-            .map(drop)
+        }
     }
 
     /// Reads the settings of the volumes with these LUNs again, and of all that have a schedule.
@@ -112,7 +160,7 @@ impl Operations {
                 Planned {
                     due,
                     period,
-                    failure: before.and_then(|it| it.failure),
+                    postponed: before.and_then(|it| it.postponed),
                 },
             );
         }
@@ -132,88 +180,116 @@ impl Operations {
                         .all(|(at, plex)| plex.is_attached() && volume.stale_bytes(at) == 0)
             })
         };
+        // A verification that is paused does not hold up those of other volumes.
+        let (busy, are_paused) = self.noted.verifier.scheduled();
+        if !are_paused {
+            return;
+        }
         let next = lock(&self.noted.verifier.planned)
             .iter()
             .map(|(lun, it)| {
                 (
-                    it.failure.as_ref().map_or(it.due, |(_, retry)| *retry),
+                    it.postponed.as_ref().map_or(it.due, |(time, _)| *time),
                     *lun,
                 )
             })
-            .filter(|(time, lun)| *time <= Timestamp::now() && is_whole(*lun))
+            .filter(|(time, lun)| {
+                *time <= Timestamp::now() && !busy.contains(lun) && is_whole(*lun)
+            })
             .min();
-        let Some((_, lun)) = next else {
-            return;
-        };
-        let result = self.verify_on_schedule(lun);
-        if let Some(planned) = lock(&self.noted.verifier.planned).get_mut(&lun) {
-            planned.failure = result.err().map(|failure| {
-                (
-                    failure.message,
-                    Timestamp::now() + planned.period.min(RETRY),
-                )
-            });
+        if let Some(volume) = next.and_then(|(_, lun)| self.pool.volume_at(lun)) {
+            volume.begins_verification();
+            self.begin_scheduled(volume);
         }
-        self.health_may_have_changed();
-        self.noted.verifier.wakeup.wake();
     }
 
-    fn verify_on_schedule(&self, lun: u16) -> Result<(), Failure> {
-        let Some(volume) = self.pool.volume_at(lun) else {
+    fn begin_scheduled(&self, volume: Arc<Volume<Disk>>) {
+        let options = VerifyOptions {
+            repair: true,
+            believe: None,
+            by: serde_json::json!(operator()),
+        };
+        let run = self.spawn_verification(Verification::begin(&self.pool, volume, options));
+        lock(&self.noted.verifier.unattended).push(run);
+    }
+
+    /// Records the results of the verifications that have ended, and cancels those whose schedule was removed.
+    fn conclude_unattended(&self) {
+        let verifier = &self.noted.verifier;
+        let has_schedule = |run: &Run| {
+            self.pool
+                .volume_at(run.volume.lun())
+                .is_some_and(|it| it.record().verify.is_some())
+        };
+        for run in lock(&verifier.unattended)
+            .iter()
+            .filter(|run| run.is_scheduled() && !has_schedule(run))
+        {
+            run.job.cancel();
+        }
+        for (run, ending) in verifier.take_ended() {
+            let is_cancelled = matches!(&ending, Some(Ok(verified)) if verified.stopped == Some(Stopped::Cancelled));
+            let found = self.conclude_verification(&run, ending);
+            if !run.is_scheduled() {
+                continue;
+            }
+            let failure = self.continue_schedule(&run.volume, found).err();
+            if let Some(planned) = lock(&verifier.planned).get_mut(&run.volume.lun()) {
+                planned.postponed = failure.map(|failure| match is_cancelled {
+                    true => (Timestamp::now() + planned.period, None),
+                    false => (
+                        Timestamp::now() + planned.period.min(RETRY),
+                        Some(failure.message),
+                    ),
+                });
+            }
+            self.health_may_have_changed();
+        }
+    }
+
+    /// A scheduled run verifies the volume, then its snapshot store, and then stores the time. `part` is what has ended.
+    fn continue_schedule(
+        &self,
+        part: &Arc<Volume<Disk>>,
+        found: Result<api::model::Verified, Failure>,
+    ) -> Result<(), Failure> {
+        let Some(volume) = self.pool.volume_at(part.lun()) else {
             return Ok(());
         };
-        let operator = Operator::Schedule {
-            schedule: "verify-every".to_owned(),
+        let no_checksums = match found {
+            Ok(found) if found.skipped_bytes > 0 => {
+                return Err(Failure::refused(format!(
+                    "a copy of {} is not complete",
+                    found.volume
+                )));
+            }
+            Ok(found) => found.no_checksums,
+            // The store goes with the last snapshot.
+            Err(_) if part.is_store() && self.pool.volume_with(part.uuid()).is_none() => None,
+            Err(failure) => return Err(failure),
         };
-        let mut no_checksums = None;
-        volume.begins_verification();
-        for part in [
-            Some(Arc::clone(&volume)),
-            self.pool.store_of(&volume, StoreKind::Snapshots),
-        ]
-        .into_iter()
-        .flatten()
-        {
-            match self.volume_verify(
-                &part.record().name,
-                true,
-                None,
-                &operator,
-                &mut Unwatched(self, lun),
-            ) {
-                Ok(found) if found.skipped_bytes > 0 => {
-                    return Err(Failure::refused(format!(
-                        "a copy of {} is not complete",
-                        found.volume
-                    )));
+        let name = volume.record().name.clone();
+        if !part.is_store() {
+            let mut without_checksums = lock(&self.noted.verifier.without_checksums);
+            match no_checksums {
+                Some(reason) => {
+                    tracing::warn!(volume = name, reason, "it was verified without checksums");
+                    without_checksums.insert(volume.uuid(), reason)
                 }
-                Ok(found) => no_checksums = no_checksums.or(found.no_checksums),
-                // The store goes with the last snapshot.
-                Err(_) if part.is_store() && self.pool.volume_with(part.uuid()).is_none() => {}
-                Err(failure) => return Err(failure),
+                None => without_checksums.remove(&volume.uuid()),
+            };
+            drop(without_checksums);
+            if let Some(store) = self.pool.store_of(&volume, StoreKind::Snapshots) {
+                self.begin_scheduled(store);
+                return Ok(());
             }
         }
-        let (_shared, pool, name) = (
-            self.shared()?,
-            Arc::clone(&self.pool),
-            volume.record().name.clone(),
-        );
+        let (_shared, pool) = (self.shared()?, Arc::clone(&self.pool));
         self.run(move || async move {
             pool.volume_verified(&name, Timestamp::now().as_millisecond())
                 .await
         })?
-        .map_err(|error| explain(&error))?;
-        if let Some(reason) = no_checksums {
-            tracing::warn!(
-                volume = volume.record().name,
-                reason,
-                "it was verified without checksums"
-            );
-            lock(&self.noted.verifier.without_checksums).insert(volume.uuid(), reason);
-        } else {
-            lock(&self.noted.verifier.without_checksums).remove(&volume.uuid());
-        }
-        Ok(())
+        .map_err(|error| explain(&error))
     }
 
     /// The verifications that fail, are overdue, or could not store checksums.
@@ -223,10 +299,10 @@ impl Operations {
             let record = self.pool.volume_at(*lun)?.record();
             let name = record.verify.as_ref().map(|_| &record.name)?;
             let what = match (
-                &planned.failure,
+                &planned.postponed,
                 lock(&self.noted.verifier.without_checksums).get(&record.uuid),
             ) {
-                (Some((reason, _)), _) => {
+                (Some((_, Some(reason))), _) => {
                     format!("the scheduled verification of volume {name} fails: {reason}")
                 }
                 _ if now > planned.due + planned.period.max(OVERDUE) => format!(

@@ -186,6 +186,8 @@ impl View<'_> {
             | R::SnapshotRead(commands::SnapshotRead { volume: name, .. })
             | R::TransferIncrement(commands::TransferIncrement { volume: name, .. })
             | R::TransferWrite(commands::TransferWrite { volume: name, .. })
+            | R::TransferResume(commands::TransferResume { volume: name, .. })
+            | R::TransferFlush(commands::TransferFlush { volume: name, .. })
             | R::TransferFinish(commands::TransferFinish { volume: name, .. })
             | R::TransferAbort(commands::TransferAbort { volume: name, .. })
             | R::ScheduleRemove(commands::ScheduleRemove { name })

@@ -117,6 +117,7 @@ pub(super) fn record(plexes: Vec<Plex>, bytes: u64) -> VolumeRecord {
         padding_bytes: 0,
         origin: None,
         incomplete: false,
+        resume: Default::default(),
         verify: None,
         store: None,
         job: None,

@@ -37,6 +37,7 @@ fn record(size_bytes: u64, plexes: Vec<Plex>) -> VolumeRecord {
         padding_bytes: 0,
         origin: None,
         incomplete: false,
+        resume: Default::default(),
         verify: None,
         store: None,
         job: None,

@@ -426,6 +426,7 @@ fn draft<D: BlockDevice>(
         restoring: None,
         origin: None,
         incomplete: false,
+        resume: Default::default(),
         verify: request.verify_every_s.map(super::checksums::new_verify),
         store: None,
         job: None,

@@ -51,11 +51,13 @@ pub enum Feature {
     Eui64,
     /// Webhooks with a template for their body.
     AlertTemplates,
+    /// Transfers that continue after a restart or a failover.
+    ResumableTransfers,
 }
 
 impl Feature {
     /// All that this version understands.
-    pub const ALL: [Feature; 19] = [
+    pub const ALL: [Feature; 20] = [
         Feature::DeviceCounters,
         Feature::PrefixGrants,
         Feature::AutomaticRepair,
@@ -75,6 +77,7 @@ impl Feature {
         Feature::Holds,
         Feature::Eui64,
         Feature::AlertTemplates,
+        Feature::ResumableTransfers,
     ];
 
     /// The name under which heads report it to each other.
@@ -99,6 +102,7 @@ impl Feature {
             Feature::Holds => "holds",
             Feature::Eui64 => "eui-64",
             Feature::AlertTemplates => "alert-templates",
+            Feature::ResumableTransfers => "resumable-transfers",
         }
     }
 

@@ -132,6 +132,9 @@ commands! { $
         offset_bytes: u64,
         /// How many bytes, at most 4 MiB.
         length_bytes: u64,
+        /// Makes this read a part of a job.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        job: Option<model::SendProgress>,
     } -> model::SnapshotData,
     route: POST "/volumes/{volume}/snapshots/{name}/read", role: Volumes, runs_on: Serving;
 
@@ -153,7 +156,7 @@ commands! { $
     route: POST "/volumes/{volume}/snapshots/{name}/clone", role: Volumes, runs_on: Serving;
 
     /// Creates a volume that a transfer fills with an image. Its data is not served until the transfer is finished. If the
-    /// transfer gets no request for 30 s, or the daemon stops, the volume is deleted.
+    /// transfer gets no request for 30 s, or the daemon stops and the transfer is not resumed, the volume is deleted.
     TransferCreate {
         /// The new volume.
         new: Box<VolumeCreate>,
@@ -161,8 +164,8 @@ commands! { $
     route: POST "/transfers", role: Volumes, runs_on: Serving;
 
     /// Begins a transfer of what has changed since a snapshot. The volume must still have that snapshot's data, which is not
-    /// served until the transfer is finished. If the transfer gets no request for 30 s, or the daemon stops, the volume is rolled
-    /// back.
+    /// served until the transfer is finished. If the transfer gets no request for 30 s, or the daemon stops and the transfer
+    /// is not resumed, the volume is rolled back.
     TransferIncrement {
         /// The volume.
         volume: String,
@@ -186,6 +189,26 @@ commands! { $
         parts: Vec<model::TransferPart>,
     } -> (),
     route: POST "/volumes/{volume}/transfers/{id}/write", role: Volumes, runs_on: Serving;
+
+    /// Lets a transfer survive a restart of the daemon or a failover. Send it once before the first write, and again after any
+    /// request has failed. The reply has a new ID for the further writes. Repeat all writes that no flush has covered. The daemon
+    /// waits 30 s for this request after it has started. The error `not-found` means that the transfer is finished or undone.
+    TransferResume {
+        /// The volume.
+        volume: String,
+        /// The first ID of the transfer.
+        id: String,
+    } -> model::Transfer,
+    route: POST "/volumes/{volume}/transfers/{id}/resume", role: Volumes, runs_on: Serving;
+
+    /// Makes the writes durable that were sent with this ID, and were answered before this request was sent.
+    TransferFlush {
+        /// The volume.
+        volume: String,
+        /// The transfer.
+        id: String,
+    } -> (),
+    route: POST "/volumes/{volume}/transfers/{id}/flush", role: Volumes, runs_on: Serving;
 
     /// Makes the data of a transfer durable, and serves it.
     TransferFinish {

@@ -145,6 +145,9 @@ mod tests {
                 "POST /volumes/{volume}/snapshots/{name}/read",
                 // An increment is a qcow2 file, which only the command line reads.
                 "POST /volumes/{volume}/transfers",
+                // The page does not resume a transfer.
+                "POST /volumes/{volume}/transfers/{id}/flush",
+                "POST /volumes/{volume}/transfers/{id}/resume",
                 // The page sends plain bytes to `.../data` instead.
                 "POST /volumes/{volume}/transfers/{id}/write",
             ]

@@ -79,6 +79,7 @@ pub async fn read(
         name,
         offset_bytes,
         length_bytes,
+        job: None,
     };
     let answer = daemon
         .ask(with_headers(request.into(), &headers), &caller)

@@ -146,6 +146,7 @@ fn is_empty(
                 name: one.name.clone(),
                 offset_bytes,
                 length_bytes,
+                job: None,
             })?;
             if read.data.is_some() || read.uuid != snapshot.uuid {
                 return Ok(false);

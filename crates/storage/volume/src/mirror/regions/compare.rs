@@ -1,9 +1,13 @@
 //! Comparing plexes, region by region, while clients go on.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::ops::Range;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
+use futures_util::{StreamExt, stream};
 use uuid::Uuid;
 
 use super::RegionTracker;
@@ -14,6 +18,10 @@ use crate::mirror::write_table::Use;
 use crate::mirror::{Layout, Mirror};
 use crate::translate::Area;
 use block::BlockDevice;
+use block::join::{boxed, join_all};
+
+/// How many chunks of a region are compared at a time, if the pace allows it.
+const CHUNKS_IN_FLIGHT: usize = 8;
 
 /// What is done where plexes differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,9 +69,74 @@ pub struct Compared {
     pub sums: Vec<Option<u32>>,
 }
 
+impl Compared {
+    /// Adds the result of the next chunk.
+    fn append(&mut self, next: Compared) {
+        self.mismatches.extend(next.mismatches);
+        self.unreadable.extend(next.unreadable);
+        self.corrupt.extend(next.corrupt);
+        self.sums.extend(next.sums);
+        self.stopped |= next.stopped;
+    }
+}
+
+fn checksum_of_zeroes(length_bytes: u64) -> u32 {
+    static OF_CHUNK: OnceLock<u32> = OnceLock::new();
+    let compute = || crc32c::crc32c(&vec![0; length_bytes as usize]);
+    match length_bytes {
+        CHUNK_BYTES => *OF_CHUNK.get_or_init(compute),
+        _ => compute(),
+    }
+}
+
+/// The parts of a region that are holes in all plexes with valid data, sorted. A plex that cannot say has no holes.
+async fn common_holes<D: BlockDevice>(
+    layout: &Layout<D>,
+    region: u32,
+    bytes: Range<u64>,
+) -> Vec<Range<u64>> {
+    let readable = layout.readable(region);
+    let (mut holes, mut at) = (Vec::<Range<u64>>::new(), bytes.start);
+    'runs: while at < bytes.end && readable != 0 {
+        let mut end = bytes.end;
+        for (_, plex) in layout
+            .plexes
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| readable >> index & 1 == 1)
+        {
+            match layout
+                .allocation(
+                    Area::Public {
+                        plex: plex.position,
+                    },
+                    at,
+                    end - at,
+                )
+                .await
+            {
+                Ok(run) if run.length_bytes == 0 => break 'runs,
+                Ok(run) if run.allocated => {
+                    at = (at + run.length_bytes).next_multiple_of(CHUNK_BYTES);
+                    continue 'runs;
+                }
+                Ok(run) => end = end.min(at + run.length_bytes),
+                Err(_) => break 'runs,
+            }
+        }
+        match holes.last_mut() {
+            Some(last) if last.end == at => last.end = end,
+            _ => holes.push(at..end),
+        }
+        at = end;
+    }
+    holes
+}
+
 impl<D: BlockDevice> Mirror<D> {
-    /// Compares all plexes that have valid data in a region, block by block, and repairs as `repair` says. `stored`
-    /// has the checksums of the region's chunks, or is empty. The caller keeps the region from becoming clean meanwhile.
+    /// Compares all plexes that have valid data in a region, block by block, and repairs as `repair` says. Several chunks are in
+    /// flight at a time, and a chunk that is a hole in all plexes is not read. `stored` has the checksums of the region's chunks,
+    /// or is empty. The caller keeps the region from becoming clean meanwhile.
     ///
     /// # Errors
     /// [`SyncError`].
@@ -75,34 +148,59 @@ impl<D: BlockDevice> Mirror<D> {
         pace: &P,
     ) -> Result<Compared, SyncError> {
         self.settle_region(region, pace).await?;
-        let mut compared = Compared::default();
-        let mut at = None;
-        loop {
-            let Some(_permit) = pace.permit(CHUNK_BYTES).await else {
-                compared.stopped = true;
+        let tracked = self.tracked()?;
+        let bytes = &tracked
+            .tracker()
+            .bytes_of(region, tracked.layout().map.size_bytes());
+        let holes = &common_holes(tracked.layout(), region, bytes.clone()).await;
+        drop(tracked);
+        let has_ended = &Cell::new(false);
+        let compare = |(index, start): (usize, u64)| async move {
+            let (chunk, sum) = (
+                start..bytes.end.min(start + CHUNK_BYTES),
+                stored.get(index).copied(),
+            );
+            let mut compared = Compared::default();
+            let hole = holes.get(holes.partition_point(|hole| hole.end < chunk.end));
+            let of_zeroes = hole
+                .filter(|hole| hole.start <= start)
+                .map(|_| checksum_of_zeroes(chunk.end - start));
+            if of_zeroes.is_some() && (sum.is_none() || sum == of_zeroes) {
+                compared.sums.push(of_zeroes);
                 return Ok(compared);
+            }
+            let stopped = Compared {
+                stopped: true,
+                ..Compared::default()
+            };
+            let Some(_permit) = pace.permit(CHUNK_BYTES).await else {
+                return Ok(stopped);
             };
             let tracked = self.tracked()?;
             let (layout, tracker) = (tracked.layout(), tracked.tracker());
-            let bytes = tracker.bytes_of(region, layout.map.size_bytes());
-            let start = at.unwrap_or(bytes.start);
-            if start >= bytes.end {
-                return Ok(compared);
-            }
-            let chunk = start..(start + CHUNK_BYTES).min(bytes.end);
             let _locked = self.table.take(chunk.clone(), Use::Write).await;
-            if tracker.is_retired() {
-                compared.stopped = true;
-                return Ok(compared);
+            if tracker.is_retired() || tracker.bytes_of(region, layout.map.size_bytes()) != *bytes {
+                return Ok(stopped);
             }
-            let sum = stored
-                .get(compared.sums.len())
-                .copied()
-                .filter(|_| !tracker.is_dirty(region..region + 1));
+            let sum = sum.filter(|_| !tracker.is_dirty(region..region + 1));
             self.compare_chunk(layout, tracker, &chunk, repair, sum, &mut compared)
                 .await?;
-            at = Some(chunk.end);
+            Ok::<_, SyncError>(compared)
+        };
+        let mut chunks = stream::iter(bytes.clone().step_by(CHUNK_BYTES as usize).enumerate())
+            .take_while(|_| ready(!has_ended.get()))
+            .map(compare)
+            .buffered(CHUNKS_IN_FLIGHT);
+        // Every chunk that was begun is awaited, because a repair must not be dropped halfway.
+        let (mut all, mut failure) = (Compared::default(), None);
+        while let Some(compared) = chunks.next().await {
+            match compared {
+                Ok(compared) => all.append(compared),
+                Err(error) => failure = failure.or(Some(error)),
+            }
+            has_ended.set(all.stopped || failure.is_some());
         }
+        failure.map_or(Ok(all), Err)
     }
 
     /// What each copy has of a range within one region. It is for data that has failed its own checksum.
@@ -133,11 +231,10 @@ impl<D: BlockDevice> Mirror<D> {
         let region = tracker.regions_of(chunk).start;
         let readable = layout.readable(region);
         let order = (0..layout.plexes.len()).filter(|index| readable >> index & 1 == 1);
-        let mut contents: Vec<(usize, Found)> = Vec::new();
-        for index in order {
-            let found = self.read_any(layout, 1 << index, chunk).await;
-            contents.push((index, found));
-        }
+        let reads = order.map(|index| {
+            boxed(async move { (index, self.read_any(layout, 1 << index, chunk).await) })
+        });
+        let contents: Vec<(usize, Found)> = join_all(reads).await;
         let is_bad = |found: &Found, block: &Range<u64>| {
             found
                 .unreadable

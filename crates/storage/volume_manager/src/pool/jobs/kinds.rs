@@ -10,7 +10,7 @@ use super::JobName;
 use crate::pool::Pool;
 use block::BlockDevice;
 use job_engine::{ClientLoad, Job, Settings, Spec, Subject};
-use pool_config::{JobKind, Plex, VolumeRecord};
+use pool_config::{JobKind, Plex, StoredJob, VolumeRecord};
 use pool_device::device::Device;
 use volume::Volume;
 
@@ -29,7 +29,29 @@ pub(super) fn stored_settings(
             let origin = record.origin.as_mut().filter(|origin| origin.uuid == id)?;
             Some((&mut origin.paused, &mut origin.rate_bytes_per_second))
         }
+        JobName::Rollback | JobName::Receive | JobName::Verify => {
+            let job = record.stored_job_mut(id)?;
+            Some((&mut job.paused, &mut job.rate_bytes_per_second))
+        }
         _ => None,
+    }
+}
+
+/// The settings with which a stored job resumes.
+pub(in crate::pool) fn settings_of(stored: &StoredJob) -> Settings {
+    Settings {
+        paused: stored.paused,
+        rate: stored.rate_bytes_per_second,
+    }
+}
+
+/// A job as a record stores it.
+pub(in crate::pool) fn stored_job(job: &Job) -> StoredJob {
+    let Settings { paused, rate } = job.settings();
+    StoredJob {
+        uuid: job.id(),
+        paused,
+        rate_bytes_per_second: rate,
     }
 }
 

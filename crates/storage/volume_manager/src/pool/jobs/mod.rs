@@ -35,10 +35,11 @@ mod verify;
 pub use super::devices::Loss;
 pub use error::JobError;
 pub use job_engine::DEFAULT_LIMIT as DEFAULT_JOB_LIMIT;
+pub(in crate::pool) use kinds::{settings_of, stored_job};
 pub(in crate::pool) use progress::move_stall;
 pub use progress::{ByteRange, JobInfo, JobName, JobState, PlexInfo};
 pub(in crate::pool) use repair::repair_targets;
-pub use verify::{Mismatch, Verified};
+pub use verify::{Mismatch, Verification, Verified, VerifyOptions};
 
 use crate::pool::LayoutRequest;
 

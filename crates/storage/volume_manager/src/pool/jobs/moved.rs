@@ -159,6 +159,7 @@ mod tests {
             padding_bytes: 0,
             origin: None,
             incomplete: false,
+            resume: Default::default(),
             verify: None,
             store: None,
             job: None,

@@ -1,296 +1,276 @@
-//! Comparing the copies of a volume, and of its keys.
+//! Verification: a job that compares the copies of a volume and of its keys. It stores its position now and then, so that it ends
+//! although the daemon restarts.
 
-pub use pool_model::Mismatch;
-use std::ops::Range;
+mod comparison;
 
-use uuid::Uuid;
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::JobError;
-use crate::pool::keeper::stale_in;
-use crate::pool::{Pool, PoolError, SnapshotError};
 use block::BlockDevice;
-use job_engine::Settings;
+use event_listener::Event;
+use futures_lite::future::zip;
+use job_engine::{Job, Outcome, Stopped, in_background};
 use page_store::Finding;
-use pool_config::{Plex, StoreKind};
+pub use pool_config::VerifyOptions;
+use pool_config::{StoredJob, VerificationRecord};
+use pool_device::fresh_uuid::fresh_uuid;
+pub use pool_model::Mismatch;
 use volume::Volume;
-use volume::regions::compare::Repair;
 
-/// Mismatches that are listed at most; more are counted.
-const LISTED: usize = 1000;
-/// The checksums of so many bytes are stored at a time.
-const SUMMED_TOGETHER_BYTES: u64 = 256 << 20;
+use self::comparison::Comparison;
+use super::{JobError, JobName, settings_of, stored_job};
+use crate::pool::{Pool, PoolError, SnapshotError};
 
-/// What a comparison found.
+/// A verification that ends sooner than this stores nothing.
+const FIRST_CHECKPOINT: Duration = Duration::from_secs(5);
+/// The time between two further checkpoints.
+const CHECKPOINT_EVERY: Duration = Duration::from_secs(30);
+/// How soon a pause or a new rate leads to a checkpoint.
+const SETTINGS_EVERY: Duration = Duration::from_millis(250);
+/// How many mismatches a checkpoint lists. The others are only counted.
+const STORED_MISMATCHES: usize = 16;
+/// How many verifications of one volume store their position.
+const STORED_VERIFICATIONS: usize = 4;
+
+/// The result of a verification.
 #[derive(Clone, Debug, Default)]
 pub struct Verified {
-    /// Bytes of the volume that were compared.
+    /// The bytes of the volume that were compared.
     pub checked_bytes: u64,
-    /// Bytes that are not complete in all copies yet, and were left out.
+    /// The bytes that were left out, because they are not complete in two copies yet.
     pub skipped_bytes: u64,
-    /// The first thousand mismatches.
+    /// The first thousand mismatches. Of those that were found before a restart, only the first few are listed.
     pub mismatches: Vec<Mismatch>,
-    /// Bytes that differed.
+    /// The bytes that differed.
     pub mismatched_bytes: u64,
-    /// Bytes that are the same now.
+    /// The part of those that is equal now.
     pub repaired_bytes: u64,
-    /// Bytes in which the copies differ and no majority or checksum says which is right.
+    /// The part of those for which no majority or checksum says which copy is right.
     pub undecided_bytes: u64,
-    /// What was wrong with replicas of the keys.
+    /// What was wrong with the copies of the keys.
     pub keys: Vec<Finding>,
     /// Why no checksums were stored, although the volume is to have them.
     pub no_checksums: Option<String>,
-    /// It was stopped before the end.
-    pub stopped: bool,
+    /// Why it did not reach the end, if it did not.
+    pub stopped: Option<Stopped>,
+}
+
+/// A verification that is registered as a job. The caller must [run](Verification::run) it.
+pub struct Verification<D> {
+    /// The volume or store.
+    pub volume: Arc<Volume<D>>,
+    /// Its job.
+    pub job: Job,
+    /// Where it begins.
+    start: VerificationRecord,
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// Compares all copies of a volume, region by region, while clients go on, and the replicas of its keys. With
-    /// `repair`, what differs is made like the copy that passes the stored checksum, or else like the majority.
-    /// Otherwise it is left alone. `progress` is told of the bytes that are done and of all, and says `false` to stop.
+    /// Verifies a volume while guests use it. With `repair`, a range that differs is made like the copy that passes the stored
+    /// checksum, or else like the majority.
     ///
     /// # Errors
-    /// [`PoolError`]; what was compared before is not told then.
-    pub async fn volume_verify(
-        &self,
-        name: &str,
-        repair: bool,
-        progress: impl FnMut(u64, u64) -> bool,
-    ) -> Result<Verified, PoolError> {
-        self.verify(name, repair, None, progress).await
+    /// As for [`Verification::run`].
+    pub async fn volume_verify(&self, name: &str, repair: bool) -> Result<Verified, PoolError> {
+        let options = VerifyOptions {
+            repair,
+            ..VerifyOptions::default()
+        };
+        Verification::begin(self, self.volume(name)?, options)
+            .run(self)
+            .await
     }
 
-    /// As [`Pool::volume_verify`] with a repair that makes all copies like the one on `device`. Where that one is not complete
-    /// or cannot be read, the majority decides.
+    /// The identity of a device that has an attached copy of a volume, for [`VerifyOptions::believe`].
     ///
     /// # Errors
-    /// As for [`Pool::volume_verify`]; [`JobError::NoSuchPlex`] when no copy that is in use is on the device.
-    pub async fn volume_repair_believing(
+    /// [`JobError::NoSuchPlex`] if it has none.
+    pub async fn device_to_believe(
         &self,
         name: &str,
         device: &str,
-        progress: impl FnMut(u64, u64) -> bool,
-    ) -> Result<Verified, PoolError> {
+    ) -> Result<uuid::Uuid, PoolError> {
         let record = self.volume(name)?.record();
         let uuid = self.device_record(device).await?.uuid;
-        if !record
+        match record
             .plexes
             .iter()
             .any(|plex| plex.is_attached() && plex.is_on(uuid))
         {
-            return Err(JobError::NoSuchPlex {
+            true => Ok(uuid),
+            false => Err(JobError::NoSuchPlex {
                 volume: name.into(),
                 which: format!("that is attached on device {device}"),
             }
-            .into());
+            .into()),
         }
-        self.verify(name, true, Some(uuid), progress).await
+    }
+}
+
+impl<D: BlockDevice> Verification<D> {
+    /// A new verification.
+    pub fn begin(pool: &Pool<D>, volume: Arc<Volume<D>>, options: VerifyOptions) -> Self {
+        let job = StoredJob::new(fresh_uuid());
+        Self::resume(
+            pool,
+            volume,
+            VerificationRecord {
+                job,
+                options,
+                ..VerificationRecord::default()
+            },
+        )
     }
 
-    async fn verify(
-        &self,
-        name: &str,
-        repair: bool,
-        believe: Option<Uuid>,
-        mut progress: impl FnMut(u64, u64) -> bool,
-    ) -> Result<Verified, PoolError> {
-        let volume = self.volume(name)?;
-        // The unfilled part of a clone was never zeroed, so its copies differ.
-        if volume.record().filling().is_some() {
-            return Err(SnapshotError::IsFilling {
-                volume: name.into(),
-            }
-            .into());
-        }
-        let mut verified = Verified {
-            keys: volume.private_region()?.verify(repair).await?,
-            ..Verified::default()
-        };
-        let size_bytes = volume.size_bytes();
-        if volume.record().plexes.len() <= 1 || volume.record().is_view() {
-            // One copy: nothing to compare it with.
-            verified.stopped = !progress(size_bytes, size_bytes);
-            return Ok(verified);
-        }
-        let id = pool_device::fresh_uuid::fresh_uuid();
-        let job = self.register_job(
+    /// The stored verifications of a volume that are not running.
+    pub fn interrupted(pool: &Pool<D>, volume: &Volume<D>) -> Vec<VerificationRecord> {
+        let mut stored = volume.record().resume.verifications.clone();
+        stored.retain(|it| pool.engine.job(it.job.uuid).is_none());
+        stored
+    }
+
+    /// Continues an [interrupted](Verification::interrupted) verification.
+    pub fn resume(pool: &Pool<D>, volume: Arc<Volume<D>>, start: VerificationRecord) -> Self {
+        let job = pool.register_job(
             &volume,
-            id,
-            super::JobName::Verify,
-            Settings::default(),
+            start.job.uuid,
+            JobName::Verify,
+            settings_of(&start.job),
             &[],
         );
-        let _listed = job.leave_on_drop();
-        let opened = self.open_checksums(&volume).await;
-        verified.no_checksums = opened.as_ref().err().map(ToString::to_string);
-        let (store, mut summed) = (opened.ok().flatten(), Vec::new());
-        if store.is_some() {
-            // Regions that were written a moment ago get checksums too. A plex that fails is reported by the comparison.
-            let _ = volume.close_clean().await;
-        }
-        let mut region = 0;
-        while region < volume.regions() {
-            let record = volume.record();
-            let start = u64::from(region) * record.region_bytes;
-            let length_bytes = record
-                .region_bytes
-                .min(record.size_bytes.saturating_sub(start));
-            job.set_progress(start, record.size_bytes);
-            if !progress(start, record.size_bytes) {
-                verified.stopped = true;
-                return Ok(verified);
-            }
-            let complete: Vec<&Plex> = record
-                .plexes
-                .iter()
-                .filter(|plex| {
-                    plex.is_attached() && !stale_in(&volume, &record, plex.uuid).get(region)
-                })
-                .collect();
-            region += 1;
-            if complete.len() < 2 {
-                continue;
-            }
-            let used = self.used_in(&volume, start..start + length_bytes).await?;
-            if used.is_empty() {
-                verified.checked_bytes += length_bytes;
-                continue;
-            }
-            let named = believe.and_then(|device| complete.iter().find(|plex| plex.is_on(device)));
-            let how = match named {
-                _ if !repair => Repair::No,
-                Some(plex) => Repair::Believing(plex.uuid),
-                None => Repair::ByMajority,
-            };
-            let pin = store.map(|_| volume.checksums().pin(region - 1));
-            let stored =
-                match pin.as_ref().zip(self.fitting_checksums(&volume)) {
-                    Some((pin, store)) => volume
-                        .stored_checksums(&store, pin)
-                        .await
-                        .unwrap_or_else(|error| {
-                            verified.no_checksums = Some(error.to_string());
-                            None
-                        }),
-                    None => None,
-                };
-            let compared = match volume
-                .compare_region(region - 1, how, stored.as_deref().unwrap_or_default(), &job)
-                .await
-            {
-                Ok(compared) => compared,
-                // The other copies were removed meanwhile: nothing is left to compare with.
-                Err(_) if volume.record().plexes.len() == 1 => break,
-                Err(error) => {
-                    // Deleted meanwhile, perhaps.
-                    self.volume(&volume.record().name)?;
-                    return Err(JobError::Copies {
-                        volume: name.into(),
-                        problem: format!("not compared from byte {start} on: {error}"),
-                    }
-                    .into());
-                }
-            };
-            if compared.stopped && job.check().is_err() {
-                verified.stopped = true;
-                return Ok(verified);
-            }
-            if compared.stopped {
-                // The volume has grown: its regions may have other numbers now.
-                region = 0;
-                verified = Verified {
-                    keys: std::mem::take(&mut verified.keys),
-                    ..Verified::default()
-                };
-                continue;
-            }
-            verified.checked_bytes += length_bytes;
-            let sums: Option<Vec<u32>> = compared.sums.into_iter().collect();
-            summed.extend(pin.zip(sums.filter(|sums| Some(sums) != stored.as_ref())));
-            if let Some(store) =
-                store.filter(|_| summed.len() as u64 * record.region_bytes >= SUMMED_TOGETHER_BYTES)
-            {
-                self.keep_checksums(&volume, store, &std::mem::take(&mut summed))
-                    .await?;
-            }
-            let at = |plex: &Uuid| crate::pool::keeper::position(&record, *plex);
-            for found in compared.mismatches {
-                let plexes: Vec<usize> = found.plexes.iter().map(at).collect();
-                let what = match (found.is_decided, believe) {
-                    (true, _) if found.by_checksum => {
-                        "it fails its checksum, which another copy passes"
-                    }
-                    (true, None) => "it differs from the majority of the copies",
-                    (true, Some(_)) => "it differs from the trusted copy",
-                    (false, _) => {
-                        "it differs from the first complete copy, and there is no majority"
-                    }
-                };
-                for range in within(&found.range, &used) {
-                    if !found.is_decided {
-                        verified.undecided_bytes += range.end - range.start;
-                    }
-                    verified.add(&range, plexes.clone(), found.repaired, what);
-                }
-            }
-            for range in compared.corrupt {
-                verified.undecided_bytes += range.end - range.start;
-                let plexes = complete.iter().map(|plex| at(&plex.uuid)).collect();
-                verified.add(&range, plexes, false, "every copy fails its checksum; restore it from a backup, or accept it as it is");
-            }
-            for (plex, range, repaired) in compared.unreadable {
-                verified.add(&range, vec![at(&plex)], repaired, "it could not be read");
-            }
-        }
-        if let Some(store) = store {
-            self.keep_checksums(&volume, store, &summed).await?;
-        }
-        let size_bytes = volume.size_bytes();
-        verified.skipped_bytes = size_bytes.saturating_sub(verified.checked_bytes);
-        verified.stopped = !progress(size_bytes, size_bytes);
-        Ok(verified)
+        job.set_progress(start.done_bytes, volume.size_bytes());
+        Self { volume, job, start }
     }
 
-    /// The parts of a range in which the copies must be equal. That leaves out the free slots of a store of snapshots.
-    async fn used_in(
-        &self,
-        volume: &Volume<D>,
-        bytes: Range<u64>,
-    ) -> Result<Vec<Range<u64>>, PoolError> {
-        let has_slots = volume.key().kind == Some(StoreKind::Snapshots);
-        let Some(owner) = self.owner_of(volume).filter(|_| has_slots) else {
-            return Ok(Vec::from([bytes]));
+    /// What it does.
+    pub fn options(&self) -> &VerifyOptions {
+        &self.start.options
+    }
+
+    /// Runs the job to its end. If the pool closes first, the stored position stays.
+    ///
+    /// # Errors
+    /// [`PoolError`]. The findings so far are lost then.
+    pub async fn run(self, pool: &Pool<D>) -> Result<Verified, PoolError> {
+        let _listed = self.job.leave_on_drop();
+        let name = self.volume.record().name.clone();
+        let has_copies = self.volume.record().plexes.len() > 1 && !self.volume.record().is_view();
+        if has_copies && self.start.size_bytes == 0 {
+            self.job.announce();
+        }
+        let result = self.compare(pool, has_copies).await;
+        let outcome = match (self.job.check(), &result) {
+            (Err(Stopped::Ended), _) => return result,
+            (
+                _,
+                Ok(Verified {
+                    stopped: Some(_), ..
+                }),
+            ) => Outcome::Cancelled,
+            (_, Ok(_)) => Outcome::Done,
+            (_, Err(error)) => Outcome::Failed(error.to_string()),
         };
-        let store = owner.loaded_store().await;
-        let store = store.map_err(|source| SnapshotError::Unreadable {
-            volume: owner.record().name.clone(),
-            source,
-        })?;
-        Ok(store.written_in(bytes))
-    }
-}
-
-/// The parts of `range` that lie in one of `used`.
-fn within(range: &Range<u64>, used: &[Range<u64>]) -> impl Iterator<Item = Range<u64>> {
-    used.iter()
-        .map(move |it| it.start.max(range.start)..it.end.min(range.end))
-        .filter(|part| !part.is_empty())
-}
-
-impl Verified {
-    fn add(&mut self, range: &Range<u64>, plexes: Vec<usize>, repaired: bool, problem: &str) {
-        let length_bytes = range.end - range.start;
-        self.mismatched_bytes += length_bytes;
-        if repaired {
-            self.repaired_bytes += length_bytes;
+        let is_own = |it: &VerificationRecord| it.job.uuid == self.job.id();
+        if self.volume.record().resume.verifications.iter().any(is_own) {
+            let removed = pool.change_settings(&self.volume, |record| {
+                record.resume.verifications.retain(|it| !is_own(it));
+                Ok(())
+            });
+            if let Err(error) = removed.await {
+                tracing::warn!(volume = name, %error, "the end of its verification is not stored, so a part of it will be repeated");
+            }
         }
-        if self.mismatches.len() < LISTED {
-            self.mismatches.push(Mismatch {
-                offset_bytes: range.start,
-                length_bytes,
-                plexes,
-                repaired,
-                problem: problem.into(),
+        if has_copies {
+            self.job.end(outcome);
+        }
+        result
+    }
+
+    async fn compare(&self, pool: &Pool<D>, has_copies: bool) -> Result<Verified, PoolError> {
+        let volume = &self.volume;
+        // The unfilled part of a clone was never zeroed, so its copies differ.
+        if volume.record().filling().is_some() {
+            let volume = volume.record().name.clone();
+            return Err(SnapshotError::IsFilling { volume }.into());
+        }
+        let keys = volume
+            .private_region()?
+            .verify(self.options().repair)
+            .await?;
+        if !has_copies {
+            return Ok(Verified {
+                keys,
+                ..Verified::default()
             });
         }
+        let (position, has_ended) = (RefCell::new(self.start.clone()), Event::new());
+        let mut ended = has_ended.listen();
+        let comparing = async {
+            let comparison = Comparison::open(pool, volume, &self.job, self.options()).await;
+            let result = in_background(comparison.run(&position)).await;
+            has_ended.notify(1);
+            result
+        };
+        // It runs beside the comparison, which may be paused in the middle of a region.
+        let storing = async {
+            let (mut due, mut settings) =
+                (pool.clock.now() + FIRST_CHECKPOINT, self.job.settings());
+            while pool
+                .clock
+                .at_most(SETTINGS_EVERY, &mut ended)
+                .await
+                .is_none()
+            {
+                if std::mem::replace(&mut settings, self.job.settings()) == settings
+                    && pool.clock.now() < due
+                {
+                    continue;
+                }
+                let checkpoint = position.borrow().clone();
+                if let Err(error) = self.store(pool, checkpoint).await {
+                    tracing::warn!(volume = volume.record().name, %error, "the position of its verification is not stored");
+                }
+                due = pool.clock.now() + CHECKPOINT_EVERY;
+            }
+        };
+        let (no_checksums, stopped) = zip(comparing, storing).await.0?;
+        let found = position.into_inner().findings;
+        Ok(Verified {
+            checked_bytes: found.checked_bytes,
+            skipped_bytes: volume.size_bytes().saturating_sub(found.checked_bytes),
+            mismatches: found.mismatches,
+            mismatched_bytes: found.mismatched_bytes,
+            repaired_bytes: found.repaired_bytes,
+            undecided_bytes: found.undecided_bytes,
+            keys,
+            no_checksums,
+            stopped,
+        })
+    }
+
+    /// Commits a checkpoint, unless the record has it already.
+    async fn store(
+        &self,
+        pool: &Pool<D>,
+        mut checkpoint: VerificationRecord,
+    ) -> Result<(), PoolError> {
+        checkpoint.findings.mismatches.truncate(STORED_MISMATCHES);
+        checkpoint.job = stored_job(&self.job);
+        let stored = self.volume.record().resume.verifications.clone();
+        let is_own = |it: &VerificationRecord| it.job.uuid == self.job.id();
+        let has_room = stored.len() < STORED_VERIFICATIONS || stored.iter().any(is_own);
+        if stored.contains(&checkpoint) || !has_room || self.job.check().is_err() {
+            return Ok(());
+        }
+        pool.change_settings(&self.volume, |record| {
+            let stored = &mut record.resume.verifications;
+            match stored.iter_mut().find(|it| is_own(it)) {
+                Some(own) => *own = checkpoint,
+                None => stored.push(checkpoint),
+            }
+            Ok(())
+        })
+        .await
     }
 }

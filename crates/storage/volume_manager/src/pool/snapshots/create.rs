@@ -294,7 +294,8 @@ impl<D: BlockDevice> Pool<D> {
                     return Err(subject.not_now("has lost snapshots meanwhile"));
                 }
                 record.snapshots.push(snapshot.clone());
-                (record.restoring, record.incomplete) = (subject.rollback_to, false);
+                record.incomplete = false;
+                record.set_restoring(subject.rollback_to);
                 Ok(())
             })
         });

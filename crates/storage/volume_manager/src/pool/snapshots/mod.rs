@@ -28,6 +28,7 @@ pub use error::SnapshotError;
 pub use keep::KeepSnapshot;
 pub use store::SnapshotStatus;
 pub(super) use store::StoreSizes;
+pub(super) use transfer::TransferState;
 pub use transfer::{TRANSFER_PATIENCE, TransferData};
 
 /// The right to change which snapshots some volumes have.
@@ -167,16 +168,12 @@ impl<D: BlockDevice> Pool<D> {
         let edits = change.volumes.iter().map(|volume| {
             self.edit(&inner, volume, |record| {
                 let snapshot = named(record, name)?.clone();
-                if record
-                    .restoring
-                    .take_if(|source| *source == snapshot.uuid)
-                    .is_some()
-                    && !force
-                {
-                    return Err(SnapshotError::IsSource {
-                        volume: record.name.clone(),
+                if record.restoring == Some(snapshot.uuid) {
+                    if !force {
+                        let volume = record.name.clone();
+                        return Err(SnapshotError::IsSource { volume }.into());
                     }
-                    .into());
+                    record.set_restoring(None);
                 }
                 record.snapshots.retain(|other| other.uuid != snapshot.uuid);
                 if is_among(&orphans, volume) {

@@ -53,6 +53,13 @@ impl<D: BlockDevice> Pool<D> {
             Some(undo) => self.take_snapshots(&subjects, undo).await?,
             None => self.mark_for_rollback(&subjects).await?,
         }
+        for job in change
+            .volumes
+            .iter()
+            .filter_map(|volume| self.rollback_job(volume))
+        {
+            job.announce();
+        }
         self.keeper.wake();
         Ok(())
     }
@@ -93,7 +100,7 @@ impl<D: BlockDevice> Pool<D> {
                 {
                     return Err(subject.not_now("has lost snapshots meanwhile"));
                 }
-                record.restoring = subject.rollback_to;
+                record.set_restoring(subject.rollback_to);
                 Ok(())
             })
         });

@@ -59,13 +59,22 @@ pub struct SnapshotStatus {
 impl<D: BlockDevice> Pool<D> {
     /// How the snapshots of a volume are doing. It waits for nothing.
     pub fn snapshot_status(&self, volume: &Volume<D>) -> SnapshotStatus {
-        let rollback = volume.rollback().get();
+        let stored = volume.record().rollback();
+        let rollback = stored.and_then(|it| self.engine.job(it.job.uuid)?.status());
+        let restored_bytes = rollback
+            .as_ref()
+            .map(|it| it.done_bytes)
+            .or(stored.map(|it| it.done_bytes));
+        let stall = rollback.and_then(|it| match it.state {
+            job_engine::JobState::Stalled { reason, .. } => Some(reason),
+            _ => None,
+        });
         let (loaded, mut status) = volume.snapshots().look(|state| {
             let status = SnapshotStatus {
                 trouble: state.trouble.clone(),
                 shortage: state.shortage.clone(),
-                restored_bytes: rollback.restored_bytes,
-                stall: rollback.stall,
+                restored_bytes: restored_bytes.unwrap_or(0),
+                stall,
                 ..SnapshotStatus::default()
             };
             (state.store.clone(), status)

@@ -1,101 +1,169 @@
 //! Transfers: a client writes an image to a volume whose data is not served meanwhile.
 //!
-//! The record says how to undo a transfer, and only memory says that one is running. So whatever ends it early, the keeper undoes
-//! it: a crash, a failover, a client that gives up, or one that falls silent.
+//! The record says how to undo a transfer, and the keeper does so if it fails, is cancelled, or has a silent client. A crash or a
+//! failover also ends it, unless the client has made it resumable. The record then names the transfer, and the next opening of the
+//! volume waits for the client. That name is removed, durably, before anything is undone.
 //!
 //! | the image is | the record says | it is undone by |
 //! | --- | --- | --- |
 //! | complete | `incomplete` | deleting the volume |
 //! | an increment | `restoring`, with the snapshot that it builds on | the ordinary rollback |
 
+mod base;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use block::{BlockDevice, aligned_buffer};
+use block::BlockDevice;
+use block::join::{boxed, join_all};
 use bytes::Bytes;
+use futures_lite::future::or;
+use job_engine::{Job, Outcome, Permit, Settings, Stopped, in_background};
 use uuid::Uuid;
 
+use self::base::is_unchanged;
 use super::{MAX_SNAPSHOTS, NewSnapshot, SnapshotError};
+use crate::VolumeError;
 use crate::pool::create::{Purpose, check_request};
+use crate::pool::jobs::{JobName, settings_of, stored_job};
 use crate::pool::keeper::PoolEvent;
 use crate::pool::{CreateVolume, Feature, Pool, PoolError, check_name};
-use pool_config::SnapshotRecord;
 use pool_device::fresh_uuid::fresh_uuid;
 use volume::activities::Transfer;
-use volume::{Layer, SnapshotReadError, Volume, Writer};
+use volume::{Layer, Volume, Writer};
 
 /// A transfer whose client is silent for this long is undone.
 pub const TRANSFER_PATIENCE: Duration = Duration::from_secs(30);
-/// How much is compared at a time.
-const PIECE_BYTES: u64 = 1 << 20;
 
 /// What a transfer writes.
 pub enum TransferData {
     /// These bytes.
     Data(Bytes),
-    /// So many zeroes. None at all only shows that the client is there.
+    /// So many zeroes.
     Zeroes(u64),
 }
 
+/// What the keeper finds when it looks at a volume's transfer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::pool) enum TransferState {
+    /// There is none. What an earlier one has written can be undone.
+    None,
+    /// It runs, or waits for its client.
+    Running,
+    /// It has ended, but the record still says that it can be resumed.
+    Abandoned,
+}
+
 /// A request of a transfer. The transfer is not undone while one runs.
-struct Request<'a, D: BlockDevice>(&'a Pool<D>, Arc<Volume<D>>);
+struct Request<'a, D: BlockDevice> {
+    pool: &'a Pool<D>,
+    volume: Arc<Volume<D>>,
+}
 
 impl<D: BlockDevice> Drop for Request<'_, D> {
     fn drop(&mut self) {
-        let now = self.0.clock.now();
-        self.1.transfer().change(|slot| {
+        let now = self.pool.clock.now();
+        self.volume.transfer().change(|slot| {
             slot.iter_mut()
                 .for_each(|it| (it.running, it.seen_at) = (it.running - 1, now))
         });
     }
 }
 
-/// Whether the volume has the data of a snapshot. It reads only what was written since, which an undone transfer or a rollback
-/// may have restored.
-async fn is_unchanged<D: BlockDevice>(
-    volume: &Volume<D>,
-    base: &SnapshotRecord,
-) -> Result<bool, SnapshotReadError> {
-    let mut at = 0;
-    while let ranges @ [.., last] = &volume.snapshot_changes(base.uuid, None, at, 256).await?[..] {
-        for range in ranges {
-            let mut start = range.start;
-            while start < range.end {
-                let hole = match start < base.size_bytes {
-                    true => None,
-                    false => Some(volume.allocation(start, range.end - start).await?)
-                        .filter(|run| !run.allocated),
-                };
-                if let Some(hole) = hole {
-                    start += hole.length_bytes;
-                    continue;
-                }
-                let length = PIECE_BYTES.min(range.end - start);
-                let (read, now) = volume
-                    .read_data(start, aligned_buffer(length as usize))
-                    .await;
-                read?;
-                let (within, beyond) =
-                    now.split_at(base.size_bytes.saturating_sub(start).min(length) as usize);
-                if !block::is_zero(beyond)
-                    || !within.is_empty()
-                        && volume.read_snapshot(base.uuid, start, within.len()).await? != within
-                {
-                    return Ok(false);
-                }
-                start += length;
+impl<'a, D: BlockDevice> Request<'a, D> {
+    /// Counts a request as running, if the transfer takes requests and `admits` this one.
+    fn begin(
+        pool: &'a Pool<D>,
+        name: &str,
+        admits: impl FnOnce(&mut Transfer) -> bool,
+    ) -> Result<Self, SnapshotError> {
+        let ended = || SnapshotError::NoTransfer {
+            volume: name.into(),
+        };
+        let volume = pool.own_volume(name).map_err(|_| ended())?;
+        pool.adopt_transfer(&volume);
+        volume.transfer().change(|slot| {
+            let transfer = slot.as_mut().filter(|it| !it.is_ending).ok_or_else(ended)?;
+            admits(transfer)
+                .then(|| transfer.running += 1)
+                .ok_or_else(ended)
+        })?;
+        Ok(Self { pool, volume })
+    }
+
+    fn ended(&self) -> PoolError {
+        let volume = self.volume.record().name.clone();
+        SnapshotError::NoTransfer { volume }.into()
+    }
+
+    /// Lists a transfer that has begun as a job.
+    fn announce(&self, id: Uuid) {
+        let job =
+            self.pool
+                .register_job(&self.volume, id, JobName::Receive, Settings::default(), &[]);
+        job.set_progress(0, self.volume.size_bytes());
+        job.announce();
+    }
+
+    /// Has the transfer undone if `result` is an error.
+    fn check<T>(&self, result: Result<T, VolumeError>) -> Result<T, PoolError> {
+        if let Err(error) = &result {
+            self.pool
+                .give_up_transfer(&self.volume, Outcome::Failed(error.to_string()));
+        }
+        Ok(result?)
+    }
+
+    /// Waits until the job may write `parts`. A transfer that cannot be resumed never waits in the queue, because its client may
+    /// be an older one that gives up after some time.
+    async fn permit(&self, job: &Job, parts: &[(u64, TransferData)]) -> Result<Permit, PoolError> {
+        let deallocates = self.volume.deallocates() == Some(true);
+        let cost = |(_, data): &(u64, TransferData)| match data {
+            TransferData::Zeroes(_) if deallocates => 0,
+            data => data.length_bytes().min(self.volume.size_bytes()),
+        };
+        let bytes = parts.iter().map(cost).fold(0, u64::saturating_add);
+        let permit = match self.volume.record().resume.transfer.is_some() || job.settings().paused {
+            true => job.permit(bytes).await,
+            false => job.permit_unqueued(bytes).await,
+        };
+        permit.map_err(|_| self.ended())
+    }
+
+    async fn write(&self, offset_bytes: u64, data: TransferData) -> Result<(), VolumeError> {
+        let layer = self.volume.snapshots();
+        match data {
+            TransferData::Data(data) => {
+                layer
+                    .write_sparse(offset_bytes, data, Writer::Patient)
+                    .await
+            }
+            TransferData::Zeroes(0) => Ok(()),
+            TransferData::Zeroes(length_bytes) => {
+                layer
+                    .deallocate(offset_bytes, length_bytes, Writer::Patient)
+                    .await
             }
         }
-        at = last.end;
     }
-    Ok(true)
+}
+
+impl TransferData {
+    fn length_bytes(&self) -> u64 {
+        match self {
+            Self::Data(data) => data.len() as u64,
+            Self::Zeroes(length_bytes) => *length_bytes,
+        }
+    }
 }
 
 impl<D: BlockDevice> Pool<D> {
     /// Its first request, which begins it, is running.
     fn new_transfer(&self) -> Transfer {
+        let id = fresh_uuid();
         Transfer {
-            id: fresh_uuid(),
+            id,
+            job: id,
             seen_at: self.clock.now(),
             running: 1,
             is_ending: false,
@@ -121,7 +189,11 @@ impl<D: BlockDevice> Pool<D> {
                     .await
             })
             .await?;
-        drop(Request(self, volume.clone()));
+        Request {
+            pool: self,
+            volume: volume.clone(),
+        }
+        .announce(transfer.id);
         Ok((volume, transfer.id))
     }
 
@@ -182,10 +254,13 @@ impl<D: BlockDevice> Pool<D> {
         }
         let transfer = self.new_transfer();
         found.transfer().change(|slot| *slot = Some(transfer));
-        let request = Request(self, found.clone());
+        let request = Request {
+            pool: self,
+            volume: found.clone(),
+        };
         let begun = self
             .change_settings(found, |record| {
-                record.restoring = Some(base.uuid);
+                record.set_restoring(Some(base.uuid));
                 Ok(())
             })
             .await;
@@ -194,28 +269,51 @@ impl<D: BlockDevice> Pool<D> {
             self.known_record(found).await;
             found.transfer().change(|slot| *slot = None);
         }
-        drop(request);
-        begun.map(|()| transfer.id)
+        begun?;
+        request.announce(transfer.id);
+        Ok(transfer.id)
     }
 
-    /// Counts a request as running. After the `last` one the transfer takes no other.
-    fn request(&self, volume: &str, id: Uuid, is_last: bool) -> Result<Request<'_, D>, PoolError> {
-        let ended = || SnapshotError::NoTransfer {
-            volume: volume.into(),
-        };
-        let found = self.own_volume(volume).map_err(|_| ended())?;
-        found.transfer().change(|slot| {
-            let transfer = slot
-                .as_mut()
-                .filter(|it| it.id == id && !it.is_ending)
-                .ok_or_else(ended)?;
-            (transfer.running, transfer.is_ending) = (transfer.running + 1, is_last);
-            Ok::<_, SnapshotError>(())
-        })?;
-        Ok(Request(self, found))
+    /// Lets a transfer survive a restart or a failover, or continues it after one. `first_id` is the ID that it began with. Returns
+    /// the ID for the further requests. The client must repeat every write that no [flush](Pool::transfer_flush) has covered.
+    ///
+    /// # Errors
+    /// [`SnapshotError::NoTransfer`] if it is finished or undone. After any other error, the transfer is as it was.
+    pub async fn transfer_resume(&self, volume: &str, first_id: Uuid) -> Result<Uuid, PoolError> {
+        let request = Request::begin(self, volume, |it| it.job == first_id)?;
+        let found = &request.volume;
+        found.check_served()?;
+        if found.record().resume.transfer.is_none() {
+            self.require(Feature::ResumableTransfers, "transfers that resume")?;
+            let job = self.transfer_job(found).ok_or_else(|| request.ended())?;
+            let stored = self.change_settings(found, |record| {
+                if !record.incomplete && record.restoring.is_none() {
+                    return Err(request.ended());
+                }
+                record.resume.transfer = Some(stored_job(&job));
+                Ok(())
+            });
+            // The commit may have happened all the same. Nothing may be undone until that is known.
+            if let Err(error) = stored.await
+                && self.known_record(found).await.resume.transfer.is_none()
+            {
+                return Err(error);
+            }
+        }
+        let id = fresh_uuid();
+        found
+            .transfer()
+            .change(|slot| slot.iter_mut().for_each(|it| it.id = id));
+        Ok(id)
     }
 
-    /// Writes a part of the image. After an error the transfer is undone.
+    /// The job of the transfer that a volume receives.
+    pub fn transfer_job(&self, volume: &Volume<D>) -> Option<Job> {
+        self.engine.job(volume.transfer().get()?.job)
+    }
+
+    /// Writes parts of the image, each at its offset. Without parts, it only shows that the client is there. It waits while the
+    /// job is paused or queued, unless `client_gone` is ready. After a failed write the transfer is undone.
     ///
     /// # Errors
     /// [`PoolError`].
@@ -223,25 +321,53 @@ impl<D: BlockDevice> Pool<D> {
         &self,
         volume: &str,
         id: Uuid,
-        offset_bytes: u64,
-        data: TransferData,
+        parts: Vec<(u64, TransferData)>,
+        client_gone: impl Future<Output = ()>,
     ) -> Result<(), PoolError> {
-        let request = self.request(volume, id, false)?;
-        let (layer, writer) = (request.1.snapshots(), Writer::Patient);
-        let written = match data {
-            TransferData::Data(data) => layer.write_sparse(offset_bytes, data, writer).await,
-            TransferData::Zeroes(0) => Ok(()),
-            TransferData::Zeroes(length_bytes) => {
-                layer.deallocate(offset_bytes, length_bytes, writer).await
-            }
+        let request = Request::begin(self, volume, |it| it.id == id)?;
+        let ends = parts
+            .iter()
+            .map(|(offset_bytes, data)| offset_bytes.saturating_add(data.length_bytes()));
+        let Some(end) = ends.max() else {
+            return Ok(());
         };
-        if written.is_err() {
-            request.1.transfer().change(|slot| {
-                slot.iter_mut()
-                    .for_each(|it| (it.is_ending, it.has_failed) = (true, true))
-            });
+        let job = self
+            .transfer_job(&request.volume)
+            .ok_or_else(|| request.ended())?;
+        let (listed_bytes, size_bytes) = (
+            || job.status().map_or(0, |it| it.done_bytes),
+            request.volume.size_bytes(),
+        );
+        // After a restart, the first write shows where the client continues.
+        if listed_bytes() == 0 {
+            job.set_progress(parts[0].0.min(size_bytes), size_bytes);
         }
-        Ok(written?)
+        let withdrawn = async {
+            client_gone.await;
+            Err(request.ended())
+        };
+        let _permit = or(request.permit(&job, &parts), withdrawn).await?;
+        let writes = parts
+            .into_iter()
+            .map(|(offset_bytes, data)| boxed(request.write(offset_bytes, data)));
+        request.check(
+            in_background(join_all(writes))
+                .await
+                .into_iter()
+                .collect::<Result<(), _>>(),
+        )?;
+        job.set_progress(listed_bytes().max(end).min(size_bytes), size_bytes);
+        Ok(())
+    }
+
+    /// Makes the writes durable that have ended. After an error the transfer is undone.
+    ///
+    /// # Errors
+    /// [`PoolError`]. An ID from before a restart is refused, because its writes may be lost.
+    pub async fn transfer_flush(&self, volume: &str, id: Uuid) -> Result<(), PoolError> {
+        let request = Request::begin(self, volume, |it| it.id == id)?;
+        let _busy = self.transfer_job(&request.volume).map(|job| job.hold());
+        request.check(in_background(request.volume.flush()).await)
     }
 
     /// Ends a transfer whose image has arrived whole, and serves the volume's data. The same commit takes the `snapshot`.
@@ -254,24 +380,27 @@ impl<D: BlockDevice> Pool<D> {
         id: Uuid,
         snapshot: Option<&NewSnapshot>,
     ) -> Result<(), PoolError> {
-        let request = self.request(volume, id, true)?;
-        let (found, transfer) = (&request.1, request.1.transfer());
+        let request = Request::begin(self, volume, |it| {
+            it.is_ending = it.id == id;
+            it.is_ending
+        })?;
+        let (found, transfer) = (&request.volume, request.volume.transfer());
         loop {
-            let progress = transfer.next_change();
+            let changed = transfer.next_change();
             if transfer.get().is_none_or(|it| it.running == 1) {
                 break;
             }
-            progress.await;
+            changed.await;
         }
         let change = self.change_snapshots(&[volume.to_owned()]).await?;
         // An earlier write may have failed meanwhile, or the volume may have been opened again.
-        if !Arc::ptr_eq(&change.volumes[0], found) || transfer.get().is_none_or(|it| it.has_failed)
-        {
-            return Err(SnapshotError::NoTransfer {
-                volume: volume.into(),
-            }
-            .into());
-        }
+        let job = self.transfer_job(found).filter(|job| job.check().is_ok());
+        let Some(job) = job.filter(|_| {
+            Arc::ptr_eq(&change.volumes[0], found)
+                && transfer.get().is_some_and(|it| !it.has_failed)
+        }) else {
+            return Err(request.ended());
+        };
         found.flush().await?;
         match snapshot {
             Some(new) => {
@@ -281,7 +410,8 @@ impl<D: BlockDevice> Pool<D> {
             None => {
                 let finished = self
                     .change_settings(found, |record| {
-                        (record.incomplete, record.restoring) = (false, None);
+                        record.incomplete = false;
+                        record.set_restoring(None);
                         Ok(())
                     })
                     .await;
@@ -294,46 +424,132 @@ impl<D: BlockDevice> Pool<D> {
                 }
             }
         }
+        job.end(Outcome::Done);
         transfer.change(|slot| *slot = None);
         Ok(())
     }
 
-    /// Has the keeper undo a transfer.
+    /// Has the keeper undo a transfer. `id` is its first ID or its present one.
     ///
     /// # Errors
     /// [`SnapshotError::NoTransfer`].
     pub fn transfer_abort(&self, volume: &str, id: Uuid) -> Result<(), PoolError> {
         let found = self.own_volume(volume)?;
+        self.adopt_transfer(&found);
         // It may be ending already, after a request that has failed.
-        let is_known = found.transfer().change(|slot| {
-            let transfer = slot.as_mut().filter(|it| it.id == id);
-            transfer
-                .map(|it| (it.is_ending, it.has_failed) = (true, true))
-                .is_some()
-        });
-        if !is_known && (found.is_receiving() || !found.is_restoring()) {
+        if found
+            .transfer()
+            .get()
+            .is_some_and(|it| [it.id, it.job].contains(&id))
+        {
+            self.give_up_transfer(&found, Outcome::Cancelled);
+        } else if found.is_receiving() || !found.is_restoring() {
             return Err(SnapshotError::NoTransfer {
                 volume: volume.into(),
             }
             .into());
         }
-        found.mark_changed();
-        self.keeper.wake();
         Ok(())
     }
 
-    /// Ends a volume's transfer if its client has given up or is silent. Returns whether one is still running.
-    pub(in crate::pool) fn watch_transfer(&self, volume: &Volume<D>, now: Duration) -> bool {
-        let is_over = |it: &Transfer| {
-            it.running == 0 && (it.is_ending || now >= it.seen_at + TRANSFER_PATIENCE)
-        };
-        match volume.transfer().get() {
-            Some(transfer) if is_over(&transfer) => volume.transfer().change(|slot| {
-                slot.take_if(|it| is_over(it));
-                slot.is_some()
-            }),
-            transfer => transfer.is_some(),
+    /// The transfer takes no more requests, and those that wait for a permit fail. The keeper undoes it.
+    fn give_up_transfer(&self, volume: &Volume<D>, outcome: Outcome) {
+        volume.transfer().change(|slot| {
+            slot.iter_mut()
+                .for_each(|it| (it.is_ending, it.has_failed) = (true, true))
+        });
+        // When the pool closes, the job has not ended: it may be resumed.
+        if let Some(job) = self
+            .transfer_job(volume)
+            .filter(|job| job.check() != Err(Stopped::Ended))
+        {
+            job.end(outcome);
         }
+        volume.mark_changed();
+        self.keeper.wake();
+    }
+
+    /// Begins to wait for the client of a transfer that the record has from before this opening of the volume.
+    fn adopt_transfer(&self, volume: &Arc<Volume<D>>) {
+        if volume.transfer().get().is_some() {
+            return;
+        }
+        volume.transfer().change(|slot| {
+            // Read under the lock: a transfer that ends changes the record first.
+            if let Some(stored) = volume.record().resume.transfer.filter(|_| slot.is_none()) {
+                // Nobody knows this ID, so every request fails until the client has resumed.
+                *slot = Some(Transfer {
+                    job: stored.uuid,
+                    running: 0,
+                    ..self.new_transfer()
+                });
+                let job = self.register_job(
+                    volume,
+                    stored.uuid,
+                    JobName::Receive,
+                    settings_of(&stored),
+                    &[],
+                );
+                job.set_progress(0, volume.size_bytes());
+            }
+        });
+    }
+
+    /// Ends a volume's transfer if it was cancelled, has failed, or has a silent client.
+    pub(in crate::pool) fn watch_transfer(
+        &self,
+        volume: &Arc<Volume<D>>,
+        now: Duration,
+    ) -> TransferState {
+        self.adopt_transfer(volume);
+        let end_jobs = |reason: &str| {
+            let jobs = self.engine.jobs_of(volume.uuid()).into_iter();
+            jobs.filter(|job| job.kind() == JobName::Receive)
+                .for_each(|job| match job.check() {
+                    Err(Stopped::Cancelled) => job.end(Outcome::Cancelled),
+                    _ => job.end(Outcome::Failed(reason.to_owned())),
+                });
+        };
+        let is_cancelled = self
+            .transfer_job(volume)
+            .is_some_and(|job| job.check() == Err(Stopped::Cancelled));
+        let (state, reason) = volume.transfer().change(|slot| {
+            let Some(transfer) = slot else {
+                return (TransferState::None, "the volume was opened again");
+            };
+            let is_silent = now >= transfer.seen_at + TRANSFER_PATIENCE;
+            if transfer.running > 0 || !(transfer.is_ending || is_silent || is_cancelled) {
+                transfer.has_failed |= is_cancelled && !transfer.is_ending;
+                transfer.is_ending |= is_cancelled;
+                return (TransferState::Running, "");
+            }
+            let reason = if transfer.is_ending {
+                "the transfer could not be finished"
+            } else {
+                "its client has fallen silent"
+            };
+            (transfer.is_ending, transfer.has_failed) = (true, true);
+            if volume.record().resume.transfer.is_some() {
+                return (TransferState::Abandoned, reason);
+            }
+            *slot = None;
+            (TransferState::None, reason)
+        });
+        if state != TransferState::Running {
+            end_jobs(reason);
+        }
+        state
+    }
+
+    /// Registers the job of a client that reads a snapshot of `volume`.
+    pub fn register_send(&self, volume: &Arc<Volume<D>>) -> Job {
+        self.register_job(
+            volume,
+            fresh_uuid(),
+            JobName::Send,
+            Settings::default(),
+            &[],
+        )
     }
 
     /// Deletes a volume whose transfer has ended early.

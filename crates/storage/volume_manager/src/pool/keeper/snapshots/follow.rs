@@ -17,6 +17,8 @@ pub(super) enum Step {
     Delete,
     /// The volume itself is to go, with its stores.
     DeleteIncomplete,
+    /// The volume's transfer must no longer be resumed, so that it can be undone.
+    ForgetTransfer,
     /// It lies on a device that the volume may not use.
     Migrate,
     /// It may use other devices than the volume.
@@ -115,6 +117,13 @@ impl<D: BlockDevice> Pool<D> {
                 }
             }
             Step::DeleteIncomplete => self.delete_incomplete(owner).await,
+            Step::ForgetTransfer => {
+                self.change_settings(store, |record| {
+                    record.resume.transfer = None;
+                    Ok(())
+                })
+                .await
+            }
             Step::Migrate => {
                 let devices = self.snapshot().await;
                 let names =

@@ -14,6 +14,7 @@ use block::BlockDevice;
 
 use super::scan::Key;
 use crate::pool::Pool;
+use crate::pool::snapshots::TransferState;
 use job_engine::Tasks;
 use pool_config::StoreKind;
 use volume::Volume;
@@ -37,7 +38,9 @@ impl<D: BlockDevice> Pool<D> {
         };
         let (uuid, is_open) = (owner.uuid(), !owner.is_closed());
         // Before the record is read: a transfer that is completed changes the record first.
-        let is_receiving = self.watch_transfer(&owner, now);
+        let transfer = self.watch_transfer(&owner, now);
+        let is_receiving = transfer != TransferState::None;
+        self.rollback_job(&owner);
         let record = owner.record();
         let needs_store = owner.snapshots().look(|state| state.needs_store());
         if needs_store && is_open {
@@ -62,8 +65,12 @@ impl<D: BlockDevice> Pool<D> {
             };
             Some((store, step))
         };
-        let undoing = (record.incomplete && !is_receiving)
-            .then(|| (owner.clone(), follow::Step::DeleteIncomplete));
+        let undoing = match transfer {
+            TransferState::Abandoned => Some(follow::Step::ForgetTransfer),
+            TransferState::None if record.incomplete => Some(follow::Step::DeleteIncomplete),
+            _ => None,
+        };
+        let undoing = undoing.map(|step| (owner.clone(), step));
         let step = undoing
             .or_else(|| step_of(StoreKind::Snapshots, needs_store))
             .or_else(|| step_of(StoreKind::Clone, record.origin.is_some()))

@@ -1,135 +1,269 @@
-//! Writing old data back for a rollback. It keeps no progress on the devices: after a crash it begins again, which does no harm.
+//! The job that writes old data back for a rollback. It stores its position now and then, and continues there after a restart.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use block::BlockDevice;
-use block::join::{boxed, join_all};
-
-use crate::pool::keeper::PoolEvent;
-use crate::pool::{Pool, PoolError, SnapshotError};
+use job_engine::{Job, Outcome, in_background};
 use pool_config::SnapshotRecord;
 use volume::{Layer, SnapshotReadError, Volume, Writer};
 
-/// The most that is read and written as one.
-const PIECE_BYTES: u64 = 1 << 20;
-/// How many pieces are under way at a time.
-const TOGETHER: usize = 16;
+use crate::pool::jobs::{JobName, settings_of};
+use crate::pool::keeper::PoolEvent;
+use crate::pool::{Pool, PoolError, SnapshotError};
+
+/// Pieces are cut at multiples of this, which is the usual size of a snapshot's chunk.
+const UNIT_BYTES: u64 = 64 << 10;
 /// How many ranges of changes are asked for at a time.
 const RANGES: usize = 256;
+/// How much of a grown part is zeroed at a time, if the disks can deallocate and if they cannot.
+const DEALLOCATED_BYTES: u64 = 1 << 30;
+const ZEROED_BYTES: u64 = 8 << 20;
+/// The time between two checkpoints.
+const CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
 /// The time between two tries after a failure.
 const RETRY: Duration = Duration::from_secs(2);
 
 impl<D: BlockDevice> Pool<D> {
+    /// Makes the engine list the rollback that the volume's record has, and no other. Returns its job.
+    pub(in crate::pool) fn rollback_job(&self, volume: &Arc<Volume<D>>) -> Option<Job> {
+        // The record of a transfer only says how it would be undone.
+        let (is_receiving, record) = (volume.is_receiving(), volume.record());
+        let stored = record.rollback().filter(|_| !is_receiving);
+        let mut listed = self.engine.jobs_of(record.uuid);
+        listed.retain(|job| job.kind() == JobName::Rollback);
+        for earlier in listed.extract_if(.., |job| stored.is_none_or(|it| it.job.uuid != job.id()))
+        {
+            let is_done = earlier
+                .status()
+                .is_some_and(|it| it.done_bytes == it.total_bytes);
+            earlier.end(if is_done {
+                Outcome::Done
+            } else {
+                Outcome::Cancelled
+            });
+        }
+        let stored = stored?;
+        let job = self.register_job(
+            volume,
+            stored.job.uuid,
+            JobName::Rollback,
+            settings_of(&stored.job),
+            &[],
+        );
+        if listed.is_empty() {
+            job.set_progress(stored.done_bytes, record.size_bytes);
+        }
+        let loss = record
+            .rollback_source()
+            .and_then(|source| source.state.loss());
+        if let Some(why) = loss
+            .map(|why| format!("the snapshot is lost, because {why}"))
+            .or(volume.fault())
+        {
+            job.stall(why);
+        }
+        Some(job)
+    }
+
     /// Runs until the volume is rolled back, or that cannot continue in this opening of it.
     pub(super) async fn restore(&self, volume: Arc<Volume<D>>) {
-        while let Some(source) = volume
-            .record()
-            .rollback_source()
-            .filter(|it| it.is_good())
-            .cloned()
+        while let Some(job) = self.rollback_job(&volume)
+            && let Some(source) = volume
+                .record()
+                .rollback_source()
+                .filter(|it| it.is_good())
+                .cloned()
             && !volume.is_closed()
-            && !volume.is_receiving()
-            && !self.keeper.state.lock().closing
+            && job.check().is_ok()
         {
-            let restored = self.restore_once(&volume, &source).await;
-            volume
-                .rollback()
-                .change(|state| state.stall = restored.as_ref().err().map(ToString::to_string));
-            if restored.is_err() {
+            let rollback = Rollback {
+                pool: self,
+                volume: &volume,
+                source,
+                job,
+            };
+            if let Err(error) = rollback.run().await
+                && rollback.is_current()
+            {
+                rollback.job.stall(error.to_string());
                 volume.mark_changed();
                 self.clock.sleep(RETRY).await;
             }
         }
-        volume
-            .rollback()
-            .change(|state| (state.restored_bytes, state.stall) = (0, None));
         volume.mark_changed();
     }
+}
 
-    /// Returns early if the pool is closing, or another rollback has replaced this one.
-    async fn restore_once(
-        &self,
-        volume: &Arc<Volume<D>>,
-        source: &SnapshotRecord,
-    ) -> Result<(), PoolError> {
-        let name = || volume.record().name.clone();
-        let unreadable = |source| SnapshotError::Unreadable {
-            volume: name(),
-            source,
-        };
-        let mut at = 0;
+/// One try of a rollback.
+struct Rollback<'a, D: BlockDevice> {
+    pool: &'a Pool<D>,
+    volume: &'a Arc<Volume<D>>,
+    source: SnapshotRecord,
+    job: Job,
+}
+
+impl<D: BlockDevice> Rollback<'_, D> {
+    /// False if the pool is closing, or this rollback was ended or replaced.
+    fn is_current(&self) -> bool {
+        let stored = self.volume.record().rollback();
+        stored.is_some_and(|it| it.job.uuid == self.job.id()) && self.job.check().is_ok()
+    }
+
+    /// Begins at the last checkpoint, because a failure may have lost the writes since. Returns early if it is no longer current.
+    async fn run(&self) -> Result<(), PoolError> {
+        let clock = &self.pool.clock;
+        let mut stored_bytes = self
+            .volume
+            .record()
+            .rollback()
+            .map_or(0, |it| it.done_bytes);
+        let (mut at, mut due) = (stored_bytes, clock.now() + CHECKPOINT_EVERY);
         loop {
-            let ranges = volume
-                .snapshot_changes(source.uuid, None, at, RANGES)
-                .await
-                .map_err(unreadable)?;
-            if ranges.is_empty() {
-                break;
+            if !self.is_current() {
+                return Ok(());
             }
-            let mut pieces = ranges.iter().flat_map(|range| {
-                let starts = (range.start..range.end).step_by(PIECE_BYTES as usize);
-                starts.map(|start| (start, range.end.min(start + PIECE_BYTES)))
-            });
-            while let group @ [.., (_, end)] =
-                &pieces.by_ref().take(TOGETHER).collect::<Vec<_>>()[..]
-            {
-                if volume.record().restoring != Some(source.uuid)
-                    || self.keeper.state.lock().closing
-                {
-                    return Ok(());
+            let reached = self
+                .step(at, due)
+                .await
+                .map_err(|source| SnapshotError::Unreadable {
+                    volume: self.volume.record().name.clone(),
+                    source,
+                })?;
+            let Some(reached) = reached else { break };
+            if reached > at {
+                self.job.unstall();
+            }
+            at = reached;
+            // The job shows its whole size only when it is done.
+            let size_bytes = self.volume.size_bytes();
+            self.job.set_progress(at.min(size_bytes - 1), size_bytes);
+            if clock.now() >= due || self.job.settings().paused {
+                if at > stored_bytes {
+                    self.checkpoint(at).await?;
                 }
-                let writes = group
-                    .iter()
-                    .map(|(start, end)| boxed(write_back(volume, source, *start, *end)));
-                join_all(writes)
-                    .await
-                    .into_iter()
-                    .collect::<Result<(), _>>()
-                    .map_err(unreadable)?;
-                at = *end;
-                volume.rollback().change(|state| state.restored_bytes = at);
+                (stored_bytes, due) = (at, clock.now() + CHECKPOINT_EVERY);
             }
         }
-        volume.flush().await?;
-        let mut has_ended = false;
-        self.change_settings(volume, |record| {
-            has_ended = record.restoring.take_if(|it| *it == source.uuid).is_some();
+        self.finish().await
+    }
+
+    /// Restores some data from `at` on, until the time `due` at most. Returns how far it came, or `None` if nothing is left.
+    async fn step(&self, at: u64, due: Duration) -> Result<Option<u64>, SnapshotReadError> {
+        let mut ranges = self
+            .volume
+            .snapshot_changes(self.source.uuid, None, at, RANGES)
+            .await?;
+        let Some(first) = ranges.first().cloned() else {
+            return Ok(None);
+        };
+        if self.job.ready().await.is_err() {
+            return Ok(Some(at));
+        }
+        if first.start >= self.source.size_bytes {
+            return in_background(self.zero_grown_part(first)).await.map(Some);
+        }
+        ranges
+            .iter_mut()
+            .for_each(|range| range.end = range.end.min(self.source.size_bytes));
+        ranges.retain(|range| !range.is_empty());
+        let clock = &self.pool.clock;
+        let until = clock.sleep(due.saturating_sub(clock.now()).max(Duration::from_secs(1)));
+        let ran = self
+            .job
+            .run(ranges, UNIT_BYTES, until, |piece| self.write_back(piece));
+        Ok(Some(ran.await?.reached))
+    }
+
+    /// The snapshot store has no data for a hole, so it is not read, and becomes a hole again.
+    async fn write_back(&self, piece: Range<u64>) -> Result<(), SnapshotReadError> {
+        let length_bytes = (piece.end - piece.start) as usize;
+        let old = self
+            .volume
+            .read_snapshot(self.source.uuid, piece.start, length_bytes)
+            .await?;
+        if !self.is_current() {
+            return Err(SnapshotReadError::Deleted);
+        }
+        let layer = self.volume.snapshots();
+        layer
+            .write_sparse(piece.start, old.freeze(), Writer::Patient)
+            .await?;
+        let size_bytes = self.volume.size_bytes();
+        self.job.set_progress(piece.start, size_bytes);
+        Ok(())
+    }
+
+    /// Zeroes the start of a range that the volume has grown by since the snapshot. Returns where it continues.
+    async fn zero_grown_part(&self, range: Range<u64>) -> Result<u64, SnapshotReadError> {
+        let layer = self.volume.snapshots();
+        let deallocates = self.volume.deallocates() == Some(true);
+        let length_bytes = (range.end - range.start).min(if deallocates {
+            DEALLOCATED_BYTES
+        } else {
+            ZEROED_BYTES
+        });
+        match self
+            .job
+            .permit(if deallocates { 0 } else { length_bytes })
+            .await
+        {
+            Ok(_permit) if self.is_current() => {
+                layer
+                    .deallocate(range.start, length_bytes, Writer::Patient)
+                    .await?
+            }
+            _ => return Ok(range.start),
+        }
+        Ok(range.start + length_bytes)
+    }
+
+    /// Makes the data before `done_bytes` durable, and then stores that position.
+    async fn checkpoint(&self, done_bytes: u64) -> Result<(), PoolError> {
+        let _busy = self.job.hold();
+        self.volume.flush().await?;
+        let stored = self.pool.change_settings(self.volume, |record| {
+            record.resume.rollback = record.rollback();
+            if let Some(own) = record
+                .resume
+                .rollback
+                .as_mut()
+                .filter(|it| it.job.uuid == self.job.id())
+            {
+                own.done_bytes = done_bytes;
+            }
             Ok(())
-        })
-        .await?;
+        });
+        // The rollback does not depend on it, for example when the configuration is full.
+        if let Err(error) = stored.await {
+            tracing::warn!(volume = self.volume.record().name, %error, "the position of its rollback is not stored");
+        }
+        Ok(())
+    }
+
+    async fn finish(&self) -> Result<(), PoolError> {
+        let _busy = self.job.hold();
+        self.volume.flush().await?;
+        let (mut has_ended, size_bytes) = (false, self.volume.size_bytes());
+        self.job.set_progress(size_bytes, size_bytes);
+        self.pool
+            .change_settings(self.volume, |record| {
+                has_ended = record
+                    .rollback()
+                    .is_some_and(|it| it.job.uuid == self.job.id());
+                if has_ended {
+                    record.set_restoring(None);
+                }
+                Ok(())
+            })
+            .await?;
         if has_ended {
-            self.keeper.tell(PoolEvent::RollbackEnded {
-                volume: name(),
-                snapshot: source.name.clone(),
+            self.pool.keeper.tell(PoolEvent::RollbackEnded {
+                volume: self.volume.record().name.clone(),
+                snapshot: self.source.name.clone(),
             });
         }
         Ok(())
     }
-}
-
-/// Where the volume has grown since the snapshot, it gets zeroes.
-async fn write_back<D: BlockDevice>(
-    volume: &Volume<D>,
-    source: &SnapshotRecord,
-    start: u64,
-    end: u64,
-) -> Result<(), SnapshotReadError> {
-    let middle = source.size_bytes.clamp(start, end);
-    if start < middle {
-        let old = volume
-            .read_snapshot(source.uuid, start, (middle - start) as usize)
-            .await?;
-        volume
-            .snapshots()
-            .write_sparse(start, old.freeze(), Writer::Patient)
-            .await?;
-    }
-    if middle < end {
-        volume
-            .snapshots()
-            .deallocate(middle, end - middle, Writer::Patient)
-            .await?;
-    }
-    Ok(())
 }

@@ -243,16 +243,13 @@ fn a_repair_that_was_told_of_outlives_a_power_cut() {
             until(&world, 30, "idle", || volume.dirty().is_empty()).await;
             let damaged = volume.record().plexes[1].columns[0].extents[0].offset_bytes;
             world.overwrite(1, damaged + MIB, &filled(99));
-            let verified = pool
-                .volume_repair_believing("v", "d0", |_, _| true)
-                .await
-                .unwrap();
+            let verified = pool.volume_repair_believing("v", "d0").await.unwrap();
             assert!(verified.repaired_bytes > 0);
             world.after(Stop::PowerCut, seed)
         });
         cut.run(async {
             let (pool, _) = open(&cut, &[0, 1, 2, 3]).await;
-            let verified = pool.volume_verify("v", false, |_, _| true).await.unwrap();
+            let verified = pool.volume_verify("v", false).await.unwrap();
             assert_eq!(verified.mismatched_bytes, 0, "seed {seed}");
         });
     }

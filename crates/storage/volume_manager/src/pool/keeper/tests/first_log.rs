@@ -62,7 +62,7 @@ fn what_a_crash_took_does_not_come_back_from_the_first_mirror() {
             keep(&pool);
             until(&after, 60, "whole", || is_whole(&volume)).await;
             assert_eq!(contents(&volume).await, found);
-            let verified = pool.volume_verify("v", false, |_, _| true).await.unwrap();
+            let verified = pool.volume_verify("v", false).await.unwrap();
             assert!(verified.mismatches.is_empty(), "{:?}", verified.mismatches);
         });
     }

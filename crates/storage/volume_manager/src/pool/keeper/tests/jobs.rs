@@ -403,8 +403,7 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
             .unwrap();
         let client = Client::new(&volume);
         client.fill().await;
-        let all = |_, _| true;
-        let clean = pool.volume_verify("v", false, all).await.unwrap();
+        let clean = pool.volume_verify("v", false).await.unwrap();
         assert_eq!((clean.checked_bytes, clean.mismatched_bytes), (24 * MIB, 0));
         // Wrong bytes in the second copy, in two places.
         let map = volume.map();
@@ -412,7 +411,7 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
             let place = map.translate(Area::Public { plex: 1 }, at, 512).unwrap()[0];
             world.overwrite(1, place.device_offset_bytes, &[0xdd; 512]);
         }
-        let found = pool.volume_verify("v", false, all).await.unwrap();
+        let found = pool.volume_verify("v", false).await.unwrap();
         let places: Vec<_> = found
             .mismatches
             .iter()
@@ -423,17 +422,21 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
             [(5 * MIB, 8192, vec![1]), (7 * MIB + 8192, 4096, vec![1])]
         );
         assert_eq!((found.mismatched_bytes, found.repaired_bytes), (12_288, 0));
-        let repaired = pool.volume_repair_believing("v", "d0", all).await.unwrap();
+        let repaired = pool.volume_repair_believing("v", "d0").await.unwrap();
         assert_eq!(repaired.repaired_bytes, 12_288);
-        let clean = pool.volume_verify("v", false, all).await.unwrap();
+        let clean = pool.volume_verify("v", false).await.unwrap();
         assert!(clean.mismatches.is_empty());
         plexes_are_the_same(&world, &pool, &volume).await;
         client.check_all().await;
-        // It stops when it is told to, and ends in order when the other copy goes.
-        let stopped = pool
-            .volume_verify("v", false, |done, _| done < 2 * MIB)
-            .await;
-        assert!(stopped.unwrap().stopped);
+        // It stops when it is cancelled, and ends in order when the other copy goes.
+        let verification =
+            crate::pool::jobs::Verification::begin(&pool, volume.clone(), Default::default());
+        verification.job.cancel();
+        let stopped = verification.run(&pool).await.unwrap();
+        assert_eq!(
+            (stopped.stopped, stopped.checked_bytes),
+            (Some(job_engine::Stopped::Cancelled), 0)
+        );
         // At every moment: some of them in the middle.
         let mut in_the_middle = 0;
         for delay_ms in 1..16 {
@@ -446,7 +449,7 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
                 })
             };
             while volume.record().plexes.len() > 1 {
-                let left = pool.volume_verify("v", false, all).await.unwrap();
+                let left = pool.volume_verify("v", false).await.unwrap();
                 assert!(left.mismatches.is_empty(), "{left:?}");
                 in_the_middle += u32::from(left.skipped_bytes > 0);
             }
@@ -458,7 +461,7 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
         pool.volume_remove_mirror("v", WhichPlex::Any)
             .await
             .unwrap();
-        let alone = pool.volume_verify("v", false, all).await.unwrap();
+        let alone = pool.volume_verify("v", false).await.unwrap();
         assert_eq!((alone.checked_bytes, alone.mismatched_bytes), (0, 0));
         client.check_all().await;
     });

@@ -21,6 +21,25 @@ async fn filled_volume(pool: &TestPool, on: &[&str]) -> Client {
     client
 }
 
+impl<D: block::BlockDevice> Pool<D> {
+    /// Repairs a volume from its copy on `device`.
+    pub(super) async fn volume_repair_believing(
+        &self,
+        name: &str,
+        device: &str,
+    ) -> Result<crate::pool::jobs::Verified, PoolError> {
+        let believe = Some(self.device_to_believe(name, device).await?);
+        let options = pool_config::VerifyOptions {
+            repair: true,
+            believe,
+            ..Default::default()
+        };
+        crate::pool::jobs::Verification::begin(self, self.volume(name)?, options)
+            .run(self)
+            .await
+    }
+}
+
 #[test]
 fn two_good_copies_outvote_a_rotten_one_wherever_it_is() {
     let world = SimWorld::seeded(900);
@@ -30,7 +49,7 @@ fn two_good_copies_outvote_a_rotten_one_wherever_it_is() {
         for plex in 0..3 {
             rot(&world, &client.volume, plex, plex as u64 * 8192, 0xdd);
         }
-        let found = pool.volume_verify("v", true, |_, _| true).await.unwrap();
+        let found = pool.volume_verify("v", true).await.unwrap();
         let blamed: Vec<_> = found.mismatches.iter().map(|m| m.plexes.clone()).collect();
         assert_eq!(blamed, [[0], [1], [2]]);
         assert_eq!((found.repaired_bytes, found.undecided_bytes), (3 * 4096, 0));
@@ -51,7 +70,7 @@ fn without_a_majority_nothing_is_written_until_a_device_is_believed() {
                 rot(&world, &client.volume, plex, 4096, plex as u8 + 1);
             }
             for _ in 0..2 {
-                let found = pool.volume_verify("v", true, |_, _| true).await.unwrap();
+                let found = pool.volume_verify("v", true).await.unwrap();
                 let bytes = (
                     found.mismatched_bytes,
                     found.undecided_bytes,
@@ -59,15 +78,12 @@ fn without_a_majority_nothing_is_written_until_a_device_is_believed() {
                 );
                 assert_eq!(bytes, (4096, 4096, 0));
             }
-            let elsewhere = pool.volume_repair_believing("v", "d3", |_, _| true).await;
+            let elsewhere = pool.volume_repair_believing("v", "d3").await;
             assert!(matches!(
                 elsewhere,
                 Err(PoolError::Job(JobError::NoSuchPlex { .. }))
             ));
-            let found = pool
-                .volume_repair_believing("v", on[good], |_, _| true)
-                .await
-                .unwrap();
+            let found = pool.volume_repair_believing("v", on[good]).await.unwrap();
             assert_eq!((found.repaired_bytes, found.undecided_bytes), (4096, 0));
             plexes_are_the_same(&world, &pool, &client.volume).await;
             client.check_all().await;

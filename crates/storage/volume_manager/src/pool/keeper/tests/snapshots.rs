@@ -17,6 +17,7 @@ mod copies;
 mod hard_disk;
 mod histories;
 mod oracle;
+mod resuming;
 mod space;
 mod transfers;
 

@@ -20,10 +20,7 @@ pub(super) async fn verify_regularly(pool: &TestPool, name: &str, every_s: Optio
 
 impl Case {
     async fn repair(&self) -> Verified {
-        self.pool
-            .volume_verify("v", true, |_, _| true)
-            .await
-            .unwrap()
+        self.pool.volume_verify("v", true).await.unwrap()
     }
 
     async fn until_clean(&self) {
@@ -151,7 +148,7 @@ fn a_saved_chunk_is_read_from_the_copy_of_the_store_that_passes() {
             );
             assert_eq!(
                 case.pool
-                    .volume_verify("v:snapshots", false, |_, _| true)
+                    .volume_verify("v:snapshots", false)
                     .await
                     .unwrap()
                     .mismatched_bytes,
@@ -173,21 +170,13 @@ fn a_checksum_comes_before_the_operator_and_before_copies_that_agree() {
                 .rot(plex, case.in_copy(plex, 2 * MIB + 8192 * plex as u64), 1);
         }
         for _ in 0..2 {
-            let found = case
-                .pool
-                .volume_verify("v", false, |_, _| true)
-                .await
-                .unwrap();
+            let found = case.pool.volume_verify("v", false).await.unwrap();
             assert_eq!(
                 (found.mismatched_bytes, found.undecided_bytes),
                 (2 * MIB + 4096, 2 * MIB)
             );
         }
-        let found = case
-            .pool
-            .volume_repair_believing("v", "d0", |_, _| true)
-            .await
-            .unwrap();
+        let found = case.pool.volume_repair_believing("v", "d0").await.unwrap();
         assert_eq!(
             (
                 found.mismatches[0].offset_bytes,
@@ -390,7 +379,7 @@ fn a_snapshot_and_its_clone_are_read_from_the_copy_that_passes() {
             "{refusal}"
         );
         assert!(read(MIB, 512).await.is_ok());
-        let believing = case.pool.volume_repair_believing("v", "d0", |_, _| true);
+        let believing = case.pool.volume_repair_believing("v", "d0");
         believing.await.unwrap();
         assert!(read(0, 512).await.is_ok());
     });

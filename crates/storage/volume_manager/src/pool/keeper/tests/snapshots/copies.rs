@@ -274,7 +274,7 @@ impl History {
             );
             self.expect(
                 self.pool
-                    .transfer_write("r", id, at, TransferData::Data(data))
+                    .transfer_part("r", id, at, TransferData::Data(data))
                     .await,
             );
             content[sectors].fill(number);
@@ -334,7 +334,7 @@ impl History {
                 let at_rest = self.turns["s"].lock().await;
                 self.sleep(8000).await;
                 drop(at_rest);
-                let found = self.expect(self.pool.volume_verify("s", false, |_, _| true).await);
+                let found = self.expect(self.pool.volume_verify("s", false).await);
                 assert!(found.mismatches.is_empty(), "seed {}: {found:?}", self.seed);
             }
         }

@@ -3,6 +3,24 @@
 use super::*;
 use crate::pool::{TRANSFER_PATIENCE, TransferData};
 
+impl<D: block::BlockDevice> Pool<D> {
+    pub(in crate::pool) async fn transfer_part(
+        &self,
+        volume: &str,
+        id: Uuid,
+        offset_bytes: u64,
+        data: TransferData,
+    ) -> Result<(), PoolError> {
+        self.transfer_write(
+            volume,
+            id,
+            vec![(offset_bytes, data)],
+            std::future::pending(),
+        )
+        .await
+    }
+}
+
 impl Case {
     async fn increment(&self) -> Result<Uuid, PoolError> {
         self.pool
@@ -32,11 +50,11 @@ fn a_silent_client_loses_its_transfer() {
         for _ in 0..3 {
             case.world.clock().sleep(TRANSFER_PATIENCE / 2).await;
             case.pool
-                .transfer_write("v", id, 0, TransferData::Data(numbered(2, CHUNK)))
+                .transfer_part("v", id, 0, TransferData::Data(numbered(2, CHUNK)))
                 .await
                 .unwrap();
             case.pool
-                .transfer_write("new", created, 0, TransferData::Zeroes(0))
+                .transfer_part("new", created, 0, TransferData::Zeroes(0))
                 .await
                 .unwrap();
         }
@@ -77,11 +95,11 @@ fn a_transfer_with_a_failed_write_cannot_be_finished_and_can_be_repeated() {
         case.take("s").await;
         let id = case.increment().await.unwrap();
         case.pool
-            .transfer_write("v", id, 0, TransferData::Zeroes(MIB))
+            .transfer_part("v", id, 0, TransferData::Zeroes(MIB))
             .await
             .unwrap();
         case.pool
-            .transfer_write("v", id, 2 * MIB, TransferData::Zeroes(MIB))
+            .transfer_part("v", id, 2 * MIB, TransferData::Zeroes(MIB))
             .await
             .unwrap_err();
         case.pool.transfer_finish("v", id, None).await.unwrap_err();

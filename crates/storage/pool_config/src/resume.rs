@@ -1,0 +1,141 @@
+//! What a rollback, a transfer and a verification store in a volume's record, so that they continue after a restart.
+
+use pool_device::fresh_uuid::fresh_uuid;
+use pool_model::Mismatch;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::VolumeRecord;
+
+/// The jobs of a volume that resume. An older version ignores or drops all of this but [`Resume::transfer`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resume {
+    /// The rollback to the snapshot [`VolumeRecord::restoring`]. During a transfer, it is the rollback that would undo it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback: Option<RollbackRecord>,
+    /// A transfer whose client can resume it. This is removed before anything of the transfer is undone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transfer: Option<StoredJob>,
+    /// The verifications that have run long enough to store their position.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub verifications: Vec<VerificationRecord>,
+}
+
+/// The identity of a job, and what an operator has set for it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredJob {
+    /// Its identity.
+    pub uuid: Uuid,
+    /// It is paused.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
+    /// Its rate limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rate_bytes_per_second: Option<u64>,
+}
+
+/// How far a rollback is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RollbackRecord {
+    /// Its job.
+    pub job: StoredJob,
+    /// Before this offset, the volume durably has the data of the snapshot.
+    pub done_bytes: u64,
+}
+
+/// What a verification was asked to do.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VerifyOptions {
+    /// It repairs copies that differ.
+    pub repair: bool,
+    /// The device whose copy is trusted more than the majority.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub believe: Option<Uuid>,
+    /// Who started it, for the event log. The pool does not interpret it.
+    pub by: serde_json::Value,
+}
+
+/// What a verification has found so far.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Findings {
+    /// The bytes that were compared.
+    pub checked_bytes: u64,
+    /// The bytes that differed.
+    pub mismatched_bytes: u64,
+    /// The part of those that is equal now.
+    pub repaired_bytes: u64,
+    /// The part of those for which no majority or checksum says which copy is right.
+    pub undecided_bytes: u64,
+    /// The first ranges that differed.
+    pub mismatches: Vec<Mismatch>,
+}
+
+/// How far a verification is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VerificationRecord {
+    /// Its job.
+    pub job: StoredJob,
+    /// What it does.
+    pub options: VerifyOptions,
+    /// The size of the volume. The verification starts again if that changes.
+    pub size_bytes: u64,
+    /// Everything before this offset was compared or skipped.
+    pub done_bytes: u64,
+    /// What was found there.
+    pub findings: Findings,
+}
+
+impl StoredJob {
+    /// A job without settings.
+    pub fn new(uuid: Uuid) -> Self {
+        Self {
+            uuid,
+            ..Self::default()
+        }
+    }
+}
+
+impl Resume {
+    /// Whether no job has stored anything.
+    pub fn is_empty(&self) -> bool {
+        self.rollback.is_none() && self.transfer.is_none() && self.verifications.is_empty()
+    }
+}
+
+impl VolumeRecord {
+    /// Begins a rollback to `source`, or ends one. The position of an earlier rollback is void, and so is a transfer.
+    pub fn set_restoring(&mut self, source: Option<Uuid>) {
+        self.restoring = source;
+        self.resume.transfer = None;
+        self.resume.rollback = source.map(|_| RollbackRecord {
+            job: StoredJob::new(fresh_uuid()),
+            done_bytes: 0,
+        });
+    }
+
+    /// The rollback to [`VolumeRecord::restoring`]. If an older version has written the record, it starts at the first byte.
+    pub fn rollback(&self) -> Option<RollbackRecord> {
+        let uuid = Uuid::from_u128(self.restoring?.as_u128() ^ self.uuid.as_u128());
+        Some(self.resume.rollback.unwrap_or(RollbackRecord {
+            job: StoredJob::new(uuid),
+            done_bytes: 0,
+        }))
+    }
+
+    /// The job with this identity among those in [`VolumeRecord::resume`].
+    pub fn stored_job_mut(&mut self, uuid: Uuid) -> Option<&mut StoredJob> {
+        self.resume.rollback = self.rollback();
+        let Resume {
+            rollback,
+            transfer,
+            verifications,
+        } = &mut self.resume;
+        let verifications = verifications.iter_mut().map(|it| &mut it.job);
+        let mut all = rollback
+            .iter_mut()
+            .map(|it| &mut it.job)
+            .chain(transfer)
+            .chain(verifications);
+        all.find(|job| job.uuid == uuid)
+    }
+}

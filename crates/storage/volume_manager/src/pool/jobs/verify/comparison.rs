@@ -1,0 +1,323 @@
+//! Compares the regions of a volume, several at a time, and keeps their checksums.
+
+use std::cell::{Cell, RefCell};
+use std::future::ready;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::BlockDevice;
+use futures_lite::future::yield_now;
+use futures_util::{StreamExt, stream};
+use job_engine::{Job, Stopped};
+use pool_config::{Findings, Plex, StoreKind, VerificationRecord, VerifyOptions, VolumeRecord};
+use pool_model::Mismatch;
+use uuid::Uuid;
+use volume::Volume;
+use volume::checksums::Pin;
+use volume::regions::compare::{Compared, Repair};
+
+use crate::pool::jobs::JobError;
+use crate::pool::keeper::{self, stale_in};
+use crate::pool::{Pool, PoolError, SnapshotError};
+
+/// How many mismatches are listed. Further ones are only counted.
+const LISTED: usize = 1000;
+/// The regions in flight have this many bytes together, or there is only one.
+const IN_FLIGHT_BYTES: u64 = 8 << 20;
+/// A batch of regions ends after this many bytes or this time. Its checksums are stored together.
+const BATCH_BYTES: u64 = 256 << 20;
+const BATCH_TIME: Duration = Duration::from_secs(2);
+
+/// The comparison of one volume.
+pub(super) struct Comparison<'a, D: BlockDevice> {
+    pool: &'a Pool<D>,
+    volume: &'a Arc<Volume<D>>,
+    job: &'a Job,
+    options: &'a VerifyOptions,
+    /// The store that gets the checksums, if the volume has one.
+    store: Option<Uuid>,
+    /// Why the volume gets no checksums, although it is to have them.
+    no_checksums: RefCell<Option<String>>,
+}
+
+/// What one region has shown.
+#[derive(Default)]
+struct Region<'a> {
+    findings: Findings,
+    /// Its checksums, if they differ from the stored ones.
+    sums: Option<Sums<'a>>,
+}
+
+/// The checksums of a region.
+type Sums<'a> = (Pin<'a>, Vec<u32>);
+
+impl<'a, D: BlockDevice> Comparison<'a, D> {
+    pub(super) async fn open(
+        pool: &'a Pool<D>,
+        volume: &'a Arc<Volume<D>>,
+        job: &'a Job,
+        options: &'a VerifyOptions,
+    ) -> Self {
+        let opened = pool.open_checksums(volume).await;
+        let no_checksums = RefCell::new(opened.as_ref().err().map(ToString::to_string));
+        let store = opened.ok().flatten();
+        if store.is_some() {
+            // Regions that were written a moment ago get checksums too. The comparison reports a copy that fails.
+            let _ = volume.close_clean().await;
+        }
+        Self {
+            pool,
+            volume,
+            job,
+            options,
+            store,
+            no_checksums,
+        }
+    }
+
+    /// Compares from `position` on, and advances it. Returns why no checksums were stored, and why it ended early.
+    pub(super) async fn run(
+        self,
+        position: &RefCell<VerificationRecord>,
+    ) -> Result<(Option<String>, Option<Stopped>), PoolError> {
+        let start_again = |size_bytes| {
+            let mut position = position.borrow_mut();
+            (position.size_bytes, position.done_bytes, position.findings) =
+                (size_bytes, 0, Findings::default());
+        };
+        let stopped = loop {
+            let record = self.volume.record();
+            if position.borrow().size_bytes != record.size_bytes {
+                start_again(record.size_bytes);
+            }
+            let done_bytes = position.borrow().done_bytes;
+            self.job.set_progress(done_bytes, record.size_bytes);
+            if done_bytes >= record.size_bytes || record.plexes.len() == 1 {
+                break None;
+            }
+            if let Err(stopped) = self.job.ready().await {
+                break Some(stopped);
+            }
+            let (sums, is_whole) = self.batch(&record, position).await?;
+            if let Some(store) = self.store.filter(|_| !sums.is_empty()) {
+                self.pool.keep_checksums(self.volume, store, &sums).await?;
+            }
+            match self.job.check() {
+                Err(stopped) => break Some(stopped),
+                // The region log was replaced, so the regions may have other numbers now.
+                Ok(()) if !is_whole => start_again(record.size_bytes),
+                Ok(()) => {}
+            }
+        };
+        Ok((self.no_checksums.into_inner(), stopped))
+    }
+
+    /// Compares the next regions, and advances `position`. Returns their new checksums, and whether none was stopped. It waits for
+    /// all that it has begun, because a repair must not be dropped halfway.
+    async fn batch(
+        &self,
+        record: &VolumeRecord,
+        position: &RefCell<VerificationRecord>,
+    ) -> Result<(Vec<Sums<'a>>, bool), PoolError> {
+        let (clock, has_ended) = (&self.pool.clock, &Cell::new(false));
+        let (from_bytes, until) = (position.borrow().done_bytes, clock.now() + BATCH_TIME);
+        let starts = (from_bytes..record.size_bytes.min(from_bytes + BATCH_BYTES))
+            .step_by(record.region_bytes as usize);
+        let mut regions = stream::iter(starts)
+            .take_while(|start| {
+                ready(*start == from_bytes || !has_ended.get() && clock.now() < until)
+            })
+            .map(|start| async move {
+                let bytes = start..record.size_bytes.min(start + record.region_bytes);
+                // A hole needs no I/O, and must not keep the thread from its other work.
+                yield_now().await;
+                (
+                    bytes.end,
+                    self.region((start / record.region_bytes) as u32, &bytes)
+                        .await,
+                )
+            })
+            .buffered((IN_FLIGHT_BYTES / record.region_bytes).max(1) as usize);
+        let (mut sums, mut ending) = (Vec::new(), Ok(true));
+        while let Some((end, compared)) = regions.next().await {
+            match compared {
+                _ if has_ended.get() => continue,
+                Ok(Some(region)) => {
+                    let mut position = position.borrow_mut();
+                    position.done_bytes = end;
+                    merge(&mut position.findings, region.findings);
+                    sums.extend(region.sums);
+                    self.job.set_progress(end, record.size_bytes);
+                    continue;
+                }
+                Ok(None) => ending = Ok(false),
+                // The other copies were removed meanwhile.
+                Err(_) if self.volume.record().plexes.len() == 1 => {}
+                Err(error) => ending = Err(error),
+            }
+            has_ended.set(true);
+        }
+        ending.map(|is_whole| (sums, is_whole))
+    }
+
+    /// `None` if the job was stopped, or the region log was replaced.
+    async fn region(
+        &self,
+        region: u32,
+        bytes: &Range<u64>,
+    ) -> Result<Option<Region<'a>>, PoolError> {
+        let (volume, record) = (self.volume, self.volume.record());
+        if region >= volume.regions() && record.plexes.len() > 1 {
+            return Ok(None);
+        }
+        let is_complete =
+            |plex: &&Plex| plex.is_attached() && !stale_in(volume, &record, plex.uuid).get(region);
+        let complete: Vec<&Plex> = record.plexes.iter().filter(is_complete).collect();
+        let mut result = Region::default();
+        if complete.len() < 2 {
+            return Ok(Some(result));
+        }
+        result.findings.checked_bytes = bytes.end - bytes.start;
+        let used = self.used_in(bytes.clone()).await?;
+        if used.is_empty() {
+            return Ok(Some(result));
+        }
+        let believed = self
+            .options
+            .believe
+            .and_then(|device| complete.iter().find(|plex| plex.is_on(device)));
+        let repair = match believed {
+            _ if !self.options.repair => Repair::No,
+            Some(plex) => Repair::Believing(plex.uuid),
+            None => Repair::ByMajority,
+        };
+        let pin = self.store.map(|_| volume.checksums().pin(region));
+        let stored = match pin.as_ref().zip(self.pool.fitting_checksums(volume)) {
+            Some((pin, store)) => {
+                volume
+                    .stored_checksums(&store, pin)
+                    .await
+                    .unwrap_or_else(|error| {
+                        self.no_checksums.replace(Some(error.to_string()));
+                        None
+                    })
+            }
+            None => None,
+        };
+        let compared = volume.compare_region(
+            region,
+            repair,
+            stored.as_deref().unwrap_or_default(),
+            self.job,
+        );
+        let mut compared = match compared.await {
+            Ok(compared) if compared.stopped => return Ok(None),
+            Ok(compared) => compared,
+            Err(error) => {
+                // The volume may have been deleted.
+                self.pool.volume(&volume.record().name)?;
+                return Err(JobError::Copies {
+                    volume: record.name.clone(),
+                    problem: format!("not compared from byte {} on: {error}", bytes.start),
+                }
+                .into());
+            }
+        };
+        let sums: Option<Vec<u32>> = std::mem::take(&mut compared.sums).into_iter().collect();
+        result.sums = pin.zip(sums.filter(|sums| Some(sums) != stored.as_ref()));
+        self.describe(compared, &record, &complete, &used, &mut result.findings);
+        Ok(Some(result))
+    }
+
+    fn describe(
+        &self,
+        compared: Compared,
+        record: &VolumeRecord,
+        complete: &[&Plex],
+        used: &[Range<u64>],
+        findings: &mut Findings,
+    ) {
+        let at = |plex: &Uuid| keeper::position(record, *plex);
+        for found in compared.mismatches {
+            let plexes: Vec<usize> = found.plexes.iter().map(at).collect();
+            let problem = match (found.is_decided, self.options.believe) {
+                (true, _) if found.by_checksum => {
+                    "it fails its checksum, which another copy passes"
+                }
+                (true, None) => "it differs from the majority of the copies",
+                (true, Some(_)) => "it differs from the trusted copy",
+                (false, _) => "it differs from the first complete copy, and there is no majority",
+            };
+            let parts = used
+                .iter()
+                .map(|it| it.start.max(found.range.start)..it.end.min(found.range.end));
+            for range in parts.filter(|part| !part.is_empty()) {
+                if !found.is_decided {
+                    findings.undecided_bytes += range.end - range.start;
+                }
+                add(findings, &range, plexes.clone(), found.repaired, problem);
+            }
+        }
+        for range in compared.corrupt {
+            findings.undecided_bytes += range.end - range.start;
+            let plexes = complete.iter().map(|plex| at(&plex.uuid)).collect();
+            let problem =
+                "every copy fails its checksum; restore it from a backup, or accept it as it is";
+            add(findings, &range, plexes, false, problem);
+        }
+        for (plex, range, repaired) in compared.unreadable {
+            add(
+                findings,
+                &range,
+                vec![at(&plex)],
+                repaired,
+                "it could not be read",
+            );
+        }
+    }
+
+    /// The parts of a range in which the copies must be equal. That leaves out the free slots of a snapshot store.
+    async fn used_in(&self, bytes: Range<u64>) -> Result<Vec<Range<u64>>, PoolError> {
+        let has_slots = self.volume.key().kind == Some(StoreKind::Snapshots);
+        let Some(owner) = self.pool.owner_of(self.volume).filter(|_| has_slots) else {
+            return Ok(Vec::from([bytes]));
+        };
+        let store = owner.loaded_store().await;
+        let store = store.map_err(|source| SnapshotError::Unreadable {
+            volume: owner.record().name.clone(),
+            source,
+        })?;
+        Ok(store.written_in(bytes))
+    }
+}
+
+fn add(
+    findings: &mut Findings,
+    range: &Range<u64>,
+    plexes: Vec<usize>,
+    repaired: bool,
+    problem: &str,
+) {
+    let length_bytes = range.end - range.start;
+    findings.mismatched_bytes += length_bytes;
+    findings.repaired_bytes += if repaired { length_bytes } else { 0 };
+    if findings.mismatches.len() < LISTED {
+        findings.mismatches.push(Mismatch {
+            offset_bytes: range.start,
+            length_bytes,
+            plexes,
+            repaired,
+            problem: problem.into(),
+        });
+    }
+}
+
+fn merge(all: &mut Findings, next: Findings) {
+    all.checked_bytes += next.checked_bytes;
+    all.mismatched_bytes += next.mismatched_bytes;
+    all.repaired_bytes += next.repaired_bytes;
+    all.undecided_bytes += next.undecided_bytes;
+    all.mismatches.extend(next.mismatches);
+    all.mismatches.truncate(LISTED);
+}
