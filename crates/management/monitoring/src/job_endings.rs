@@ -4,18 +4,21 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use api::model::{JobEnd, JobKind, JobOutcome};
+use api::protocol::JobChoice;
 use uuid::Uuid;
 
 /// How many are remembered.
 const REMEMBERED: usize = 1024;
 
 /// How a job ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
     /// It has taken effect.
     Done,
     /// It was given up.
     Cancelled,
+    /// It failed for this reason.
+    Failed(String),
 }
 
 /// A job that has ended.
@@ -54,11 +57,13 @@ impl Endings {
             .cloned()
     }
 
-    /// How the last job of a volume ended.
-    pub fn last_of(&self, volume: &str) -> Option<Ended> {
+    /// How the last job of a volume ended, of those that `choice` allows. The kinds that `job wait` prefers come first.
+    pub fn last_of(&self, volume: &str, choice: JobChoice<'_>) -> Option<Ended> {
         let endings = self.lock();
-        let found = endings.iter().rev().find(|ended| ended.volume == volume);
-        found.cloned()
+        let found = endings.iter().rev().filter(|ended| {
+            ended.volume == volume && choice.allows(ended.job, &ended.id.to_string())
+        });
+        found.min_by_key(|ended| !ended.job.is_awaited()).cloned()
     }
 
     /// The volume `old` has another name now; an empty one when it is gone.
@@ -76,14 +81,16 @@ impl Endings {
 
 impl From<Ended> for JobEnd {
     fn from(ended: Ended) -> Self {
+        let (outcome, reason) = match ended.ending {
+            Ending::Done => (JobOutcome::Done, None),
+            Ending::Cancelled => (JobOutcome::Cancelled, None),
+            Ending::Failed(reason) => (JobOutcome::Failed, Some(reason)),
+        };
         Self {
             volume: ended.volume,
             job: ended.job,
-            outcome: match ended.ending {
-                Ending::Done => JobOutcome::Done,
-                Ending::Cancelled => JobOutcome::Cancelled,
-            },
-            reason: None,
+            outcome,
+            reason,
         }
     }
 }
@@ -112,7 +119,11 @@ mod tests {
         assert_eq!(of(7), Some(Ending::Cancelled));
         assert_eq!(endings.0.lock().unwrap().len(), REMEMBERED);
         endings.renamed("v", "x");
-        let last = |volume| endings.last_of(volume).map(|ended| ended.id);
+        let last = |volume| {
+            endings
+                .last_of(volume, JobChoice(None))
+                .map(|ended| ended.id)
+        };
         assert_eq!(last("v"), None);
         assert_eq!((last("x"), last("w")), (Some(id(1999)), Some(id(7))));
     }

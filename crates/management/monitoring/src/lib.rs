@@ -6,6 +6,7 @@ pub mod fencing;
 pub mod health;
 pub mod history;
 pub mod job_endings;
+pub mod job_history;
 pub mod job_rates;
 pub mod metrics;
 pub mod usage;

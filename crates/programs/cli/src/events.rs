@@ -94,17 +94,24 @@ fn stream(
     follow: bool,
     mut each: impl FnMut(LogEntry) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let request = commands::Events {
-        since: query.since,
-        follow,
-        selection: query.selection,
-    };
-    context
-        .connect()?
-        .ask_watching(request, |frame| match frame {
+    let mut ask = |all_jobs| {
+        let request = commands::Events {
+            since: query.since,
+            follow,
+            selection: query.selection.clone(),
+            all_jobs,
+        };
+        let connection = context.connect();
+        connection?.ask_watching(request, |frame| match frame {
             Frame::Event(entry) => each(entry),
             _ => Ok(()),
         })
+    };
+    match ask(true) {
+        // An older daemon has no such events.
+        Err(failure) if failure.message.contains("unknown field `all_jobs`") => ask(false),
+        shown => shown,
+    }
 }
 
 /// An older daemon cannot select events. It sends all of them, and the result is the same.

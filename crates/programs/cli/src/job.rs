@@ -5,6 +5,7 @@ use api::failure::{Failure, FailureKind};
 use api::model::{Job, JobEnd, JobOutcome, JobStatus};
 use api::names::volume_or_store_name;
 use api::protocol::{JobAction, JobName};
+use api::protocol::{JobChoice, JobLimit, JobScope};
 use api::size::{HumanSize, parse_rate};
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -21,15 +22,19 @@ const INTERRUPTED: i32 = 130;
 /// The commands on jobs.
 #[derive(Debug, Subcommand)]
 #[command(
-    after_help = "A job is a long-running operation on a volume: a migration, a new copy, or the evacuation or \
-replacement of a device. Jobs run in the daemon. A job continues if you end the command that started it, and after a \
-restart. A volume has one job at a time.
+    after_help = "A job is background work on a volume: migrate, add-copy, evacuate, replace, repair, resync, clone, zero, \
+rollback, verify, send or receive. Jobs run in the daemon. Four run at a time, unless 'job limit' sets another number. The \
+others are queued, and those that restore redundancy come first.
 
-The daemon starts a 'resync' job automatically when a copy has missed writes. Those jobs are listed here too."
+A volume can have several jobs. A command means the first one that is listed, unless --job names another."
 )]
 pub enum JobCommand {
     /// List the current jobs
-    List,
+    List {
+        /// Also list the jobs that finished last, with their results and times
+        #[arg(long)]
+        all: bool,
+    },
     /// Show the job of a volume
     Show(VolumeArgs),
     /// Wait for the job of a volume and show its progress
@@ -42,6 +47,12 @@ pub enum JobCommand {
     Cancel(VolumeArgs),
     /// Limit the speed of a job while it runs
     Rate(RateArgs),
+    /// Show or set how many jobs run at a time
+    Limit {
+        /// The number of jobs for the whole pool, from 1 to 64
+        #[arg(value_parser = clap::value_parser!(u16).range(1..=i64::from(JobLimit::MAX)))]
+        limit: Option<u16>,
+    },
 }
 
 /// A job by its volume.
@@ -50,6 +61,33 @@ pub struct VolumeArgs {
     /// The volume's name
     #[arg(value_parser = volume_or_store_name)]
     pub volume: String,
+    /// Which of the volume's jobs: its kind, such as resync, or its ID
+    #[arg(long, value_name = "KIND|ID")]
+    pub job: Option<String>,
+}
+
+impl VolumeArgs {
+    /// Sends the request that `make` builds from the volume and the choice of a job.
+    fn ask<C: api::protocol::Command>(
+        &self,
+        context: &Context,
+        make: impl Fn(String, Option<String>) -> C,
+    ) -> Result<C::Reply, Failure> {
+        let job = self.job.as_deref().unwrap_or(JobChoice::ANY).to_owned();
+        match context.ask(make(self.volume.clone(), Some(job))) {
+            Err(failure) if self.job.is_none() && is_older_daemon(&failure, "job") => {
+                context.ask(make(self.volume.clone(), None))
+            }
+            reply => reply,
+        }
+    }
+}
+
+/// Whether the daemon does not know an argument. It then has only the kinds of job that need no such argument.
+fn is_older_daemon(failure: &Failure, argument: &str) -> bool {
+    failure
+        .message
+        .contains(&format!("unknown field `{argument}`"))
 }
 
 /// `job rate`.
@@ -58,9 +96,9 @@ pub struct VolumeArgs {
   ringfence job rate shared 200M      at most 200 MiB per second
   ringfence job rate shared auto      no limit; the job yields to initiator I/O automatically")]
 pub struct RateArgs {
-    /// The volume's name
-    #[arg(value_parser = volume_or_store_name)]
-    pub volume: String,
+    /// The job.
+    #[command(flatten)]
+    pub job: VolumeArgs,
     /// Bytes per second (K, M, G are powers of 1024), or 'auto'
     #[arg(value_parser = rate_or_auto)]
     pub rate: Rate,
@@ -94,57 +132,99 @@ pub struct StartArgs {
 /// Carries a job command out.
 pub fn run(context: &Context, command: JobCommand) -> Result<(), Failure> {
     match command {
-        JobCommand::List => {
-            let jobs = context.ask(commands::JobList {})?;
+        JobCommand::List { all } => {
+            let show = Some(if all {
+                JobScope::All
+            } else {
+                JobScope::Current
+            });
+            let jobs = match context.ask(commands::JobList { show }) {
+                Err(failure) if !all && is_older_daemon(&failure, "show") => {
+                    context.ask(commands::JobList { show: None })?
+                }
+                reply => reply?,
+            };
             context.output.show(&jobs, |jobs| list(jobs))
         }
-        JobCommand::Show(VolumeArgs { volume }) => {
-            let job = context.ask(commands::JobShow { volume })?;
+        JobCommand::Show(args) => {
+            let job = args.ask(context, |volume, job| commands::JobShow { volume, job })?;
             context.output.show(&job, describe)
         }
-        JobCommand::Wait(VolumeArgs { volume }) => {
-            let request = commands::JobShow {
-                volume: volume.clone(),
-            };
-            match context.ask(request) {
-                Ok(job) => wait(context, &[job]),
-                Err(failure) if failure.kind == FailureKind::NotFound => {
-                    // It may have ended before anybody waited.
-                    let request = commands::JobEnded { volume };
-                    let ends = context.ask(request)?;
-                    ended(context, &ends)
-                }
-                Err(failure) => Err(failure),
-            }
-        }
-        JobCommand::Pause(VolumeArgs { volume }) => {
-            steer(context, volume, JobAction::Pause, "is paused")
-        }
-        JobCommand::Resume(VolumeArgs { volume }) => {
-            steer(context, volume, JobAction::Resume, "is resumed")
-        }
-        JobCommand::Cancel(VolumeArgs { volume }) => {
-            steer(context, volume, JobAction::Cancel, "is cancelled")
-        }
-        JobCommand::Rate(RateArgs { volume, rate }) => {
+        JobCommand::Wait(args) => wait_for_volume(context, &args),
+        JobCommand::Pause(args) => control(context, &args, JobAction::Pause, "is paused"),
+        JobCommand::Resume(args) => control(context, &args, JobAction::Resume, "is resumed"),
+        JobCommand::Cancel(args) => control(context, &args, JobAction::Cancel, "is cancelled"),
+        JobCommand::Rate(RateArgs { job, rate }) => {
             let limit = rate.0.map_or_else(
                 || "has no limit".to_owned(),
                 |rate| format!("is limited to {}/s", HumanSize(rate)),
             );
-            steer(context, volume, JobAction::Rate(rate.0), &limit)
+            control(context, &job, JobAction::Rate(rate.0), &limit)
+        }
+        JobCommand::Limit { limit } => {
+            let limit = match limit {
+                Some(limit) => context.ask(commands::JobLimitSet { limit })?,
+                None => context.ask(commands::JobLimitShow {})?,
+            };
+            context.output.show(&limit, |it| {
+                format!("jobs that run at a time: {}", it.limit)
+            })
         }
     }
 }
 
-/// Does `action` with the job of `volume`, and says that it `done`.
+fn wait_for_volume(context: &Context, args: &VolumeArgs) -> Result<(), Failure> {
+    match args.ask(context, |volume, job| commands::JobShow { volume, job }) {
+        Ok(job) if args.job.is_some() || job.job.is_awaited() => wait(context, &[job]),
+        // A script that has started a migration must get its result, and not wait for a verification that happens to run.
+        Ok(job) => match context.ask(commands::JobEnded {
+            volume: args.volume.clone(),
+            job: None,
+        }) {
+            Err(failure) if failure.kind == FailureKind::NotFound => wait(context, &[job]),
+            ends => ended(context, &ends?),
+        },
+        // It may have ended before this command began.
+        Err(failure) if failure.kind == FailureKind::NotFound => ended(
+            context,
+            &args.ask(context, |volume, job| commands::JobEnded { volume, job })?,
+        ),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Does `action` with a job, and says that it `done`.
+fn control(
+    context: &Context,
+    args: &VolumeArgs,
+    action: JobAction,
+    done: &str,
+) -> Result<(), Failure> {
+    let job = args.ask(context, |volume, job| commands::JobControl {
+        volume,
+        action,
+        job,
+    })?;
+    show_controlled(context, &job, done)
+}
+
+/// The same for the job that moves `volume`. It never means a verification or a transfer.
 pub fn steer(
     context: &Context,
     volume: String,
     action: JobAction,
     done: &str,
 ) -> Result<(), Failure> {
-    let job = context.ask(commands::JobControl { volume, action })?;
-    context.output.show(&job, |job| {
+    let job = context.ask(commands::JobControl {
+        volume,
+        action,
+        job: None,
+    })?;
+    show_controlled(context, &job, done)
+}
+
+fn show_controlled(context: &Context, job: &Job, done: &str) -> Result<(), Failure> {
+    context.output.show(job, |job| {
         format!("{} of {} {done}", job_word(job.job.as_str()), job.volume)
     })
 }
@@ -238,7 +318,7 @@ fn not_done(end: &JobEnd) -> Option<Failure> {
     match end.outcome {
         JobOutcome::Done => None,
         JobOutcome::Stalled => Some(Failure::failed(format!("{job} of {volume} is stalled: {}", end.reason.as_deref().unwrap_or("the reason is not known"))).advise(match end.job {
-            api::model::JobKind::Clone => "'ringfence status' says what to do".to_owned(),
+            kind if kind == api::model::JobKind::Clone || !kind.is_basic() => "'ringfence status' says what to do".to_owned(),
             _ => format!("the job continues automatically once that is fixed ('ringfence device online NAME' brings a device back). To cancel it: ringfence job cancel {volume}"),
         })),
         JobOutcome::Failed => Some(
@@ -246,7 +326,7 @@ fn not_done(end: &JobEnd) -> Option<Failure> {
                 "{job} of {volume} failed: {}",
                 end.reason.as_deref().unwrap_or("the reason is not known")
             ))
-            .advise("the volume is unchanged"),
+            .advise(if end.job.is_basic() { "the volume is unchanged" } else { "'ringfence volume list' shows the state of the volume" }),
         ),
         JobOutcome::Unknown => Some(Failure::failed(format!(
             "the result of {job} of {volume} is unknown: {}",
@@ -270,6 +350,50 @@ fn leave_on_interrupt(left: String) -> Result<(), Failure> {
 }
 
 fn list(jobs: &[Job]) -> String {
+    let (finished, current): (Vec<&Job>, Vec<&Job>) =
+        jobs.iter().partition(|job| job.ended.is_some());
+    match finished.is_empty() {
+        true => current_table(&current),
+        false => format!(
+            "{}\n\n{}",
+            current_table(&current),
+            finished_table(&finished)
+        ),
+    }
+}
+
+fn finished_table(jobs: &[&Job]) -> String {
+    let time = |time: Option<jiff::Timestamp>| {
+        time.map_or("-".to_owned(), |time| {
+            time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
+        })
+    };
+    let rows = jobs.iter().map(|job| {
+        let took = job
+            .ended
+            .zip(job.started)
+            .map(|(ended, started)| ended.duration_since(started).as_secs());
+        vec![
+            job.volume.clone(),
+            job_word(job.job.as_str()).to_owned(),
+            time(job.started),
+            time(job.ended),
+            took.and_then(|took| u64::try_from(took).ok())
+                .map_or("-".to_owned(), duration),
+            job.reason.as_ref().map_or_else(
+                || job.state.to_string(),
+                |why| format!("{}: {why}", job.state),
+            ),
+        ]
+    });
+    table(
+        &["VOLUME", "JOB", "STARTED", "ENDED", "TOOK", "RESULT"],
+        &[4],
+        rows,
+    )
+}
+
+fn current_table(jobs: &[&Job]) -> String {
     if jobs.is_empty() {
         return "no jobs".to_owned();
     }
@@ -277,7 +401,7 @@ fn list(jobs: &[Job]) -> String {
         vec![
             job.volume.clone(),
             job_word(job.job.as_str()).to_owned(),
-            job.state.to_string(),
+            job.exact_state().to_string(),
             format!("{}%", job.percent),
             HumanSize(job.total_bytes).to_string(),
             rate_text(job),
@@ -285,11 +409,19 @@ fn list(jobs: &[Job]) -> String {
             names(&job.to),
         ]
     });
-    table(
+    let mut text = table(
         &["VOLUME", "JOB", "STATE", "DONE", "OF", "RATE", "LEFT", "TO"],
         &[3, 4, 5, 6],
         rows,
-    )
+    );
+    let mut queued = std::collections::BTreeMap::<&str, usize>::new();
+    for what in jobs.iter().filter_map(|job| job.waits_for.as_deref()) {
+        *queued.entry(what).or_default() += 1;
+    }
+    for (what, count) in queued {
+        text.push_str(&format!("\n{count} queued, waiting for {what}"));
+    }
+    text
 }
 
 fn rate_text(job: &Job) -> String {
@@ -303,7 +435,7 @@ pub fn in_words(job: &Job) -> String {
     let mut text = format!(
         "{}, {}, {}%",
         job_word(job.job.as_str()),
-        job.state,
+        job.exact_state(),
         job.percent
     );
     if job.state == JobStatus::Running && job.rate_bytes_per_second.is_some() {
@@ -326,8 +458,10 @@ fn describe(job: &Job) -> String {
     let mut rows = vec![
         ("Volume", job.volume.clone()),
         ("Job", job_word(job.job.as_str()).to_owned()),
-        ("State", job.state.to_string()),
+        ("ID", job.id.clone()),
+        ("State", job.exact_state().to_string()),
     ];
+    rows.extend(job.waits_for.iter().map(|what| ("Waits for", what.clone())));
     rows.extend(job.reason.iter().map(|reason| ("Why", reason.clone())));
     rows.extend(job.without_copy.iter().map(|range| {
         let text = format!("{} bytes at {}", range.length_bytes, range.offset_bytes);
@@ -374,6 +508,9 @@ mod tests {
             rate_bytes_per_second: Some(512 << 20),
             limit_bytes_per_second: None,
             eta_s: Some(30),
+            waits_for: None,
+            started: None,
+            ended: None,
         }
     }
 
@@ -403,6 +540,7 @@ mod tests {
 
         Volume  shared
         Job     replace
+        ID      4f
         State   running
         Device  d1
         To      d3
@@ -431,6 +569,30 @@ mod tests {
             let failure = not_done(&end(outcome)).unwrap();
             assert_eq!(failure.kind, FailureKind::Failed);
         }
+    }
+
+    #[test]
+    fn queued_and_finished_jobs_in_words() {
+        let at = |second| jiff::Timestamp::from_second(second).ok();
+        let queued = Job {
+            waits_for: Some("a place".to_owned()),
+            ..job()
+        };
+        let failed = Job {
+            state: JobStatus::Failed,
+            reason: Some("why".to_owned()),
+            started: at(0),
+            ended: at(75),
+            ..job()
+        };
+        insta::assert_snapshot!(list(&[queued, failed]), @r"
+        VOLUME  JOB      STATE   DONE      OF       RATE  LEFT  TO
+        shared  replace  queued   25%  20 GiB  512 MiB/s  0:30  d3
+        1 queued, waiting for a place
+
+        VOLUME  JOB      STARTED                  ENDED                    TOOK  RESULT
+        shared  replace  1970-01-01 00:00:00 UTC  1970-01-01 00:01:15 UTC  1:15  failed: why
+        ");
     }
 
     #[test]

@@ -455,7 +455,10 @@ fn carry_out(context: &Context, command: Command) -> Result<(), Failure> {
         Command::Sessions { command } => {
             session::run(context, command.unwrap_or(session::SessionCommand::List))
         }
-        Command::Jobs { command } => job::run(context, command.unwrap_or(job::JobCommand::List)),
+        Command::Jobs { command } => job::run(
+            context,
+            command.unwrap_or(job::JobCommand::List { all: false }),
+        ),
         Command::Domains { command } => {
             domain::run(context, command.unwrap_or(domain::DomainCommand::List))
         }

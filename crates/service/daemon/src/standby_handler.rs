@@ -322,5 +322,5 @@ api::handles! { StandbyHandler (self, operator, sink):
     MachineAddress(command) => self.name_address(command),
     ServerRecover(request) => self.recover(request, operator),
     PoolLeave {} => self.leave(),
-    Events { since, follow, selection } => stream_events(&self.log, since, selection, follow, sink),
+    Events(request) => stream_events(&self.log, request, sink),
 }

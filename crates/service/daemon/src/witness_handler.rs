@@ -106,11 +106,9 @@ impl Handler for WitnessHandler {
                 metrics_without_pool(Facts::default(), self.health(), &self.log, format)
                     .map(Reply::into_answer)
             }
-            Request::Events(commands::Events {
-                since,
-                follow,
-                selection,
-            }) => stream_events(&self.log, since, selection, follow, sink).map(Reply::into_answer),
+            Request::Events(request) => {
+                stream_events(&self.log, request, sink).map(Reply::into_answer)
+            }
             Request::MachineAddress(commands::MachineAddress { machine, links }) => {
                 machines::moved::name_address(&self.links, &machine, links).map(Reply::into_answer)
             }

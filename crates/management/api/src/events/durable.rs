@@ -7,6 +7,23 @@ use super::service::ServiceEvent;
 use super::{Event, FencingEvent};
 
 impl Event {
+    /// Whether it is an event of jobs that older clients cannot read. A stream has it only if the request asks for it.
+    pub fn needs_all_jobs(&self) -> bool {
+        let Self::Pool(told) = self else {
+            return matches!(self, Self::JobLimitSet { .. });
+        };
+        match told.event {
+            PoolEvent::JobStarted { job, .. }
+            | PoolEvent::JobDone { job, .. }
+            | PoolEvent::JobStalled { job, .. }
+            | PoolEvent::JobPaused { job, .. }
+            | PoolEvent::JobResumed { job, .. }
+            | PoolEvent::JobCancelled { job, .. } => !crate::model::JobKind::from(job).is_basic(),
+            PoolEvent::JobFailed { .. } => true,
+            _ => false,
+        }
+    }
+
     /// Whether the event belongs to the fencing audit and is made durable at once. A new kind does, but for those of the pool and
     /// the daemon's door.
     pub fn is_fencing(&self) -> bool {
@@ -47,6 +64,7 @@ impl Event {
             | Self::Schedule(super::schedule::ScheduleEvent::ScheduleMissed { .. })
             | Self::VolumeVerified { .. }
             | Self::VerifyScheduled { .. }
+            | Self::JobLimitSet { .. }
             | Self::VolumeRenamed { .. }
             | Self::VolumeWritesChanged { .. }
             | Self::VolumeRegistrantsChanged { .. }

@@ -1,5 +1,6 @@
 //! Jobs: long-running work on volumes, and its progress.
 
+use jiff::Timestamp;
 use pool_model::{ByteRange, JobName};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -7,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use super::words::words;
 use crate::schemas;
 
-/// Background work on a volume. It continues after a restart.
+/// Background work on a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Job {
-    /// The volume. A volume has at most one job, apart from its filling as a clone.
+    /// The volume. A volume can have several jobs.
     pub volume: String,
-    /// The ID of the job. For a resync, it is the ID of the volume.
+    /// The ID of the job. For a resync, it is the ID of the volume. It is empty for a finished job.
     pub id: String,
     /// The kind of job.
     pub job: JobKind,
@@ -23,8 +24,11 @@ pub struct Job {
     pub to: Vec<String>,
     /// The state of the job.
     pub state: JobStatus,
-    /// Why it has stalled.
+    /// Why it has stalled or failed.
     pub reason: Option<String>,
+    /// What the job waits for while it is queued. In a reply that cannot have the state `queued`, the state is `running`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waits_for: Option<String>,
     /// The ranges that currently have no good copy, if that is why the job has stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(with = "Vec<schemas::ByteRange>")]
@@ -41,9 +45,31 @@ pub struct Job {
     pub limit_bytes_per_second: Option<u64>,
     /// The estimated time left at this rate, in seconds. Null if unknown.
     pub eta_s: Option<u64>,
+    /// When a finished job was started, if the event log has that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub started: Option<Timestamp>,
+    /// When a finished job ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended: Option<Timestamp>,
 }
 
 impl Job {
+    /// The job without the state `queued`, which older clients refuse.
+    pub fn for_every_client(mut self) -> Job {
+        if self.state == JobStatus::Queued {
+            self.state = JobStatus::Running;
+        }
+        self
+    }
+
+    /// The state, which is `queued` also where [`Job::for_every_client`] has hidden that.
+    pub fn exact_state(&self) -> JobStatus {
+        match self.waits_for {
+            Some(_) => JobStatus::Queued,
+            None => self.state,
+        }
+    }
+
     /// The whole percent of `done_bytes` in `total_bytes`, rounded down.
     pub fn percent(done_bytes: u64, total_bytes: u64) -> u8 {
         if total_bytes == 0 {
@@ -92,7 +118,7 @@ impl From<&Job> for Progress {
         Self {
             volume: job.volume.clone(),
             job: job.job.to_string(),
-            state: job.state,
+            state: job.clone().for_every_client().state,
             done_bytes: job.done_bytes,
             total_bytes: job.total_bytes,
             rate_bytes_per_second: job.rate_bytes_per_second,
@@ -153,6 +179,17 @@ impl From<JobName> for JobKind {
 }
 
 impl JobKind {
+    /// Whether `job wait` prefers it to the other jobs of a volume, which do not change what guests see or where the data is.
+    pub fn is_awaited(self) -> bool {
+        self.is_basic() || matches!(self, JobKind::Rollback | JobKind::Receive)
+    }
+
+    /// Whether a tenant sees it. The other kinds are the provider's work.
+    pub fn is_for_tenants(self) -> bool {
+        use JobKind::{Clone, Receive, Rollback, Send, Zero};
+        matches!(self, Clone | Zero | Rollback | Send | Receive)
+    }
+
     /// Whether every client knows this word. A reply has other kinds only if the request asks for them.
     pub fn is_basic(self) -> bool {
         use JobKind::{AddMirror, Clone, Evacuate, Migrate, Repair, Replace, Resync, Unknown};
@@ -172,8 +209,14 @@ words! {
         Paused => "paused",
         /// The job is waiting for something that is missing.
         Stalled => "stalled",
-        /// The job was cancelled. This occurs only in the reply to the request that cancels it.
+        /// The job was cancelled. This occurs only in the reply to the request that cancels it, and for a finished job.
         Cancelled => "cancelled",
+        /// The job waits for other jobs. This occurs only if the request has the argument `show` or `job`.
+        Queued => "queued",
+        /// The job is complete. This occurs only for a finished job.
+        Done => "done",
+        /// The job failed. This occurs only for a finished job.
+        Failed => "failed",
     }
 }
 

@@ -38,8 +38,11 @@ pub struct Summary {
     pub pool: Pool,
     /// Its devices, without their lists of volumes.
     pub devices: Vec<Device>,
-    /// The jobs in progress.
+    /// The job of each volume that has one.
     pub jobs: Vec<Job>,
+    /// All other jobs in progress: those of other kinds, and further jobs of a volume.
+    #[serde(default)]
+    pub more_jobs: Vec<Job>,
     /// The servers, without the times that they were last seen.
     pub heads: Vec<Head>,
     /// The servers and the witness, if the pool is made of local disks.

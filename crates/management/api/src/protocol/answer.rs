@@ -132,6 +132,8 @@ answers! {
     Job(Job),
     /// Several jobs.
     Jobs(Vec<Job>),
+    /// How many jobs run at a time.
+    JobLimit(crate::protocol::JobLimit),
     /// How jobs ended, in the order asked for.
     JobEnds(Vec<JobEnd>),
     /// What a comparison found.

@@ -63,6 +63,9 @@ pub struct Backup {
     /// The value of `pool set --repair-after`, unless it is that of a new pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repair_after: Option<String>,
+    /// The value of `job limit`, unless it is the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job_limit: Option<u16>,
     /// The tenants, by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tenants: Vec<BackupTenant>,

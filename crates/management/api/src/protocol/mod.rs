@@ -7,6 +7,7 @@ pub mod command;
 pub mod commands;
 mod dispatch;
 mod encoding;
+mod jobs;
 #[cfg(test)]
 mod tests;
 mod wanted_pool;
@@ -25,6 +26,7 @@ pub use command::Command;
 pub use commands::{DomainCreate, DomainRace, MemberAdd, Request, VolumeCreate};
 pub use dispatch::{Call, Handle, Handler, NoFrames, OnStandby, Sink};
 pub use encoding::{Carrier, Encoding, OCTET_STREAM, Pieces, greeting, read_message};
+pub use jobs::{JobChoice, JobLimit, JobScope};
 use serde::{Deserialize, Serialize};
 pub use wanted_pool::{POOL_HEADER, WantedPool};
 

@@ -71,6 +71,7 @@ fn requests_survive_the_wire() {
                 schedules: Vec::new(),
                 aliases: Vec::new(),
                 repair_after: Some(name()),
+                job_limit: Some(2),
                 devices: vec![BackupDevice {
                     name: name(),
                     path: name().into(),
@@ -198,17 +199,29 @@ fn requests_survive_the_wire() {
             name: name(),
             believe: None,
         }),
-        Request::JobList(commands::JobList {}),
-        Request::JobShow(commands::JobShow { volume: name() }),
+        Request::JobList(commands::JobList {
+            show: Some(crate::protocol::JobScope::All),
+        }),
+        Request::JobLimitShow(commands::JobLimitShow {}),
+        Request::JobLimitSet(commands::JobLimitSet { limit: 2 }),
+        Request::JobShow(commands::JobShow {
+            volume: name(),
+            job: None,
+        }),
         Request::JobControl(commands::JobControl {
             volume: name(),
             action: JobAction::Rate(Some(7)),
+            job: None,
         }),
         Request::JobControl(commands::JobControl {
             volume: name(),
             action: JobAction::Pause,
+            job: Some(name()),
         }),
-        Request::JobEnded(commands::JobEnded { volume: name() }),
+        Request::JobEnded(commands::JobEnded {
+            volume: name(),
+            job: None,
+        }),
         Request::JobWait(commands::JobWait {
             jobs: vec![JobName {
                 volume: name(),
@@ -342,6 +355,7 @@ fn requests_survive_the_wire() {
         Request::SessionList(commands::SessionList {}),
         Request::SessionDrop(commands::SessionDrop { id: u64::MAX }),
         Request::Events(commands::Events {
+            all_jobs: true,
             since: Some(Timestamp::UNIX_EPOCH),
             follow: true,
             selection: crate::events::filter::Selection {

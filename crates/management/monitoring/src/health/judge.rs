@@ -5,6 +5,7 @@ mod device_warnings;
 mod grants;
 pub mod guests;
 mod heads;
+mod jobs;
 mod keys_room;
 mod machines;
 mod repair;
@@ -48,6 +49,8 @@ pub struct Facts {
     pub devices: Vec<Device>,
     /// Its volumes. Those that [are well](is_well) may be left out.
     pub volumes: Vec<Volume>,
+    /// The jobs in progress that are not the `job` of one of those volumes.
+    pub more_jobs: Vec<api::model::Job>,
     /// Guests whose registrations do not outlast a reconnect.
     pub qemu_registrants: Vec<guests::QemuRegistrant>,
     /// Values of `serve --advertise` that match no portal.
@@ -160,6 +163,7 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
     found.extend(grants::literal(&facts.literal_grants));
     found.extend(facts.keys_shortage.iter().map(keys_shortage));
     found.extend(repair::repair(facts.pool.as_ref(), now));
+    found.extend(facts.more_jobs.iter().filter_map(jobs::held_up));
     found.extend(facts.domains.iter().flat_map(domain));
     found.extend(
         facts

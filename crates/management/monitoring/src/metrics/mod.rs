@@ -196,22 +196,38 @@ impl Metrics {
             space(free),
         )?;
         let volumes = &self.facts.volumes;
-        let jobs: Vec<&Job> = volumes.iter().filter_map(|v| v.job.as_ref()).collect();
-        let count = |state| jobs.iter().filter(|job| job.state == state).count() as u64;
+        let jobs: Vec<&Job> = volumes
+            .iter()
+            .filter_map(|v| v.job.as_ref())
+            .chain(&self.facts.more_jobs)
+            .collect();
+        let count = |state| jobs.iter().filter(|job| job.exact_state() == state).count() as u64;
+        // A volume can have several jobs of one kind.
+        let mut remaining = std::collections::BTreeMap::<_, u64>::new();
+        for job in &jobs {
+            let left_bytes = job.total_bytes.saturating_sub(job.done_bytes);
+            *remaining
+                .entry((&*job.volume, job.job.as_str()))
+                .or_default() += left_bytes;
+        }
         families.gauge(
             name(
                 "jobs",
                 "Migrations, resyncs and other long-running jobs on volumes, by state.",
             ),
-            [JobStatus::Running, JobStatus::Paused, JobStatus::Stalled]
-                .map(|state| ([("state", state.as_str())], count(state))),
+            [
+                JobStatus::Running,
+                JobStatus::Paused,
+                JobStatus::Stalled,
+                JobStatus::Queued,
+            ]
+            .map(|state| ([("state", state.as_str())], count(state))),
         )?;
         families.gauge(
             name_in(Unit::Bytes, "job_remaining", "Remaining work of a job."),
-            jobs.iter().map(|job| {
-                let labels = [("volume", &*job.volume), ("job", job.job.as_str())];
-                (labels, job.total_bytes.saturating_sub(job.done_bytes))
-            }),
+            remaining
+                .iter()
+                .map(|(&(volume, job), &bytes)| ([("volume", volume), ("job", job)], bytes)),
         )
     }
 

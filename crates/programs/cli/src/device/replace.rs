@@ -59,7 +59,7 @@ fn by_path(context: &Context, args: &ReplaceArgs, path: &Path) -> Result<Vec<Job
             && args.new.as_ref().is_none_or(|new| *new == it.name)
     };
     let (running, others): (Vec<Job>, Vec<Job>) = context
-        .ask(commands::JobList {})?
+        .ask(commands::JobList { show: None })?
         .into_iter()
         .partition(|it| it.job == JobKind::Replace && it.device.as_ref() == Some(&old.name));
     if let Some(added) = devices.iter().find(is_added) {

@@ -24,6 +24,12 @@ impl PoolEvents for KeeperEvents {
             PoolEvent::JobCancelled { id, volume, job } => {
                 Some((id, volume, job, Ending::Cancelled))
             }
+            PoolEvent::JobFailed {
+                id,
+                volume,
+                job,
+                reason,
+            } => Some((id, volume, job, Ending::Failed(reason.clone()))),
             _ => None,
         };
         if let Some((id, volume, job, ending)) = ended {

@@ -76,6 +76,7 @@ impl Operations {
             credentials: self.credentials.saved(secrets),
             tenants: self.tenants.saved(secrets),
             repair_after: self.repair_after_to_back_up()?,
+            job_limit: super::jobs::chosen_limit(super::jobs::limit_of(&self.pool).limit),
             devices: self.backup_devices(infos)?,
             volumes,
             domains,

@@ -130,7 +130,7 @@ impl Operations {
     /// Notes how far the jobs are.
     fn measure(&self, now: Duration) {
         let pool = Arc::clone(&self.pool);
-        let jobs = self.run(move || async move { pool.jobs_of(&pool.awake_volumes()).await });
+        let jobs = self.run(move || async move { pool.known_jobs().await });
         // The reactor is gone only at the end of the daemon.
         let jobs = jobs.unwrap_or_default();
         let mut rates = lock(&self.noted.rates);

@@ -207,6 +207,7 @@ impl Operations {
         let manager = Arc::clone(&self.pool);
         let schedules = self.schedule_list();
         let facts = Facts {
+            more_jobs: self.jobs_beside(&volumes),
             volumes,
             tenants: Vec::new(),
             qemu_registrants: self.qemu_registrants(),

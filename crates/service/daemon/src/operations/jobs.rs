@@ -1,74 +1,118 @@
-//! Jobs: what is under way, steering it, and waiting for it.
+//! Listing jobs, controlling them, and waiting for them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::events::Operator;
+use api::events::{Event, Operator};
 use api::failure::Failure;
-use api::model::{Job, JobEnd, JobKind, JobOutcome, JobStatus, Progress};
+use api::model::{Job, JobEnd, JobKind, JobOutcome, JobStatus, Progress, Volume};
 use api::protocol::{Frame, JobAction, JobName, Sink};
+use api::protocol::{JobChoice, JobLimit, JobScope};
+use futures_lite::future::block_on;
+use monitoring::job_history::finished_jobs;
 use monitoring::job_rates::eta_s;
 use uuid::Uuid;
 use volume_manager::config::StoreKind;
-use volume_manager::pool::jobs::{JobControl, JobInfo, JobState};
+use volume_manager::pool::jobs::{DEFAULT_JOB_LIMIT, JobControl, JobInfo, JobState};
 
 use super::{Operations, lock};
 use crate::explain::explain;
 
-/// How often a job that is waited for is looked at.
+/// The shortest and the longest time between two looks at a job that a client waits for.
+const FIRST_LOOK: Duration = Duration::from_millis(10);
 const LOOK: Duration = Duration::from_millis(100);
-/// How often the one who waits is told how far it is.
+/// How often that client gets the progress.
 const TELL: Duration = Duration::from_millis(500);
-/// An ending is durable before it is told of; after this it will not be.
+/// The end of a job is durable before its event. After this time, no event will come.
 const TOLD: Duration = Duration::from_secs(2);
 
 api::handles! { Operations (self, operator, sink):
-    JobList {} => self.job_list(),
-    JobShow { volume } => self.job_show(&volume),
-    JobControl { volume, action } => self.job_control(&volume, action, operator),
-    JobEnded { volume } => self.job_ended(&volume).map(|end| vec![end]),
+    JobList { show } => self.job_list(show),
+    JobShow { volume, job } => self.job_of(&volume, JobChoice(job.as_deref()), false),
+    JobControl { volume, action, job } => self.job_control(&volume, JobChoice(job.as_deref()), action, operator),
+    JobEnded { volume, job } => self.job_ended(&volume, JobChoice(job.as_deref())).map(|end| vec![end]),
+    JobLimitShow {} => Ok(limit_of(&self.pool)),
+    JobLimitSet { limit } => self.shared().and_then(|_pool| self.set_job_limit(limit, operator)),
     JobWait { jobs } => self.job_wait(&jobs, sink),
 }
 
+/// The pool's limit of jobs.
+pub(super) fn limit_of<D: block::BlockDevice>(pool: &volume_manager::Pool<D>) -> JobLimit {
+    JobLimit {
+        limit: u16::try_from(pool.job_limit()).unwrap_or(u16::MAX),
+    }
+}
+
+/// The limit, unless it is the default. That is not stored, so that older versions can read a backup.
+pub(super) fn chosen_limit(limit: u16) -> Option<u16> {
+    (usize::from(limit) != DEFAULT_JOB_LIMIT).then_some(limit)
+}
+
 impl Operations {
-    /// All jobs and resyncs by LUN.
-    pub(super) fn job_list(&self) -> Result<Vec<Job>, Failure> {
-        Ok(self.describe_jobs(self.job_infos()?))
+    fn job_list(&self, show: Option<JobScope>) -> Result<Vec<Job>, Failure> {
+        let infos = block_on(self.pool.jobs());
+        let Some(show) = show else {
+            return Ok(self.describe_jobs(infos));
+        };
+        let mut jobs = self.with_rates(infos);
+        if show == JobScope::All {
+            jobs.extend(finished_jobs(self.audit.log()).map_err(|error| {
+                Failure::failed(format!("the event log cannot be read: {error}"))
+            })?);
+        }
+        Ok(jobs)
     }
 
-    /// Jobs as they are shown, with their speed.
+    /// The jobs that every client can read, with their speed.
     pub(super) fn describe_jobs(&self, infos: Vec<JobInfo>) -> Vec<Job> {
+        let jobs = self.with_rates(infos).into_iter();
+        jobs.filter(|job| job.job.is_basic())
+            .map(Job::for_every_client)
+            .collect()
+    }
+
+    fn with_rates(&self, infos: Vec<JobInfo>) -> Vec<Job> {
         let rates = lock(&self.noted.rates);
         let jobs = infos.into_iter().map(|info| {
             let rate = rates.bytes_per_second(info.id);
-            describe(info, rate)
+            describe_exactly(info, rate)
         });
-        jobs.filter(|job| job.job.is_basic()).collect()
+        jobs.collect()
     }
 
-    pub(super) fn job_infos(&self) -> Result<Vec<JobInfo>, Failure> {
-        let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.jobs().await })
+    /// The jobs that are not the `job` of one of `volumes`.
+    pub(super) fn jobs_beside(&self, volumes: &[Volume]) -> Vec<Job> {
+        let shown = volumes.iter().filter_map(|it| Some(&it.job.as_ref()?.id));
+        let shown: BTreeSet<&String> = shown.collect();
+        let mut jobs = self.with_rates(block_on(self.pool.known_jobs()));
+        jobs.retain(|job| !shown.contains(&job.id));
+        jobs
     }
 
-    pub(super) fn job_show(&self, volume: &str) -> Result<Job, Failure> {
-        // The volume's name is checked first, for a message that fits.
-        let record = self.volume_or_store(volume)?.record();
-        self.job_list()?
-            .into_iter()
-            .find(|job| job.volume == record.name)
-            .ok_or_else(|| no_job(volume))
-    }
-
-    pub(super) fn job_control(
+    fn job_of(
         &self,
         volume: &str,
+        choice: JobChoice<'_>,
+        must_be_clear: bool,
+    ) -> Result<Job, Failure> {
+        let found = [self.volume_or_store(volume)?];
+        let jobs = self.with_rates(block_on(self.pool.jobs_of(&found)));
+        choice
+            .among(jobs, must_be_clear)?
+            .ok_or_else(|| no_job(volume, choice))
+    }
+
+    fn job_control(
+        &self,
+        volume: &str,
+        choice: JobChoice<'_>,
         action: JobAction,
         operator: &Operator,
     ) -> Result<Job, Failure> {
-        self.job_show(volume)?;
+        let id = self.job_of(volume, choice, true)?.id.parse();
+        let id: Uuid = id.map_err(|_| no_job(volume, choice))?;
         let _acting = self.audit.acting(volume, operator);
-        let cancels = matches!(action, JobAction::Cancel);
         let control = match action {
             JobAction::Pause => JobControl::Pause,
             JobAction::Resume => JobControl::Resume,
@@ -76,21 +120,38 @@ impl Operations {
             JobAction::Rate(rate) => JobControl::Rate(rate),
         };
         let (pool, name) = (Arc::clone(&self.pool), volume.to_owned());
-        self.run(move || async move { pool.job_control(&name, control).await })?
-            .map(|info| match (describe(info, None), cancels) {
-                // It is not there any more, and was described before.
-                (job, true) => Job {
-                    state: JobStatus::Cancelled,
-                    reason: None,
-                    without_copy: Vec::new(),
-                    ..job
-                },
-                (job, false) => job,
-            })
-            .map_err(|error| explain(&error))
+        let info =
+            self.run(move || async move { pool.job_control_of(&name, Some(id), control).await })?;
+        let job = describe_exactly(info.map_err(|error| explain(&error))?, None);
+        Ok(match control {
+            // The description is from before the cancel.
+            JobControl::Cancel => Job {
+                state: JobStatus::Cancelled,
+                reason: None,
+                waits_for: None,
+                without_copy: Vec::new(),
+                ..job
+            },
+            _ => choice.shown(job),
+        })
     }
 
-    /// Waits for `names`. Who waits may go at any time; the jobs go on.
+    /// The caller keeps the pool from being exported.
+    pub(super) fn set_job_limit(
+        &self,
+        limit: u16,
+        operator: &Operator,
+    ) -> Result<JobLimit, Failure> {
+        JobLimit::check(limit)?;
+        let pool = Arc::clone(&self.pool);
+        self.run(move || async move { pool.set_job_limit(chosen_limit(limit)).await })?
+            .map_err(|error| explain(&error))?;
+        let by = operator.clone();
+        self.audit.log().record(Event::JobLimitSet { limit, by });
+        Ok(JobLimit { limit })
+    }
+
+    /// Waits for `names`. The client may leave at any time, and the jobs continue.
     pub(super) fn job_wait(
         &self,
         names: &[JobName],
@@ -99,9 +160,12 @@ impl Operations {
         let mut last: Vec<Option<Job>> = vec![None; names.len()];
         let mut ends: Vec<Option<JobEnd>> = vec![None; names.len()];
         let mut gone: Vec<Option<Instant>> = vec![None; names.len()];
-        let mut tell = Instant::now();
+        let began = Instant::now();
+        let mut tell = began;
         loop {
-            let jobs = self.job_list()?;
+            // On the keeper's thread, so that a daemon that stops ends the wait.
+            let pool = Arc::clone(&self.pool);
+            let jobs = self.with_rates(self.run(move || async move { pool.jobs().await })?);
             let states = last.iter_mut().zip(&mut ends).zip(&mut gone);
             for (name, ((last, end), gone)) in names.iter().zip(states) {
                 if end.is_some() {
@@ -136,21 +200,24 @@ impl Operations {
             if sink.is_gone() {
                 return Err(Failure::failed("the client is no longer waiting"));
             }
-            std::thread::sleep(LOOK);
+            // The wait adds at most a hundredth to the time of a short job.
+            std::thread::sleep((began.elapsed() / 100).clamp(FIRST_LOOK, LOOK));
         }
     }
 
     /// How the last job of a volume ended, where none is under way.
-    pub(super) fn job_ended(&self, volume: &str) -> Result<JobEnd, Failure> {
+    fn job_ended(&self, volume: &str, choice: JobChoice<'_>) -> Result<JobEnd, Failure> {
         self.volume_or_store(volume)?;
-        if self.job_show(volume).is_ok() {
+        if self.job_of(volume, choice, false).is_ok() {
             return Err(
                 Failure::refused(format!("the job of volume {volume} has not finished"))
                     .advise(format!("wait for it with 'ringfence job wait {volume}'")),
             );
         }
-        let ended = self.endings.last_of(volume);
-        ended.map(JobEnd::from).ok_or_else(|| no_job(volume))
+        let ended = self.endings.last_of(volume, choice);
+        ended
+            .map(JobEnd::from)
+            .ok_or_else(|| no_job(volume, choice))
     }
 
     /// What became of a job that has not been in the list for as long as `since`; `None` while that is not known.
@@ -223,15 +290,28 @@ fn ended(job: &Job, outcome: JobOutcome, reason: Option<String>) -> JobEnd {
     }
 }
 
-fn no_job(volume: &str) -> Failure {
-    Failure::not_found(format!("no job is in progress on volume {volume}"))
+fn no_job(volume: &str, choice: JobChoice<'_>) -> Failure {
+    let named = choice.0.filter(|word| *word != JobChoice::ANY);
+    let named = named.map_or(String::new(), |word| {
+        format!(" '{}'", api::plain::plain(word))
+    });
+    Failure::not_found(format!("no job{named} is in progress on volume {volume}"))
         .advise("'ringfence job list' shows the jobs in progress")
 }
 
-/// A job as the command line shows it, at `rate` bytes per second.
+/// A job as every client can read it, at `rate` bytes per second.
 pub(super) fn describe(info: JobInfo, rate: Option<u64>) -> Job {
+    describe_exactly(info, rate).for_every_client()
+}
+
+fn describe_exactly(info: JobInfo, rate: Option<u64>) -> Job {
+    let mut waits_for = None;
     let (state, reason, ranges) = match info.state {
-        JobState::Running | JobState::Queued { .. } => (JobStatus::Running, None, Vec::new()),
+        JobState::Queued { waits_for: what } => {
+            waits_for = Some(what);
+            (JobStatus::Queued, None, Vec::new())
+        }
+        JobState::Running => (JobStatus::Running, None, Vec::new()),
         JobState::Paused => (JobStatus::Paused, None, Vec::new()),
         JobState::Stalled { reason, ranges } => (JobStatus::Stalled, Some(reason), ranges),
     };
@@ -244,10 +324,17 @@ pub(super) fn describe(info: JobInfo, rate: Option<u64>) -> Job {
         to: info.to,
         state,
         reason,
+        waits_for,
+        started: None,
+        ended: None,
         without_copy: ranges,
         done_bytes: info.done_bytes,
         total_bytes: info.total_bytes,
-        percent: Job::percent(info.done_bytes, info.total_bytes),
+        // A job that does not know its size yet has not done everything.
+        percent: match (info.total_bytes, JobKind::from(info.kind).is_basic()) {
+            (0, false) => 0,
+            _ => Job::percent(info.done_bytes, info.total_bytes),
+        },
         rate_bytes_per_second: rate,
         limit_bytes_per_second: info.limit_bytes_per_second,
         eta_s: eta_s(left_bytes, rate),

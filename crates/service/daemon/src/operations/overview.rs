@@ -92,6 +92,7 @@ impl Operations {
             health,
             pool,
             devices: facts.devices.clone(),
+            more_jobs: facts.more_jobs.clone(),
             jobs: facts
                 .volumes
                 .iter()

@@ -62,6 +62,10 @@ impl Operations {
         let (backup, adaptations) = &self.adapt_to_servers(backup)?;
         self.check_devices(backup)?;
         fields::check_options(backup)?;
+        backup
+            .job_limit
+            .map(api::protocol::JobLimit::check)
+            .transpose()?;
         if let Some(after) = &backup.repair_after {
             api::model::repair_after(after).map_err(Failure::usage)?;
         }
@@ -195,6 +199,9 @@ impl Operations {
             }
             if let Some(after) = &backup.repair_after {
                 self.set_repair_after(after, operator)?;
+            }
+            if let Some(limit) = backup.job_limit {
+                self.set_job_limit(limit, operator)?;
             }
             for saved in &backup.tenants {
                 self.tenants.finish_restore(saved, operator)?;

@@ -30,6 +30,10 @@ fn job(job: &mut Job) {
     shorten(&mut job.volume);
     (job.device, job.to) = (None, Vec::new());
     withhold(&mut job.reason);
+    job.waits_for = job
+        .waits_for
+        .take()
+        .map(|_| "other jobs of the pool".to_owned());
 }
 
 fn volume(volume: &mut Volume) {
@@ -145,9 +149,9 @@ impl View<'_> {
                 all.sort_by_key(|it| it.since);
             }
             Answer::Jobs(all) => {
-                all.retain(|it| it.job == JobKind::Clone);
+                all.retain(|it| it.job.is_for_tenants());
                 self.keep(all, |it| &it.volume, job);
-                all.sort_by(|a, b| a.volume.cmp(&b.volume));
+                all.sort_by_key(|it| (it.ended.map(std::cmp::Reverse), it.volume.clone()));
             }
             Answer::JobEnds(all) => self.keep(
                 all,

@@ -81,7 +81,11 @@ impl View<'_> {
 
     fn summary(&self) -> Result<Summary, Failure> {
         let (own, volumes) = (self.tenants.show(self.name)?, self.volumes()?);
+        let mut more_jobs = self.current_jobs()?;
+        let shown = Vec::from_iter(volumes.iter().filter_map(|it| Some(&it.job.as_ref()?.id)));
+        more_jobs.retain(|job| !shown.contains(&&job.id));
         Ok(Summary {
+            more_jobs,
             health: self.health(&own, &volumes)?,
             pool: super::overview::pool(own, &volumes),
             jobs: volumes

@@ -15,6 +15,7 @@ use api::events::Operator;
 use api::failure::{Code, Failure, FailureKind};
 use api::model::{Job, JobEnd, JobKind, JobOutcome};
 use api::protocol::{Answer, Command, Frame, Handler, NoFrames, Reply, Sink};
+use api::protocol::{JobChoice, JobScope};
 
 use crate::Tenants;
 pub(crate) use feed::TenantFeed;
@@ -134,8 +135,12 @@ impl View<'_> {
             Request::ChapRemove(remove) => {
                 tenants.remove_account(name, remove.user, by)?.into_answer()
             }
-            Request::JobShow(show) => self.job(&show.volume)?.into_answer(),
-            Request::JobEnded(ended) => vec![self.job_end(&ended.volume)?].into_answer(),
+            Request::JobShow(show) => self
+                .job(&show.volume, JobChoice(show.job.as_deref()))?
+                .into_answer(),
+            Request::JobEnded(ended) => {
+                vec![self.job_end(&ended.volume, JobChoice(ended.job.as_deref()))?].into_answer()
+            }
             Request::JobWait(wait) => wait
                 .jobs
                 .into_iter()
@@ -155,20 +160,23 @@ impl View<'_> {
         })
     }
 
-    /// The filling of a clone. All other jobs are the provider's.
-    fn job(&self, volume: &str) -> Result<Job, Failure> {
+    /// A job of the tenant. Jobs that move or compare copies are the provider's.
+    fn job(&self, volume: &str, choice: JobChoice<'_>) -> Result<Job, Failure> {
         self.ask(commands::VolumeShow {
             name: self.full(volume)?,
         })?;
-        let job = self
-            .seen(commands::JobList {})?
-            .into_iter()
-            .find(|job| job.volume == volume);
-        job.ok_or_else(|| no_job(volume))
+        let mut jobs = self.current_jobs()?;
+        jobs.retain(|job| job.volume == volume);
+        choice.among(jobs, false)?.ok_or_else(|| no_job(volume))
     }
 
-    fn job_end(&self, volume: &str) -> Result<JobEnd, Failure> {
-        if self.job(volume).is_ok() {
+    fn current_jobs(&self) -> Result<Vec<Job>, Failure> {
+        let show = Some(JobScope::Current);
+        self.seen(commands::JobList { show })
+    }
+
+    fn job_end(&self, volume: &str, choice: JobChoice<'_>) -> Result<JobEnd, Failure> {
+        if self.job(volume, choice).is_ok() {
             return Err(
                 Failure::refused(format!("the job of volume {volume} has not finished"))
                     .with_code(Code::TryAgain),
@@ -176,11 +184,12 @@ impl View<'_> {
         }
         let ends = self
             .seen(commands::JobEnded {
+                job: choice.0.map(str::to_owned),
                 volume: self.full(volume)?,
             })
             .unwrap_or_default();
         ends.into_iter()
-            .find(|end| end.job == JobKind::Clone)
+            .find(|end| end.job.is_for_tenants())
             .ok_or_else(|| no_job(volume))
     }
 
@@ -196,11 +205,15 @@ impl View<'_> {
             outcome: JobOutcome::Unknown,
             reason: Some("there is no such job".to_owned()),
         };
+        let choice = JobChoice(Some(&job.id));
         if !self
-            .job(&job.volume)
+            .job(&job.volume, choice)
             .is_ok_and(|running| running.id == job.id)
         {
-            return Ok(self.job_end(&job.volume).unwrap_or(unknown));
+            let ended = self.job_end(&job.volume, choice);
+            return Ok(ended
+                .or_else(|_| self.job_end(&job.volume, JobChoice(None)))
+                .unwrap_or(unknown));
         }
         job.volume = self.full(&job.volume)?;
         let answer = self.daemon.handle(

@@ -67,6 +67,9 @@ commands! { $
         /// Only these events.
         #[serde(default, skip_serializing_if = "Selection::is_everything")]
         selection: Selection,
+        /// Also the events of jobs that older clients cannot read.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        all_jobs: bool,
     } -> (),
     role: Read, runs_on: ThisHead;
 

@@ -105,6 +105,7 @@ pub async fn events(
         since: wanted.since,
         follow: wanted.follow,
         selection: wanted.selection,
+        all_jobs: true,
     });
     let show = move |entry: &LogEntry| {
         let mut shown = json!(entry);

@@ -6,10 +6,10 @@ import { href } from "./route.js";
 
 /** @type {Record<Exclude<Tone, "bad">, string[]>} A state that is not listed is bad. */
 const TONES = {
-  good: ["good", "ok", "online", "active", "standby", "member", "attached", "current"],
+  good: ["good", "ok", "online", "active", "standby", "member", "attached", "current", "done"],
   busy: ["resync", "running", "filling", "evacuating", "stale"],
   warn: ["warning", "degraded", "paused", "suspect", "moved", "unavailable"],
-  quiet: ["evacuated", "unknown", "cancelled", "unused"],
+  quiet: ["evacuated", "unknown", "cancelled", "unused", "queued"],
 };
 
 /**

@@ -195,34 +195,51 @@ export const remove = (name) => ({
   run: () => call("DELETE /devices/{name}", { name }).then(() => go("devices")),
 });
 
+/** @type {Partial<Record<Api["JobKind"], string>>} */
+const ENDS_EARLY = {
+  verify: "The rest of the volume is not compared.",
+  send: "The client that reads the snapshot gets an error.",
+  receive: "The client gets an error, and what it has sent is discarded.",
+};
+
+/** @type {(limit: number) => Action} */
+export const limitJobs = (limit) => ({
+  title: "Jobs at a time",
+  says: ["Other jobs are queued. Jobs that restore redundancy come first."],
+  fields: text("limit", "Run at most", { value: String(limit), help: "From 1 to 64." }),
+  submit: "Save",
+  commands: (form) => [["job", "limit", form.text("limit")]],
+  run: (form) => done(call("PUT /job-limit", { limit: Number(form.text("limit")) })),
+});
+
 /** @type {(job: Api["Job"], action: "pause" | "resume" | "cancel") => Action} */
 export function steer({ volume, job, id }, action) {
   const [verb, says] = {
-    pause: ["Pause", "Copying stops until you resume the job, even after a restart. A volume that lacks a copy lacks it until then."],
+    pause: ["Pause", "The job stops until you resume it. A volume that lacks a copy lacks it until then."],
     resume: ["Resume", "The job continues where it stopped."],
     cancel: ["Cancel", job === "repair"
       ? `${volume} stays one copy short until its device is back, or you resume automatic repair.`
-      : `The partial copy is discarded, and ${volume} stays as it was.`],
+      : ENDS_EARLY[job] ?? `The partial copy is discarded, and ${volume} stays as it was.`],
   }[action];
   return {
     title: `${verb} the job of ${volume}`,
     says: [says],
     submit: `${verb} the job`,
     danger: action === "cancel",
-    commands: () => [["job", action, volume]],
+    commands: () => [["job", action, volume, "--job", id]],
     run: async () => {
-      unchanged((await call("GET /jobs", {})).some((it) => it.id === id), `the job of ${volume}`);
-      await call("POST /jobs/{volume}", { volume, action });
+      unchanged((await call("GET /jobs", { show: "current" })).some((it) => it.id === id), `the job of ${volume}`);
+      await call("POST /jobs/{volume}", { volume, action, job: id });
     },
   };
 }
 
 /** @type {(job: Api["Job"]) => Action} */
-export const limitJob = ({ volume, limit_bytes_per_second: limit }) => ({
+export const limitJob = ({ volume, id, limit_bytes_per_second: limit }) => ({
   title: `Limit the job of ${volume}`,
   says: ["Leave the field empty to let the job run as fast as guests allow."],
   fields: text("rate", "Copy at most, per second", { kind: "rate", optional: true, example: "200M", value: limit && exactSize(limit) }),
   submit: "Save",
-  commands: (form) => [["job", "rate", volume, form.sizeWord("rate") || "auto"]],
-  run: (form) => done(call("POST /jobs/{volume}", { volume, action: { rate: form.size("rate") || null } })),
+  commands: (form) => [["job", "rate", volume, form.sizeWord("rate") || "auto", "--job", id]],
+  run: (form) => done(call("POST /jobs/{volume}", { volume, job: id, action: { rate: form.size("rate") || null } })),
 });

@@ -1,18 +1,31 @@
-// Copies that are being made.
+// The jobs of the pool.
 
-import { limitJob, steer } from "../actions/devices.js";
+import { limitJob, limitJobs, steer } from "../actions/devices.js";
 import { button } from "../dialog.js";
 import { h } from "../dom.js";
-import { duration, list, sentence, size } from "../format.js";
-import { tenant } from "../store.js";
+import { duration, list, moment, sentence, size } from "../format.js";
+import { tenant, use } from "../store.js";
 import { table } from "../table.js";
-import { card, heading, link, meter, quiet, stateOf } from "../widgets.js";
+import { card, heading, link, loaded, meter, quiet, stateOf } from "../widgets.js";
 
 /** @type {Record<Api["JobKind"], string>} */
 const WORK = {
   "add-mirror": "Adding a copy", migrate: "Moving", evacuate: "Evacuating", replace: "Replacing a device", repair: "Rebuilding a lost copy",
-  resync: "Resynchronizing", clone: "Filling the clone", job: "Copying",
+  resync: "Resynchronizing", clone: "Filling the clone", zero: "Zeroing", rollback: "Rolling back", verify: "Verifying",
+  send: "Sending a snapshot", receive: "Receiving", job: "Copying",
 };
+
+/** @type {(summary: Api["Summary"] | undefined) => Api["Job"][]} */
+export const allJobs = (summary) => [...summary?.jobs ?? [], ...summary?.more_jobs ?? []];
+
+/** @param {Api["Job"]} job */
+const stateWord = (job) => (job.waits_for ? "queued" : job.state);
+
+/** @param {Api["Job"]} job */
+function stateCell(job) {
+  const why = job.waits_for ? `It waits for ${job.waits_for}` : job.reason;
+  return [stateOf(stateWord(job)), why && h("p", { class: "quiet" }, sentence(why))];
+}
 
 /** @param {Api["Job"]} job */
 const progress = ({ percent, done_bytes, total_bytes, rate_bytes_per_second: rate, eta_s, state }) => h("div", {},
@@ -24,27 +37,45 @@ export const jobTable = (rows) => table({
   name: "jobs",
   rows,
   key: (job) => job.id,
-  text: (job) => `${job.volume} ${job.job} ${job.state}`,
+  text: (job) => `${job.volume} ${job.job} ${stateWord(job)}`,
   empty: "No job is in progress.",
   columns: [
     { title: "Volume", cell: (job) => link(job.volume, "volumes", job.volume.split(":")[0], "copies"), by: (job) => job.volume },
     { title: "Work", cell: (job) => [WORK[job.job], job.to.length > 0 && quiet(` to ${list(job.to)}`)], by: (job) => job.job },
-    { title: "State", cell: (job) => [stateOf(job.state), job.reason && h("p", { class: "quiet" }, sentence(job.reason))], by: (job) => job.state },
+    { title: "State", cell: stateCell, by: stateWord },
     { title: "Progress", cell: progress, by: (job) => job.percent },
   ],
   actions: (job) => !tenant() && [
     job.state === "paused" ? button("Resume", () => steer(job, "resume")) : button("Pause", () => steer(job, "pause")),
     button("Limit", () => limitJob(job)),
-    !["resync", "clone"].includes(job.job) && button("Cancel", () => steer(job, "cancel"), "risky"),
+    !["resync", "clone", "zero", "rollback"].includes(job.job) && button("Cancel", () => steer(job, "cancel"), "risky"),
+  ],
+});
+
+/** @param {Api["Job"][]} jobs */
+const finishedTable = (jobs) => table({
+  name: "finished-jobs",
+  rows: jobs.filter((job) => job.ended),
+  key: (job) => `${job.volume} ${job.job} ${job.ended}`,
+  text: (job) => `${job.volume} ${job.job} ${job.state}`,
+  empty: "No job has finished.",
+  columns: [
+    { title: "Volume", cell: (job) => job.volume, by: (job) => job.volume },
+    { title: "Work", cell: (job) => WORK[job.job], by: (job) => job.job },
+    { title: "Result", cell: stateCell, by: stateWord },
+    { title: "Started", cell: (job) => job.started && moment(job.started), by: (job) => job.started ?? "" },
+    { title: "Ended", cell: (job) => job.ended && moment(job.ended), by: (job) => job.ended ?? "" },
   ],
 });
 
 /** @param {Api["Summary"]} summary */
-export function jobsView({ jobs, pool }) {
-  const waiting = pool.repair?.volumes.filter((it) => it.state !== "running") ?? [];
+export function jobsView(summary) {
+  const waiting = summary.pool.repair?.volumes.filter((it) => it.state !== "running") ?? [];
+  const limit = tenant() ? undefined : use("GET /job-limit", {}).data?.limit;
+  const about = limit ? `Jobs run in the background, at most ${limit} at a time.` : "Jobs run in the background.";
   return [
-    heading("Jobs", "Jobs copy data while guests keep running."),
-    card("In progress", null, jobTable(jobs)),
+    heading("Jobs", about, limit !== undefined && button("Change the number", () => limitJobs(limit))),
+    card("In progress", null, jobTable(allJobs(summary))),
     waiting.length > 0 && card("Lost copies that wait for repair", link("Settings", "pool"), table({
       name: "repairs",
       rows: waiting,
@@ -57,5 +88,6 @@ export function jobsView({ jobs, pool }) {
         { title: "Needs", cell: (it) => size(it.needed_bytes), by: (it) => it.needed_bytes, numeric: true },
       ],
     })),
+    card("Finished", null, loaded(use("GET /jobs", { show: "all" }), finishedTable)),
   ];
 }

@@ -15,7 +15,7 @@ import { table } from "../table.js";
 import { badge, card, heading, link, linkButton, meter, nothing, quiet, steps } from "../widgets.js";
 import { spaceNow } from "./devices.js";
 import { recent } from "./events.js";
-import { jobTable } from "./jobs.js";
+import { allJobs, jobTable } from "./jobs.js";
 import { isDead } from "./volumes.js";
 
 const FENCES_MAX = 6;
@@ -103,7 +103,8 @@ function fences() {
 
 /** @param {Api["Summary"]} summary */
 export function overviewView(summary) {
-  const { health, pool, jobs } = summary;
+  const { health, pool } = summary;
+  const jobs = allJobs(summary);
   const all = volumes();
   const isEmpty = pool.state === "empty";
   const isNew = all.length <= 1 && all.every((it) => it.users === 0);

@@ -14,7 +14,7 @@ import { buttons, card, facts, failure, heading, link, links, loaded, notice, qu
 import { connectTab } from "./connect.js";
 import { eventTable } from "./events.js";
 import { fencingTab } from "./fencing.js";
-import { jobTable } from "./jobs.js";
+import { allJobs, jobTable } from "./jobs.js";
 import { scheduleTable, snapshotTable } from "./snapshots.js";
 import { copiesOf } from "./volumes.js";
 
@@ -49,7 +49,7 @@ const keysCard = ({ name }) => card("Copies of the keys", null, loaded(use("GET 
 
 /** @param {Volume} volume */
 function copiesTab(volume) {
-  const jobs = state.summary?.jobs.filter((job) => job.volume === volume.name) ?? [];
+  const jobs = allJobs(state.summary).filter((job) => job.volume === volume.name);
   return [
     jobs.length > 0 && card("Job", null, jobTable(jobs)),
     tenant() && card("Copies of the data", null, facts({ Copies: volume.mirrors, State: stateOf(volume.health) }),

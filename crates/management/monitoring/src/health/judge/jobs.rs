@@ -1,0 +1,55 @@
+//! Jobs that do not continue, where the findings about their volumes do not say so.
+
+use api::health::Level;
+use api::model::{Job, JobKind, JobStatus};
+
+use super::Finding;
+
+pub(super) fn held_up(job: &Job) -> Option<Finding> {
+    let (volume, kind) = (&job.volume, job.job);
+    let subject = format!("{volume}:{kind}");
+    match (job.state, kind) {
+        (JobStatus::Stalled, JobKind::Clone | JobKind::Rollback) => None,
+        (JobStatus::Stalled, _) => {
+            let reason = job.reason.as_deref().unwrap_or("the reason is not known");
+            let what = format!("the {kind} job of volume {volume} has stalled: {reason}");
+            let advice = "it is retried automatically; look at 'ringfence device list'";
+            Some(Finding::new("job-stalled", &subject, Level::Warning, what).advise(advice))
+        }
+        // The volume lacks redundancy, or is not usable.
+        (JobStatus::Paused, JobKind::Resync | JobKind::Rollback | JobKind::Receive) => {
+            let what = format!("the {kind} job of volume {volume} is paused");
+            let advice = format!("'ringfence job resume {volume} --job {kind}'");
+            Some(Finding::new("job-paused", &subject, Level::Warning, what).advise(advice))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_job_that_matters_is_a_problem() {
+        let what = |kind: &str, state: &str| {
+            let fields = serde_json::json!({
+                "volume": "v", "id": "1", "job": kind, "to": [], "state": state, "reason": "d1 is missing",
+                "done_bytes": 0, "total_bytes": 1, "percent": 0,
+            });
+            held_up(&serde_json::from_value(fields).unwrap()).map(|finding| finding.what)
+        };
+        assert_eq!(
+            what("zero", "stalled").unwrap(),
+            "the zero job of volume v has stalled: d1 is missing"
+        );
+        assert_eq!(
+            what("rollback", "paused").unwrap(),
+            "the rollback job of volume v is paused"
+        );
+        assert_eq!(
+            [what("verify", "paused"), what("resync", "queued")],
+            [None, None]
+        );
+    }
+}
