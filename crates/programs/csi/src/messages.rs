@@ -1,4 +1,7 @@
 //! The messages of CSI 1.12, with the fields that the driver uses. Messages with the same encoding share a type.
+//!
+//! They are written by hand, because the crates with generated messages are too old for group snapshots and for our tonic:
+//! `k8s-csi` has CSI 1.3, and `bpfman-csi` has CSI 1.8.
 
 use std::collections::BTreeMap;
 
