@@ -19,7 +19,7 @@ use volume_manager::Pool;
 
 use super::listen::{self, Listening};
 use super::machine::{Machine, PoolFiles};
-use super::operations::{Heads, Operations, Receipts, Watch};
+use super::operations::{Base, Heads, Operations};
 use super::serving::Serving;
 use super::{runtime, target_name};
 use crate::audit::Audit;
@@ -118,7 +118,7 @@ pub fn all(
         log: machine.log.clone(),
     });
     tenants.follow()?;
-    let operations = Arc::new(Operations {
+    let base = Base {
         tenants,
         history,
         state: machine.state.to_owned(),
@@ -130,13 +130,11 @@ pub fn all(
         },
         reactors: machine.data.handles().len(),
         threads: machine.threads.clone(),
-        devices: files.devices.into(),
         opener: Arc::clone(&machine.opener),
         links: Arc::clone(&machine.links),
         probes: Arc::clone(&machine.probes),
         alerts: Arc::clone(&machine.alerts),
         credentials: Arc::clone(&machine.credentials),
-        receipts: Receipts::new(control.clone(), Arc::clone(&pool)),
         pool,
         target: units.target,
         serving: units.serving,
@@ -145,32 +143,31 @@ pub fn all(
         endings: units.endings,
         domains: units.domains,
         certificates,
-        heads: Heads::new(
-            (machine.name.clone(), machine.initiator()),
-            files.membership,
-            orders,
-            before,
-            machine.options.clone(),
-            (record, addresses, Arc::clone(&listening)),
-        )?,
-        watch: Watch::new(machine.state),
         timer: Default::default(),
         turns: Default::default(),
-        noted: Default::default(),
         web: Default::default(),
-    });
+    };
+    let heads = Heads::new(
+        (machine.name.clone(), machine.initiator()),
+        files.membership,
+        orders,
+        before,
+        machine.options.clone(),
+        (record, addresses, Arc::clone(&listening)),
+    )?;
+    let operations = Operations::new(base, heads, files.devices.into());
     operations
         .service
-        .answer_heads(Arc::clone(&operations) as Arc<_>);
+        .answer_heads(Arc::clone(&operations.membership) as Arc<_>);
     let service = Arc::clone(&operations.service);
     machine
         .credentials
         .observe_chap(move |chap| service.set_chap(chap));
-    operations.read_credentials()?;
-    operations.begin_with_machines()?;
-    operations.begin_with_heads()?;
+    operations.servers.read_credentials()?;
+    operations.membership.begin_with_machines()?;
+    operations.membership.begin_with_heads()?;
     // Who is refused is known before anybody may ask.
-    operations.follow_certificates()?;
+    operations.access.follow_certificates()?;
     Ok(Assembled {
         operations,
         listening,

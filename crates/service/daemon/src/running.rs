@@ -55,7 +55,7 @@ impl<'a> Running<'a> {
             None => machine.open_listeners(Arc::clone(&operations) as Arc<_>)?,
         };
         if let Some(failure) = &listeners.without_http {
-            operations.without_http(failure);
+            operations.health.without_http(failure);
         }
         operations
             .web
@@ -71,10 +71,10 @@ impl<'a> Running<'a> {
             .map_err(|error| machine.unmarked(&error))?;
         if let Some(crash) = after_crash {
             tracing::warn!("started {crash}");
-            operations.started_after(crash);
+            operations.health.started_after(crash);
         }
         listening.serve(operations.service.clone());
-        operations.finish_recovery()?;
+        operations.membership.finish_recovery()?;
         machine.requests.serve(Arc::clone(&operations) as Arc<_>);
         let portals = operations.service.portals();
         machine.log.record(Event::DaemonStarted {
@@ -148,9 +148,11 @@ impl<'a> Running<'a> {
         let (reason, again, heir) = loop {
             match signals.wait() {
                 Order::Stop(signal) => {
-                    let (name, list) = (&self.machine.name, || self.operations.machine_list());
+                    let (name, list) = (&self.machine.name, || {
+                        self.operations.servers.machine_list()
+                    });
                     machines::shutdown::wait_for_resync(name, list, signals, self.machine.log);
-                    break (signal.to_owned(), false, self.operations.heir());
+                    break (signal.to_owned(), false, self.operations.servers.heir());
                 }
                 Order::StartAgain { reason, heir } => break (reason, true, heir),
                 Order::Reload => files.read_again(),
@@ -177,7 +179,7 @@ impl<'a> Running<'a> {
             api.close();
         }
         // Another head goes on: nobody has to log out first.
-        let grace = match operations.is_shared() {
+        let grace = match operations.servers.is_shared() {
             true => Duration::ZERO,
             false => Duration::from_secs(u64::from(machine.args.shutdown_timeout)),
         };
@@ -185,11 +187,11 @@ impl<'a> Running<'a> {
         on_reactor(machine.control(), move || async move {
             service.shutdown(grace).await
         })?;
-        operations.give_up_addresses();
+        operations.servers.give_up_addresses();
         operations.stop_chores();
         machine.links.hold_takes();
         close(&machine.threads.background, Arc::clone(&operations.pool))?;
-        operations.save_counters();
+        operations.devices.save_counters();
         machine.log.record(Event::DaemonStopped {
             reason: reason.to_owned(),
         });

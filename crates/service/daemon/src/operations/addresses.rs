@@ -15,7 +15,7 @@ use heads::notice::Connection;
 use monitoring::health::Finding;
 use portals::PortalInfo;
 
-use super::{Operations, lock};
+use super::{Operations, ServerOps, lock};
 
 /// The first target port of addresses that were no portal before. Portals are numbered from 1.
 const FIRST_TARGET_PORT: u16 = 101;
@@ -41,13 +41,13 @@ api::handles! { Operations (self, operator, sink):
             target_port,
             nvme_port,
         };
-        self.address_add(wanted, force)
+        self.servers.address_add(wanted, force)
     },
-    PoolAddressList {} => Ok(self.address_list()),
-    PoolAddressRemove { address } => self.address_remove(address),
+    PoolAddressList {} => Ok(self.servers.address_list()),
+    PoolAddressRemove { address } => self.servers.address_remove(address),
 }
 
-impl Operations {
+impl ServerOps {
     /// All addresses of the pool.
     pub(super) fn address_list(&self) -> Vec<PoolAddress> {
         lock(&self.heads.record).addresses.clone()
@@ -156,7 +156,7 @@ impl Operations {
 
     /// A new NVMe portal with a free port identifier.
     fn nvme_address(&self, tcp_port: u16, known: &[PoolAddress]) -> Result<NvmeAddress, Failure> {
-        self.require_nvme()?;
+        self.access.require_nvme()?;
         if tcp_port == 0 {
             return Err(Failure::usage("NVMe hosts cannot connect to port 0"));
         }

@@ -10,7 +10,7 @@ use disks::disk::Disk;
 use uuid::Uuid;
 use volume_manager::Volume;
 
-use super::{Operations, lock};
+use super::{VolumeOps, lock};
 
 /// How long a reply waits for new figures.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -33,11 +33,11 @@ impl Allocation {
     }
 }
 
-impl Operations {
+impl VolumeOps {
     /// Measures one volume, or else all, if that is due. It waits only a moment for the result.
     pub(super) fn measure_allocation(&self, one: Option<&Arc<Volume<Disk>>>) {
         let (allocation, begun, key) = (
-            Arc::clone(&self.noted.allocation),
+            Arc::clone(&self.allocation),
             Instant::now(),
             one.map(|volume| volume.uuid()),
         );

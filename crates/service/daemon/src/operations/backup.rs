@@ -18,17 +18,17 @@ use volume_manager::{CreateVolume, DeviceInfo, LayoutRequest, Persist, VolumeRec
 use super::describe::DeviceNames;
 use super::grant::right;
 use super::restore::quorum_devices;
-use super::{Operations, lock};
+use super::{BackupOps, Operations, lock};
 
 api::handles! { Operations (self, operator, sink):
-    PoolBackup { secrets } => self.pool_backup(secrets),
+    PoolBackup { secrets } => self.backups.pool_backup(secrets),
 }
 
-impl Operations {
+impl BackupOps {
     pub(super) fn pool_backup(&self, secrets: bool) -> Result<Backup, Failure> {
         // Neither the pool nor its domains come or go meanwhile.
         let shared = self.shared()?;
-        let changing_domains = lock(&self.turns.domains);
+        let changing_domains = lock(&self.fence_domains.turn);
         let volumes = self.pool.volumes();
         let mut records: Vec<_> = volumes.iter().map(|volume| volume.record()).collect();
         // A view is nothing without its snapshot, and an import may never be completed.
@@ -75,15 +75,15 @@ impl Operations {
             target_name: self.target_name.clone(),
             credentials: self.credentials.saved(secrets),
             tenants: self.tenants.saved(secrets),
-            repair_after: self.repair_after_to_back_up()?,
+            repair_after: self.whole_pool.repair_after_to_back_up()?,
             job_limit: super::jobs::chosen_limit(super::jobs::limit_of(&self.pool).limit),
             devices: self.backup_devices(infos)?,
             volumes,
             domains,
-            schedules: self.schedules_to_back_up(&records)?,
-            aliases: self.alias_list()?,
+            schedules: self.schedules.schedules_to_back_up(&records)?,
+            aliases: self.access.alias_list()?,
             refused_certificates: self.certificates.refused().map_err(Failure::failed)?,
-            addresses: self.address_list(),
+            addresses: self.servers.address_list(),
             placement: Plan::new(),
         };
         drop((changing_domains, shared));
@@ -93,7 +93,7 @@ impl Operations {
     }
 
     fn backup_devices(&self, infos: Vec<DeviceInfo>) -> Result<Vec<BackupDevice>, Failure> {
-        let entries = self.device_entries()?;
+        let entries = self.devices.device_entries()?;
         let devices = infos
             .into_iter()
             .filter(|info| info.role == DeviceRole::Data);

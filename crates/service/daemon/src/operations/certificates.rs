@@ -6,14 +6,14 @@ use api::events::{Event, Operator, ServiceEvent};
 use api::failure::Failure;
 use api::model::CertificateInfo;
 
-use super::Operations;
+use super::{AccessOps, Operations};
 
 api::handles! { Operations (self, operator, sink):
     CertificateList {} => Ok(self.certificates.list()),
-    CertificateChange { certificate, refuse } => self.certificate_change(&certificate, refuse, operator),
+    CertificateChange { certificate, refuse } => self.access.certificate_change(&certificate, refuse, operator),
 }
 
-impl Operations {
+impl AccessOps {
     /// Refuses, from the next request on, the certificates of a name or the one with a serial number; or accepts them again.
     pub(super) fn certificate_change(
         &self,

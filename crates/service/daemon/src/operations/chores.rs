@@ -16,7 +16,7 @@ use fencing::Domain;
 use volume_manager::pool::{ChangedVolumes, WITNESS_BYTES};
 use volume_manager::{DeviceInfo, DeviceSource};
 
-use super::{Operations, lock};
+use super::{DeviceOps, Operations, lock};
 use crate::explain::explain;
 use crate::timer::{Next, Task};
 use crate::witness;
@@ -58,14 +58,14 @@ impl Unfollowed {
 impl Operations {
     /// Starts the periodic work.
     pub(crate) fn start_chores(self: &Arc<Self>) -> std::io::Result<()> {
-        self.start_watching_health()?;
-        self.start_schedules()?;
-        self.start_verifying()?;
-        self.start_history()?;
+        self.health.start_watching_health()?;
+        self.schedules.start_schedules()?;
+        self.verification.start_verifying()?;
+        self.health.start_history()?;
         let (this, begun) = (Arc::clone(self), Instant::now());
         self.timer
             .add(Task::JobRates, Next::After(MEASURE), move |_| {
-                this.measure(begun.elapsed());
+                this.jobs.measure(begun.elapsed());
                 Next::After(MEASURE)
             })?;
         let this = Arc::clone(self);
@@ -75,7 +75,7 @@ impl Operations {
             .add(Task::Chores, Next::After(MEASURE), move |is_woken| {
                 let now = Instant::now();
                 this.follow_the_pool(&mut unfollowed);
-                this.save_counters();
+                this.devices.save_counters();
                 if is_woken || now >= rest_until {
                     let has_changed = std::mem::take(&mut is_first) || is_woken;
                     if let Err(failure) = this.look_after_devices(has_changed) {
@@ -92,30 +92,30 @@ impl Operations {
     /// Ends the periodic work, and waits for the chores, which may be adding or removing a device.
     pub(crate) fn stop_chores(&self) {
         self.timer.stop();
-        self.stop_watching_health();
+        self.health.stop_watching_health();
         self.timer.wait_for(Task::Chores);
     }
 
     fn look_after_devices(&self, has_changed: bool) -> Result<(), Failure> {
-        if let Err(failure) = self.look_whose_devices() {
+        if let Err(failure) = self.servers.look_whose_devices() {
             tracing::warn!(%failure, "cannot check whether this server still holds the devices");
         }
-        if let Err(failure) = self.watch_devices() {
+        if let Err(failure) = self.devices.watch_devices() {
             tracing::warn!(%failure, "the devices could not be checked");
         }
-        if let Err(failure) = self.rebuild_rolled_back() {
+        if let Err(failure) = self.devices.rebuild_rolled_back() {
             tracing::warn!(%failure, "reverted disks could not be rebuilt");
         }
         if has_changed {
             self.health_may_have_changed();
         }
-        self.witness_and_list()
+        self.devices.witness_and_list()
     }
 
     /// Has every logical unit be what the pool says. What somebody is changing now is left to him, and looked at the next time.
     fn follow_the_pool(&self, unfollowed: &mut Unfollowed) {
         // Whoever brings a pool or lets it go serves it, or does not; the mailbox of a new domain is not served at once.
-        let (shared, domains) = (self.shared(), self.turns.domains.try_lock());
+        let (shared, domains) = (self.shared(), self.fence_domains.turn.try_lock());
         if shared.is_ok() && !matches!(domains, Err(TryLockError::WouldBlock)) {
             unfollowed.luns.extend(unfollowed.changed.take());
             if unfollowed.domains_changed(self.domains.documents()) {
@@ -126,38 +126,27 @@ impl Operations {
             self.serving.look_after(&mut unfollowed.luns, is_free);
         }
     }
+}
 
-    /// Notes how far the jobs are.
-    fn measure(&self, now: Duration) {
-        let pool = Arc::clone(&self.pool);
-        let jobs = self.run(move || async move { pool.known_jobs().await });
-        // The reactor is gone only at the end of the daemon.
-        let jobs = jobs.unwrap_or_default();
-        let mut rates = lock(&self.noted.rates);
-        rates.retain(|id| jobs.iter().any(|job| job.id == id));
-        for job in &jobs {
-            rates.note(job.id, now, job.done_bytes);
-        }
-    }
-
+impl DeviceOps {
     /// Makes a witness where one is needed, takes away those that are not, and forgets devices that have left the pool.
     pub(crate) fn witness_and_list(&self) -> Result<(), Failure> {
         // What is wrong with these does not keep a witness from being made.
         for kept in [
             self.remember_target_name(),
-            self.remember_target_ports(),
-            self.record_local_guests(),
-            self.follow_certificates(),
+            self.servers.remember_target_ports(),
+            self.servers.record_local_guests(),
+            self.access.follow_certificates(),
             self.shared().and_then(|_pool| self.tenants.follow()),
             self.record_devices(),
-            self.share_credentials().map(drop),
-            self.tell_heads(),
+            self.servers.share_credentials().map(drop),
+            self.servers.tell_heads(),
         ] {
             if let Err(failure) = kept {
                 report(&failure);
             }
         }
-        self.open_addresses();
+        self.servers.open_addresses();
         let pool = Arc::clone(&self.pool);
         let (needed, done_with, devices) = self.run(move || async move {
             let needed = pool.witness_needed().await;
@@ -165,7 +154,7 @@ impl Operations {
             (needed, done_with, pool.device_states().await)
         })?;
         // One that only this machine reaches is of no use to another head.
-        if needed && !self.heads.are_there() {
+        if needed && !self.servers.heads.are_there() {
             self.witness_add()?;
         }
         // The keys that are on it are moved by the keeper first.
@@ -181,14 +170,14 @@ impl Operations {
                     .iter()
                     .all(|state| entry.path != Path::new(&state.path))
         };
-        if !devices.is_empty() && lock(&self.devices).entries().iter().any(gone) {
+        if !devices.is_empty() && lock(&self.list).entries().iter().any(gone) {
             self.forget_gone()?;
         }
         Ok(())
     }
 
     fn witness_add(&self) -> Result<(), Failure> {
-        let mut list = lock(&self.devices);
+        let mut list = lock(&self.list);
         let pool = Arc::clone(&self.pool);
         if !self.run(move || async move { pool.witness_needed().await })? {
             return Ok(());
@@ -235,7 +224,7 @@ impl Operations {
     }
 
     fn witness_remove(&self, name: &str, path: &PathBuf) -> Result<(), Failure> {
-        let mut list = lock(&self.devices);
+        let mut list = lock(&self.list);
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         self.run(move || async move { pool.device_remove(&owned).await })?
             .map_err(|error| explain(&error))?;
@@ -260,7 +249,7 @@ impl Operations {
     }
 
     fn forget_gone(&self) -> Result<(), Failure> {
-        let mut list = lock(&self.devices);
+        let mut list = lock(&self.list);
         let devices = self.device_infos()?;
         forget_gone(&mut list, &devices)
     }

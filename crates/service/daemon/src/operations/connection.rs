@@ -3,13 +3,13 @@
 use api::failure::Failure;
 use api::model::{Connection, IscsiConnection, NvmeConnection};
 
-use super::Operations;
+use super::{AccessOps, Operations};
 
 api::handles! { Operations (self, operator, sink):
-    VolumeConnection { name } => self.connection(name),
+    VolumeConnection { name } => self.access.connection(name),
 }
 
-impl Operations {
+impl AccessOps {
     fn connection(&self, name: String) -> Result<Connection, Failure> {
         let record = self.volume(&name)?.record();
         let (iscsi, nvme) = self.service.lasting_addresses();

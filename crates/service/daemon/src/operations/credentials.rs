@@ -9,7 +9,7 @@ use api::model::SessionAuth;
 use credentials::{Document, Sharing, exchange};
 use volume_manager::Feature;
 
-use super::{Operations, lock};
+use super::{Operations, ServerOps, lock};
 use crate::credentials::{
     Commands, KIND, NAME, Role, handles_credentials, older_head, record_changes,
 };
@@ -17,24 +17,7 @@ use crate::explain::explain;
 
 handles_credentials!(Operations);
 
-impl Operations {
-    /// Runs a command on alerts, tokens or CHAP accounts.
-    fn with_credentials<T>(&self, command: impl FnOnce(&Commands<'_>) -> T) -> T {
-        let commands = Commands {
-            credentials: &self.credentials,
-            share: &|| self.share_and_tell(),
-            role: if self.heads.are_there() {
-                Role::Serving {
-                    knows_templates: self.pool.may_write(volume_manager::Feature::AlertTemplates),
-                }
-            } else {
-                Role::Alone
-            },
-            log: self.audit.log(),
-        };
-        command(&commands)
-    }
-
+impl ServerOps {
     /// Puts the pool's credentials in force, before anybody may log in. It writes nothing to the pool.
     pub(crate) fn read_credentials(&self) -> Result<(), Failure> {
         let (pool, stored) = self.stored_credentials()?;
@@ -163,5 +146,24 @@ impl Operations {
             self.share_and_tell()?;
         }
         Ok(warnings)
+    }
+}
+
+impl Operations {
+    /// Runs a command on alerts, tokens or CHAP accounts.
+    fn with_credentials<T>(&self, command: impl FnOnce(&Commands<'_>) -> T) -> T {
+        let commands = Commands {
+            credentials: &self.credentials,
+            share: &|| self.servers.share_and_tell(),
+            role: if self.servers.heads.are_there() {
+                Role::Serving {
+                    knows_templates: self.pool.may_write(volume_manager::Feature::AlertTemplates),
+                }
+            } else {
+                Role::Alone
+            },
+            log: self.audit.log(),
+        };
+        command(&commands)
     }
 }

@@ -18,7 +18,7 @@ use volume_manager::page_store::{ReplicaHealth, ReplicaInfo};
 use volume_manager::pool::jobs::PlexInfo;
 use volume_manager::{Awaited, Volume as PoolVolume};
 
-use super::Operations;
+use super::VolumeOps;
 
 /// Names of devices by identity; a device without a name is shown by its identity.
 #[derive(Clone, Debug, Default)]
@@ -69,7 +69,7 @@ pub(super) struct View {
     away: BTreeMap<String, String>,
 }
 
-impl Operations {
+impl VolumeOps {
     /// The view for these volumes.
     pub(super) fn view(&self, volumes: &[Arc<PoolVolume<Disk>>]) -> Result<View, Failure> {
         let pool = &self.pool;
@@ -116,7 +116,7 @@ impl Operations {
         let names = states.iter().map(|state| (state.uuid, state.name.clone()));
         let devices = DeviceNames(names.collect());
         // Of a volume's two jobs, the first counts.
-        let jobs = self.describe_jobs(jobs).into_iter().rev();
+        let jobs = self.jobs.describe_jobs(jobs).into_iter().rev();
         let unreadable = unreadable
             .into_iter()
             .map(|name| (name.clone(), format!("device {name} cannot be read")));
@@ -225,7 +225,7 @@ impl Operations {
                 .as_ref()
                 .is_some_and(|unit| unit.has_lost_information()),
             size_bytes: volume.capacity_bytes(),
-            allocated_bytes: self.noted.allocation.of(record.uuid),
+            allocated_bytes: self.allocation.of(record.uuid),
             block_size_bytes: record.block_size.bytes(),
             layout: main.map_or(LayoutName::Linear, |plex| plex.layout),
             columns: main.map_or(1, |plex| plex.columns),

@@ -19,7 +19,7 @@ use volume_manager::pool::jobs::{JobError, Loss};
 use volume_manager::{DeviceInfo, DeviceSource, PoolError};
 
 use super::chores::forget_gone;
-use super::{Operations, lock};
+use super::{Base, DeviceOps, Operations, lock};
 use crate::audit::Audit;
 use crate::explain::explain;
 use crate::target_name;
@@ -66,33 +66,33 @@ impl NewFile {
 
 api::handles! { Operations (self, operator, sink):
     DeviceAdd { name, path, size_bytes, preallocate, direct, force, secret_file, head } => {
-        let path = self.place_on(head.as_deref(), kept_form(path)?)?;
+        let path = self.devices.place_on(head.as_deref(), kept_form(path)?)?;
         let how = Joining {
             direct,
             force,
             secret_file,
         };
         let new = NewFile::of(size_bytes, preallocate)?;
-        self.device_add(&name, path, new, how, operator, sink)
+        self.devices.device_add(&name, path, new, how, operator, sink)
     },
     DeviceAvailable { head } => {
-        let head = head.filter(|head| self.links.is_in_pool() || head != self.heads.name());
+        let head = head.filter(|head| self.links.is_in_pool() || head != self.servers.heads.name());
         machines::files::available(&self.links, head.as_deref())
     },
-    DeviceList {} => self.device_list(),
-    DeviceShow { name } => self.device_show(&name),
+    DeviceList {} => self.devices.device_list(),
+    DeviceShow { name } => self.devices.device_show(&name),
     DeviceRemove { name } => {
-        self.check_not_witness(&name)?;
-        self.device_remove(&name, operator)
+        self.devices.check_not_witness(&name)?;
+        self.devices.device_remove(&name, operator)
     },
-    DeviceEvacuate { name, rate_bytes_per_second } => self.device_evacuate(&name, rate_bytes_per_second, operator),
-    DeviceReplace { old, new, rate_bytes_per_second } => self.device_replace(&old, &new, rate_bytes_per_second, operator),
-    DeviceImpact { name } => self.device_impact(&name),
-    DeviceFail { name, force } => self.device_fail(&name, force, operator),
-    DeviceOnline { name, path, secret_file } => self.device_online(&name, path, secret_file, operator),
+    DeviceEvacuate { name, rate_bytes_per_second } => self.devices.device_evacuate(&name, rate_bytes_per_second, operator),
+    DeviceReplace { old, new, rate_bytes_per_second } => self.devices.device_replace(&old, &new, rate_bytes_per_second, operator),
+    DeviceImpact { name } => self.devices.device_impact(&name),
+    DeviceFail { name, force } => self.devices.device_fail(&name, force, operator),
+    DeviceOnline { name, path, secret_file } => self.devices.device_online(&name, path, secret_file, operator),
 }
 
-impl Operations {
+impl DeviceOps {
     pub(super) fn device_add(
         &self,
         name: &str,
@@ -109,7 +109,7 @@ impl Operations {
             ));
         }
         let _shared = self.shared()?;
-        let mut list = lock(&self.devices);
+        let mut list = lock(&self.list);
         let devices = self.device_infos()?;
         // One that was replaced a moment ago may be added again.
         forget_gone(&mut list, &devices)?;
@@ -123,7 +123,7 @@ impl Operations {
         drop(list);
         self.release_dead_at(&devices, &path)?;
         place::check(&path)?;
-        self.check_shared_device(&path, how.force)?;
+        self.servers.check_shared_device(&path, how.force)?;
         if let Some(new) = new {
             machines::files::create(&self.links, &path, new.size_bytes, new.space)?;
         } else if machines::files::is_missing_here(&self.links, &path)? {
@@ -193,7 +193,7 @@ impl Operations {
         let device = Arc::new(opened?);
         // It may be gigabytes: nobody else waits for them.
         self.write_back(name, &device, sink)?;
-        let mut list = lock(&self.devices);
+        let mut list = lock(&self.list);
         refuse_twice(&list, &self.device_infos()?, path)?;
         // A dead device may have been there.
         let before = list.get(path).cloned();
@@ -269,7 +269,7 @@ impl Operations {
 
     pub(super) fn device_remove(&self, name: &str, operator: &Operator) -> Result<(), Failure> {
         let _shared = self.shared()?;
-        let mut list = lock(&self.devices);
+        let mut list = lock(&self.list);
         let info = self.device_info(name)?;
         let path = PathBuf::from(&info.path);
         let has_successor =
@@ -313,7 +313,7 @@ impl Operations {
         let _acting = self.audit.acting(&Audit::device(name), operator);
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         let begun = self.run(move || async move { pool.device_evacuate(&owned, rate).await })?;
-        self.begun(begun)
+        self.volumes.begun(begun)
     }
 
     pub(super) fn device_replace(
@@ -330,7 +330,7 @@ impl Operations {
         let (owned, with) = (old.to_owned(), new.to_owned());
         let begun =
             self.run(move || async move { pool.device_replace(&owned, &with, rate).await })?;
-        self.begun(begun)
+        self.volumes.begun(begun)
     }
 
     fn device_impact(&self, name: &str) -> Result<api::model::Impact, Failure> {
@@ -389,7 +389,7 @@ impl Operations {
         self.bring_online(name, path, secret_file)
     }
 
-    /// As [`Operations::device_online`], without an operator.
+    /// As [`DeviceOps::device_online`], without an operator.
     pub(super) fn bring_online(
         &self,
         name: &str,
@@ -397,7 +397,7 @@ impl Operations {
         secret_file: Option<PathBuf>,
     ) -> Result<Device, Failure> {
         let _shared = self.shared()?;
-        let mut list = lock(&self.devices);
+        let mut list = lock(&self.list);
         let info = self.device_info(name)?;
         let before = PathBuf::from(&info.path);
         // A new path is one of the machine that the device is in.
@@ -467,7 +467,7 @@ impl Operations {
                 undone.map_err(|error| unwritten(&error))?;
                 drop(list);
                 // A volume may have been opened anew before it came to that.
-                if let Err(failure) = self.serve_what_can_be() {
+                if let Err(failure) = self.volumes.serve_what_can_be() {
                     tracing::warn!(device = name, %failure, "not all volumes are served");
                 }
                 return Err(explain(&error));
@@ -475,10 +475,12 @@ impl Operations {
         }
         drop(list);
         self.tidy_up();
-        self.serve_what_can_be()?;
+        self.volumes.serve_what_can_be()?;
         self.device_show(name)
     }
+}
 
+impl Base {
     pub(super) fn device_infos(&self) -> Result<Vec<DeviceInfo>, Failure> {
         let pool = Arc::clone(&self.pool);
         self.run(move || async move { pool.devices().await })

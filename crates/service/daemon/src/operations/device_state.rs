@@ -11,7 +11,7 @@ use volume_manager::config::DeviceRole;
 use volume_manager::device::DeviceTrouble;
 use volume_manager::{DeviceClosed, DeviceInfo};
 
-use super::Operations;
+use super::DeviceOps;
 
 /// Why nothing is put on a device that is well.
 const EMPTYING: &str = "jobs are moving all data off it; nothing new is put on it";
@@ -199,7 +199,7 @@ fn full_reason(room: Room) -> String {
     )
 }
 
-impl Operations {
+impl DeviceOps {
     /// `condition` is that of a device that is in use and answers.
     pub(super) fn describe(
         &self,

@@ -1,18 +1,19 @@
 //! What nobody is told when it happens to a device: its file is deleted, its file system fills, it grows, it comes back.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::events::Event;
 use api::events::device::DeviceEvent;
 use api::failure::Failure;
 use block::Condition;
+use disks::device_list::DeviceList;
 use uuid::Uuid;
 use volume_manager::DeviceInfo;
 
 use super::device_state::{is_full, path_lost, trouble, warnings};
-use super::{Operations, lock};
+use super::{AccessOps, Base, ServerOps, VolumeOps, lock};
 use crate::explain::explain;
 
 /// How long a device that could not be taken back is left alone.
@@ -86,7 +87,43 @@ impl Known {
     }
 }
 
-impl Operations {
+/// Adds, watches and removes devices, and keeps the list of those that are opened at startup.
+pub(crate) struct DeviceOps {
+    base: Arc<Base>,
+    pub(super) access: Arc<AccessOps>,
+    pub(super) servers: Arc<ServerOps>,
+    pub(super) volumes: Arc<VolumeOps>,
+    /// Which devices to open at startup.
+    pub(super) list: Mutex<DeviceList>,
+    /// The target name of an imported pool, once it has been logged.
+    pub(super) renamed_from: Mutex<Option<String>>,
+    /// What the event log knows of the devices.
+    told: Mutex<Told>,
+    pub(super) rollbacks: Mutex<super::rollback::Rollbacks>,
+}
+
+derefs_to_base!(DeviceOps);
+
+impl DeviceOps {
+    pub(super) fn new(
+        base: &Arc<Base>,
+        access: &Arc<AccessOps>,
+        servers: &Arc<ServerOps>,
+        volumes: &Arc<VolumeOps>,
+        list: Mutex<DeviceList>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+            access: Arc::clone(access),
+            servers: Arc::clone(servers),
+            volumes: Arc::clone(volumes),
+            list,
+            renamed_from: Default::default(),
+            told: Default::default(),
+            rollbacks: Default::default(),
+        })
+    }
+
     /// Looks at all devices: tells what is new, uses what has grown, takes back what was missing and is there now.
     pub(super) fn watch_devices(&self) -> Result<(), Failure> {
         let Ok(shared) = self.shared() else {
@@ -106,7 +143,7 @@ impl Operations {
         let mut back = Vec::new();
         let mut grown = Vec::new();
         {
-            let mut told = lock(&self.noted.told);
+            let mut told = lock(&self.told);
             told.devices
                 .retain(|uuid, _| infos.iter().any(|info| info.uuid == *uuid));
             for info in &infos {
@@ -148,7 +185,7 @@ impl Operations {
         for info in back.into_iter().filter(|info| self.is_back(info)) {
             if let Err(failure) = self.bring_online(&info.name, None, None) {
                 tracing::warn!(device = info.name, %failure, "the device is back, but cannot be used");
-                let mut told = lock(&self.noted.told);
+                let mut told = lock(&self.told);
                 told.devices.entry(info.uuid).or_default().refused = Some(Instant::now());
             }
         }

@@ -3,7 +3,7 @@
 pub(super) mod aliases;
 pub(super) mod names;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use api::events::{Event, Operator};
 use api::failure::{Code, Failure};
@@ -14,7 +14,7 @@ use logical_unit::FenceError;
 use volume_manager::pool::prefix_of;
 use volume_manager::{Access, Volume as PoolVolume};
 
-use super::Operations;
+use super::{Base, Operations};
 use crate::audit::key_text;
 use crate::explain::explain;
 
@@ -45,14 +45,30 @@ fn lun_warning(lun: u16, initiator: &str, access: AccessRight) -> Option<String>
 }
 
 api::handles! { Operations (self, operator, sink):
-    Grant { volume, initiator, access, only } => self.grant(&volume, &initiator, access, only, operator),
-    GrantRemove { volume, initiator } => self.grant_remove(&volume, &initiator, operator),
-    Grants { volume } => self.grants(&volume),
-    GrantsOfAll { after, limit } => api::page::page(self.grants_of_all()?, |of| of.volume.clone(), after.as_deref(), limit),
-    GrantsTo { initiator } => self.grants_to(&initiator),
+    Grant { volume, initiator, access, only } => self.access.grant(&volume, &initiator, access, only, operator),
+    GrantRemove { volume, initiator } => self.access.grant_remove(&volume, &initiator, operator),
+    Grants { volume } => self.access.grants(&volume),
+    GrantsOfAll { after, limit } => api::page::page(self.access.grants_of_all()?, |of| of.volume.clone(), after.as_deref(), limit),
+    GrantsTo { initiator } => self.access.grants_to(&initiator),
 }
 
-impl Operations {
+/// Who may use a volume: grants, sessions and certificates.
+pub(crate) struct AccessOps {
+    base: Arc<Base>,
+    /// The target name of a restored pool, which the next start uses.
+    pub(super) restored_name: Mutex<Option<String>>,
+}
+
+derefs_to_base!(AccessOps);
+
+impl AccessOps {
+    pub(super) fn new(base: &Arc<Base>) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+            restored_name: Default::default(),
+        })
+    }
+
     /// Durable in the pool first, then adopted by the target, which drains what is no longer allowed: promise 1.
     pub(super) fn grant(
         &self,
@@ -153,7 +169,7 @@ impl Operations {
         })
     }
 
-    /// Removes a grant, with the same promise as [`Operations::grant`]: a more general grant may allow less.
+    /// Removes a grant, with the same promise as [`AccessOps::grant`]: a more general grant may allow less.
     pub(super) fn grant_remove(
         &self,
         name: &str,

@@ -10,9 +10,9 @@ use logical_unit::NexusSession;
 use monitoring::health::guests::{QemuRegistrant, Registration, STUCK_AFTER, StuckIo};
 use reservation::{Identity, Nexus, State};
 
-use super::Operations;
+use super::AccessOps;
 
-impl Operations {
+impl AccessOps {
     /// The volumes with commands that have waited too long.
     pub(super) fn stuck_io(&self, now: Timestamp) -> Vec<StuckIo> {
         let stuck = self.target.stuck(STUCK_AFTER, Instant::now());

@@ -10,16 +10,17 @@ use api::health::{Health, Level};
 use api::model::{Device, Volume};
 use host::state_file::room;
 use jiff::Timestamp;
-use monitoring::health::{
-    Clock, Differences, Facts, Finding, Inspected, Inspections, Memory, guests, judge,
-};
+use monitoring::health::{Clock, Facts, Finding, Inspected, Inspections, Memory, guests, judge};
 use rustix::time::{ClockId, clock_gettime};
 use volume_manager::DeviceInfo;
 
 use super::device_state::describe_briefly;
 use super::grant::names::MistakenGrants;
 use super::unwell_volumes::UnwellVolumes;
-use super::{Operations, lock};
+use super::{
+    AccessOps, Base, DeviceOps, DomainOps, JobOps, Operations, PoolOps, ScheduleOps, ServerOps,
+    VerifyOps, VolumeOps, lock,
+};
 use crate::timer::{Next, Task};
 
 /// How often health is judged for the alerts.
@@ -41,7 +42,6 @@ struct Inspection {
 #[derive(Debug)]
 pub(crate) struct Watch {
     memory: Mutex<Memory>,
-    pub(super) differences: Mutex<Differences>,
     crash: OnceLock<(Timestamp, Crash)>,
     /// Why nothing is served over HTTP.
     without_http: OnceLock<String>,
@@ -55,7 +55,6 @@ impl Watch {
     pub(crate) fn new(state: &Path) -> Self {
         Self {
             memory: Mutex::new(Memory::load(state)),
-            differences: Mutex::new(Differences::load(state)),
             crash: OnceLock::new(),
             without_http: OnceLock::new(),
             last_event: event_log::last_time(state),
@@ -66,10 +65,58 @@ impl Watch {
 }
 
 api::handles! { Operations (self, operator, sink):
-    Health {} => self.health(),
+    Health {} => self.health.health(),
 }
 
-impl Operations {
+/// Health, and the figures for monitoring and the web UI.
+pub(crate) struct HealthOps {
+    base: Arc<Base>,
+    pub(super) jobs: Arc<JobOps>,
+    pub(super) access: Arc<AccessOps>,
+    pub(super) servers: Arc<ServerOps>,
+    pub(super) volumes: Arc<VolumeOps>,
+    pub(super) schedules: Arc<ScheduleOps>,
+    pub(super) verification: Arc<VerifyOps>,
+    pub(super) fence_domains: Arc<DomainOps>,
+    pub(super) devices: Arc<DeviceOps>,
+    pub(super) whole_pool: Arc<PoolOps>,
+    /// What health is judged by, beside the pool.
+    watch: Watch,
+    pub(super) watched: parking_lot::Mutex<Option<super::overview::Watched>>,
+}
+
+derefs_to_base!(HealthOps);
+
+impl HealthOps {
+    #[allow(clippy::too_many_arguments)] // one for each part that it uses
+    pub(super) fn new(
+        base: &Arc<Base>,
+        jobs: &Arc<JobOps>,
+        access: &Arc<AccessOps>,
+        servers: &Arc<ServerOps>,
+        volumes: &Arc<VolumeOps>,
+        schedules: &Arc<ScheduleOps>,
+        verification: &Arc<VerifyOps>,
+        fence_domains: &Arc<DomainOps>,
+        devices: &Arc<DeviceOps>,
+        whole_pool: &Arc<PoolOps>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+            jobs: Arc::clone(jobs),
+            access: Arc::clone(access),
+            servers: Arc::clone(servers),
+            volumes: Arc::clone(volumes),
+            schedules: Arc::clone(schedules),
+            verification: Arc::clone(verification),
+            fence_domains: Arc::clone(fence_domains),
+            devices: Arc::clone(devices),
+            whole_pool: Arc::clone(whole_pool),
+            watch: Watch::new(&base.state),
+            watched: Default::default(),
+        })
+    }
+
     /// The daemon before this one did not stop by itself.
     pub(crate) fn started_after(&self, crash: Crash) {
         self.watch.crash.get_or_init(|| (Timestamp::now(), crash));
@@ -98,11 +145,6 @@ impl Operations {
             }
             Next::After(PERIOD)
         })
-    }
-
-    /// Has health judged for the alerts now.
-    pub(super) fn health_may_have_changed(&self) {
-        self.timer.wake(Task::Health);
     }
 
     /// Ends the thread that inspects the pool.
@@ -139,7 +181,7 @@ impl Operations {
             }
             Inspected::Stopped => return Err(Failure::refused("the daemon is stopping")),
         };
-        findings.extend(self.stuck_io(now).iter().map(guests::stuck));
+        findings.extend(self.access.stuck_io(now).iter().map(guests::stuck));
         let problems = lock(&self.watch.memory).note(findings, now);
         let causes = monitoring::health::causes(&problems, &facts.machines, &facts.volumes);
         Ok((Health::with_causes(problems, &causes, &well), facts))
@@ -161,16 +203,16 @@ impl Operations {
         let volumes = self.unwell_volumes(unwell, &infos)?;
         let describe = |info: DeviceInfo| {
             let condition = conditions.get(&info.uuid);
-            self.with_cause(describe_briefly(info, condition))
+            self.devices.with_cause(describe_briefly(info, condition))
         };
         let facts = self.facts(infos.into_iter().map(describe).collect(), volumes)?;
         let mut findings = judge(&facts, Timestamp::now());
         findings.extend(
-            lock(&self.watch.differences)
+            lock(&self.verification.differences)
                 .findings(|uuid, _| Some(self.pool.volume_with(uuid)?.record().name.clone())),
         );
-        findings.extend(self.verification_findings(Timestamp::now()));
-        findings.extend(self.address_findings());
+        findings.extend(self.verification.verification_findings(Timestamp::now()));
+        findings.extend(self.servers.address_findings());
         findings.extend(
             facts
                 .pool
@@ -181,8 +223,8 @@ impl Operations {
             let what = format!("the {}", shortage.what);
             Finding::new("state-directory", "", Level::Warning, what).advise(room::ADVICE)
         }));
-        findings.extend(self.nvme_findings(&facts.domains));
-        findings.extend(self.name_findings(mistaken, &facts.domains));
+        findings.extend(self.access.nvme_findings(&facts.domains));
+        findings.extend(self.access.name_findings(mistaken, &facts.domains));
         findings.extend(self.tenants.findings(self.credentials.chap().is_some()));
         Ok(Inspection {
             findings,
@@ -193,38 +235,38 @@ impl Operations {
 
     /// Everything that there is, and how that is.
     pub(super) fn look(&self) -> Result<(Facts, Health), Failure> {
-        self.measure_allocation(None);
+        self.volumes.measure_allocation(None);
         let facts = Facts {
             tenants: self.tenants.list(),
-            ..self.facts(self.device_list()?, self.volume_list()?)?
+            ..self.facts(self.devices.device_list()?, self.volumes.volume_list()?)?
         };
         Ok((facts, self.health()?))
     }
 
     fn facts(&self, devices: Vec<Device>, volumes: Vec<Volume>) -> Result<Facts, Failure> {
         let now = Timestamp::now();
-        let pool = self.describe_pool(&devices, &volumes)?;
+        let pool = self.whole_pool.describe_pool(&devices, &volumes)?;
         let manager = Arc::clone(&self.pool);
-        let schedules = self.schedule_list();
+        let schedules = self.schedules.schedule_list();
         let facts = Facts {
-            more_jobs: self.jobs_beside(&volumes),
+            more_jobs: self.jobs.jobs_beside(&volumes),
             volumes,
             tenants: Vec::new(),
-            qemu_registrants: self.qemu_registrants(),
+            qemu_registrants: self.access.qemu_registrants(),
             advertised_in_vain: self.service.advertised_in_vain(),
             literal_grants: self.pool.literal_grants(),
             keys_shortage: self.run(move || async move { manager.keys_shortage().await })?,
             pool: Some(pool),
             devices,
-            domains: self.domain_list()?,
+            domains: self.fence_domains.domain_list()?,
             without_schedules: schedules
                 .as_ref()
                 .err()
                 .map(|failure| failure.message.clone()),
             schedules: schedules.unwrap_or_default(),
-            heads: self.head_list()?,
-            machines: self.machine_list()?,
-            sharing: self.sharing()?,
+            heads: self.servers.head_list()?,
+            machines: self.servers.machine_list()?,
+            sharing: self.servers.sharing()?,
             certificates: self.certificates.list(),
             alerts: self.credentials.facts(),
             crash: self.watch.crash.get().copied(),
@@ -234,6 +276,13 @@ impl Operations {
             clock_set: lock(&self.watch.clock).note(Timestamp::now(), since_boot()),
         };
         Ok(facts)
+    }
+}
+
+impl Base {
+    /// Has health judged for the alerts now.
+    pub(super) fn health_may_have_changed(&self) {
+        self.timer.wake(Task::Health);
     }
 }
 

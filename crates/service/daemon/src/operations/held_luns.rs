@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use disks::disk::Disk;
 use volume_manager::Volume;
 
-use super::{Operations, lock};
+use super::{VolumeOps, lock};
 
 /// The sessions that may still have something of each LUN.
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ impl HeldLuns {
     }
 }
 
-impl Operations {
+impl VolumeOps {
     /// Sessions of initiators that may use a volume.
     pub(super) fn sessions_of(&self, volume: &Volume<Disk>) -> BTreeSet<u64> {
         let sessions = self.service.sessions().into_iter();
@@ -46,7 +46,7 @@ impl Operations {
     /// LUNs that a new volume of this name is not to have.
     pub(super) fn luns_held(&self, name: &str) -> BTreeSet<u16> {
         let sessions = self.service.sessions().into_iter();
-        self.noted.held_luns.held(
+        self.held_luns.held(
             api::names::tenant::of(name),
             &sessions.map(|s| s.id).collect(),
         )

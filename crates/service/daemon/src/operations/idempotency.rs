@@ -223,7 +223,7 @@ impl Operations {
             Some(Subject::Grant { volume, initiator }) => {
                 let (initiator, grants) = (
                     api::names::grantee(initiator).unwrap_or_default(),
-                    self.grants(volume),
+                    self.access.grants(volume),
                 );
                 grants.is_ok_and(|of| of.grants.iter().any(|grant| grant.initiator == initiator))
             }
@@ -273,9 +273,10 @@ impl Operations {
         let _changing = self.change_volumes([&*name])?;
         self.serving.bring_in_line(&volume)?;
         if let Some(registrants) = registrants {
-            self.set_registrants(&name, registrants, operator)?;
+            self.reservations
+                .set_registrants(&name, registrants, operator)?;
         }
-        Ok(Some(self.described(&volume)?.into_answer()))
+        Ok(Some(self.volumes.described(&volume)?.into_answer()))
     }
 
     /// The answer, if a repeated request has failed only because its first try had worked.
@@ -290,13 +291,13 @@ impl Operations {
                 Ok(Answer::Done)
             }
             (Request::GrantRemove(remove), Code::NotFound, true) => {
-                self.grants(&remove.volume).map(Reply::into_answer)
+                self.access.grants(&remove.volume).map(Reply::into_answer)
             }
             (Request::SnapshotCreate(new), Code::Exists, false) => {
                 let all = new
                     .volumes
                     .iter()
-                    .map(|volume| self.snapshot_show(volume, &new.name));
+                    .map(|volume| self.snapshots.snapshot_show(volume, &new.name));
                 all.collect::<Result<Vec<_>, _>>()
                     .map(Reply::into_answer)
                     .map_err(|_| failure)

@@ -1,7 +1,7 @@
 //! Listing jobs, controlling them, and waiting for them.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::events::{Event, Operator};
@@ -11,12 +11,13 @@ use api::protocol::{Frame, JobAction, JobName, Sink};
 use api::protocol::{JobChoice, JobLimit, JobScope};
 use futures_lite::future::block_on;
 use monitoring::job_history::finished_jobs;
+use monitoring::job_rates::Rates;
 use monitoring::job_rates::eta_s;
 use uuid::Uuid;
 use volume_manager::config::StoreKind;
 use volume_manager::pool::jobs::{DEFAULT_JOB_LIMIT, JobControl, JobInfo, JobState};
 
-use super::{Operations, lock};
+use super::{Base, Operations, lock};
 use crate::explain::explain;
 
 /// The shortest and the longest time between two looks at a job that a client waits for.
@@ -28,13 +29,13 @@ const TELL: Duration = Duration::from_millis(500);
 const TOLD: Duration = Duration::from_secs(2);
 
 api::handles! { Operations (self, operator, sink):
-    JobList { show } => self.job_list(show),
-    JobShow { volume, job } => self.job_of(&volume, JobChoice(job.as_deref()), false),
-    JobControl { volume, action, job } => self.job_control(&volume, JobChoice(job.as_deref()), action, operator),
-    JobEnded { volume, job } => self.job_ended(&volume, JobChoice(job.as_deref())).map(|end| vec![end]),
+    JobList { show } => self.jobs.job_list(show),
+    JobShow { volume, job } => self.jobs.job_of(&volume, JobChoice(job.as_deref()), false),
+    JobControl { volume, action, job } => self.jobs.job_control(&volume, JobChoice(job.as_deref()), action, operator),
+    JobEnded { volume, job } => self.jobs.job_ended(&volume, JobChoice(job.as_deref())).map(|end| vec![end]),
     JobLimitShow {} => Ok(limit_of(&self.pool)),
-    JobLimitSet { limit } => self.shared().and_then(|_pool| self.set_job_limit(limit, operator)),
-    JobWait { jobs } => self.job_wait(&jobs, sink),
+    JobLimitSet { limit } => self.shared().and_then(|_pool| self.jobs.set_job_limit(limit, operator)),
+    JobWait { jobs } => self.jobs.job_wait(&jobs, sink),
 }
 
 /// The pool's limit of jobs.
@@ -49,7 +50,22 @@ pub(super) fn chosen_limit(limit: u16) -> Option<u16> {
     (usize::from(limit) != DEFAULT_JOB_LIMIT).then_some(limit)
 }
 
-impl Operations {
+/// Lists and controls jobs, and measures their speed.
+pub(crate) struct JobOps {
+    base: Arc<Base>,
+    rates: Mutex<Rates>,
+}
+
+derefs_to_base!(JobOps);
+
+impl JobOps {
+    pub(super) fn new(base: &Arc<Base>) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+            rates: Default::default(),
+        })
+    }
+
     fn job_list(&self, show: Option<JobScope>) -> Result<Vec<Job>, Failure> {
         let infos = block_on(self.pool.jobs());
         let Some(show) = show else {
@@ -73,7 +89,7 @@ impl Operations {
     }
 
     fn with_rates(&self, infos: Vec<JobInfo>) -> Vec<Job> {
-        let rates = lock(&self.noted.rates);
+        let rates = lock(&self.rates);
         let jobs = infos.into_iter().map(|info| {
             let rate = rates.bytes_per_second(info.id);
             describe_exactly(info, rate)
@@ -273,6 +289,19 @@ impl Operations {
             "the volume was deleted"
         };
         end(JobOutcome::Unknown, Some(reason.to_owned()))
+    }
+
+    /// Notes how far the jobs are.
+    pub(super) fn measure(&self, now: Duration) {
+        let pool = Arc::clone(&self.pool);
+        let jobs = self.run(move || async move { pool.known_jobs().await });
+        // The reactor is gone only at the end of the daemon.
+        let jobs = jobs.unwrap_or_default();
+        let mut rates = lock(&self.rates);
+        rates.retain(|id| jobs.iter().any(|job| job.id == id));
+        for job in &jobs {
+            rates.note(job.id, now, job.done_bytes);
+        }
     }
 }
 

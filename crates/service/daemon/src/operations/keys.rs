@@ -7,20 +7,35 @@ use api::model::{Keys, KeysRegistration, KeysReplica, KeysReservation, LostUntil
 use reservation::{Key, Nexus, State};
 use volume_manager::pool::{KeysCopy, KeysInspection, KeysReplicaStatus};
 
-use super::Operations;
 use super::describe::DeviceNames;
+use super::{Base, Operations};
 use crate::audit::{isid_text, key_text};
 
 api::handles! { Operations (self, operator, sink):
-    Keys { volume } => self.keys(&volume),
+    Keys { volume } => self.reservations.keys(&volume),
 }
 
-impl Operations {
+/// Shows, removes and recovers the keys of volumes.
+pub(crate) struct KeyOps {
+    base: Arc<Base>,
+}
+
+derefs_to_base!(KeyOps);
+
+impl KeyOps {
+    pub(super) fn new(base: &Arc<Base>) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+        })
+    }
+
     pub(super) fn keys(&self, name: &str) -> Result<Keys, Failure> {
         self.volume(name)?;
         Ok(present(name, self.keys_inspect(name)?))
     }
+}
 
+impl Base {
     /// Names of the pool's devices by identity.
     pub(super) fn device_names(&self) -> Result<DeviceNames, Failure> {
         let pool = Arc::clone(&self.pool);

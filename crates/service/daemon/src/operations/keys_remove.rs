@@ -9,13 +9,13 @@ use api::protocol::WhichKeys;
 use logical_unit::{Removal, RemovalError};
 use reservation::Key;
 
-use super::Operations;
+use super::{KeyOps, Operations};
 
 api::handles! { Operations (self, operator, sink):
-    KeysRemove { volume, which, generation } => self.keys_remove(&volume, &which, generation, operator),
+    KeysRemove { volume, which, generation } => self.reservations.keys_remove(&volume, &which, generation, operator),
 }
 
-impl Operations {
+impl KeyOps {
     /// Removes registrations, with promise 1: the answer comes when it is durable and their owners' I/O has ended.
     pub(super) fn keys_remove(
         &self,

@@ -11,8 +11,8 @@ use volume_manager::PoolError;
 use volume_manager::pool::LayoutRequest;
 use volume_manager::pool::jobs::{JobInfo, Migrate, WhichPlex};
 
-use super::Operations;
 use super::jobs::describe;
+use super::{Operations, VolumeOps};
 use crate::explain::explain;
 
 /// What `shape` says of the layout; `None` when it says nothing.
@@ -33,15 +33,15 @@ pub(super) fn layout_of(shape: &Shape) -> Result<Option<LayoutRequest>, Failure>
 }
 
 api::handles! { Operations (self, operator, sink):
-    VolumeRename { name, new_name } => self.volume_rename(&name, &new_name, operator),
-    VolumeAddMirror { name, on, rate_bytes_per_second } => self.volume_add_mirror(&name, on, rate_bytes_per_second, operator),
-    VolumeRemoveMirror { name, plex, on } => self.volume_remove_mirror(&name, plex, on, operator),
+    VolumeRename { name, new_name } => self.volumes.volume_rename(&name, &new_name, operator),
+    VolumeAddMirror { name, on, rate_bytes_per_second } => self.volumes.volume_add_mirror(&name, on, rate_bytes_per_second, operator),
+    VolumeRemoveMirror { name, plex, on } => self.volumes.volume_remove_mirror(&name, plex, on, operator),
     VolumeMigrate { name, to, keys_to, shape, rate_bytes_per_second: rate } => {
-        self.volume_migrate(&name, to, keys_to, &shape, rate, operator)
+        self.volumes.volume_migrate(&name, to, keys_to, &shape, rate, operator)
     },
 }
 
-impl Operations {
+impl VolumeOps {
     pub(super) fn volume_rename(
         &self,
         name: &str,

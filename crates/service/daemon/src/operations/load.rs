@@ -7,18 +7,18 @@ use api::failure::{Failure, FailureKind};
 use api::model::Load;
 use monitoring::usage::{Sample, VolumeUsage};
 
-use super::Operations;
+use super::{HealthOps, Operations};
 use crate::timer::{Next, Task};
 
 /// The time that is looked at.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 api::handles! { Operations (self, operator, sink):
-    Load {} => self.load(),
-    History { volume, device, recent } => self.history(volume.as_deref(), device.as_deref(), recent),
+    Load {} => self.health.load(),
+    History { volume, device, recent } => self.health.history(volume.as_deref(), device.as_deref(), recent),
 }
 
-impl Operations {
+impl HealthOps {
     /// What all counters say now.
     pub(crate) fn sample(&self) -> Result<Sample, Failure> {
         let pool = Arc::clone(&self.pool);

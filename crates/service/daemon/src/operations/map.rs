@@ -5,14 +5,14 @@ use api::model::{MapEntry, MapRegion, VolumeMap};
 use volume_manager::config::PlexLayout;
 use volume_manager::translate::{Area, DeviceRange, Map};
 
-use super::Operations;
 use super::describe::DeviceNames;
+use super::{Operations, VolumeOps};
 
 api::handles! { Operations (self, operator, sink):
-    VolumeMap { name, offset_bytes } => self.volume_map(&name, offset_bytes),
+    VolumeMap { name, offset_bytes } => self.volumes.volume_map(&name, offset_bytes),
 }
 
-impl Operations {
+impl VolumeOps {
     pub(super) fn volume_map(
         &self,
         name: &str,

@@ -4,13 +4,13 @@ use api::failure::Failure;
 use api::protocol::MetricsFormat;
 use monitoring::metrics::Metrics;
 
-use super::Operations;
+use super::{HealthOps, Operations};
 
 api::handles! { Operations (self, operator, sink):
-    Metrics { format } => self.metrics(format),
+    Metrics { format } => self.health.metrics(format),
 }
 
-impl Operations {
+impl HealthOps {
     pub(super) fn metrics(&self, format: MetricsFormat) -> Result<String, Failure> {
         let (facts, health) = self.look()?;
         let metrics = Metrics {

@@ -1,4 +1,20 @@
-//! What the control socket asks for, carried out.
+//! Operators' commands and the daemon's periodic work.
+//!
+//! Each subject is a part with its own state, such as [`VolumeOps`]. A part holds the parts that it uses, and they form no cycle.
+//! What all of them use is in the [`Base`].
+
+/// Lets a part use the fields and methods of its [`Base`] as its own.
+macro_rules! derefs_to_base {
+    ($part:ty) => {
+        impl std::ops::Deref for $part {
+            type Target = Base;
+
+            fn deref(&self) -> &Base {
+                &self.base
+            }
+        }
+    };
+}
 
 mod addresses;
 mod allocation;
@@ -69,18 +85,31 @@ use disks::device_list::DeviceList;
 use disks::disk::Disk;
 use disks::opener::Opener;
 pub(crate) use heads::Heads;
-pub(crate) use health::Watch;
-pub(crate) use idempotency::Receipts;
 use links::Links;
 use logical_unit::Target;
 use machines::probe::Probes;
 use monitoring::alert::Alerts;
 use monitoring::job_endings::Endings;
-use monitoring::job_rates::Rates;
 use portals::Service;
 pub(crate) use stream::stream_events;
 use volume_manager::{Pool, Volume};
 
+use self::device_watch::DeviceOps;
+use self::domain::DomainOps;
+use self::grant::AccessOps;
+use self::heads::MembershipOps;
+use self::heads::ServerOps;
+use self::health::HealthOps;
+use self::idempotency::Receipts;
+use self::jobs::JobOps;
+use self::keys::KeyOps;
+use self::pool::PoolOps;
+use self::quorum::QuorumOps;
+use self::restore::BackupOps;
+use self::schedule::ScheduleOps;
+use self::snapshot::SnapshotOps;
+use self::verify_schedule::VerifyOps;
+use self::volume::VolumeOps;
 use super::locks::Locks;
 use super::serving::{Held, Serving};
 use super::threads::Threads;
@@ -93,9 +122,32 @@ use crate::explain::explain;
 /// How long a change of the pool as a whole waits for others to end.
 const ALONE_PATIENCE: Duration = Duration::from_secs(3);
 
-/// Carries requests out. Work on one volume is serialized, and work on the device list; work on different volumes
-/// is not, so that a volume whose device hangs does not keep others from being fenced.
+/// Holds the parts, and passes each request to its part.
 pub struct Operations {
+    base: Arc<Base>,
+    receipts: Receipts,
+    jobs: Arc<JobOps>,
+    pub(super) access: Arc<AccessOps>,
+    reservations: Arc<KeyOps>,
+    pub(super) servers: Arc<ServerOps>,
+    volumes: Arc<VolumeOps>,
+    snapshots: Arc<SnapshotOps>,
+    schedules: Arc<ScheduleOps>,
+    verification: Arc<VerifyOps>,
+    fence_domains: Arc<DomainOps>,
+    quorum: Arc<QuorumOps>,
+    pub(super) devices: Arc<DeviceOps>,
+    pub(super) membership: Arc<MembershipOps>,
+    whole_pool: Arc<PoolOps>,
+    pub(super) health: Arc<HealthOps>,
+    backups: Arc<BackupOps>,
+}
+
+derefs_to_base!(Operations);
+
+/// What all parts use. Work on one volume is serialized. Work on different volumes is not, so a volume whose device hangs does not
+/// keep others from being fenced.
+pub struct Base {
     /// The state directory.
     pub(super) state: PathBuf,
     /// iSCSI name of the target.
@@ -108,8 +160,6 @@ pub struct Operations {
     pub(super) reactors: usize,
     /// Where the operations run.
     pub(super) threads: Threads,
-    /// Which devices to open at start.
-    pub(super) devices: Mutex<DeviceList>,
     /// Opens them.
     pub(super) opener: Arc<Opener>,
     /// The links to the other machines of a pool that is made of local disks.
@@ -138,18 +188,11 @@ pub struct Operations {
     pub(super) domains: Arc<Domains>,
     /// What is known of certificates.
     pub(super) certificates: Arc<Certificates>,
-    /// The machines that share the pool.
-    pub(super) heads: Heads,
-    /// What health is judged by, beside the pool.
-    pub(super) watch: Watch,
     /// The I/O of the last 24 hours.
     pub(super) history: Arc<monitoring::history::History>,
     /// Runs the periodic work.
     pub(super) timer: Timer,
-    /// The receipts of requests with an idempotency key.
-    pub(super) receipts: Receipts,
     pub(super) turns: Turns,
-    pub(super) noted: Noted,
     /// The URLs of the web UI, once the listeners are open.
     pub(super) web: std::sync::OnceLock<Vec<String>>,
 }
@@ -159,36 +202,8 @@ pub struct Operations {
 pub(super) struct Turns {
     /// Held for writing by what changes the pool as a whole, by all other changes for reading.
     whole: RwLock<()>,
-    /// By name: see [`Operations::change_volumes`].
+    /// By name: see [`Base::change_volumes`].
     volumes: Locks<String>,
-    /// Changes of what domains there are and what belongs to them come one after the other.
-    domains: Mutex<()>,
-    /// One request at a time to this daemon as a quorum server.
-    quorum: Mutex<()>,
-    /// One restore at a time: the pool holds the space of one plan.
-    restore: Mutex<()>,
-    /// Machines are invited, admitted and removed one at a time.
-    machines: Mutex<()>,
-}
-
-/// What is kept in mind between operations; a start begins without it.
-#[derive(Default)]
-pub(super) struct Noted {
-    /// The name that a pool had that came later, once it has been told.
-    renamed_from: Mutex<Option<String>>,
-    /// The target name of a restored pool, which the next start takes up.
-    restored_name: Mutex<Option<String>>,
-    /// LUNs that a new volume is not to have.
-    held_luns: held_luns::HeldLuns,
-    rates: Mutex<Rates>,
-    /// What the event log knows of the devices.
-    told: Mutex<device_watch::Told>,
-    rollbacks: Mutex<rollback::Rollbacks>,
-    scheduler: schedule::Scheduler,
-    verifier: verify_schedule::Verifier,
-    sends: send::Sends,
-    allocation: Arc<allocation::Allocation>,
-    watched: parking_lot::Mutex<Option<overview::Watched>>,
 }
 
 /// The right to change volumes; the pool neither comes nor goes meanwhile.
@@ -207,7 +222,7 @@ api::handles! { Operations (self, operator, sink):
     Status {} => self.status(),
 }
 
-impl Operations {
+impl Base {
     /// Runs an operation on the pool on the background reactor, beside the keeper.
     fn run<M, F>(&self, make: M) -> Result<F::Output, Failure>
     where
@@ -244,7 +259,7 @@ impl Operations {
         })
     }
 
-    /// For a change of who uses the volume `name` or through what it is served; after [`Operations::change_volumes`], if that is
+    /// For a change of who uses the volume `name` or through what it is served; after [`Base::change_volumes`], if that is
     /// needed too. Nobody who is to be fenced waits until a volume has grown.
     fn hold(&self, name: &str) -> Result<Held, Failure> {
         loop {
@@ -297,9 +312,72 @@ impl Operations {
     fn volume_or_store(&self, name: &str) -> Result<Arc<Volume<Disk>>, Failure> {
         self.pool.volume(name).map_err(|error| explain(&error))
     }
+}
+
+impl Operations {
+    /// Builds the parts. Each may use only those before it.
+    pub(super) fn new(base: Base, heads: Heads, list: Mutex<DeviceList>) -> Arc<Self> {
+        let base = Arc::new(base);
+        let jobs = JobOps::new(&base);
+        let access = AccessOps::new(&base);
+        let reservations = KeyOps::new(&base);
+        let servers = ServerOps::new(&base, &access, heads);
+        let volumes = VolumeOps::new(&base, &jobs, &access, &reservations, &servers);
+        let snapshots = SnapshotOps::new(&base, &volumes);
+        let schedules = ScheduleOps::new(&base, &snapshots);
+        let verification = VerifyOps::new(&base);
+        let fence_domains = DomainOps::new(&base, &access, &volumes);
+        let quorum = QuorumOps::new(&base);
+        let devices = DeviceOps::new(&base, &access, &servers, &volumes, list);
+        let membership = MembershipOps::new(&base, &reservations, &servers, &volumes, &devices);
+        let whole_pool = PoolOps::new(&base, &servers, &volumes, &devices);
+        let health = HealthOps::new(
+            &base,
+            &jobs,
+            &access,
+            &servers,
+            &volumes,
+            &schedules,
+            &verification,
+            &fence_domains,
+            &devices,
+            &whole_pool,
+        );
+        let backups = BackupOps::new(
+            &base,
+            &jobs,
+            &access,
+            &reservations,
+            &servers,
+            &volumes,
+            &schedules,
+            &fence_domains,
+            &devices,
+            &whole_pool,
+        );
+        Arc::new(Self {
+            receipts: Receipts::new(base.threads.control.clone(), Arc::clone(&base.pool)),
+            base,
+            jobs,
+            access,
+            reservations,
+            servers,
+            volumes,
+            snapshots,
+            schedules,
+            verification,
+            fence_domains,
+            quorum,
+            devices,
+            membership,
+            whole_pool,
+            health,
+            backups,
+        })
+    }
 
     fn status(&self) -> Result<Status, Failure> {
-        let health = self.health()?;
+        let health = self.health.health()?;
         Ok(Status {
             version: api::version::NUMBER.to_owned(),
             unoptimized: api::version::IS_UNOPTIMIZED,
@@ -315,15 +393,15 @@ impl Operations {
                     target_port: portal.target_port,
                 })
                 .collect(),
-            nvme: self.nvme_status(),
+            nvme: self.access.nvme_status(),
             io: self.io.clone(),
             reactors: self.reactors,
-            domains: self.status_domains(),
+            domains: self.fence_domains.status_domains(),
             certificates: self.certificates.list(),
-            writes: self.status_writes(),
+            writes: self.volumes.status_writes(),
             health: Some(health),
-            heads: self.head_list()?,
-            machines: self.machine_list()?,
+            heads: self.servers.head_list()?,
+            machines: self.servers.machine_list()?,
             web: self.web.get().cloned(),
         })
     }

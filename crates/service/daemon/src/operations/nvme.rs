@@ -9,10 +9,10 @@ use api::names::{first_few, is_nqn};
 use monitoring::health::Finding;
 use volume_manager::{Access, Feature};
 
-use super::Operations;
+use super::AccessOps;
 use crate::explain::explain;
 
-impl Operations {
+impl AccessOps {
     /// Refuses while a head of the pool does not know NVMe.
     pub(super) fn require_nvme(&self) -> Result<(), Failure> {
         self.pool

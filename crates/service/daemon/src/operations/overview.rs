@@ -11,7 +11,7 @@ use monitoring::feed::{Feed, Pace};
 use monitoring::fencing;
 use volume_manager::pool::ChangedVolumes;
 
-use super::Operations;
+use super::{HealthOps, Operations};
 
 /// How long a request waits for another one, which may wait for a device.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -33,11 +33,11 @@ pub(super) struct Watched {
 }
 
 api::handles! { Operations (self, operator, sink):
-    Overview { cursor } => self.overview(cursor.as_deref()),
-    VolumeFencing { name } => self.volume_fencing(&name),
+    Overview { cursor } => self.health.overview(cursor.as_deref()),
+    VolumeFencing { name } => self.health.volume_fencing(&name),
 }
 
-impl Operations {
+impl HealthOps {
     fn volume_fencing(&self, name: &str) -> Result<Fencing, Failure> {
         let unit = self.target.logical_unit(self.volume(name)?.lun());
         Ok(unit
@@ -47,7 +47,7 @@ impl Operations {
 
     fn overview(&self, cursor: Option<&str>) -> Result<Overview, Failure> {
         let busy = || Failure::refused("the pool is slow to respond").with_code(Code::TryAgain);
-        let mut watched = self.noted.watched.try_lock_for(PATIENCE).ok_or_else(busy)?;
+        let mut watched = self.watched.try_lock_for(PATIENCE).ok_or_else(busy)?;
         let watched = watched.get_or_insert_with(|| Watched {
             feed: Feed::default(),
             changed: (self.pool.watch_volumes(), self.target.watch_units()),
@@ -68,8 +68,8 @@ impl Operations {
         });
         let changes = Overview {
             summary,
-            domains: self.domain_list()?,
-            sessions: self.sessions(),
+            domains: self.fence_domains.domain_list()?,
+            sessions: self.access.sessions(),
             ..Overview::default()
         };
         watched.feed.apply(changes, &["domain/", "session/"]);
@@ -134,12 +134,12 @@ impl Operations {
             let view = if volumes.is_empty() {
                 continue;
             } else {
-                self.view(&volumes)?
+                self.volumes.view(&volumes)?
             };
             for volume in volumes {
                 let unit = self.target.logical_unit(volume.lun());
                 let summary = fencing::summarize(
-                    self.describe_volume(&volume, &view),
+                    self.volumes.describe_volume(&volume, &view),
                     unit.as_ref().map(Arc::as_ref),
                 );
                 names.push((volume.lun(), summary.name.clone()));

@@ -13,20 +13,44 @@ use disks::disk::{Address, Disk, address, kept_form};
 use disks::place;
 use volume_manager::DeviceSource;
 
-use super::{Operations, lock};
+use super::{Base, DeviceOps, Operations, ServerOps, VolumeOps, lock};
 use crate::explain::explain;
 use crate::serving::Held;
 use crate::witness;
 
 api::handles! { Operations (self, operator, sink):
-    PoolShow {} => self.pool_show(),
-    PoolImport { paths, direct, secret_file } => self.pool_import(paths, direct, secret_file, operator),
-    PoolExport { force } => self.pool_export(force, operator),
+    PoolShow {} => self.whole_pool.pool_show(),
+    PoolImport { paths, direct, secret_file } => self.whole_pool.pool_import(paths, direct, secret_file, operator),
+    PoolExport { force } => self.whole_pool.pool_export(force, operator),
 }
 
-impl Operations {
+/// The pool as a whole: showing, importing and exporting it, and its automatic repair.
+pub(crate) struct PoolOps {
+    base: Arc<Base>,
+    pub(super) servers: Arc<ServerOps>,
+    pub(super) volumes: Arc<VolumeOps>,
+    pub(super) devices: Arc<DeviceOps>,
+}
+
+derefs_to_base!(PoolOps);
+
+impl PoolOps {
+    pub(super) fn new(
+        base: &Arc<Base>,
+        servers: &Arc<ServerOps>,
+        volumes: &Arc<VolumeOps>,
+        devices: &Arc<DeviceOps>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+            servers: Arc::clone(servers),
+            volumes: Arc::clone(volumes),
+            devices: Arc::clone(devices),
+        })
+    }
+
     pub(super) fn pool_show(&self) -> Result<Pool, Failure> {
-        self.describe_pool(&self.device_list()?, &self.volume_list()?)
+        self.describe_pool(&self.devices.device_list()?, &self.volumes.volume_list()?)
     }
 
     /// The pool, of which these are all devices, and at least the volumes that are not well.
@@ -116,7 +140,7 @@ impl Operations {
                 "export it first ('ringfence pool export'), or start a second daemon with another --state",
             ));
         }
-        let mut list = lock(&self.devices);
+        let mut list = lock(&self.devices.list);
         let mut opened = Vec::new();
         let deadline = Instant::now() + patience::PATIENCE;
         for path in &paths {
@@ -154,9 +178,10 @@ impl Operations {
         let domains = Arc::clone(&self.domains);
         let loaded = self.on_control(move || async move { domains.load().await })?;
         taken.and(loaded)?;
-        self.renumber_portals()
+        self.servers
+            .renumber_portals()
             .map_err(|failure| failure.advise("the pool is imported; restart the daemon"))?;
-        self.import_credentials()?;
+        self.servers.import_credentials()?;
         self.tenants.follow()?;
         let served = self.serving.serve_all();
         served.map_err(|failure| failure.advise("the pool is imported; restart the daemon"))?;
@@ -167,7 +192,7 @@ impl Operations {
             devices: paths.iter().map(|p| p.display().to_string()).collect(),
             by: operator.clone(),
         });
-        self.take_name_and_addresses()?;
+        self.servers.take_name_and_addresses()?;
         self.timer.wake(crate::timer::Task::Chores);
         self.timer.wake(crate::timer::Task::Schedules);
         Ok(pool)
@@ -220,32 +245,22 @@ impl Operations {
             .map_err(|error| explain(&error))
     }
 
-    /// The initiators that are logged in.
-    pub(super) fn logged_in(&self) -> Vec<String> {
-        let sessions = self.service.sessions().into_iter();
-        let sessions = sessions.filter(|session| !session.discovery);
-        let mut users: Vec<String> = sessions.map(|session| session.initiator).collect();
-        users.sort();
-        users.dedup();
-        users
-    }
-
     /// Stops serving all volumes and lets go of the pool.
     pub(super) fn pool_export(&self, force: bool, operator: &Operator) -> Result<Pool, Failure> {
         if self.links.is_in_pool() {
             return Err(Failure::refused("the pool is made of the disks of several servers")
                 .advise("remove the other servers and the witness ('ringfence server remove NAME'), and run 'ringfence server leave' first"));
         }
-        if self.heads.are_there() {
+        if self.servers.heads.are_there() {
             return Err(Failure::refused("the pool is shared with other servers").advise(
                 "switch to another server ('ringfence server switch NAME'), or stop sharing the pool ('ringfence server leave')",
             ));
         }
         // The pool must not leave without a removal that it could not store earlier.
-        if let Err(failure) = self.share_credentials() {
+        if let Err(failure) = self.servers.share_credentials() {
             tracing::warn!(%failure, "the pool may be missing changes to tokens, webhooks or CHAP accounts");
         }
-        if let Err(failure) = self.remember_target_ports() {
+        if let Err(failure) = self.servers.remember_target_ports() {
             tracing::warn!(%failure, "the pool may be missing the target ports of this server's portals");
         }
         let _alone = self.alone()?;
@@ -264,7 +279,7 @@ impl Operations {
         }
         };
         let mut users = check_sessions()?;
-        let mut list = lock(&self.devices);
+        let mut list = lock(&self.devices.list);
         self.stop_domains(force)?;
         let mut held = Vec::new();
         for volume in self.pool.volumes() {
@@ -290,7 +305,7 @@ impl Operations {
         if let Err(error) = exported {
             return Err(self.not_exported(&held, explain(&error)));
         }
-        self.let_addresses_go();
+        self.servers.let_addresses_go();
         for volume in held {
             // When the pool comes back, others may be fenced than now.
             volume.bring_in_line()?;
@@ -319,7 +334,19 @@ impl Operations {
     }
 }
 
-impl Operations {
+impl Base {
+    /// The initiators that are logged in.
+    pub(super) fn logged_in(&self) -> Vec<String> {
+        let sessions = self.service.sessions().into_iter();
+        let sessions = sessions.filter(|session| !session.discovery);
+        let mut users: Vec<String> = sessions.map(|session| session.initiator).collect();
+        users.sort();
+        users.dedup();
+        users
+    }
+}
+
+impl PoolOps {
     /// Ends the tasks of all domains; what is fenced stays so.
     fn stop_domains(&self, force: bool) -> Result<(), Failure> {
         for running in self.domains.all() {

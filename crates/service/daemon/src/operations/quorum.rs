@@ -1,22 +1,38 @@
 //! This daemon as a quorum server: registers of other heads' domains, kept as documents of the pool.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use api::failure::Failure;
 use fencing::{QuorumRegister, QuorumReply, QuorumRequest};
 use volume_manager::config::DocumentKind;
 
-use super::{Operations, lock};
+use super::{Base, Operations, lock};
 use crate::explain::explain;
 
 /// The kind of these documents.
 const KIND: DocumentKind<QuorumRegister> = DocumentKind::new("quorum");
 
 api::handles! { Operations (self, operator, sink):
-    Quorum { name, request } => self.quorum(&name, &request),
+    Quorum { name, request } => self.quorum.quorum(&name, &request),
 }
 
-impl Operations {
+/// This server as the quorum server of other pools.
+pub(crate) struct QuorumOps {
+    base: Arc<Base>,
+    /// Requests are answered one at a time.
+    turn: Mutex<()>,
+}
+
+derefs_to_base!(QuorumOps);
+
+impl QuorumOps {
+    pub(super) fn new(base: &Arc<Base>) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+            turn: Default::default(),
+        })
+    }
+
     /// Carries a request out on the register `name`; what it changes is durable before the answer.
     pub(super) fn quorum(
         &self,
@@ -24,7 +40,7 @@ impl Operations {
         request: &QuorumRequest,
     ) -> Result<QuorumReply, Failure> {
         let _shared = self.shared()?;
-        let _one = lock(&self.turns.quorum);
+        let _one = lock(&self.turn);
         let (pool, document) = (Arc::clone(&self.pool), name.to_owned());
         let register = self
             .on_control(move || async move { pool.documents_of(KIND).load(&document).await })?

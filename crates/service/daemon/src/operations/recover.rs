@@ -7,19 +7,19 @@ use api::failure::Failure;
 use api::model::{Keys, KeysCopy, KeysRecovery, LostUntil};
 use volume_manager::pool::{KeysInspection, KeysVersion};
 
-use super::Operations;
 use super::keys::{lost_until, registrations, replicas, reservation};
+use super::{KeyOps, Operations};
 use crate::explain::explain;
 
 api::handles! { Operations (self, operator, sink):
-    KeysRecoverShow { volume, from } => self.keys_recover_show(&volume, &from),
+    KeysRecoverShow { volume, from } => self.reservations.keys_recover_show(&volume, &from),
     KeysRecover { volume, from, proof, clear, until } => {
-        self.keys_recover(&volume, &from, proof, (!clear).then_some(until), operator)
+        self.reservations.keys_recover(&volume, &from, proof, (!clear).then_some(until), operator)
     },
-    KeysClearLost { volume } => self.keys_clear_lost(&volume, operator),
+    KeysClearLost { volume } => self.reservations.keys_clear_lost(&volume, operator),
 }
 
-impl Operations {
+impl KeyOps {
     /// The copies of the keys of `volume`, whether or not it is served.
     pub(super) fn keys_inspect(&self, volume: &str) -> Result<KeysInspection, Failure> {
         let (pool, owned) = (Arc::clone(&self.pool), volume.to_owned());

@@ -8,9 +8,9 @@ use api::model::Registrants;
 use logical_unit::IdentifyError;
 use reservation::machine::Ambiguous;
 
-use super::Operations;
+use super::KeyOps;
 
-impl Operations {
+impl KeyOps {
     /// The caller has the lock of the volume.
     pub(super) fn set_registrants(
         &self,

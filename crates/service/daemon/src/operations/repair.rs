@@ -9,7 +9,7 @@ use api::time::seconds_text;
 use jiff::Timestamp;
 use volume_manager::pool::repair::RepairAfter;
 
-use super::Operations;
+use super::{Operations, PoolOps};
 use crate::explain::explain;
 
 /// The setting as `--repair-after` takes it.
@@ -19,12 +19,12 @@ fn text_of(after: RepairAfter) -> String {
 }
 
 api::handles! { Operations (self, operator, sink):
-    PoolSet { repair_after } => self.set_repair_after(&repair_after, operator),
-    PoolRepairSuspend {} => self.repair_suspend(operator),
-    PoolRepairResume {} => self.repair_resume(operator),
+    PoolSet { repair_after } => self.whole_pool.set_repair_after(&repair_after, operator),
+    PoolRepairSuspend {} => self.whole_pool.repair_suspend(operator),
+    PoolRepairResume {} => self.whole_pool.repair_resume(operator),
 }
 
-impl Operations {
+impl PoolOps {
     /// Where repair stands; `None` when there is no pool.
     pub(super) fn repair(&self) -> Result<Option<Repair>, Failure> {
         let pool = Arc::clone(&self.pool);

@@ -7,7 +7,7 @@ mod room;
 mod servers;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use api::events::Operator;
 use api::failure::Failure;
@@ -15,7 +15,10 @@ use api::model::{PoolAddress, Restore};
 use api::protocol::{Backup, BackupDevice, QuorumLocation};
 use disks::disk::{address, lent};
 
-use super::{Operations, lock};
+use super::{
+    AccessOps, Base, DeviceOps, DomainOps, JobOps, KeyOps, Operations, PoolOps, ScheduleOps,
+    ServerOps, VolumeOps, lock,
+};
 use crate::target_name::remember;
 
 /// The device of each quorum region of a backup.
@@ -44,10 +47,56 @@ fn without_removed_devices(backup: &Backup) -> Backup {
 }
 
 api::handles! { Operations (self, operator, sink):
-    PoolRestore { backup, dry_run } => self.pool_restore(&backup, dry_run, operator),
+    PoolRestore { backup, dry_run } => self.backups.pool_restore(&backup, dry_run, operator),
 }
 
-impl Operations {
+/// Backs up the configuration, and restores it.
+pub(crate) struct BackupOps {
+    base: Arc<Base>,
+    pub(super) jobs: Arc<JobOps>,
+    pub(super) access: Arc<AccessOps>,
+    pub(super) reservations: Arc<KeyOps>,
+    pub(super) servers: Arc<ServerOps>,
+    pub(super) volumes: Arc<VolumeOps>,
+    pub(super) schedules: Arc<ScheduleOps>,
+    pub(super) fence_domains: Arc<DomainOps>,
+    pub(super) devices: Arc<DeviceOps>,
+    pub(super) whole_pool: Arc<PoolOps>,
+    /// One restore runs at a time, because the pool holds the space of one plan.
+    turn: Mutex<()>,
+}
+
+derefs_to_base!(BackupOps);
+
+impl BackupOps {
+    #[allow(clippy::too_many_arguments)] // one for each part that it uses
+    pub(super) fn new(
+        base: &Arc<Base>,
+        jobs: &Arc<JobOps>,
+        access: &Arc<AccessOps>,
+        reservations: &Arc<KeyOps>,
+        servers: &Arc<ServerOps>,
+        volumes: &Arc<VolumeOps>,
+        schedules: &Arc<ScheduleOps>,
+        fence_domains: &Arc<DomainOps>,
+        devices: &Arc<DeviceOps>,
+        whole_pool: &Arc<PoolOps>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+            jobs: Arc::clone(jobs),
+            access: Arc::clone(access),
+            reservations: Arc::clone(reservations),
+            servers: Arc::clone(servers),
+            volumes: Arc::clone(volumes),
+            schedules: Arc::clone(schedules),
+            fence_domains: Arc::clone(fence_domains),
+            devices: Arc::clone(devices),
+            whole_pool: Arc::clone(whole_pool),
+            turn: Default::default(),
+        })
+    }
+
     /// Nothing has changed when it fails, or what was made is taken back.
     pub(super) fn pool_restore(
         &self,
@@ -55,7 +104,7 @@ impl Operations {
         dry_run: bool,
         operator: &Operator,
     ) -> Result<Restore, Failure> {
-        let _alone = lock(&self.turns.restore);
+        let _alone = lock(&self.turn);
         let backup = &without_removed_devices(backup);
         let target_name = fields::check(backup)?;
         self.check_nothing_is_there()?;
@@ -70,18 +119,22 @@ impl Operations {
             api::model::repair_after(after).map_err(Failure::usage)?;
         }
         for volume in &backup.volumes {
-            self.check_writes(Some(volume.writes)).map_err(|failure| {
-                failure
-                    .about(&format!("volume {}", volume.name))
-                    .advise("set its \"writes\" to \"durable\" in the backup")
-            })?;
+            self.servers
+                .check_writes(Some(volume.writes))
+                .map_err(|failure| {
+                    failure
+                        .about(&format!("volume {}", volume.name))
+                        .advise("set its \"writes\" to \"durable\" in the backup")
+                })?;
         }
         let of_tenants = self.tenants.check_saved(backup)?;
-        self.domains_fit(&backup.domains, &backup.volumes)?;
+        self.fence_domains
+            .domains_fit(&backup.domains, &backup.volumes)?;
         let planned = self.plan_restore(backup)?;
         // Before the volumes, so that none is served without CHAP.
         let mut warnings =
-            self.restore_credentials(backup.credentials.as_ref(), dry_run, operator)?;
+            self.servers
+                .restore_credentials(backup.credentials.as_ref(), dry_run, operator)?;
         if !dry_run {
             let made = self.with_held(&planned, || self.make_all(backup, operator));
             made.map_err(|failure| match &backup.credentials {
@@ -95,7 +148,7 @@ impl Operations {
         warnings.extend(planned.warnings.iter().cloned());
         warnings.extend(adaptations.iter().cloned());
         warnings.extend(of_tenants);
-        let there = self.address_list();
+        let there = self.servers.address_list();
         let is_there = |address: &&PoolAddress| there.iter().any(|a| a.address == address.address);
         let missing = backup.addresses.iter().filter(|address| !is_there(address));
         warnings.extend(missing.map(address_left_out));
@@ -176,7 +229,8 @@ impl Operations {
         let mut make = || -> Result<(), Failure> {
             // First, so that a stolen certificate never reaches a restored volume.
             for certificate in backup.refused_certificates.difference(&refused_before) {
-                self.certificate_change(certificate, true, operator)?;
+                self.access
+                    .certificate_change(certificate, true, operator)?;
                 certificates.push(certificate);
             }
             for saved in &backup.tenants {
@@ -184,40 +238,42 @@ impl Operations {
                 tenants.push(&saved.tenant.name);
             }
             for volume in &backup.volumes {
-                self.volume_create(volume.clone(), operator)?;
+                self.volumes.volume_create(volume.clone(), operator)?;
                 volumes.push(&volume.name);
             }
             for domain in &backup.domains {
-                self.domain_create(domain.clone(), operator)?;
+                self.fence_domains.domain_create(domain.clone(), operator)?;
                 domains.push(&domain.name);
                 if let Some(mailbox) = &domain.mailbox
                     && let Some(registrants) = mailbox.registrants
                 {
                     let _changing = self.change_volumes([&*mailbox.name])?;
-                    self.set_registrants(&mailbox.name, registrants, operator)?;
+                    self.reservations
+                        .set_registrants(&mailbox.name, registrants, operator)?;
                 }
             }
             if let Some(after) = &backup.repair_after {
-                self.set_repair_after(after, operator)?;
+                self.whole_pool.set_repair_after(after, operator)?;
             }
             if let Some(limit) = backup.job_limit {
-                self.set_job_limit(limit, operator)?;
+                self.jobs.set_job_limit(limit, operator)?;
             }
             for saved in &backup.tenants {
                 self.tenants.finish_restore(saved, operator)?;
             }
-            self.restore_aliases(&backup.aliases)?;
+            self.access.restore_aliases(&backup.aliases)?;
             // Last, because a volume with snapshots could not be taken back.
-            self.restore_schedules(&backup.schedules, operator)
+            self.schedules
+                .restore_schedules(&backup.schedules, operator)
         };
         let Err(failure) = make() else {
             return Ok(());
         };
         let domains = domains.iter().rev();
-        let domains = domains.map(|domain| self.domain_delete(domain, operator));
+        let domains = domains.map(|domain| self.fence_domains.domain_delete(domain, operator));
         let gone: Result<Vec<()>, Failure> = domains.collect();
         let volumes = volumes.iter().rev();
-        let volumes = volumes.map(|volume| self.volume_delete(volume, true, operator));
+        let volumes = volumes.map(|volume| self.volumes.volume_delete(volume, true, operator));
         let gone = gone.and(volumes.collect::<Result<Vec<()>, Failure>>());
         let gone = gone.and_then(|_| {
             tenants
@@ -225,7 +281,8 @@ impl Operations {
                 .try_for_each(|name| self.tenant_delete(name, operator))
         });
         let accepted = certificates.iter();
-        let mut accepted = accepted.map(|entry| self.certificate_change(entry, false, operator));
+        let mut accepted =
+            accepted.map(|entry| self.access.certificate_change(entry, false, operator));
         let gone = gone.and_then(|_| accepted.try_for_each(|changed| changed.map(drop)));
         Err(match gone {
             Ok(()) => failure.about("nothing is restored"),
@@ -252,7 +309,7 @@ impl Operations {
                     ))
                     .advise(format!("start the daemon with --target-name {known}"))
                 })?;
-            *lock(&self.noted.restored_name) = Some(known.to_owned());
+            *lock(&self.access.restored_name) = Some(known.to_owned());
             self.health_may_have_changed();
         }
         let how = if self.is_named {

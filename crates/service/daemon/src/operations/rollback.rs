@@ -10,7 +10,7 @@ use api::model::Volume;
 use uuid::Uuid;
 use volume_manager::counter::{Counters, ROLLED_BACK};
 
-use super::{Operations, lock};
+use super::{DeviceOps, Operations, lock};
 use crate::explain::explain;
 use crate::standby::counters;
 
@@ -27,10 +27,10 @@ pub(super) struct Rollbacks {
 }
 
 api::handles! { Operations (self, operator, sink):
-    VolumeAcceptRollback { name, believe } => self.volume_accept_rollback(&name, believe, operator),
+    VolumeAcceptRollback { name, believe } => self.devices.volume_accept_rollback(&name, believe, operator),
 }
 
-impl Operations {
+impl DeviceOps {
     /// Serves the older data of a volume, from the copy on `believe` if that is given.
     pub(super) fn volume_accept_rollback(
         &self,
@@ -48,12 +48,12 @@ impl Operations {
         };
         let volume = self.run(accepting)?.map_err(|error| explain(&error))?;
         self.serving.tell(&volume, held.bring_in_line()?);
-        self.volume_show(name)
+        self.volumes.volume_show(name)
     }
 
     /// Saves the recorded counters in the state directory, if they have changed.
     pub(crate) fn save_counters(&self) {
-        let mut rollbacks = lock(&self.noted.rollbacks);
+        let mut rollbacks = lock(&self.rollbacks);
         counters::save(&self.state, self.pool.counters(), &mut rollbacks.saved);
     }
 
@@ -63,16 +63,13 @@ impl Operations {
         let pool = Arc::clone(&self.pool);
         for device in self.run(move || async move { pool.device_states().await })? {
             let is_older = device.unusable.is_some_and(|why| why.contains(ROLLED_BACK));
-            let refused = lock(&self.noted.rollbacks)
-                .refused
-                .get(&device.uuid)
-                .copied();
+            let refused = lock(&self.rollbacks).refused.get(&device.uuid).copied();
             if !is_older || refused.is_some_and(|when| when.elapsed() < REST) {
                 continue;
             }
             if let Err(failure) = self.bring_online(&device.name, None, None) {
                 tracing::warn!(device = device.name, %failure, "it cannot be rebuilt yet");
-                lock(&self.noted.rollbacks)
+                lock(&self.rollbacks)
                     .refused
                     .insert(device.uuid, Instant::now());
             }

@@ -20,7 +20,7 @@ use volume_manager::pool::TRANSFER_PATIENCE;
 
 use super::snapshot::unreadable;
 use super::transfer::uuid;
-use super::{Operations, telling};
+use super::{Operations, SnapshotOps, telling};
 
 /// How many sends of one volume run at a time.
 const SENDS_MAX: usize = 64;
@@ -115,11 +115,11 @@ impl Sending {
 
 api::handles! { Operations (self, operator, sink):
     SnapshotRead { volume, name, offset_bytes, length_bytes, job } => {
-        self.snapshot_read(&volume, &name, (offset_bytes, length_bytes), job.as_ref(), sink)
+        self.snapshots.snapshot_read(&volume, &name, (offset_bytes, length_bytes), job.as_ref(), sink)
     },
 }
 
-impl Operations {
+impl SnapshotOps {
     fn snapshot_read(
         &self,
         volume: &str,
@@ -145,7 +145,7 @@ impl Operations {
         }) = progress
         {
             let register = || self.pool.register_send(&found);
-            let known = self.noted.sends.find(
+            let known = self.sends.find(
                 (found.uuid(), uuid(own)?),
                 &self.threads.background,
                 register,

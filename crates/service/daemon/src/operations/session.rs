@@ -6,18 +6,18 @@ use api::events::{Event, Operator};
 use api::failure::Failure;
 use api::model::{Session, SessionKind};
 
-use super::Operations;
+use super::{AccessOps, Operations};
 use crate::audit::{isid_text, party_of};
 
 /// How long `session drop` waits for the end of the session: its I/O in flight is drained first.
 const DROP_PATIENCE: Duration = Duration::from_secs(30);
 
 api::handles! { Operations (self, operator, sink):
-    SessionList {} => Ok(self.sessions()),
-    SessionDrop { id } => self.session_drop(id, operator),
+    SessionList {} => Ok(self.access.sessions()),
+    SessionDrop { id } => self.access.session_drop(id, operator),
 }
 
-impl Operations {
+impl AccessOps {
     pub(super) fn sessions(&self) -> Vec<Session> {
         let mut sessions: Vec<Session> = self
             .service

@@ -10,7 +10,7 @@ use api::time::seconds_text;
 use disks::disk::Disk;
 use volume_manager::{Volume as PoolVolume, VolumeSettings};
 
-use super::Operations;
+use super::{Operations, VolumeOps};
 use crate::explain::explain;
 
 api::handles! { Operations (self, operator, sink):
@@ -22,19 +22,19 @@ api::handles! { Operations (self, operator, sink):
             verify_every_s: verify_every.as_deref().map(verify_period).transpose().map_err(Failure::usage)?,
         };
         if labels.is_empty() {
-            return self.volume_set_as(&name, settings, registrants, by_tenant, operator);
+            return self.volumes.volume_set_as(&name, settings, registrants, by_tenant, operator);
         }
         // Wrong labels change no setting, and a refused setting changes no label.
-        self.labels_after(&name, &labels)?;
+        self.volumes.labels_after(&name, &labels)?;
         if settings != VolumeSettings::default() || registrants.is_some() {
-            self.volume_set_as(&name, settings, registrants, by_tenant, operator)?;
+            self.volumes.volume_set_as(&name, settings, registrants, by_tenant, operator)?;
         }
-        self.volume_label(&name, &labels, operator)?;
-        self.described(&self.volume(&name)?)
+        self.volumes.volume_label(&name, &labels, operator)?;
+        self.volumes.described(&self.volume(&name)?)
     },
 }
 
-impl Operations {
+impl VolumeOps {
     pub(super) fn status_writes(&self) -> StatusWrites {
         let volumes = self.pool.volumes();
         let durable = |volume: &Arc<PoolVolume<Disk>>| {
@@ -110,7 +110,7 @@ impl Operations {
                 Failure::usage("nothing to set").advise("see 'ringfence volume set --help'")
             );
         }
-        self.check_writes(settings.writes.map(Into::into))?;
+        self.servers.check_writes(settings.writes.map(Into::into))?;
         let _changing = self.change_volumes([name])?;
         if by_tenant {
             let record = self.volume(name)?.record();
@@ -118,7 +118,8 @@ impl Operations {
             api::limits::check_within(name, settings.limits_after(record.limits), of_provider)?;
         }
         if let Some(registrants) = registrants {
-            self.set_registrants(name, registrants, operator)?;
+            self.reservations
+                .set_registrants(name, registrants, operator)?;
         }
         if !has_settings {
             return self.described(&self.volume(name)?);

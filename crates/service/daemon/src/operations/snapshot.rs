@@ -19,8 +19,8 @@ use volume_manager::config::{Reader, SnapshotRecord};
 use volume_manager::pool::{NewClone, NewSnapshot, SnapshotError};
 use volume_manager::volume::{SnapshotReadError, SnapshotUsage};
 
-use super::Operations;
 use super::volume::{Content, with_prefixes};
+use super::{Base, HealthOps, Operations, VolumeOps};
 use crate::explain::explain;
 
 /// About how many ranges a reply has.
@@ -31,31 +31,31 @@ const LOW_BYTES: u64 = 64 << 30;
 
 api::handles! { Operations (self, operator, sink):
     SnapshotCreate { name, volumes, domain, reserve } => {
-        self.snapshot_create(self.chosen(volumes, domain)?, name, reserve, operator)
+        self.snapshots.snapshot_create(self.snapshots.chosen(volumes, domain)?, name, reserve, operator)
     },
     SnapshotList { tenant, volume, after, limit } => {
         let volumes = match volume {
             Some(volume) => vec![self.volume(&volume)?],
-            None => self.volumes_listed(tenant.as_deref()),
+            None => self.volumes.volumes_listed(tenant.as_deref()),
         };
         let name = |it: &Listed| format!("{}@{}", it.volume_name, it.snapshot.name);
-        self.describe_listed(api::page::page(listed(volumes).collect(), name, after.as_deref(), limit)?)
+        self.snapshots.describe_listed(api::page::page(listed(volumes).collect(), name, after.as_deref(), limit)?)
     },
-    SnapshotShow { volume, name } => self.snapshot_show(&volume, &name),
+    SnapshotShow { volume, name } => self.snapshots.snapshot_show(&volume, &name),
     SnapshotDelete { name, volumes, domain, force } => {
         let is_domain = domain.is_some();
-        let mut volumes = self.chosen(volumes, domain)?;
+        let mut volumes = self.snapshots.chosen(volumes, domain)?;
         let has_it = |volume: &String| self.pool.volume_snapshot(volume, &name).is_ok();
         if is_domain && volumes.iter().any(has_it) {
             volumes.retain(has_it);
         }
-        self.snapshot_delete(volumes, name, force, operator)
+        self.snapshots.snapshot_delete(volumes, name, force, operator)
     },
     SnapshotRollback { name, volumes, domain, no_undo, dry_run } => {
-        let volumes = self.chosen(volumes, domain)?;
+        let volumes = self.snapshots.chosen(volumes, domain)?;
         match dry_run {
-            true => self.check_rollback(volumes, name, !no_undo).map(|()| Vec::new()),
-            false => self.snapshot_rollback(volumes, name, !no_undo, operator),
+            true => self.snapshots.check_rollback(volumes, name, !no_undo).map(|()| Vec::new()),
+            false => self.snapshots.snapshot_rollback(volumes, name, !no_undo, operator),
         }
     },
     SnapshotClone { volume, name, new, view, no_reserve } => {
@@ -65,12 +65,29 @@ api::handles! { Operations (self, operator, sink):
             (false, true) => Reader::UnreservedClone,
             (false, false) => Reader::Clone,
         };
-        self.create_volume(with_prefixes(*new), Content::Clone(NewClone { volume, snapshot: name, reader }), operator).map(|(volume, _)| volume)
+        self.volumes.create_volume(with_prefixes(*new), Content::Clone(NewClone { volume, snapshot: name, reader }), operator).map(|(volume, _)| volume)
     },
-    SnapshotChanges { volume, name, since, from_bytes } => self.snapshot_changes(volume, name, since, from_bytes),
+    SnapshotChanges { volume, name, since, from_bytes } => self.snapshots.snapshot_changes(volume, name, since, from_bytes),
 }
 
-impl Operations {
+/// Snapshots, and sending and receiving them.
+pub(crate) struct SnapshotOps {
+    base: Arc<Base>,
+    pub(super) volumes: Arc<VolumeOps>,
+    pub(super) sends: super::send::Sends,
+}
+
+derefs_to_base!(SnapshotOps);
+
+impl SnapshotOps {
+    pub(super) fn new(base: &Arc<Base>, volumes: &Arc<VolumeOps>) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+            volumes: Arc::clone(volumes),
+            sends: Default::default(),
+        })
+    }
+
     /// The names of the volumes that a request is for, each once.
     pub(super) fn chosen(
         &self,
@@ -376,7 +393,9 @@ impl Operations {
         });
         Ok(all.collect())
     }
+}
 
+impl HealthOps {
     /// Snapshots take their room from the pool while guests write. A full pool without any harms nobody.
     pub(super) fn pool_space_finding(&self, pool: &api::model::Pool) -> Option<Finding> {
         let is_low = pool.free_bytes < LOW_BYTES.min(pool.size_bytes / 100 * LOW_PERCENT);
@@ -390,7 +409,9 @@ impl Operations {
                 .advise("delete snapshots or volumes, or add a device ('ringfence device add')")
         })
     }
+}
 
+impl VolumeOps {
     pub(super) fn describe_snapshots(&self, volume: &Volume<Disk>) -> Option<VolumeSnapshots> {
         let record = volume.record();
         if record.snapshots.is_empty() {

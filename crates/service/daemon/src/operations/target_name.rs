@@ -5,10 +5,10 @@ use std::sync::Arc;
 use api::events::{Event, ServiceEvent};
 use api::failure::Failure;
 
-use super::{Operations, lock};
+use super::{DeviceOps, lock};
 use crate::target_name::{remember, remembered};
 
-impl Operations {
+impl DeviceOps {
     /// Keeps the name that is served in the pool. A pool that was served by another name keeps that, so that the next start takes
     /// it up, unless this daemon was told its name.
     pub(crate) fn remember_target_name(&self) -> Result<(), Failure> {
@@ -19,7 +19,7 @@ impl Operations {
             return Ok(());
         }
         if let Some(kept) = kept {
-            let mut told = lock(&self.noted.renamed_from);
+            let mut told = lock(&self.renamed_from);
             if told.as_ref() != Some(&kept) {
                 self.audit
                     .log()

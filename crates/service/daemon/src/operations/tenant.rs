@@ -3,14 +3,14 @@
 use api::failure::{Code, Failure};
 use api::names::tenant;
 
-use super::Operations;
+use super::{BackupOps, Operations};
 
 api::handles! { Operations (self, operator, sink):
     TenantCreate(new) => self.shared().and_then(|_pool| self.tenants.create(&new, operator)),
     TenantSet(set) => self.shared().and_then(|_pool| self.tenants.set(set, operator)),
     TenantList {} => Ok(self.tenants.list()),
     TenantShow { name } => self.tenants.show(&name),
-    TenantDelete { name } => self.tenant_delete(&name, operator),
+    TenantDelete { name } => self.backups.tenant_delete(&name, operator),
     AsTenant { tenant, request } => self.tenants.carry_out(self, &tenant, *request, operator, sink),
 }
 
@@ -24,7 +24,7 @@ pub(super) fn check_same_owner(one: &str, other: &str) -> Result<(), Failure> {
     }
 }
 
-impl Operations {
+impl BackupOps {
     pub(super) fn tenant_delete(
         &self,
         name: &str,
@@ -32,12 +32,14 @@ impl Operations {
     ) -> Result<(), Failure> {
         // First, so that a later tenant of this name finds none.
         if self.tenants.show(name)?.volumes == 0 {
-            self.remove_schedules_of(name)?;
+            self.schedules.remove_schedules_of(name)?;
         }
         self.shared()
             .and_then(|_pool| self.tenants.delete(name, operator))
     }
+}
 
+impl Operations {
     /// A standby does not know of the tenants, and so passes on what a local program asks without a token.
     pub(super) fn check_anonymous(&self, operator: &api::events::Operator) -> Result<(), Failure> {
         let is_anonymous =

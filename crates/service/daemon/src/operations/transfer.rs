@@ -16,7 +16,7 @@ use uuid::Uuid;
 use volume_manager::pool::{KeepSnapshot, NewSnapshot, PoolError, SnapshotError, TransferData};
 
 use super::volume::{Content, with_prefixes};
-use super::{Operations, telling};
+use super::{Operations, SnapshotOps, telling};
 use crate::explain::explain;
 
 /// How long the request that aborts a transfer waits until it is undone.
@@ -24,26 +24,26 @@ const UNDO_PATIENCE: Duration = Duration::from_secs(10);
 
 api::handles! { Operations (self, operator, sink):
     TransferCreate { new } => {
-        let (volume, id) = self.create_volume(with_prefixes(*new), Content::Transfer, operator)?;
+        let (volume, id) = self.volumes.create_volume(with_prefixes(*new), Content::Transfer, operator)?;
         Ok(Transfer { volume: volume.name, id: id.unwrap_or_default().to_string() })
     },
-    TransferIncrement { volume, base_uuid, snapshot, size_bytes } => self.transfer_increment(volume, uuid(&base_uuid)?, snapshot, size_bytes, operator),
-    TransferWrite { volume, id, parts } => self.transfer_write(volume, uuid(&id)?, &parts, sink),
-    TransferResume { volume, id } => self.transfer_resume(volume, uuid(&id)?),
+    TransferIncrement { volume, base_uuid, snapshot, size_bytes } => self.snapshots.transfer_increment(volume, uuid(&base_uuid)?, snapshot, size_bytes, operator),
+    TransferWrite { volume, id, parts } => self.snapshots.transfer_write(volume, uuid(&id)?, &parts, sink),
+    TransferResume { volume, id } => self.snapshots.transfer_resume(volume, uuid(&id)?),
     TransferFlush { volume, id } => {
         let (_shared, pool, id) = (self.shared()?, Arc::clone(&self.pool), uuid(&id)?);
         self.run(move || async move { pool.transfer_flush(&volume, id).await })?.map_err(|error| explain(&error))
     },
-    TransferFinish { volume, id, snapshot } => self.transfer_finish(volume, uuid(&id)?, snapshot, operator),
-    TransferAbort { volume, id } => self.transfer_abort(&volume, uuid(&id)?),
+    TransferFinish { volume, id, snapshot } => self.snapshots.transfer_finish(volume, uuid(&id)?, snapshot, operator),
+    TransferAbort { volume, id } => self.snapshots.transfer_abort(&volume, uuid(&id)?),
     SnapshotKeep { name, volumes, domain, held, last_sent, base } => {
         let is_domain = domain.is_some();
-        let mut volumes = self.chosen(volumes, domain)?;
+        let mut volumes = self.snapshots.chosen(volumes, domain)?;
         let has_it = |volume: &String| self.pool.volume_snapshot(volume, &name).is_ok();
         if is_domain && volumes.iter().any(has_it) {
             volumes.retain(has_it);
         }
-        self.snapshot_keep(&volumes, &name, KeepSnapshot { held, last_sent, base }, operator)
+        self.snapshots.snapshot_keep(&volumes, &name, KeepSnapshot { held, last_sent, base }, operator)
     },
 }
 
@@ -88,7 +88,7 @@ fn decode(part: &TransferPart, capacity_bytes: u64) -> Result<(u64, TransferData
     Ok((part.offset_bytes, data))
 }
 
-impl Operations {
+impl SnapshotOps {
     fn snapshot_keep(
         &self,
         volumes: &[String],
@@ -266,7 +266,7 @@ impl Operations {
             snapshot: snapshot.map(|it| it.name),
             by: operator.clone(),
         });
-        self.described(&self.volume(&volume)?)
+        self.volumes.described(&self.volume(&volume)?)
     }
 
     fn transfer_abort(&self, volume: &str, id: Uuid) -> Result<(), Failure> {

@@ -10,7 +10,7 @@ use volume_manager::config::VolumeKey;
 use volume_manager::device::DeviceTrouble;
 use volume_manager::pool::ChangedVolumes;
 
-use super::Operations;
+use super::HealthOps;
 
 /// What one inspection passes on to the next.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ impl UnwellVolumes {
     }
 }
 
-impl Operations {
+impl HealthOps {
     /// Describes the volumes that have a problem or a job, by LUN.
     pub(super) fn unwell_volumes(
         &self,
@@ -78,10 +78,10 @@ impl Operations {
             .filter_map(|key| self.pool.volume_by_key(key))
             .collect();
         volumes.sort_by_key(|volume| volume.key());
-        let view = self.view(&volumes)?;
+        let view = self.volumes.view(&volumes)?;
         let described = volumes
             .iter()
-            .map(|v| (v.lun(), self.describe_volume(v, &view)));
+            .map(|v| (v.lun(), self.volumes.describe_volume(v, &view)));
         let unwell;
         (known.luns, unwell) = described.filter(|(_, volume)| !is_well(volume)).unzip();
         Ok(unwell)

@@ -7,7 +7,7 @@ use api::names::shell_word;
 use disks::disk::Disk;
 use volume_manager::Volume as PoolVolume;
 
-use super::Operations;
+use super::AccessOps;
 
 /// Who uses a volume.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub(super) struct Users {
     registrations: Option<usize>,
 }
 
-impl Operations {
+impl AccessOps {
     pub(super) fn who_uses(&self, volume: &PoolVolume<Disk>) -> Users {
         let unit = self.target.logical_unit(volume.lun());
         let reservations = unit.as_ref().and_then(|unit| unit.reservations());

@@ -13,7 +13,7 @@ use volume_manager::job_engine::{Job, Stopped};
 use volume_manager::pool::PoolError;
 use volume_manager::pool::jobs::{self, Verification, VerifyOptions};
 
-use super::{Operations, lock, telling};
+use super::{Operations, VerifyOps, lock, telling};
 use crate::explain::explain;
 
 /// How many differences of each volume are listed when all volumes are verified.
@@ -43,11 +43,11 @@ impl Run {
 }
 
 api::handles! { Operations (self, operator, sink):
-    VolumeVerify { name, repair, believe } => self.volume_verify(&name, repair, believe, operator, sink),
-    VolumeVerifyAll { repair } => self.volume_verify_all(repair, operator, sink),
+    VolumeVerify { name, repair, believe } => self.verification.volume_verify(&name, repair, believe, operator, sink),
+    VolumeVerifyAll { repair } => self.verification.volume_verify_all(repair, operator, sink),
 }
 
-impl Operations {
+impl VerifyOps {
     fn volume_verify(
         &self,
         name: &str,
@@ -121,7 +121,7 @@ impl Operations {
         sink: &mut dyn Sink,
     ) -> Result<Result<Verified, Failure>, Failure> {
         self.resume_verifications(&volume);
-        let resumed = self.noted.verifier.take(|run| {
+        let resumed = self.verifier.take(|run| {
             let is_same = run.job.volume() == volume.uuid()
                 && (run.options.repair, run.options.believe) == (repair, believe);
             is_same && !run.is_scheduled() && run.job.check().is_ok()
@@ -196,7 +196,7 @@ impl Operations {
                 .map(|difference| format!("{} ({})", difference.device_name, difference.problem))
                 .collect(),
         };
-        lock(&self.watch.differences).note(run.volume.uuid(), run.volume.lun(), &found);
+        lock(&self.differences).note(run.volume.uuid(), run.volume.lun(), &found);
         self.health_may_have_changed();
         self.audit.log().record(Event::VolumeVerified {
             volume: name,

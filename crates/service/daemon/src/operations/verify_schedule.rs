@@ -11,6 +11,7 @@ use api::failure::Failure;
 use api::health::Level;
 use disks::disk::Disk;
 use jiff::{SignedDuration, Timestamp};
+use monitoring::health::Differences;
 use monitoring::health::Finding;
 use uuid::Uuid;
 use volume_manager::Volume;
@@ -19,7 +20,7 @@ use volume_manager::job_engine::Stopped;
 use volume_manager::pool::jobs::{Verification, VerifyOptions};
 
 use super::verify::{Ending, Run};
-use super::{Operations, lock};
+use super::{Base, lock};
 use crate::explain::explain;
 use crate::timer::{Next, Task};
 
@@ -84,7 +85,25 @@ impl Verifier {
     }
 }
 
-impl Operations {
+/// Compares the copies of volumes, on request and on schedule.
+pub(crate) struct VerifyOps {
+    base: Arc<Base>,
+    /// The volumes whose copies were found to differ.
+    pub(super) differences: Mutex<Differences>,
+    pub(super) verifier: Verifier,
+}
+
+derefs_to_base!(VerifyOps);
+
+impl VerifyOps {
+    pub(super) fn new(base: &Arc<Base>) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+            differences: Differences::load(&base.state).into(),
+            verifier: Default::default(),
+        })
+    }
+
     pub(super) fn start_verifying(self: &Arc<Self>) -> io::Result<()> {
         let (this, changed) = (Arc::clone(self), self.pool.watch_volumes());
         self.timer
@@ -111,7 +130,7 @@ impl Operations {
         if volume.record().resume.verifications.is_empty() || volume.fault().is_some() {
             return;
         }
-        let (verifier, now) = (&self.noted.verifier, Timestamp::now());
+        let (verifier, now) = (&self.verifier, Timestamp::now());
         let mut resumed_at = lock(&verifier.resumed_at);
         resumed_at.retain(|_, time| now < *time + RETRY);
         for stored in Verification::interrupted(&self.pool, volume) {
@@ -131,7 +150,7 @@ impl Operations {
 
     /// Reads the settings of the volumes with these LUNs again, and of all that have a schedule.
     fn plan_verification(&self, mut luns: Vec<u16>) {
-        let (mut planned, now) = (lock(&self.noted.verifier.planned), Timestamp::now());
+        let (mut planned, now) = (lock(&self.verifier.planned), Timestamp::now());
         luns.extend(planned.keys());
         for lun in luns {
             let before = planned.remove(&lun);
@@ -181,11 +200,11 @@ impl Operations {
             })
         };
         // A verification that is paused does not hold up those of other volumes.
-        let (busy, are_paused) = self.noted.verifier.scheduled();
+        let (busy, are_paused) = self.verifier.scheduled();
         if !are_paused {
             return;
         }
-        let next = lock(&self.noted.verifier.planned)
+        let next = lock(&self.verifier.planned)
             .iter()
             .map(|(lun, it)| {
                 (
@@ -210,12 +229,12 @@ impl Operations {
             by: serde_json::json!(operator()),
         };
         let run = self.spawn_verification(Verification::begin(&self.pool, volume, options));
-        lock(&self.noted.verifier.unattended).push(run);
+        lock(&self.verifier.unattended).push(run);
     }
 
     /// Records the results of the verifications that have ended, and cancels those whose schedule was removed.
     fn conclude_unattended(&self) {
-        let verifier = &self.noted.verifier;
+        let verifier = &self.verifier;
         let has_schedule = |run: &Run| {
             self.pool
                 .volume_at(run.volume.lun())
@@ -270,7 +289,7 @@ impl Operations {
         };
         let name = volume.record().name.clone();
         if !part.is_store() {
-            let mut without_checksums = lock(&self.noted.verifier.without_checksums);
+            let mut without_checksums = lock(&self.verifier.without_checksums);
             match no_checksums {
                 Some(reason) => {
                     tracing::warn!(volume = name, reason, "it was verified without checksums");
@@ -294,13 +313,13 @@ impl Operations {
 
     /// The verifications that fail, are overdue, or could not store checksums.
     pub(super) fn verification_findings(&self, now: Timestamp) -> Vec<Finding> {
-        let planned = lock(&self.noted.verifier.planned);
+        let planned = lock(&self.verifier.planned);
         let finding = |(lun, planned): (&u16, &Planned)| {
             let record = self.pool.volume_at(*lun)?.record();
             let name = record.verify.as_ref().map(|_| &record.name)?;
             let what = match (
                 &planned.postponed,
-                lock(&self.noted.verifier.without_checksums).get(&record.uuid),
+                lock(&self.verifier.without_checksums).get(&record.uuid),
             ) {
                 (Some((_, Some(reason))), _) => {
                     format!("the scheduled verification of volume {name} fails: {reason}")

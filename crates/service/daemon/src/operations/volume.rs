@@ -16,9 +16,9 @@ use uuid::Uuid;
 use volume_manager::pool::{NewClone, SnapshotError};
 use volume_manager::{Access, CreateVolume, Persist, Volume as PoolVolume};
 
-use super::Operations;
 use super::grant::access;
 use super::layout::layout_of;
+use super::{AccessOps, Base, JobOps, KeyOps, Operations, ServerOps};
 use crate::explain::explain;
 
 /// Where the data of a new volume comes from.
@@ -106,18 +106,50 @@ api::handles! { Operations (self, operator, sink):
     VolumeCreate(wanted) => {
         super::grant::names::check_new(wanted.grants.keys().chain(wanted.prefix_grants.keys()))?;
         let wanted = with_prefixes(wanted);
-        self.volume_create(wanted, operator)
+        self.volumes.volume_create(wanted, operator)
     },
     VolumeList(wanted) => {
-        self.measure_allocation(None);
-        self.describe_all(&self.volumes_chosen(wanted)?)
+        self.volumes.measure_allocation(None);
+        self.volumes.describe_all(&self.volumes.volumes_chosen(wanted)?)
     },
-    VolumeShow { name } => self.volume_show(&name),
-    VolumeDelete { name, force } => self.volume_delete(&name, force, operator),
-    VolumeGrow { name, growth } => self.volume_grow(&name, growth, operator),
+    VolumeShow { name } => self.volumes.volume_show(&name),
+    VolumeDelete { name, force } => self.volumes.volume_delete(&name, force, operator),
+    VolumeGrow { name, growth } => self.volumes.volume_grow(&name, growth, operator),
 }
 
-impl Operations {
+/// Creates, describes, changes and deletes volumes.
+pub(crate) struct VolumeOps {
+    base: Arc<Base>,
+    pub(super) jobs: Arc<JobOps>,
+    pub(super) access: Arc<AccessOps>,
+    pub(super) reservations: Arc<KeyOps>,
+    pub(super) servers: Arc<ServerOps>,
+    /// LUNs that a new volume must not get.
+    pub(super) held_luns: super::held_luns::HeldLuns,
+    pub(super) allocation: Arc<super::allocation::Allocation>,
+}
+
+derefs_to_base!(VolumeOps);
+
+impl VolumeOps {
+    pub(super) fn new(
+        base: &Arc<Base>,
+        jobs: &Arc<JobOps>,
+        access: &Arc<AccessOps>,
+        reservations: &Arc<KeyOps>,
+        servers: &Arc<ServerOps>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+            jobs: Arc::clone(jobs),
+            access: Arc::clone(access),
+            reservations: Arc::clone(reservations),
+            servers: Arc::clone(servers),
+            held_luns: Default::default(),
+            allocation: Default::default(),
+        })
+    }
+
     pub(super) fn volume_create(
         &self,
         wanted: VolumeCreate,
@@ -134,7 +166,7 @@ impl Operations {
         content: Content,
         operator: &Operator,
     ) -> Result<(Volume, Option<Uuid>), Failure> {
-        self.check_writes(Some(wanted.writes))?;
+        self.servers.check_writes(Some(wanted.writes))?;
         let from = match &content {
             Content::Clone(new) => Some(format!("{}@{}", new.volume, new.snapshot)),
             Content::Zeroes | Content::Transfer => None,
@@ -206,7 +238,8 @@ impl Operations {
             });
         }
         if let Some(registrants) = registrants {
-            self.set_registrants(&name, registrants, operator)?;
+            self.reservations
+                .set_registrants(&name, registrants, operator)?;
         }
         Ok((self.described(&volume)?, transfer))
     }
@@ -292,13 +325,13 @@ impl Operations {
                 &SnapshotError::VolumeHasSnapshots { volume, count }.into(),
             ));
         }
-        let used = self.who_uses(volume);
+        let used = self.access.who_uses(volume);
         if !force && let Some(failure) = used.refusal(name) {
             return Err(failure);
         }
         // A guest may have begun to use it since that check. A volume that is not served has no data to close.
         let closed = (!force).then(|| volume.close_data());
-        if !force && let Some(failure) = self.who_uses(volume).refusal(name) {
+        if !force && let Some(failure) = self.access.who_uses(volume).refusal(name) {
             return Err(failure);
         }
         let _acting = self.audit.acting(name, operator);
@@ -313,7 +346,7 @@ impl Operations {
         // Whoever has logged in meanwhile may have seen the volume too.
         users.extend(ids().difference(&earlier));
         // Before it can be free.
-        self.noted.held_luns.hold(
+        self.held_luns.hold(
             (
                 volume.record().tenant().map(str::to_owned),
                 volume.record().public_lun(),
@@ -361,33 +394,6 @@ impl Operations {
                 "remove it from the domain first: ringfence domain volume remove {domain} {name}"
             ))
         })
-    }
-
-    /// Whether it is the mailbox of a domain.
-    pub(super) fn is_mailbox(&self, volume: &PoolVolume<Disk>) -> bool {
-        let domain = self.domains.of_volume(volume.uuid());
-        domain.is_some_and(|domain| domain.mailbox == volume.uuid())
-    }
-
-    /// Whether a session has access to a volume.
-    pub(super) fn may_use(
-        &self,
-        volume: &PoolVolume<Disk>,
-        session: &portals::SessionInfo,
-    ) -> bool {
-        !session.discovery
-            && volume.record().tenant() == session.tenant.as_deref()
-            && self.access_of(volume, &session.initiator) != Access::None
-    }
-
-    /// What an initiator may do with a volume.
-    pub(super) fn access_of(&self, volume: &PoolVolume<Disk>, initiator: &str) -> Access {
-        let unit = self
-            .target
-            .logical_unit(volume.lun())
-            .filter(|_| !volume.is_store());
-        let granted = unit.and_then(|unit| unit.granted(initiator));
-        granted.map_or(Access::None, |(access, _)| access)
     }
 
     /// Serves again what could not be served before and can be now: a device that it needs is back.
@@ -451,5 +457,34 @@ impl Operations {
             by: operator.clone(),
         });
         self.described(&volume)
+    }
+}
+
+impl Base {
+    /// Whether it is the mailbox of a domain.
+    pub(super) fn is_mailbox(&self, volume: &PoolVolume<Disk>) -> bool {
+        let domain = self.domains.of_volume(volume.uuid());
+        domain.is_some_and(|domain| domain.mailbox == volume.uuid())
+    }
+
+    /// Whether a session has access to a volume.
+    pub(super) fn may_use(
+        &self,
+        volume: &PoolVolume<Disk>,
+        session: &portals::SessionInfo,
+    ) -> bool {
+        !session.discovery
+            && volume.record().tenant() == session.tenant.as_deref()
+            && self.access_of(volume, &session.initiator) != Access::None
+    }
+
+    /// What an initiator may do with a volume.
+    pub(super) fn access_of(&self, volume: &PoolVolume<Disk>, initiator: &str) -> Access {
+        let unit = self
+            .target
+            .logical_unit(volume.lun())
+            .filter(|_| !volume.is_store());
+        let granted = unit.and_then(|unit| unit.granted(initiator));
+        granted.map_or(Access::None, |(access, _)| access)
     }
 }

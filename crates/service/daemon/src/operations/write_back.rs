@@ -13,7 +13,7 @@ use api::protocol::Sink;
 use block::BlockDevice;
 use disks::disk::Disk;
 
-use super::{Operations, telling};
+use super::{DeviceOps, telling};
 
 /// The name of this work in [`api::model::Progress`].
 const JOB: &str = "writing back the kernel's cache";
@@ -37,7 +37,7 @@ async fn write_back<D: BlockDevice>(
     flushed.map_err(|_| late())?
 }
 
-impl Operations {
+impl DeviceOps {
     pub(super) fn write_back(
         &self,
         name: &str,

@@ -9,7 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use monitoring::health::{Finding, guests::AT_OWN_ADDRESS};
 use portals::SessionInfo;
 
-use crate::operations::{Operations, lock};
+use crate::operations::{ServerOps, lock};
 
 /// How many guests a message names, and how many the pool stores for the next head.
 const NAMED_MAX: usize = 5;
@@ -29,7 +29,7 @@ fn list(names: &[String]) -> String {
     }
 }
 
-impl Operations {
+impl ServerOps {
     /// Their names; none unless another head could serve the pool.
     fn local_guests(&self) -> Vec<String> {
         let record = lock(&self.heads.record).clone();

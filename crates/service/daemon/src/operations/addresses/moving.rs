@@ -8,10 +8,10 @@ use heads::record::Record;
 use heads::target_ports::{Numbered, TargetPorts};
 
 use crate::listen::{self, RENAMED_BY_IMPORT};
-use crate::operations::{Operations, lock};
+use crate::operations::{ServerOps, lock};
 use crate::target_name::remembered;
 
-impl Operations {
+impl ServerOps {
     /// The portals of this machine that are no addresses of the pool, in the order of the command line.
     fn own_portals(&self) -> Vec<Numbered> {
         let of_pool = self.address_list();

@@ -21,11 +21,12 @@ use volume_manager::config::Extent;
 use volume_manager::{CreateVolume, Volume as PoolVolume};
 
 use super::super::grant::names::check_new;
+use super::super::lock;
 use super::super::volume::new_volume;
-use super::super::{Operations, lock};
 use super::{check_ended, check_methods, wrong};
 use crate::domains::{Running, document, policy};
 use crate::explain::explain;
+use crate::operations::{Base, DomainOps, Operations};
 
 /// The name of a domain's mailbox.
 fn mailbox_name(domain: &str) -> String {
@@ -36,12 +37,12 @@ api::handles! { Operations (self, operator, sink):
     DomainCreate(wanted) => {
         // A restore does not come this way: it keeps the names that an older version has stored.
         check_new(wanted.members.values().flat_map(|member| &member.initiators))?;
-        self.domain_create(wanted, operator)
+        self.fence_domains.domain_create(wanted, operator)
     },
-    DomainDelete { name } => self.domain_delete(&name, operator),
+    DomainDelete { name } => self.fence_domains.domain_delete(&name, operator),
 }
 
-impl Operations {
+impl DomainOps {
     pub(in crate::operations) fn domain_create(
         &self,
         wanted: DomainCreate,
@@ -49,7 +50,7 @@ impl Operations {
     ) -> Result<model::Domain, Failure> {
         api::names::owned_name(&wanted.name).map_err(Failure::usage)?;
         let _shared = self.shared()?;
-        let _changing = lock(&self.turns.domains);
+        let _changing = lock(&self.turn);
         let volumes: Vec<_> = wanted
             .volumes
             .iter()
@@ -261,14 +262,6 @@ impl Operations {
             .map_err(|reason| Failure::refused(format!("the mailbox has no room for it: {reason}")))
     }
 
-    /// The name of a volume, or else its identity.
-    pub(in crate::operations) fn volume_name(&self, uuid: Uuid) -> String {
-        let mut volumes = self.pool.volumes().into_iter();
-        volumes
-            .find(|volume| volume.uuid() == uuid)
-            .map_or_else(|| uuid.to_string(), |volume| volume.record().name.clone())
-    }
-
     fn device_uuid(&self, name: &str) -> Result<Uuid, Failure> {
         let mut devices = self.device_infos()?.into_iter();
         let device = devices.find(|device| device.name == name);
@@ -294,7 +287,7 @@ impl Operations {
             };
             return Ok(CreateVolume {
                 is_mailbox: true,
-                ..new_volume(mailbox, self.luns_held(&wanted.name))?
+                ..new_volume(mailbox, self.volumes.luns_held(&wanted.name))?
             });
         }
         Ok(CreateVolume {
@@ -306,7 +299,7 @@ impl Operations {
                 0 => copies,
                 devices => copies.min(devices),
             },
-            luns_held: self.luns_held(&wanted.name),
+            luns_held: self.volumes.luns_held(&wanted.name),
             ..CreateVolume::default()
         })
     }
@@ -375,7 +368,7 @@ impl Operations {
         operator: &Operator,
     ) -> Result<(), Failure> {
         let _shared = self.shared()?;
-        let _changing = lock(&self.turns.domains);
+        let _changing = lock(&self.turn);
         let running = self.domain(name)?;
         let fenced =
             |domain: &Domain| -> BTreeSet<String> { domain.state.fenced.keys().cloned().collect() };
@@ -473,5 +466,15 @@ impl Operations {
         let deleted = self.run(move || async move { pool.volume_delete(&owned).await })?;
         held.bring_in_line()?;
         deleted.map_err(|error| explain(&error))
+    }
+}
+
+impl Base {
+    /// The name of a volume, or else its identity.
+    pub(in crate::operations) fn volume_name(&self, uuid: Uuid) -> String {
+        let mut volumes = self.pool.volumes().into_iter();
+        volumes
+            .find(|volume| volume.uuid() == uuid)
+            .map_or_else(|| uuid.to_string(), |volume| volume.record().name.clone())
     }
 }

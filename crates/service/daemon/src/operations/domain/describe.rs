@@ -11,16 +11,16 @@ use api::model::{
 use fencing::{Method, QuorumPlace};
 use uuid::Uuid;
 
-use super::super::Operations;
 use super::super::describe::DeviceNames;
 use crate::domains::Running;
+use crate::operations::{DomainOps, Operations};
 
 api::handles! { Operations (self, operator, sink):
-    DomainList {} => self.domain_list(),
-    DomainShow { name } => self.domain_show(&name),
+    DomainList {} => self.fence_domains.domain_list(),
+    DomainShow { name } => self.fence_domains.domain_show(&name),
 }
 
-impl Operations {
+impl DomainOps {
     pub(in crate::operations) fn domain_show(&self, name: &str) -> Result<Domain, Failure> {
         self.describe_domain(&self.domain(name)?)
     }

@@ -9,16 +9,17 @@ use api::protocol::MemberAdd;
 use fencing::Method;
 use fencing::coordinator::Change;
 
-use super::super::{Operations, lock};
+use super::super::lock;
 use super::{check_ended, check_methods, wrong};
+use crate::operations::{DomainOps, Operations};
 
 api::handles! { Operations (self, operator, sink):
-    MemberAdd(joining) => self.member_add(joining, operator),
-    MemberRemove { domain, member } => self.member_remove(&domain, &member, operator),
-    MemberList { domain } => self.member_list(&domain),
+    MemberAdd(joining) => self.fence_domains.member_add(joining, operator),
+    MemberRemove { domain, member } => self.fence_domains.member_remove(&domain, &member, operator),
+    MemberList { domain } => self.fence_domains.member_list(&domain),
 }
 
-impl Operations {
+impl DomainOps {
     pub(in crate::operations) fn member_add(
         &self,
         joining: MemberAdd,
@@ -38,10 +39,10 @@ impl Operations {
         };
         check_methods(&methods)?;
         if initiators.iter().any(|name| api::names::is_nqn(name)) {
-            self.require_nvme()?;
+            self.access.require_nvme()?;
         }
         let _shared = self.shared()?;
-        let _changing = lock(&self.turns.domains);
+        let _changing = lock(&self.turn);
         let running = self.domain(domain)?;
         let mut planned = running.domain().as_ref().clone();
         planned
@@ -76,7 +77,7 @@ impl Operations {
         operator: &Operator,
     ) -> Result<Domain, Failure> {
         let _shared = self.shared()?;
-        let _changing = lock(&self.turns.domains);
+        let _changing = lock(&self.turn);
         let running = self.domain(domain)?;
         let volumes = self.volumes_of(&running.domain());
         let change = Change::RemoveMember {

@@ -7,8 +7,8 @@ mod quorum;
 mod race;
 mod volumes;
 
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::failure::{Code, Failure, FailureKind};
@@ -19,31 +19,36 @@ use fencing::{ClaimRefusal, DomainError, Method};
 use uuid::Uuid;
 use volume_manager::Volume;
 
-use super::Operations;
 use crate::domains::{Running, policy};
+use crate::operations::{AccessOps, Base, VolumeOps};
 
 /// How long a change of a domain may take: a commit of the configuration and the drain of those who lose access.
 const CHANGE_PATIENCE: Duration = Duration::from_secs(60);
 /// How often a request that waits long looks whether anybody still waits for it.
 const LOOK: Duration = Duration::from_millis(500);
 
-impl Operations {
-    /// The domain of this name.
-    pub(super) fn domain(&self, name: &str) -> Result<Arc<Running>, Failure> {
-        self.domains.named(name).ok_or_else(|| {
-            let names: Vec<String> = self
-                .domains
-                .documents()
-                .iter()
-                .map(|domain| domain.name.clone())
-                .filter(|other| api::names::tenant::of(other) == api::names::tenant::of(name))
-                .collect();
-            let failure = Failure::not_found(format!("there is no fence domain {name}"));
-            match names.as_slice() {
-                [] => failure
-                    .advise("make one with: ringfence domain create NAME --volumes VOLUME,..."),
-                names => failure.advise(format!("there are: {}", names.join(", "))),
-            }
+/// The commands for fence domains.
+pub(crate) struct DomainOps {
+    base: Arc<Base>,
+    access: Arc<AccessOps>,
+    volumes: Arc<VolumeOps>,
+    /// Domains and their members and volumes are changed one at a time.
+    pub(in crate::operations) turn: Mutex<()>,
+}
+
+derefs_to_base!(DomainOps);
+
+impl DomainOps {
+    pub(in crate::operations) fn new(
+        base: &Arc<Base>,
+        access: &Arc<AccessOps>,
+        volumes: &Arc<VolumeOps>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+            access: Arc::clone(access),
+            volumes: Arc::clone(volumes),
+            turn: Default::default(),
         })
     }
 
@@ -91,6 +96,27 @@ impl Operations {
             .advise("a device may be hung: see 'ringfence device list'; 'ringfence domain show' shows whether the change was made after \
                  all")),
         }
+    }
+}
+
+impl Base {
+    /// The domain of this name.
+    pub(super) fn domain(&self, name: &str) -> Result<Arc<Running>, Failure> {
+        self.domains.named(name).ok_or_else(|| {
+            let names: Vec<String> = self
+                .domains
+                .documents()
+                .iter()
+                .map(|domain| domain.name.clone())
+                .filter(|other| api::names::tenant::of(other) == api::names::tenant::of(name))
+                .collect();
+            let failure = Failure::not_found(format!("there is no fence domain {name}"));
+            match names.as_slice() {
+                [] => failure
+                    .advise("make one with: ringfence domain create NAME --volumes VOLUME,..."),
+                names => failure.advise(format!("there are: {}", names.join(", "))),
+            }
+        })
     }
 }
 

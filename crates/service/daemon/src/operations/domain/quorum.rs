@@ -13,7 +13,8 @@ use api::model;
 use api::protocol::QuorumLocation;
 use fencing::{Domain, Quorum, QuorumPlace};
 
-use super::super::{Operations, lock};
+use super::super::lock;
+use crate::operations::{DomainOps, Operations};
 
 /// Refuses while somebody is fenced.
 fn nobody_is_fenced(domain: &Domain) -> Result<(), Failure> {
@@ -29,10 +30,10 @@ fn nobody_is_fenced(domain: &Domain) -> Result<(), Failure> {
 }
 
 api::handles! { Operations (self, operator, sink):
-    DomainQuorum { domain, quorum } => self.domain_quorum(&domain, quorum, operator),
+    DomainQuorum { domain, quorum } => self.fence_domains.domain_quorum(&domain, quorum, operator),
 }
 
-impl Operations {
+impl DomainOps {
     pub(in crate::operations) fn domain_quorum(
         &self,
         name: &str,
@@ -40,7 +41,7 @@ impl Operations {
         operator: &Operator,
     ) -> Result<model::Domain, Failure> {
         let _shared = self.shared()?;
-        let _changing = lock(&self.turns.domains);
+        let _changing = lock(&self.turn);
         let running = self.domain(name)?;
         let planned = |before: &Domain| {
             nobody_is_fenced(before)?;

@@ -12,10 +12,10 @@ use fencing::coordinator::{Input, Reply};
 use fencing::{Claim, ClaimVerdict, Method};
 use uuid::Uuid;
 
-use super::super::Operations;
 use super::{CHANGE_PATIENCE, check_methods, no_claim, refused, unexpected, wait, wrong};
 use crate::domains::Running;
 use crate::explain::explain;
+use crate::operations::{DomainOps, Operations};
 
 /// A race ends with its window and the fences of its losers, which go on until they are proven.
 const RACE_PATIENCE: Duration = Duration::from_secs(24 * 3600);
@@ -28,15 +28,15 @@ fn left(name: &str) -> Failure {
 }
 
 api::handles! { Operations (self, operator, sink):
-    DomainRace(claim) => self.domain_race(claim, operator, sink),
+    DomainRace(claim) => self.fence_domains.domain_race(claim, operator, sink),
     Fence { domain, member, methods, wait_ms } => {
         let patience = Duration::from_millis(wait_ms);
-        self.fence(&domain, &member, methods, patience, operator, sink)
+        self.fence_domains.fence(&domain, &member, methods, patience, operator, sink)
     },
-    Unfence { domain, member, boot } => self.unfence(&domain, &member, boot, operator),
+    Unfence { domain, member, boot } => self.fence_domains.unfence(&domain, &member, boot, operator),
 }
 
-impl Operations {
+impl DomainOps {
     pub(in crate::operations) fn domain_race(
         &self,
         racing: DomainRace,
@@ -112,7 +112,7 @@ impl Operations {
                 .map_err(|error| wrong(&error))?;
             check_methods(&methods)?;
         }
-        let unknown = self.unknown_initiators(&domain, member);
+        let unknown = self.access.unknown_initiators(&domain, member);
         let id = Uuid::new_v4();
         running.asked_by(member, operator);
         let input = Input::Fence {
@@ -188,6 +188,7 @@ impl Operations {
             .advise("a device may be hung: see 'ringfence device list' and 'ringfence events'")),
         }
     }
+
     fn remember_boot(
         &self,
         running: &Arc<Running>,

@@ -12,15 +12,16 @@ use volume_manager::pool::SnapshotError;
 
 use crate::explain::explain;
 
-use super::super::{Operations, lock};
+use super::super::lock;
 use super::check_ended;
+use crate::operations::{DomainOps, Operations};
 
 api::handles! { Operations (self, operator, sink):
-    DomainVolumeAdd { domain, volume } => self.domain_volume_add(&domain, &volume, operator),
-    DomainVolumeRemove { domain, volume } => self.domain_volume_remove(&domain, &volume, operator),
+    DomainVolumeAdd { domain, volume } => self.fence_domains.domain_volume_add(&domain, &volume, operator),
+    DomainVolumeRemove { domain, volume } => self.fence_domains.domain_volume_remove(&domain, &volume, operator),
 }
 
-impl Operations {
+impl DomainOps {
     pub(in crate::operations) fn domain_volume_add(
         &self,
         domain: &str,
@@ -28,7 +29,7 @@ impl Operations {
         operator: &Operator,
     ) -> Result<Domain, Failure> {
         let _shared = self.shared()?;
-        let _changing = lock(&self.turns.domains);
+        let _changing = lock(&self.turn);
         let running = self.domain(domain)?;
         let uuid = self.volume_for_domain(volume)?.uuid();
         let mut planned = running.domain().as_ref().clone();
@@ -69,7 +70,7 @@ impl Operations {
         operator: &Operator,
     ) -> Result<Domain, Failure> {
         let _shared = self.shared()?;
-        let _changing = lock(&self.turns.domains);
+        let _changing = lock(&self.turn);
         let running = self.domain(domain)?;
         let before = running.domain();
         let leaving = self.volume(volume)?;

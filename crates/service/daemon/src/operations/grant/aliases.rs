@@ -10,7 +10,7 @@ use api::names::{initiator_name, object_name};
 use volume_manager::config::DocumentKind;
 
 use crate::explain::explain;
-use crate::operations::{Operations, lock};
+use crate::operations::{AccessOps, Operations, lock};
 
 /// Kind and name of the document. A daemon that does not know it leaves it alone.
 const KIND: DocumentKind<Aliases> = DocumentKind::new("aliases").removed_when(Aliases::is_empty);
@@ -23,8 +23,8 @@ static EDITING: Mutex<()> = Mutex::new(());
 type Aliases = BTreeMap<String, String>;
 
 api::handles! { Operations (self, operator, sink):
-    AliasList {} => self.alias_list(),
-    AliasSet { initiator, alias } => self.alias_set(&initiator, alias, operator),
+    AliasList {} => self.access.alias_list(),
+    AliasSet { initiator, alias } => self.access.alias_set(&initiator, alias, operator),
 }
 
 /// Checks the aliases of a request or a backup, and brings their initiators into normal form.
@@ -44,7 +44,7 @@ pub(in crate::operations) fn check(aliases: &[Alias]) -> Result<Aliases, Failure
     aliases.iter().map(one).collect()
 }
 
-impl Operations {
+impl AccessOps {
     fn stored_aliases(&self) -> Result<Aliases, Failure> {
         let pool = Arc::clone(&self.pool);
         self.on_control(move || async move { pool.documents_of(KIND).load(NAME).await })?

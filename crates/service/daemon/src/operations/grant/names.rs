@@ -12,7 +12,7 @@ use monitoring::health::Finding;
 use volume_manager::Volume;
 use volume_manager::pool::ChangedVolumes;
 
-use crate::operations::{Operations, lock};
+use crate::operations::{AccessOps, lock};
 
 /// The volumes that have a grant to a mistaken name. An inspection reads only these and the volumes that have changed.
 pub(in crate::operations) struct MistakenGrants {
@@ -41,7 +41,7 @@ pub(in crate::operations) fn check_new<'a>(
     Ok(())
 }
 
-impl Operations {
+impl AccessOps {
     /// The names of the initiators that are logged in to the target of `owner`.
     fn names_logged_in(&self, owner: Option<&str>) -> BTreeSet<String> {
         let sessions = self.service.sessions().into_iter();
@@ -142,7 +142,7 @@ impl Operations {
     }
 
     fn restored_target(&self) -> Option<Finding> {
-        let known = lock(&self.noted.restored_name).clone()?;
+        let known = lock(&self.restored_name).clone()?;
         let what = format!(
             "guests know the restored pool as the target {known}, but it is served as {}",
             self.target_name

@@ -9,7 +9,8 @@ use disks::disk::{Address, address};
 use heads::proof::{Sender, feature_list, missing_features};
 use volume_manager::Feature;
 
-use super::{Operations, lock};
+use super::lock;
+use crate::operations::ServerOps;
 
 /// File systems that several machines mount, by their numbers in statfs(2): NFS, GFS2, OCFS2, CephFS, CIFS, SMB2, Lustre, GPFS.
 const SHARED_FILE_SYSTEMS: [u32; 8] = [
@@ -23,7 +24,7 @@ const SHARED_FILE_SYSTEMS: [u32; 8] = [
     0x4750_4653,
 ];
 
-impl Operations {
+impl ServerOps {
     /// Refuses a head that could never take over. The devices have been taken, so it is known which of them have reservations.
     pub(super) fn admit(&self, joining: &Sender) -> Result<(), Failure> {
         let name = &joining.name;
@@ -52,7 +53,7 @@ impl Operations {
     pub(super) fn features_in_use(&self) -> Result<BTreeSet<Feature>, Failure> {
         let pool = Arc::clone(&self.pool);
         let mut features = self.run(move || async move { pool.features_in_use().await })?;
-        features.extend(self.uses_nvme().then_some(Feature::Nvme));
+        features.extend(self.access.uses_nvme().then_some(Feature::Nvme));
         Ok(features)
     }
 

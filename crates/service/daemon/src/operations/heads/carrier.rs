@@ -24,7 +24,8 @@ use heads::addresses;
 use heads::proof::Checked;
 use heads::responder::Connection;
 
-use super::{Operations, lock};
+use super::lock;
+use crate::operations::MembershipOps;
 use crate::timer::{Next, Task};
 
 /// Between two checks of the links.
@@ -53,7 +54,7 @@ struct Outage {
     listeners: Vec<TcpListener>,
 }
 
-impl Operations {
+impl MembershipOps {
     /// Checks the links while other servers share the pool, until the pool is handed over.
     pub(super) fn watch_carrier(self: &Arc<Self>) -> Result<(), Failure> {
         let (this, mut outage) = (Arc::clone(self), Outage::default());
@@ -66,7 +67,7 @@ impl Operations {
                     tracing::warn!(%failure, "cannot check the links of the pool addresses");
                 }
             }
-            match this.heads.are_there() || !lock(&this.heads.detours).is_empty() {
+            match this.servers.heads.are_there() || !lock(&this.servers.heads.detours).is_empty() {
                 true => again,
                 false => Next::WhenWoken,
             }
@@ -78,24 +79,27 @@ impl Operations {
 
     /// One check. True when the pool is being handed over.
     fn check_carrier(&self, outage: &mut Outage) -> Result<bool, Failure> {
-        let problems = match self.heads.are_there() {
-            true => addresses::link_problems(&self.address_list()),
+        let problems = match self.servers.heads.are_there() {
+            true => addresses::link_problems(&self.servers.address_list()),
             false => Vec::new(),
         };
-        let has_detours = !lock(&self.heads.detours).is_empty();
+        let has_detours = !lock(&self.servers.heads.detours).is_empty();
         if !problems.is_empty() {
-            self.listen_elsewhere(outage, addresses::connected(&self.address_list()))?;
+            self.listen_elsewhere(outage, addresses::connected(&self.servers.address_list()))?;
         } else if self.may_miss_reports(has_detours) {
             outage.missed_reports = Some(Instant::now());
-            self.listen_elsewhere(outage, addresses::connected_elsewhere(&self.address_list()))?;
+            self.listen_elsewhere(
+                outage,
+                addresses::connected_elsewhere(&self.servers.address_list()),
+            )?;
         } else if has_detours
             && outage
                 .missed_reports
                 .is_none_or(|at| at.elapsed() > KEEP_LISTENING)
         {
             outage.listeners.clear();
-            lock(&self.heads.detours).clear();
-            self.tell_heads()?;
+            lock(&self.servers.heads.detours).clear();
+            self.servers.tell_heads()?;
         }
         for listener in &outage.listeners {
             for stream in listener.incoming().map_while(Result::ok).take(ANSWERS) {
@@ -119,14 +123,15 @@ impl Operations {
         } else {
             Duration::ZERO
         };
-        let serving = self.serving_facts()?;
-        let heard = lock(&self.heads.heard).clone();
+        let serving = self.servers.serving_facts()?;
+        let heard = lock(&self.servers.heads.heard).clone();
         for (name, heard) in &heard {
             let age = heard.at.elapsed().saturating_sub(excused);
             // An older version does not check its links.
             if heard.says.proof.is_some()
                 && age < VALID
                 && self
+                    .servers
                     .verdict(&heard.says, age, &serving, Checked::Lately)?
                     .automatic
             {
@@ -140,12 +145,12 @@ impl Operations {
     /// Hands the pool to the head with this name and key, and logs why.
     fn give_up_pool(&self, to: &str, heir: u64, reason: String) {
         let event = HeadEvent::HeadHandsOver {
-            head: self.heads.name.clone(),
+            head: self.servers.heads.name.clone(),
             to: to.to_owned(),
             reason,
         };
         self.audit.log().record(Event::Head(event));
-        self.hand_over(to, heir);
+        self.servers.hand_over(to, heir);
     }
 
     /// Listens at those of the addresses `own` that are no portal, and tells the other heads.
@@ -154,7 +159,7 @@ impl Operations {
         let port = portals
             .first()
             .map_or(DEFAULT_PORT, |portal| portal.address.port());
-        let mut detours = lock(&self.heads.detours);
+        let mut detours = lock(&self.servers.heads.detours);
         let known = detours.len();
         for ip in own {
             if detours.iter().any(|detour| detour.ip() == ip) {
@@ -170,7 +175,11 @@ impl Operations {
         }
         let is_new = detours.len() > known;
         drop(detours);
-        if is_new { self.tell_heads() } else { Ok(()) }
+        if is_new {
+            self.servers.tell_heads()
+        } else {
+            Ok(())
+        }
     }
 
     /// Answers a head. Anybody else gets no answer.
@@ -186,7 +195,7 @@ impl Operations {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 read => &buf[..read?],
             };
-            match connection.receive(received, &self.heads.responder, self) {
+            match connection.receive(received, &self.servers.heads.responder, self) {
                 ControlFlow::Continue(reply) => stream.write_all(&reply)?,
                 ControlFlow::Break(reply) => return stream.write_all(&reply),
             }

@@ -18,19 +18,19 @@ use machines::describe::role;
 use machines::invitation::{self, Invitation, MOST_LINKS, Replaced};
 use machines::member;
 
-use crate::operations::{Operations, lock};
+use crate::operations::{MembershipOps, Operations, lock};
 
 /// The most machines of a pool, witnesses included.
 const MOST_MACHINES: usize = 7;
 
 api::handles! { Operations (self, operator, sink):
     HeadInvite { witness, valid_seconds, unencrypted, replaces } => {
-        self.head_invite(witness, valid_seconds, !unencrypted, replaces.as_deref(), operator)
+        self.membership.head_invite(witness, valid_seconds, !unencrypted, replaces.as_deref(), operator)
     },
-    PoolAccept { invitation } => self.pool_accept(invitation.parse()?),
+    PoolAccept { invitation } => self.membership.pool_accept(invitation.parse()?),
 }
 
-impl Operations {
+impl MembershipOps {
     fn head_invite(
         &self,
         is_witness: bool,
@@ -39,7 +39,7 @@ impl Operations {
         replaces: Option<&str>,
         by: &Operator,
     ) -> Result<model::Invitation, Failure> {
-        let _turn = lock(&self.turns.machines);
+        let _turn = lock(&self.turn);
         let roster = self.roster_or_first(encrypted)?;
         if !encrypted && roster.encrypted {
             return Err(Failure::refused("the links of this pool are encrypted")
@@ -95,7 +95,7 @@ impl Operations {
                 "a witness cannot take the place of a server",
             ));
         }
-        if name == self.heads.name || self.links.call(&old).is_ok() {
+        if name == self.servers.heads.name || self.links.call(&old).is_ok() {
             return Err(Failure::refused(format!("{name} is running, and is still a member of the pool"))
                 .advise("--replace is for a server that has lost its state directory; for another server, omit it"));
         }
@@ -106,7 +106,12 @@ impl Operations {
     }
 
     pub(super) fn own_peer(&self) -> Result<Peer, Failure> {
-        member::describe(&self.links, &self.heads.name, false, &self.address_list())
+        member::describe(
+            &self.links,
+            &self.servers.heads.name,
+            false,
+            &self.servers.address_list(),
+        )
     }
 
     /// The roster. A pool on a single server gets one with only this machine, which is not stored yet.
@@ -129,17 +134,17 @@ impl Operations {
             return Err(Failure::refused(format!("device {} is left over from a server that is gone", device.name))
                 .advise("remove its copies ('ringfence volume remove-copy'), and then the device ('ringfence device remove')"));
         }
-        if self.heads.are_there() || network.is_some() {
+        if self.servers.heads.are_there() || network.is_some() {
             return Err(Failure::refused("an invitation is for a pool of local disks, and this pool is on shared disks")
                 .advise("run 'ringfence server join DISK...' on the other server, or move the pool to local disks first"));
         }
-        object_name(&self.heads.name).map_err(|why| {
+        object_name(&self.servers.heads.name).map_err(|why| {
             Failure::refused(format!("the name of this computer cannot be used: {why}"))
                 .advise("give it one: ringfence serve --server NAME")
         })?;
         self.links.start()?;
         // A first join that was interrupted may have left one in the pool.
-        let revision = lock(&self.heads.record)
+        let revision = lock(&self.servers.heads.record)
             .roster
             .as_ref()
             .map_or(0, |old| old.revision);
@@ -162,14 +167,14 @@ impl Operations {
         ) {
             return reply(Err(failure));
         }
-        let _turn = lock(&self.turns.machines);
+        let _turn = lock(&self.turn);
         let was_single = !self.links.is_in_pool();
         reply(self.admit_now(join));
         if was_single && self.links.is_in_pool() {
             let reason = "its disks are lent to other servers from now on".to_owned();
-            self.heads.order(Order::StartAgain {
+            self.servers.heads.order(Order::StartAgain {
                 reason,
-                heir: self.heads.key(),
+                heir: self.servers.heads.key(),
             });
         }
     }
@@ -238,19 +243,19 @@ impl Operations {
             }
         }
         if !peer.is_witness {
-            self.admit(&head)?;
+            self.servers.admit(&head)?;
         }
         if !self.links.is_in_pool() {
             self.make_durable_for(&peer.name)?;
             // The head's key must be the same after the restart.
-            lock(&self.heads.membership).set(None)?;
-            self.change_record(|record| record.heads.clear())?;
+            lock(&self.servers.heads.membership).set(None)?;
+            self.servers.change_record(|record| record.heads.clear())?;
         }
         let is_predecessor = |old: &KnownHead| old.name == peer.name && old.key != head.key;
-        if let Some(old) = self.known_heads().into_iter().find(is_predecessor) {
+        if let Some(old) = self.servers.known_heads().into_iter().find(is_predecessor) {
             self.forget_head(old.key)?;
         }
-        let me = self.heads.me();
+        let me = self.servers.heads.me();
         let Sender {
             key,
             addresses,
@@ -270,7 +275,7 @@ impl Operations {
             machine: peer.name.clone(),
             role: role(peer.is_witness).to_string(),
         };
-        self.change_record(|record| {
+        self.servers.change_record(|record| {
             record.put(&me);
             if !peer.is_witness {
                 record.removed.retain(|removed| *removed != key);
@@ -283,7 +288,7 @@ impl Operations {
         let lent = |path: String| match address(path.as_ref()) {
             Ok(Some(Address::Lent(_))) => PathBuf::from(path),
             _ => links::Address {
-                machine: self.heads.name.clone(),
+                machine: self.servers.heads.name.clone(),
                 path: path.into(),
             }
             .into(),
@@ -295,7 +300,7 @@ impl Operations {
             .collect();
         Ok(Joined {
             roster,
-            machines: self.machine_list()?,
+            machines: self.servers.machine_list()?,
             devices,
             ballot: self.links.term(),
         })
@@ -322,18 +327,18 @@ impl Operations {
             ));
         }
         // The key must be the same if it has to ask again.
-        lock(&self.heads.membership).set(None)?;
+        lock(&self.servers.heads.membership).set(None)?;
         let head = Sender {
-            name: self.heads.name.clone(),
-            key: self.heads.key(),
+            name: self.servers.heads.name.clone(),
+            key: self.servers.heads.key(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             addresses: addresses::of_this_machine(&[]),
             features: own_features(),
-            initiator: Some(self.heads.initiator.clone()),
+            initiator: Some(self.servers.heads.initiator.clone()),
             ..Sender::default()
         };
-        let machines = member::join(&self.links, invitation, head, &mut lock(&self.devices))?;
-        self.heads.order(Order::StartAgain {
+        let machines = member::join(&self.links, invitation, head, &mut lock(&self.devices.list))?;
+        self.servers.heads.order(Order::StartAgain {
             reason: "it has joined a pool".to_owned(),
             heir: 0,
         });

@@ -18,19 +18,20 @@ use heads::{Notice, addresses, talk};
 use uuid::Uuid;
 use volume_manager::{VolumeSettings, standby};
 
-use super::{Operations, lock};
+use super::lock;
 use crate::explain::explain;
+use crate::operations::{MembershipOps, Operations};
 use crate::witness;
 
 /// Longer than a head that serves leaves its mark alone.
 const A_SIGN: Duration = Duration::from_millis(1200);
 
 api::handles! { Operations (self, operator, sink):
-    PoolJoin { paths, secret_file } => self.pool_join(paths, secret_file),
+    PoolJoin { paths, secret_file } => self.membership.pool_join(paths, secret_file),
     PoolLeave {} => self.pool_leave(),
 }
 
-impl Operations {
+impl MembershipOps {
     /// A daemon without a pool stands by for the one on `paths` from now on.
     pub(in crate::operations) fn pool_join(
         &self,
@@ -43,7 +44,7 @@ impl Operations {
                 "export it first ('ringfence pool export'), or start a second daemon with another --state",
             ));
         }
-        let mut list = lock(&self.devices);
+        let mut list = lock(&self.devices.list);
         let mut members = Vec::new();
         for path in paths {
             let path = kept_form(path)?;
@@ -73,8 +74,8 @@ impl Operations {
             disk.close();
             list.put(entry).map_err(|error| unwritten(&error))?;
         }
-        lock(&self.heads.membership).set(Some(pool))?;
-        self.heads.order(Order::StartAgain {
+        lock(&self.servers.heads.membership).set(Some(pool))?;
+        self.servers.heads.order(Order::StartAgain {
             reason: "it is now a standby for a pool".to_owned(),
             heir: 0,
         });
@@ -142,16 +143,16 @@ impl Operations {
                     opening: mark.opening,
                     counter: mark.counter,
                     from: Sender {
-                        name: self.heads.name.clone(),
-                        key: self.heads.key(),
+                        name: self.servers.heads.name.clone(),
+                        key: self.servers.heads.key(),
                         version: env!("CARGO_PKG_VERSION").to_owned(),
                         devices,
                         problems: Vec::new(),
-                        options: self.digests(&notice.secret),
+                        options: self.servers.digests(&notice.secret),
                         addresses: addresses::of_this_machine(&[]),
                         tried_seconds: None,
                         features: own_features(),
-                        initiator: Some(self.heads.initiator.clone()),
+                        initiator: Some(self.servers.heads.initiator.clone()),
                         has_foreign_luns: disks.iter().any(|disk| disk.is_foreign_lun()),
                         proof: None,
                     },
@@ -170,68 +171,35 @@ impl Operations {
         asked
     }
 
-    /// This head alone has the pool again.
-    pub(in crate::operations) fn pool_leave(&self) -> Result<(), Failure> {
-        if !self.heads.are_there() {
-            return Err(Failure::refused(
-                "the pool is not shared with another server",
-            ));
-        }
-        if self.links.is_in_pool() {
-            return self.become_single();
-        }
-        let key = self.heads.key();
-        let known = self.known_heads();
-        let others: Vec<&str> = known
-            .iter()
-            .filter(|head| head.key != key)
-            .map(|head| head.name.as_str())
-            .collect();
-        if !others.is_empty() {
-            return Err(Failure::refused(format!(
-                "this server serves the pool, and {} may take it over",
-                others.join(", ")
-            ))
-            .advise(
-                "switch to another server first ('ringfence server switch'), or make the other servers leave; 'ringfence server remove NAME' \
-                 removes a server that is permanently gone",
-            ));
-        }
-        self.change_record(|record| record.heads.clear())?;
-        let pool = Arc::clone(&self.pool);
-        self.opener.shared_pool().set(false);
-        self.run(move || async move { pool.share_no_more().await })?;
-        lock(&self.heads.membership).set(None)
-    }
-
     /// Shares the pool from now on: other machines are kept from its devices, and nothing that was answered dies with this one.
     /// Returns true if the daemon must restart to stop using the page cache.
     pub(super) fn share(&self, with: &Sender) -> Result<bool, Failure> {
-        if self.heads.are_there() {
+        if self.servers.heads.are_there() {
             return self
+                .servers
                 .admit(with)
                 .map(|()| false)
-                .inspect_err(|_| self.withhold_features(None));
+                .inspect_err(|_| self.servers.withhold_features(None));
         }
         let pool = Arc::clone(&self.pool);
         let Some(uuid) = self.run(move || async move { pool.uuid().await })? else {
             return Err(Failure::refused("there is no pool here"));
         };
-        let (pool, key) = (Arc::clone(&self.pool), self.heads.key());
+        let (pool, key) = (Arc::clone(&self.pool), self.servers.heads.key());
         self.run(move || async move { pool.share(key).await })?
             .map_err(|error| {
                 explain(&error).advise(
                     "all servers must reach the shared disks; check that this disk responds",
                 )
             })?;
-        if let Err(failure) = self.admit(with) {
+        if let Err(failure) = self.servers.admit(with) {
             let pool = Arc::clone(&self.pool);
             self.run(move || async move { pool.share_no_more().await })?;
-            self.withhold_features(None);
+            self.servers.withhold_features(None);
             return Err(failure);
         }
         self.opener.shared_pool().set(true);
-        lock(&self.heads.membership).set(Some(uuid))?;
+        lock(&self.servers.heads.membership).set(Some(uuid))?;
         self.make_durable_for(&with.name)?;
         self.bypass_the_cache()
     }
@@ -250,7 +218,8 @@ impl Operations {
         for volume in self.pool.volumes() {
             let record = volume.record();
             if record.writes != volume_manager::Writes::Durable {
-                self.volume_set(&record.name, settings, None, &operator)?;
+                self.volumes
+                    .volume_set(&record.name, settings, None, &operator)?;
             }
         }
         Ok(())
@@ -259,7 +228,7 @@ impl Operations {
     /// The page cache is lost with this machine, so the next start opens all disks without it. Returns true if a disk uses it
     /// now.
     fn bypass_the_cache(&self) -> Result<bool, Failure> {
-        let mut list = lock(&self.devices);
+        let mut list = lock(&self.devices.list);
         // The witness leaves the pool.
         let witnesses = witness::files(&self.state);
         let cached: Vec<Entry> = list
@@ -276,5 +245,41 @@ impl Operations {
                 .map_err(|error| unwritten(&error))?;
         }
         Ok(needs_restart)
+    }
+}
+
+impl Operations {
+    /// This head alone has the pool again.
+    pub(in crate::operations) fn pool_leave(&self) -> Result<(), Failure> {
+        if !self.servers.heads.are_there() {
+            return Err(Failure::refused(
+                "the pool is not shared with another server",
+            ));
+        }
+        if self.links.is_in_pool() {
+            return self.become_single();
+        }
+        let key = self.servers.heads.key();
+        let known = self.servers.known_heads();
+        let others: Vec<&str> = known
+            .iter()
+            .filter(|head| head.key != key)
+            .map(|head| head.name.as_str())
+            .collect();
+        if !others.is_empty() {
+            return Err(Failure::refused(format!(
+                "this server serves the pool, and {} may take it over",
+                others.join(", ")
+            ))
+            .advise(
+                "switch to another server first ('ringfence server switch'), or make the other servers leave; 'ringfence server remove NAME' \
+                 removes a server that is permanently gone",
+            ));
+        }
+        self.servers.change_record(|record| record.heads.clear())?;
+        let pool = Arc::clone(&self.pool);
+        self.opener.shared_pool().set(false);
+        self.run(move || async move { pool.share_no_more().await })?;
+        lock(&self.servers.heads.membership).set(None)
     }
 }

@@ -15,8 +15,9 @@ use heads::proof::{Checked, Sender, Serving, Verdict};
 use monitoring::health::Sharing;
 use volume_manager::pool::DeviceState;
 
-use super::{Operations, SILENT, lock};
+use super::{SILENT, lock};
 use crate::operations::domain::check_methods;
+use crate::operations::{Operations, ServerOps};
 
 /// What is wrong with a head that has lost its lease.
 const CUT_OFF: &str = "it does not reach a majority of the devices, and serves no initiator until it does: another server may have taken \
@@ -28,11 +29,11 @@ pub(super) fn unknown(head: &str) -> Failure {
 }
 
 api::handles! { Operations (self, operator, sink):
-    HeadList {} => self.head_list(),
-    HeadFenceBy { head, methods } => self.head_fence_by(&head, methods, operator),
+    HeadList {} => self.servers.head_list(),
+    HeadFenceBy { head, methods } => self.servers.head_fence_by(&head, methods, operator),
 }
 
-impl Operations {
+impl ServerOps {
     fn by_disks(&self, devices: &[DeviceState]) -> ByDisks {
         let paths = devices.iter().map(|info| info.path.as_str());
         ByDisks::of(paths, !self.pool.unreserved().is_empty())

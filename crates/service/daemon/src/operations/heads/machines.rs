@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::events::{Event, Operator};
@@ -21,7 +21,7 @@ use machines::service::ServingHead;
 use volume_manager::{DeviceSource, Feature};
 
 use crate::explain::explain;
-use crate::operations::{Operations, lock};
+use crate::operations::{Base, DeviceOps, KeyOps, Operations, ServerOps, VolumeOps, lock};
 use crate::timer::{Next, Task};
 
 /// How often a server is asked for its disks while they are missing.
@@ -40,22 +40,73 @@ struct Rest {
 }
 
 api::handles! { Operations (self, operator, sink):
-    MachineList {} => self.machine_list(),
-    PoolProtect { rate_bytes_per_second } => self.pool_protect(rate_bytes_per_second, operator),
+    MachineList {} => self.servers.machine_list(),
+    PoolProtect { rate_bytes_per_second } => self.membership.pool_protect(rate_bytes_per_second, operator),
 }
 
 impl ServingHead for Operations {
     fn admit(&self, join: Join, reply: &mut dyn FnMut(Result<Joined, Failure>)) {
-        self.admit_machine(join, reply);
+        self.membership.admit_machine(join, reply);
     }
 
     fn is_restarting(&self) -> bool {
         // The first join has stored the roster, and only the next start makes it a head.
-        self.links.is_in_pool() && !self.heads.are_there()
+        self.links.is_in_pool() && !self.servers.heads.are_there()
     }
 
-    fn announced(&self, mut peer: Peer) -> Result<(), Failure> {
-        let of_pool = self.address_list();
+    fn announced(&self, peer: Peer) -> Result<(), Failure> {
+        self.membership.record_peer(peer)
+    }
+
+    fn standby_request(&self, envelope: Envelope) -> Option<Result<serde_json::Value, Failure>> {
+        self.servers
+            .heads
+            .responder
+            .answer(envelope, &*self.membership)
+    }
+
+    fn head_line(&self, line: &[u8]) -> Option<Vec<u8>> {
+        self.servers
+            .heads
+            .responder
+            .answer_released(line, &*self.membership)
+    }
+}
+
+/// Servers that join, leave, fail and return.
+pub(crate) struct MembershipOps {
+    base: Arc<Base>,
+    pub(in crate::operations) reservations: Arc<KeyOps>,
+    pub(in crate::operations) servers: Arc<ServerOps>,
+    pub(in crate::operations) volumes: Arc<VolumeOps>,
+    pub(in crate::operations) devices: Arc<DeviceOps>,
+    /// Servers are invited, admitted and removed one at a time.
+    pub(in crate::operations) turn: Mutex<()>,
+}
+
+derefs_to_base!(MembershipOps);
+
+impl MembershipOps {
+    pub(in crate::operations) fn new(
+        base: &Arc<Base>,
+        reservations: &Arc<KeyOps>,
+        servers: &Arc<ServerOps>,
+        volumes: &Arc<VolumeOps>,
+        devices: &Arc<DeviceOps>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+            reservations: Arc::clone(reservations),
+            servers: Arc::clone(servers),
+            volumes: Arc::clone(volumes),
+            devices: Arc::clone(devices),
+            turn: Default::default(),
+        })
+    }
+
+    /// Puts a server's new links into the roster.
+    fn record_peer(&self, mut peer: Peer) -> Result<(), Failure> {
+        let of_pool = self.servers.address_list();
         peer.links
             .retain(|link| of_pool.iter().all(|it| it.address != link.ip()));
         peer.links.truncate(MOST_LINKS);
@@ -66,7 +117,7 @@ impl ServingHead for Operations {
                     .is_some_and(|known| *known != peer)
         };
         if self.links.roster().is_some_and(|roster| is_new(&roster)) {
-            let _turn = lock(&self.turns.machines);
+            let _turn = lock(&self.turn);
             if let Some(mut roster) = self.links.roster().filter(is_new) {
                 roster.put(peer);
                 self.change_roster(roster)?;
@@ -75,22 +126,12 @@ impl ServingHead for Operations {
         Ok(())
     }
 
-    fn standby_request(&self, envelope: Envelope) -> Option<Result<serde_json::Value, Failure>> {
-        self.heads.responder.answer(envelope, self)
-    }
-
-    fn head_line(&self, line: &[u8]) -> Option<Vec<u8>> {
-        self.heads.responder.answer_released(line, self)
-    }
-}
-
-impl Operations {
     /// Takes up what the pool knows of its machines, and starts looking after them.
     pub(crate) fn begin_with_machines(self: &Arc<Self>) -> Result<(), Failure> {
         if !self.links.is_in_pool() {
             return Ok(());
         }
-        if let Some(roster) = lock(&self.heads.record).roster.clone() {
+        if let Some(roster) = lock(&self.servers.heads.record).roster.clone() {
             self.links.adopt(roster)?;
         }
         let started = self.watch_majority().and_then(|()| self.watch_servers());
@@ -130,7 +171,7 @@ impl Operations {
             Next::After(Duration::ZERO),
             move |is_woken| {
                 if !is_recorded {
-                    let me = this.own_peer().and_then(|me| this.announced(me));
+                    let me = this.own_peer().and_then(|me| this.record_peer(me));
                     is_recorded = me.and_then(|()| this.need_machines(true)).is_ok();
                 }
                 if considered.elapsed() >= GIVE_WAY_EVERY {
@@ -153,7 +194,7 @@ impl Operations {
     /// A head with only stale copies hands the pool to a server that it cannot reach, but a third machine can. Together those two
     /// are a majority, and may serve the volumes.
     fn give_way(&self) {
-        let mut others = self.known_heads();
+        let mut others = self.servers.known_heads();
         others.retain(|head| {
             self.probes
                 .of(&head.name)
@@ -168,7 +209,7 @@ impl Operations {
             && let Some(name) = self.probes.server_behind_cut_link()
             && let Some(other) = others.iter().find(|head| head.name == name)
         {
-            self.hand_over(&other.name, other.key);
+            self.servers.hand_over(&other.name, other.key);
         }
     }
 
@@ -216,13 +257,14 @@ impl Operations {
                     .get(path)
                     .is_none_or(|rest| rest.since.elapsed() >= rest.length)
             });
-            if wanted.is_empty() || peer.name != self.heads.name && self.links.call(&peer).is_err()
+            if wanted.is_empty()
+                || peer.name != self.servers.heads.name && self.links.call(&peer).is_err()
             {
                 continue;
             }
             for (path, name) in wanted {
                 let done = match name {
-                    Some(name) => self.bring_online(name, None, None).map(drop),
+                    Some(name) => self.devices.bring_online(name, None, None).map(drop),
                     None => self.add_witness_of(&peer, &path),
                 };
                 if let Err(failure) = done {
@@ -245,7 +287,7 @@ impl Operations {
     }
 
     fn add_witness_of(&self, peer: &Peer, path: &Path) -> Result<(), Failure> {
-        let _turn = lock(&self.turns.machines);
+        let _turn = lock(&self.turn);
         // It may have been removed meanwhile.
         self.links.peer(&peer.name)?;
         let device = Arc::new(self.opener.open(&Entry::shared(path.to_owned()))?);
@@ -260,17 +302,18 @@ impl Operations {
             .log()
             .record(Event::WitnessAdded { device, path });
         self.list_devices()?;
-        self.tell_heads()
+        self.servers.tell_heads()
     }
 
     /// Stores a changed roster in the pool and here, and sends it to the machines that answer.
     pub(super) fn change_roster(&self, mut roster: Roster) -> Result<Roster, Failure> {
-        let stored = lock(&self.heads.record)
+        let stored = lock(&self.servers.heads.record)
             .roster
             .as_ref()
             .map(|it| it.revision);
         roster.revision = roster.revision.max(stored.unwrap_or_default()) + 1;
-        self.change_record(|record| record.roster = Some(roster.clone()))?;
+        self.servers
+            .change_record(|record| record.roster = Some(roster.clone()))?;
         let before = self
             .links
             .roster()
@@ -280,41 +323,65 @@ impl Operations {
         self.timer.wake(Task::Servers);
         std::thread::scope(|scope| {
             // One that was removed learns of it too. The others get it with the next check of their links.
-            for peer in before.iter().filter(|peer| peer.name != self.heads.name) {
+            for peer in before
+                .iter()
+                .filter(|peer| peer.name != self.servers.heads.name)
+            {
                 scope.spawn(|| self.links.send_roster(peer, &peer.links, &roster));
             }
         });
         Ok(roster)
     }
 
-    /// The machines by name; none unless the pool is made of local disks.
-    pub(crate) fn machine_list(&self) -> Result<Vec<Machine>, Failure> {
-        let Some(roster) = self.links.roster() else {
-            return Ok(Vec::new());
-        };
+    fn pool_protect(&self, rate: Option<u64>, operator: &Operator) -> Result<Vec<Job>, Failure> {
         let pool = Arc::clone(&self.pool);
-        let states = self.run(move || async move { pool.machine_states().await })?;
-        let has_standby = self
-            .head_list()?
-            .iter()
-            .any(|head| !head.serving && head.automatic);
-        let (me, probes) = (&self.heads.name, &self.probes);
-        let mut all = machines::describe::machines(&roster, me, &states, probes, has_standby);
-        if let Some(serving) = all.iter_mut().find(|it| it.serving && it.survives_loss) {
-            serving.at_risk = self.risk_to_local_guests();
-            serving.survives_loss = serving.at_risk.is_none();
+        let (copies, volumes) = self.run(move || async move {
+            (
+                pool.default_mirrors(&[]).await,
+                pool.unprotected_volumes().await,
+            )
+        })?;
+        if copies < 2 {
+            return Err(Failure::refused("only one server has disks in the pool")
+                .advise("let another join ('ringfence server invite'), and add its disks ('ringfence device add NAME SERVER:/path')"));
         }
-        Ok(all)
+        // A volume that is restricted to devices of its server may use these too.
+        let mut devices = self.device_infos()?;
+        devices.retain(|it| {
+            it.online && it.closed.is_none() && it.role == volume_manager::config::DeviceRole::Data
+        });
+        devices.sort_by_key(|device| std::cmp::Reverse(device.free_bytes));
+        let (mut jobs, mut failures) = (Vec::new(), Vec::new());
+        for name in volumes {
+            let on = match self.volume(&name)?.record().placement.is_empty() {
+                true => Vec::new(),
+                false => devices.iter().map(|device| device.name.clone()).collect(),
+            };
+            match self.volumes.volume_add_mirror(&name, on, rate, operator) {
+                Ok(begun) => jobs.extend(begun),
+                Err(failure) => failures.push(failure.about(&format!("volume {name}"))),
+            }
+        }
+        let failed = failures.len();
+        match failures.into_iter().next() {
+            None => Ok(jobs),
+            Some(first) => Err(first.about(&format!(
+                "{} volumes are being copied, and {failed} could not be",
+                jobs.len()
+            ))),
+        }
     }
+}
 
+impl DeviceOps {
     /// Where a new device is, as the pool records it. `head` is the server that an operator has named.
     pub(in crate::operations) fn place_on(
         &self,
         head: Option<&str>,
         path: PathBuf,
     ) -> Result<PathBuf, Failure> {
-        let machine = head.unwrap_or(&self.heads.name).to_owned();
-        if !self.links.is_in_pool() && machine == self.heads.name {
+        let machine = head.unwrap_or(&self.servers.heads.name).to_owned();
+        if !self.links.is_in_pool() && machine == self.servers.heads.name {
             return Ok(path);
         }
         let address = match address(&path)? {
@@ -342,43 +409,26 @@ impl Operations {
             None => Ok(()),
         }
     }
+}
 
-    fn pool_protect(&self, rate: Option<u64>, operator: &Operator) -> Result<Vec<Job>, Failure> {
+impl ServerOps {
+    /// The machines by name; none unless the pool is made of local disks.
+    pub(crate) fn machine_list(&self) -> Result<Vec<Machine>, Failure> {
+        let Some(roster) = self.links.roster() else {
+            return Ok(Vec::new());
+        };
         let pool = Arc::clone(&self.pool);
-        let (copies, volumes) = self.run(move || async move {
-            (
-                pool.default_mirrors(&[]).await,
-                pool.unprotected_volumes().await,
-            )
-        })?;
-        if copies < 2 {
-            return Err(Failure::refused("only one server has disks in the pool")
-                .advise("let another join ('ringfence server invite'), and add its disks ('ringfence device add NAME SERVER:/path')"));
+        let states = self.run(move || async move { pool.machine_states().await })?;
+        let has_standby = self
+            .head_list()?
+            .iter()
+            .any(|head| !head.serving && head.automatic);
+        let (me, probes) = (&self.heads.name, &self.probes);
+        let mut all = machines::describe::machines(&roster, me, &states, probes, has_standby);
+        if let Some(serving) = all.iter_mut().find(|it| it.serving && it.survives_loss) {
+            serving.at_risk = self.risk_to_local_guests();
+            serving.survives_loss = serving.at_risk.is_none();
         }
-        // A volume that is restricted to devices of its server may use these too.
-        let mut devices = self.device_infos()?;
-        devices.retain(|it| {
-            it.online && it.closed.is_none() && it.role == volume_manager::config::DeviceRole::Data
-        });
-        devices.sort_by_key(|device| std::cmp::Reverse(device.free_bytes));
-        let (mut jobs, mut failures) = (Vec::new(), Vec::new());
-        for name in volumes {
-            let on = match self.volume(&name)?.record().placement.is_empty() {
-                true => Vec::new(),
-                false => devices.iter().map(|device| device.name.clone()).collect(),
-            };
-            match self.volume_add_mirror(&name, on, rate, operator) {
-                Ok(begun) => jobs.extend(begun),
-                Err(failure) => failures.push(failure.about(&format!("volume {name}"))),
-            }
-        }
-        let failed = failures.len();
-        match failures.into_iter().next() {
-            None => Ok(jobs),
-            Some(first) => Err(first.about(&format!(
-                "{} volumes are being copied, and {failed} could not be",
-                jobs.len()
-            ))),
-        }
+        Ok(all)
     }
 }

@@ -32,8 +32,10 @@ use heads::responder::Responder;
 use heads::{Membership, Notice, Options, addresses};
 use volume_manager::pool::DeviceState;
 
-use super::{Operations, lock};
+pub(super) use self::machines::MembershipOps;
+use super::lock;
 use crate::listen::Listening;
+use crate::operations::{AccessOps, Base};
 
 /// A head that has not been heard of for so long is silent; each reports every second.
 const SILENT: Duration = Duration::from_secs(10);
@@ -159,44 +161,32 @@ fn methods_of(heads: &[KnownHead], key: u64) -> Vec<Method> {
     known.map_or_else(Vec::new, |head| head.methods.clone())
 }
 
-impl Operations {
+/// What this server knows of the others and tells them, and the pool addresses.
+pub(crate) struct ServerOps {
+    base: Arc<Base>,
+    pub(in crate::operations) access: Arc<AccessOps>,
+    /// The servers that share the pool.
+    pub(in crate::operations) heads: Heads,
+}
+
+derefs_to_base!(ServerOps);
+
+impl ServerOps {
+    pub(in crate::operations) fn new(
+        base: &Arc<Base>,
+        access: &Arc<AccessOps>,
+        heads: Heads,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+            access: Arc::clone(access),
+            heads,
+        })
+    }
+
     /// Whether other heads may serve the pool.
     pub(crate) fn is_shared(&self) -> bool {
         self.heads.are_there()
-    }
-
-    /// Whether what this head knows may be answered: another one may serve by now, and have unfenced whom this one takes for
-    /// fenced.
-    pub(super) fn still_serves(&self) -> Result<(), Failure> {
-        let (lease, limit) = (self.pool.lease(), Instant::now() + ANSWER_PATIENCE);
-        while !lease.is_in_force(reactor::now()) {
-            if Instant::now() > limit {
-                return Err(Failure::refused(
-                    "this server does not reach a majority of the devices, so its information may be out of date",
-                )
-                .advise("use the active server: run 'ringfence server list' on the other servers to find it"));
-            }
-            std::thread::sleep(LOOK_AGAIN);
-        }
-        Ok(())
-    }
-
-    /// Takes up what the pool knows of heads, and tells them that this one serves.
-    pub(crate) fn begin_with_heads(self: &Arc<Self>) -> Result<(), Failure> {
-        self.open_addresses();
-        self.watch_carrier()?;
-        if self.heads.are_there() {
-            self.list_devices()?;
-            if let Err(failure) = self.know(&self.heads.me()) {
-                tracing::warn!(%failure, "the pool does not know this server yet");
-            }
-            let before = self.heads.before.as_ref().map(|head| head.name.clone());
-            self.audit.log().record(Event::Head(HeadEvent::HeadServes {
-                head: self.heads.name.clone(),
-                before: before.filter(|name| *name != self.heads.name),
-            }));
-        }
-        self.tell_heads()
     }
 
     /// Opens the pool anew when others are not kept from a device any more: arrays lose reservations with their power, if they
@@ -206,19 +196,6 @@ impl Operations {
         let lost = self.run(move || async move { pool.not_taken_any_more().await })?;
         if !lost.is_empty() {
             self.opener.shared_pool().lost(&lost.join(", "));
-        }
-        Ok(())
-    }
-
-    /// Notes for the next start where the devices are that came to the pool while this head stood by.
-    fn list_devices(&self) -> Result<(), Failure> {
-        let mut list = lock(&self.devices);
-        for info in self.device_infos()?.into_iter().filter(|info| info.present) {
-            let path = PathBuf::from(info.path);
-            if list.get(&path).is_none() {
-                list.put(Entry::shared(path))
-                    .map_err(|error| unwritten(&error))?;
-            }
         }
         Ok(())
     }
@@ -275,12 +252,6 @@ impl Operations {
             }
         }
         all
-    }
-
-    /// How the devices stand. It costs the same however many volumes there are.
-    fn device_states(&self) -> Result<Vec<DeviceState>, Failure> {
-        let pool = Arc::clone(&self.pool);
-        self.on_control(move || async move { pool.device_states().await })
     }
 
     /// Has the pool know a head; durable when it returns.
@@ -349,5 +320,67 @@ impl Operations {
             .advise("omit --writes")),
             _ => Ok(()),
         }
+    }
+}
+
+impl Base {
+    /// Whether what this head knows may be answered: another one may serve by now, and have unfenced whom this one takes for
+    /// fenced.
+    pub(super) fn still_serves(&self) -> Result<(), Failure> {
+        let (lease, limit) = (self.pool.lease(), Instant::now() + ANSWER_PATIENCE);
+        while !lease.is_in_force(reactor::now()) {
+            if Instant::now() > limit {
+                return Err(Failure::refused(
+                    "this server does not reach a majority of the devices, so its information may be out of date",
+                )
+                .advise("use the active server: run 'ringfence server list' on the other servers to find it"));
+            }
+            std::thread::sleep(LOOK_AGAIN);
+        }
+        Ok(())
+    }
+
+    /// How the devices stand. It costs the same however many volumes there are.
+    fn device_states(&self) -> Result<Vec<DeviceState>, Failure> {
+        let pool = Arc::clone(&self.pool);
+        self.on_control(move || async move { pool.device_states().await })
+    }
+}
+
+impl MembershipOps {
+    /// Takes up what the pool knows of heads, and tells them that this one serves.
+    pub(crate) fn begin_with_heads(self: &Arc<Self>) -> Result<(), Failure> {
+        self.servers.open_addresses();
+        self.watch_carrier()?;
+        if self.servers.heads.are_there() {
+            self.list_devices()?;
+            if let Err(failure) = self.servers.know(&self.servers.heads.me()) {
+                tracing::warn!(%failure, "the pool does not know this server yet");
+            }
+            let before = self
+                .servers
+                .heads
+                .before
+                .as_ref()
+                .map(|head| head.name.clone());
+            self.audit.log().record(Event::Head(HeadEvent::HeadServes {
+                head: self.servers.heads.name.clone(),
+                before: before.filter(|name| *name != self.servers.heads.name),
+            }));
+        }
+        self.servers.tell_heads()
+    }
+
+    /// Notes for the next start where the devices are that came to the pool while this head stood by.
+    fn list_devices(&self) -> Result<(), Failure> {
+        let mut list = lock(&self.devices.list);
+        for info in self.device_infos()?.into_iter().filter(|info| info.present) {
+            let path = PathBuf::from(info.path);
+            if list.get(&path).is_none() {
+                list.put(Entry::shared(path))
+                    .map_err(|error| unwritten(&error))?;
+            }
+        }
+        Ok(())
     }
 }

@@ -12,17 +12,18 @@ use heads::fences::{Fences, Progress};
 use heads::notice::KnownHead;
 
 use super::list::unknown;
-use super::{Operations, lock};
+use super::lock;
+use crate::operations::{MembershipOps, Operations};
 
 /// How many keys of removed heads the pool remembers.
 const REMEMBERED: usize = 64;
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
 api::handles! { Operations (self, operator, sink):
-    HeadRemove { head, dead } => self.head_remove(&head, dead, operator),
+    HeadRemove { head, dead } => self.membership.head_remove(&head, dead, operator),
 }
 
-impl Operations {
+impl MembershipOps {
     /// Removes a head that does not report any more. It is fenced first, unless the operator knows that it is `dead`.
     pub(in crate::operations) fn head_remove(
         &self,
@@ -35,13 +36,14 @@ impl Operations {
             return self.machine_remove(name, operator);
         }
         let head = self
+            .servers
             .known_heads()
             .into_iter()
             .find(|head| head.name == name);
         let head = head
-            .filter(|_| self.heads.are_there())
+            .filter(|_| self.servers.heads.are_there())
             .ok_or_else(|| unknown(name))?;
-        if head.key == self.heads.key() {
+        if head.key == self.servers.heads.key() {
             return Err(Failure::refused(format!("{name} serves the pool")).advise(format!(
                 "switch to another server ('ringfence server switch'), then run 'ringfence server leave' on {name}"
             )));
@@ -63,31 +65,33 @@ impl Operations {
             declared_dead: dead,
             by: operator.clone(),
         }));
-        self.head_list()
+        self.servers.head_list()
     }
 
     /// Removes a head from the record, and changes the secret that it knew.
     pub(super) fn forget_head(&self, key: u64) -> Result<(), Failure> {
         let secret = heads::responder::fresh_secret()?;
-        self.change_record(|record| {
+        self.servers.change_record(|record| {
             record.heads.retain(|other| other.key != key);
             record.removed.push(key);
             let surplus = record.removed.len().saturating_sub(REMEMBERED);
             record.removed.drain(..surplus);
         })?;
-        self.heads.responder.set_secret(secret);
+        self.servers.heads.responder.set_secret(secret);
         // The digests in the reports of the others were made with the old secret. They report again within a second.
-        lock(&self.heads.heard).clear();
-        *lock(&self.heads.since) = Instant::now();
-        self.tell_heads()
+        lock(&self.servers.heads.heard).clear();
+        *lock(&self.servers.heads.since) = Instant::now();
+        self.servers.tell_heads()
     }
 
     /// Waits until a head reports again, or has been silent for as long as a proof is valid.
     fn still_reports(&self, name: &str) -> bool {
         let asked = Instant::now();
         loop {
-            let heard = lock(&self.heads.heard).get(name).map(|heard| heard.at);
-            match heard.unwrap_or(*lock(&self.heads.since)) {
+            let heard = lock(&self.servers.heads.heard)
+                .get(name)
+                .map(|heard| heard.at);
+            match heard.unwrap_or(*lock(&self.servers.heads.since)) {
                 at if heard.is_some() && at > asked => return true,
                 at if at.elapsed() >= VALID => return false,
                 _ => std::thread::sleep(LOOK_AGAIN),

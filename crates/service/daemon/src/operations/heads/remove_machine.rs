@@ -14,22 +14,22 @@ use daemon_process::signals::Order;
 use jiff::Timestamp;
 
 use crate::explain::explain;
-use crate::operations::{Operations, lock};
+use crate::operations::{MembershipOps, Operations, lock};
 
 /// How long the keeper may take to move the machine's vote and keys.
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-impl Operations {
+impl MembershipOps {
     /// The machine needs no fence: the others refuse it from now on, and its own disks no longer count.
     pub(super) fn machine_remove(
         &self,
         name: &str,
         operator: &Operator,
     ) -> Result<Vec<Head>, Failure> {
-        let _turn = lock(&self.turns.machines);
+        let _turn = lock(&self.turn);
         let peer = self.links.peer(name)?;
-        if name == self.heads.name {
+        if name == self.servers.heads.name {
             return Err(Failure::refused(format!("{name} serves the pool"))
                 .advise("switch to another server first: 'ringfence server switch NAME'"));
         }
@@ -48,9 +48,14 @@ impl Operations {
                 }
                 std::thread::sleep(LOOK_AGAIN);
             }
-            self.device_remove(&device, operator)?;
+            self.devices.device_remove(&device, operator)?;
         }
-        if let Some(head) = self.known_heads().iter().find(|head| head.name == name) {
+        if let Some(head) = self
+            .servers
+            .known_heads()
+            .iter()
+            .find(|head| head.name == name)
+        {
             self.forget_head(head.key)?;
         }
         machines::invitation::withdraw(&self.state, &peer.fingerprint, Timestamp::now())?;
@@ -62,7 +67,7 @@ impl Operations {
         self.audit
             .log()
             .record(Event::Head(HeadEvent::MachineRemoved { machine, by }));
-        self.head_list()
+        self.servers.head_list()
     }
 
     /// What to do about a machine that the pool still needs.
@@ -78,10 +83,12 @@ impl Operations {
             machines::describe::others(&self.links).join(",")
         )
     }
+}
 
+impl Operations {
     /// The last machine serves the pool as a single server again.
     pub(super) fn become_single(&self) -> Result<(), Failure> {
-        let _turn = lock(&self.turns.machines);
+        let _turn = lock(&self.membership.turn);
         let machines = self
             .links
             .roster()
@@ -89,7 +96,7 @@ impl Operations {
             .flat_map(|roster| roster.machines);
         let others: Vec<String> = machines
             .map(|peer| peer.name)
-            .filter(|name| *name != self.heads.name)
+            .filter(|name| *name != self.servers.heads.name)
             .collect();
         if !others.is_empty() {
             return Err(Failure::refused(format!(
@@ -100,16 +107,17 @@ impl Operations {
                 "remove the other servers and the witness first: 'ringfence server remove NAME'",
             ));
         }
-        self.need_machines(false)?;
-        self.change_record(|record| (record.heads, record.roster) = Default::default())?;
+        self.membership.need_machines(false)?;
+        self.servers
+            .change_record(|record| (record.heads, record.roster) = Default::default())?;
         // The chores would list the devices by their addresses again.
         self.stop_chores();
         machines::member::become_single(
             &self.links,
-            &mut lock(&self.devices),
-            &mut lock(&self.heads.membership),
+            &mut lock(&self.devices.list),
+            &mut lock(&self.servers.heads.membership),
         )?;
-        self.heads.order(Order::StartAgain {
+        self.servers.heads.order(Order::StartAgain {
             reason: "it is a single server again".to_owned(),
             heir: 0,
         });

@@ -15,16 +15,17 @@ use heads::talk::{Ask, Now, Reply, Request};
 use portals::{HeadConnection, HeadRequests};
 use serde_json::Value;
 
-use super::{Heard, Operations, SILENT, lock, methods_of};
+use super::{Heard, SILENT, lock, methods_of};
+use crate::operations::MembershipOps;
 
 /// How many signs of life on a device a request may be old: half a minute.
 const SIGNS: u64 = 60;
 
-impl Operations {
+impl MembershipOps {
     /// What another head asks for.
     fn ask_of_head(&self, request: Request) -> Reply {
         let from = request.from;
-        let heads = self.known_heads();
+        let heads = self.servers.known_heads();
         let known = heads.iter().any(|head| head.key == from.key);
         let head = KnownHead {
             name: from.name.clone(),
@@ -40,7 +41,7 @@ impl Operations {
                 at: Instant::now(),
                 counter: request.counter,
             };
-            lock(&self.heads.heard).insert(from.name.clone(), heard);
+            lock(&self.servers.heads.heard).insert(from.name.clone(), heard);
         };
         match request.ask {
             Ask::Join | Ask::Leave if self.links.is_in_pool() => {
@@ -49,9 +50,9 @@ impl Operations {
             }
             Ask::Join => {
                 let taken = |other: &KnownHead| other.name == head.name && other.key != head.key;
-                let is_mine = head.name == self.heads.name;
-                let is_used = self.known_heads().iter().any(taken);
-                let is_heard = lock(&self.heads.heard)
+                let is_mine = head.name == self.servers.heads.name;
+                let is_used = self.servers.known_heads().iter().any(taken);
+                let is_heard = lock(&self.servers.heads.heard)
                     .get(&head.name)
                     .is_some_and(|heard| heard.at.elapsed() < SILENT);
                 if is_mine || is_used && is_heard {
@@ -62,8 +63,8 @@ impl Operations {
                     .advise("give it another name: ringfence serve --server NAME"));
                 }
                 let needs_restart = self.share(&from)?;
-                let me = self.heads.me();
-                let recorded = self.change_record(|record| {
+                let me = self.servers.heads.me();
+                let recorded = self.servers.change_record(|record| {
                     record.removed.retain(|key| *key != head.key);
                     record.put(&me);
                     record.put(&head);
@@ -73,13 +74,13 @@ impl Operations {
                     let head = head.name.clone();
                     let joined = Event::Head(HeadEvent::HeadJoined { head });
                     self.audit.log().record(joined);
-                    self.head_list()
+                    self.servers.head_list()
                 });
                 // Last, because the restart waits only briefly for the reply to be sent.
                 if needs_restart {
-                    self.heads.order(Order::StartAgain {
+                    self.servers.heads.order(Order::StartAgain {
                         reason: "its disks bypass the page cache from now on".to_owned(),
-                        heir: self.heads.key(),
+                        heir: self.servers.heads.key(),
                     });
                 }
                 return reply;
@@ -96,27 +97,30 @@ impl Operations {
             Ask::Here => {
                 hear();
                 // Its machine may have another address now, or another version.
-                if !self.known_heads().contains(&head) {
-                    self.know(&head)?;
+                if !self.servers.known_heads().contains(&head) {
+                    self.servers.know(&head)?;
                 }
             }
             Ask::Leave => {
-                self.change_record(|record| record.heads.retain(|other| other.key != head.key))?;
-                lock(&self.heads.heard).remove(&head.name);
+                self.servers
+                    .change_record(|record| record.heads.retain(|other| other.key != head.key))?;
+                lock(&self.servers.heads.heard).remove(&head.name);
                 self.audit.log().record(Event::Head(HeadEvent::HeadLeft {
                     head: head.name.clone(),
                 }));
             }
             Ask::Switch(to) => {
-                return self.head_switch(&to, &Operator::Head { head: head.name });
+                return self
+                    .servers
+                    .head_switch(&to, &Operator::Head { head: head.name });
             }
         }
-        self.head_list()
+        self.servers.head_list()
     }
 
     /// Copies the new events of a standby, and answers with those that it lacks.
     fn exchange_events(&self, theirs: &Message) -> Result<Message, Failure> {
-        let heads = &self.heads;
+        let heads = &self.servers.heads;
         let copies = heads
             .event_copies
             .get_or_init(|| Copies::new(self.audit.log(), &heads.name, heads.key()));
@@ -141,11 +145,11 @@ impl Operations {
     }
 }
 
-impl Handler for Operations {
+impl Handler for MembershipOps {
     fn handle(&self, topic: Topic, request: Value) -> Option<serde_json::Result<Value>> {
         Some(match topic {
             Topic::Events => typed(request, |theirs| self.exchange_events(&theirs)),
-            Topic::Credentials => typed(request, |offer| self.answer_credentials(&offer)),
+            Topic::Credentials => typed(request, |offer| self.servers.answer_credentials(&offer)),
             Topic::Servers => {
                 let now = self.recent_heartbeats()?;
                 typed(request, |request| {
@@ -156,9 +160,9 @@ impl Handler for Operations {
     }
 }
 
-impl HeadRequests for Operations {
+impl HeadRequests for MembershipOps {
     fn accept(self: Arc<Self>) -> HeadConnection {
         let mut connection = Connection::default();
-        Box::new(move |bytes| connection.receive(bytes, &self.heads.responder, &*self))
+        Box::new(move |bytes| connection.receive(bytes, &self.servers.heads.responder, &*self))
     }
 }

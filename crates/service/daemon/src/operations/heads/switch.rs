@@ -9,7 +9,8 @@ use daemon_process::signals::Order;
 use heads::proof::Checked;
 
 use super::list::unknown;
-use super::{LOOK_AGAIN, Operations, lock};
+use super::{LOOK_AGAIN, lock};
+use crate::operations::{Operations, ServerOps};
 
 /// How long a switch waits for a new proof.
 const PROOF_PATIENCE: Duration = Duration::from_secs(10);
@@ -17,11 +18,11 @@ const PROOF_PATIENCE: Duration = Duration::from_secs(10);
 const FAULT_PATIENCE: Duration = Duration::from_secs(3);
 
 api::handles! { Operations (self, operator, sink):
-    HeadSwitch { head } => self.head_switch(&head, operator),
+    HeadSwitch { head } => self.servers.head_switch(&head, operator),
     HeadTakeOver { .. } => Err(Failure::refused("this server serves the pool")),
 }
 
-impl Operations {
+impl ServerOps {
     /// Has another head serve, once it has proven that it can.
     pub(in crate::operations) fn head_switch(
         &self,

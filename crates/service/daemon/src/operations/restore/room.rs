@@ -9,10 +9,10 @@ use api::size::HumanSize;
 use volume_manager::pool::plan::{self, Plan, Room, Wanted};
 use volume_manager::{CreateVolume, LayoutRequest, PoolError};
 
-use super::super::Operations;
 use super::super::volume::new_volume;
 use super::quorum_devices;
 use crate::explain::explain;
+use crate::operations::BackupOps;
 
 /// The volumes and mailboxes of a backup, and their places.
 #[derive(Default)]
@@ -70,7 +70,7 @@ impl Planned {
     }
 }
 
-impl Operations {
+impl BackupOps {
     /// Plans all volumes together, and refuses if they cannot all be created. Nothing changes.
     pub(super) fn plan_restore(&self, backup: &Backup) -> Result<Arc<Planned>, Failure> {
         let mut planned = Planned {
@@ -136,7 +136,7 @@ impl Operations {
                 .iter()
                 .filter(|it| domain.volumes.contains(&it.name));
             let copies = of_domain.map(|it| it.mirrors).max().unwrap_or(1);
-            let mailbox = self.mailbox_request(domain, copies);
+            let mailbox = self.fence_domains.mailbox_request(domain, copies);
             let about = format!("the mailbox of fence domain {}", domain.name);
             requests.push(mailbox.map_err(|failure| failure.about(&about))?);
         }

@@ -9,9 +9,9 @@ use disks::disk::lent;
 use volume_manager::DeviceInfo;
 use volume_manager::config::DeviceRole;
 
-use super::super::Operations;
+use crate::operations::BackupOps;
 
-impl Operations {
+impl BackupOps {
     /// The backup as this pool can hold it, and a warning for each way in which that differs.
     pub(super) fn adapt_to_servers(
         &self,

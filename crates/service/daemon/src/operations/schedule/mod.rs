@@ -18,7 +18,8 @@ use volume_manager::VolumeRecord;
 use volume_manager::config::MAX_DOCUMENT_BYTES;
 
 use self::rules::{STAMP_BYTES, Schedules, Stored, Subject};
-use super::{Operations, lock};
+use super::lock;
+use crate::operations::{Base, Operations, SnapshotOps};
 
 const MAX_SCHEDULES: usize = 256;
 const MAX_SCHEDULES_OF_TENANT: usize = 32;
@@ -36,9 +37,9 @@ pub(super) struct Scheduler {
 }
 
 api::handles! { Operations (self, operator, sink):
-    ScheduleSet { schedule } => self.schedule_set(&schedule, operator),
-    ScheduleList {} => self.schedule_list(),
-    ScheduleRemove { name } => self.schedule_remove(name, operator),
+    ScheduleSet { schedule } => self.schedules.schedule_set(&schedule, operator),
+    ScheduleList {} => self.schedules.schedule_list(),
+    ScheduleRemove { name } => self.schedules.schedule_remove(name, operator),
 }
 
 /// Checks what needs no pool. Returns the name, and the period with its calendar.
@@ -86,7 +87,24 @@ fn count_of_tenants(schedules: &Schedules) -> usize {
         .count()
 }
 
-impl Operations {
+/// The schedules of snapshots.
+pub(crate) struct ScheduleOps {
+    base: Arc<Base>,
+    snapshots: Arc<SnapshotOps>,
+    scheduler: Scheduler,
+}
+
+derefs_to_base!(ScheduleOps);
+
+impl ScheduleOps {
+    pub(in crate::operations) fn new(base: &Arc<Base>, snapshots: &Arc<SnapshotOps>) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+            snapshots: Arc::clone(snapshots),
+            scheduler: Default::default(),
+        })
+    }
+
     fn stored_schedules(&self) -> Result<Schedules, Failure> {
         let pool = Arc::clone(&self.pool);
         self.run(move || async move { store::load(&pool).await })?
@@ -96,7 +114,7 @@ impl Operations {
         &self,
         edit: impl FnOnce(&mut Schedules) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let (_pool, _editing) = (self.shared()?, lock(&self.noted.scheduler.editing));
+        let (_pool, _editing) = (self.shared()?, lock(&self.scheduler.editing));
         let mut schedules = self.stored_schedules()?;
         let tenants_before = count_of_tenants(&schedules);
         let result = edit(&mut schedules)?;
@@ -155,7 +173,9 @@ impl Operations {
 
     fn new_schedule(&self, new: &NewSchedule) -> Result<(String, Stored), Failure> {
         let (name, (every_s, calendar)) = check(new).map_err(Failure::usage)?;
-        let volumes = self.chosen(new.volumes.clone(), new.domain.clone())?;
+        let volumes = self
+            .snapshots
+            .chosen(new.volumes.clone(), new.domain.clone())?;
 
         let mut uuids = volumes
             .iter()
@@ -212,7 +232,7 @@ impl Operations {
                 by: operator.clone(),
             },
         ));
-        lock(&self.noted.scheduler.failures).remove(name);
+        lock(&self.scheduler.failures).remove(name);
     }
 
     fn schedule_remove(&self, name: String, operator: &Operator) -> Result<(), Failure> {
@@ -223,7 +243,7 @@ impl Operations {
             };
             schedules.remove(&name).ok_or_else(missing)
         })?;
-        lock(&self.noted.scheduler.failures).remove(&name);
+        lock(&self.scheduler.failures).remove(&name);
         self.audit.log().record(Event::Schedule(
             api::events::schedule::ScheduleEvent::ScheduleRemoved {
                 schedule: name,
@@ -240,7 +260,7 @@ impl Operations {
         if !self.stored_schedules()?.keys().any(is_its) {
             return Ok(());
         }
-        lock(&self.noted.scheduler.failures).retain(|name, _| !is_its(name));
+        lock(&self.scheduler.failures).retain(|name, _| !is_its(name));
         self.edit_schedules(|schedules| {
             schedules.retain(|name, _| !is_its(name));
             Ok(())
@@ -266,7 +286,7 @@ impl Operations {
             keep: stored.keep,
             last: stored.last,
             next: stored.next(Timestamp::now()),
-            failure: lock(&self.noted.scheduler.failures)
+            failure: lock(&self.scheduler.failures)
                 .get(name)
                 .map(|failed| failed.reason.clone())
                 .or_else(|| calendar::trouble(stored.calendar.as_ref()?)),

@@ -9,7 +9,7 @@ use api::failure::Failure;
 use jiff::Timestamp;
 
 use super::rules::{Stored, expired, free_name};
-use crate::operations::{Operations, lock};
+use crate::operations::{ScheduleOps, lock};
 use crate::timer::{Next, Task};
 
 /// How often a schedule is checked that is due and cannot run yet.
@@ -25,7 +25,7 @@ pub(super) struct Failed {
     retry: Instant,
 }
 
-impl Operations {
+impl ScheduleOps {
     /// This task is apart from the chores, because a snapshot waits for other changes of its volumes.
     pub(in crate::operations) fn start_schedules(self: &Arc<Self>) -> std::io::Result<()> {
         let this = Arc::clone(self);
@@ -36,7 +36,7 @@ impl Operations {
                 for (name, stored) in &schedules {
                     this.run_if_due(name, stored);
                 }
-                let (now, failures) = (Timestamp::now(), lock(&this.noted.scheduler.failures));
+                let (now, failures) = (Timestamp::now(), lock(&this.scheduler.failures));
                 let waits = schedules
                     .iter()
                     .map(|(name, stored)| match failures.get(name) {
@@ -54,7 +54,7 @@ impl Operations {
     }
 
     fn run_if_due(&self, name: &str, stored: &Stored) {
-        let scheduler = &self.noted.scheduler;
+        let scheduler = &self.scheduler;
         let now = Timestamp::now();
         let retry = lock(&scheduler.failures)
             .get(name)
@@ -71,7 +71,7 @@ impl Operations {
             return;
         }
         let (volumes, domain) = self.names_of(&stored.of);
-        let volumes = self.chosen(volumes, domain);
+        let volumes = self.snapshots.chosen(volumes, domain);
         // A volume may grow for hours, and the other schedules must not wait for it. Health says when this one is late.
         if !volumes
             .iter()
@@ -156,7 +156,7 @@ impl Operations {
                 let mut volumes = volumes.iter().filter_map(|volume| self.volume(volume).ok());
                 volumes.any(|volume| volume.record().snapshot(snapshot).is_some())
             };
-            self.snapshot_create(
+            self.snapshots.snapshot_create(
                 volumes.to_vec(),
                 free_name(name, now, exists),
                 false,
@@ -203,7 +203,8 @@ impl Operations {
         }
         let mut old = old.into_iter().take_while(|_| !self.timer.has_stopped());
         old.try_for_each(|(snapshot, volumes)| {
-            self.snapshot_delete(volumes, snapshot, false, operator)
+            self.snapshots
+                .snapshot_delete(volumes, snapshot, false, operator)
         })
     }
 }

@@ -11,7 +11,8 @@ use api::head_line::VALID;
 use heads::attempt::Attempt;
 use heads::proof::{Checked, Sender};
 
-use super::{HAND_OVER_AFTER, Operations, lock};
+use super::{HAND_OVER_AFTER, lock};
+use crate::operations::MembershipOps;
 
 fn attempts(says: &Sender) -> &[Attempt] {
     says.proof
@@ -19,15 +20,21 @@ fn attempts(says: &Sender) -> &[Attempt] {
         .map_or(&[], |proof| &proof.pool_addresses)
 }
 
-impl Operations {
+impl MembershipOps {
     /// Whether the reports of a standby may be lost with the guests' network. On shared disks they arrive at the portals.
     pub(super) fn may_miss_reports(&self, has_detours: bool) -> bool {
-        if !self.heads.are_there() || self.links.is_in_pool() || self.address_list().is_empty() {
+        if !self.servers.heads.are_there()
+            || self.links.is_in_pool()
+            || self.servers.address_list().is_empty()
+        {
             return false;
         }
-        let (since, heard) = (*lock(&self.heads.since), lock(&self.heads.heard).clone());
-        let others = self.known_heads().into_iter();
-        let mut others = others.filter(|head| head.name != self.heads.name);
+        let (since, heard) = (
+            *lock(&self.servers.heads.since),
+            lock(&self.servers.heads.heard).clone(),
+        );
+        let others = self.servers.known_heads().into_iter();
+        let mut others = others.filter(|head| head.name != self.servers.heads.name);
         let is_cut_off = others.any(|head| match heard.get(&head.name) {
             Some(heard) => {
                 heard.at.elapsed() >= VALID || attempts(&heard.says).iter().any(|it| !it.answers)
@@ -40,14 +47,15 @@ impl Operations {
     /// One check. `since` is when all conditions began to hold. True when the pool is being handed over.
     pub(super) fn check_reach(&self, since: &mut Option<Instant>) -> Result<bool, Failure> {
         let begun = since.take().unwrap_or_else(Instant::now);
-        let mut heard = lock(&self.heads.heard).clone();
+        let mut heard = lock(&self.servers.heads.heard).clone();
         heard.retain(|_, heard| heard.at.elapsed() < VALID);
         // One standby that gets all answers proves that this head's network works.
         let mut reports = heard.values().map(|heard| attempts(&heard.says));
         let is_reached = reports.any(|all| !all.is_empty() && all.iter().all(|it| it.answers));
-        let has_moved = lock(&self.heads.record).moved_for_network;
+        let has_moved = lock(&self.servers.heads.record).moved_for_network;
         if has_moved && is_reached {
-            self.change_record(|record| record.moved_for_network = false)?;
+            self.servers
+                .change_record(|record| record.moved_for_network = false)?;
         }
         if has_moved || is_reached {
             return Ok(false);
@@ -65,10 +73,13 @@ impl Operations {
             if begun.elapsed() < HAND_OVER_AFTER || !self.pool.lease().is_in_force(reactor::now()) {
                 return Ok(false);
             }
-            let serving = self.serving_facts()?;
-            let verdict = self.verdict(&heard.says, heard.at.elapsed(), &serving, Checked::Now)?;
+            let serving = self.servers.serving_facts()?;
+            let verdict =
+                self.servers
+                    .verdict(&heard.says, heard.at.elapsed(), &serving, Checked::Now)?;
             if verdict.automatic {
-                self.change_record(|record| record.moved_for_network = true)?;
+                self.servers
+                    .change_record(|record| record.moved_for_network = true)?;
                 let reason = format!(
                     "no initiator reaches it, and {name} reaches {other} but not the pool address {address}"
                 );

@@ -9,7 +9,7 @@ use api::failure::Failure;
 use api::model::{LostUntil, ServerRecovery};
 use daemon_process::signals::Order;
 
-use crate::operations::{Operations, lock};
+use crate::operations::{MembershipOps, Operations, lock};
 use crate::recovery::server::{Decision, Server};
 
 /// Between two attempts to remove the lost devices. It doubles, because a device may wait for an operator.
@@ -17,18 +17,18 @@ const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 
 api::handles! { Operations (self, operator, sink):
-    ServerRecover(request) => self.server_recover(request, operator),
+    ServerRecover(request) => self.membership.server_recover(request, operator),
     MachineAddress { machine, links } => machines::moved::name_address(&self.links, &machine, links),
 }
 
-impl Operations {
+impl MembershipOps {
     /// For a reinstalled server, which has no pool, and for a head that serves without the only current copy of a volume.
     fn server_recover(
         &self,
         request: ServerRecover,
         operator: &Operator,
     ) -> Result<ServerRecovery, Failure> {
-        let _turn = lock(&self.turns.machines);
+        let _turn = lock(&self.turn);
         if self.links.is_in_pool() && self.pool.volumes().iter().all(|it| it.fault().is_none()) {
             return Err(Failure::refused(
                 "this server serves all volumes, so there is nothing to recover",
@@ -44,7 +44,7 @@ impl Operations {
         };
         let plan = server.decide(request, operator)?;
         if plan.recovered {
-            self.heads.order(Order::StartAgain {
+            self.servers.heads.order(Order::StartAgain {
                 reason: "it recovers its pool".to_owned(),
                 heir: 0,
             });
@@ -102,7 +102,7 @@ impl Operations {
                 && !device.present
                 && device.failed.is_some()
             {
-                removed = removed.and(self.device_remove(&device.name, &decision.by));
+                removed = removed.and(self.devices.device_remove(&device.name, &decision.by));
             }
         }
         removed.and_then(|()| Decision::remove(&self.state))
@@ -110,11 +110,11 @@ impl Operations {
 
     /// Removes the lost machines from the pool's record of its heads.
     fn forget_lost(&self, decision: &mut Decision) -> Result<(), Failure> {
-        let _turn = lock(&self.turns.machines);
+        let _turn = lock(&self.turn);
         let Some(roster) = self.links.roster() else {
             return Ok(());
         };
-        for head in self.known_heads() {
+        for head in self.servers.known_heads() {
             if roster.named(&head.name).is_none() {
                 self.forget_head(head.key)?;
             }
@@ -131,7 +131,7 @@ impl Operations {
 
     /// Continues with the newest keys that this server has, and marks them as recovered.
     fn recover_keys_of(&self, volume: &str, by: &Operator) -> Result<(), Failure> {
-        let inspection = self.keys_inspect(volume)?;
+        let inspection = self.reservations.keys_inspect(volume)?;
         if inspection.problem.is_none() {
             return Ok(());
         }
@@ -139,7 +139,8 @@ impl Operations {
         let newest = versions.find_map(|it| Some((it.devices.first()?, it.token)));
         let (device, token) =
             newest.ok_or_else(|| Failure::refused("this server has no copy of them"))?;
-        self.keys_recover(volume, device, token, Some(LostUntil::Registered), by)
+        self.reservations
+            .keys_recover(volume, device, token, Some(LostUntil::Registered), by)
             .map(drop)
     }
 }
