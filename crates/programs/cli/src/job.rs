@@ -1,8 +1,10 @@
 //! `ringfence job ...`, and waiting for the jobs that other commands start.
 
+mod text;
+
 use api::commands;
 use api::failure::{Failure, FailureKind};
-use api::model::{Job, JobEnd, JobOutcome, JobStatus};
+use api::model::{Job, JobEnd, JobOutcome};
 use api::names::volume_or_store_name;
 use api::protocol::{JobAction, JobName};
 use api::protocol::{JobChoice, JobLimit, JobScope};
@@ -13,8 +15,9 @@ use signal_hook::consts::SIGINT;
 use signal_hook::iterator::Signals;
 
 use super::Context;
-use super::output::{fields, names, table};
-use super::progress::{duration, job_word, rounded};
+use super::progress::job_word;
+pub use text::in_words;
+use text::{describe, list};
 
 /// The exit code of a process that Ctrl-C has ended, as shells have it.
 const INTERRUPTED: i32 = 130;
@@ -349,207 +352,11 @@ fn leave_on_interrupt(left: String) -> Result<(), Failure> {
     Ok(())
 }
 
-fn list(jobs: &[Job]) -> String {
-    let (finished, current): (Vec<&Job>, Vec<&Job>) =
-        jobs.iter().partition(|job| job.ended.is_some());
-    match finished.is_empty() {
-        true => current_table(&current),
-        false => format!(
-            "{}\n\n{}",
-            current_table(&current),
-            finished_table(&finished)
-        ),
-    }
-}
-
-fn finished_table(jobs: &[&Job]) -> String {
-    let time = |time: Option<jiff::Timestamp>| {
-        time.map_or("-".to_owned(), |time| {
-            time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
-        })
-    };
-    let rows = jobs.iter().map(|job| {
-        let took = job
-            .ended
-            .zip(job.started)
-            .map(|(ended, started)| ended.duration_since(started).as_secs());
-        vec![
-            job.volume.clone(),
-            job_word(job.job.as_str()).to_owned(),
-            time(job.started),
-            time(job.ended),
-            took.and_then(|took| u64::try_from(took).ok())
-                .map_or("-".to_owned(), duration),
-            job.reason.as_ref().map_or_else(
-                || job.state.to_string(),
-                |why| format!("{}: {why}", job.state),
-            ),
-        ]
-    });
-    table(
-        &["VOLUME", "JOB", "STARTED", "ENDED", "TOOK", "RESULT"],
-        &[4],
-        rows,
-    )
-}
-
-fn current_table(jobs: &[&Job]) -> String {
-    if jobs.is_empty() {
-        return "no jobs".to_owned();
-    }
-    let rows = jobs.iter().map(|job| {
-        vec![
-            job.volume.clone(),
-            job_word(job.job.as_str()).to_owned(),
-            job.exact_state().to_string(),
-            format!("{}%", job.percent),
-            HumanSize(job.total_bytes).to_string(),
-            rate_text(job),
-            job.eta_s.map_or("-".to_owned(), duration),
-            names(&job.to),
-        ]
-    });
-    let mut text = table(
-        &["VOLUME", "JOB", "STATE", "DONE", "OF", "RATE", "LEFT", "TO"],
-        &[3, 4, 5, 6],
-        rows,
-    );
-    let mut queued = std::collections::BTreeMap::<&str, usize>::new();
-    for what in jobs.iter().filter_map(|job| job.waits_for.as_deref()) {
-        *queued.entry(what).or_default() += 1;
-    }
-    for (what, count) in queued {
-        text.push_str(&format!("\n{count} queued, waiting for {what}"));
-    }
-    text
-}
-
-fn rate_text(job: &Job) -> String {
-    job.rate_bytes_per_second.map_or("-".to_owned(), |rate| {
-        format!("{}/s", HumanSize(rounded(rate)))
-    })
-}
-
-/// A job in one line, for `volume show`.
-pub fn in_words(job: &Job) -> String {
-    let mut text = format!(
-        "{}, {}, {}%",
-        job_word(job.job.as_str()),
-        job.exact_state(),
-        job.percent
-    );
-    if job.state == JobStatus::Running && job.rate_bytes_per_second.is_some() {
-        text.push_str(&format!(", {}", rate_text(job)));
-    }
-    if let Some(eta_s) = job.eta_s {
-        text.push_str(&format!(", {} left", duration(eta_s)));
-    }
-    if let Some(reason) = &job.reason {
-        text.push_str(&format!(": {reason}"));
-    }
-    text
-}
-
-fn describe(job: &Job) -> String {
-    let limit = job.limit_bytes_per_second.map_or_else(
-        || "none (yields to initiator I/O)".to_owned(),
-        |limit| format!("{}/s", HumanSize(limit)),
-    );
-    let mut rows = vec![
-        ("Volume", job.volume.clone()),
-        ("Job", job_word(job.job.as_str()).to_owned()),
-        ("ID", job.id.clone()),
-        ("State", job.exact_state().to_string()),
-    ];
-    rows.extend(job.waits_for.iter().map(|what| ("Waits for", what.clone())));
-    rows.extend(job.reason.iter().map(|reason| ("Why", reason.clone())));
-    rows.extend(job.without_copy.iter().map(|range| {
-        let text = format!("{} bytes at {}", range.length_bytes, range.offset_bytes);
-        ("Without copy", text)
-    }));
-    rows.extend(job.device.iter().map(|device| ("Device", device.clone())));
-    rows.extend([
-        ("To", names(&job.to)),
-        (
-            "Done",
-            format!(
-                "{} of {} ({}%)",
-                HumanSize(job.done_bytes),
-                HumanSize(job.total_bytes),
-                job.percent
-            ),
-        ),
-        ("Rate", rate_text(job)),
-        ("Limit", limit),
-        ("Left", job.eta_s.map_or("-".to_owned(), duration)),
-    ]);
-    fields(&rows)
-}
-
 #[cfg(test)]
 mod tests {
     use api::model::JobKind;
 
     use super::*;
-
-    fn job() -> Job {
-        Job {
-            volume: "shared".to_owned(),
-            id: "4f".to_owned(),
-            job: JobKind::Replace,
-            device: Some("d1".to_owned()),
-            to: vec!["d3".to_owned()],
-            state: JobStatus::Running,
-            reason: None,
-            without_copy: Vec::new(),
-            done_bytes: 5 << 30,
-            total_bytes: 20 << 30,
-            percent: 25,
-            rate_bytes_per_second: Some(512 << 20),
-            limit_bytes_per_second: None,
-            eta_s: Some(30),
-            waits_for: None,
-            started: None,
-            ended: None,
-        }
-    }
-
-    #[test]
-    fn jobs_in_words() {
-        let stalled = Job {
-            state: JobStatus::Stalled,
-            reason: Some("device d1 is missing".to_owned()),
-            rate_bytes_per_second: None,
-            eta_s: None,
-            ..job()
-        };
-        let text = [
-            list(&[job(), stalled.clone()]),
-            in_words(&job()),
-            in_words(&stalled),
-            describe(&job()),
-        ];
-        insta::assert_snapshot!(text.join("\n\n"), @r"
-        VOLUME  JOB      STATE    DONE      OF       RATE  LEFT  TO
-        shared  replace  running   25%  20 GiB  512 MiB/s  0:30  d3
-        shared  replace  stalled   25%  20 GiB          -     -  d3
-
-        replace, running, 25%, 512 MiB/s, 0:30 left
-
-        replace, stalled, 25%: device d1 is missing
-
-        Volume  shared
-        Job     replace
-        ID      4f
-        State   running
-        Device  d1
-        To      d3
-        Done    5 GiB of 20 GiB (25%)
-        Rate    512 MiB/s
-        Limit   none (yields to initiator I/O)
-        Left    0:30
-        ");
-    }
 
     #[test]
     fn a_job_that_did_not_end_well_is_a_failure() {
@@ -569,30 +376,6 @@ mod tests {
             let failure = not_done(&end(outcome)).unwrap();
             assert_eq!(failure.kind, FailureKind::Failed);
         }
-    }
-
-    #[test]
-    fn queued_and_finished_jobs_in_words() {
-        let at = |second| jiff::Timestamp::from_second(second).ok();
-        let queued = Job {
-            waits_for: Some("a place".to_owned()),
-            ..job()
-        };
-        let failed = Job {
-            state: JobStatus::Failed,
-            reason: Some("why".to_owned()),
-            started: at(0),
-            ended: at(75),
-            ..job()
-        };
-        insta::assert_snapshot!(list(&[queued, failed]), @r"
-        VOLUME  JOB      STATE   DONE      OF       RATE  LEFT  TO
-        shared  replace  queued   25%  20 GiB  512 MiB/s  0:30  d3
-        1 queued, waiting for a place
-
-        VOLUME  JOB      STARTED                  ENDED                    TOOK  RESULT
-        shared  replace  1970-01-01 00:00:00 UTC  1970-01-01 00:01:15 UTC  1:15  failed: why
-        ");
     }
 
     #[test]

@@ -144,3 +144,44 @@ fn a_refused_replacement_says_that_the_new_disk_stays() {
     );
     daemon.json(&["device", "remove", "d1.2"]);
 }
+
+#[test]
+fn the_limit_queues_jobs_and_survives_a_restart_with_the_finished_jobs() {
+    let mut daemon = daemon();
+    daemon.json(&["volume", "create", "w", "--size", "32M", "--on", "d1"]);
+    assert_eq!(daemon.json(&["job", "limit"]), json!({"limit": 4}));
+    daemon.json(&["job", "limit", "1"]);
+    for name in ["v", "w"] {
+        daemon.json(&[
+            "volume", "migrate", name, "--to", "d2", "--rate", "200K", "--detach",
+        ]);
+    }
+    wait_until("a queued job", || {
+        let jobs = daemon.json(&["job", "list"]);
+        jobs[1]["state"] == "queued"
+            && jobs[1]["waits_for"] == "a place (limit 1; running: 1 migrate)"
+    });
+    assert_eq!(
+        daemon.json(&["volume", "show", "w"])["job"]["state"],
+        "running"
+    );
+    daemon.fails(5, &["job", "pause", "v", "--job", "resync"]);
+    daemon.json(&["job", "cancel", "v", "--job", "migrate"]);
+    daemon.json(&["job", "rate", "w", "auto"]);
+    daemon.json(&["job", "wait", "w"]);
+
+    daemon.terminate();
+    daemon.restart(&[]);
+    assert_eq!(daemon.json(&["job", "limit"]), json!({"limit": 1}));
+    let all = daemon.json(&["job", "list", "--all"]);
+    let moves = all
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|job| job["job"] == "migrate");
+    let ends = moves.map(|job| json!([job["volume"], job["state"], job["started"].is_string()]));
+    assert_eq!(
+        ends.collect::<Vec<_>>(),
+        [json!(["w", "done", true]), json!(["v", "cancelled", true])]
+    );
+}

@@ -180,7 +180,7 @@ impl JobOps {
         let mut tell = began;
         loop {
             // On the keeper's thread, so that a daemon that stops ends the wait.
-            let pool = Arc::clone(&self.pool);
+            let (pool, looked_at) = (Arc::clone(&self.pool), Instant::now());
             let jobs = self.with_rates(self.run(move || async move { pool.jobs().await })?);
             let states = last.iter_mut().zip(&mut ends).zip(&mut gone);
             for (name, ((last, end), gone)) in names.iter().zip(states) {
@@ -216,8 +216,9 @@ impl JobOps {
             if sink.is_gone() {
                 return Err(Failure::failed("the client is no longer waiting"));
             }
-            // The wait adds at most a hundredth to the time of a short job.
-            std::thread::sleep((began.elapsed() / 100).clamp(FIRST_LOOK, LOOK));
+            // The wait adds little to the time of a short job, and takes little of the keeper's thread in a large pool.
+            let rest = (began.elapsed() / 100).max(looked_at.elapsed() * 10);
+            std::thread::sleep(rest.clamp(FIRST_LOOK, LOOK));
         }
     }
 
