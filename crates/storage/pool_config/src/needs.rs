@@ -114,14 +114,19 @@ impl VolumeRecord {
         if !self.snapshots.is_empty() || kind == Some(StoreKind::Snapshots) {
             needs.push(SNAPSHOTS);
         }
-        if self.origin.is_some() || kind == Some(StoreKind::Clone) {
+        let filling = self
+            .origin
+            .as_ref()
+            .map(|origin| origin.map_kind())
+            .or(kind);
+        if filling == Some(StoreKind::Clone) {
             needs.push(CLONES);
         }
         let mut snapshots = self.snapshots.iter();
         if snapshots.any(|it| self.origin.is_some() || it.state == SnapshotState::SourceDeleted) {
             needs.push(CLONE_SNAPSHOTS);
         }
-        if kind == Some(StoreKind::Zeroing) {
+        if filling == Some(StoreKind::Zeroing) {
             needs.push(ZEROING);
         }
         if self.incomplete || self.has_foreign_identity() {

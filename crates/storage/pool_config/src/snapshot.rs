@@ -1,11 +1,12 @@
 //! The part of a volume's record that describes its snapshots, and the origin of a clone or a view.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::VolumeRecord;
+use super::{StoreKind, VolumeRecord};
 
 /// Whether a snapshot can be read, and if not, why. All words have one length, so that a full configuration can record a loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,7 +107,10 @@ pub struct OriginRecord {
     pub uuid: Uuid,
     /// The snapshot. `None` if it was deleted by force: the rest of the clone is filled with zeroes.
     pub source: Option<Source>,
-    /// The size of a view, or the size that a clone was created with. Beyond the end of the snapshot it has zeroes.
+    /// Set if the origin is not a snapshot, but zeroes from this offset to `size_bytes`. The volume has all data before it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zeroes_from: Option<u64>,
+    /// The size of a view, or the end of the part that is being filled. Beyond the end of the snapshot it has zeroes.
     pub size_bytes: u64,
     /// It is a view: it is never filled and takes no writes. [`VolumeRecord::size_bytes`] is the smallest possible.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -117,12 +121,51 @@ pub struct OriginRecord {
     /// The clone's data may be older than that map.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub went_back: bool,
+    /// With `zeroes_from` and `went_back`: a disk with the volume's own data was reverted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reverted: bool,
     /// An operator paused the job.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
     /// The job's limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate_bytes_per_second: Option<u64>,
+}
+
+impl OriginRecord {
+    /// The origin of a range that reads as zeroes, and is not zeroed yet. `uuid` identifies the job that zeroes it.
+    pub fn zeroes(uuid: Uuid, bytes: Range<u64>) -> Self {
+        OriginRecord {
+            uuid,
+            source: None,
+            zeroes_from: Some(bytes.start),
+            size_bytes: bytes.end,
+            is_view: false,
+            has_map: false,
+            went_back: false,
+            reverted: false,
+            paused: false,
+            rate_bytes_per_second: None,
+        }
+    }
+
+    /// The kind of the store that has its map.
+    pub fn map_kind(&self) -> StoreKind {
+        match self.zeroes_from {
+            Some(_) => StoreKind::Zeroing,
+            None => StoreKind::Clone,
+        }
+    }
+
+    /// Whether it belongs to a clone whose snapshot was deleted by force.
+    pub fn is_orphan(&self) -> bool {
+        self.source.is_none() && self.zeroes_from.is_none()
+    }
+
+    /// Whether both are the same origin, and it has not grown in between.
+    pub fn has_range_of(&self, other: &OriginRecord) -> bool {
+        (self.uuid, self.size_bytes) == (other.uuid, other.size_bytes)
+    }
 }
 
 /// A snapshot of another volume.
@@ -162,14 +205,14 @@ impl VolumeRecord {
         self.origin.as_ref().is_some_and(|origin| origin.is_view)
     }
 
-    /// Its origin, if it is a clone that is not filled yet.
+    /// Its origin, if it is a clone that is not filled yet, or is being zeroed.
     pub fn filling(&self) -> Option<&OriginRecord> {
         self.origin.as_ref().filter(|origin| !origin.is_view)
     }
 
     /// Whether it is a clone whose snapshot was deleted by force. Its unfilled part has no defined content until its job ends.
     pub fn has_lost_source(&self) -> bool {
-        self.filling().is_some_and(|origin| origin.source.is_none())
+        self.filling().is_some_and(OriginRecord::is_orphan)
     }
 
     /// Cuts a clone off from its snapshot. Its own snapshots read their unfilled part from there, so they are lost.
@@ -182,11 +225,29 @@ impl VolumeRecord {
         }
     }
 
+    /// Its origin, if a part of it is not zeroed yet.
+    pub fn zeroing(&self) -> Option<&OriginRecord> {
+        self.origin
+            .as_ref()
+            .filter(|origin| origin.zeroes_from.is_some())
+    }
+
     /// The size that initiators see.
     pub fn capacity_bytes(&self) -> u64 {
         let view = self.origin.as_ref().filter(|origin| origin.is_view);
         let padded_bytes = view.map_or(self.size_bytes, |view| view.size_bytes);
         padded_bytes.saturating_sub(self.padding_bytes)
+    }
+
+    /// Gives up the map of the zeroed chunks, because the volume continues with a copy that may have missed zeroes.
+    pub fn forget_zeroed_chunks(&mut self) {
+        if let Some(origin) = self
+            .origin
+            .as_mut()
+            .filter(|origin| origin.zeroes_from.is_some())
+        {
+            (origin.has_map, origin.went_back) = (false, true);
+        }
     }
 
     /// Discards the snapshots, the map of a clone and the checksums, because this volume may have been reverted.
@@ -199,6 +260,7 @@ impl VolumeRecord {
         }
         if let Some(origin) = self.origin.as_mut().filter(|origin| !origin.is_view) {
             origin.went_back = true;
+            origin.reverted |= origin.zeroes_from.is_some() && self.rolled_back.is_some();
         }
         // The import may have been completed since, so the volume must not be deleted.
         self.incomplete = false;

@@ -1,4 +1,4 @@
-//! A set of bits in a store: the filled chunks of a clone, or the regions that have checksums.
+//! A set of bits in a store: the filled chunks of a volume, or the regions that have checksums.
 //!
 //! Each sector stands alone, so a crash leaves it old or new. It has 63 words of bits, four zero bytes and a checksum. All
 //! sectors are written before the store is used, so a sector that a device has lost is noticed.
@@ -31,6 +31,17 @@ pub enum BitsError {
     /// A sector of the store is damaged.
     #[error("its sector {0} fails its checksum")]
     Damaged(u64),
+}
+
+/// What becomes of the bits of a sector that is damaged in every copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Damage {
+    /// The reading fails.
+    Fail,
+    /// They count as set.
+    Set,
+    /// They count as clear.
+    Clear,
 }
 
 /// The page that has a bit.
@@ -80,12 +91,11 @@ fn decode(
 }
 
 impl<D: BlockDevice> Volume<D> {
-    /// Calls `set` for each of the first `bits` bits of a store that is set. What was read is durable when it returns. To
-    /// `salvage` the rest, all bits of a damaged sector count as set.
+    /// Calls `set` for each of the first `bits` bits of a store that is set. What was read is durable when it returns.
     pub async fn read_bits(
         &self,
         bits: u32,
-        salvage: bool,
+        damage: Damage,
         mut set: impl FnMut(u32),
     ) -> Result<(), BitsError> {
         let (end, step) = (bytes_for(bits), u64::from(READ_PAGES) * PAGE_BYTES);
@@ -106,9 +116,13 @@ impl<D: BlockDevice> Volume<D> {
                         .iter()
                         .all(|copy| decode(self.uuid(), number, copy, bits, &mut set).is_err())
                     {
-                        salvage.then_some(()).ok_or(damaged)?;
                         let first = number as u32 * SECTOR_BITS;
-                        (first..bits.min(first.saturating_add(SECTOR_BITS))).for_each(&mut set);
+                        match damage {
+                            Damage::Fail => return Err(damaged),
+                            Damage::Set => (first..bits.min(first.saturating_add(SECTOR_BITS)))
+                                .for_each(&mut set),
+                            Damage::Clear => {}
+                        }
                     }
                 }
             }
@@ -118,10 +132,10 @@ impl<D: BlockDevice> Volume<D> {
         Ok(self.flush().await?)
     }
 
-    /// Makes the first `bits` bits of a store clear, durably.
-    pub async fn format_bits(&self, bits: u32) -> Result<(), VolumeError> {
-        let pages = bits.div_ceil(PAGE_BITS);
-        for first in (0..pages).step_by(FORMAT_PAGES as usize) {
+    /// Adds clear bits to a store, durably. The pages with the bits before them are not written: the rest of a page is clear.
+    pub async fn format_bits(&self, bits: Range<u32>) -> Result<(), VolumeError> {
+        let pages = bits.end.div_ceil(PAGE_BITS);
+        for first in (bits.start.div_ceil(PAGE_BITS)..pages).step_by(FORMAT_PAGES as usize) {
             self.write_bits(first..pages.min(first + FORMAT_PAGES), |_| 0)
                 .await?;
             futures_lite::future::yield_now().await;

@@ -218,6 +218,8 @@ impl<D: BlockDevice> Volume<D> {
     /// Puts a committed record in place, with the layout that was made for it. Requests that have begun keep their layout; see
     /// [`Mirror::drained`].
     pub fn publish(&self, record: VolumeRecord, layout: Layout<D>) {
+        // First, so that no request reaches the new part of a grown volume before it reads as zeroes.
+        self.origin().follow(&record);
         self.mirror()
             .set_layout(record, layout, |record| self.follow(record));
     }

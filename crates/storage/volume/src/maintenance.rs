@@ -62,7 +62,10 @@ impl<D: BlockDevice> Volume<D> {
             let has_snapshots = self.snapshots().look(State::needs_store);
             let record = self.record();
             !has_snapshots
-                && record.origin.is_none()
+                && record
+                    .origin
+                    .as_ref()
+                    .is_none_or(|origin| origin.zeroes_from.is_some())
                 && record.restoring.is_none()
                 && !record.incomplete
         })

@@ -1,13 +1,17 @@
-//! The layer that supplies the data which a view or a clone does not have itself.
+//! The layer that supplies the data which a volume does not have itself: that of a snapshot for a view or a clone, and zeroes
+//! for new space that is not zeroed yet.
 //!
 //! A read of a chunk that is not filled asks the volume's *filler* for the data, and waits. It has no I/O in flight on the
 //! source's devices, so a fence can withdraw it at any moment. A write waits until the filler has filled its chunks. The filler
 //! writes to the layer below, and changes nothing that a reader of this layer can see.
 //!
+//! Zeroes need no filler to be read, and a chunk that reads as zeroes is not zeroed for a guest.
+//!
 //! A chunk that is filled and overwritten during a read may be returned as it was, because the read began before that write.
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
 
 use async_lock::OnceCell;
@@ -16,10 +20,11 @@ use block::{Allocation, Batched, IO_ALIGNMENT_BYTES};
 use bytes::{Bytes, BytesMut};
 use futures_lite::future::or;
 use parking_lot::Mutex;
-use pool_config::VolumeRecord;
+use pool_config::{OriginRecord, VolumeRecord};
 use pool_device::error::VolumeError;
+use uuid::Uuid;
 
-use crate::chunks::ChunkSet;
+use crate::chunks::{ChunkSet, push_range};
 use crate::layer::{
     Admission, Checked, Condition, Context, Layer, Read, Writer, bounds, one_by_one,
 };
@@ -50,6 +55,10 @@ pub struct Origin<L> {
     context: Context,
     requests: Requests,
     state: Mutex<State>,
+    /// The layer below has all data before this offset, whatever the map says.
+    complete_bytes: AtomicU64,
+    /// Held while the map is read or written.
+    map: async_lock::Mutex<()>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -59,6 +68,8 @@ enum Kind {
     Complete,
     /// Only the first `size_bytes` can come from the source.
     Clone { size_bytes: u64 },
+    /// What is not filled between these offsets reads as zeroes.
+    Zeroes { start_bytes: u64, size_bytes: u64 },
     /// All data comes from the source.
     View { size_bytes: u64 },
 }
@@ -66,11 +77,13 @@ enum Kind {
 #[derive(Default)]
 struct State {
     kind: Kind,
+    /// The identity of the origin. A volume gets a new one when it grows after it was filled.
+    id: Option<Uuid>,
     /// The source was deleted by force.
     is_forced: bool,
-    /// The command that creates the clone has not ended, and may still delete it.
+    /// The command that gives the volume its origin has not ended, and may still delete it.
     is_creating: bool,
-    /// `None` until the filler has read the clone's map.
+    /// `None` until the filler has read the map.
     filled: Option<Arc<ChunkSet>>,
     /// The reads that wait for the filler. A read that was withdrawn is skipped.
     reads: VecDeque<Weak<OriginRead>>,
@@ -78,10 +91,10 @@ struct State {
 }
 
 /// The parts of a read that come from the source, and the source's data from the first of them to the last.
-#[derive(Default)]
 struct Fetched {
     parts: Vec<Range<u64>>,
-    data: Bytes,
+    /// `None` stands for zeroes.
+    data: Option<Bytes>,
 }
 
 impl Fetched {
@@ -96,7 +109,12 @@ impl Fetched {
     fn copy_to(&self, offset_bytes: u64, buf: &mut [u8]) {
         for part in &self.parts {
             let within = |start: u64| (part.start - start) as usize..(part.end - start) as usize;
-            buf[within(offset_bytes)].copy_from_slice(&self.data[within(self.parts[0].start)]);
+            match &self.data {
+                Some(data) => {
+                    buf[within(offset_bytes)].copy_from_slice(&data[within(self.parts[0].start)])
+                }
+                None => buf[within(offset_bytes)].fill(0),
+            }
         }
     }
 }
@@ -109,6 +127,8 @@ impl<L> Origin<L> {
             context,
             requests: Requests::default(),
             state: Mutex::default(),
+            complete_bytes: AtomicU64::new(0),
+            map: async_lock::Mutex::new(()),
         };
         origin.follow(&origin.context.record());
         origin
@@ -117,13 +137,17 @@ impl<L> Origin<L> {
     /// Takes over what a committed record says.
     pub(crate) fn follow(&self, record: &VolumeRecord) {
         let origin = record.origin.as_ref();
-        let is_forced = origin.is_some_and(|origin| origin.source.is_none());
+        let is_forced = origin.is_some_and(|origin| origin.is_orphan());
         self.change(|state| {
             if is_forced && !state.is_forced {
                 // The snapshot that the filler was waiting for is gone.
                 state.stall = None;
             }
             state.is_forced = is_forced;
+            let id = origin.map(|origin| origin.uuid);
+            if std::mem::replace(&mut state.id, id) != id {
+                state.filled = None;
+            }
             state.kind = match origin {
                 None => Kind::Complete,
                 Some(origin) if origin.is_view => Kind::View {
@@ -132,8 +156,16 @@ impl<L> Origin<L> {
                         .capacity_bytes()
                         .next_multiple_of(IO_ALIGNMENT_BYTES as u64),
                 },
-                Some(origin) => Kind::Clone {
-                    size_bytes: origin.size_bytes,
+                Some(&OriginRecord {
+                    size_bytes,
+                    zeroes_from,
+                    ..
+                }) => match zeroes_from {
+                    Some(start_bytes) => Kind::Zeroes {
+                        start_bytes,
+                        size_bytes,
+                    },
+                    None => Kind::Clone { size_bytes },
                 },
             };
         });
@@ -143,7 +175,20 @@ impl<L> Origin<L> {
         let mut state = self.state.lock();
         let result = change(&mut state);
         let is_on = state.kind != Kind::Complete;
-        state.filled.take_if(|_| !is_on);
+        let bytes = match state.kind {
+            Kind::Complete | Kind::View { .. } => 0..0,
+            Kind::Clone { size_bytes } => 0..size_bytes,
+            Kind::Zeroes {
+                start_bytes,
+                size_bytes,
+            } => start_bytes..size_bytes,
+        };
+        state.filled = state
+            .filled
+            .take()
+            .filter(|_| is_on)
+            .map(|filled| covering(filled, bytes.end));
+        self.complete_bytes.store(bytes.start, SeqCst);
         self.requests.publish(is_on, state.filled.clone());
         drop(state);
         self.requests.wake_all();
@@ -155,14 +200,35 @@ impl<L> Origin<L> {
         &self.requests
     }
 
-    /// The chunks of a clone that are filled. `None` until its map has been read.
+    /// The chunks that are filled. `None` until its map has been read.
     pub fn filled(&self) -> Option<Arc<ChunkSet>> {
         self.state.lock().filled.clone()
     }
 
-    /// Puts the map of a clone into use. The filler adds a chunk to it when that is durable, and then wakes the writers.
+    /// Puts the map into use.
     pub fn set_filled(&self, filled: Arc<ChunkSet>) {
-        self.change(|state| state.filled = Some(filled));
+        self.change(|state| {
+            if let Kind::Zeroes { start_bytes, .. } = state.kind {
+                filled.insert_range(filled.chunks_of(&(0..start_bytes)));
+            }
+            state.filled = Some(filled);
+        });
+    }
+
+    /// Lets guests change chunks that are durably filled and marked.
+    pub fn add_filled(&self, chunks: &[Range<u32>]) {
+        // Under the lock, because a growth replaces the set.
+        if let Some(filled) = &self.state.lock().filled {
+            chunks
+                .iter()
+                .for_each(|chunks| filled.insert_range(chunks.clone()));
+        }
+        self.requests.wake_writers();
+    }
+
+    /// Waits until no other task reads or writes the map.
+    pub async fn lock_map(&self) -> async_lock::MutexGuard<'_, ()> {
+        self.map.lock().await
     }
 
     /// Why the filling does not continue.
@@ -175,7 +241,7 @@ impl<L> Origin<L> {
         self.change(|state| std::mem::replace(&mut state.stall, stall))
     }
 
-    /// Whether the command that creates the clone is still running. The filler waits for its end.
+    /// Whether the command that gives the volume its origin is still running. The filler waits for its end.
     pub fn is_creating(&self) -> bool {
         self.state.lock().is_creating
     }
@@ -216,14 +282,49 @@ impl<L> Origin<L> {
         (state.kind, state.filled.clone())
     }
 
-    /// The parts of a range that the layer below does not have. `None` while that is not known.
-    fn unfilled(&self, bytes: Range<u64>) -> Option<Vec<Range<u64>>> {
-        match self.kind_and_filled() {
-            (Kind::Complete, _) => Some(Vec::new()),
-            (Kind::View { .. }, _) => Some(Vec::from_iter(Some(bytes))),
-            (Kind::Clone { .. }, filled) => Some(filled?.missing_ranges(bytes).collect()),
-        }
+    /// The parts of a range that the layer below does not have, and whether they read as zeroes. `None` while that is not known.
+    fn unfilled(&self, bytes: Range<u64>) -> Option<(Vec<Range<u64>>, bool)> {
+        let (kind, filled) = self.kind_and_filled();
+        let parts = match kind {
+            Kind::Complete => Vec::new(),
+            Kind::Zeroes { start_bytes, .. } if bytes.end <= start_bytes => Vec::new(),
+            Kind::View { .. } => Vec::from_iter(Some(bytes)),
+            Kind::Clone { .. } | Kind::Zeroes { .. } => filled?.missing_ranges(bytes).collect(),
+        };
+        Some((parts, matches!(kind, Kind::Zeroes { .. })))
     }
+
+    /// The parts of a range that the layer below has. `None` while that is not known.
+    pub fn filled_within(&self, bytes: Range<u64>) -> Option<Vec<Range<u64>>> {
+        Some(without(bytes.clone(), self.unfilled(bytes)?.0))
+    }
+}
+
+/// The rest of a range without some sorted parts of it.
+fn without(bytes: Range<u64>, parts: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    let (mut rest, mut at) = (Vec::new(), bytes.start);
+    for part in parts {
+        push_range(&mut rest, at..part.start);
+        at = part.end;
+    }
+    push_range(&mut rest, at..bytes.end);
+    rest
+}
+
+/// A set with the same chunks that reaches to `size_bytes`.
+fn covering(filled: Arc<ChunkSet>, size_bytes: u64) -> Arc<ChunkSet> {
+    let chunks = u32::try_from(size_bytes.div_ceil(filled.chunk_bytes)).unwrap_or(u32::MAX);
+    if chunks <= filled.chunks {
+        return filled;
+    }
+    let (larger, mut at) = (ChunkSet::new(filled.chunk_bytes, chunks), 0);
+    while let Some(first) = filled.next_present(at..filled.chunks) {
+        at = filled
+            .next_missing(first..filled.chunks)
+            .unwrap_or(filled.chunks);
+        larger.insert_range(first..at);
+    }
+    Arc::new(larger)
 }
 
 impl<L: Layer> Origin<L> {
@@ -242,14 +343,16 @@ impl<L: Layer> Origin<L> {
             let progress = self.requests.next_progress();
             self.below.check_readable()?;
             match self.unfilled(bytes.clone()) {
-                Some(parts) if parts.is_empty() => return Ok(Fetched::default()),
-                Some(parts) => {
+                Some((parts, are_zeroes)) if parts.is_empty() || are_zeroes => {
+                    return Ok(Fetched { parts, data: None });
+                }
+                Some((parts, _)) => {
                     // The parts of the first round are kept, because later ones lie within them.
                     let span = parts[0].start..parts[parts.len() - 1].end;
                     let (parts, read) =
                         asked.get_or_insert_with(|| (parts, self.ask_to_read(span, purpose)));
                     if let Some(result) = read.result.get() {
-                        let data = result.clone().map_err(refused)?;
+                        let data = Some(result.clone().map_err(refused)?);
                         let parts = std::mem::take(parts);
                         return Ok(Fetched { parts, data });
                     }
@@ -291,11 +394,43 @@ impl<L: Layer> Origin<L> {
         fetched.copy_to(offset_bytes, &mut buf);
         (result, buf)
     }
+
+    /// Zeroes or deallocates a range that is not filled. What reads as zeroes already is left to the filler.
+    async fn zero_unfilled(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+        deallocate: bool,
+        admission: impl Admission,
+    ) -> Result<(), VolumeError> {
+        self.check_writable()?;
+        let bytes = bounds(offset_bytes, length_bytes, self.size_bytes())?;
+        let parts = match self.unfilled(bytes.clone()) {
+            Some((zeroes, true)) => admission.check().map(|()| without(bytes, zeroes))?,
+            _ => Vec::from_iter(Some(bytes)),
+        };
+        for Range { start, end } in parts {
+            match deallocate {
+                true => {
+                    self.below
+                        .deallocate(start, end - start, admission.and(self))
+                        .await?
+                }
+                false => {
+                    self.below
+                        .zero(start, end - start, admission.and(self))
+                        .await?
+                }
+            }
+        }
+        Ok(())
+    }
 }
 
 impl<L: Layer> Condition for Origin<L> {
     fn is_met(&self, offset_bytes: u64, length_bytes: u64) -> bool {
         self.requests.is_ready(offset_bytes, length_bytes)
+            || offset_bytes.saturating_add(length_bytes) <= self.complete_bytes.load(SeqCst)
     }
 
     fn check(&self) -> Result<(), VolumeError> {
@@ -365,15 +500,24 @@ impl<L: Layer> Layer for Origin<L> {
         Ok((buf, damaged))
     }
 
-    /// What comes from the source counts as allocated. The source's holes are not looked for.
+    /// What comes from the source counts as allocated. The source's holes are not looked for. Zeroes count as a hole.
     async fn allocation(
         &self,
         offset_bytes: u64,
         length_bytes: u64,
     ) -> Result<Allocation, VolumeError> {
         let end = offset_bytes.saturating_add(length_bytes);
-        let unfilled = match self.kind_and_filled() {
+        let (kind, filled) = self.kind_and_filled();
+        let is_hole = filled.is_some() && matches!(kind, Kind::Zeroes { .. });
+        let unfilled = match (kind, filled) {
             (Kind::Complete, _) => None,
+            (
+                Kind::Zeroes {
+                    start_bytes,
+                    size_bytes,
+                },
+                None,
+            ) => Some(offset_bytes.max(start_bytes)..end.min(size_bytes)),
             (_, Some(filled)) => filled.missing_ranges(offset_bytes..end).next(),
             (Kind::Clone { size_bytes } | Kind::View { size_bytes }, None) => {
                 Some(offset_bytes..end.min(size_bytes))
@@ -390,7 +534,7 @@ impl<L: Layer> Layer for Origin<L> {
                 .await;
         }
         Ok(Allocation {
-            allocated: true,
+            allocated: !is_hole,
             length_bytes: unfilled.end - offset_bytes,
         })
     }
@@ -423,24 +567,36 @@ impl<L: Layer> Layer for Origin<L> {
             .write_atomic(offset_bytes, data, admission.and(self))
     }
 
-    fn zero(
+    async fn zero(
         &self,
         offset_bytes: u64,
         length_bytes: u64,
         admission: impl Admission,
-    ) -> impl Future<Output = Result<(), VolumeError>> {
-        self.below
-            .zero(offset_bytes, length_bytes, admission.and(self))
+    ) -> Result<(), VolumeError> {
+        match self.is_met(offset_bytes, length_bytes) {
+            true => {
+                self.below
+                    .zero(offset_bytes, length_bytes, admission.and(self))
+                    .await
+            }
+            false => boxed(self.zero_unfilled(offset_bytes, length_bytes, false, admission)).await,
+        }
     }
 
-    fn deallocate(
+    async fn deallocate(
         &self,
         offset_bytes: u64,
         length_bytes: u64,
         admission: impl Admission,
-    ) -> impl Future<Output = Result<(), VolumeError>> {
-        self.below
-            .deallocate(offset_bytes, length_bytes, admission.and(self))
+    ) -> Result<(), VolumeError> {
+        match self.is_met(offset_bytes, length_bytes) {
+            true => {
+                self.below
+                    .deallocate(offset_bytes, length_bytes, admission.and(self))
+                    .await
+            }
+            false => boxed(self.zero_unfilled(offset_bytes, length_bytes, true, admission)).await,
+        }
     }
 
     fn flush(&self) -> impl Future<Output = Result<(), VolumeError>> {

@@ -149,6 +149,11 @@ impl Requests {
         self.queue.lock().waiting > 0
     }
 
+    /// Whether a chunk was asked for that has not been taken.
+    pub fn has_asked(&self) -> bool {
+        !self.queue.lock().order.is_empty()
+    }
+
     /// Takes up to `most` of the chunks that were asked for. The writes ask again for the others.
     pub fn take_asked(&self, most: usize) -> Vec<u32> {
         let mut queue = self.queue.lock();

@@ -3,10 +3,11 @@
 //! given to another volume, or what an earlier owner left.
 
 use block::simulation::{SimDevice, SimWorld};
-use volume_manager::Pool;
 use volume_manager::config::{Plex, PlexLayout};
+use volume_manager::{Pool, Volume};
 
 use crate::volumes::content::{self, Sector};
+use crate::volumes::health::is_zeroed;
 use crate::volumes::owners::{Owners, number_of};
 use crate::volumes::volume_model::SECTOR;
 
@@ -27,7 +28,7 @@ pub fn check(world: &SimWorld, pool: &Pool<SimDevice>, owners: &Owners) -> Resul
             if !plex.is_attached() || volume.stale_bytes(position) > 0 {
                 continue;
             }
-            let problem = look(world, plex, record.size_bytes, number, owners);
+            let problem = look(world, plex, &volume, number, owners);
             if let Some(problem) = problem {
                 let name = &record.name;
                 return Err(format!("in plex {position} of volume {name}: {problem}"));
@@ -40,7 +41,7 @@ pub fn check(world: &SimWorld, pool: &Pool<SimDevice>, owners: &Owners) -> Resul
 fn look(
     world: &SimWorld,
     plex: &Plex,
-    size_bytes: u64,
+    volume: &Volume<SimDevice>,
     number: u32,
     owners: &Owners,
 ) -> Option<String> {
@@ -63,7 +64,11 @@ fn look(
                         Sector::Strange => false,
                     };
                     // What is behind the end is zeroed when the volume grows.
-                    if !right && byte < size_bytes && problem.is_none() {
+                    if !right
+                        && byte < volume.size_bytes()
+                        && is_zeroed(volume, byte)
+                        && problem.is_none()
+                    {
                         let place = format!("byte {byte}, at {at} of disk {disk}");
                         problem = Some(format!("{found:?} is at {place}"));
                     }

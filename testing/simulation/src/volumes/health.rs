@@ -20,6 +20,8 @@ pub async fn unhealthy(pool: &Pool<SimDevice>) -> Option<String> {
             "something is not settled".into()
         } else if let Some(job) = &record.job {
             format!("{job:?}")
+        } else if let Some(origin) = &record.origin {
+            format!("{origin:?}")
         } else {
             continue;
         };
@@ -74,6 +76,12 @@ async fn ill(volume: &Volume<SimDevice>) -> Option<String> {
     None
 }
 
+/// Whether the copies must have the right content at this byte. Until it is zeroed they may hold anything.
+pub fn is_zeroed(volume: &Volume<SimDevice>, byte: u64) -> bool {
+    let filled = volume.origin().filled_within(byte..byte + 1);
+    filled.is_none_or(|filled| !filled.is_empty())
+}
+
 /// Compares all plexes of a volume on the medium, byte by byte; nothing may be in flight.
 ///
 /// # Errors
@@ -89,7 +97,12 @@ pub fn compare_plexes(
     let mut at = 0;
     while at < record.size_bytes {
         let mut first: Option<[u8; STEP]> = None;
-        for (position, plex) in record.plexes.iter().enumerate() {
+        for (position, plex) in record
+            .plexes
+            .iter()
+            .enumerate()
+            .filter(|_| is_zeroed(volume, at))
+        {
             let place = locate(plex, at)
                 .and_then(|(device, offset)| Some((owners.disk_of(device)?, offset)));
             let Some((disk, offset)) = place else {

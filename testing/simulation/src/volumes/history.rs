@@ -74,6 +74,9 @@ impl History {
             if plan.used {
                 leave_behind(&world, disk, *size);
             }
+            if plan.zeroes_later {
+                world.hard_disk(disk, 1_000_000_000);
+            }
         }
         History {
             plan,
@@ -175,6 +178,13 @@ impl History {
             let Some(opened) = opened else {
                 violation("the pool is gone");
             };
+            if plan.zeroes_later {
+                let sizes = volume_manager::pool::ZeroingSizes {
+                    at_once_bytes: 0,
+                    chunk_bytes: 4096 << random.below(9),
+                };
+                opened.pool.filling().set_sizes(sizes);
+            }
             let keeper = opened.pool.clone();
             drop(spawn(async move { keeper.keep().await }));
             if plan.counters {
@@ -279,6 +289,14 @@ fn look(life: &Life, random: &mut Random, boot: u64) {
     judge(life);
     {
         let mut summary = life.summary.borrow_mut();
+        if life
+            .pool
+            .volumes()
+            .iter()
+            .any(|volume| volume.record().zeroing().is_some())
+        {
+            *summary.interrupted.entry("zeroing").or_default() += 1;
+        }
         for (kind, ..) in life.active.borrow().values() {
             *summary.interrupted.entry(kind).or_default() += 1;
         }

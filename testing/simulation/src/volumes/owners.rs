@@ -28,6 +28,8 @@ pub struct Owners {
     zeroing: BTreeMap<u32, usize>,
     /// The operations that write a volume's own zeroes and have not landed yet: see [`Owners::submitted`].
     own_zeroes: BTreeSet<u64>,
+    /// The extents that a volume had while it was being zeroed. A job that copies it also copies the earlier data in them.
+    unzeroed: Vec<Extent>,
     /// What was found wrong.
     pub violation: Option<String>,
 }
@@ -115,6 +117,8 @@ impl Owners {
                     if !past.contains(extent) {
                         past.push(*extent);
                     }
+                    self.unzeroed.retain(|other| !overlap(other, extent));
+                    self.unzeroed.extend(record.zeroing().map(|_| *extent));
                     self.given_back.retain(|given| !overlap(given, extent));
                 }
             }
@@ -233,6 +237,10 @@ impl Owners {
         };
         if at < DATA_STARTS_AT {
             return Some("that is the label or the configuration".into());
+        }
+        if self.unzeroed.iter().any(|extent| holds(extent, device, at)) {
+            // Whether a client can read it there is checked by the clients, and after each crash.
+            return None;
         }
         for record in self.seen.values() {
             let own = number_of(&record.name) == Some(number);

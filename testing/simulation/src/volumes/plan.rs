@@ -48,6 +48,8 @@ pub struct Plan {
     pub volumes: usize,
     /// The disks were used before: what nobody wrote is not zero.
     pub used: bool,
+    /// The disks cannot deallocate, and new space is zeroed in the background.
+    pub zeroes_later: bool,
     /// One write in so many takes very long; 0 for none.
     pub stragglers: u64,
     /// Disks get into trouble.
@@ -65,7 +67,8 @@ impl Plan {
     pub fn new(seed: u64, plant: Option<Plant>) -> Plan {
         let mut random = Random::new(seed ^ 0x70_6c61_6e00);
         let disks = 1 + random.below(5);
-        Plan {
+        let mut plan = Plan {
+            zeroes_later: false,
             disks: (0..disks).map(|_| random.within(40..80) << 20).collect(),
             alignment_bytes: [1, 512, 512, 4096][random.below(4) as usize],
             lives: random.within(2..7),
@@ -89,6 +92,10 @@ impl Plan {
             used: random.one_in(2),
             stragglers: [0, 0, 100, 400][random.below(4) as usize],
             counters: random.one_in(2) && plant.is_none(),
-        }
+        };
+        // The model of troubles and scenarios knows only the devices of a volume, and not those of its map.
+        plan.zeroes_later = plan.used && !plan.troubles && plant.is_none() && random.one_in(2);
+        plan.scenarios &= !plan.zeroes_later;
+        plan
     }
 }

@@ -146,6 +146,20 @@ pub async fn open_where(
     devices(&pool, model, &owners).await;
     owners.lock().refresh(&pool);
     volumes(&pool, model, random);
+    // The keeper reads the maps, but it does not run in every look.
+    for volume in pool
+        .volumes()
+        .iter()
+        .filter(|volume| volume.fault().is_none())
+    {
+        if let Err(refusal) = pool.filling().load(volume).await {
+            violation(&format!(
+                "the map of {} is lost: {}",
+                volume.record().name,
+                refusal.reason
+            ));
+        }
+    }
     model.pending.clear();
     model.closing.clear();
     let now = counters.tick();

@@ -108,8 +108,13 @@ impl Image {
         let end = (offset_bytes + length_bytes).div_ceil(CHUNK_BYTES);
         let allocated = self.chunks.get(at).is_some();
         let mut next = at + 1;
-        while next < end && self.chunks.get(next).is_some() == allocated {
+        while allocated && next < end && self.chunks.get(next).is_some() {
             next += 1;
+        }
+        if !allocated {
+            // A hole may have terabytes.
+            let written = self.chunks.range(next..end.max(next)).next();
+            next = written.map_or(end.max(next), |(at, _)| at);
         }
         Allocation {
             allocated,

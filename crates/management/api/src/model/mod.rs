@@ -66,7 +66,7 @@ pub use transfer::{
 };
 pub use volume::{
     LayoutName, MapEntry, MapRegion, NotVerified, PersistMode, Plex, PlexStatus, Verified,
-    VerifiedAll, VerifySchedule, Volume, VolumeHealth, VolumeMap, VolumeState,
+    VerifiedAll, VerifySchedule, Volume, VolumeHealth, VolumeMap, VolumeState, ZeroAgain, Zeroing,
 };
 use words::words;
 

@@ -102,19 +102,46 @@ pub struct Volume {
     /// The snapshot that it reads from. Omitted unless it is a view, or a clone that is not filled yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
+    /// How far its new space is zeroed. Omitted once all of it is. The volume can be used meanwhile.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zeroing: Option<Zeroing>,
     /// Its data is not served, because an image is being written to it. Omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub receiving: bool,
     /// Its scheduled verification. Omitted if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<VerifySchedule>,
-    /// The volume whose snapshots, clone map or checksums it stores. Omitted unless it is such a hidden volume, which is not
+    /// The volume whose snapshots, map or checksums it stores. Omitted unless it is such a hidden volume, which is not
     /// listed and not served.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store_of: Option<String>,
     /// Risks to the volume, and what to do about them. Only replies about a single volume include them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+}
+
+/// The part of a new or grown volume that is zeroed in the background. It reads as zeroes already.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Zeroing {
+    /// How much of it is zeroed.
+    pub done_bytes: u64,
+    /// Its size.
+    pub total_bytes: u64,
+    /// Why that part cannot be used. Null if it can.
+    pub trouble: Option<String>,
+}
+
+words! {
+    /// What is zeroed after the map of a volume's zeroed chunks was lost.
+    #[derive(clap::ValueEnum)]
+    pub enum ZeroAgain {
+        /// The chunks that the readable part of the map does not mark. Data that guests wrote there is lost
+        Unmarked => "unmarked",
+        /// All of the new space. Everything that guests wrote there is lost
+        All => "all",
+        /// Nothing. The new space may show the data of deleted volumes
+        None => "none",
+    }
 }
 
 impl Volume {

@@ -198,6 +198,7 @@ fn requests_survive_the_wire() {
         Request::VolumeAcceptRollback(commands::VolumeAcceptRollback {
             name: name(),
             believe: None,
+            zero: None,
         }),
         Request::JobList(commands::JobList {
             show: Some(crate::protocol::JobScope::All),

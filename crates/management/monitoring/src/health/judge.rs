@@ -206,6 +206,7 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
 pub fn is_well(volume: &Volume) -> bool {
     volume.health == VolumeHealth::Good
         && volume.job.is_none()
+        && volume.zeroing.is_none()
         && of_volume(volume).next().is_none()
 }
 
@@ -371,6 +372,7 @@ fn volume(volume: &Volume) -> Option<Finding> {
         ),
         // Its snapshot is the problem, which is reported with its own advice.
         VolumeHealth::Failed if volume.origin.as_ref().is_some_and(|origin| origin.trouble == volume.reason) => None,
+        VolumeHealth::Failed if volume.zeroing.as_ref().is_some_and(|zeroing| zeroing.trouble == volume.reason) => None,
         VolumeHealth::Failed => Some(
             one("volume-failed", Level::Critical, format!("volume {name} has no complete copy of its data{}", reason()))
                 .advise("bring back the device that has a complete copy ('ringfence device list')"),

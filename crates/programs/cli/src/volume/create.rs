@@ -144,6 +144,22 @@ fn naa(text: &str) -> Result<String, String> {
     }
 }
 
+/// The further lines about a volume that was created or has grown.
+pub(super) fn notes(volume: &Volume) -> String {
+    let zeroing = volume
+        .zeroing
+        .iter()
+        .map(|_| "\nit can be used at once, and is zeroed in the background".to_owned());
+    zeroing
+        .chain(
+            volume
+                .warnings
+                .iter()
+                .map(|text| format!("\nwarning: {text}")),
+        )
+        .collect()
+}
+
 fn in_words(volume: &Volume) -> String {
     let (name, is_view) = (
         &volume.name,
@@ -155,14 +171,10 @@ fn in_words(volume: &Volume) -> String {
         ),
         false => String::new(),
     };
-    let warnings: String = volume
-        .warnings
-        .iter()
-        .map(|text| format!("\nwarning: {text}"))
-        .collect();
+    let notes = notes(volume);
     let access = if is_view { "ro" } else { "rw" };
     format!(
-        "volume {name} created: LUN {}, {}; grant access with: ringfence grant {name} INITIATOR {access}{filling}{warnings}",
+        "volume {name} created: LUN {}, {}; grant access with: ringfence grant {name} INITIATOR {access}{filling}{notes}",
         volume.lun,
         made(volume.size_bytes)
     )

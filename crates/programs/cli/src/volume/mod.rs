@@ -220,7 +220,12 @@ pub fn run(context: &Context, command: VolumeCommand) -> Result<(), Failure> {
             let request = commands::VolumeGrow { name, growth };
             let volume = context.ask(request)?;
             context.output.show(&volume, |volume| {
-                format!("volume {} is now {}", volume.name, made(volume.size_bytes))
+                format!(
+                    "volume {} is now {}{}",
+                    volume.name,
+                    made(volume.size_bytes),
+                    create::notes(volume)
+                )
             })
         }
         VolumeCommand::Set(args) => set::run(context, args),

@@ -2,7 +2,7 @@
 
 use api::commands;
 use api::failure::Failure;
-use api::model::VolumeState;
+use api::model::{VolumeState, ZeroAgain};
 use api::names::object_name;
 use api::names::owned_name;
 use clap::Args;
@@ -21,7 +21,10 @@ This command discards everything that was written after the older state. Stop th
 not match the older data. A volume that was created, grown or moved after the snapshot holds whatever was in its place \
 then, possibly data of a deleted volume. Delete such a volume instead.
 
-If the keys were reverted too, run 'ringfence keys recover' next."
+If the keys were reverted too, run 'ringfence keys recover' next.
+
+A new or grown volume that is still being zeroed has a map of its zeroed chunks. If that map is damaged or may be out of \
+date, the new space is not served until you give --zero. Try 'unmarked' first. Snapshots that include the new space are lost."
 )]
 pub struct AcceptRollbackArgs {
     /// The volume's name
@@ -30,25 +33,50 @@ pub struct AcceptRollbackArgs {
     /// Continue with the copy on this device [default: a copy that was complete, unless another may be newer]
     #[arg(long, value_name = "DEVICE", value_parser = object_name)]
     pub believe: Option<String>,
+    /// What to zero in a volume whose map of zeroed chunks is damaged or may be out of date
+    #[arg(long, value_enum, value_name = "WHAT")]
+    pub zero: Option<ZeroAgain>,
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
 }
 
 pub(super) fn accept(context: &Context, args: AcceptRollbackArgs) -> Result<(), Failure> {
-    let AcceptRollbackArgs { name, believe, yes } = args;
+    let AcceptRollbackArgs {
+        name,
+        believe,
+        zero,
+        yes,
+    } = args;
     if !yes {
         let request = commands::VolumeShow { name: name.clone() };
         // Otherwise the daemon says why there is nothing to accept.
-        if context.ask(request)?.rolled_back {
-            let loss = format!(
-                "Volume {name} continues with older data. Everything that was written later is lost."
-            );
-            show_first(context, &loss);
+        let volume = context.ask(request)?;
+        let older = format!(
+            "Volume {name} continues with older data. Everything that was written later is lost."
+        );
+        let zeroed = zero.filter(|_| volume.zeroing.is_some()).map(|zero| match zero {
+            ZeroAgain::Unmarked => format!("Volume {name} loses what guests wrote to the chunks that its map does not mark."),
+            ZeroAgain::All => format!("Volume {name} loses everything that guests wrote to its new space."),
+            ZeroAgain::None => format!("The guests of volume {name} may be able to read the data of deleted volumes."),
+        });
+        let losses = Vec::from_iter(
+            volume
+                .rolled_back
+                .then_some(older)
+                .into_iter()
+                .chain(zeroed),
+        );
+        if !losses.is_empty() {
+            show_first(context, &losses.join("\n"));
             confirm("the volume's name", &name)?;
         }
     }
-    let request = commands::VolumeAcceptRollback { name, believe };
+    let request = commands::VolumeAcceptRollback {
+        name,
+        believe,
+        zero,
+    };
     let volume = context.ask(request)?;
     context.output.show(&volume, |volume| {
         let name = &volume.name;
@@ -59,6 +87,9 @@ pub(super) fn accept(context: &Context, args: AcceptRollbackArgs) -> Result<(), 
         {
             Some(reason) => format!(
                 "the older data of volume {name} is accepted; it is not served yet: {reason}"
+            ),
+            None if zero.is_none() && volume.zeroing.is_some() => format!(
+                "the older data of volume {name} is accepted; its new space is not served until you run this command with --zero"
             ),
             None => format!("volume {name} is served with the data that was accepted"),
         }

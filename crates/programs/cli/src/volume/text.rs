@@ -85,6 +85,16 @@ pub(super) fn describe(volume: &Volume) -> String {
             .unwrap_or_else(|| "a snapshot that was deleted; the rest is being zeroed".to_owned());
         rows.push((if origin.view { "View of" } else { "Clone of" }, snapshot));
     }
+    rows.extend(volume.zeroing.iter().map(|zeroing| {
+        let (done, total) = (
+            HumanSize(zeroing.done_bytes),
+            HumanSize(zeroing.total_bytes),
+        );
+        (
+            "Zeroed",
+            format!("{done} of {total}; the rest reads as zeroes"),
+        )
+    }));
     rows.extend(volume.verify.iter().map(|verify| {
         let last = verify.last.map_or_else(
             || "not yet".to_owned(),

@@ -161,7 +161,15 @@ impl VolumeOps {
         };
         // The first plex that is whole tells the layout; all of them have the same.
         let main = settled().next().or(plexes.first());
-        let origin = self.pool.origin_status(volume).map(|status| Origin {
+        let mut status = self.pool.origin_status(volume);
+        let zeroing = status
+            .take_if(|_| record.zeroing().is_some())
+            .map(|status| api::model::Zeroing {
+                done_bytes: status.filled_bytes,
+                total_bytes: status.total_bytes,
+                trouble: status.trouble,
+            });
+        let origin = status.map(|status| Origin {
             snapshot: status
                 .source
                 .map(|(volume, snapshot)| format!("{volume}@{snapshot}")),
@@ -177,7 +185,8 @@ impl VolumeOps {
         });
         let lost = no_whole_copy(settled())
             .or_else(|| partly_unavailable(volume, &plexes))
-            .or_else(|| origin.as_ref()?.trouble.clone());
+            .or_else(|| origin.as_ref()?.trouble.clone())
+            .or_else(|| zeroing.as_ref()?.trouble.clone());
 
         let domain = self.domains.of_volume(volume.uuid());
         let sessions = view.sessions.iter();
@@ -252,6 +261,7 @@ impl VolumeOps {
             snapshots: self.describe_snapshots(volume),
             labels: record.labels.clone(),
             origin,
+            zeroing,
             receiving: record.incomplete || volume.is_receiving(),
             verify: record.verify.as_ref().map(|verify| VerifySchedule {
                 every_s: verify.every_s,

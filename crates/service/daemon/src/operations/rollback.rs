@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use api::events::Operator;
 use api::failure::Failure;
-use api::model::Volume;
+use api::model::{Volume, ZeroAgain};
 use uuid::Uuid;
 use volume_manager::counter::{Counters, ROLLED_BACK};
 
@@ -27,15 +27,24 @@ pub(super) struct Rollbacks {
 }
 
 api::handles! { Operations (self, operator, sink):
-    VolumeAcceptRollback { name, believe } => self.devices.volume_accept_rollback(&name, believe, operator),
+    VolumeAcceptRollback { name, believe, zero } => self.devices.volume_accept_rollback(&name, believe, zero, operator),
+}
+
+fn zero_again(zero: ZeroAgain) -> volume_manager::pool::ZeroAgain {
+    match zero {
+        ZeroAgain::Unmarked => volume_manager::pool::ZeroAgain::Unmarked,
+        ZeroAgain::All => volume_manager::pool::ZeroAgain::All,
+        ZeroAgain::None => volume_manager::pool::ZeroAgain::Nothing,
+    }
 }
 
 impl DeviceOps {
-    /// Serves the older data of a volume, from the copy on `believe` if that is given.
+    /// Serves the older data of a volume, from the copy on `believe` if that is given. `zero` decides about its new space.
     pub(super) fn volume_accept_rollback(
         &self,
         name: &str,
         believe: Option<String>,
+        zero: Option<ZeroAgain>,
         operator: &Operator,
     ) -> Result<Volume, Failure> {
         let _changing = self.change_volumes([name])?;
@@ -43,11 +52,21 @@ impl DeviceOps {
         let _acting = self.audit.acting(name, operator);
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         let accepting = move || async move {
-            pool.volume_accept_rollback(&owned, believe.as_deref())
-                .await
+            let mut volume = pool.volume(&owned)?;
+            if zero.is_none() || volume.record().rolled_back.is_some() {
+                volume = pool
+                    .volume_accept_rollback(&owned, believe.as_deref())
+                    .await?;
+            }
+            if let Some(zero) = zero {
+                pool.filling().zero_again(&owned, zero_again(zero)).await?;
+            }
+            Ok(volume)
         };
-        let volume = self.run(accepting)?.map_err(|error| explain(&error))?;
-        self.serving.tell(&volume, held.bring_in_line()?);
+        let accepted = self.run(accepting)?.map_err(|error| explain(&error));
+        // The data may be accepted although the decision about its new space was refused.
+        let served = held.bring_in_line();
+        self.serving.tell(&accepted?, served?);
         self.volumes.volume_show(name)
     }
 

@@ -160,7 +160,7 @@ impl VerifyOps {
             // A clone or an import is verified when it is whole.
             let Some(verify) = record
                 .as_ref()
-                .filter(|it| it.filling().is_none() && !it.incomplete)
+                .filter(|it| (it.filling().is_none() || it.zeroing().is_some()) && !it.incomplete)
                 .and_then(|it| it.verify.as_ref())
             else {
                 continue;

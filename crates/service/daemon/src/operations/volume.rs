@@ -13,7 +13,7 @@ use api::size::HumanSize;
 use disks::disk::Disk;
 use monitoring::health::keys_shortage;
 use uuid::Uuid;
-use volume_manager::pool::{NewClone, SnapshotError};
+use volume_manager::pool::{NewClone, SnapshotError, ZeroedFirst};
 use volume_manager::{Access, CreateVolume, Persist, Volume as PoolVolume};
 
 use super::grant::access;
@@ -37,6 +37,15 @@ pub(super) fn with_prefixes(mut wanted: VolumeCreate) -> VolumeCreate {
     wanted.grants = names;
     wanted.prefix_grants.extend(patterns);
     wanted
+}
+
+/// Adds why the command had to wait for the zeroing.
+fn with_reason(mut volume: Volume, zeroed_first: Option<ZeroedFirst>) -> Volume {
+    volume.warnings.extend(
+        zeroed_first
+            .map(|reason| format!("the new space had to be zeroed first, because {reason}")),
+    );
+    volume
 }
 
 /// A new volume as the pool makes it. A grant to a fence domain counts as soon as there is one of that name.
@@ -201,20 +210,22 @@ impl VolumeOps {
         let creating = move || async move {
             match content {
                 Content::Zeroes => pool
-                    .volume_create(request)
+                    .filling()
+                    .create(request)
                     .await
-                    .map(|volume| (volume, None)),
+                    .map(|(volume, reason)| (volume, None, reason)),
                 Content::Clone(new) => pool
                     .volume_clone(request, &new)
                     .await
-                    .map(|volume| (volume, None)),
+                    .map(|volume| (volume, None, None)),
                 Content::Transfer => pool
                     .transfer_create(request)
                     .await
-                    .map(|(volume, id)| (volume, Some(id))),
+                    .map(|(volume, id)| (volume, Some(id), None)),
             }
         };
-        let (volume, transfer) = self.run(creating)?.map_err(|error| explain(&error))?;
+        let (volume, transfer, zeroed_first) =
+            self.run(creating)?.map_err(|error| explain(&error))?;
         let served = self.serving.bring_in_line(&volume);
         served.map_err(|failure| {
             Failure::failed(format!(
@@ -241,7 +252,10 @@ impl VolumeOps {
             self.reservations
                 .set_registrants(&name, registrants, operator)?;
         }
-        Ok((self.described(&volume)?, transfer))
+        Ok((
+            with_reason(self.described(&volume)?, zeroed_first),
+            transfer,
+        ))
     }
 
     pub(super) fn described(&self, volume: &Arc<PoolVolume<Disk>>) -> Result<Volume, Failure> {
@@ -443,7 +457,8 @@ impl VolumeOps {
         }
         let pool = Arc::clone(&self.pool);
         let owned = name.to_owned();
-        self.run(move || async move { pool.volume_grow(&owned, size_bytes).await })?
+        let zeroed_first = self
+            .run(move || async move { pool.filling().grow(&owned, size_bytes).await })?
             .map_err(|error| explain(&error))?;
         // It may have been opened anew meanwhile.
         let volume = self.volume(name)?;
@@ -456,7 +471,7 @@ impl VolumeOps {
             size_bytes: volume.capacity_bytes(),
             by: operator.clone(),
         });
-        self.described(&volume)
+        Ok(with_reason(self.described(&volume)?, zeroed_first))
     }
 }
 

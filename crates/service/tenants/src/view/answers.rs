@@ -52,6 +52,9 @@ fn volume(volume: &mut Volume) {
         origin.snapshot.iter_mut().for_each(shorten);
         withhold(&mut origin.trouble);
     }
+    if let Some(zeroing) = &mut volume.zeroing {
+        withhold(&mut zeroing.trouble);
+    }
     if let Some(snapshots) = &mut volume.snapshots {
         withhold(&mut snapshots.trouble);
         snapshots.shortage = snapshots

@@ -33,6 +33,12 @@ async fn large_world() -> World {
 
 async fn large_world_on(device: TestDevice) -> World {
     let world = World::on(device).await;
+    // No keeper runs here, so the growth does the zeroing.
+    let sizes = volume_manager::pool::ZeroingSizes {
+        at_once_bytes: u64::MAX,
+        ..Default::default()
+    };
+    world.pool.filling().set_sizes(sizes);
     world.pool.volume_grow("v0", SIZE_BYTES).await.unwrap();
     world.target.capacity_changed(0);
     world

@@ -261,7 +261,9 @@ impl<D: BlockDevice> Mirror<D> {
             None => {
                 let mut found = Regions::new(MAX_REGIONS, false);
                 store
-                    .read_bits(MAX_REGIONS, false, |region| _ = found.set(region))
+                    .read_bits(MAX_REGIONS, crate::bit_sectors::Damage::Fail, |region| {
+                        _ = found.set(region)
+                    })
                     .await?;
                 (found.clone(), found)
             }

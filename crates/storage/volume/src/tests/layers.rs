@@ -145,6 +145,8 @@ impl Source {
                 snapshot: Uuid::nil(),
             }),
             size_bytes: BYTES as u64,
+            zeroes_from: None,
+            reverted: false,
             is_view: false,
             has_map: true,
             went_back: false,
@@ -236,6 +238,15 @@ fn the_origin_conforms() {
 
     let lab = lab(ONE_COPY);
     conforms(&Cloned(lab.clone(), Source::of(&lab)), &lab.world);
+
+    // Zeroes as the origin, over the earlier data of the mirror.
+    let lab = self::lab(TWO_COPIES);
+    let zeroes = Source {
+        data: vec![0; BYTES].into(),
+        ..Source::of(&lab)
+    };
+    lab.record.lock().origin = Some(OriginRecord::zeroes(Uuid::nil(), 0..BYTES as u64));
+    conforms(&Cloned(lab.clone(), zeroes), &lab.world);
 }
 
 #[test]

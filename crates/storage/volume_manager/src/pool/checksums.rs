@@ -172,7 +172,7 @@ impl<D: BlockDevice> Pool<D> {
             )
             .await?;
         // If this fails, or a crash comes first, the store cannot be read and is deleted.
-        store.format_bits(MAX_REGIONS).await?;
+        store.format_bits(0..MAX_REGIONS).await?;
         Ok(self
             .update_checksums(volume, &[])
             .await?

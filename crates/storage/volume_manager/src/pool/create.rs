@@ -3,6 +3,8 @@
 //! Under the pool's lock the extents are taken and held, and the name and LUN are set aside. Without it they are zeroed
 //! and the private region is made. With it again, one commit makes the volume.
 
+mod plexes;
+
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,18 +14,13 @@ use uuid::Uuid;
 use super::change::Edit;
 use super::grants::prefix_grants;
 use super::open::{keys_replicas, map_of};
-use super::placement::{
-    Need, Placing, PlexRequest, arrange, check_layout, column_bytes, keys_wanted,
-};
+use super::placement::{check_layout, keys_wanted};
 use super::places::take_space_of_logs;
 use super::plan::Placed;
 use super::space::Reserved;
 use super::volumes::{LUNS, check_size, padding_of};
 use super::zeroing::zero;
-use super::{
-    CreateVolume, DEFAULT_STRIPE_UNIT_BYTES, Feature, Inner, LayoutRequest, Pool, PoolError,
-    VolumeIdentity,
-};
+use super::{CreateVolume, Feature, Inner, Pool, PoolError, VolumeIdentity};
 use block::BlockDevice;
 use pool_config::{
     Change, DeviceRole, MAX_PLEXES, OriginRecord, Plex, Reader, StoreKind, StoreRecord, VolumeKey,
@@ -34,6 +31,8 @@ use private_region::PrivateRegion;
 use volume::activities::Transfer;
 use volume::regions::RegionTracker;
 use volume::{Layout, Volume, region_bytes_for};
+
+pub(super) use plexes::place_plexes;
 
 /// Most plexes that a volume is created with, so that there is room for those of a job.
 const MAX_MIRRORS: usize = MAX_PLEXES / 2;
@@ -70,6 +69,8 @@ pub(super) enum Purpose {
     Import(Transfer),
 }
 
+type OriginOf<'a, D> = &'a dyn Fn(&Inner<D>, &VolumeRecord) -> Option<OriginRecord>;
+
 /// A volume that is being made.
 struct Draft {
     record: VolumeRecord,
@@ -82,16 +83,24 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError`]; there is no such volume then.
     pub async fn volume_create(&self, request: CreateVolume) -> Result<Arc<Volume<D>>, PoolError> {
-        check_request(&request)?;
-        self.with_room(async || self.create(request.clone(), Purpose::Plain).await)
-            .await
+        Ok(self.filling().create(request).await?.0)
     }
 
-    /// Creates a volume or a store.
+    /// Creates a volume or a store. Whatever has to read as zeroes is zeroed first.
     pub(super) async fn create(
         &self,
         request: CreateVolume,
         purpose: Purpose,
+    ) -> Result<Arc<Volume<D>>, PoolError> {
+        self.create_with(request, purpose, &|_, _| None).await
+    }
+
+    /// As [`Pool::create`], but the data is not zeroed if `origin_of` returns an origin for the volume as it was placed.
+    pub(super) async fn create_with(
+        &self,
+        request: CreateVolume,
+        purpose: Purpose,
+        origin_of: OriginOf<'_, D>,
     ) -> Result<Arc<Volume<D>>, PoolError> {
         let name = request.name.clone();
         let mut inner = self.settled().await?;
@@ -132,11 +141,12 @@ impl<D: BlockDevice> Pool<D> {
         }
         // Before any time is spent on zeroes.
         self.check_quota(&inner, &record)?;
+        record.origin = record.origin.clone().or_else(|| origin_of(&inner, &record));
         let key = record.key();
         let map = map_of(&record)?;
         let replicas = keys_replicas(&inner.devices, &record, &map);
         let devices = inner.devices.clone();
-        // A clone is filled before it is read, and so is each slot of a store of snapshots.
+        // A volume with an origin is filled before it is read, and so is each slot of a store of snapshots.
         let is_filled = record.origin.is_some() || key.kind == Some(StoreKind::Snapshots);
         let columns = record
             .plexes
@@ -194,10 +204,11 @@ impl<D: BlockDevice> Pool<D> {
             Volume::new(record, layout, private_region, self.clock.clone())
                 .with_reports(self.keeper.reports.clone()),
         );
-        match purpose {
-            Purpose::Import(transfer) => volume.transfer().change(|slot| *slot = Some(transfer)),
-            Purpose::Reader(..) => volume.origin().set_creating(true),
-            Purpose::Plain | Purpose::Store(..) => {}
+        volume
+            .origin()
+            .set_creating(volume.record().origin.is_some());
+        if let Purpose::Import(transfer) = purpose {
+            volume.transfer().change(|slot| *slot = Some(transfer));
         }
         self.update_volumes(|volumes| volumes.insert(key, volume.clone()));
         Ok(volume)
@@ -492,107 +503,31 @@ pub(super) fn twice(names: &[String]) -> String {
         .unwrap_or_default()
 }
 
-/// `mirrors` plexes, none on a device of another. Stripes without a number of columns get as many as all plexes can have.
-pub(super) fn place_plexes(
-    placing: &mut Placing<'_>,
+/// Whether the devices of a volume that is placed, but not committed, have room for a map with as many copies.
+pub(super) fn has_room_beside<D: BlockDevice>(
+    inner: &Inner<D>,
+    owner: &VolumeRecord,
     size_bytes: u64,
-    layout: LayoutRequest,
-    mirrors: usize,
-    on: &[Uuid],
-) -> Result<Vec<Plex>, PoolError> {
-    let mirrors = mirrors.max(1);
-    let LayoutRequest::Striped {
-        columns: None,
-        stripe_unit_bytes,
-    } = layout
-    else {
-        return place_all(placing, size_bytes, layout, mirrors, on);
+) -> bool {
+    let own = BTreeSet::from_iter(
+        owner
+            .plexes
+            .iter()
+            .flat_map(Plex::extents)
+            .map(|extent| extent.device),
+    );
+    let request = CreateVolume {
+        size_bytes,
+        mirrors: owner.plexes.len(),
+        ..CreateVolume::default()
     };
-    let mut most = (on.len() / mirrors).clamp(2, super::MAX_COLUMNS);
-    loop {
-        let layout = LayoutRequest::Striped {
-            columns: Some(most),
-            stripe_unit_bytes,
-        };
-        let placed =
-            placing.together(|placing| place_all(placing, size_bytes, layout, mirrors, on));
-        match placed {
-            Err(PoolError::NoSpace { .. }) if most > 2 => most -= 1,
-            Err(PoolError::TooFewDevices { .. }) if most > 2 && placing.machines.exist() => {
-                most -= 1
-            }
-            placed => return placed,
-        }
-    }
-}
-
-fn place_all(
-    placing: &mut Placing<'_>,
-    size_bytes: u64,
-    layout: LayoutRequest,
-    mirrors: usize,
-    on: &[Uuid],
-) -> Result<Vec<Plex>, PoolError> {
-    let (each, need) = match layout {
-        LayoutRequest::Striped {
-            columns: Some(columns),
-            stripe_unit_bytes,
-        } => {
-            let unit_bytes = stripe_unit_bytes.unwrap_or(DEFAULT_STRIPE_UNIT_BYTES);
-            let column = column_bytes(size_bytes, columns, unit_bytes).unwrap_or(u64::MAX);
-            (columns, Need::Each(columns, column))
-        }
-        _ => (1, Need::Together(size_bytes)),
-    };
-    let needed = each.saturating_mul(mirrors);
-    let candidates = placing.candidates(on, &BTreeSet::new());
-    let is_apart = placing.machines.separates_copies();
-    if mirrors > 1 && !is_apart && candidates.len() < needed {
-        return Err(PoolError::TooFewDevices {
-            what: match each {
-                1 => format!("{mirrors} copies, each on devices of its own,"),
-                _ => format!("{mirrors} copies of {each} columns, all on devices of their own,"),
-            },
-            needed,
-            available: candidates.len(),
-        });
-    }
-    let one_after_the_other = placing.together(|placing| {
-        let mut avoid = BTreeSet::new();
-        let mut plexes: Vec<Plex> = Vec::with_capacity(mirrors);
-        for _ in 0..mirrors {
-            let plex = placing.plex(&PlexRequest {
-                size_bytes,
-                layout,
-                on,
-                avoid: &avoid,
-            })?;
-            avoid.extend(plex.extents().map(|extent| extent.device));
-            plexes.push(plex);
-        }
-        Ok(plexes)
-    });
-    // There are enough devices: for want of space a copy took more than its share, or the wrong ones.
-    match one_after_the_other {
-        Err(PoolError::NoSpace { .. } | PoolError::TooFewDevices { .. })
-            if mirrors > 1 && !is_apart => {}
-        placed => return placed,
-    }
-    let rooms = placing.rooms(&candidates)?;
-    let arranged = arrange(&vec![need; mirrors], &rooms, |groups| {
-        let placed = placing.together(|placing| {
-            let plexes = groups.iter().map(|group| {
-                let on: Vec<Uuid> = group.iter().map(|place| candidates[*place]).collect();
-                placing.plex(&PlexRequest {
-                    size_bytes,
-                    layout,
-                    on: &on,
-                    avoid: &BTreeSet::new(),
-                })
-            });
-            plexes.collect::<Result<Vec<Plex>, PoolError>>()
-        });
-        placed.ok()
-    });
-    arranged.ok_or_else(|| placing.no_space("all copies of the volume", size_bytes, on))
+    let key = VolumeKey::store(owner.lun, StoreKind::Zeroing);
+    let placed = place(
+        inner,
+        &request,
+        key,
+        &Vec::from_iter(own),
+        &owner.keys_placement,
+    );
+    placed.map(|placed| placed.reserved.freed()).is_ok()
 }

@@ -84,6 +84,7 @@ impl<D: BlockDevice> Pool<D> {
             .filter(|extent| inner.is_usable(extent.device));
         let mut extents = inner.on_devices(usable);
         drop(inner);
+        self.filling().forget(&record);
         for volume in &doomed {
             self.drain_deleted(volume).await;
             if let Ok(region) = volume.private_region() {

@@ -51,13 +51,15 @@ pub enum Feature {
     Eui64,
     /// Webhooks with a template for their body.
     AlertTemplates,
+    /// New space that is zeroed in the background.
+    Zeroing,
     /// Transfers that continue after a restart or a failover.
     ResumableTransfers,
 }
 
 impl Feature {
     /// All that this version understands.
-    pub const ALL: [Feature; 20] = [
+    pub const ALL: [Feature; 21] = [
         Feature::DeviceCounters,
         Feature::PrefixGrants,
         Feature::AutomaticRepair,
@@ -77,6 +79,7 @@ impl Feature {
         Feature::Holds,
         Feature::Eui64,
         Feature::AlertTemplates,
+        Feature::Zeroing,
         Feature::ResumableTransfers,
     ];
 
@@ -102,6 +105,7 @@ impl Feature {
             Feature::Holds => "holds",
             Feature::Eui64 => "eui-64",
             Feature::AlertTemplates => "alert-templates",
+            Feature::Zeroing => "zeroing",
             Feature::ResumableTransfers => "resumable-transfers",
         }
     }

@@ -1,7 +1,7 @@
 //! Growing volumes of any layout, online.
 //!
-//! Every plex gets its new extents, they are zeroed without the pool's lock, and one commit makes all of them count. If
-//! the plexes have changed meanwhile (a job began or ended), it is done again.
+//! Every plex gets its new extents, and one commit makes all of them count. Before it they are zeroed without the pool's lock,
+//! or get zeroes as their [origin](super::filling). If the plexes have changed meanwhile, the growth begins again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
+use super::filling::{Growth, ZeroedFirst};
 use super::open::map_of;
 use super::placement::{Need, Placing, arrange, column_bytes};
 use super::space::Reserved;
@@ -59,6 +60,11 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError`]; the volume is as before then.
     pub async fn volume_grow(&self, name: &str, size_bytes: u64) -> Result<(), PoolError> {
+        self.filling().grow(name, size_bytes).await.map(drop)
+    }
+
+    /// Refuses a volume whose size an operator cannot change.
+    pub(super) fn check_may_grow(&self, name: &str) -> Result<(), PoolError> {
         let volume = self.own_volume(name)?;
         if volume.is_receiving() {
             return Err(super::SnapshotError::Receiving {
@@ -72,22 +78,37 @@ impl<D: BlockDevice> Pool<D> {
             }
             .into());
         }
-        self.grow(name, size_bytes).await
+        Ok(())
     }
 
-    /// Grows a volume or a store.
+    /// Grows a volume or a store, and zeroes the new part first.
     pub(super) async fn grow(&self, name: &str, size_bytes: u64) -> Result<(), PoolError> {
+        self.grow_with(name, size_bytes, false).await.map(drop)
+    }
+
+    /// Grows a volume or a store. If it `may_defer` the zeroing, the caller must not have the turn of the volume's stores.
+    pub(super) async fn grow_with(
+        &self,
+        name: &str,
+        size_bytes: u64,
+        may_defer: bool,
+    ) -> Result<Option<ZeroedFirst>, PoolError> {
         check_size(size_bytes, self.volume(name)?.block_size())?;
         self.check_padding(size_bytes)?;
         // Zeroes of one that is overtaken would land on what another has made room for.
         let uuid = self.volume(name)?.uuid();
         let _alone = Alone::of(&self.growing, uuid)
             .ok_or_else(|| PoolError::Growing { name: name.into() })?;
-        self.with_room(async || self.grow_alone(name, size_bytes).await)
+        self.with_room(async || self.grow_alone(name, size_bytes, may_defer).await)
             .await
     }
 
-    async fn grow_alone(&self, name: &str, capacity_bytes: u64) -> Result<(), PoolError> {
+    async fn grow_alone(
+        &self,
+        name: &str,
+        capacity_bytes: u64,
+        may_defer: bool,
+    ) -> Result<Option<ZeroedFirst>, PoolError> {
         let padding_bytes = padding_of(capacity_bytes);
         let size_bytes = capacity_bytes + padding_bytes;
         loop {
@@ -113,7 +134,10 @@ impl<D: BlockDevice> Pool<D> {
                     now.padding_bytes = padding_bytes;
                     Ok(())
                 })?;
-                return self.commit(&mut inner, vec![edit], Vec::new()).await;
+                return self
+                    .commit(&mut inner, vec![edit], Vec::new())
+                    .await
+                    .map(|()| None);
             }
             self.check_growth(&inner, &before, size_bytes)?;
             let grown = grow(&inner, &before, size_bytes)?;
@@ -125,14 +149,21 @@ impl<D: BlockDevice> Pool<D> {
             }
             // No slot of a store is read before it is written. On a hard disk, zeroing would keep the guests' writes waiting.
             let needs_zeroes = before.store_kind() != Some(StoreKind::Snapshots);
-            let zeroed: Vec<(Arc<Device<D>>, Extent)> = inner.on_devices(
-                grown
-                    .zero
-                    .iter()
-                    .copied()
-                    .filter(|extent| needs_zeroes && inner.is_usable(extent.device)),
-            );
+            let mut usable = inner.devices.clone();
+            usable.retain(|device, _| needs_zeroes && inner.is_usable(*device));
+            let is_quick = inner.deallocates(&grown.zero);
             drop(inner);
+            let growth = match may_defer && !is_quick {
+                true => {
+                    self.filling()
+                        .plan_growth(&volume, &grown.record, grown.zero.clone())
+                        .await
+                }
+                false => Growth::at_once(grown.zero.clone()),
+            };
+            let on_device = |extent: &Extent| Some((usable.get(&extent.device)?.clone(), *extent));
+            let zeroed: Vec<(Arc<Device<D>>, Extent)> =
+                growth.zero_first.iter().filter_map(on_device).collect();
             let done = zero(&zeroed).await;
             // From here on no plex is detached, attached or retired; zeroes took too long to keep them waiting.
             let _plexes = self.change_plexes(&volume).await;
@@ -148,7 +179,8 @@ impl<D: BlockDevice> Pool<D> {
                 return Err(PoolError::NoSuchVolume { name: name.into() });
             };
             let volume = self.volume(&now.name)?;
-            if !same_extents(&before, &now) {
+            let mut record = now.clone();
+            if !same_extents(&before, &now) || !growth.apply(&mut record) {
                 grown.reserved.freed();
                 continue;
             }
@@ -157,7 +189,6 @@ impl<D: BlockDevice> Pool<D> {
                 return Err(error);
             }
             // What else may have changed meanwhile: grants, states of plexes, the name.
-            let mut record = now;
             record.size_bytes = size_bytes;
             record.padding_bytes = padding_bytes;
             record.region_bytes = grown.record.region_bytes;
@@ -188,7 +219,12 @@ impl<D: BlockDevice> Pool<D> {
             }
             grown.reserved.committed();
             grown.tail.committed();
-            return Ok(());
+            if growth.begins_job() {
+                volume.origin().set_creating(true);
+                drop((growing, inner));
+                self.filling().start(&volume).await;
+            }
+            return Ok(growth.reason);
         }
     }
 }

@@ -15,6 +15,7 @@ mod devices;
 mod documents;
 mod error;
 mod features;
+mod filling;
 mod forecast;
 mod grants;
 mod grow;
@@ -63,6 +64,7 @@ pub use devices::{
 };
 pub use error::{PoolError, PoolErrorKind};
 pub use features::Feature;
+pub use filling::{Filling, OriginStatus, ZeroAgain, ZeroedFirst, ZeroingSizes};
 pub use forecast::{Forecast, Lack};
 pub use grants::prefix_of;
 pub use identity::VolumeIdentity;
@@ -78,8 +80,8 @@ pub use recover_pool::{
     Recovery, RecoveryInfo, RecoveryVersion, RecoveryVolume, Surviving, SurvivingVolume, Survivor,
 };
 pub use snapshots::{
-    KeepSnapshot, MAX_SNAPSHOTS, NewClone, NewSnapshot, OriginStatus, SnapshotError,
-    SnapshotStatus, TRANSFER_PATIENCE, TransferData,
+    KeepSnapshot, MAX_SNAPSHOTS, NewClone, NewSnapshot, SnapshotError, SnapshotStatus,
+    TRANSFER_PATIENCE, TransferData,
 };
 use space::{Reserved, Space};
 pub use table::LunTable;
@@ -107,6 +109,7 @@ pub struct Pool<D> {
     forecasts: forecast::Forecasts<D>,
     recorded: Arc<pool_device::counter::Recorded>,
     store_sizes: parking_lot::Mutex<snapshots::StoreSizes>,
+    zeroing_sizes: parking_lot::Mutex<ZeroingSizes>,
 }
 
 impl<D> Default for Inner<D> {

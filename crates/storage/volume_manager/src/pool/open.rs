@@ -127,6 +127,7 @@ impl<D: BlockDevice> Pool<D> {
             forecasts: Default::default(),
             recorded: Default::default(),
             store_sizes: Default::default(),
+            zeroing_sizes: Default::default(),
         };
         pool.recorded.raise(counters);
         if !devices.is_empty() {

@@ -62,8 +62,19 @@ impl<D: BlockDevice> Pool<D> {
         chunk_bytes: u32,
         sizes_bytes: &[u64],
     ) -> Result<Arc<Volume<D>>, PoolError> {
-        let record = owner.record();
-        let attached: Vec<&Plex> = lasting_plexes(&record)
+        self.create_store_beside(&owner.record(), kind, chunk_bytes, sizes_bytes)
+            .await
+    }
+
+    /// [`Pool::create_store`] for an owner that has `record`, or is about to get it.
+    pub(super) async fn create_store_beside(
+        &self,
+        record: &VolumeRecord,
+        kind: StoreKind,
+        chunk_bytes: u32,
+        sizes_bytes: &[u64],
+    ) -> Result<Arc<Volume<D>>, PoolError> {
+        let attached: Vec<&Plex> = lasting_plexes(record)
             .filter(|plex| plex.is_attached())
             .collect();
         let own: Vec<Uuid> = attached
@@ -95,12 +106,18 @@ impl<D: BlockDevice> Pool<D> {
             )
         };
 
+        // An ordinary volume must not depend on a disk that has none of its data.
+        let allowed = if kind == StoreKind::Zeroing {
+            Vec::new()
+        } else {
+            allowed
+        };
         let mut refusal = "none of the devices that it may use takes new data".to_owned();
         for &size_bytes in sizes_bytes {
             for on in [&own, &allowed].into_iter().filter(|on| !on.is_empty()) {
                 let request = CreateVolume {
                     name: kind.name(&record.name),
-                    lun: Some(owner.lun()),
+                    lun: Some(record.lun),
                     size_bytes,
                     mirrors: attached.len(),
                     on: on.clone(),
@@ -108,7 +125,7 @@ impl<D: BlockDevice> Pool<D> {
                     ..CreateVolume::default()
                 };
                 let store = StoreRecord {
-                    owner: owner.uuid(),
+                    owner: record.uuid,
                     kind,
                     chunk_bytes,
                     went_back: false,

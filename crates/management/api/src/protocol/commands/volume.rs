@@ -233,6 +233,9 @@ commands! { $
         /// Continue with the copy on this device. The default is a copy that was complete.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         believe: Option<String>,
+        /// For a volume that is being zeroed, and whose map is damaged or may be out of date: what to zero.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        zero: Option<model::ZeroAgain>,
     } -> model::Volume,
     route: POST "/volumes/{name}/accept-rollback", role: Operate, runs_on: Serving;
 

@@ -13,10 +13,11 @@ use super::Finding;
 
 const AT_RISK: &str = "snapshots-at-risk";
 const WITHOUT_ORIGIN: &str = "origin-unavailable";
+const NOT_ZEROED: &str = "zeroing-stalled";
 /// How long a schedule may be late. It is late for a moment after each start of the daemon.
 const LATE: Duration = Duration::from_secs(30);
 
-/// A store that cannot be used is a risk to snapshots or checksums, and none to guests. Only a clone needs its map.
+/// A store that cannot be used is a risk to snapshots or checksums, and none to guests. Only a map is needed to serve its volume.
 pub(super) fn of_store(store: &Volume, owner: &str) -> Option<Finding> {
     let has_lost_keys = store.keys.is_some_and(|keys| keys.current < keys.needed);
     let is_down =
@@ -24,6 +25,7 @@ pub(super) fn of_store(store: &Volume, owner: &str) -> Option<Finding> {
     let reason = store.reason.as_deref().unwrap_or("its devices are missing");
     is_down.then(|| match StoreKind::in_name(&store.name) {
         Some((_, StoreKind::Clone)) => without_origin(owner, None, reason),
+        Some((_, StoreKind::Zeroing)) => not_zeroed(owner, reason),
         Some((_, StoreKind::Checksums)) => Finding::new(
             "verify",
             owner,
@@ -39,7 +41,7 @@ pub(super) fn of_store(store: &Volume, owner: &str) -> Option<Finding> {
 pub(super) fn once_each(findings: impl Iterator<Item = Finding>) -> impl Iterator<Item = Finding> {
     let mut seen = std::collections::BTreeSet::new();
     findings.filter(move |it| {
-        ![AT_RISK, WITHOUT_ORIGIN]
+        ![AT_RISK, WITHOUT_ORIGIN, NOT_ZEROED]
             .iter()
             .any(|kind| it.id.starts_with(kind))
             || seen.insert(it.id.clone())
@@ -72,11 +74,25 @@ fn without_origin(name: &str, origin: Option<&Origin>, reason: &str) -> Finding 
     ))
 }
 
+fn not_zeroed(name: &str, reason: &str) -> Finding {
+    let what = format!("volume {name} cannot be zeroed, and I/O to its new space fails ({reason})");
+    Finding::new(NOT_ZEROED, name, Level::Critical, what).advise(format!(
+        "bring missing devices back or make room; if the map is damaged or out of date, stop the guests and run \
+         'ringfence volume accept-older-data {name} --zero unmarked', whose help has other choices"
+    ))
+}
+
 pub(super) fn of_volume(volume: &Volume) -> Vec<Finding> {
     let name = &volume.name;
     let origin = volume.origin.as_ref();
     let mut found = Vec::from_iter(
         origin.and_then(|it| Some(without_origin(name, origin, it.trouble.as_deref()?))),
+    );
+    found.extend(
+        volume
+            .zeroing
+            .as_ref()
+            .and_then(|it| Some(not_zeroed(name, it.trouble.as_deref()?))),
     );
     let Some(snapshots) = &volume.snapshots else {
         return found;

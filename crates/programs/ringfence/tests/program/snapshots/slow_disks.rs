@@ -12,10 +12,64 @@ fn daemon_on(path: &std::path::Path) -> Daemon {
         daemon.json(&["volume", "create", name, "--size", size]);
         daemon.json(&["grant", name, "*", "rw"]);
     }
+    wait_until("db is zeroed", || {
+        daemon.json(&["volume", "show", "db"])["zeroing"].is_null()
+    });
     let mut guest = log_in(&daemon, "guest");
     fill(&mut guest, 0, 4 * MIB, 1);
     log_out(&daemon, guest);
     daemon
+}
+
+#[test]
+fn on_a_hard_disk_new_space_is_usable_before_it_is_zeroed() {
+    if tools::skip::without_root("mounting") {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let files = FailingFiles::mount(folder.path()).unwrap();
+    let path = files
+        .create_hard_disk("d1", 40 << 10, HARD_DISK_RATE)
+        .unwrap();
+    let mut daemon = Daemon::start();
+    daemon.json(&["device", "add", "d1", text(&path)]);
+    let created = daemon.json(&["volume", "create", "db", "--size", "16G"]);
+    assert_eq!(
+        (&created["zeroing"]["total_bytes"], &created["origin"]),
+        (&json!(16u64 << 30), &Value::Null)
+    );
+    daemon.json(&["job", "pause", "db"]);
+    let grown = daemon.json(&["volume", "grow", "db", "32G"]);
+    assert_eq!(grown["zeroing"]["total_bytes"], 32u64 << 30);
+    daemon.json(&["grant", "db", "*", "rw"]);
+    let mut guest = log_in(&daemon, "guest");
+    fill(&mut guest, 0, MIB, 1);
+    log_out(&daemon, guest);
+
+    daemon.terminate();
+    daemon.restart(&[]);
+    let jobs = daemon.json(&["job", "list"]);
+    assert_eq!(
+        (&jobs[0]["job"], &jobs[0]["state"]),
+        (&json!("zero"), &json!("paused"))
+    );
+    let mut guest = log_in(&daemon, "guest");
+    assert!(holds(&mut guest, 0, MIB, 1));
+    log_out(&daemon, guest);
+    let refusal = daemon.fails(
+        6,
+        &[
+            "volume",
+            "accept-older-data",
+            "db",
+            "--zero",
+            "all",
+            "--yes",
+        ],
+    );
+    assert!(refusal.contains("is intact"), "{refusal}");
+    daemon.json(&["volume", "delete", "db"]);
+    daemon.terminate();
 }
 
 #[test]

@@ -74,9 +74,10 @@ impl<D: BlockDevice> Pool<D> {
         let job = match info.kind {
             JobName::Resync => Some(self.resync_job(&found)),
             kind if kind.moves_data() => self.move_job(&found),
-            JobName::Clone if self.engine.job(info.id).is_none() => {
-                return self.control_clone(&devices, &found, control).await;
-            }
+            JobName::Clone | JobName::Zero => found
+                .record()
+                .filling()
+                .map(|origin| self.filling().job(&found, origin)),
             _ => self.engine.job(info.id),
         };
         let job = job.ok_or_else(no_job)?;

@@ -25,7 +25,7 @@ pub(super) fn stored_settings(
             let job = record.job.as_mut().filter(|job| job.uuid == id)?;
             Some((&mut job.paused, &mut job.rate_bytes_per_second))
         }
-        JobName::Clone => {
+        JobName::Clone | JobName::Zero => {
             let origin = record.origin.as_mut().filter(|origin| origin.uuid == id)?;
             Some((&mut origin.paused, &mut origin.rate_bytes_per_second))
         }

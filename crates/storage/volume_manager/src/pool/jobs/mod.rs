@@ -18,7 +18,6 @@
 //! keys are as before.
 
 mod cancel;
-mod clone;
 mod control;
 mod dispensable;
 mod error;

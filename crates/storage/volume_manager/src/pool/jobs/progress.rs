@@ -190,11 +190,10 @@ impl<D: BlockDevice> Pool<D> {
         let record = volume.record();
         let mut jobs = Vec::from_iter(self.job_info(devices, volume, &record));
         jobs.extend(self.resync_info(devices, volume, &record));
-        let clone = self.clone_job(devices, volume);
-        jobs.extend(clone.filter(|clone| self.engine.job(clone.id).is_none()));
+        jobs.extend(self.filling_info(devices, volume));
         let mut others = self.engine.jobs_of(record.uuid);
         others.retain(|job| !job.kind().moves_data() && job.kind() != JobName::Resync);
-        others.sort_by_key(|job| job.kind() != JobName::Clone);
+        others.retain(|job| jobs.iter().all(|listed| listed.id != job.id()));
         jobs.extend(others.iter().filter_map(|job| {
             let status = job.status()?;
             let written = record.plexes.iter().filter(|_| writes_volume(job.kind()));
@@ -212,6 +211,39 @@ impl<D: BlockDevice> Pool<D> {
             })
         }));
         jobs
+    }
+
+    /// The job that fills a clone or zeroes new space. It is listed even before the keeper has started it.
+    pub(in crate::pool) fn filling_info(
+        &self,
+        devices: &BTreeMap<Uuid, DeviceRecord>,
+        volume: &Volume<D>,
+    ) -> Option<JobInfo> {
+        let record = volume.record();
+        let (origin, status) = (record.filling()?, self.origin_status(volume)?);
+        let source = origin
+            .source
+            .and_then(|source| Some(self.volume_with(source.volume)?.record()));
+        let running = self.engine.job(origin.uuid).and_then(|job| job.status());
+        let stall = status.trouble.map(|reason| Stall {
+            reason,
+            ranges: Vec::new(),
+        });
+        Some(JobInfo {
+            id: origin.uuid,
+            volume: record.name.clone(),
+            kind: crate::pool::filling::job_name(origin),
+            device: None,
+            // Guests get errors, so a stall is shown even while the job is paused.
+            state: self.copier_state(origin.uuid, origin.paused && stall.is_none(), stall),
+            done_bytes: running
+                .map_or(0, |it| it.done_bytes)
+                .max(status.filled_bytes),
+            total_bytes: status.total_bytes,
+            limit_bytes_per_second: origin.rate_bytes_per_second,
+            from: devices_by_name(devices, source.iter().flat_map(|source| &source.plexes)),
+            to: devices_by_name(devices, &record.plexes),
+        })
     }
 
     /// The state of a job of the copier. The engine learns of a pause or a stall only at the keeper's next look.

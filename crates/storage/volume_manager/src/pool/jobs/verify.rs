@@ -190,7 +190,7 @@ impl<D: BlockDevice> Verification<D> {
     async fn compare(&self, pool: &Pool<D>, has_copies: bool) -> Result<Verified, PoolError> {
         let volume = &self.volume;
         // The unfilled part of a clone was never zeroed, so its copies differ.
-        if volume.record().filling().is_some() {
+        if volume.record().filling().is_some() && volume.record().zeroing().is_none() {
             let volume = volume.record().name.clone();
             return Err(SnapshotError::IsFilling { volume }.into());
         }

@@ -170,6 +170,9 @@ async fn volumes<D: BlockDevice>(
         if data != Surviving::Complete {
             incomplete.insert(owner(&record));
         }
+        if data == Surviving::Older {
+            record.forget_zeroed_chunks();
+        }
         records.push((record, data));
     }
     let mut volumes = Vec::new();

@@ -22,7 +22,7 @@ use super::{Pool, PoolError};
 use pool_config::{SnapshotRecord, VolumeRecord};
 use volume::Volume;
 
-pub use clone::{NewClone, OriginStatus};
+pub use clone::NewClone;
 pub use create::{MAX_SNAPSHOTS, NewSnapshot};
 pub use error::SnapshotError;
 pub use keep::KeepSnapshot;

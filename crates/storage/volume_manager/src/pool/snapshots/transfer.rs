@@ -183,11 +183,9 @@ impl<D: BlockDevice> Pool<D> {
         check_request(&request)?;
 
         let transfer = self.new_transfer();
-        let volume = self
-            .with_room(async || {
-                self.create(request.clone(), Purpose::Import(transfer))
-                    .await
-            })
+        let (volume, _) = self
+            .filling()
+            .create_for(request, Purpose::Import(transfer))
             .await?;
         Request {
             pool: self,

@@ -5,7 +5,7 @@ import * as devices from "./actions/devices.js";
 import { confirmOff } from "./actions/domains.js";
 import { resumeRepair, setRepair } from "./actions/pool.js";
 import { addAddress, invite, leave, protect } from "./actions/servers.js";
-import { acceptOldData, oneRegistrant, verify } from "./actions/volumes.js";
+import { acceptOldData, oneRegistrant, verify, zeroAgain } from "./actions/volumes.js";
 import { button } from "./dialog.js";
 import { h } from "./dom.js";
 import { count, moment, number, sentence } from "./format.js";
@@ -66,6 +66,7 @@ const REMEDIES = [
   [/^device-(full|deleted|risk)$/, (name) => button("Evacuate", () => devices.evacuate(name))],
   [/^device-/, (name) => !isAt("devices", name) && linkButton("Show the device", "devices", name)],
   [/^volume-rolled-back$/, (name) => [toDevices(), button("Accept the older data", () => acceptOldData(name), "risky")]],
+  [/^zeroing-stalled$/, (name) => [toDevices(), button("Serve the new space", () => zeroAgain(name), "risky")]],
   [/^volume-differs$/, (name) => button("Verify and repair", () => verify(name))],
   [/^(volume-|verify$|origin-|io-stuck$|keys-(lost|majority)$)/, toVolume("copies")],
   [/^pool-space$/, () => [linkButton("Show snapshots", "snapshots"), addDisks()]],

@@ -47,6 +47,9 @@ impl<D: BlockDevice> Pool<D> {
             return Err(JobError::Nothing { what }.into());
         };
         record.distrust_stores();
+        if record.plexes.len() > 1 {
+            record.forget_zeroed_chunks();
+        }
         let mut usable = inner.devices.clone();
         usable.retain(|device, _| inner.is_usable(*device));
         let chosen = match believe {

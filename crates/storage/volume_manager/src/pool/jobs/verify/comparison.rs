@@ -277,8 +277,20 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
         }
     }
 
-    /// The parts of a range in which the copies must be equal. That leaves out the free slots of a snapshot store.
+    /// The parts of a range in which the copies must be equal. That leaves out the free slots of a snapshot store, and what is
+    /// not zeroed yet.
     async fn used_in(&self, bytes: Range<u64>) -> Result<Vec<Range<u64>>, PoolError> {
+        if self.volume.record().zeroing().is_some() {
+            let loaded = self.pool.filling().load(self.volume).await;
+            return self.volume.origin().filled_within(bytes).ok_or_else(|| {
+                let problem = format!("not compared: {}", loaded.err().unwrap_or_default().reason);
+                JobError::Copies {
+                    volume: self.volume.record().name.clone(),
+                    problem,
+                }
+                .into()
+            });
+        }
         let has_slots = self.volume.key().kind == Some(StoreKind::Snapshots);
         let Some(owner) = self.pool.owner_of(self.volume).filter(|_| has_slots) else {
             return Ok(Vec::from([bytes]));

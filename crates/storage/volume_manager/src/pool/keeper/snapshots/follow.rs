@@ -113,6 +113,14 @@ impl<D: BlockDevice> Pool<D> {
                 let _turn = self.keeper.snapshots_change(owner.uuid()).lock_arc().await;
                 match record.store_kind() {
                     Some(StoreKind::Snapshots) => self.delete_unused_store(owner).await,
+                    // The volume has grown meanwhile, or was opened again.
+                    Some(StoreKind::Zeroing)
+                        if self
+                            .volume_with(owner.uuid())
+                            .is_none_or(|now| now.record().zeroing().is_some()) =>
+                    {
+                        Ok(())
+                    }
                     _ => self.delete(store.uuid(), &record.name).await,
                 }
             }

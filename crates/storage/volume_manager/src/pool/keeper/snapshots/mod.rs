@@ -1,8 +1,7 @@
-//! What the keeper does for the stores of a volume. It runs a [`saver`] for each volume that has snapshots, and a [`filler`] for
-//! each view and clone. It writes old data back for a rollback ([`restore`]), undoes transfers that have ended early, keeps each
+//! What the keeper does for the stores of a volume. It runs a [`saver`] for each volume that has snapshots, and a filler for
+//! each with an origin. It writes old data back for a rollback ([`restore`]), undoes transfers that have ended early, keeps each
 //! store on the devices of its volume ([`follow`]), and records checksums as void.
 
-mod filler;
 mod follow;
 mod restore;
 mod saver;
@@ -47,7 +46,7 @@ impl<D: BlockDevice> Pool<D> {
             tasks.start(Key::Save(uuid), self.run_saver(owner.clone()));
         }
         if record.origin.is_some() && is_open {
-            tasks.start(Key::Fill(uuid), self.run_filler(owner.clone()));
+            tasks.start(Key::Fill(uuid), self.filling().run_filler(owner.clone()));
         }
         if record.rollback_source().is_some_and(|it| it.is_good()) && is_open && !is_receiving {
             tasks.start(Key::Restore(uuid), self.restore(owner.clone()));
@@ -71,12 +70,14 @@ impl<D: BlockDevice> Pool<D> {
             _ => None,
         };
         let undoing = undoing.map(|step| (owner.clone(), step));
+        let map_kind = record.origin.as_ref().map(|origin| origin.map_kind());
         let step = undoing
+            .or_else(|| step_of(StoreKind::Zeroing, map_kind == Some(StoreKind::Zeroing)))
             .or_else(|| step_of(StoreKind::Snapshots, needs_store))
-            .or_else(|| step_of(StoreKind::Clone, record.origin.is_some()))
+            .or_else(|| step_of(StoreKind::Clone, map_kind == Some(StoreKind::Clone)))
             .or_else(|| step_of(StoreKind::Checksums, true));
         let Some((store, step)) = step else {
-            return checksums_rest && !is_receiving && record.filling().is_none();
+            return checksums_rest && !is_receiving;
         };
         if self.keeper.volume(uuid).store.is_over(now) {
             tasks.start(Key::Store(uuid), self.adjust_store(owner, store, step));

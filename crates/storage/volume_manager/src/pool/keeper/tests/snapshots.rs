@@ -20,6 +20,7 @@ mod oracle;
 mod resuming;
 mod space;
 mod transfers;
+mod zeroes;
 
 type TestVolume = Arc<Volume<SimDevice>>;
 

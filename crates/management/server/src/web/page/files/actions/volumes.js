@@ -286,6 +286,25 @@ export const verify = (name) => ({
 });
 
 /** @type {(name: string) => Action} */
+export const zeroAgain = (name) => ({
+  title: `Serve the new space of ${name} again`,
+  says: [
+    "Use this if the map of the zeroed chunks is damaged or may be out of date. If a device is missing, bring that back instead.",
+    "Stop the guests first. Snapshots that include the new space are lost.",
+  ],
+  fields: select("zero", "What to zero", [
+    ["unmarked", "What the map does not mark; data that guests wrote there is lost"],
+    ["all", "All of the new space; everything that guests wrote there is lost"],
+    ["none", "Nothing; guests may see the data of deleted volumes"],
+  ]),
+  submit: "Serve the new space",
+  danger: true,
+  confirm: name,
+  commands: (form) => [["volume", "accept-older-data", name, option("--zero", form.text("zero"))]],
+  run: (form) => done(call("POST /volumes/{name}/accept-rollback", { name, zero: /** @type {"unmarked" | "all" | "none"} */ (form.text("zero")) })),
+});
+
+/** @type {(name: string) => Action} */
 export const acceptOldData = (name) => ({
   title: `Accept the older data of ${name}`,
   says: [

@@ -98,6 +98,7 @@ const settingsTab = (volume) => card("Settings", [
   ...(volume.provider_limits && { "Provider's limits": limits(volume.provider_limits) }),
   "Verified": volume.verify && `Every ${duration(volume.verify.every_s)}`,
   [volume.origin?.view ? "View of" : "Clone of"]: volume.origin?.snapshot,
+  "Zeroed": volume.zeroing && `${size(volume.zeroing.done_bytes)} of ${size(volume.zeroing.total_bytes)}; the rest reads as zeroes`,
   "Labels": Object.entries(volume.labels ?? {}).map((label) => label.join("=")).join(", "),
   "NAA identifier": volume.naa,
   "Serial number": volume.serial,

@@ -22,6 +22,10 @@ fn a_store_costs_no_zeroing_and_no_command_takes_ten_seconds() {
         case_on(Disks::Hard, &[700; 2], 8, on, async |case| {
             let v = &case.v;
             case.pool.volume_grow("v", 256 * MIB).await.unwrap();
+            until(&case.world, 60, "the new part is zeroed", || {
+                v.record().origin.is_none()
+            })
+            .await;
             let zeroed = count_zeroes(&case.world);
             case.take("s").await;
             case.pool.store_sizes.lock().step_bytes = 256 * MIB;

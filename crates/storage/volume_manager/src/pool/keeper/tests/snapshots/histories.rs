@@ -7,6 +7,7 @@
 use super::oracle::{Content, Group, Oracle, RUN, WRITERS, Write};
 use super::*;
 use crate::pool::NewClone;
+use crate::pool::ZeroingSizes;
 use crate::pool::jobs::JobControl;
 
 /// The volume `x` has durable writes, and `y` has cached ones. In some histories `y` begins as a clone that is not filled.
@@ -23,6 +24,7 @@ struct Counts {
     crashes_in_rollbacks: u64,
     crashes_with_snapshots_of_clones: u64,
     clones_filled: u64,
+    crashes_in_zeroing: u64,
     second_crashes: u64,
     snapshots_taken: u64,
     snapshots_lost: u64,
@@ -398,6 +400,7 @@ impl History {
         let y = self.volume("y").record();
         counts.crashes_with_snapshots_of_clones +=
             u64::from(y.origin.is_some() && !y.snapshots.is_empty());
+        counts.crashes_in_zeroing += u64::from(self.volume("x").record().zeroing().is_some());
         drop(counts);
         world.run(async {
             let (pool, _) = open(&world, &Vec::from_iter(0..DISKS)).await;
@@ -478,6 +481,13 @@ fn run(disks: Disks, seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
         let is_tight = seed % 4 == 3;
         let (pool, events) = pool(&world, &[40; DISKS]).await;
         disks.apply(&world);
+        if disks == Disks::Hard {
+            super::zeroes::leave_old_data(&pool, 4, &["d0", "d1"]).await;
+            pool.filling().set_sizes(ZeroingSizes {
+                at_once_bytes: 0,
+                chunk_bytes: 4096 << (seed % 3),
+            });
+        }
         *pool.store_sizes.lock() = StoreSizes {
             chunk_bytes: 4096 << (seed % 3),
             step_bytes: MIB,
@@ -495,7 +505,16 @@ fn run(disks: Disks, seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
                 true => oracle.start_from([(name, create_clone(&pool, wanted).await)].into()),
                 false => drop(pool.volume_create(wanted).await.unwrap()),
             }
+            if pool.volume(name).unwrap().record().zeroing().is_some() {
+                // So slow that the zeroing lasts for much of the history.
+                pool.volume(name).unwrap().origin().set_creating(true);
+                pool.job_control(name, JobControl::Rate(Some(32 << 10)))
+                    .await
+                    .unwrap();
+                pool.volume(name).unwrap().origin().set_creating(false);
+            }
         }
+        let zeroing_sizes = pool.filling().sizes();
         let history = History {
             seed,
             world: world.clone(),
@@ -513,9 +532,11 @@ fn run(disks: Disks, seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
                 events: events.clone(),
                 v: history.volume("x"),
             };
+            case.pool.filling().set_sizes(ZeroingSizes::default());
             for disk in 0..DISKS {
                 case.fill_device(&format!("d{disk}")).await;
             }
+            case.pool.filling().set_sizes(zeroing_sizes);
             history.check_snapshots().await;
         }
         (0..WRITERS).for_each(|writer| drop(spawn(history.clone().write_forever(writer))));

@@ -1,0 +1,114 @@
+//! Placing the copies of a new volume.
+
+use std::collections::BTreeSet;
+
+use pool_config::Plex;
+use uuid::Uuid;
+
+use crate::pool::placement::{Need, Placing, PlexRequest, arrange, column_bytes};
+use crate::pool::{DEFAULT_STRIPE_UNIT_BYTES, LayoutRequest, MAX_COLUMNS, PoolError};
+
+/// `mirrors` plexes, none on a device of another. Stripes without a number of columns get as many as all plexes can have.
+pub(in crate::pool) fn place_plexes(
+    placing: &mut Placing<'_>,
+    size_bytes: u64,
+    layout: LayoutRequest,
+    mirrors: usize,
+    on: &[Uuid],
+) -> Result<Vec<Plex>, PoolError> {
+    let mirrors = mirrors.max(1);
+    let LayoutRequest::Striped {
+        columns: None,
+        stripe_unit_bytes,
+    } = layout
+    else {
+        return place_all(placing, size_bytes, layout, mirrors, on);
+    };
+    let mut most = (on.len() / mirrors).clamp(2, MAX_COLUMNS);
+    loop {
+        let layout = LayoutRequest::Striped {
+            columns: Some(most),
+            stripe_unit_bytes,
+        };
+        let placed =
+            placing.together(|placing| place_all(placing, size_bytes, layout, mirrors, on));
+        match placed {
+            Err(PoolError::NoSpace { .. }) if most > 2 => most -= 1,
+            Err(PoolError::TooFewDevices { .. }) if most > 2 && placing.machines.exist() => {
+                most -= 1
+            }
+            placed => return placed,
+        }
+    }
+}
+
+fn place_all(
+    placing: &mut Placing<'_>,
+    size_bytes: u64,
+    layout: LayoutRequest,
+    mirrors: usize,
+    on: &[Uuid],
+) -> Result<Vec<Plex>, PoolError> {
+    let (each, need) = match layout {
+        LayoutRequest::Striped {
+            columns: Some(columns),
+            stripe_unit_bytes,
+        } => {
+            let unit_bytes = stripe_unit_bytes.unwrap_or(DEFAULT_STRIPE_UNIT_BYTES);
+            let column = column_bytes(size_bytes, columns, unit_bytes).unwrap_or(u64::MAX);
+            (columns, Need::Each(columns, column))
+        }
+        _ => (1, Need::Together(size_bytes)),
+    };
+    let needed = each.saturating_mul(mirrors);
+    let candidates = placing.candidates(on, &BTreeSet::new());
+    let is_apart = placing.machines.separates_copies();
+    if mirrors > 1 && !is_apart && candidates.len() < needed {
+        return Err(PoolError::TooFewDevices {
+            what: match each {
+                1 => format!("{mirrors} copies, each on devices of its own,"),
+                _ => format!("{mirrors} copies of {each} columns, all on devices of their own,"),
+            },
+            needed,
+            available: candidates.len(),
+        });
+    }
+    let one_after_the_other = placing.together(|placing| {
+        let mut avoid = BTreeSet::new();
+        let mut plexes: Vec<Plex> = Vec::with_capacity(mirrors);
+        for _ in 0..mirrors {
+            let plex = placing.plex(&PlexRequest {
+                size_bytes,
+                layout,
+                on,
+                avoid: &avoid,
+            })?;
+            avoid.extend(plex.extents().map(|extent| extent.device));
+            plexes.push(plex);
+        }
+        Ok(plexes)
+    });
+    // There are enough devices: for want of space a copy took more than its share, or the wrong ones.
+    match one_after_the_other {
+        Err(PoolError::NoSpace { .. } | PoolError::TooFewDevices { .. })
+            if mirrors > 1 && !is_apart => {}
+        placed => return placed,
+    }
+    let rooms = placing.rooms(&candidates)?;
+    let arranged = arrange(&vec![need; mirrors], &rooms, |groups| {
+        let placed = placing.together(|placing| {
+            let plexes = groups.iter().map(|group| {
+                let on: Vec<Uuid> = group.iter().map(|place| candidates[*place]).collect();
+                placing.plex(&PlexRequest {
+                    size_bytes,
+                    layout,
+                    on: &on,
+                    avoid: &BTreeSet::new(),
+                })
+            });
+            plexes.collect::<Result<Vec<Plex>, PoolError>>()
+        });
+        placed.ok()
+    });
+    arranged.ok_or_else(|| placing.no_space("all copies of the volume", size_bytes, on))
+}
