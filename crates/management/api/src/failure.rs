@@ -80,6 +80,8 @@ pub enum Code {
     KeyReused,
     /// The request is for a pool that the daemon does not have. Nothing was done.
     PoolAbsent,
+    /// The request belongs to a job that is paused or queued. Nothing was done. Send the same request again.
+    JobWaits,
     /// No other code applies. `kind` and `message` say more.
     #[default]
     #[serde(other)]

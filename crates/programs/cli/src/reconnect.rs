@@ -57,12 +57,21 @@ impl Notices {
         }
     }
 
-    /// Sends a command that belongs to a job, and says so if that job is paused.
-    pub(crate) fn ask<C: Command>(
+    /// Sends a command that belongs to a job, and repeats it while that job is paused or queued.
+    pub(crate) fn ask<C: Command + Clone>(
         &self,
         client: &mut Client,
         command: C,
     ) -> Result<C::Reply, Failure> {
+        loop {
+            match self.ask_once(client, command.clone()) {
+                Err(failure) if failure.code == Code::JobWaits => std::thread::sleep(RETRY),
+                result => return result,
+            }
+        }
+    }
+
+    fn ask_once<C: Command>(&self, client: &mut Client, command: C) -> Result<C::Reply, Failure> {
         client.ask_watching(command, |frame| {
             if let Frame::Progress(progress) = frame {
                 let is_paused = progress.state == JobStatus::Paused;

@@ -265,6 +265,8 @@ impl VolumeRecord {
         // The import may have been completed since, so the volume must not be deleted.
         self.incomplete = false;
         self.set_restoring(self.restoring);
+        // The copies have changed, and an older record may have a repair that was finished long ago.
+        self.resume.verifications.clear();
         if let Some(verify) = &mut self.verify {
             verify.epoch += 1;
         }

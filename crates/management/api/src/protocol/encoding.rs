@@ -6,7 +6,8 @@
 //! {"version":1,...}\n   the usual line, with "" in place of each piece
 //! ```
 //!
-//! The control socket, `/api/v1/control` and the links between servers all use this form. A reply has the encoding of its request.
+//! The control socket, `/api/v1/control` and the links between servers all use this form. A reply has the encoding of its
+//! request.
 //!
 //! An older daemon would read the bytes as lines, and a guest's data could pass for a command. So a client sends bytes only after
 //! the daemon has accepted the [`greeting`].

@@ -191,8 +191,14 @@ impl SnapshotOps {
             };
             read.map_err(|error| unreadable(&owned, error))
         };
-        let data =
-            telling::run_for_job(&self.threads.background, read, sink, volume, || job.clone())??;
+        let data = telling::run_for_job(
+            &self.threads.background,
+            read,
+            sink,
+            volume,
+            || job.clone(),
+            true,
+        )??;
         Ok(SnapshotData {
             uuid: id.to_string(),
             data: (!block::is_zero(&data)).then(|| Data(data.freeze())),

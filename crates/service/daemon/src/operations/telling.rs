@@ -1,12 +1,15 @@
 //! Waits for work on a reactor, and reports its progress to the client.
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use api::failure::Failure;
+use api::failure::{Code, Failure};
 use api::model::{JobStatus, Progress};
 use api::protocol::{Frame, Sink};
+use futures_lite::future::or;
 use monitoring::job_rates::{Rates, eta_s};
 use uuid::Uuid;
 use volume_manager::job_engine::{Job, JobState};
@@ -14,7 +17,11 @@ use volume_manager::job_engine::{Job, JobState};
 /// How often the client gets a report.
 const TELL: Duration = Duration::from_millis(500);
 
-/// A future that is ready when the client no longer waits.
+/// How long a request waits for a job that is paused or queued, if its client repeats it. Otherwise some waiting jobs would take
+/// all connections of the HTTP server.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// A future that is ready when the request no longer waits for its job.
 pub(super) type ClientGone = futures_lite::future::BoxedLocal<()>;
 
 /// Waits for what the work called `job` on `name` sends to `result`; `None` if it ends without a result. `reached` returns the
@@ -57,13 +64,14 @@ pub(super) fn wait_for_job<T>(
     })
 }
 
-/// Runs `work` on a reactor, and [waits](wait_for_job) for it.
+/// Runs `work` on a reactor, and [waits](wait_for_job) for it. `repeats` says that the client knows [`Code::JobWaits`].
 pub(super) fn run_for_job<F>(
     reactor: &reactor::Handle,
     work: impl FnOnce(ClientGone) -> F + Send + 'static,
     sink: &mut dyn Sink,
     volume: &str,
     job: impl Fn() -> Option<Job>,
+    repeats: bool,
 ) -> Result<F::Output, Failure>
 where
     F: Future + 'static,
@@ -71,13 +79,43 @@ where
 {
     let ((report, result), presence) = (channel(), Arc::new(async_lock::Mutex::new(())));
     let _present = presence.try_lock_arc();
+    let watched = job().filter(|_| repeats);
     drop(reactor.spawn(move || async move {
-        let gone = Box::pin(async move { drop(presence.lock().await) });
+        let has_waited = Rc::new(Cell::new(false));
+        let flag = Rc::clone(&has_waited);
+        let waited = async move {
+            until_waiting(watched).await;
+            flag.set(true);
+        };
+        let output = work(Box::pin(or(
+            async move { drop(presence.lock().await) },
+            waited,
+        )))
+        .await;
         // The client may have gone.
-        let _ = report.send(work(gone).await);
+        let _ = report.send((!has_waited.get()).then_some(output));
     }));
     wait_for_job(&result, sink, volume, job)?
-        .ok_or_else(|| Failure::failed("the request did not finish"))
+        .ok_or_else(|| Failure::failed("the request did not finish"))?
+        .ok_or_else(|| {
+            Failure::refused("the job is paused or queued")
+                .with_code(Code::JobWaits)
+                .advise("send the request again")
+        })
+}
+
+/// Ends when `job` is paused or queued after [`WAIT_MAX`]. Without a job it never ends.
+async fn until_waiting(job: Option<Job>) {
+    let Some(job) = job else {
+        return std::future::pending().await;
+    };
+    loop {
+        reactor::sleep(WAIT_MAX).await;
+        let state = job.status().map(|status| status.state);
+        if matches!(state, Some(JobState::Paused | JobState::Queued { .. })) {
+            return;
+        }
+    }
 }
 
 fn report_until<T>(

@@ -212,12 +212,16 @@ impl SnapshotOps {
             .map_or(0, |it| it.capacity_bytes());
         let writes = parts.iter().map(|part| decode(part, capacity_bytes));
         let writes = writes.collect::<Result<Vec<_>, _>>()?;
-        let (_shared, pool, name) = (self.shared()?, Arc::clone(&self.pool), volume.clone());
+        // A paused write must not keep the pool from being exported. An export waits for writes in flight, as for a guest's.
+        drop(self.shared()?);
+        let (pool, name) = (Arc::clone(&self.pool), volume.clone());
         let write = move |client_gone: telling::ClientGone| async move {
             pool.transfer_write(&name, id, writes, client_gone).await
         };
         let job = || self.pool.transfer_job(&*self.pool.volume(&volume).ok()?);
-        telling::run_for_job(&self.threads.background, write, sink, &volume, job)?
+        let found = self.pool.volume(&volume).ok();
+        let repeats = found.is_some_and(|it| it.record().resume.transfer.is_some());
+        telling::run_for_job(&self.threads.background, write, sink, &volume, job, repeats)?
             .map_err(|error| explain(&error))
     }
 

@@ -229,6 +229,12 @@ fn data_travels_over_http_as_bytes_and_as_base64() {
         ask(&format!("{transfer}/write"), json!({"parts": [part]})).0,
         204
     );
+    let (_, resumed) = ask(&format!("{transfer}/resume"), json!({}));
+    let transfer = format!("/volumes/v/transfers/{}", resumed["id"].as_str().unwrap());
+    daemon.json(&["job", "pause", "acme/v"]);
+    let zeroes = json!({"parts": [{"offset_bytes": 0, "length_bytes": 4096}]});
+    let (_, deferred) = ask(&format!("{transfer}/write"), zeroes);
+    assert_eq!(deferred["error"]["code"], "job-waits");
     assert_eq!(ask(&format!("{transfer}/finish"), json!({})).0, 200);
     assert_eq!(
         ask("/snapshots", json!({"name": "s", "volumes": ["v"]})).0,

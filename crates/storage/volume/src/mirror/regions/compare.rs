@@ -91,6 +91,7 @@ fn checksum_of_zeroes(length_bytes: u64) -> u32 {
 
 /// The parts of a region that are holes in all plexes with valid data, sorted. A plex that cannot say has no holes.
 async fn common_holes<D: BlockDevice>(
+    mirror: &Mirror<D>,
     layout: &Layout<D>,
     region: u32,
     bytes: Range<u64>,
@@ -105,16 +106,18 @@ async fn common_holes<D: BlockDevice>(
             .enumerate()
             .filter(|(index, _)| readable >> index & 1 == 1)
         {
-            match layout
-                .allocation(
-                    Area::Public {
-                        plex: plex.position,
-                    },
-                    at,
-                    end - at,
-                )
-                .await
-            {
+            let asked = layout.allocation(
+                Area::Public {
+                    plex: plex.position,
+                },
+                at,
+                end - at,
+            );
+            // The layout is held, so a disk that hangs must not be awaited without a limit.
+            let Some(answer) = mirror.ask_plex(layout, plex.position, asked).await else {
+                break 'runs;
+            };
+            match answer {
                 Ok(run) if run.length_bytes == 0 => break 'runs,
                 Ok(run) if run.allocated => {
                     at = (at + run.length_bytes).next_multiple_of(CHUNK_BYTES);
@@ -152,7 +155,7 @@ impl<D: BlockDevice> Mirror<D> {
         let bytes = &tracked
             .tracker()
             .bytes_of(region, tracked.layout().map.size_bytes());
-        let holes = &common_holes(tracked.layout(), region, bytes.clone()).await;
+        let holes = &common_holes(self, tracked.layout(), region, bytes.clone()).await;
         drop(tracked);
         let has_ended = &Cell::new(false);
         let compare = |(index, start): (usize, u64)| async move {

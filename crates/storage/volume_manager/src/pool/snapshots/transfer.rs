@@ -1,8 +1,8 @@
 //! Transfers: a client writes an image to a volume whose data is not served meanwhile.
 //!
 //! The record says how to undo a transfer, and the keeper does so if it fails, is cancelled, or has a silent client. A crash or a
-//! failover also ends it, unless the client has made it resumable. The record then names the transfer, and the next opening of the
-//! volume waits for the client. That name is removed, durably, before anything is undone.
+//! failover also ends it, unless the client has made it resumable. The record then names the transfer, and the next opening of
+//! the volume waits for the client. That name is removed, durably, before anything is undone.
 //!
 //! | the image is | the record says | it is undone by |
 //! | --- | --- | --- |
@@ -272,8 +272,9 @@ impl<D: BlockDevice> Pool<D> {
         Ok(transfer.id)
     }
 
-    /// Lets a transfer survive a restart or a failover, or continues it after one. `first_id` is the ID that it began with. Returns
-    /// the ID for the further requests. The client must repeat every write that no [flush](Pool::transfer_flush) has covered.
+    /// Lets a transfer survive a restart or a failover, or continues it after one. `first_id` is the ID that it began with.
+    /// Returns the ID for the further requests. The client must repeat every write that no [flush](Pool::transfer_flush) has
+    /// covered.
     ///
     /// # Errors
     /// [`SnapshotError::NoTransfer`] if it is finished or undone. After any other error, the transfer is as it was.

@@ -113,8 +113,8 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
         Ok((self.no_checksums.into_inner(), stopped))
     }
 
-    /// Compares the next regions, and advances `position`. Returns their new checksums, and whether none was stopped. It waits for
-    /// all that it has begun, because a repair must not be dropped halfway.
+    /// Compares the next regions, and advances `position`. Returns their new checksums, and whether none was stopped. It waits
+    /// for all that it has begun, because a repair must not be dropped halfway.
     async fn batch(
         &self,
         record: &VolumeRecord,

@@ -111,6 +111,10 @@ fn a_rollback_continues_at_its_checkpoint_with_its_settings() {
         // Whenever the power fails, the data before the stored position is durable.
         for seed in 0..3 {
             case.after_power_cut(seed, async |case| {
+                until(&case.world, 5, "the job", || {
+                    case.job(JobName::Rollback).is_some()
+                })
+                .await;
                 case.control(JobControl::Rate(None)).await;
                 case.until_served_with(1).await;
             });
