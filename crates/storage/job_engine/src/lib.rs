@@ -1,8 +1,8 @@
 //! The engine that runs the background work of a pool.
 //!
 //! The engine has one registry of jobs. It decides which of them run and how fast, and it records their events. It does no I/O
-//! and stores nothing. The owner of a job keeps what must survive a restart, [registers](Engine::register) the job, and asks for a
-//! [permit](Job::permit) before each piece of work.
+//! and stores nothing. The owner of a job keeps what must survive a restart, [registers](Engine::register) the job, and
+//! asks for a [permit](Job::permit) before each piece of work.
 #![forbid(unsafe_code)]
 
 mod engine;

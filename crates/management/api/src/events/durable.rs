@@ -10,7 +10,7 @@ impl Event {
     /// Whether it is an event of jobs that older clients cannot read. A stream has it only if the request asks for it.
     pub fn needs_all_jobs(&self) -> bool {
         let Self::Pool(told) = self else {
-            return matches!(self, Self::JobLimitSet { .. });
+            return matches!(self, Self::Service(ServiceEvent::JobLimitSet { .. }));
         };
         match told.event {
             PoolEvent::JobStarted { job, .. }
@@ -64,7 +64,6 @@ impl Event {
             | Self::Schedule(super::schedule::ScheduleEvent::ScheduleMissed { .. })
             | Self::VolumeVerified { .. }
             | Self::VerifyScheduled { .. }
-            | Self::JobLimitSet { .. }
             | Self::VolumeRenamed { .. }
             | Self::VolumeWritesChanged { .. }
             | Self::VolumeRegistrantsChanged { .. }

@@ -465,14 +465,6 @@ pub enum Event {
         /// Who requested it.
         by: Operator,
     },
-    /// An operator chose how many jobs run at a time.
-    #[display("the limit of jobs set to {limit} by {by}")]
-    JobLimitSet {
-        /// The number of jobs.
-        limit: u16,
-        /// Who requested it.
-        by: Operator,
-    },
     /// An operator chose when lost copies are rebuilt.
     #[display("repair-after set to {after} by {by}")]
     RepairSet {

@@ -141,6 +141,14 @@ pub enum ServiceEvent {
         /// Who requested it.
         by: Operator,
     },
+    /// An operator chose how many jobs run at a time.
+    #[display("the limit of jobs set to {limit} by {by}")]
+    JobLimitSet {
+        /// The number of jobs.
+        limit: u16,
+        /// Who requested it.
+        by: Operator,
+    },
     /// A token for the HTTP API was created.
     #[display("token {token} created by {by} with the role {role}")]
     TokenAdded {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use api::events::{Event, Operator};
+use api::events::{Event, Operator, ServiceEvent};
 use api::failure::Failure;
 use api::model::{Job, JobEnd, JobKind, JobOutcome, JobStatus, Progress, Volume};
 use api::protocol::{Frame, JobAction, JobName, Sink};
@@ -163,7 +163,9 @@ impl JobOps {
         self.run(move || async move { pool.set_job_limit(chosen_limit(limit)).await })?
             .map_err(|error| explain(&error))?;
         let by = operator.clone();
-        self.audit.log().record(Event::JobLimitSet { limit, by });
+        self.audit
+            .log()
+            .record(Event::Service(ServiceEvent::JobLimitSet { limit, by }));
         Ok(JobLimit { limit })
     }
 
