@@ -104,11 +104,6 @@ impl Ledger {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// Whether a body may have a receipt that [`Ledger::supersede`] would change. This is faster than reading it.
-    pub fn mentions(body: &[u8], topic: &str) -> bool {
-        String::from_utf8_lossy(body).contains(topic)
-    }
-
     /// What is known of a key; `None` if it is new.
     ///
     /// # Errors
@@ -328,7 +323,7 @@ mod tests {
             code(&ledger, &identity("t", "k", &grant("v", "ro")), 2),
             Err(Code::KeyReused)
         );
-        assert!(Ledger::mentions(&ledger.encode(), &revoke));
+        assert!(crate::subject::mentions(&ledger.encode(), &revoke));
         ledger.supersede(&revoke, None);
         assert_eq!(code(&ledger, &first, KEPT_S - 1), Err(Code::Interrupted));
         assert_eq!(code(&ledger, &first, KEPT_S), Ok(None));

@@ -142,12 +142,13 @@ impl Conflicts {
     pub fn concern(&self, document: &str, body: &[u8]) -> bool {
         let is_of_owner =
             api::names::tenant::of(document).is_none_or(|it| self.tenants.contains(it));
-        is_of_owner
-            && self
-                .topics
-                .iter()
-                .any(|topic| crate::Ledger::mentions(body, topic))
+        is_of_owner && self.topics.iter().any(|topic| mentions(body, topic))
     }
+}
+
+/// Whether the body of a ledger may have a receipt on a topic. This is faster than reading it.
+pub(crate) fn mentions(body: &[u8], topic: &str) -> bool {
+    String::from_utf8_lossy(body).contains(topic)
 }
 
 fn names<'a>(volumes: &'a [String], domain: &'a Option<String>) -> Vec<&'a str> {

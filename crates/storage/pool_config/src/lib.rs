@@ -6,20 +6,20 @@ mod document;
 pub mod envelope;
 #[cfg(test)]
 mod format_doc;
-mod hidden;
 mod needs;
-mod numbered_stores;
 mod record;
 mod recover;
 mod repair;
-mod resume;
-mod snapshot;
 mod store;
-mod tenant;
 
 pub use document::DocumentKind;
-pub use hidden::{StoreKind, StoreRecord, SummedShape, VerifyRecord, VolumeKey};
 pub use needs::{NEED_KIND, TENANTS as TENANTS_NEED};
+pub use record::hidden::{StoreKind, StoreRecord, SummedShape, VerifyRecord, VolumeKey};
+pub use record::resume::{
+    Findings, Resume, RollbackRecord, StoredJob, VerificationRecord, VerifyOptions,
+};
+pub use record::snapshot::{OriginRecord, Reader, SnapshotRecord, SnapshotState, Source};
+pub use record::tenant::{Limits, TENANT_KIND, Tenancy, TenantRecord};
 pub use record::{
     Access, BlockSize, Column, DeviceRecord, DeviceRole, DocumentRecord, Extent, Job, JobKind,
     KeysReplica, MAX_DOCUMENT_BYTES, MAX_PLEXES, Persist, Plex, PlexLayout, PlexState, PoolRecord,
@@ -28,7 +28,4 @@ pub use record::{
 pub use recover::{ConfigCopies, ConfigVersion};
 pub use repair::RepairAfter;
 pub use repair::RepairRecord;
-pub use resume::{Findings, Resume, RollbackRecord, StoredJob, VerificationRecord, VerifyOptions};
-pub use snapshot::{OriginRecord, Reader, SnapshotRecord, SnapshotState, Source};
 pub use store::{Change, Config, ConfigError, ConfigStore};
-pub use tenant::{Limits, TENANT_KIND, Tenancy, TenantRecord};

@@ -160,17 +160,6 @@ impl VolumeRecord {
     }
 }
 
-impl super::Config {
-    /// What a reader of all records has to know.
-    pub fn needs(&self) -> std::collections::BTreeSet<&'static str> {
-        self.volumes
-            .values()
-            .flat_map(VolumeRecord::needs)
-            .chain(self.documents.values().filter_map(DocumentRecord::need))
-            .collect()
-    }
-}
-
 /// A record with the names, as one JSON object.
 #[derive(Serialize)]
 pub(super) struct WithNeeds<'a, T> {

@@ -2,14 +2,20 @@
 
 use pool_model::JobName;
 pub use pool_model::{DeviceRole, Persist, Writes};
+pub(crate) mod hidden;
+pub(crate) mod numbered_stores;
+pub(crate) mod resume;
+pub(crate) mod snapshot;
+pub(crate) mod tenant;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::hidden::{StoreRecord, VerifyRecord};
-use super::snapshot::{OriginRecord, SnapshotRecord};
+use self::hidden::{StoreRecord, VerifyRecord};
+use self::snapshot::{OriginRecord, SnapshotRecord};
 use pool_device::label::CONFIG_OFFSET_BYTES;
 
 /// What an initiator may do with a volume. Ordered: `None < Ro < Rw`.
@@ -395,10 +401,10 @@ pub struct VolumeRecord {
     pub labels: BTreeMap<String, String>,
     /// Set if it belongs to a tenant. [`VolumeRecord::lun`] is then only its number in the pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tenancy: Option<super::Tenancy>,
+    pub tenancy: Option<tenant::Tenancy>,
     /// Its rate limits.
-    #[serde(default, skip_serializing_if = "super::Limits::is_empty")]
-    pub limits: super::Limits,
+    #[serde(default, skip_serializing_if = "tenant::Limits::is_empty")]
+    pub limits: tenant::Limits,
     /// Its snapshots, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snapshots: Vec<SnapshotRecord>,
@@ -412,8 +418,8 @@ pub struct VolumeRecord {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub incomplete: bool,
     /// Where its rollback, transfer and verifications continue after a restart.
-    #[serde(default, skip_serializing_if = "super::Resume::is_empty")]
-    pub resume: super::Resume,
+    #[serde(default, skip_serializing_if = "resume::Resume::is_empty")]
+    pub resume: resume::Resume,
     /// Set if its copies are compared regularly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<VerifyRecord>,

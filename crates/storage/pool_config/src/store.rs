@@ -11,7 +11,8 @@ use uuid::Uuid;
 
 use super::envelope::{self, Stored};
 use super::needs::{self, WithNeeds};
-use super::{DeviceRecord, DocumentRecord, PoolRecord, VolumeRecord, numbered_stores};
+use super::record::numbered_stores;
+use super::{DeviceRecord, DocumentRecord, PoolRecord, VolumeRecord};
 use block::BlockDevice;
 use page_store::{
     Finding, Geometry, Identity, PageChange, PageStore, RECORD_BYTES, Replica, ReplicaHealth,
@@ -68,6 +69,17 @@ pub struct Config {
     pub volumes: BTreeMap<Uuid, VolumeRecord>,
     /// Its documents.
     pub documents: BTreeMap<Uuid, DocumentRecord>,
+}
+
+impl Config {
+    /// What a reader of all records has to know.
+    pub fn needs(&self) -> std::collections::BTreeSet<&'static str> {
+        self.volumes
+            .values()
+            .flat_map(VolumeRecord::needs)
+            .chain(self.documents.values().filter_map(DocumentRecord::need))
+            .collect()
+    }
 }
 
 /// A change of one record.

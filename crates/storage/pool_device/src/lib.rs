@@ -1,8 +1,8 @@
 //! One device of a pool: its label, its identity, its health and its flushes.
 //!
-//! A [`device::Device`] wraps a [`block::BlockDevice`]. The [`label`] says which pool it belongs to. The [`counter`] shows whether
-//! it is a reverted disk. The [`mark`] and the [`notice`] tell other servers who serves the pool, and the [`lease`] says how long
-//! this server may answer commands.
+//! A [`device::Device`] wraps a [`block::BlockDevice`]. The [`label`] says which pool it belongs to. The [`counter`] shows
+//! whether it is a reverted disk. The [`mark`] and the [`notice`] tell other servers who serves the pool, and the [`lease`] says
+//! how long this server may answer commands.
 #![forbid(unsafe_code)]
 
 pub mod blkid;

@@ -76,8 +76,8 @@ impl<D: BlockDevice> Volume<D> {
         self.sanitizers.any()
     }
 
-    /// Makes all new writes wait. When [`Mirror::drained`](crate::Mirror::drained) returns, the earlier ones have ended. The caller
-    /// has the pool's lock.
+    /// Makes all new writes wait. When [`Mirror::drained`](crate::Mirror::drained) returns, the earlier ones have ended. The
+    /// caller has the pool's lock.
     pub fn hold_writes(&self) {
         self.snapshots().change(|state| state.is_held = true);
         self.mirror().renew_layout();

@@ -9,6 +9,8 @@
 //!
 //! A chunk that is filled and overwritten during a read may be returned as it was, because the read began before that write.
 
+mod fetched;
+
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -20,6 +22,8 @@ use block::{Allocation, Batched, IO_ALIGNMENT_BYTES};
 use bytes::{Bytes, BytesMut};
 use futures_lite::future::or;
 use parking_lot::Mutex;
+
+use self::fetched::Fetched;
 use pool_config::{OriginRecord, VolumeRecord};
 use pool_device::error::VolumeError;
 use uuid::Uuid;
@@ -88,35 +92,6 @@ struct State {
     /// The reads that wait for the filler. A read that was withdrawn is skipped.
     reads: VecDeque<Weak<OriginRead>>,
     stall: Option<String>,
-}
-
-/// The parts of a read that come from the source, and the source's data from the first of them to the last.
-struct Fetched {
-    parts: Vec<Range<u64>>,
-    /// `None` stands for zeroes.
-    data: Option<Bytes>,
-}
-
-impl Fetched {
-    fn covers(&self, buf: &[u8]) -> bool {
-        self.parts
-            .iter()
-            .map(|part| part.end - part.start)
-            .sum::<u64>()
-            == buf.len() as u64
-    }
-
-    fn copy_to(&self, offset_bytes: u64, buf: &mut [u8]) {
-        for part in &self.parts {
-            let within = |start: u64| (part.start - start) as usize..(part.end - start) as usize;
-            match &self.data {
-                Some(data) => {
-                    buf[within(offset_bytes)].copy_from_slice(&data[within(self.parts[0].start)])
-                }
-                None => buf[within(offset_bytes)].fill(0),
-            }
-        }
-    }
 }
 
 impl<L> Origin<L> {

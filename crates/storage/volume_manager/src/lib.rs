@@ -1,8 +1,8 @@
 //! Pools: their devices, their volumes, and every change of them.
 //!
-//! A [`Pool`] is a set of [`Device`]s. Each device has a label, a copy of the configuration, and extents. A [`Volume`] has data on
-//! some of those extents, and a [`PrivateRegion`] with its registrations, which no data command can address. The crates below this
-//! one implement those parts, and this crate exports them too.
+//! A [`Pool`] is a set of [`Device`]s. Each device has a label, a copy of the configuration, and extents. A [`Volume`] has data
+//! on some of those extents, and a [`PrivateRegion`] with its registrations, which no data command can address. The crates below
+//! this one implement those parts, and this crate exports them too.
 //!
 //! All I/O is asynchronous and goes through [`block::BlockDevice`]. It needs no particular runtime, and its futures need not be
 //! `Send`. Threads may share the handles.

@@ -145,8 +145,8 @@ pub struct Operations {
 
 derefs_to_base!(Operations);
 
-/// What all parts use. Work on one volume is serialized. Work on different volumes is not, so a volume whose device hangs does not
-/// keep others from being fenced.
+/// What all parts use. Work on one volume is serialized. Work on different volumes is not, so a volume whose device hangs does
+/// not keep others from being fenced.
 pub struct Base {
     /// The state directory.
     pub(super) state: PathBuf,

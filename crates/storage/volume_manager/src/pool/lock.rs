@@ -1,7 +1,8 @@
 //! The pool's lock. It protects the configuration, the open devices and the free space.
 //!
 //! - **Grants and fences go first.** A caller of [`PoolLock::lock_first`] waits for the present holder and for at most one
-//!   ordinary caller, however many are queued. Ordinary callers still get their turns, so a stream of grants cannot stop a detach.
+//!   ordinary caller, however many are queued. Ordinary callers still get their turns, so a stream of grants cannot stop a
+//!   detach.
 //! - **The devices can be read without the lock.** Each holder that has changed them publishes them when it lets go.
 
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! Which volumes the keeper looks at. One in which nothing is to be done rests, and costs nothing, until it is
-//! [marked as changed](pool_config::change_marks) or something becomes different about a device. So that no forgotten mark can leave a
-//! volume alone for ever, each is also marked as changed by the clock, a few at a time.
+//! [marked as changed](pool_config::change_marks) or something becomes different about a device. So that no forgotten mark can
+//! leave a volume alone for ever, each is also marked as changed by the clock, a few at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

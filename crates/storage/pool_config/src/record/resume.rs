@@ -5,7 +5,7 @@ use pool_model::Mismatch;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::VolumeRecord;
+use super::VolumeRecord;
 
 /// The jobs of a volume that resume. An older version ignores or drops all of this but [`Resume::transfer`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,10 +1,12 @@
-//! The stored form of the three oldest kinds of store. Their records name no kind: a multiple of 16,384 is added to `lun` instead.
+//! The stored form of the three oldest kinds of store. Their records name no kind: a multiple of 16,384 is added to `lun`
+//! instead.
 //!
 //! Older versions read only this form, so it is still written. No other module knows these numbers.
 
 use std::borrow::Cow;
 
-use super::{StoreKind, VolumeRecord};
+use super::VolumeRecord;
+use super::hidden::StoreKind;
 
 /// How many numbers each kind has.
 const RANGE: u16 = 16_384;
@@ -13,17 +15,17 @@ const RANGE: u16 = 16_384;
 const NUMBERED: [StoreKind; 3] = [StoreKind::Snapshots, StoreKind::Clone, StoreKind::Checksums];
 
 /// Whether a stored record shows this kind by its number.
-pub(super) fn is_numbered(kind: &StoreKind) -> bool {
+pub(crate) fn is_numbered(kind: &StoreKind) -> bool {
     NUMBERED.contains(kind)
 }
 
 /// Stands for the kind of a record that names none, until [`decode`] replaces it.
-pub(super) fn kind_in_lun() -> StoreKind {
+pub(crate) fn kind_in_lun() -> StoreKind {
     NUMBERED[0]
 }
 
 /// A record as it is stored.
-pub(super) fn encode(record: &VolumeRecord) -> Cow<'_, VolumeRecord> {
+pub(crate) fn encode(record: &VolumeRecord) -> Cow<'_, VolumeRecord> {
     let mut ranges = (1..).zip(NUMBERED);
     match ranges.find(|(_, kind)| record.store_kind() == Some(*kind)) {
         Some((range, _)) => Cow::Owned(VolumeRecord {
@@ -38,7 +40,7 @@ pub(super) fn encode(record: &VolumeRecord) -> Cow<'_, VolumeRecord> {
 ///
 /// # Errors
 /// Its number does not fit its kind.
-pub(super) fn decode(mut record: VolumeRecord) -> Result<VolumeRecord, String> {
+pub(crate) fn decode(mut record: VolumeRecord) -> Result<VolumeRecord, String> {
     let numbered = (record.lun / RANGE)
         .checked_sub(1)
         .map(|range| NUMBERED[usize::from(range)]);

@@ -6,7 +6,8 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{StoreKind, VolumeRecord};
+use super::VolumeRecord;
+use super::hidden::StoreKind;
 
 /// Whether a snapshot can be read, and if not, why. All words have one length, so that a full configuration can record a loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
