@@ -73,7 +73,7 @@ pub fn all(
         keep_alive_max_ms: args.nvme_keep_alive_max * 1000,
         is_understood: Box::new(move || heads_of.may_write(volume_manager::Feature::Nvme)),
     };
-    let addresses = Addresses::new(pool.lease()).map_err(|error| {
+    let addresses = Addresses::new(pool.servers().lease()).map_err(|error| {
         Failure::failed(format!(
             "cannot start a thread for the pool addresses: {error}"
         ))
@@ -91,7 +91,7 @@ pub fn all(
         open_files_max: open_files::raise(),
         sessions_max: open_files::for_sessions(open_files::raise()),
         observer: Arc::clone(&units.audit) as Arc<_>,
-        lease: pool.lease(),
+        lease: pool.servers().lease(),
         nvme,
     });
 

@@ -170,7 +170,7 @@ impl Certificates {
         entry: String,
         refuse: bool,
     ) -> Result<bool, String> {
-        if pool.device_states().await.is_empty() {
+        if pool.devices().states().await.is_empty() {
             return Err("there is no pool to store the list in: add a device first".to_owned());
         }
         self.follow(pool).await;

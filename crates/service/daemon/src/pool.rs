@@ -226,7 +226,10 @@ fn settle(
     let pool = Arc::new(pool);
     let asked = Arc::clone(&pool);
     let known =
-        disks::on_reactor::on_reactor(control, move || async move { asked.devices().await })?;
+        disks::on_reactor::on_reactor(
+            control,
+            move || async move { asked.devices().list().await },
+        )?;
     for device in opened.iter().filter(|device| device.entry.unsettled) {
         let path = device.entry.path.as_path();
         let belongs = known

@@ -172,7 +172,7 @@ impl<'a> Running<'a> {
     fn stop(self, reason: &str, heir: u64) -> Result<Server, Failure> {
         let (machine, operations) = (self.machine, &self.operations);
         tracing::info!(reason, "stopping");
-        operations.pool.leave_to(heir);
+        operations.pool.servers().leave_to(heir);
 
         let server = self.listeners.close();
         if let Some(api) = &self.api {
@@ -213,7 +213,7 @@ fn close(background: &Handle, pool: Arc<Pool<Disk>>) -> Result<(), Failure> {
         let closed = reactor::timeout(CLOSE_PATIENCE, pool.close()).await;
         if let Ok(Ok(())) = closed {
             // Without it others wait until the mark stands still.
-            let _ = reactor::timeout(LEAVE_PATIENCE, pool.leave()).await;
+            let _ = reactor::timeout(LEAVE_PATIENCE, pool.servers().leave()).await;
         }
         closed
     })?;

@@ -290,7 +290,7 @@ impl Serving {
             return Ok(());
         };
         let (record, map) = (unit.volume().record(), unit.volume().map());
-        let mut devices = self.pool.devices().await;
+        let mut devices = self.pool.devices().list().await;
         devices.retain(|device| map.devices().contains(&device.uuid));
         if devices.iter().any(|device| device.abandoned > 0) {
             devices.retain(|device| device.abandoned > 0);
@@ -339,7 +339,7 @@ mod tests {
         };
         let opened = control.spawn(move || async move {
             let pool = Pool::open(Vec::new(), Uuid::from_u128(1), reactor::clock()).await?;
-            pool.device_add("d0", source).await?;
+            pool.devices().add("d0", source).await?;
             Ok::<_, volume_manager::PoolError>(Arc::new(pool))
         });
         let pool = opened.wait().unwrap().unwrap();
@@ -456,7 +456,7 @@ mod tests {
                 extents: Vec::new(),
                 body: b"{}".to_vec(),
             };
-            serving.pool.put_document(of_a_later_version).await
+            serving.pool.documents().put(of_a_later_version).await
         });
         let volume = serving.pool.volume_at(LUN).unwrap();
         load_domains(&serving).unwrap_err();
@@ -465,7 +465,7 @@ mod tests {
         assert!(serving.bring_in_line(&volume).is_err());
         assert!(serving.target.logical_unit(LUN).is_none());
         silently(&serving, |serving| async move {
-            serving.pool.remove_document(Uuid::from_u128(7)).await
+            serving.pool.documents().remove(Uuid::from_u128(7)).await
         });
         load_domains(&serving).unwrap();
         assert_eq!(serving.bring_in_line(&volume), Ok(Done::Served));

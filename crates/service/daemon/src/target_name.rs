@@ -81,7 +81,7 @@ fn default_target_name() -> String {
 
 /// The name that the pool was served by last; `None` when it does not tell.
 pub async fn remembered(pool: &Pool<Disk>) -> Option<String> {
-    let document = pool.document(KIND, NAME).await?;
+    let document = pool.documents().get(KIND, NAME).await?;
     let name = String::from_utf8(document.body).ok()?;
     iscsi_name::normal(&name).ok()
 }
@@ -91,10 +91,11 @@ pub async fn remembered(pool: &Pool<Disk>) -> Option<String> {
 /// # Errors
 /// In words; what was remembered before stays.
 pub async fn remember(pool: &Pool<Disk>, name: &str) -> Result<(), String> {
-    if pool.device_states().await.is_empty() {
+    if pool.devices().states().await.is_empty() {
         return Ok(());
     }
-    pool.keep_document(KIND, NAME, name.as_bytes().to_vec())
+    pool.documents()
+        .keep(KIND, NAME, name.as_bytes().to_vec())
         .await
         .map_err(|error| error.to_string())
 }
@@ -104,12 +105,12 @@ pub async fn remember(pool: &Pool<Disk>, name: &str) -> Result<(), String> {
 /// # Errors
 /// [`PoolError`]; all is as before then.
 pub async fn remove_device(pool: &Pool<Disk>, device: &str, served: &str) -> Result<(), PoolError> {
-    let devices = pool.devices().await;
+    let devices = pool.devices().list().await;
     let mut others = devices.iter().filter(|other| other.name != device);
     // A last device with volumes is refused below. The pool must not lose its credentials for that, even briefly.
     let is_last = !others.any(|other| other.role == DeviceRole::Data) && pool.volumes().is_empty();
-    if is_last && let Some(document) = pool.document(KIND, NAME).await {
-        pool.remove_document(document.uuid).await?;
+    if is_last && let Some(document) = pool.documents().get(KIND, NAME).await {
+        pool.documents().remove(document.uuid).await?;
     }
     if is_last {
         pool.documents_of(target_ports::KIND)
@@ -119,12 +120,12 @@ pub async fn remove_device(pool: &Pool<Disk>, device: &str, served: &str) -> Res
         pool.documents_of(crate::credentials::KIND)
             .remove(crate::credentials::NAME)
             .await?;
-        for document in pool.documents(receipts::KIND).await {
-            pool.remove_document(document.uuid).await?;
+        for document in pool.documents().list(receipts::KIND).await {
+            pool.documents().remove(document.uuid).await?;
         }
         pool.set_needed(Feature::PoolCredentials, false).await?;
     }
-    let removed = pool.device_remove(device).await;
+    let removed = pool.devices().remove(device).await;
     if is_last
         && removed.is_err()
         && let Err(error) = remember(pool, served).await

@@ -57,7 +57,7 @@ impl Threads {
     /// Writes the marks of `pool` until the reactors stop.
     pub fn start_heartbeat(&self, pool: &Arc<Pool<Disk>>) {
         let pool = Arc::clone(pool);
-        let beating = move || async move { pool.show_life().await };
+        let beating = move || async move { pool.servers().show_life().await };
         drop(self.heartbeat.spawn(beating));
     }
 
@@ -103,7 +103,7 @@ mod tests {
             );
             let pool = opening.await.unwrap();
             for (name, source) in sources {
-                pool.device_add(name, source).await.unwrap();
+                pool.devices().add(name, source).await.unwrap();
             }
             Arc::new(pool)
         });
@@ -128,7 +128,7 @@ mod tests {
         let pool = pool(state.path(), &threads);
         threads.start_keeper(&pool);
         let _blocked = [&threads.control, &threads.background].map(block);
-        let (lease, since) = (pool.lease(), reactor::now());
+        let (lease, since) = (pool.servers().lease(), reactor::now());
         lease.limit(true);
         threads.start_heartbeat(&pool);
         // Only a mark that is written after `since` can make the lease last until then.
@@ -163,7 +163,7 @@ mod tests {
                 ..CreateVolume::default()
             };
             pool.volume_create(request).await.unwrap();
-            pool.volume_add_mirror("v", &[], None).await.unwrap();
+            pool.jobs().add_mirror("v", &[], None).await.unwrap();
         });
         started.wait().unwrap();
         assert_eq!(told.recv().unwrap().as_deref(), Some("background-0"));

@@ -55,7 +55,7 @@ impl TargetPorts {
     /// # Errors
     /// In words; what was stored before stays.
     pub async fn keep(&self, pool: &Pool<Disk>) -> Result<(), String> {
-        if pool.device_states().await.is_empty() {
+        if pool.devices().states().await.is_empty() {
             return Ok(());
         }
         let kept = pool.documents_of(KIND).store(NAME, self).await;

@@ -116,8 +116,8 @@ impl Tenants {
         let (has_pool, tenants, documents) = self.on_pool(async |pool| {
             Ok((
                 pool.uuid().await.is_some(),
-                pool.tenants().await?,
-                pool.documents(access::KIND.kind).await,
+                pool.tenants().list().await?,
+                pool.documents().list(access::KIND.kind).await,
             ))
         })?;
         let documents: BTreeMap<_, _> = documents
@@ -246,7 +246,7 @@ impl Tenants {
     /// # Errors
     /// It is.
     pub fn check_room(&self) -> Result<(), Failure> {
-        match self.on_pool(async |pool| Ok(pool.has_room_for_tenants().await))? {
+        match self.on_pool(async |pool| Ok(pool.tenants().has_room().await))? {
             true => Ok(()),
             false => Err(Failure::refused("tenants cannot add anything, because the pool's configuration is half full")
                 .with_code(Code::NoSpace)
@@ -259,7 +259,7 @@ impl Tenants {
     /// # Errors
     /// The pool's configuration is three quarters full.
     pub fn check_room_for_key(&self) -> Result<(), Failure> {
-        match self.on_pool(async |pool| Ok(pool.has_room_for_keys_of_tenants().await))? {
+        match self.on_pool(async |pool| Ok(pool.tenants().has_room_for_keys().await))? {
             true => Ok(()),
             false => Err(Failure::refused("tenants cannot use new idempotency keys, because the pool's configuration is nearly full")
                 .with_code(Code::NoSpace)
@@ -278,7 +278,7 @@ impl Tenants {
         let usage = if all.is_empty() {
             BTreeMap::new()
         } else {
-            self.parts.pool.tenant_usage()
+            self.parts.pool.tenants().usage()
         };
         all.iter()
             .map(|(name, stored)| self.describe(name, stored, usage.get(name)))
@@ -293,7 +293,7 @@ impl Tenants {
         Ok(self.describe(
             name,
             &self.get(name)?,
-            Some(&self.parts.pool.usage_of(name)),
+            Some(&self.parts.pool.tenants().usage_of(name)),
         ))
     }
 

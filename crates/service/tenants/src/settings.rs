@@ -86,7 +86,9 @@ impl Tenants {
                 },
             )?;
         }
-        self.change(|| self.on_pool(async move |pool| pool.tenant_create(&name, &record).await))?;
+        self.change(|| {
+            self.on_pool(async move |pool| pool.tenants().create(&name, &record).await)
+        })?;
         let tenant = self.show(&new.name)?;
         self.record(ServiceEvent::TenantCreated {
             tenant: new.name.clone(),
@@ -117,7 +119,7 @@ impl Tenants {
             record.limits.bytes_per_second = rate.unwrap_or(record.limits.bytes_per_second);
             record.from = from.unwrap_or_else(|| record.from.clone());
         };
-        self.change(|| self.on_pool(async move |pool| pool.tenant_change(&name, change).await))?;
+        self.change(|| self.on_pool(async move |pool| pool.tenants().change(&name, change).await))?;
         let tenant = self.show(&set.name)?;
         self.record(ServiceEvent::TenantChanged {
             tenant: set.name,
@@ -133,7 +135,7 @@ impl Tenants {
     /// It has volumes, or the pool cannot store the change.
     pub fn delete(&self, name: &str, by: &Operator) -> Result<(), Failure> {
         let owned = name.to_owned();
-        self.change(|| self.on_pool(async move |pool| pool.tenant_delete(&owned).await))?;
+        self.change(|| self.on_pool(async move |pool| pool.tenants().delete(&owned).await))?;
         self.record(ServiceEvent::TenantDeleted {
             tenant: name.to_owned(),
             by: by.clone(),

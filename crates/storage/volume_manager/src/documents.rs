@@ -19,14 +19,14 @@ impl<D: BlockDevice, T: Serialize + DeserializeOwned> Documents<'_, D, T> {
     /// # Errors
     /// As for [`DocumentKind::decode`].
     pub async fn load(&self, name: &str) -> serde_json::Result<Option<T>> {
-        let document = self.pool.document(self.kind.kind, name).await;
+        let document = self.pool.documents().get(self.kind.kind, name).await;
         document.map(|it| self.kind.decode(&it)).transpose()
     }
 
     /// Stores a document in one commit, unless it has this content already. It is durable at `Ok`.
     ///
     /// # Errors
-    /// As for [`Pool::put_document`].
+    /// As for [`DocumentRecords::put`](crate::pool::parts::DocumentRecords::put).
     pub async fn store(&self, name: &str, content: &T) -> Result<(), PoolError> {
         if self.kind.is_removed_by(content) {
             return self.remove(name).await;
@@ -34,16 +34,16 @@ impl<D: BlockDevice, T: Serialize + DeserializeOwned> Documents<'_, D, T> {
         let body = serde_json::to_vec(content).map_err(|error| PoolError::InvalidDocument {
             problem: error.to_string(),
         })?;
-        self.pool.keep_document(self.kind.kind, name, body).await
+        self.pool.documents().keep(self.kind.kind, name, body).await
     }
 
     /// Removes a document, if there is one.
     ///
     /// # Errors
-    /// As for [`Pool::remove_document`].
+    /// As for [`DocumentRecords::remove`](crate::pool::parts::DocumentRecords::remove).
     pub async fn remove(&self, name: &str) -> Result<(), PoolError> {
-        match self.pool.document(self.kind.kind, name).await {
-            Some(document) => self.pool.remove_document(document.uuid).await,
+        match self.pool.documents().get(self.kind.kind, name).await {
+            Some(document) => self.pool.documents().remove(document.uuid).await,
             None => Ok(()),
         }
     }

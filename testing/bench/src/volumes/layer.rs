@@ -228,7 +228,10 @@ impl Subjects {
             let device = Arc::new(file(&path, DEVICE_BYTES, caching)?);
             let file = Arc::clone(&device);
             let path = path.display().to_string();
-            let added = pool.device_add(name, DeviceSource { path, device }).await?;
+            let added = pool
+                .devices()
+                .add(name, DeviceSource { path, device })
+                .await?;
             files.push((added.uuid, file));
         }
         let linear = create(&pool, "linear", &["d1"], 1).await?;

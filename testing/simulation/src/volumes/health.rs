@@ -32,7 +32,7 @@ pub async fn unhealthy(pool: &Pool<SimDevice>) -> Option<String> {
 
 /// The first thing without which the pool could lose one thing less than it should; jobs may be under way.
 pub async fn weak(pool: &Pool<SimDevice>) -> Option<String> {
-    for info in pool.devices().await {
+    for info in pool.devices().list().await {
         let whole = info.present && info.online && info.config_current;
         if !whole || info.failed.is_some() || info.abandoned > 0 {
             return Some(format!("{info:?}"));

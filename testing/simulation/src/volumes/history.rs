@@ -122,7 +122,7 @@ impl History {
                     path: path_of(disk),
                     device: world.device(disk),
                 };
-                if let Err(error) = pool.device_add(&format!("d{disk}"), source).await {
+                if let Err(error) = pool.devices().add(&format!("d{disk}"), source).await {
                     violation(&format!("device d{disk} is refused: {error}"));
                 }
             }
@@ -189,7 +189,7 @@ impl History {
             drop(spawn(async move { keeper.keep().await }));
             if plan.counters {
                 let pool = opened.pool.clone();
-                drop(spawn(async move { pool.show_life().await }));
+                drop(spawn(async move { pool.servers().show_life().await }));
             }
             verify::check(&opened.pool, &mut model, &counters).await;
             verify::check(&opened.pool, &mut model, &counters).await;

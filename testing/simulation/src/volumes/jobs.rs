@@ -54,7 +54,7 @@ async fn add_mirror(life: &Life) {
         Vec::new()
     };
     let _active = life.begin("add mirror", 0);
-    let result = life.pool.volume_add_mirror(&name, &on, rate).await;
+    let result = life.pool.jobs().add_mirror(&name, &on, rate).await;
     let _ = went_well(life, "add mirror", result);
 }
 
@@ -81,7 +81,7 @@ async fn remove_ill(life: &Life) {
     let _active = life.begin("remove ill mirror", 0);
     life.owners.lock().refresh(&life.pool);
     let which = WhichPlex::On(device);
-    let result = life.pool.volume_remove_mirror(&name, which).await;
+    let result = life.pool.jobs().remove_mirror(&name, which).await;
     let _ = went_well(life, "remove ill mirror", result);
 }
 
@@ -93,7 +93,7 @@ async fn remove_mirror(life: &Life) {
         _ => WhichPlex::Position(life.below(3) as usize),
     };
     life.owners.lock().refresh(&life.pool);
-    let result = life.pool.volume_remove_mirror(&name, which).await;
+    let result = life.pool.jobs().remove_mirror(&name, which).await;
     let _ = went_well(life, "remove mirror", result);
 }
 
@@ -127,7 +127,7 @@ async fn migrate(life: &Life) {
     };
     let _active = life.begin("migrate", 0);
     life.owners.lock().refresh(&life.pool);
-    let result = life.pool.volume_migrate(&name, request).await;
+    let result = life.pool.jobs().migrate(&name, request).await;
     let _ = went_well(life, "migrate", result);
 }
 
@@ -137,19 +137,19 @@ async fn evacuate(life: &Life) {
     };
     let rate = rate(&mut life.random.borrow_mut());
     let _active = life.begin("evacuate", 0);
-    let result = life.pool.device_evacuate(&device, rate).await;
+    let result = life.pool.devices().evacuate(&device, rate).await;
     let _ = went_well(life, "evacuate", result);
 }
 
 /// Takes a device into use that was evacuated, perhaps.
 async fn reopen(life: &Life) {
-    let devices = life.pool.devices().await;
+    let devices = life.pool.devices().list().await;
     let mut closed = devices.into_iter().filter(|info| info.closed.is_some());
     let Some(info) = closed.next() else {
         return;
     };
     let _active = life.begin("device online", 0);
-    let result = life.pool.device_reopen(&info.name).await;
+    let result = life.pool.devices().reopen(&info.name).await;
     let _ = went_well(life, "device online", result);
 }
 
@@ -163,7 +163,7 @@ async fn replace(life: &Life) {
     let _active = life.begin("replace", 0);
     // An earlier job may have it leave already: then it does, whatever becomes of this one.
     let first = life.model.borrow_mut().leaving.insert(old.clone());
-    let result = life.pool.device_replace(old, new, rate).await;
+    let result = life.pool.devices().replace(old, new, rate).await;
     if let Err(true) = went_well(life, "replace", result)
         && first
     {
@@ -184,7 +184,7 @@ async fn control(life: &Life) {
     };
     let _active = life.begin(kind, 0);
     life.owners.lock().refresh(&life.pool);
-    let result = life.pool.job_control(&name, control).await;
+    let result = life.pool.jobs().control(&name, control).await;
     let _ = went_well(life, kind, result);
 }
 
@@ -192,7 +192,7 @@ async fn verify(life: &Life) {
     let Some(name) = name(life) else { return };
     let _active = life.begin("verify", 0);
     let repair = life.one_in(2);
-    let result = life.pool.volume_verify(&name, repair).await;
+    let result = life.pool.jobs().verify(&name, repair).await;
     if let Ok(verified) = went_well(life, "verify", result)
         && life.model.borrow().trouble.is_none()
         && !verified.mismatches.is_empty()
@@ -206,7 +206,7 @@ pub async fn resume_all(life: &Life) {
     for volume in life.pool.volumes() {
         let name = volume.record().name.clone();
         for control in [JobControl::Resume, JobControl::Rate(None)] {
-            let _: Result<_, PoolError> = life.pool.job_control(&name, control).await;
+            let _: Result<_, PoolError> = life.pool.jobs().control(&name, control).await;
         }
     }
 }
@@ -215,6 +215,6 @@ pub async fn resume_all(life: &Life) {
 pub async fn cancel_all(life: &Life) {
     for volume in life.pool.volumes() {
         let name = volume.record().name.clone();
-        let _: Result<_, PoolError> = life.pool.job_control(&name, JobControl::Cancel).await;
+        let _: Result<_, PoolError> = life.pool.jobs().control(&name, JobControl::Cancel).await;
     }
 }

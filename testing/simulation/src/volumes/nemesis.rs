@@ -87,7 +87,7 @@ async fn begin(life: &Life) {
         let health = region.health_now().await;
         members.insert(volume.uuid(), health.map_or(0, |health| health.len()));
     }
-    let devices = life.pool.devices().await;
+    let devices = life.pool.devices().list().await;
     let Some(info) = life.random.borrow_mut().pick(&devices).cloned() else {
         return;
     };
@@ -202,7 +202,7 @@ async fn begin(life: &Life) {
     match (ill, fault) {
         (Ill::Failed, _) => {
             let _active = life.begin("device fail", 0);
-            match life.pool.device_fail(&info.name).await {
+            match life.pool.devices().fail(&info.name).await {
                 Ok(()) => life.done("device fail"),
                 Err(error) => {
                     trace!("  device fail refused: {error}");
@@ -260,14 +260,14 @@ async fn bring_online(life: &Life) {
         return;
     };
     notice(life, disk).await;
-    for info in life.pool.devices().await {
+    for info in life.pool.devices().list().await {
         let away = info.failed.is_some() || !info.online || !info.present;
         if away && life.owners.lock().disk_of(info.uuid) == Some(disk) {
             let source = DeviceSource {
                 path: path_of(disk),
                 device: life.world.device(disk),
             };
-            let result = life.pool.device_online(&info.name, source).await;
+            let result = life.pool.devices().online(&info.name, source).await;
             if result.is_ok() {
                 reopened(life);
             }
@@ -294,11 +294,11 @@ async fn notice(life: &Life, disk: usize) {
     }
     flush_all_on(life, disk).await;
     let on_it = |device| life.owners.lock().disk_of(device) == Some(disk);
-    let devices = life.pool.devices().await;
+    let devices = life.pool.devices().list().await;
     match devices.iter().find(|info| on_it(info.uuid)) {
         Some(info) if info.online && info.failed.is_none() => {
             // Whatever else needs it: nothing comes through this opening any more, and only a failed one is opened anew.
-            let failed = life.pool.device_fail_forced(&info.name).await;
+            let failed = life.pool.devices().fail_forced(&info.name).await;
             trace!("  device fail of {}: {failed:?}", info.name);
         }
         Some(_) => {}

@@ -336,7 +336,7 @@ async fn device_add(life: &Life) {
         .borrow_mut()
         .pending
         .insert(id, Pending::DeviceAdd(name.clone(), disk));
-    let result = life.pool.device_add(&name, source).await;
+    let result = life.pool.devices().add(&name, source).await;
     let added = went_well(life, "device add", result);
     let mut model = life.model.borrow_mut();
     settled(&mut model, id, &added);
@@ -372,7 +372,7 @@ async fn device_remove(life: &Life) {
         .borrow_mut()
         .pending
         .insert(id, Pending::DeviceRemove(name.clone()));
-    let result = life.pool.device_remove(&name).await;
+    let result = life.pool.devices().remove(&name).await;
     let removed = went_well(life, "device remove", result);
     let mut model = life.model.borrow_mut();
     settled(&mut model, id, &removed);

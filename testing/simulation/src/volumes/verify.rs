@@ -212,7 +212,7 @@ fn may_be_away(model: &Model) -> bool {
 
 async fn devices(pool: &Pool<SimDevice>, model: &mut Model, owners: &Mutex<Owners>) {
     let mut found = std::collections::BTreeMap::new();
-    for info in pool.devices().await {
+    for info in pool.devices().list().await {
         let disk = info
             .path
             .rsplit_once("/disk")

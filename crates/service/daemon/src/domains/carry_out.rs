@@ -129,7 +129,7 @@ async fn commit(domains: &Arc<Domains>, running: &Arc<Running>, domain: Domain) 
         Ok(record) => record,
         Err(reason) => return CommitOutcome::Failed(reason),
     };
-    if let Err(error) = domains.pool.put_document(record).await {
+    if let Err(error) = domains.pool.documents().put(record).await {
         tracing::error!(domain = domain.name, %error, "the domain could not be written");
         return outcome(&error);
     }

@@ -105,7 +105,7 @@ impl Domains {
     /// When one cannot be understood: who is fenced in it is not known then, and nothing may be served.
     pub async fn load(&self) -> Result<(), Failure> {
         let mut table = BTreeMap::new();
-        for document in self.pool.documents(KIND).await {
+        for document in self.pool.documents().list(KIND).await {
             let domain = parse(&document)?;
             for (member, fenced) in &domain.state.fenced {
                 if let Some(member) = domain.members.get(member) {
@@ -188,7 +188,7 @@ impl Domains {
     /// could be decided meanwhile.
     pub async fn take_up(self: &Arc<Self>, ended: &Arc<Running>) -> Result<(), Failure> {
         let documents = loop {
-            match self.pool.settled_documents(KIND).await {
+            match self.pool.documents().list_settled(KIND).await {
                 Ok(documents) => break documents,
                 Err(error) => {
                     let domain = ended.domain().name.clone();

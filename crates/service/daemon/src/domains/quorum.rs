@@ -82,7 +82,7 @@ async fn on_device(
     running: &Running,
     wanted: &QuorumRequest,
 ) -> Result<QuorumReply, String> {
-    let bytes = domains.pool.quorum_read(running.uuid).await;
+    let bytes = domains.pool.quorum_regions().read(running.uuid).await;
     let bytes = bytes.map_err(|error| error.to_string())?;
     let register = if bytes.is_empty() {
         QuorumRegister::default()
@@ -93,7 +93,11 @@ async fn on_device(
     let (reply, next) = register.apply(wanted);
     if next != register {
         let bytes = serde_json::to_vec(&next).map_err(|error| error.to_string())?;
-        let written = domains.pool.quorum_write(running.uuid, &bytes).await;
+        let written = domains
+            .pool
+            .quorum_regions()
+            .write(running.uuid, &bytes)
+            .await;
         written.map_err(|error| error.to_string())?;
     }
     Ok(reply)

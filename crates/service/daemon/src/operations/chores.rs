@@ -149,9 +149,9 @@ impl DeviceOps {
         self.servers.open_addresses();
         let pool = Arc::clone(&self.pool);
         let (needed, done_with, devices) = self.run(move || async move {
-            let needed = pool.witness_needed().await;
-            let done_with = pool.witnesses_to_remove().await;
-            (needed, done_with, pool.device_states().await)
+            let needed = pool.devices().witness_needed().await;
+            let done_with = pool.devices().witnesses_to_remove().await;
+            (needed, done_with, pool.devices().states().await)
         })?;
         // One that only this machine reaches is of no use to another head.
         if needed && !self.servers.heads.are_there() {
@@ -179,7 +179,7 @@ impl DeviceOps {
     fn witness_add(&self) -> Result<(), Failure> {
         let mut list = lock(&self.list);
         let pool = Arc::clone(&self.pool);
-        if !self.run(move || async move { pool.witness_needed().await })? {
+        if !self.run(move || async move { pool.devices().witness_needed().await })? {
             return Ok(());
         }
         let path = witness::new_path(&self.state);
@@ -197,7 +197,7 @@ impl DeviceOps {
                 device: Arc::new(device),
             };
             let pool = Arc::clone(&self.pool);
-            let added = self.run(move || async move { pool.witness_add(source).await })?;
+            let added = self.run(move || async move { pool.devices().witness_add(source).await })?;
             let info = added.map_err(|error| explain(&error))?;
             if let Err(error) = list.put(entry(false)) {
                 // The pool has it: its file must stay, and the next start settles it.
@@ -226,7 +226,7 @@ impl DeviceOps {
     fn witness_remove(&self, name: &str, path: &PathBuf) -> Result<(), Failure> {
         let mut list = lock(&self.list);
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-        self.run(move || async move { pool.device_remove(&owned).await })?
+        self.run(move || async move { pool.devices().remove(&owned).await })?
             .map_err(|error| explain(&error))?;
         self.audit.log().record(Event::WitnessRemoved {
             device: name.to_owned(),

@@ -76,7 +76,7 @@ impl VolumeOps {
         // Nothing here may ask about all volumes: this is done for each that is made or changed.
         // It does no I/O, and runs on the caller's thread: a list of thousands of volumes holds up no reactor.
         let (states, unreadable, jobs, plexes, keys) = futures_lite::future::block_on(async {
-            let states = pool.device_states().await;
+            let states = pool.devices().states().await;
             let away = states.iter().filter(|state| state.unusable.is_some());
             // Why is told of the device.
             let away: BTreeMap<Uuid, String> = away
@@ -101,14 +101,14 @@ impl VolumeOps {
                 let quorum = Quorum::new(current, of);
                 keys.insert(record.name.clone(), KeyCopies { quorum, behind });
             }
-            let plexes = pool.plexes_of(volumes).await;
+            let plexes = pool.jobs().plexes_of(volumes).await;
             let names = volumes.iter().map(|volume| volume.record().name.clone());
             let plexes: BTreeMap<String, Vec<PlexInfo>> = names.zip(plexes).collect();
-            let unreadable = pool.unreadable_devices().await;
+            let unreadable = pool.devices().unreadable().await;
             (
                 states,
                 unreadable,
-                pool.jobs_of(volumes).await,
+                pool.jobs().of_volumes(volumes).await,
                 plexes,
                 keys,
             )

@@ -163,7 +163,7 @@ impl DeviceOps {
             .filter(|it| !it.online && is_same(it.path.as_ref(), path))
         {
             let (pool, name) = (Arc::clone(&self.pool), dead.name.clone());
-            self.run(move || async move { pool.device_release(&name).await })?
+            self.run(move || async move { pool.devices().release(&name).await })?
                 .map_err(|error| explain(&error))?;
         }
         Ok(())
@@ -204,8 +204,8 @@ impl DeviceOps {
         list.put(entry).map_err(|error| unwritten(&error))?;
         let pool = Arc::clone(&self.pool);
         let owned = name.to_owned();
-        let added =
-            self.run(move || async move { pool.device_add_with(&owned, source, how.force).await })?;
+        let added = self
+            .run(move || async move { pool.devices().add_with(&owned, source, how.force).await })?;
         match added {
             Ok(_) => {
                 if let Err(error) = list.settle(path) {
@@ -238,8 +238,12 @@ impl DeviceOps {
     pub(super) fn device_list(&self) -> Result<Vec<Device>, Failure> {
         let entries = self.device_entries()?;
         let pool = Arc::clone(&self.pool);
-        let (infos, conditions) =
-            self.run(move || async move { (pool.devices().await, pool.conditions().await) })?;
+        let (infos, conditions) = self.run(move || async move {
+            (
+                pool.devices().list().await,
+                pool.devices().conditions().await,
+            )
+        })?;
         let devices = infos.into_iter().map(|info| {
             let condition = conditions.get(&info.uuid);
             self.describe(&entries, info, condition)
@@ -250,7 +254,7 @@ impl DeviceOps {
     pub(super) fn device_show(&self, name: &str) -> Result<Device, Failure> {
         let info = self.device_info(name)?;
         let pool = Arc::clone(&self.pool);
-        let conditions = self.run(move || async move { pool.conditions().await })?;
+        let conditions = self.run(move || async move { pool.devices().conditions().await })?;
         let condition = conditions.get(&info.uuid);
         Ok(self.describe(&self.device_entries()?, info, condition))
     }
@@ -312,7 +316,7 @@ impl DeviceOps {
         self.check_not_witness(name)?;
         let _acting = self.audit.acting(&Audit::device(name), operator);
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-        let begun = self.run(move || async move { pool.device_evacuate(&owned, rate).await })?;
+        let begun = self.run(move || async move { pool.devices().evacuate(&owned, rate).await })?;
         self.volumes.begun(begun)
     }
 
@@ -329,7 +333,7 @@ impl DeviceOps {
         let pool = Arc::clone(&self.pool);
         let (owned, with) = (old.to_owned(), new.to_owned());
         let begun =
-            self.run(move || async move { pool.device_replace(&owned, &with, rate).await })?;
+            self.run(move || async move { pool.devices().replace(&owned, &with, rate).await })?;
         self.volumes.begun(begun)
     }
 
@@ -339,7 +343,7 @@ impl DeviceOps {
             self.device_info(name)?.uuid,
             api::model::Impact::default(),
         );
-        for loss in self.run(move || async move { pool.losses_without(device).await })? {
+        for loss in self.run(move || async move { pool.devices().losses_without(device).await })? {
             match loss {
                 Loss::Data { volume, .. } => impact.data.push(volume),
                 Loss::Keys { volume, .. } => impact.keys.push(volume),
@@ -361,8 +365,8 @@ impl DeviceOps {
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         let failed = self.run(move || async move {
             match force {
-                true => pool.device_fail_forced(&owned).await.map(drop),
-                false => pool.device_fail(&owned).await,
+                true => pool.devices().fail_forced(&owned).await.map(drop),
+                false => pool.devices().fail(&owned).await,
             }
         })?;
         failed.map_err(|error| match &error {
@@ -414,14 +418,14 @@ impl DeviceOps {
             drop(list);
             if info.closed.is_some() {
                 let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-                self.run(move || async move { pool.device_reopen(&owned).await })?
+                self.run(move || async move { pool.devices().reopen(&owned).await })?
                     .map_err(|error| explain(&error))?;
             }
             // One that was missing may have been taken back a moment before somebody asked for it.
             return self.device_show(name);
         }
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-        self.run(move || async move { pool.device_release(&owned).await })?
+        self.run(move || async move { pool.devices().release(&owned).await })?
             .map_err(|error| explain(&error))?;
         let as_before = list.get(&before).cloned().unwrap_or_default();
         // The entry at the old path may be of another disk, which has that name now.
@@ -450,7 +454,7 @@ impl DeviceOps {
             device: Arc::new(device),
         };
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-        let taken = self.run(move || async move { pool.device_online(&owned, source).await })?;
+        let taken = self.run(move || async move { pool.devices().online(&owned, source).await })?;
         match taken {
             Ok(_) => {
                 list.settle(&path).map_err(|error| unwritten(&error))?;
@@ -483,13 +487,13 @@ impl DeviceOps {
 impl Base {
     pub(super) fn device_infos(&self) -> Result<Vec<DeviceInfo>, Failure> {
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.devices().await })
+        self.run(move || async move { pool.devices().list().await })
     }
 
     pub(super) fn device_info(&self, name: &str) -> Result<DeviceInfo, Failure> {
         let pool = Arc::clone(&self.pool);
         let name = name.to_owned();
-        self.run(move || async move { pool.device(&name).await })?
+        self.run(move || async move { pool.devices().get(&name).await })?
             .map_err(|error| explain(&error))
     }
 }

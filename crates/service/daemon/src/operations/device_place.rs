@@ -20,7 +20,7 @@ impl DeviceOps {
         let mut list = lock(&self.list);
         let pool = Arc::clone(&self.pool);
         let (pool, states) =
-            self.run(move || async move { (pool.uuid().await, pool.device_states().await) })?;
+            self.run(move || async move { (pool.uuid().await, pool.devices().states().await) })?;
         let Some(pool) = pool else {
             return Ok(());
         };

@@ -133,10 +133,10 @@ impl DeviceOps {
         let domains = self.domains.documents();
         let mailboxes = domains.iter().map(|domain| domain.mailbox).collect();
         let (infos, conditions, without_room) = self.run(move || async move {
-            let without_room = pool.secure_places(&mailboxes).await;
+            let without_room = pool.devices().secure_places(&mailboxes).await;
             (
-                pool.devices_without_volumes().await,
-                pool.conditions().await,
+                pool.devices().list_without_volumes().await,
+                pool.devices().conditions().await,
                 without_room,
             )
         })?;
@@ -200,7 +200,7 @@ impl DeviceOps {
     fn use_growth(&self, name: String, size_bytes: u64) -> Result<(), Failure> {
         let (pool, device) = (Arc::clone(&self.pool), name.clone());
         let extended =
-            self.run(move || async move { pool.device_extend(&device, size_bytes).await })?;
+            self.run(move || async move { pool.devices().extend(&device, size_bytes).await })?;
         match extended {
             Ok(0) => {}
             Ok(gained_bytes) => self

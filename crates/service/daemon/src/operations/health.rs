@@ -196,8 +196,8 @@ impl HealthOps {
         let pool = Arc::clone(&self.pool);
         let (infos, conditions) = self.run(move || async move {
             (
-                pool.devices_without_volumes().await,
-                pool.conditions().await,
+                pool.devices().list_without_volumes().await,
+                pool.devices().conditions().await,
             )
         })?;
         let volumes = self.unwell_volumes(unwell, &infos)?;

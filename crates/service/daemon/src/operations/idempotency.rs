@@ -70,7 +70,7 @@ impl Receipts {
         wanted: impl Fn(&DocumentRecord) -> bool + Send + 'static,
     ) -> Result<Vec<DocumentRecord>, Failure> {
         let pool = Arc::clone(&self.pool);
-        let finding = move || async move { pool.find_documents(KIND.kind, wanted).await };
+        let finding = move || async move { pool.documents().find(KIND.kind, wanted).await };
         on_reactor(&self.control, finding)?.map_err(|error| explain(&error))
     }
 
@@ -229,7 +229,7 @@ impl Operations {
             }
             Some(Subject::Snapshot { volumes, name }) => volumes
                 .iter()
-                .any(|volume| self.pool.volume_snapshot(volume, name).is_ok()),
+                .any(|volume| self.pool.snapshots().get(volume, name).is_ok()),
             _ => volume.is_some(),
         };
         Before {

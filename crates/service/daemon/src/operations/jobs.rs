@@ -41,7 +41,7 @@ api::handles! { Operations (self, operator, sink):
 /// The pool's limit of jobs.
 pub(super) fn limit_of<D: block::BlockDevice>(pool: &volume_manager::Pool<D>) -> JobLimit {
     JobLimit {
-        limit: u16::try_from(pool.job_limit()).unwrap_or(u16::MAX),
+        limit: u16::try_from(pool.jobs().limit()).unwrap_or(u16::MAX),
     }
 }
 
@@ -67,7 +67,7 @@ impl JobOps {
     }
 
     fn job_list(&self, show: Option<JobScope>) -> Result<Vec<Job>, Failure> {
-        let infos = block_on(self.pool.jobs());
+        let infos = block_on(self.pool.jobs().list());
         let Some(show) = show else {
             return Ok(self.describe_jobs(infos));
         };
@@ -101,7 +101,7 @@ impl JobOps {
     pub(super) fn jobs_beside(&self, volumes: &[Volume]) -> Vec<Job> {
         let shown = volumes.iter().filter_map(|it| Some(&it.job.as_ref()?.id));
         let shown: BTreeSet<&String> = shown.collect();
-        let mut jobs = self.with_rates(block_on(self.pool.known_jobs()));
+        let mut jobs = self.with_rates(block_on(self.pool.jobs().known()));
         jobs.retain(|job| !shown.contains(&job.id));
         jobs
     }
@@ -113,7 +113,7 @@ impl JobOps {
         must_be_clear: bool,
     ) -> Result<Job, Failure> {
         let found = [self.volume_or_store(volume)?];
-        let jobs = self.with_rates(block_on(self.pool.jobs_of(&found)));
+        let jobs = self.with_rates(block_on(self.pool.jobs().of_volumes(&found)));
         choice
             .among(jobs, must_be_clear)?
             .ok_or_else(|| no_job(volume, choice))
@@ -136,8 +136,8 @@ impl JobOps {
             JobAction::Rate(rate) => JobControl::Rate(rate),
         };
         let (pool, name) = (Arc::clone(&self.pool), volume.to_owned());
-        let info =
-            self.run(move || async move { pool.job_control_of(&name, Some(id), control).await })?;
+        let info = self
+            .run(move || async move { pool.jobs().control_of(&name, Some(id), control).await })?;
         let job = describe_exactly(info.map_err(|error| explain(&error))?, None);
         Ok(match control {
             // The description is from before the cancel.
@@ -160,7 +160,7 @@ impl JobOps {
     ) -> Result<JobLimit, Failure> {
         JobLimit::check(limit)?;
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.set_job_limit(chosen_limit(limit)).await })?
+        self.run(move || async move { pool.jobs().set_limit(chosen_limit(limit)).await })?
             .map_err(|error| explain(&error))?;
         let by = operator.clone();
         self.audit
@@ -183,7 +183,7 @@ impl JobOps {
         loop {
             // On the keeper's thread, so that a daemon that stops ends the wait.
             let (pool, looked_at) = (Arc::clone(&self.pool), Instant::now());
-            let jobs = self.with_rates(self.run(move || async move { pool.jobs().await })?);
+            let jobs = self.with_rates(self.run(move || async move { pool.jobs().list().await })?);
             let states = last.iter_mut().zip(&mut ends).zip(&mut gone);
             for (name, ((last, end), gone)) in names.iter().zip(states) {
                 if end.is_some() {
@@ -297,7 +297,7 @@ impl JobOps {
     /// Notes how far the jobs are.
     pub(super) fn measure(&self, now: Duration) {
         let pool = Arc::clone(&self.pool);
-        let jobs = self.run(move || async move { pool.known_jobs().await });
+        let jobs = self.run(move || async move { pool.jobs().known().await });
         // The reactor is gone only at the end of the daemon.
         let jobs = jobs.unwrap_or_default();
         let mut rates = lock(&self.rates);

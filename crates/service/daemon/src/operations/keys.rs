@@ -39,7 +39,7 @@ impl Base {
     /// Names of the pool's devices by identity.
     pub(super) fn device_names(&self) -> Result<DeviceNames, Failure> {
         let pool = Arc::clone(&self.pool);
-        let states = self.on_control(move || async move { pool.device_states().await })?;
+        let states = self.on_control(move || async move { pool.devices().states().await })?;
         let named = states.into_iter().map(|state| (state.uuid, state.name));
         Ok(DeviceNames(named.collect()))
     }

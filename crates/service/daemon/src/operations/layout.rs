@@ -81,7 +81,7 @@ impl VolumeOps {
         let confined = on.is_empty() && !self.volume(name)?.record().placement.is_empty();
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         let begun =
-            self.run(move || async move { pool.volume_add_mirror(&owned, &on, rate).await })?;
+            self.run(move || async move { pool.jobs().add_mirror(&owned, &on, rate).await })?;
         let no_room = matches!(
             begun,
             Err(PoolError::NoSpace { .. } | PoolError::TooFewDevices { .. })
@@ -116,7 +116,7 @@ impl VolumeOps {
         let _changing = self.change_volumes([name])?;
         let _acting = self.audit.acting(name, operator);
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-        let begun = self.run(move || async move { pool.volume_migrate(&owned, request).await })?;
+        let begun = self.run(move || async move { pool.jobs().migrate(&owned, request).await })?;
         self.begun(begun.map(|job| vec![job]))
     }
 
@@ -150,7 +150,7 @@ impl VolumeOps {
         let _changing = self.change_volumes([name])?;
         let before = self.volume_show(name)?;
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-        self.run(move || async move { pool.volume_remove_mirror(&owned, which).await })?
+        self.run(move || async move { pool.jobs().remove_mirror(&owned, which).await })?
             .map_err(|error| explain(&error))?;
         let after = self.volume_show(name)?;
         let gone = before

@@ -22,7 +22,7 @@ impl HealthOps {
     /// What all counters say now.
     pub(crate) fn sample(&self) -> Result<Sample, Failure> {
         let pool = Arc::clone(&self.pool);
-        let devices = self.run(move || async move { pool.device_usage().await })?;
+        let devices = self.run(move || async move { pool.devices().usage().await })?;
         let units = self.target.logical_units();
         let volumes = units.iter().map(|unit| {
             let record = unit.volume().record();
@@ -40,7 +40,7 @@ impl HealthOps {
         let (this, first) = (Arc::clone(self), Next::After(self.history.next_in()));
         self.timer.add(Task::History, first, move |_| {
             let pool = Arc::clone(&this.pool);
-            let Ok(devices) = this.run(move || async move { pool.device_usage().await }) else {
+            let Ok(devices) = this.run(move || async move { pool.devices().usage().await }) else {
                 return Next::Never;
             };
             let devices: Vec<_> = devices.iter().map(|it| (it.uuid, it.figures)).collect();

@@ -23,7 +23,7 @@ impl KeyOps {
     /// The copies of the keys of `volume`, whether or not it is served.
     pub(super) fn keys_inspect(&self, volume: &str) -> Result<KeysInspection, Failure> {
         let (pool, owned) = (Arc::clone(&self.pool), volume.to_owned());
-        self.run(move || async move { pool.keys_inspect(&owned).await })?
+        self.run(move || async move { pool.keys_recovery().inspect(&owned).await })?
             .map_err(|error| explain(&error))
     }
 
@@ -60,7 +60,9 @@ impl KeyOps {
         };
         // The pool looks once more, and refuses when it finds anything else than what was shown.
         let recovered = self.run(move || async move {
-            pool.keys_recover(&owned, &device, proof, lost_until).await
+            pool.keys_recovery()
+                .recover(&owned, &device, proof, lost_until)
+                .await
         })?;
         if recovered.is_ok() {
             self.audit.log().record(Event::KeysRecovered {

@@ -28,7 +28,7 @@ impl PoolOps {
     /// Where repair stands; `None` when there is no pool.
     pub(super) fn repair(&self) -> Result<Option<Repair>, Failure> {
         let pool = Arc::clone(&self.pool);
-        let status = self.run(move || async move { pool.repair_status().await })?;
+        let status = self.run(move || async move { pool.repairs().status().await })?;
         Ok(status.map(Repair::from))
     }
 
@@ -36,7 +36,7 @@ impl PoolOps {
     /// read such a backup.
     pub(super) fn repair_after_to_back_up(&self) -> Result<Option<String>, Failure> {
         let pool = Arc::clone(&self.pool);
-        let status = self.run(move || async move { pool.repair_status().await })?;
+        let status = self.run(move || async move { pool.repairs().status().await })?;
         let after = status.map(|status| status.after);
         let chosen =
             after.filter(|after| ![RepairAfter::Unset, RepairAfter::NEW_POOL].contains(after));
@@ -51,7 +51,7 @@ impl PoolOps {
         let after = repair_after(text).map_err(Failure::usage)?;
         let _shared = self.shared()?;
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.set_repair_after(after).await })?
+        self.run(move || async move { pool.repairs().set_after(after).await })?
             .map_err(|error| explain(&error))?;
         self.audit.log().record(Event::RepairSet {
             after: text_of(after),
@@ -63,7 +63,7 @@ impl PoolOps {
     pub(super) fn repair_suspend(&self, operator: &Operator) -> Result<Pool, Failure> {
         let _shared = self.shared()?;
         let (pool, now_s) = (Arc::clone(&self.pool), Timestamp::now().as_second());
-        self.run(move || async move { pool.suspend_repair(now_s).await })?
+        self.run(move || async move { pool.repairs().suspend(now_s).await })?
             .map_err(|error| explain(&error))?;
         let by = operator.clone();
         self.audit.log().record(Event::RepairSuspended { by });
@@ -73,7 +73,7 @@ impl PoolOps {
     pub(super) fn repair_resume(&self, operator: &Operator) -> Result<Pool, Failure> {
         let _shared = self.shared()?;
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.resume_repair().await })?
+        self.run(move || async move { pool.repairs().resume().await })?
             .map_err(|error| explain(&error))?;
         let by = operator.clone();
         self.audit.log().record(Event::RepairResumed { by });

@@ -73,14 +73,18 @@ impl DeviceOps {
     /// Saves the recorded counters in the state directory, if they have changed.
     pub(crate) fn save_counters(&self) {
         let mut rollbacks = lock(&self.rollbacks);
-        counters::save(&self.state, self.pool.counters(), &mut rollbacks.saved);
+        counters::save(
+            &self.state,
+            self.pool.servers().counters(),
+            &mut rollbacks.saved,
+        );
     }
 
     /// Brings devices online that failed because they went back to an older state, so that their copies are rebuilt. A device in
     /// whose place another disk was found waits for an operator.
     pub(super) fn rebuild_rolled_back(&self) -> Result<(), Failure> {
         let pool = Arc::clone(&self.pool);
-        for device in self.run(move || async move { pool.device_states().await })? {
+        for device in self.run(move || async move { pool.devices().states().await })? {
             let is_older = device.unusable.is_some_and(|why| why.contains(ROLLED_BACK));
             let refused = lock(&self.rollbacks).refused.get(&device.uuid).copied();
             if !is_older || refused.is_some_and(|when| when.elapsed() < REST) {

@@ -144,7 +144,7 @@ impl SnapshotOps {
             total_bytes,
         }) = progress
         {
-            let register = || self.pool.register_send(&found);
+            let register = || self.pool.transfers().register_send(&found);
             let known = self.sends.find(
                 (found.uuid(), uuid(own)?),
                 &self.threads.background,

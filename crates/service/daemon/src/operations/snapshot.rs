@@ -45,7 +45,7 @@ api::handles! { Operations (self, operator, sink):
     SnapshotDelete { name, volumes, domain, force } => {
         let is_domain = domain.is_some();
         let mut volumes = self.snapshots.chosen(volumes, domain)?;
-        let has_it = |volume: &String| self.pool.volume_snapshot(volume, &name).is_ok();
+        let has_it = |volume: &String| self.pool.snapshots().get(volume, &name).is_ok();
         if is_domain && volumes.iter().any(has_it) {
             volumes.retain(has_it);
         }
@@ -141,7 +141,7 @@ impl SnapshotOps {
             uuid: None,
         };
         let (pool, names) = (Arc::clone(&self.pool), volumes.clone());
-        self.run(move || async move { pool.snapshot_create(&names, &new).await })?
+        self.run(move || async move { pool.snapshots().create(&names, &new).await })?
             .map_err(|error| explain(&error))?;
         for volume in &volumes {
             self.audit.log().record(Event::SnapshotCreated {
@@ -176,7 +176,7 @@ impl SnapshotOps {
         let _changing = self.change_volumes(volumes.iter().map(String::as_str))?;
         self.check_not_held(&volumes, &name)?;
         let (pool, names, snapshot) = (Arc::clone(&self.pool), volumes.clone(), name.clone());
-        self.run(move || async move { pool.snapshot_delete(&names, &snapshot, force).await })?
+        self.run(move || async move { pool.snapshots().delete(&names, &snapshot, force).await })?
             .map_err(|error| explain(&error))?;
         for volume in volumes {
             self.audit.log().record(Event::SnapshotDeleted {
@@ -196,8 +196,12 @@ impl SnapshotOps {
         with_undo: bool,
     ) -> Result<(), Failure> {
         let (_shared, pool, names) = (self.shared()?, Arc::clone(&self.pool), volumes.clone());
-        self.run(move || async move { pool.check_rollback(&names, &name, with_undo).await })?
-            .map_err(|error| explain(&error))?;
+        self.run(move || async move {
+            pool.snapshots()
+                .check_rollback(&names, &name, with_undo)
+                .await
+        })?
+        .map_err(|error| explain(&error))?;
         volumes.iter().try_for_each(|volume| {
             self.check_nobody_logged_in(&*self.volume(volume)?, "be rolled back")
         })
@@ -231,7 +235,8 @@ impl SnapshotOps {
         });
         let (pool, names, snapshot) = (Arc::clone(&self.pool), volumes.clone(), name.clone());
         self.run(move || async move {
-            pool.snapshot_rollback(&names, &snapshot, new.as_ref())
+            pool.snapshots()
+                .roll_back(&names, &snapshot, new.as_ref())
                 .await
         })?
         .map_err(|error| explain(&error))?;
@@ -340,7 +345,8 @@ impl SnapshotOps {
         name: &str,
     ) -> Result<(Arc<Volume<Disk>>, SnapshotRecord), Failure> {
         self.pool
-            .volume_snapshot(volume, name)
+            .snapshots()
+            .get(volume, name)
             .map_err(|error| explain(&error))
     }
 
@@ -399,7 +405,7 @@ impl HealthOps {
     /// Snapshots take their room from the pool while guests write. A full pool without any harms nobody.
     pub(super) fn pool_space_finding(&self, pool: &api::model::Pool) -> Option<Finding> {
         let is_low = pool.free_bytes < LOW_BYTES.min(pool.size_bytes / 100 * LOW_PERCENT);
-        (is_low && self.pool.has_snapshots()).then(|| {
+        (is_low && self.pool.snapshots().exist()).then(|| {
             let what = format!(
                 "the pool has only {} of {} free, and snapshots are lost when their snapshot stores cannot grow",
                 HumanSize(pool.free_bytes),
@@ -417,7 +423,7 @@ impl VolumeOps {
         if record.snapshots.is_empty() {
             return None;
         }
-        let status = self.pool.snapshot_status(volume);
+        let status = self.pool.snapshots().status(volume);
         let lost = record.snapshots.iter().filter(|it| !it.is_good());
         // The record of a transfer says how it would be undone.
         let rollback = record

@@ -32,14 +32,14 @@ api::handles! { Operations (self, operator, sink):
     TransferResume { volume, id } => self.snapshots.transfer_resume(volume, uuid(&id)?),
     TransferFlush { volume, id } => {
         let (_shared, pool, id) = (self.shared()?, Arc::clone(&self.pool), uuid(&id)?);
-        self.run(move || async move { pool.transfer_flush(&volume, id).await })?.map_err(|error| explain(&error))
+        self.run(move || async move { pool.transfers().transfer_flush(&volume, id).await })?.map_err(|error| explain(&error))
     },
     TransferFinish { volume, id, snapshot } => self.snapshots.transfer_finish(volume, uuid(&id)?, snapshot, operator),
     TransferAbort { volume, id } => self.snapshots.transfer_abort(&volume, uuid(&id)?),
     SnapshotKeep { name, volumes, domain, held, last_sent, base } => {
         let is_domain = domain.is_some();
         let mut volumes = self.snapshots.chosen(volumes, domain)?;
-        let has_it = |volume: &String| self.pool.volume_snapshot(volume, &name).is_ok();
+        let has_it = |volume: &String| self.pool.snapshots().get(volume, &name).is_ok();
         if is_domain && volumes.iter().any(has_it) {
             volumes.retain(has_it);
         }
@@ -98,14 +98,14 @@ impl SnapshotOps {
     ) -> Result<Vec<Snapshot>, Failure> {
         let _changing = self.change_volumes(volumes.iter().map(String::as_str))?;
         let marks = |volume: &String| {
-            let found = self.pool.volume_snapshot(volume, name).ok();
+            let found = self.pool.snapshots().get(volume, name).ok();
             found
                 .map(|(_, it)| (it.held, it.last_sent))
                 .unwrap_or_default()
         };
         let before: Vec<(bool, bool)> = volumes.iter().map(marks).collect();
         let (pool, names, snapshot) = (Arc::clone(&self.pool), volumes.to_vec(), name.to_owned());
-        self.run(move || async move { pool.snapshot_keep(&names, &snapshot, &keep).await })?
+        self.run(move || async move { pool.snapshots().keep(&names, &snapshot, &keep).await })?
             .map_err(|error| explain(&error))?;
         for (volume, (was_held, was_sent)) in volumes.iter().zip(before) {
             let (is_held, is_sent) = marks(volume);
@@ -140,7 +140,8 @@ impl SnapshotOps {
     pub(super) fn check_not_held(&self, volumes: &[String], name: &str) -> Result<(), Failure> {
         let is_held = |volume: &&String| {
             self.pool
-                .volume_snapshot(volume, name)
+                .snapshots()
+                .get(volume, name)
                 .is_ok_and(|(_, it)| it.held)
         };
         let held: Vec<&str> = volumes.iter().filter(is_held).map(String::as_str).collect();
@@ -172,7 +173,8 @@ impl SnapshotOps {
             found.capacity_bytes(),
         );
         let begun = self.run(move || async move {
-            pool.transfer_increment(&name, base, &snapshot, size_bytes)
+            pool.transfers()
+                .increment(&name, base, &snapshot, size_bytes)
                 .await
         })?;
         if found.capacity_bytes() != before {
@@ -216,9 +218,13 @@ impl SnapshotOps {
         drop(self.shared()?);
         let (pool, name) = (Arc::clone(&self.pool), volume.clone());
         let write = move |client_gone: telling::ClientGone| async move {
-            pool.transfer_write(&name, id, writes, client_gone).await
+            pool.transfers().write(&name, id, writes, client_gone).await
         };
-        let job = || self.pool.transfer_job(&*self.pool.volume(&volume).ok()?);
+        let job = || {
+            self.pool
+                .transfers()
+                .transfer_job(&*self.pool.volume(&volume).ok()?)
+        };
         let found = self.pool.volume(&volume).ok();
         let repeats = found.is_some_and(|it| it.record().resume.transfer.is_some());
         telling::run_for_job(&self.threads.background, write, sink, &volume, job, repeats)?
@@ -229,7 +235,9 @@ impl SnapshotOps {
         // A request that finishes the transfer may still be running, although its client has lost the connection.
         let _changing = self.change_volumes([&*volume])?;
         let (pool, name) = (Arc::clone(&self.pool), volume.clone());
-        match self.run(move || async move { pool.transfer_resume(&name, first_id).await })? {
+        match self
+            .run(move || async move { pool.transfers().transfer_resume(&name, first_id).await })?
+        {
             Ok(id) => Ok(Transfer {
                 volume,
                 id: id.to_string(),
@@ -263,7 +271,7 @@ impl SnapshotOps {
             None => None,
         };
         let (pool, name) = (Arc::clone(&self.pool), volume.clone());
-        self.run(move || async move { pool.transfer_finish(&name, id, new.as_ref()).await })?
+        self.run(move || async move { pool.transfers().finish(&name, id, new.as_ref()).await })?
             .map_err(|error| explain(&error))?;
         self.audit.log().record(Event::ImageReceived {
             volume: volume.clone(),
@@ -276,7 +284,8 @@ impl SnapshotOps {
     fn transfer_abort(&self, volume: &str, id: Uuid) -> Result<(), Failure> {
         let (_changing, found) = (self.change_volumes([volume])?, self.volume(volume)?);
         self.pool
-            .transfer_abort(volume, id)
+            .transfers()
+            .abort(volume, id)
             .map_err(|error| explain(&error))?;
         let deadline = Instant::now() + UNDO_PATIENCE;
         while self

@@ -66,8 +66,9 @@ impl VerifyOps {
         let believe = match believe {
             Some(device) => {
                 let (pool, name) = (Arc::clone(&self.pool), name.to_owned());
-                let found =
-                    self.run(move || async move { pool.device_to_believe(&name, &device).await })?;
+                let found = self.run(move || async move {
+                    pool.jobs().device_to_believe(&name, &device).await
+                })?;
                 Some(found.map_err(|error| explain(&error))?)
             }
             None => None,

@@ -201,7 +201,8 @@ impl VolumeOps {
         let mut request = new_volume(wanted, luns_held)?;
         if is_default {
             let (pool, on) = (Arc::clone(&self.pool), request.on.clone());
-            request.mirrors = self.run(move || async move { pool.default_mirrors(&on).await })?;
+            request.mirrors =
+                self.run(move || async move { pool.servers().default_mirrors(&on).await })?;
         }
         let mut grants = request.grants.clone();
         grants.extend(request.prefix_grants.clone());
@@ -215,11 +216,13 @@ impl VolumeOps {
                     .await
                     .map(|(volume, reason)| (volume, None, reason)),
                 Content::Clone(new) => pool
-                    .volume_clone(request, &new)
+                    .snapshots()
+                    .create_clone(request, &new)
                     .await
                     .map(|volume| (volume, None, None)),
                 Content::Transfer => pool
-                    .transfer_create(request)
+                    .transfers()
+                    .create(request)
                     .await
                     .map(|(volume, id)| (volume, Some(id), None)),
             }

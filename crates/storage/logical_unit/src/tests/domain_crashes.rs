@@ -23,7 +23,7 @@ fn document(fenced: bool, proven: bool) -> DocumentRecord {
 }
 
 async fn is_fenced(pool: &Pool<SimDevice>) -> bool {
-    let documents = pool.documents("domain").await;
+    let documents = pool.documents().list("domain").await;
     documents
         .first()
         .is_some_and(|document| document.body[0] == 1)
@@ -112,7 +112,10 @@ fn a_restart_finds_all_volumes_fenced_or_none() {
                 path: format!("/disk{disk}"),
                 device: world.device(disk),
             };
-            pool.device_add(&format!("d{disk}"), source).await.unwrap();
+            pool.devices()
+                .add(&format!("d{disk}"), source)
+                .await
+                .unwrap();
         }
         for number in 0..VOLUMES {
             let request = CreateVolume {
@@ -124,17 +127,17 @@ fn a_restart_finds_all_volumes_fenced_or_none() {
             let region = volume.private_region().unwrap();
             region.commit(&before()).await.unwrap();
         }
-        pool.put_document(document(false, false)).await.unwrap();
+        pool.documents().put(document(false, false)).await.unwrap();
         let target = serve(&pool).await;
         world.record();
         // The decision, the fence, the note that it is proven.
-        pool.put_document(document(true, false)).await.unwrap();
+        pool.documents().put(document(true, false)).await.unwrap();
         world.mark(1);
         let volumes: Vec<_> = pool.volumes().iter().map(|volume| volume.uuid()).collect();
         let results = target.fence_all(&volumes, &order(&["a"], &["b"])).await;
         assert!(results.iter().all(|(_, result)| result.is_ok()));
         world.mark(2);
-        pool.put_document(document(true, true)).await.unwrap();
+        pool.documents().put(document(true, true)).await.unwrap();
         world.mark(3);
     });
     let (mut points, mut halfway) = (0, 0);
@@ -186,7 +189,7 @@ fn a_volume_whose_keys_are_destroyed_keeps_nobody_from_being_fenced_elsewhere() 
             path: "/disk0".into(),
             device: world.device(0),
         };
-        pool.device_add("d0", source).await.unwrap();
+        pool.devices().add("d0", source).await.unwrap();
         for name in ["v0", "v1"] {
             let request = CreateVolume {
                 name: name.into(),

@@ -304,8 +304,8 @@ fn initiators_are_told_when_a_new_copy_ends_deallocation() {
                 path: "hard".into(),
                 device: Arc::new(hard_disk(256 << 20)),
             };
-            world.pool.device_add("d1", source).await.unwrap();
-            world.pool.volume_add_mirror("v0", &[], None).await.unwrap();
+            world.pool.devices().add("d1", source).await.unwrap();
+            world.pool.jobs().add_mirror("v0", &[], None).await.unwrap();
             let unit = world.target.logical_unit(0).unwrap();
             assert!(!unit.is_current());
             let (cdb, list) = unmap_of(0, 128);

@@ -158,7 +158,7 @@ impl World {
             path: "memory".into(),
             device: device.clone(),
         };
-        pool.device_add("d0", source).await.unwrap();
+        pool.devices().add("d0", source).await.unwrap();
         let events = Arc::new(Recorder::default());
         let config = TargetConfig {
             name: "iqn.2026-11.dev.ringfence:test".into(),

@@ -17,7 +17,7 @@ const BOOT: uuid::Uuid = uuid::Uuid::from_u128(1);
 pub async fn create(world: &SimWorld) -> Pool<SimDevice> {
     world.add(48 << 20, 4096);
     let pool = Pool::open(Vec::new(), BOOT, world.clock()).await.unwrap();
-    pool.device_add("d", disk(world)).await.unwrap();
+    pool.devices().add("d", disk(world)).await.unwrap();
     let request = CreateVolume {
         name: "v".into(),
         size_bytes: BLOCKS * 512,

@@ -41,7 +41,7 @@ impl World {
             name: "s".into(),
             ..NewSnapshot::default()
         };
-        self.with_keeper(self.pool.snapshot_create(&["v0".into()], &new))
+        self.with_keeper(self.pool.snapshots().create(&["v0".into()], &new))
             .await
     }
 }
@@ -149,7 +149,8 @@ fn sanitize_and_snapshots_exclude_each_other() {
         );
         world
             .pool
-            .snapshot_delete(&["v0".into()], "s", false)
+            .snapshots()
+            .delete(&["v0".into()], "s", false)
             .await
             .unwrap();
         a.good(ERASE, &[]).await;
@@ -197,7 +198,8 @@ fn during_a_rollback_data_is_not_ready_and_fences_work() {
             .with_keeper(
                 world
                     .pool
-                    .snapshot_rollback(&["v0".into()], "s", Some(&undo)),
+                    .snapshots()
+                    .roll_back(&["v0".into()], "s", Some(&undo)),
             )
             .await
             .unwrap();

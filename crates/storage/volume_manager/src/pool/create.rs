@@ -127,7 +127,7 @@ impl<D: BlockDevice> Pool<D> {
                 let is_counted = !request.is_mailbox;
                 self.draft(&mut inner, request).or_else(|error| {
                     if is_counted && matches!(error, PoolError::NoSpace { .. }) {
-                        self.check_wish(&inner, &name, bytes)?;
+                        self.tenants().check_wish(&inner, &name, bytes)?;
                     }
                     Err(error)
                 })?
@@ -140,7 +140,7 @@ impl<D: BlockDevice> Pool<D> {
             Purpose::Import(_) => record.incomplete = true,
         }
         // Before any time is spent on zeroes.
-        self.check_quota(&inner, &record)?;
+        self.tenants().check_quota(&inner, &record)?;
         record.origin = record.origin.clone().or_else(|| origin_of(&inner, &record));
         let key = record.key();
         let map = map_of(&record)?;
@@ -190,7 +190,7 @@ impl<D: BlockDevice> Pool<D> {
         // Another one may have been made with it meanwhile.
         check_identity(&inner, given.as_ref())?;
         let edits = self.edits_beside(&inner, &purpose, &mut record)?;
-        self.check_quota(&inner, &record)?;
+        self.tenants().check_quota(&inner, &record)?;
         let mut pool = inner.config()?.pool.clone();
         if wanted.is_none() && record.tenancy.is_none() {
             pool.next_lun = (key.lun + 1) % LUNS;

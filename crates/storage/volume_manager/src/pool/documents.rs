@@ -2,40 +2,41 @@
 
 use uuid::Uuid;
 
-use super::{Inner, Pool, PoolError};
+use super::{Inner, PoolError};
+use crate::pool::parts::DocumentRecords;
 use block::BlockDevice;
 use pool_config::{Change, Config, DocumentRecord, Extent, MAX_DOCUMENT_BYTES};
 use pool_device::fresh_uuid::fresh_uuid;
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> DocumentRecords<'_, D> {
     /// All documents of a kind, by name.
-    pub async fn documents(&self, kind: &str) -> Vec<DocumentRecord> {
-        self.inner.lock_first().await.documents(kind, |_| true)
+    pub async fn list(self, kind: &str) -> Vec<DocumentRecord> {
+        self.pool.inner.lock_first().await.documents(kind, |_| true)
     }
 
-    /// As [`Pool::documents`], when the outcome of the last commit is known.
+    /// As [`DocumentRecords::list`], when the outcome of the last commit is known.
     ///
     /// # Errors
     /// [`PoolError`] while that cannot be known.
-    pub async fn settled_documents(&self, kind: &str) -> Result<Vec<DocumentRecord>, PoolError> {
-        self.find_documents(kind, |_| true).await
+    pub async fn list_settled(self, kind: &str) -> Result<Vec<DocumentRecord>, PoolError> {
+        self.find(kind, |_| true).await
     }
 
-    /// As [`Pool::settled_documents`], but it copies only those that are `wanted`. That runs under the pool's lock.
+    /// As [`DocumentRecords::list_settled`], but it copies only those that are `wanted`. That runs under the pool's lock.
     ///
     /// # Errors
-    /// As for [`Pool::settled_documents`].
-    pub async fn find_documents(
-        &self,
+    /// As for [`DocumentRecords::list_settled`].
+    pub async fn find(
+        self,
         kind: &str,
         wanted: impl Fn(&DocumentRecord) -> bool,
     ) -> Result<Vec<DocumentRecord>, PoolError> {
-        Ok(self.settled_first().await?.documents(kind, wanted))
+        Ok(self.pool.settled_first().await?.documents(kind, wanted))
     }
 
     /// The document of a kind and name.
-    pub async fn document(&self, kind: &str, name: &str) -> Option<DocumentRecord> {
-        let inner = self.inner.lock_first().await;
+    pub async fn get(self, kind: &str, name: &str) -> Option<DocumentRecord> {
+        let inner = self.pool.inner.lock_first().await;
         inner
             .documents(kind, |document| document.name == name)
             .pop()
@@ -45,19 +46,14 @@ impl<D: BlockDevice> Pool<D> {
     /// when it is so already.
     ///
     /// # Errors
-    /// As of [`Pool::put_document`].
-    pub async fn keep_document(
-        &self,
-        kind: &str,
-        name: &str,
-        body: Vec<u8>,
-    ) -> Result<(), PoolError> {
-        let kept = self.find_documents(kind, |document| document.name == name);
+    /// As of [`DocumentRecords::put`].
+    pub async fn keep(self, kind: &str, name: &str, body: Vec<u8>) -> Result<(), PoolError> {
+        let kept = self.find(kind, |document| document.name == name);
         let kept = kept.await?.pop();
         if kept.as_ref().is_some_and(|kept| kept.body == body) {
             return Ok(());
         }
-        self.put_document(DocumentRecord {
+        self.put(DocumentRecord {
             uuid: kept.map_or_else(fresh_uuid, |kept| kept.uuid),
             kind: kind.to_owned(),
             name: name.to_owned(),
@@ -68,13 +64,14 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Makes a document, or puts a new one in the place of the one with its identity; durable at `Ok`. Its extents are those
-    /// that it had, and the one of [`Pool::reserve_quorum_region`]; those that it has no more are free.
+    /// that it had, and the one of [`QuorumRegions::reserve`](crate::pool::parts::QuorumRegions::reserve); those that it has no
+    /// more are free.
     ///
     /// # Errors
     /// [`PoolError::NameTaken`] when another one of its kind has the name, [`PoolError::InvalidDocument`],
     /// [`PoolError::ConfigFull`]; the document is as before then.
-    pub async fn put_document(&self, record: DocumentRecord) -> Result<(), PoolError> {
-        let mut inner = self.settled_first().await?;
+    pub async fn put(self, record: DocumentRecord) -> Result<(), PoolError> {
+        let mut inner = self.pool.settled_first().await?;
         let had = inner.config()?.documents.get(&record.uuid);
         let same = had.is_some_and(|had| had.extents == record.extents);
         let _quorum = if same || (had.is_none() && record.extents.is_empty()) {
@@ -82,8 +79,8 @@ impl<D: BlockDevice> Pool<D> {
             None
         } else {
             drop(inner);
-            let quorum = self.quorum.lock().await;
-            inner = self.settled_first().await?;
+            let quorum = self.pool.quorum_regions().turn().await;
+            inner = self.pool.settled_first().await?;
             Some(quorum)
         };
         let config = inner.config()?;
@@ -121,9 +118,9 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`]; the document is as before then.
-    pub async fn remove_document(&self, uuid: Uuid) -> Result<(), PoolError> {
-        let _quorum = self.quorum.lock().await;
-        let mut inner = self.settled_first().await?;
+    pub async fn remove(self, uuid: Uuid) -> Result<(), PoolError> {
+        let _quorum = self.pool.quorum_regions().turn().await;
+        let mut inner = self.pool.settled_first().await?;
         let Some(record) = inner.config()?.documents.get(&uuid) else {
             return Ok(());
         };

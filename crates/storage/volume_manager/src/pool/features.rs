@@ -159,14 +159,18 @@ impl<D: BlockDevice> Pool<D> {
     /// Records whether the pool as a whole needs `feature`. While it does, a version without that feature refuses to open it.
     ///
     /// # Errors
-    /// As for [`Pool::put_document`].
+    /// As for [`DocumentRecords::put`](crate::pool::parts::DocumentRecords::put).
     pub async fn set_needed(&self, feature: Feature, is_needed: bool) -> Result<(), PoolError> {
-        match (is_needed, self.document(NEED_KIND, feature.need()).await) {
+        match (
+            is_needed,
+            self.documents().get(NEED_KIND, feature.need()).await,
+        ) {
             (true, None) => {
-                self.keep_document(NEED_KIND, feature.need(), Vec::new())
+                self.documents()
+                    .keep(NEED_KIND, feature.need(), Vec::new())
                     .await
             }
-            (false, Some(document)) => self.remove_document(document.uuid).await,
+            (false, Some(document)) => self.documents().remove(document.uuid).await,
             (true, Some(_)) | (false, None) => Ok(()),
         }
     }

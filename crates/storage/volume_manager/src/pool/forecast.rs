@@ -14,8 +14,9 @@ use std::sync::{Arc, Weak};
 use block::BlockDevice;
 use uuid::Uuid;
 
+use super::VolumeTable;
 use super::keeper::{region_count, stale_in};
-use super::{Pool, VolumeTable};
+use crate::pool::parts::Forecasts;
 use page_store::verdict::majority;
 use page_store::{ReplicaHealth, ReplicaInfo};
 use pool_config::VolumeKey;
@@ -65,28 +66,29 @@ struct Judged<D> {
 }
 
 /// The results of the latest forecasts, the newest last.
-pub(super) struct Forecasts<D>(async_lock::Mutex<Vec<Judged<D>>>);
+pub(super) struct Latest<D>(async_lock::Mutex<Vec<Judged<D>>>);
 
-impl<D> Default for Forecasts<D> {
+impl<D> Default for Latest<D> {
     fn default() -> Self {
-        Forecasts(async_lock::Mutex::default())
+        Latest(async_lock::Mutex::default())
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Forecasts<'_, D> {
     /// What a head would serve that reaches these devices and may write to them.
-    pub async fn forecast(&self, reached: &BTreeSet<Uuid>) -> Forecast {
-        self.forecast_counting(reached).await.0
+    pub async fn with(self, reached: &BTreeSet<Uuid>) -> Forecast {
+        self.counting(reached).await.0
     }
 
     /// The forecast, and how many volumes were judged for it.
-    pub(super) async fn forecast_counting(&self, reached: &BTreeSet<Uuid>) -> (Forecast, usize) {
+    pub(super) async fn counting(self, reached: &BTreeSet<Uuid>) -> (Forecast, usize) {
         let Some((devices, sequence)) = self.opens_with(reached).await else {
             return (Forecast::default(), 0);
         };
-        let mut kept = self.forecasts.0.lock().await;
-        let table = self.volumes.load_full();
-        let awake: BTreeSet<VolumeKey> = self.awake_volumes().iter().map(|v| v.key()).collect();
+        let mut kept = self.pool.forecasts.0.lock().await;
+        let table = self.pool.volumes.load_full();
+        let awake: BTreeSet<VolumeKey> =
+            self.pool.awake_volumes().iter().map(|v| v.key()).collect();
         kept.retain(|old| old.sequence == sequence && old.table.as_ptr() == Arc::as_ptr(&table));
         let known = kept.iter().position(|old| old.devices == devices);
         let (mut lacks, keys): (_, Vec<VolumeKey>) = match known.map(|at| kept.remove(at)) {
@@ -121,8 +123,8 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// If the pool would open: the devices that would be used, and the sequence of the configuration.
-    async fn opens_with(&self, reached: &BTreeSet<Uuid>) -> Option<(BTreeSet<Uuid>, u64)> {
-        let inner = self.inner.lock().await;
+    async fn opens_with(self, reached: &BTreeSet<Uuid>) -> Option<(BTreeSet<Uuid>, u64)> {
+        let inner = self.pool.inner.lock().await;
         let store = inner.config.as_ref()?;
         let records = &store.config().devices;
         let is_used = |uuid: &&Uuid| {

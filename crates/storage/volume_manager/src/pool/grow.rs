@@ -139,7 +139,7 @@ impl<D: BlockDevice> Pool<D> {
                     .await
                     .map(|()| None);
             }
-            self.check_growth(&inner, &before, size_bytes)?;
+            self.tenants().check_growth(&inner, &before, size_bytes)?;
             let grown = grow(&inner, &before, size_bytes)?;
             // A detached plex may grow on a device that is away: its new part is stale and not believed.
             for extent in &grown.zero {
@@ -184,7 +184,7 @@ impl<D: BlockDevice> Pool<D> {
                 grown.reserved.freed();
                 continue;
             }
-            if let Err(error) = self.check_growth(&inner, &now, size_bytes) {
+            if let Err(error) = self.tenants().check_growth(&inner, &now, size_bytes) {
                 grown.reserved.freed();
                 return Err(error);
             }

@@ -12,7 +12,8 @@ use std::sync::Arc;
 use block::BlockDevice;
 use uuid::Uuid;
 
-use super::{DEFAULT_KEYS_REPLICAS, Inner, Pool, PoolError};
+use super::{DEFAULT_KEYS_REPLICAS, Inner, PoolError};
+use crate::pool::parts::Servers;
 use pool_config::{Change, Config, DeviceRole, Plex, VolumeRecord};
 use pool_device::device::Device;
 
@@ -270,10 +271,10 @@ impl<D: BlockDevice> Inner<D> {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Servers<'_, D> {
     /// Makes the lease count the devices that vote now. It must follow each change of the voters before the next one begins:
     /// majorities of two lists overlap only if the lists differ by one device.
-    pub(super) fn count_voters(&self, inner: &Inner<D>) {
+    pub(super) fn count_voters(self, inner: &Inner<D>) {
         let (Some(store), lease) = (&inner.config, self.lease()) else {
             return;
         };
@@ -289,7 +290,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// The configuration cannot be opened again. If a machine is away, a change of the voters may have been cut off that needs
     /// it. The lease would still count the voters from before that change, and initiators would see every commit fail.
-    pub(super) fn end_lease_if_cut_off(&self, inner: &Inner<D>) {
+    pub(super) fn end_lease_if_cut_off(self, inner: &Inner<D>) {
         if inner
             .devices
             .values()
@@ -301,8 +302,8 @@ impl<D: BlockDevice> Pool<D> {
 
     /// How many copies a new volume gets unless the operator chooses: two if the devices `on` are in two machines. If none is
     /// named, all devices count.
-    pub async fn default_mirrors(&self, on: &[String]) -> usize {
-        let inner = self.inner.lock().await;
+    pub async fn default_mirrors(self, on: &[String]) -> usize {
+        let inner = self.pool.inner.lock().await;
         let devices = inner
             .config()
             .into_iter()

@@ -30,6 +30,7 @@ mod machines;
 mod model;
 mod names;
 mod open;
+pub mod parts;
 mod placement;
 mod places;
 pub mod plan;
@@ -50,7 +51,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use async_lock::Mutex;
 use uuid::Uuid;
 
 use block::{BlockDevice, Clock};
@@ -102,11 +102,10 @@ pub struct Pool<D> {
     engine: job_engine::Engine,
     /// Volumes that are growing.
     growing: parking_lot::Mutex<BTreeSet<Uuid>>,
-    /// Held while a quorum region is read, written, made or given back. Taken before `inner`.
-    quorum: Mutex<()>,
+    quorum: quorum::Turn,
     secured: parking_lot::Mutex<places::Secured>,
     features: features::Features,
-    forecasts: forecast::Forecasts<D>,
+    forecasts: forecast::Latest<D>,
     recorded: Arc<pool_device::counter::Recorded>,
     store_sizes: parking_lot::Mutex<snapshots::StoreSizes>,
     zeroing_sizes: parking_lot::Mutex<ZeroingSizes>,

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use async_lock::Mutex;
 use uuid::Uuid;
 
 use super::change::extents_of;
@@ -60,7 +59,8 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// As [`Pool::open`], for devices that other machines may reach: refused while another one serves the pool. What `server`
-    /// is says the pool on its devices from now on; the caller runs [`Pool::show_life`].
+    /// is says the pool on its devices from now on; the caller runs
+    /// [`Servers::show_life`](crate::pool::parts::Servers::show_life).
     ///
     /// # Errors
     /// As for [`Pool::open`]; [`PoolError::Served`].
@@ -86,7 +86,8 @@ impl<D: BlockDevice> Pool<D> {
         Self::open_knowing(devices, server, Some(head), Counters::new(), clock).await
     }
 
-    /// As [`Pool::open_as`] or [`Pool::open_as_head`], with `counters` that were kept outside the pool ([`Pool::counters`]).
+    /// As [`Pool::open_as`] or [`Pool::open_as_head`], with `counters` that were kept outside the pool
+    /// ([`Servers::counters`](crate::pool::parts::Servers::counters)).
     ///
     /// # Errors
     /// As for those.
@@ -121,7 +122,7 @@ impl<D: BlockDevice> Pool<D> {
             keys_by_uuid: Default::default(),
             keeper,
             growing: parking_lot::Mutex::default(),
-            quorum: Mutex::new(()),
+            quorum: Default::default(),
             secured: parking_lot::Mutex::default(),
             features: Default::default(),
             forecasts: Default::default(),
@@ -221,7 +222,8 @@ impl<D: BlockDevice> Pool<D> {
                 tracing::warn!(device = name, ?standing, "a device of the pool");
             }
         }
-        self.distrust_at_open(&mut config, &handles, &counters)
+        self.devices()
+            .distrust_at_open(&mut config, &handles, &counters)
             .await?;
         let moved = relocations(config.config(), &handles);
         if !moved.is_empty()
@@ -254,7 +256,10 @@ impl<D: BlockDevice> Pool<D> {
             }
         }
         // Plexes that cannot take part do not, durably, before anything is served.
-        let volumes = self.detach_missing(&mut config, &handles, volumes).await?;
+        let volumes = self
+            .upkeep()
+            .detach_missing(&mut config, &handles, volumes)
+            .await?;
         inner.devices = handles;
         let job_limit = config.config().pool.job_limit;
         self.engine
@@ -262,7 +267,7 @@ impl<D: BlockDevice> Pool<D> {
         inner.config = Some(config);
         inner.space.forget();
         inner.names = None;
-        self.count_voters(inner);
+        self.servers().count_voters(inner);
         self.update_volumes(|table| {
             for volume in volumes {
                 table.insert(volume.key(), volume);
@@ -289,7 +294,7 @@ impl<D: BlockDevice> Pool<D> {
             return Ok(());
         }
         let reopened = before.reopen().await;
-        let mut config = reopened.inspect_err(|_| self.end_lease_if_cut_off(inner))?;
+        let mut config = reopened.inspect_err(|_| self.servers().end_lease_if_cut_off(inner))?;
         let before = inner.config()?;
         check(config.config())?;
         let taken_back = not_to_be_followed(before, config.config());

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::{Inner, Pool, PoolError};
+use super::{Inner, PoolError};
+use crate::pool::parts::Devices;
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Condition};
 use page_store::Geometry;
@@ -113,17 +114,17 @@ impl<D: BlockDevice> Inner<D> {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Devices<'_, D> {
     /// Takes the space of everything that a fence writes to, where it has none yet; `whole` are volumes whose data belongs to
     /// that. Costs nothing when nothing has changed. Returns the devices, by name, that have no room for it.
-    pub async fn secure_places(&self, whole: &BTreeSet<Uuid>) -> Vec<String> {
+    pub async fn secure_places(self, whole: &BTreeSet<Uuid>) -> Vec<String> {
         let (state, devices, wanted) = {
-            let inner = self.inner.lock().await;
+            let inner = self.pool.inner.lock().await;
             let Some(store) = &inner.config else {
                 return Vec::new();
             };
             let state = (store.sequence(), inner.openings());
-            if self.secured.lock().complete.as_ref() == Some(&state) {
+            if self.pool.secured.lock().complete.as_ref() == Some(&state) {
                 return Vec::new();
             }
             (
@@ -132,7 +133,7 @@ impl<D: BlockDevice> Pool<D> {
                 places(store.config(), store.used_pages(), whole),
             )
         };
-        let known = std::mem::take(&mut self.secured.lock().runs);
+        let known = std::mem::take(&mut self.pool.secured.lock().runs);
         let (mut runs, mut without_room) = (BTreeSet::new(), BTreeSet::new());
         // One that does not answer is asked once, not for each place.
         let mut failing = BTreeSet::new();
@@ -179,22 +180,26 @@ impl<D: BlockDevice> Pool<D> {
                 tracing::debug!(device = device.name(), %error, "not flushed");
             }
         }
-        let mut secured = self.secured.lock();
+        let mut secured = self.pool.secured.lock();
         secured.runs = runs;
         secured.complete = complete.then_some(state);
         without_room.into_iter().collect()
     }
 
     /// What can be said of the devices that are in use, without reading them; one that does not answer is left out.
-    pub async fn conditions(&self) -> BTreeMap<Uuid, Condition> {
+    pub async fn conditions(self) -> BTreeMap<Uuid, Condition> {
         let devices: Vec<Arc<Device<D>>> = {
-            let inner = self.inner.lock().await;
+            let inner = self.pool.inner.lock().await;
             let all = inner.devices.values();
             all.filter(|device| device.is_online()).cloned().collect()
         };
         let looks = devices.iter().map(|device| {
             boxed(async move {
-                let condition = self.clock.at_most(LOOK_PATIENCE, device.condition()).await;
+                let condition = self
+                    .pool
+                    .clock
+                    .at_most(LOOK_PATIENCE, device.condition())
+                    .await;
                 Some((device.uuid(), condition?.ok()?))
             })
         });

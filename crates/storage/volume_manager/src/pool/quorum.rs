@@ -10,8 +10,9 @@ use bytes::Bytes;
 use thiserror::Error;
 use uuid::Uuid;
 
-use super::{Inner, Pool, PoolError};
+use super::{Inner, PoolError};
 use crate::allocator::PRIVATE_UNIT_BYTES;
+use crate::pool::parts::QuorumRegions;
 use block::BlockDevice;
 use page_store::{Identity, PAGE_BYTES, PageChange, PageStore, RECORD_BYTES, Replica, StoreError};
 use pool_config::Extent;
@@ -60,20 +61,25 @@ fn identity(document: Uuid) -> Identity {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+/// Held while a quorum region is read, written, created or given back. It is taken before the pool's lock.
+#[derive(Default)]
+pub(super) struct Turn(async_lock::Mutex<()>);
+
+impl<'a, D: BlockDevice> QuorumRegions<'a, D> {
+    /// Keeps all quorum regions from being used, until the result is dropped.
+    pub(super) async fn turn(self) -> async_lock::MutexGuard<'a, ()> {
+        self.pool.quorum.0.lock().await
+    }
+
     /// Takes the space of a quorum region on a device of any role, and makes an empty region there, durably.
-    /// [`Pool::put_document`] with the extent makes it the document's; until then it is forgotten by a restart. Again for
-    /// the same document, it gives the space back that was taken before.
+    /// [`DocumentRecords::put`](crate::pool::parts::DocumentRecords::put) with the extent makes it the document's; until then it
+    /// is forgotten by a restart. Again for the same document, it gives the space back that was taken before.
     ///
     /// # Errors
     /// [`PoolError`]; no space is taken then.
-    pub async fn reserve_quorum_region(
-        &self,
-        device: &str,
-        document: Uuid,
-    ) -> Result<Extent, PoolError> {
-        let _quorum = self.quorum.lock().await;
-        let mut inner = self.settled().await?;
+    pub async fn reserve(self, device: &str, document: Uuid) -> Result<Extent, PoolError> {
+        let _quorum = self.turn().await;
+        let mut inner = self.pool.settled().await?;
         if let Some(before) = inner.quorum_regions.remove(&document) {
             before.freed();
         }
@@ -108,14 +114,14 @@ impl<D: BlockDevice> Pool<D> {
             reserved.freed();
             return Err(error);
         }
-        let mut inner = self.inner.lock().await;
+        let mut inner = self.pool.inner.lock().await;
         inner.quorum_regions.insert(document, reserved);
         Ok(extent)
     }
 
     /// Gives the space back that was taken for a document and did not become its own.
-    pub async fn release_quorum_region(&self, document: Uuid) {
-        let mut inner = self.inner.lock().await;
+    pub async fn release(self, document: Uuid) {
+        let mut inner = self.pool.inner.lock().await;
         if let Some(reserved) = inner.quorum_regions.remove(&document) {
             reserved.freed();
         }
@@ -125,9 +131,9 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`QuorumError`], after at most [`QUORUM_LIMIT`] of waiting for the device.
-    pub async fn quorum_read(&self, document: Uuid) -> Result<Vec<u8>, QuorumError> {
-        let _quorum = self.quorum.lock().await;
-        let (replica, device) = self.quorum_replica(document).await?;
+    pub async fn read(self, document: Uuid) -> Result<Vec<u8>, QuorumError> {
+        let _quorum = self.turn().await;
+        let (replica, device) = self.replica(document).await?;
         let read = async {
             let store = PageStore::open(identity(document), vec![replica], false).await?;
             content(&store).await
@@ -140,13 +146,13 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`QuorumError`], after at most [`QUORUM_LIMIT`] of waiting for the device. Where the device failed or did not answer,
     /// either content may be found later: it is to be read before it is relied on.
-    pub async fn quorum_write(&self, document: Uuid, content: &[u8]) -> Result<(), QuorumError> {
+    pub async fn write(self, document: Uuid, content: &[u8]) -> Result<(), QuorumError> {
         if content.len() > QUORUM_MAX_BYTES {
             return Err(QuorumError::TooLong(content.len()));
         }
         let pages = encode(content);
-        let _quorum = self.quorum.lock().await;
-        let (replica, device) = self.quorum_replica(document).await?;
+        let _quorum = self.turn().await;
+        let (replica, device) = self.replica(document).await?;
         let write = async {
             let mut store = PageStore::open(identity(document), vec![replica], false).await?;
             let count = pages.len() as u32;
@@ -160,11 +166,8 @@ impl<D: BlockDevice> Pool<D> {
         device.in_time(QUORUM_LIMIT, "write", write).await?
     }
 
-    async fn quorum_replica(
-        &self,
-        document: Uuid,
-    ) -> Result<(Replica<D>, Arc<Device<D>>), QuorumError> {
-        let inner = self.inner.lock_first().await;
+    async fn replica(self, document: Uuid) -> Result<(Replica<D>, Arc<Device<D>>), QuorumError> {
+        let inner = self.pool.inner.lock_first().await;
         let config = inner.config()?;
         let record = config.documents.get(&document);
         let extent = record.and_then(|record| record.extents.first());

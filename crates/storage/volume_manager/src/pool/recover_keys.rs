@@ -13,6 +13,7 @@ use super::recover_pool::{believe_only, doubtful};
 use super::space::Reserved;
 use super::zeroing::zero;
 use super::{Inner, Pool, PoolError};
+use crate::pool::parts::KeysRecovery;
 use block::BlockDevice;
 use page_store::{Replica, ReplicaHealth};
 use pool_config::{KeysReplica, VolumeRecord};
@@ -72,7 +73,7 @@ pub struct KeysVersion {
     pub devices: Vec<String>,
     /// Number of the commit.
     pub sequence: u64,
-    /// Identifies it for [`Pool::keys_recover`].
+    /// Identifies it for [`KeysRecovery::recover`].
     pub token: u64,
     /// What it holds, or why that cannot be read.
     pub state: Result<State, String>,
@@ -107,15 +108,15 @@ struct Keys<D> {
     believed: Option<Vec<Uuid>>,
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> KeysRecovery<'_, D> {
     /// Reads what the devices say about a volume's keys, whether it is served or not. Writes nothing.
     ///
     /// # Errors
     /// [`PoolError::NoSuchVolume`]; what the devices say is never an error.
-    pub async fn keys_inspect(&self, name: &str) -> Result<KeysInspection, PoolError> {
+    pub async fn inspect(self, name: &str) -> Result<KeysInspection, PoolError> {
         let (volume, keys) = {
-            let inner = self.inner.lock().await;
-            let volume = self.volume(name)?;
+            let inner = self.pool.inner.lock().await;
+            let volume = self.pool.volume(name)?;
             let keys = keys_of(&inner, &volume)?;
             (volume, keys)
         };
@@ -143,7 +144,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// A person's choice for a volume whose keys have no majority or contradict one another: its keys become the version
-    /// `token` (of [`Pool::keys_inspect`]) that device `from` has, marked as lost (SPC-4 5.13.5.3) `until` what ends that,
+    /// `token` (of [`KeysRecovery::inspect`]) that device `from` has, marked as lost (SPC-4 5.13.5.3) `until` what ends that,
     /// on new replicas. Where an earlier recovery turns out to have happened, it is as that one said. The
     /// caller has stopped serving the volume. A volume that was served stays the same one; one with a fault is opened
     /// again and comes back in the place of the old one.
@@ -157,24 +158,24 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError::KeysHaveQuorum`], [`PoolError::KeysNotThere`], [`PoolError::KeysBusy`], [`PoolError::DataAway`]; no space;
     /// any device.
-    pub async fn keys_recover(
-        &self,
+    pub async fn recover(
+        self,
         name: &str,
         from: &str,
         token: u64,
         until: LostUntil,
     ) -> Result<Arc<Volume<D>>, PoolError> {
         // The keeper and jobs must not go on with what they know of the old replicas. They may hang with these.
-        let volume = self.volume(name)?;
-        let changing = self.change_keys(&volume);
-        let changing = self.clock.at_most(PATIENCE, changing).await;
+        let volume = self.pool.volume(name)?;
+        let changing = self.pool.change_keys(&volume);
+        let changing = self.pool.clock.at_most(PATIENCE, changing).await;
         let Some(_keys) = changing else {
             return Err(PoolError::KeysBusy {
                 volume: name.into(),
             });
         };
-        let inner = self.settled().await?;
-        let volume = self.volume(name)?;
+        let inner = self.pool.settled().await?;
+        let volume = self.pool.volume(name)?;
         let mut keys = keys_of(&inner, &volume)?;
         drop(inner);
         if keys.record.rolled_back.is_some() {
@@ -182,7 +183,7 @@ impl<D: BlockDevice> Pool<D> {
             return Err(JobError::RollbackNotAccepted { volume }.into());
         }
         if keys.record.keys_doubtful {
-            keys.believed = Some(self.believed(&keys.record).await?);
+            keys.believed = Some(self.pool.believed(&keys.record).await?);
         }
         let said = PrivateRegion::inspect(volume.uuid(), &keys.replicas).await?;
         if said.problem.is_none() && !keys.record.keys_doubtful {
@@ -199,7 +200,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         let chosen = chosen(&said, &keys, name, from, token)?;
         if let Ok(region) = volume.private_region() {
-            let closed = self.clock.at_most(PATIENCE, region.close()).await;
+            let closed = self.pool.clock.at_most(PATIENCE, region.close()).await;
             if closed.is_none() {
                 return Err(PoolError::KeysBusy {
                     volume: name.into(),
@@ -225,13 +226,13 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Writes the new replicas.
     async fn draft_recovery(
-        &self,
+        self,
         volume: &Arc<Volume<D>>,
         keys: &Keys<D>,
         (chosen, token): (Uuid, u64),
         until: LostUntil,
     ) -> Result<Draft, PoolError> {
-        let inner = self.inner.lock().await;
+        let inner = self.pool.inner.lock().await;
         let (new, reserved) = place(&inner, &keys.record, chosen)?;
         let mut record = VolumeRecord::clone(&keys.record);
         record.keys = new;
@@ -260,7 +261,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Commits the configuration that names them.
     async fn finish_recovery(
-        &self,
+        self,
         volume: &Arc<Volume<D>>,
         keys: &Keys<D>,
         Draft {
@@ -268,8 +269,8 @@ impl<D: BlockDevice> Pool<D> {
             reserved,
         }: Draft,
     ) -> Result<Arc<Volume<D>>, PoolError> {
-        let mut inner = self.settled().await?;
-        let current = self.volume(&keys.record.name)?;
+        let mut inner = self.pool.settled().await?;
+        let current = self.pool.volume(&keys.record.name)?;
         let now = current.record();
         if now.uuid != keys.record.uuid || now.keys != keys.record.keys {
             reserved.freed();
@@ -280,7 +281,7 @@ impl<D: BlockDevice> Pool<D> {
                 volume: keys.record.name.clone(),
             });
         }
-        let edit = self.edit(&inner, &current, |record| {
+        let edit = self.pool.edit(&inner, &current, |record| {
             record.keys = new;
             record.keys_doubtful = false;
             if let Some(believed) = &keys.believed {
@@ -293,7 +294,7 @@ impl<D: BlockDevice> Pool<D> {
             }
             Ok(())
         })?;
-        self.commit(&mut inner, vec![edit], Vec::new()).await?;
+        self.pool.commit(&mut inner, vec![edit], Vec::new()).await?;
         reserved.committed();
         let record = VolumeRecord::clone(&current.record());
         if let Ok(region) = volume.private_region() {
@@ -302,9 +303,11 @@ impl<D: BlockDevice> Pool<D> {
             return Ok(volume.clone());
         }
         volume.close().await;
-        self.open_in_place(&mut inner, record).await
+        self.pool.open_in_place(&mut inner, record).await
     }
+}
 
+impl<D: BlockDevice> Pool<D> {
     /// Opens a volume again that is not served, after what was missing has come back. Returns the volume in the place of
     /// the old one; it may have a fault still. One that is served is left alone.
     ///
@@ -330,13 +333,15 @@ impl<D: BlockDevice> Pool<D> {
             // The import did not get so far: see `Inner::commit`.
             inner.commit(Vec::new()).await?;
         }
-        let record = self.review_rollback(inner, record).await?;
+        let record = self.devices().review_rollback(inner, record).await?;
         let map = Arc::new(map_of(&record)?);
         let mut opened = Arc::new(
             open_volume(self, &at_rest(&inner.devices), record, map, self.restart()).await,
         );
         if let Some(store) = &mut inner.config {
-            let detached = self.detach_missing(store, &inner.devices, vec![opened.clone()]);
+            let detached =
+                self.upkeep()
+                    .detach_missing(store, &inner.devices, vec![opened.clone()]);
             opened = detached.await?.pop().unwrap_or(opened);
         }
         self.update_volumes(|volumes| volumes.insert(opened.key(), opened.clone()));

@@ -6,8 +6,9 @@
 //! - Devices that are not there are failed: `device online` takes them back, and copies to them all that they are to have.
 //! - Of each volume either the plexes here are believed or those that are missing, never some of both: the others take no
 //!   part and have a new identity, which no region log knows, so that they are stale everywhere.
-//! - No volume is served before a person has chosen its keys, too ([`Pool::keys_recover`](super::Pool::keys_recover)): copies
-//!   of them may have moved, and the old ones still look whole.
+//! - No volume is served before a person has chosen its keys, too
+//!   ([`KeysRecovery::recover`](crate::pool::parts::KeysRecovery::recover)): copies of them may have moved, and the old ones
+//!   still look whole.
 //!
 //! Before its first header is durable everything is as it was; from then on the pool opens from these devices.
 

@@ -4,35 +4,36 @@
 
 pub use pool_model::repair::{RepairAfter, RepairState, RepairStatus, VolumeRepair};
 
-use super::{Feature, Pool, PoolError};
+use super::{Feature, PoolError};
+use crate::pool::parts::Repairs;
 use block::BlockDevice;
 use pool_config::{Change, RepairRecord};
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Repairs<'_, D> {
     /// Sets when copies are rebuilt. Jobs that run continue.
     ///
     /// # Errors
     /// [`PoolError::HeadTooOld`], and those of a commit.
-    pub async fn set_repair_after(&self, after: RepairAfter) -> Result<(), PoolError> {
-        self.change_repair(|record| record.after = after).await
+    pub async fn set_after(self, after: RepairAfter) -> Result<(), PoolError> {
+        self.change(|record| record.after = after).await
     }
 
-    /// Starts no repair until [`Pool::resume_repair`]. Jobs that run continue. `now_s` is the time in seconds since 1970; a
+    /// Starts no repair until [`Repairs::resume`]. Jobs that run continue. `now_s` is the time in seconds since 1970; a
     /// second suspension restarts it.
     ///
     /// # Errors
-    /// As of [`Pool::set_repair_after`].
-    pub async fn suspend_repair(&self, now_s: i64) -> Result<(), PoolError> {
-        self.change_repair(|record| record.suspended_at_s = Some(now_s))
+    /// As of [`Repairs::set_after`].
+    pub async fn suspend(self, now_s: i64) -> Result<(), PoolError> {
+        self.change(|record| record.suspended_at_s = Some(now_s))
             .await
     }
 
     /// Ends a suspension, and allows the repair of volumes whose job was cancelled.
     ///
     /// # Errors
-    /// As of [`Pool::set_repair_after`].
-    pub async fn resume_repair(&self) -> Result<(), PoolError> {
-        self.change_repair(|record| {
+    /// As of [`Repairs::set_after`].
+    pub async fn resume(self) -> Result<(), PoolError> {
+        self.change(|record| {
             record.suspended_at_s = None;
             record.cancelled.clear();
         })
@@ -40,25 +41,25 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Changes the record of repair durably. Without a change nothing is written.
-    pub(super) async fn change_repair(
-        &self,
+    pub(super) async fn change(
+        self,
         change: impl FnOnce(&mut RepairRecord),
     ) -> Result<(), PoolError> {
-        let mut inner = self.settled().await?;
+        let mut inner = self.pool.settled().await?;
         let before = RepairRecord::of(inner.config()?);
         let mut record = before.clone();
         change(&mut record);
         if record == before {
             return Ok(());
         }
-        if !self.may_write(Feature::AutomaticRepair) {
+        if !self.pool.may_write(Feature::AutomaticRepair) {
             return Err(PoolError::HeadTooOld {
                 feature: "automatic repair",
             });
         }
         let document = Box::new(record.document(Some(inner.config()?)));
         inner.commit(vec![Change::Document(document)]).await?;
-        self.keeper.repair_changed();
+        self.pool.keeper.repair_changed();
         Ok(())
     }
 }

@@ -7,7 +7,8 @@ use uuid::Uuid;
 
 use super::stores::lasting_plexes;
 use super::volumes::LUNS;
-use super::{Feature, Inner, Pool, PoolError};
+use super::{Feature, Inner, PoolError};
+use crate::pool::parts::Tenants;
 use crate::{HumanSize, VolumeRecord};
 use pool_config::{
     Change, Config, DocumentKind, DocumentRecord, NEED_KIND, StoreKind, TENANT_KIND, TENANTS_NEED,
@@ -125,13 +126,13 @@ pub(super) fn give_lun(
     stored(uuid, name, &tenant).map(Some)
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Tenants<'_, D> {
     /// The identity and the record of each tenant, by name.
     ///
     /// # Errors
     /// A record cannot be read, or the outcome of the last commit is not known.
-    pub async fn tenants(&self) -> Result<BTreeMap<String, (Uuid, TenantRecord)>, PoolError> {
-        let documents = self.settled_documents(TENANT_KIND).await?;
+    pub async fn list(self) -> Result<BTreeMap<String, (Uuid, TenantRecord)>, PoolError> {
+        let documents = self.pool.documents().list_settled(TENANT_KIND).await?;
         documents
             .iter()
             .map(|document| Ok((document.name.clone(), (document.uuid, decode(document)?))))
@@ -142,15 +143,15 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`].
-    pub async fn tenant_create(&self, name: &str, tenant: &TenantRecord) -> Result<(), PoolError> {
-        self.require(Feature::Tenants, "tenants")?;
+    pub async fn create(self, name: &str, tenant: &TenantRecord) -> Result<(), PoolError> {
+        self.pool.require(Feature::Tenants, "tenants")?;
         if !iscsi_name::tenant::is_valid(name) {
             return Err(PoolError::InvalidName {
                 what: "tenant",
                 name: name.to_owned(),
             });
         }
-        let mut inner = self.settled().await?;
+        let mut inner = self.pool.settled().await?;
         match find(inner.config()?, name) {
             Err(PoolError::NoSuchTenant { .. }) => {
                 let mut changes = vec![stored(fresh_uuid(), name, tenant)?];
@@ -176,12 +177,12 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`].
-    pub async fn tenant_change(
-        &self,
+    pub async fn change(
+        self,
         name: &str,
         change: impl FnOnce(&mut TenantRecord),
     ) -> Result<(), PoolError> {
-        let mut inner = self.settled().await?;
+        let mut inner = self.pool.settled().await?;
         let (uuid, mut tenant) = find(inner.config()?, name)?;
         change(&mut tenant);
         inner.commit(vec![stored(uuid, name, &tenant)?]).await
@@ -191,8 +192,8 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`].
-    pub async fn tenant_delete(&self, name: &str) -> Result<(), PoolError> {
-        let mut inner = self.settled().await?;
+    pub async fn delete(self, name: &str) -> Result<(), PoolError> {
+        let mut inner = self.pool.settled().await?;
         let config = inner.config()?;
         let (uuid, _) = find(config, name)?;
         if config
@@ -226,18 +227,18 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Whether tenants may add to the configuration. They may until it is half full. Each record can then still grow by a page,
     /// which a revoke or a verdict may need.
-    pub async fn has_room_for_tenants(&self) -> bool {
+    pub async fn has_room(self) -> bool {
         self.is_config_below(50).await
     }
 
     /// Whether tenants may use new idempotency keys. They may for longer, because they use keys to delete things too.
-    pub async fn has_room_for_keys_of_tenants(&self) -> bool {
+    pub async fn has_room_for_keys(self) -> bool {
         self.is_config_below(75).await
     }
 
-    async fn is_config_below(&self, percent: usize) -> bool {
+    async fn is_config_below(self, percent: usize) -> bool {
         // A tenant's revoke with an idempotency key asks this.
-        let inner = self.inner.lock_first().await;
+        let inner = self.pool.inner.lock_first().await;
         !inner
             .config
             .as_ref()
@@ -245,9 +246,15 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// What one tenant has taken.
-    pub fn usage_of(&self, tenant: &str) -> TenantUsage {
+    pub fn usage_of(self, tenant: &str) -> TenantUsage {
         let mut usage = TenantUsage::default();
-        for record in self.volumes.load().values().map(|volume| volume.record()) {
+        for record in self
+            .pool
+            .volumes
+            .load()
+            .values()
+            .map(|volume| volume.record())
+        {
             if record.tenant() == Some(tenant) {
                 self.add_usage(&mut usage, &record);
             }
@@ -256,9 +263,15 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// What each tenant with a volume has taken.
-    pub fn tenant_usage(&self) -> BTreeMap<String, TenantUsage> {
+    pub fn usage(self) -> BTreeMap<String, TenantUsage> {
         let mut all: BTreeMap<String, TenantUsage> = BTreeMap::new();
-        for record in self.volumes.load().values().map(|volume| volume.record()) {
+        for record in self
+            .pool
+            .volumes
+            .load()
+            .values()
+            .map(|volume| volume.record())
+        {
             if let Some(tenant) = record.tenant() {
                 self.add_usage(all.entry(tenant.to_owned()).or_default(), &record);
             }
@@ -266,14 +279,16 @@ impl<D: BlockDevice> Pool<D> {
         all
     }
 
-    fn add_usage(&self, usage: &mut TenantUsage, record: &VolumeRecord) {
+    fn add_usage(self, usage: &mut TenantUsage, record: &VolumeRecord) {
         let kept_bytes = match (snapshots_owner(record), record.tenancy) {
             (Some(owner), _) => {
                 let promised = self
+                    .pool
                     .keeper
                     .promised_bytes(owner)
                     .saturating_sub(record.size_bytes);
-                self.keeper
+                self.pool
+                    .keeper
                     .earmarked_bytes(owner)
                     .unwrap_or(0)
                     .max(promised)
@@ -300,7 +315,7 @@ impl<D: BlockDevice> Pool<D> {
     /// Refuses a new volume of `bytes` in all that is beyond its tenant's quota. This error wins over a lack of room, so that
     /// a tenant cannot measure the free space.
     pub(super) fn check_wish(
-        &self,
+        self,
         inner: &Inner<D>,
         volume: &str,
         bytes: u64,
@@ -321,13 +336,14 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    fn is_promised(&self, record: &VolumeRecord, size_bytes: u64) -> bool {
-        snapshots_owner(record).is_some_and(|owner| size_bytes <= self.keeper.promised_bytes(owner))
+    fn is_promised(self, record: &VolumeRecord, size_bytes: u64) -> bool {
+        snapshots_owner(record)
+            .is_some_and(|owner| size_bytes <= self.pool.keeper.promised_bytes(owner))
     }
 
     /// Refuses to grow a volume or a store beyond its tenant's quota.
     pub(super) fn check_growth(
-        &self,
+        self,
         inner: &Inner<D>,
         record: &VolumeRecord,
         size_bytes: u64,
@@ -356,7 +372,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Refuses a new or changed record that takes more than its tenant has left.
     pub(super) fn check_quota(
-        &self,
+        self,
         inner: &Inner<D>,
         record: &VolumeRecord,
     ) -> Result<(), PoolError> {

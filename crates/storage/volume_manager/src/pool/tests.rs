@@ -56,7 +56,8 @@ async fn open(world: &SimWorld, disks: &[usize]) -> Result<Pool<SimDevice>, Pool
 async fn pool(world: &SimWorld, disks: usize) -> Pool<SimDevice> {
     let pool = open(world, &[]).await.unwrap();
     for disk in 0..disks {
-        pool.device_add(&format!("d{disk}"), source(world, disk))
+        pool.devices()
+            .add(&format!("d{disk}"), source(world, disk))
             .await
             .unwrap();
     }
@@ -227,7 +228,7 @@ fn everything_is_found_again() {
             .await
             .unwrap();
         let before = volume.record();
-        let devices = pool.devices().await;
+        let devices = pool.devices().list().await;
         for disks in [vec![0, 1, 2], vec![2, 1], vec![1, 0]] {
             let pool = open(&world, &disks).await.unwrap();
             let volume = pool.volume("v").unwrap();
@@ -242,7 +243,12 @@ fn everything_is_found_again() {
             assert_eq!(volume.access_of("iqn.2026-11.test:b"), Access::Rw);
         }
         assert_eq!(
-            open(&world, &[0, 1, 2]).await.unwrap().devices().await,
+            open(&world, &[0, 1, 2])
+                .await
+                .unwrap()
+                .devices()
+                .list()
+                .await,
             devices
         );
     });
@@ -266,14 +272,14 @@ fn missing_devices_have_clear_consequences() {
         let gone = degraded.volume("on-d0").unwrap();
         assert!(gone.fault().unwrap().contains("missing"));
         assert!(gone.read(0, aligned_buffer(512)).await.0.is_err());
-        assert!(!degraded.device("d0").await.unwrap().present);
+        assert!(!degraded.devices().get("d0").await.unwrap().present);
         let error = open(&world, &[1]).await.err().unwrap().to_string();
         assert!(error.contains("only 1 of 3 copies"), "{error}");
         // A change while d0 is away; it comes back stale and is repaired, not believed.
         degraded.grant("on-d1", "*", Access::Rw).await.unwrap();
         let whole = open(&world, &[0, 1, 2]).await.unwrap();
         assert_eq!(whole.volume("on-d1").unwrap().access_of("x"), Access::Rw);
-        assert!(whole.device("d0").await.unwrap().config_current);
+        assert!(whole.devices().get("d0").await.unwrap().config_current);
         let back = open(&world, &[0, 2]).await.unwrap();
         assert_eq!(back.volume("on-d1").unwrap().access_of("x"), Access::Rw);
     });
@@ -301,9 +307,9 @@ fn refusals_say_what_to_do() {
         };
         world.overwrite(3, 1080, b"ext");
         let other = open(&world, &[]).await.unwrap();
-        other.device_add("x", source(&world, 4)).await.unwrap();
+        other.devices().add("x", source(&world, 4)).await.unwrap();
         let add = |name: &str, disk| {
-            block_on(pool.device_add(name, source(&world, disk)))
+            block_on(pool.devices().add(name, source(&world, disk)))
                 .err()
                 .unwrap()
                 .to_string()
@@ -329,11 +335,11 @@ fn refusals_say_what_to_do() {
             (add("d2", 1), "is device d1 of this pool already"),
             (add("d2", 4), "belongs to pool"),
             (
-                pool.device_remove("d0").await.err().unwrap().to_string(),
+                pool.devices().remove("d0").await.err().unwrap().to_string(),
                 "in use by v",
             ),
             (
-                pool.device_remove("d7").await.err().unwrap().to_string(),
+                pool.devices().remove("d7").await.err().unwrap().to_string(),
                 "no device named d7",
             ),
             (
@@ -384,7 +390,7 @@ fn refusals_say_what_to_do() {
         }
         // And nothing of it happened.
         assert_eq!(pool.volumes().len(), 1);
-        assert_eq!(pool.devices().await.len(), 2);
+        assert_eq!(pool.devices().list().await.len(), 2);
     });
 }
 
@@ -402,15 +408,18 @@ fn luns_are_not_reused_at_once_and_names_are_free_again() {
             assert!(volume.write(0, vec![0; 512].into()).await.is_err());
         }
         assert_eq!(luns, [0, 1, 2]);
-        let info = pool.device("d0").await.unwrap();
+        let info = pool.devices().get("d0").await.unwrap();
         assert_eq!(info.free_bytes, info.capacity_bytes);
-        pool.device_remove("d0").await.unwrap();
-        assert!(pool.devices().await.is_empty());
+        pool.devices().remove("d0").await.unwrap();
+        assert!(pool.devices().list().await.is_empty());
         assert!(matches!(
             pool.volume_create(request("v", 1)).await,
             Err(PoolError::NoDevice)
         ));
-        pool.device_add("again", source(&world, 0)).await.unwrap();
+        pool.devices()
+            .add("again", source(&world, 0))
+            .await
+            .unwrap();
     });
 }
 
@@ -458,13 +467,13 @@ fn a_removed_device_is_not_asked_any_more() {
         })
         .await
         .unwrap();
-        pool.device_remove("d0").await.unwrap();
-        pool.device_remove("d1").await.unwrap();
+        pool.devices().remove("d0").await.unwrap();
+        pool.devices().remove("d1").await.unwrap();
         let pool = open(&world, &[2]).await.unwrap();
-        assert_eq!(pool.devices().await.len(), 1);
+        assert_eq!(pool.devices().list().await.len(), 1);
         assert_eq!(pool.volume("v").unwrap().fault(), None);
         assert!(open(&world, &[0, 1]).await.is_err());
-        pool.device_add("back", source(&world, 0)).await.unwrap();
+        pool.devices().add("back", source(&world, 0)).await.unwrap();
     });
 }
 

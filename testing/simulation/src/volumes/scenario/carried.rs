@@ -109,7 +109,7 @@ async fn leave(branch: &mut Branch<'_>, away: &BTreeSet<usize>) -> Option<(Left,
             // The records of an empty pool say nothing: those that count are looked at before.
             let tolerant = branch.tolerant(&opened, away).await;
             // A pool that has no other copy waits, and then cannot be exported.
-            if away.is_empty() && opened.pool.devices().await.len() > 1 {
+            if away.is_empty() && opened.pool.devices().list().await.len() > 1 {
                 a_copy_lags_behind(branch, &opened);
             }
             for volume in opened.pool.volumes() {

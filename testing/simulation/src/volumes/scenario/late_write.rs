@@ -127,11 +127,12 @@ async fn of_an_earlier_session(
         let (path, device) = (path_of(disk), world.device(disk));
         let result = opened
             .pool
-            .device_online(&name, DeviceSource { path, device })
+            .devices()
+            .online(&name, DeviceSource { path, device })
             .await;
         trace!("  device online: {:?}", result.map(drop));
     };
-    if branch.random.one_in(2) && opened.pool.device_fail(&name).await.is_ok() {
+    if branch.random.one_in(2) && opened.pool.devices().fail(&name).await.is_ok() {
         online().await;
     }
     branch

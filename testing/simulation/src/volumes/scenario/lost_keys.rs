@@ -108,7 +108,7 @@ async fn recover(branch: &mut Branch<'_>, case: &Case) {
     {
         violation(&format!("{name} is served from a minority of its keys"));
     }
-    let said = match opened.pool.keys_inspect(&name).await {
+    let said = match opened.pool.keys_recovery().inspect(&name).await {
         Ok(said) => said,
         Err(error) => violation(&format!("the keys of {name} cannot be inspected: {error}")),
     };
@@ -132,7 +132,8 @@ async fn recover(branch: &mut Branch<'_>, case: &Case) {
     };
     let recovered = opened
         .pool
-        .keys_recover(&name, from, version.token, until)
+        .keys_recovery()
+        .recover(&name, from, version.token, until)
         .await;
     match recovered {
         Ok(_) => {}

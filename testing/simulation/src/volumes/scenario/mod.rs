@@ -160,7 +160,7 @@ impl Branch<'_> {
 
     /// Volumes that can do without these disks.
     async fn tolerant(&self, opened: &Opened, away: &BTreeSet<usize>) -> BTreeSet<u32> {
-        let devices = opened.pool.devices().await;
+        let devices = opened.pool.devices().list().await;
         let away: BTreeSet<Uuid> = {
             let owners = opened.owners.lock();
             let uuids = devices.iter().map(|info| info.uuid);
@@ -254,8 +254,8 @@ async fn nothing_is_emptied(opened: &Opened) -> bool {
     if volumes.iter().any(|volume| volume.record().job.is_some()) {
         return false;
     }
-    for info in opened.pool.devices().await {
-        if info.closed.is_some() && opened.pool.device_reopen(&info.name).await.is_err() {
+    for info in opened.pool.devices().list().await {
+        if info.closed.is_some() && opened.pool.devices().reopen(&info.name).await.is_err() {
             return false;
         }
     }
@@ -274,7 +274,8 @@ impl Keeping {
     /// Also checks the disks and advances their counters, as a daemon does.
     fn with_counters(pool: &Arc<Pool<SimDevice>>) -> Keeping {
         let pool = pool.clone();
-        let both = async move { futures_lite::future::or(pool.keep(), pool.show_life()).await };
+        let both =
+            async move { futures_lite::future::or(pool.keep(), pool.servers().show_life()).await };
         Keeping(Some(spawn(both)))
     }
 }

@@ -97,7 +97,8 @@ async fn served(branch: &mut Branch<'_>) -> Option<Option<(usize, Image)>> {
     for volume in opened.pool.volumes() {
         let _: Result<_, PoolError> = opened
             .pool
-            .job_control(&volume.record().name, JobControl::Pause)
+            .jobs()
+            .control(&volume.record().name, JobControl::Pause)
             .await;
     }
     world.clock().sleep(2 * RECORDED).await;
@@ -152,7 +153,8 @@ async fn served(branch: &mut Branch<'_>) -> Option<Option<(usize, Image)>> {
         let (path, device) = (path_of(disk), world.device(disk));
         opened
             .pool
-            .device_online(&name, DeviceSource { path, device })
+            .devices()
+            .online(&name, DeviceSource { path, device })
     };
     if is_foreign {
         if online().await.is_ok() || is_written.load(Ordering::SeqCst) {

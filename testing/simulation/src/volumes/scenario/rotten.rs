@@ -63,7 +63,7 @@ async fn places(branch: &mut Branch<'_>, disk: usize) -> Option<Vec<Range<u64>>>
     let copy = branch.random.pick(&COPY_OFFSETS_BYTES).copied()?;
     let label = copy..copy + BLOCK;
     let mut places = vec![label];
-    let devices = opened.pool.devices().await;
+    let devices = opened.pool.devices().list().await;
     let others = devices.iter().filter(|info| {
         info.config_current && opened.owners.lock().disk_of(info.uuid) != Some(disk)
     });

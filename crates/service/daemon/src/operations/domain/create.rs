@@ -341,7 +341,7 @@ impl DomainOps {
         if let Some(QuorumLocation::Device(device)) = quorum {
             let (pool, device, uuid) = (Arc::clone(&self.pool), device.clone(), domain.uuid);
             let extent = self
-                .run(move || async move { pool.reserve_quorum_region(&device, uuid).await })?
+                .run(move || async move { pool.quorum_regions().reserve(&device, uuid).await })?
                 .map_err(|error| explain(&error))?;
             if let Some(quorum) = &mut domain.quorum {
                 quorum.place = QuorumPlace::Device {
@@ -354,9 +354,9 @@ impl DomainOps {
         }
         let record = document(&domain, extents.clone()).map_err(Failure::failed)?;
         let pool = Arc::clone(&self.pool);
-        if let Err(error) = self.run(move || async move { pool.put_document(record).await })? {
+        if let Err(error) = self.run(move || async move { pool.documents().put(record).await })? {
             let (pool, uuid) = (Arc::clone(&self.pool), domain.uuid);
-            self.run(move || async move { pool.release_quorum_region(uuid).await })?;
+            self.run(move || async move { pool.quorum_regions().release(uuid).await })?;
             return Err(explain(&error));
         }
         Ok(Running::new(domain, extents))
@@ -407,7 +407,7 @@ impl DomainOps {
             return Err(again(busy()));
         }
         let (pool, uuid) = (Arc::clone(&self.pool), domain.uuid);
-        if let Err(error) = self.run(move || async move { pool.remove_document(uuid).await })? {
+        if let Err(error) = self.run(move || async move { pool.documents().remove(uuid).await })? {
             return Err(again(explain(&error)));
         }
         let domains = Arc::clone(&self.domains);

@@ -74,7 +74,7 @@ impl ServerOps {
         let Some((twin, _)) = twin else {
             return Ok(None);
         };
-        let unreserved = self.pool.unreserved();
+        let unreserved = self.pool.servers().unreserved();
         let matters = self.device_states()?.iter().any(|device| {
             let is_lun = matches!(
                 address(Path::new(&device.path)),

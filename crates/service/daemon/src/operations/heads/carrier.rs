@@ -115,7 +115,7 @@ impl MembershipOps {
         outage.unreached_since = None;
         // A head without its lease cannot leave in order. The others take over from it anyway.
         let lasts = outage.since.get_or_insert_with(Instant::now).elapsed();
-        if lasts < HAND_OVER_AFTER || !self.pool.lease().is_in_force(reactor::now()) {
+        if lasts < HAND_OVER_AFTER || !self.pool.servers().lease().is_in_force(reactor::now()) {
             return Ok(false);
         }
         let excused = if lasts < OLD_PROOFS_COUNT {

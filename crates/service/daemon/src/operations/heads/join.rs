@@ -186,7 +186,7 @@ impl MembershipOps {
             return Err(Failure::refused("there is no pool here"));
         };
         let (pool, key) = (Arc::clone(&self.pool), self.servers.heads.key());
-        self.run(move || async move { pool.share(key).await })?
+        self.run(move || async move { pool.servers().share(key).await })?
             .map_err(|error| {
                 explain(&error).advise(
                     "all servers must reach the shared disks; check that this disk responds",
@@ -194,7 +194,7 @@ impl MembershipOps {
             })?;
         if let Err(failure) = self.servers.admit(with) {
             let pool = Arc::clone(&self.pool);
-            self.run(move || async move { pool.share_no_more().await })?;
+            self.run(move || async move { pool.servers().share_no_more().await })?;
             self.servers.withhold_features(None);
             return Err(failure);
         }
@@ -279,7 +279,7 @@ impl Operations {
         self.servers.change_record(|record| record.heads.clear())?;
         let pool = Arc::clone(&self.pool);
         self.opener.shared_pool().set(false);
-        self.run(move || async move { pool.share_no_more().await })?;
+        self.run(move || async move { pool.servers().share_no_more().await })?;
         lock(&self.servers.heads.membership).set(None)
     }
 }

@@ -36,13 +36,13 @@ api::handles! { Operations (self, operator, sink):
 impl ServerOps {
     fn by_disks(&self, devices: &[DeviceState]) -> ByDisks {
         let paths = devices.iter().map(|info| info.path.as_str());
-        ByDisks::of(paths, !self.pool.unreserved().is_empty())
+        ByDisks::of(paths, !self.pool.servers().unreserved().is_empty())
     }
 
     /// What the proofs of standbys are judged against.
     pub(super) fn serving_facts(&self) -> Result<Serving, Failure> {
         let (devices, secret) = (self.device_states()?, self.heads.secret());
-        let (lease, now) = (self.pool.lease(), reactor::now());
+        let (lease, now) = (self.pool.servers().lease(), reactor::now());
         let signed = devices.iter().map(|device| device.uuid);
         let lacks_any = !lock(&self.heads.record)
             .withheld(self.heads.key())
@@ -71,7 +71,7 @@ impl ServerOps {
     ) -> Result<Verdict, Failure> {
         let reached = proof::reached(says, serving, checked);
         let (pool, asked) = (Arc::clone(&self.pool), reached.clone());
-        let forecast = self.run(move || async move { pool.forecast(&asked).await })?;
+        let forecast = self.run(move || async move { pool.forecasts().with(&asked).await })?;
         let mut verdict = proof::judge(says, age, serving, &reached, &forecast);
         if let Some(collision) = self.collision(says)? {
             verdict.automatic = false;
@@ -163,7 +163,7 @@ impl ServerOps {
         let tried = tried.filter_map(|heard| {
             Some(heard.says.tried_seconds? * 1000 + heard.at.elapsed().as_millis() as u64) // of a run
         });
-        let serving = self.pool.lease().is_in_force(reactor::now());
+        let serving = self.pool.servers().lease().is_in_force(reactor::now());
         heads.push(Head {
             methods: by_disks.public_methods(&me),
             head: me.name,

@@ -145,7 +145,7 @@ impl MembershipOps {
     /// A server that has lost the majority cannot record what fails, and another may take over. It restarts as a standby. This has
     /// a thread of its own, which waits for nothing but the lease.
     fn watch_majority(&self) -> std::io::Result<()> {
-        let (lease, timer) = (self.pool.lease(), self.timer.clone());
+        let (lease, timer) = (self.pool.servers().lease(), self.timer.clone());
         let watch = move || {
             while !timer.has_stopped() {
                 let loss = lease.next_loss();
@@ -225,7 +225,8 @@ impl MembershipOps {
     /// anything was missing.
     fn take_devices_back(&self, rests: &mut BTreeMap<PathBuf, Rest>) -> Result<bool, Failure> {
         let pool = Arc::clone(&self.pool);
-        let devices = self.run(move || async move { pool.devices_without_volumes().await })?;
+        let devices =
+            self.run(move || async move { pool.devices().list_without_volumes().await })?;
         rests.retain(|_, rest| rest.since.elapsed() < 2 * LONGEST_REST);
         let mut is_missing = false;
         for peer in self
@@ -296,7 +297,7 @@ impl MembershipOps {
             path: path.clone(),
             device,
         };
-        let added = self.run(move || async move { pool.witness_add(source).await })?;
+        let added = self.run(move || async move { pool.devices().witness_add(source).await })?;
         let device = added.map_err(|error| explain(&error))?.name;
         self.audit
             .log()
@@ -337,8 +338,8 @@ impl MembershipOps {
         let pool = Arc::clone(&self.pool);
         let (copies, volumes) = self.run(move || async move {
             (
-                pool.default_mirrors(&[]).await,
-                pool.unprotected_volumes().await,
+                pool.servers().default_mirrors(&[]).await,
+                pool.servers().unprotected_volumes().await,
             )
         })?;
         if copies < 2 {
@@ -418,7 +419,7 @@ impl ServerOps {
             return Ok(Vec::new());
         };
         let pool = Arc::clone(&self.pool);
-        let states = self.run(move || async move { pool.machine_states().await })?;
+        let states = self.run(move || async move { pool.servers().states().await })?;
         let has_standby = self
             .head_list()?
             .iter()

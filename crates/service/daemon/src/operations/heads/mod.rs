@@ -193,7 +193,7 @@ impl ServerOps {
     /// cannot store them.
     pub(super) fn look_whose_devices(&self) -> Result<(), Failure> {
         let pool = Arc::clone(&self.pool);
-        let lost = self.run(move || async move { pool.not_taken_any_more().await })?;
+        let lost = self.run(move || async move { pool.servers().not_taken_any_more().await })?;
         if !lost.is_empty() {
             self.opener.shared_pool().lost(&lost.join(", "));
         }
@@ -207,7 +207,7 @@ impl ServerOps {
             self.timer.wake(crate::timer::Task::Carrier);
         }
         let devices = self.device_states()?;
-        let unreserved = self.pool.unreserved();
+        let unreserved = self.pool.servers().unreserved();
         let connections = self.connections_to_pool();
         let notice = Notice {
             head: self.heads.name.clone(),
@@ -232,7 +232,7 @@ impl ServerOps {
         };
         let pool = Arc::clone(&self.pool);
         // It writes the marks too, and the heartbeat must not wait for a busy thread to finish that.
-        let telling = move || async move { pool.tell_heads(notice.encode()).await };
+        let telling = move || async move { pool.servers().tell_heads(notice.encode()).await };
         let told = disks::on_reactor::on_reactor(&self.threads.heartbeat, telling)?;
         told.map_err(|error| Failure::failed(error.to_string()))
     }
@@ -295,7 +295,7 @@ impl ServerOps {
     /// Who is to serve when this daemon stops, by its key; 0 for whoever comes first. Where only one that was named may open the
     /// pool without switching this machine off, one is named.
     pub(crate) fn heir(&self) -> u64 {
-        if !self.heads.are_there() || self.pool.unreserved().is_empty() {
+        if !self.heads.are_there() || self.pool.servers().unreserved().is_empty() {
             return 0;
         }
         let listed = self.head_list().unwrap_or_default();
@@ -327,7 +327,10 @@ impl Base {
     /// Whether what this head knows may be answered: another one may serve by now, and have unfenced whom this one takes for
     /// fenced.
     pub(super) fn still_serves(&self) -> Result<(), Failure> {
-        let (lease, limit) = (self.pool.lease(), Instant::now() + ANSWER_PATIENCE);
+        let (lease, limit) = (
+            self.pool.servers().lease(),
+            Instant::now() + ANSWER_PATIENCE,
+        );
         while !lease.is_in_force(reactor::now()) {
             if Instant::now() > limit {
                 return Err(Failure::refused(
@@ -343,7 +346,7 @@ impl Base {
     /// How the devices stand. It costs the same however many volumes there are.
     fn device_states(&self) -> Result<Vec<DeviceState>, Failure> {
         let pool = Arc::clone(&self.pool);
-        self.on_control(move || async move { pool.device_states().await })
+        self.on_control(move || async move { pool.devices().states().await })
     }
 }
 

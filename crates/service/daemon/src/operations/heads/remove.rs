@@ -101,7 +101,7 @@ impl MembershipOps {
 
     /// Keeps a head from the devices by its methods, as a takeover would.
     fn fence_head(&self, head: &KnownHead) -> Result<(), String> {
-        let reserved = self.pool.unreserved().is_empty();
+        let reserved = self.pool.servers().unreserved().is_empty();
         let mut fences = Fences::default();
         let is_off = loop {
             let progress = fences.go_on(std::slice::from_ref(head), reserved, &BTreeSet::new());
@@ -122,7 +122,7 @@ impl MembershipOps {
             return Err("its version would take the pool over again if it came back".to_owned());
         }
         let pool = Arc::clone(&self.pool);
-        let lost = self.run(move || async move { pool.not_taken_any_more().await });
+        let lost = self.run(move || async move { pool.servers().not_taken_any_more().await });
         match lost.map_err(|failure| failure.to_string())?.as_slice() {
             [] => Ok(()),
             lost => Err(format!(

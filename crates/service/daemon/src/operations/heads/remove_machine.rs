@@ -34,7 +34,7 @@ impl MembershipOps {
                 .advise("switch to another server first: 'ringfence server switch NAME'"));
         }
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-        let released = self.run(move || async move { pool.machine_release(&owned).await })?;
+        let released = self.run(move || async move { pool.servers().release(&owned).await })?;
         let devices = released.map_err(|error| explain(&error).advise(self.way_to_remove(name)))?;
         let deadline = Instant::now() + PATIENCE;
         for device in devices {

@@ -134,7 +134,7 @@ impl MembershipOps {
     fn recent_heartbeats(&self) -> Option<Now> {
         let pool = Arc::clone(&self.pool);
         let uuid = self.run(move || async move { pool.uuid().await }).ok()??;
-        let (opening, counter) = self.pool.last_sign();
+        let (opening, counter) = self.pool.servers().last_sign();
         let devices = self.device_states().ok()?.len() as u64;
         Some(Now {
             pool: uuid,

@@ -73,7 +73,7 @@ impl ServerOps {
     /// Waits for a good proof that the standby makes after this call: one that names a later heartbeat. Gives the standby's key,
     /// or why it cannot serve.
     fn await_proof(&self, name: &str) -> Result<Result<u64, String>, Failure> {
-        let ((_, next_counter), begun) = (self.pool.last_sign(), Instant::now());
+        let ((_, next_counter), begun) = (self.pool.servers().last_sign(), Instant::now());
         let mut judged = None;
         let mut why = format!(
             "it has sent no new proof for {} s",

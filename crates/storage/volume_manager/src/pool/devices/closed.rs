@@ -7,8 +7,8 @@
 //!
 //! One that is replaced says by what, and leaves the pool when it is empty, whatever restarts lie between.
 //!
-//! A device whose machine is [released](Pool::machine_release) stays closed until it is removed or an operator opens it. The
-//! keeper empties it without a job.
+//! A device whose machine is [released](crate::pool::parts::Servers::release) stays closed until it is removed or an operator
+//! opens it. The keeper empties it without a job.
 //!
 //! So a closed device is being emptied or empty. One function sees to it in every commit, so that it is durable with what it
 //! follows from.
@@ -19,7 +19,8 @@ use uuid::Uuid;
 
 use crate::pool::jobs::JobError;
 use crate::pool::keeper::PoolEvent;
-use crate::pool::{DeviceInfo, Pool, PoolError};
+use crate::pool::parts::Devices;
+use crate::pool::{DeviceInfo, PoolError};
 use block::BlockDevice;
 use pool_config::{Change, Config, DeviceRecord, Extent, JobKind, VolumeRecord};
 
@@ -180,14 +181,14 @@ pub(in crate::pool) fn being_emptied(name: &str) -> PoolError {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Devices<'_, D> {
     /// Takes a device into use again that was evacuated: new data and keys may go to it.
     ///
     /// # Errors
     /// [`JobError::InService`] when it is not closed, [`JobError::BeingEmptied`].
-    pub async fn device_reopen(&self, name: &str) -> Result<DeviceInfo, PoolError> {
-        let device = self.device_record(name).await?.uuid;
-        let mut inner = self.settled().await?;
+    pub async fn reopen(self, name: &str) -> Result<DeviceInfo, PoolError> {
+        let device = self.record(name).await?.uuid;
+        let mut inner = self.pool.settled().await?;
         let config = inner.config()?;
         let record = config.devices.get(&device).cloned();
         let mut record = record.ok_or_else(|| PoolError::NoSuchDevice { name: name.into() })?;
@@ -202,10 +203,10 @@ impl<D: BlockDevice> Pool<D> {
         record.closed = false;
         inner.commit(vec![Change::Device(record)]).await?;
         drop(inner);
-        self.keeper.tell(PoolEvent::DeviceBack {
+        self.pool.keeper.tell(PoolEvent::DeviceBack {
             device: name.into(),
         });
-        self.keeper.wake();
-        self.device(name).await
+        self.pool.keeper.wake();
+        self.get(name).await
     }
 }

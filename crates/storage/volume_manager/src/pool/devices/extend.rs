@@ -4,7 +4,8 @@
 //! the device is extended when it is looked at again.
 
 use super::claim::{PATIENCE, in_time};
-use crate::pool::{Pool, PoolError};
+use crate::pool::PoolError;
+use crate::pool::parts::Devices;
 use block::BlockDevice;
 use pool_config::{Change, DeviceRole};
 use pool_device::label::{Label, LabelError};
@@ -12,20 +13,20 @@ use pool_device::label::{Label, LabelError};
 /// Extents of data are multiples of it.
 const UNIT_BYTES: u64 = crate::allocator::DATA_UNIT_BYTES;
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Devices<'_, D> {
     /// Uses all of a device that has `size_bytes` now (see [`BlockDevice::condition`]). Returns the bytes that extents can use
     /// more than before; 0 when there is nothing to gain, and for a witness.
     ///
     /// # Errors
     /// [`PoolError`]; what was used before still is.
-    pub async fn device_extend(&self, name: &str, size_bytes: u64) -> Result<u64, PoolError> {
-        let before = self.device_record(name).await?;
+    pub async fn extend(self, name: &str, size_bytes: u64) -> Result<u64, PoolError> {
+        let before = self.record(name).await?;
         let usable = size_bytes.saturating_sub(before.data_offset_bytes) / UNIT_BYTES * UNIT_BYTES;
         if before.role != DeviceRole::Data || usable <= before.data_length_bytes {
             return Ok(0);
         }
         let device = {
-            let inner = self.inner.lock().await;
+            let inner = self.pool.inner.lock().await;
             inner.check_usable(before.uuid)?;
             let device = inner.devices.get(&before.uuid).cloned();
             device.ok_or(PoolError::NoDevice)?
@@ -56,7 +57,7 @@ impl<D: BlockDevice> Pool<D> {
             )
             .await?;
         }
-        let mut inner = self.settled().await?;
+        let mut inner = self.pool.settled().await?;
         let record = inner.config()?.devices.get(&before.uuid).cloned();
         let mut record = record.ok_or_else(|| PoolError::NoSuchDevice { name: name.into() })?;
         let gained = usable.saturating_sub(record.data_length_bytes);
@@ -65,7 +66,7 @@ impl<D: BlockDevice> Pool<D> {
             record.data_length_bytes = usable;
             inner.commit(vec![Change::Device(record)]).await?;
             inner.space.forget();
-            self.room_has_grown();
+            self.pool.room_has_grown();
         }
         Ok(gained)
     }

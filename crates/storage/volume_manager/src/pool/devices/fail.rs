@@ -8,7 +8,8 @@ use uuid::Uuid;
 
 use crate::pool::jobs::{ByteRange, JobError};
 use crate::pool::keeper::PoolEvent;
-use crate::pool::{Inner, Pool, PoolError};
+use crate::pool::parts::Devices;
+use crate::pool::{Inner, PoolError};
 use block::BlockDevice;
 use page_store::verdict::majority;
 use page_store::{ReplicaHealth, ReplicaInfo};
@@ -101,38 +102,38 @@ fn majority_lost(members: usize, elsewhere: usize, there: usize) -> Option<(usiz
     (elsewhere < need && elsewhere + there >= need).then_some((elsewhere, need))
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Devices<'_, D> {
     /// Declares a device broken: nothing on it is used until it is brought back. Returns when its plexes are detached.
     ///
     /// # Errors
     /// [`JobError::WouldLose`] when something else needs it; nothing was changed then. Where there is no quorum anyway the
     /// device is out of use, which ends the waiting for one that hangs, and the error tells what could not be recorded:
     /// [`JobError::NotRecorded`], [`JobError::NotDetached`]. It never waits without end.
-    pub async fn device_fail(&self, name: &str) -> Result<(), PoolError> {
-        let device = self.device_record(name).await?.uuid;
+    pub async fn fail(self, name: &str) -> Result<(), PoolError> {
+        let device = self.record(name).await?.uuid;
         let mut losses = self.losses_without(device).await;
         if losses.is_empty() {
             // That takes time, in which the device may become needed.
-            self.finish_counter(device).await;
+            self.pool.servers().finish_counter(device).await;
             losses = self.losses_without(device).await;
         }
         if !losses.is_empty() {
             let device = name.into();
             return Err(JobError::WouldLose { device, losses }.into());
         }
-        let down = self.device_down(device, REASON).await;
+        let down = self.pool.upkeep().device_down(device, REASON).await;
         down.map_err(|error| not_recorded(name, &error))?;
         self.detach_all(device, name, &[]).await
     }
 
-    /// As [`Pool::device_fail`], whatever it takes away; returns what that is.
+    /// As [`Devices::fail`], whatever it takes away; returns what that is.
     ///
     /// # Errors
-    /// As of [`Pool::device_fail`], but for [`JobError::WouldLose`].
-    pub async fn device_fail_forced(&self, name: &str) -> Result<Vec<Loss>, PoolError> {
-        let device = self.device_record(name).await?.uuid;
+    /// As of [`Devices::fail`], but for [`JobError::WouldLose`].
+    pub async fn fail_forced(self, name: &str) -> Result<Vec<Loss>, PoolError> {
+        let device = self.record(name).await?.uuid;
         let losses = self.losses_without(device).await;
-        self.finish_counter(device).await;
+        self.pool.servers().finish_counter(device).await;
         let reason = match losses.as_slice() {
             [] => REASON.to_owned(),
             // Whoever looks at the device or at the events later finds what went with it.
@@ -153,27 +154,27 @@ impl<D: BlockDevice> Pool<D> {
                 Ok(()) => self.detach_all(device, name, &kept).await,
                 Err(_) => Ok(()),
             };
-            drop(self.out_of_use(device, &reason).await);
-            self.keeper.wake();
+            drop(self.pool.upkeep().out_of_use(device, &reason).await);
+            self.pool.keeper.wake();
             recorded.map_err(|error| not_recorded(name, &error))?;
             detached?;
             return Ok(losses);
         }
-        let down = self.device_down(device, &reason).await;
+        let down = self.pool.upkeep().device_down(device, &reason).await;
         down.map_err(|error| not_recorded(name, &error))?;
         self.detach_all(device, name, &kept).await?;
         Ok(losses)
     }
 
     /// Has the plexes on a device that is out of use taken out, but for those of the volumes in `kept`, which have no other.
-    async fn detach_all(&self, device: Uuid, name: &str, kept: &[String]) -> Result<(), PoolError> {
-        for volume in self.volumes_and_stores() {
+    async fn detach_all(self, device: Uuid, name: &str, kept: &[String]) -> Result<(), PoolError> {
+        for volume in self.pool.volumes_and_stores() {
             if volume.fault().is_some() || attached_on(&volume, device).is_empty() {
                 continue;
             }
             self.detach_soon(&volume, device).await;
             let record = volume.record();
-            let is_deleted = self.volume_with(volume.uuid()).is_none();
+            let is_deleted = self.pool.volume_with(volume.uuid()).is_none();
             if !is_deleted
                 && !attached_on(&volume, device).is_empty()
                 && !kept.contains(&record.name)
@@ -190,33 +191,33 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Has the plexes of a volume on a device that is out of use taken out. Returns when they are, when that has been
     /// tried without success, and after a while in any case.
-    pub(super) async fn detach_soon(&self, volume: &Arc<Volume<D>>, device: Uuid) {
-        self.keeper.not_hopeless(volume.uuid());
-        if self.handle_of(device).is_none() || !self.keeper.is_running() {
-            return self.detach_troubled(volume).await;
+    pub(super) async fn detach_soon(self, volume: &Arc<Volume<D>>, device: Uuid) {
+        self.pool.keeper.not_hopeless(volume.uuid());
+        if self.pool.handle_of(device).is_none() || !self.pool.keeper.is_running() {
+            return self.pool.upkeep().detach_troubled(volume).await;
         }
         // The keeper's task is never dropped half-way, whatever it waits for.
-        self.keeper.wake();
-        let until = self.clock.now().saturating_add(DETACH_PATIENCE);
-        while self.clock.now() < until
+        self.pool.keeper.wake();
+        let until = self.pool.clock.now().saturating_add(DETACH_PATIENCE);
+        while self.pool.clock.now() < until
             && !attached_on(volume, device).is_empty()
-            && !self.keeper.is_hopeless(volume.uuid())
-            && self.volume_with(volume.uuid()).is_some()
+            && !self.pool.keeper.is_hopeless(volume.uuid())
+            && self.pool.volume_with(volume.uuid()).is_some()
         {
-            self.clock.sleep(LOOK_AGAIN).await;
+            self.pool.clock.sleep(LOOK_AGAIN).await;
         }
     }
 
     /// Commits that a device failed that is still used.
-    async fn record_failed(&self, device: Uuid, reason: &str) -> Result<(), PoolError> {
-        let mut inner = self.settled().await?;
+    async fn record_failed(self, device: Uuid, reason: &str) -> Result<(), PoolError> {
+        let mut inner = self.pool.settled().await?;
         let record = inner.config()?.devices.get(&device).cloned();
         let mut record = record.ok_or(PoolError::NoDevice)?;
         record.failed = Some(reason.to_owned());
         let name = record.name.clone();
         inner.commit(vec![Change::Device(record)]).await?;
         drop(inner);
-        self.keeper.tell(PoolEvent::DeviceFailed {
+        self.pool.keeper.tell(PoolEvent::DeviceFailed {
             device: name,
             reason: reason.to_owned(),
         });
@@ -227,20 +228,23 @@ impl<D: BlockDevice> Pool<D> {
     /// of no use now: it is away, or hangs, which gives no quorum and stops no commit.
     ///
     /// It waits for nothing that may hang for longer than a few seconds.
-    pub async fn losses_without(&self, device: Uuid) -> Vec<Loss> {
+    pub async fn losses_without(self, device: Uuid) -> Vec<Loss> {
         let mut losses: Vec<Loss> = self
+            .pool
+            .upkeep()
             .needing(device)
             .into_iter()
             .map(|volume| self.data_lost(volume, device))
             .collect();
-        let Some(handle) = self.handle_of(device) else {
+        let Some(handle) = self.pool.handle_of(device) else {
             return losses;
         };
-        let answers = handle.is_online() && handle.abandoned() == 0 && !self.keeper.hangs(device);
+        let answers =
+            handle.is_online() && handle.abandoned() == 0 && !self.pool.keeper.hangs(device);
         if !answers {
             return losses;
         }
-        for volume in self.volumes_and_stores() {
+        for volume in self.pool.volumes_and_stores() {
             let record = volume.record();
             if volume.fault().is_some() && self.only_there(&record, device) {
                 losses.push(Loss::Data {
@@ -251,7 +255,12 @@ impl<D: BlockDevice> Pool<D> {
             losses.extend(self.keys_lost(&volume, &record, device).await);
         }
         // A commit that waits for this very device has the lock; then nothing is known, and it must be failed.
-        if let Some(inner) = self.clock.at_most(COMMIT_PATIENCE, self.inner.lock()).await {
+        if let Some(inner) = self
+            .pool
+            .clock
+            .at_most(COMMIT_PATIENCE, self.pool.inner.lock())
+            .await
+        {
             losses.extend(configuration_lost(&inner, device));
             let of = inner.documents_on(device).into_iter();
             losses.extend(of.map(|of| Loss::QuorumDevice { of }));
@@ -260,8 +269,8 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Whether the pool needs nothing of a device: other devices have all its data, and a majority of its keys and of the
-    /// configuration. Unlike [`Pool::losses_without`], it also says no for a device that is needed to regain a majority.
-    pub(in crate::pool) async fn can_do_without(&self, device: Uuid) -> bool {
+    /// configuration. Unlike [`Devices::losses_without`], it also says no for a device that is needed to regain a majority.
+    pub(in crate::pool) async fn can_do_without(self, device: Uuid) -> bool {
         let have_majority = |copies: &[ReplicaInfo]| {
             let current = copies
                 .iter()
@@ -271,7 +280,7 @@ impl<D: BlockDevice> Pool<D> {
                 .filter(|at| *at != device);
             others.filter(|at| self.answers(*at)).count() >= majority(copies.len())
         };
-        for volume in self.volumes_and_stores() {
+        for volume in self.pool.volumes_and_stores() {
             let record = volume.record();
             if record.extents().all(|extent| extent.device != device) {
                 continue;
@@ -284,20 +293,22 @@ impl<D: BlockDevice> Pool<D> {
                 return false;
             }
         }
-        let inner = self.inner.lock().await;
+        let inner = self.pool.inner.lock().await;
         let config = inner.config.as_ref();
         let is_spare = config.is_some_and(|config| have_majority(&config.health()))
             && inner.documents_on(device).is_empty();
         drop(inner);
-        is_spare && self.needing(device).is_empty()
+        is_spare && self.pool.upkeep().needing(device).is_empty()
     }
 
-    fn data_lost(&self, name: String, device: Uuid) -> Loss {
-        let ranges = self.volume(&name).map_or_else(
+    fn data_lost(self, name: String, device: Uuid) -> Loss {
+        let ranges = self.pool.volume(&name).map_or_else(
             |_| Vec::new(),
             |volume| {
                 let record = volume.record();
-                self.only_in(&volume, &record, &attached_on(&volume, device))
+                self.pool
+                    .jobs()
+                    .only_in(&volume, &record, &attached_on(&volume, device))
             },
         );
         Loss::Data {
@@ -307,7 +318,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Of a volume that is not served: whether no copy of it is left that has nothing on the device.
-    fn only_there(&self, record: &VolumeRecord, device: Uuid) -> bool {
+    fn only_there(self, record: &VolumeRecord, device: Uuid) -> bool {
         let mut attached = record.plexes.iter().filter(|plex| plex.is_attached());
         let elsewhere = |plex: &Plex| {
             let mut extents = plex.extents();
@@ -317,14 +328,14 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Whether a device can be counted on now.
-    fn answers(&self, device: Uuid) -> bool {
-        let hangs = self.keeper.hangs(device);
-        let handle = self.handle_of(device);
+    fn answers(self, device: Uuid) -> bool {
+        let hangs = self.pool.keeper.hangs(device);
+        let handle = self.pool.handle_of(device);
         handle.is_some_and(|handle| handle.is_online() && handle.abandoned() == 0 && !hangs)
     }
 
     async fn keys_lost(
-        &self,
+        self,
         volume: &Volume<D>,
         record: &VolumeRecord,
         device: Uuid,

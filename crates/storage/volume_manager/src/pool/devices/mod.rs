@@ -18,8 +18,9 @@ use uuid::Uuid;
 
 use crate::pool::documents::documents_on;
 use crate::pool::keeper::PoolEvent;
+use crate::pool::parts::Devices;
 use crate::pool::space::users;
-use crate::pool::{DeviceInfo, DeviceSource, Inner, Pool, PoolError, check_name};
+use crate::pool::{DeviceInfo, DeviceSource, Inner, PoolError, check_name};
 use block::BlockDevice;
 use page_store::Replica;
 use pool_config::ConfigError;
@@ -75,26 +76,22 @@ impl<D> Joining<D> {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Devices<'_, D> {
     /// Adds a device under `name`; the first one makes the pool. A device that carries anything else is refused.
     ///
     /// # Errors
     /// [`PoolError`]; the device is not in the pool then.
-    pub async fn device_add(
-        &self,
-        name: &str,
-        source: DeviceSource<D>,
-    ) -> Result<DeviceInfo, PoolError> {
-        self.device_add_with(name, source, false).await
+    pub async fn add(self, name: &str, source: DeviceSource<D>) -> Result<DeviceInfo, PoolError> {
+        self.add_with(name, source, false).await
     }
 
-    /// As [`Pool::device_add`]; with `force`, what somebody else left on the device is erased first. A device of this
+    /// As [`Devices::add`]; with `force`, what somebody else left on the device is erased first. A device of this
     /// pool is refused even so.
     ///
     /// # Errors
     /// [`PoolError`]; the device is not in the pool then.
-    pub async fn device_add_with(
-        &self,
+    pub async fn add_with(
+        self,
         name: &str,
         source: DeviceSource<D>,
         force: bool,
@@ -105,7 +102,7 @@ impl<D: BlockDevice> Pool<D> {
     /// Adds a device. Nothing that the new device is slow to do is done under the pool's lock, but for its copy of the
     /// configuration.
     pub(super) async fn join(
-        &self,
+        self,
         name: &str,
         source: DeviceSource<D>,
         force: bool,
@@ -120,7 +117,7 @@ impl<D: BlockDevice> Pool<D> {
             name.to_owned(),
             path.clone(),
             device,
-            self.clock.clone(),
+            self.pool.clock.clone(),
         ));
         let areas = Areas::of(size_bytes).ok_or(PoolError::DeviceTooSmall {
             path: path.clone(),
@@ -146,10 +143,10 @@ impl<D: BlockDevice> Pool<D> {
             areas,
         };
         let found = look(&joining.device).await?;
-        let pool = self.uuid().await;
-        self.life.check(pool, &joining.device).await?;
-        let _sharing = self.life.sharing.read().await;
-        let mut inner = self.settled().await?;
+        let pool = self.pool.uuid().await;
+        self.pool.life.check(pool, &joining.device).await?;
+        let _sharing = self.pool.life.sharing.read().await;
+        let mut inner = self.pool.settled().await?;
         let config = inner.config.as_ref().map(ConfigStore::config);
         let taken = config.is_some_and(|config| config.devices.values().any(|d| d.name == name));
         if taken || inner.joining.contains(name) {
@@ -171,17 +168,17 @@ impl<D: BlockDevice> Pool<D> {
         drop(inner);
         // Only now is it certain that nobody misses what is on it. The label first: once the configuration counts on this device,
         // it must be found again.
-        let prepared = match self.life.own_new(&joining.device).await {
+        let prepared = match self.pool.life.own_new(&joining.device).await {
             Ok(()) => prepare(&joining, claim, Some(pool)).await,
             Err(error) => Err(error),
         };
         if prepared.is_err() {
-            self.life.disown(&joining.device).await;
+            self.pool.life.disown(&joining.device).await;
         }
-        let mut inner = self.inner.lock().await;
+        let mut inner = self.pool.inner.lock().await;
         inner.joining.remove(name);
         prepared?;
-        self.settle(&mut inner).await?;
+        self.pool.settle(&mut inner).await?;
         let added = match inner.config.as_mut() {
             Some(config) if config.config().pool.uuid == pool => {
                 let change = Change::Device(joining.record.clone());
@@ -213,7 +210,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Makes a pool with its first device.
     async fn first_device(
-        &self,
+        self,
         inner: &mut Inner<D>,
         joining: Joining<D>,
         claim: Claim,
@@ -238,21 +235,21 @@ impl<D: BlockDevice> Pool<D> {
         let config = ConfigStore::create(pool, record, replica, repair.document(None)).await?;
         // The label last: with it the pool is there, and whole.
         pool_device::device::write_label(&joining.device, &label).await?;
-        self.engine.set_limit(job_engine::DEFAULT_LIMIT);
+        self.pool.engine.set_limit(job_engine::DEFAULT_LIMIT);
         inner.config = Some(config);
-        self.resume();
+        self.pool.resume();
         self.joined(inner, joining)
     }
 
-    fn joined(&self, inner: &mut Inner<D>, joining: Joining<D>) -> Result<DeviceInfo, PoolError> {
+    fn joined(self, inner: &mut Inner<D>, joining: Joining<D>) -> Result<DeviceInfo, PoolError> {
         let name = joining.record.name.clone();
         joining.device.expect_label(inner.config()?.pool.uuid);
-        joining.device.expect_history(&self.recorded);
+        joining.device.expect_history(&self.pool.recorded);
         inner.devices.insert(joining.record.uuid, joining.device);
         inner.space.forget();
-        self.count_voters(inner);
+        self.pool.servers().count_voters(inner);
         if inner.has_machines() {
-            self.keeper.voters_may_change();
+            self.pool.keeper.voters_may_change();
         }
         info(inner, joining.record.uuid).ok_or(PoolError::NoSuchDevice { name })
     }
@@ -262,12 +259,12 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError::DeviceInUse`] says by what.
-    pub async fn device_remove(&self, name: &str) -> Result<(), PoolError> {
+    pub async fn remove(self, name: &str) -> Result<(), PoolError> {
         self.wait_until_free(name).await;
         self.pass_vote_on(name).await?;
-        let mut guard = self.settled().await?;
+        let mut guard = self.pool.settled().await?;
         let inner = &mut *guard;
-        self.count_voters(inner);
+        self.pool.servers().count_voters(inner);
         let no_such = || PoolError::NoSuchDevice { name: name.into() };
         let store = inner.config.as_mut().ok_or_else(no_such)?;
         let config = store.config();
@@ -321,7 +318,7 @@ impl<D: BlockDevice> Pool<D> {
             inner.config = None;
             all
         };
-        self.count_voters(inner);
+        self.pool.servers().count_voters(inner);
         inner.space.forget();
         let erased: Vec<Arc<Device<D>>> = erased
             .iter()
@@ -334,7 +331,7 @@ impl<D: BlockDevice> Pool<D> {
             if let Err(error) = erase(&device).await {
                 tracing::warn!(device = device.name(), %error, "the label of a removed device stays");
             }
-            self.life.disown(&device).await;
+            self.pool.life.disown(&device).await;
             device.leave("it was removed from its pool");
         }
         Ok(())
@@ -342,8 +339,8 @@ impl<D: BlockDevice> Pool<D> {
 
     /// In a pool of machines, closes an empty voter, so that another device gets its vote first. Its machine would otherwise have
     /// none for a while, and all keys would move.
-    async fn pass_vote_on(&self, name: &str) -> Result<(), PoolError> {
-        let mut inner = self.settled().await?;
+    async fn pass_vote_on(self, name: &str) -> Result<(), PoolError> {
+        let mut inner = self.pool.settled().await?;
         let config = inner.config.as_ref().map(ConfigStore::config);
         let Some(config) = config.filter(|_| inner.has_machines()) else {
             return Ok(());
@@ -371,16 +368,16 @@ impl<D: BlockDevice> Pool<D> {
             inner.commit(vec![Change::Device(closed)]).await?;
         }
         drop(inner);
-        self.adjust_voters().await;
+        self.pool.config_copies().adjust_voters().await;
         Ok(())
     }
 
     /// What a volume just left is given back to its devices in the background: who removes a device then need not come
     /// again. Waits until it is, for a while, where no volume uses the device any more.
-    async fn wait_until_free(&self, name: &str) {
+    async fn wait_until_free(self, name: &str) {
         let mut began = None;
         loop {
-            let inner = self.inner.lock().await;
+            let inner = self.pool.inner.lock().await;
             let Some(config) = inner.config.as_ref().map(ConfigStore::config) else {
                 return;
             };
@@ -392,19 +389,16 @@ impl<D: BlockDevice> Pool<D> {
                 return;
             }
             drop(inner);
-            let now = self.clock.now();
+            let now = self.pool.clock.now();
             if now.saturating_sub(*began.get_or_insert(now)) >= FREE_PATIENCE {
                 return;
             }
-            self.clock.sleep(FREE_LOOK).await;
+            self.pool.clock.sleep(FREE_LOOK).await;
         }
     }
 
-    pub(in crate::pool) async fn device_record(
-        &self,
-        name: &str,
-    ) -> Result<DeviceRecord, PoolError> {
-        let inner = self.inner.lock().await;
+    pub(in crate::pool) async fn record(self, name: &str) -> Result<DeviceRecord, PoolError> {
+        let inner = self.pool.inner.lock().await;
         let found = match &inner.config {
             Some(config) => config.config().devices.values().find(|d| d.name == name),
             None => None,
@@ -415,9 +409,10 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Takes a replaced device out of the pool when no volume has anything on it any more.
-    pub(in crate::pool) async fn remove_replaced_device(&self, old: Uuid, new: Uuid) {
-        let snapshot = self.snapshot().await;
+    pub(in crate::pool) async fn remove_replaced_device(self, old: Uuid, new: Uuid) {
+        let snapshot = self.pool.device_view().await;
         let used = self
+            .pool
             .volumes_and_stores()
             .iter()
             .any(|volume| volume.record().extents().any(|extent| extent.device == old));
@@ -425,35 +420,36 @@ impl<D: BlockDevice> Pool<D> {
             return;
         }
         let (name, with) = (snapshot.name(old), snapshot.name(new));
-        match self.device_remove(&name).await {
+        match self.remove(&name).await {
             Ok(()) => {
-                self.keeper
+                self.pool
+                    .keeper
                     .tell(PoolEvent::DeviceReplaced { device: name, with });
             }
             Err(error) => {
                 tracing::debug!(name, %error, "a replaced device cannot leave yet");
-                self.keeper.device_stays(old, self.clock.now());
+                self.pool.keeper.device_stays(old, self.pool.clock.now());
             }
         }
     }
 
     /// All devices by name.
-    pub async fn devices(&self) -> Vec<DeviceInfo> {
+    pub async fn list(self) -> Vec<DeviceInfo> {
         self.devices_with_volumes(|_| true).await
     }
 
     /// The same with empty [`DeviceInfo::volumes`], for what runs periodically: it does not visit every volume.
-    pub async fn devices_without_volumes(&self) -> Vec<DeviceInfo> {
-        infos_without_volumes(&*self.inner.lock().await)
+    pub async fn list_without_volumes(self) -> Vec<DeviceInfo> {
+        infos_without_volumes(&*self.pool.inner.lock().await)
     }
 
     /// The devices that are `wanted`. The volumes are visited without the pool's lock.
-    async fn devices_with_volumes(&self, wanted: impl Fn(&DeviceInfo) -> bool) -> Vec<DeviceInfo> {
-        let inner = self.inner.lock().await;
+    async fn devices_with_volumes(self, wanted: impl Fn(&DeviceInfo) -> bool) -> Vec<DeviceInfo> {
+        let inner = self.pool.inner.lock().await;
         let mut infos = infos_without_volumes(&inner);
         infos.retain(wanted);
         let documents: Vec<_> = infos.iter().map(|it| inner.documents_on(it.uuid)).collect();
-        let volumes = self.volumes.load_full();
+        let volumes = self.pool.volumes.load_full();
         drop(inner);
         let mut records: Vec<_> = volumes.values().map(|volume| volume.record()).collect();
         records.sort_by(|a, b| a.name.cmp(&b.name));
@@ -470,7 +466,7 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError::NoSuchDevice`].
-    pub async fn device(&self, name: &str) -> Result<DeviceInfo, PoolError> {
+    pub async fn get(self, name: &str) -> Result<DeviceInfo, PoolError> {
         let found = self
             .devices_with_volumes(|info| info.name == name)
             .await

@@ -15,8 +15,9 @@ use crate::pool::change::{KeysChange, PlexesChange};
 use crate::pool::history::read_counter;
 use crate::pool::jobs::JobError;
 use crate::pool::keeper::{PoolEvent, wait_until_quiet};
+use crate::pool::parts::Devices;
 use crate::pool::verdict::same_areas;
-use crate::pool::{DeviceInfo, DeviceSource, Inner, Pool, PoolError};
+use crate::pool::{DeviceInfo, DeviceSource, Inner, PoolError};
 use block::BlockDevice;
 use page_store::Replica;
 use pool_config::{Change, DeviceRecord, PlexState, VolumeRecord};
@@ -39,16 +40,16 @@ pub(super) struct Attached<D> {
 /// A volume that is closed to be opened anew. Nobody changes its keys or its plexes meanwhile.
 type Closed<'a, D> = (KeysChange<'a, D>, PlexesChange<'a, D>);
 
-impl<D: BlockDevice> Pool<D> {
+impl<'a, D: BlockDevice> Devices<'a, D> {
     /// Before a device is opened anew: no plex on it may take part in a volume that others have copies of, because what the
     /// old handle lost would count as present. Those that can be are detached. Without a quorum that cannot be recorded;
     /// where everything else of a detach is done, it is recorded with the return of the device.
     pub(super) async fn attached_for_good(
-        &self,
+        self,
         device: Uuid,
         name: &str,
     ) -> Result<Attached<D>, PoolError> {
-        let snapshot = self.snapshot().await;
+        let snapshot = self.pool.device_view().await;
         let in_service = snapshot.devices.get(&device).is_some_and(|d| d.is_online());
         if in_service && snapshot.unusable(device).is_none() {
             return Err(JobError::InService { name: name.into() }.into());
@@ -57,7 +58,7 @@ impl<D: BlockDevice> Pool<D> {
             only: Vec::new(),
             leaving: Vec::new(),
         };
-        for volume in self.volumes_and_stores() {
+        for volume in self.pool.volumes_and_stores() {
             // With one plex and no region log there is nobody to compare it with.
             if volume.fault().is_some()
                 || volume.regions() == 0
@@ -65,13 +66,13 @@ impl<D: BlockDevice> Pool<D> {
             {
                 continue;
             }
-            if !self.keeper.config_is_lost() {
+            if !self.pool.keeper.config_is_lost() {
                 self.detach_soon(&volume, device).await;
             }
             if attached_on(&volume, device).is_empty() {
                 continue;
             }
-            if self.keeper.config_is_lost() {
+            if self.pool.keeper.config_is_lost() {
                 if volume.is_detaching(&attached_on(&volume, device)).await {
                     found.leaving.push(volume);
                     continue;
@@ -92,9 +93,9 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`JobError::InService`], [`JobError::StillBusy`].
-    pub async fn device_release(&self, name: &str) -> Result<(), PoolError> {
-        let record = self.device_record(name).await?;
-        let inner = self.inner.lock().await;
+    pub async fn release(self, name: &str) -> Result<(), PoolError> {
+        let record = self.record(name).await?;
+        let inner = self.pool.inner.lock().await;
         let Some(device) = inner.devices.get(&record.uuid) else {
             return Ok(());
         };
@@ -114,12 +115,12 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`JobError::WrongDevice`], [`JobError::InService`], [`JobError::StillBusy`], [`JobError::NoQuorum`]; nothing was
     /// changed then.
-    pub async fn device_online(
-        &self,
+    pub async fn online(
+        self,
         name: &str,
         source: DeviceSource<D>,
     ) -> Result<DeviceInfo, PoolError> {
-        let record = self.device_record(name).await?;
+        let record = self.record(name).await?;
         let wrong = |problem: String| JobError::WrongDevice {
             name: name.into(),
             path: source.path.clone(),
@@ -131,7 +132,7 @@ impl<D: BlockDevice> Pool<D> {
             name.into(),
             source.path.clone(),
             source.device.clone(),
-            self.clock.clone(),
+            self.pool.clock.clone(),
         );
         offered.first_flush(ANSWER_PATIENCE).await?;
         let label = offered
@@ -142,7 +143,7 @@ impl<D: BlockDevice> Pool<D> {
             )
             .await?
             .map_err(|error| wrong(error.to_string()))?;
-        let pool = self.uuid().await;
+        let pool = self.pool.uuid().await;
         if Some(label.pool) != pool || label.device != uuid {
             return Err(wrong("its label is of another device".into()).into());
         }
@@ -154,11 +155,11 @@ impl<D: BlockDevice> Pool<D> {
         {
             return Err(wrong("it is in another server than before".into()).into());
         }
-        offered.report_to(&self.lease());
+        offered.report_to(&self.pool.servers().lease());
         let offered = Arc::new(offered);
-        self.life.check(pool, &offered).await?;
-        let _sharing = self.life.sharing.read().await;
-        self.life.own(&offered).await?;
+        self.pool.life.check(pool, &offered).await?;
+        let _sharing = self.pool.life.sharing.read().await;
+        self.pool.life.own(&offered).await?;
         let offered = Replica {
             uuid,
             device: offered,
@@ -166,15 +167,15 @@ impl<D: BlockDevice> Pool<D> {
             length_bytes: label.areas.config_length_bytes,
         };
         let slots = read_counter(label.pool, &offered.device).await?;
-        if self.recorded.is_foreign(&slots) || self.recorded.is_superseded(&slots) {
+        if self.pool.recorded.is_foreign(&slots) || self.pool.recorded.is_superseded(&slots) {
             return Err(wrong(diverged()).into());
         }
         let counter = slots.value();
-        self.recorded.raise(slots.recorded);
-        if counter < self.recorded.of(uuid) {
+        self.pool.recorded.raise(slots.recorded);
+        if counter < self.pool.recorded.of(uuid) {
             self.distrust_returning(&offered, counter).await?;
         }
-        offered.device.expect_history(&self.recorded);
+        offered.device.expect_history(&self.pool.recorded);
         let attached = self.attached_for_good(uuid, name).await?;
         let closed = self.close_to_reopen(attached.only, uuid, name).await?;
         let leaving = &attached.leaving;
@@ -183,21 +184,21 @@ impl<D: BlockDevice> Pool<D> {
             .await;
         // What was reported until now was of the old opening.
         if !closed.is_empty() {
-            self.note_reports(self.clock.now());
+            self.pool.upkeep().note_reports(self.pool.clock.now());
         }
-        let opened = self.reopen(&closed).await;
+        let opened = self.reopen_handle(&closed).await;
         drop(closed);
         let served = taken?;
         opened?;
-        self.keeper.device_is_back(uuid);
-        self.keeper.tell(PoolEvent::DeviceBack {
+        self.pool.keeper.device_is_back(uuid);
+        self.pool.keeper.tell(PoolEvent::DeviceBack {
             device: name.into(),
         });
         for volume in served {
-            self.keeper.tell(PoolEvent::VolumeReopened { volume });
+            self.pool.keeper.tell(PoolEvent::VolumeReopened { volume });
         }
-        self.keeper.wake();
-        self.device(name).await
+        self.pool.keeper.wake();
+        self.get(name).await
     }
 
     /// Closes the volumes, which end what they have under way: with the error of the device, as nobody else has the data.
@@ -205,12 +206,12 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`JobError::StillBusy`], [`JobError::NotAtRest`].
     pub(super) async fn close_to_reopen(
-        &self,
+        self,
         volumes: Vec<Arc<Volume<D>>>,
         device: Uuid,
         name: &str,
-    ) -> Result<Vec<Closed<'_, D>>, PoolError> {
-        let devices = self.snapshot().await.devices;
+    ) -> Result<Vec<Closed<'a, D>>, PoolError> {
+        let devices = self.pool.device_view().await.devices;
         if !devices.contains_key(&device) {
             return Ok(Vec::new());
         }
@@ -223,14 +224,15 @@ impl<D: BlockDevice> Pool<D> {
         let mut quiet = Vec::new();
         for volume in volumes {
             let changing = self
+                .pool
                 .clock
-                .at_most(REST_PATIENCE, self.change(&volume))
+                .at_most(REST_PATIENCE, self.pool.change(&volume))
                 .await;
             let changing = changing.ok_or_else(|| restless(&volume))?;
             let record = volume.record();
             let hangs = |uuid| {
                 let left = devices.get(uuid).is_some_and(|used| used.abandoned() > 0);
-                left || *uuid != device && self.keeper.hangs(*uuid)
+                left || *uuid != device && self.pool.keeper.hangs(*uuid)
             };
             if record.extents().any(|extent| hangs(&extent.device)) {
                 return Err(restless(&volume));
@@ -240,7 +242,7 @@ impl<D: BlockDevice> Pool<D> {
         for at in 0..quiet.len() {
             let (volume, _) = &quiet[at];
             let ending = async {
-                self.drain_deleted(volume).await;
+                self.pool.drain_deleted(volume).await;
                 if let Ok(region) = volume.private_region() {
                     region.close().await;
                 }
@@ -250,10 +252,16 @@ impl<D: BlockDevice> Pool<D> {
                     wait_until_quiet(used).await;
                 }
             };
-            if self.clock.at_most(REST_PATIENCE, ending).await.is_none() {
+            if self
+                .pool
+                .clock
+                .at_most(REST_PATIENCE, ending)
+                .await
+                .is_none()
+            {
                 // It stays closed: what is left in flight must not meet a new opening. The next try goes on from here.
                 let error = restless(volume);
-                if let Err(error) = self.reopen(&quiet[..at]).await {
+                if let Err(error) = self.reopen_handle(&quiet[..at]).await {
                     tracing::error!(%error, "a volume that was closed could not be opened again");
                 }
                 return Err(error);
@@ -263,19 +271,21 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Opens closed volumes anew, also after an error: then they may have a fault.
-    async fn reopen(&self, closed: &[Closed<'_, D>]) -> Result<(), PoolError> {
+    async fn reopen_handle(self, closed: &[Closed<'_, D>]) -> Result<(), PoolError> {
         let mut result = Ok(());
         for (volume, _) in closed {
-            let mut inner = self.settled().await?;
+            let mut inner = self.pool.settled().await?;
             let record = inner.config()?.volumes.get(&volume.uuid()).cloned();
             let Some(record) = record else {
                 continue; // deleted meanwhile
             };
             let name = record.name.clone();
-            match self.open_in_place(&mut inner, record).await {
+            match self.pool.open_in_place(&mut inner, record).await {
                 Ok(_) => {
-                    self.keeper.forget_troubles(volume.uuid());
-                    self.keeper.tell(PoolEvent::VolumeReopened { volume: name });
+                    self.pool.keeper.forget_troubles(volume.uuid());
+                    self.pool
+                        .keeper
+                        .tell(PoolEvent::VolumeReopened { volume: name });
                 }
                 Err(error) => result = Err(error),
             }
@@ -286,7 +296,7 @@ impl<D: BlockDevice> Pool<D> {
     /// Puts the newly opened device (`offered`: its copy of the configuration) in its place, durably, and the plexes of
     /// `leaving` on it out with the same commit. Returns the volumes that can be served again.
     async fn take_back(
-        &self,
+        self,
         record: DeviceRecord,
         source: DeviceSource<D>,
         offered: Replica<D>,
@@ -294,9 +304,9 @@ impl<D: BlockDevice> Pool<D> {
         leaving: &[Arc<Volume<D>>],
     ) -> Result<Vec<String>, PoolError> {
         let (uuid, name) = (record.uuid, record.name.as_str());
-        let mut inner = self.inner.lock().await;
+        let mut inner = self.pool.inner.lock().await;
         let mut opened = false;
-        if let Err(error) = self.settle(&mut inner).await {
+        if let Err(error) = self.pool.settle(&mut inner).await {
             // This device may be what the configuration lacks for a quorum.
             match inner.devices.get(&uuid) {
                 Some(device) if !device.is_online() && device.abandoned() == 0 => {
@@ -306,7 +316,7 @@ impl<D: BlockDevice> Pool<D> {
                 _ => return Err(error),
             }
             opened = true;
-            self.settle(&mut inner).await?;
+            self.pool.settle(&mut inner).await?;
         }
         // It may have been removed meanwhile.
         let record = inner.config()?.devices.get(&uuid).cloned();
@@ -344,7 +354,7 @@ impl<D: BlockDevice> Pool<D> {
         };
         let mut edits = Vec::new();
         for volume in leaving {
-            let edit = self.edit(&inner, volume, |record| {
+            let edit = self.pool.edit(&inner, volume, |record| {
                 for plex in &mut record.plexes {
                     if plex.is_attached() && plex.is_on(uuid) {
                         plex.state = PlexState::Detached {
@@ -361,10 +371,11 @@ impl<D: BlockDevice> Pool<D> {
                 Err(error) => return Err(error),
             }
         }
-        self.commit(&mut inner, edits, vec![Change::Device(changed)])
+        self.pool
+            .commit(&mut inner, edits, vec![Change::Device(changed)])
             .await?;
         // Volumes that use it now write to the new incarnation.
-        for volume in self.volumes_and_stores() {
+        for volume in self.pool.volumes_and_stores() {
             let record = volume.record();
             let concerned = volume.fault().is_none()
                 && !closed.iter().any(|one| Arc::ptr_eq(&one.0, &volume))
@@ -375,10 +386,11 @@ impl<D: BlockDevice> Pool<D> {
         }
         // And those that could not be served are opened again: without it, or without a majority of the configuration.
         let mut served = Vec::new();
-        for volume in self.volumes_and_stores() {
+        for volume in self.pool.volumes_and_stores() {
             let record = VolumeRecord::clone(&volume.record());
             if volume.fault().is_some()
                 && self
+                    .pool
                     .open_in_place(&mut inner, record)
                     .await?
                     .fault()

@@ -7,8 +7,8 @@
 //! | a copy of the configuration | it is repaired | both of these, for every volume |
 //! | a quorum region | | it is erased: the domain has lost its quorum device |
 //!
-//! The order is: the commit of the records, the erasing, and last the device's [counter](pool_device::counter). After a crash before
-//! the last step the counter still shows the rollback, and all steps are done again.
+//! The order is: the commit of the records, the erasing, and last the device's [counter](pool_device::counter). After a crash
+//! before the last step the counter still shows the rollback, and all steps are done again.
 
 mod accept;
 mod plan;
@@ -24,8 +24,9 @@ use crate::pool::history::Found;
 use crate::pool::jobs::JobError;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::open::{keys_replicas, map_of, with_fault};
+use crate::pool::parts::Devices;
 use crate::pool::recover_pool::believe_only;
-use crate::pool::{Inner, Pool, PoolError};
+use crate::pool::{Inner, PoolError};
 use block::BlockDevice;
 use block::join::{boxed, join_all};
 use page_store::Replica;
@@ -49,7 +50,7 @@ const VOLUME_PATIENCE: Duration = Duration::from_secs(20);
 /// Why a plex is detached.
 const REASON: &str = "its device went back to an older state";
 
-type Devices<D> = BTreeMap<Uuid, Arc<Device<D>>>;
+type Handles<D> = BTreeMap<Uuid, Arc<Device<D>>>;
 
 /// What follows from a rollback.
 struct Consequences<D> {
@@ -58,23 +59,23 @@ struct Consequences<D> {
     to_erase: Vec<Replica<D>>,
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Devices<'_, D> {
     /// At an opening, before any volume is opened: deals with the devices whose counters are below their recorded values.
     /// One that cannot be written is failed.
     ///
     /// # Errors
     /// The commit's: the pool must not be opened then.
     pub(in crate::pool) async fn distrust_at_open(
-        &self,
+        self,
         store: &mut ConfigStore<D>,
-        devices: &Devices<D>,
+        devices: &Handles<D>,
         found: &Found,
     ) -> Result<(), PoolError> {
         let (counters, diverged) = (&found.values, found.is_replaced);
         let is_older = |device: &Uuid| {
             counters
                 .get(device)
-                .is_some_and(|value| *value < self.recorded.of(*device))
+                .is_some_and(|value| *value < self.pool.recorded.of(*device))
         };
         let members: Vec<Uuid> = store.health().iter().map(|copy| copy.uuid).collect();
         let current = store.current_on();
@@ -124,18 +125,18 @@ impl<D: BlockDevice> Pool<D> {
                 if let Err(error) = renewed {
                     device.fail(format!(
                         "{}; {error}",
-                        rolled_back(value, self.recorded.of(*uuid))
+                        rolled_back(value, self.pool.recorded.of(*uuid))
                     ));
                 }
             }
-            device.expect_history(&self.recorded);
+            device.expect_history(&self.pool.recorded);
         }
         Ok(())
     }
 
     /// Erases what must not vote on a device, and then advances its counter, which showed `value`.
     async fn renew(
-        &self,
+        self,
         device: &Arc<Device<D>>,
         value: u64,
         diverged: bool,
@@ -152,12 +153,12 @@ impl<D: BlockDevice> Pool<D> {
             }
         }
         device.in_time(PATIENCE, "flush", device.flush()).await??;
-        let restarting = device.restart_counter(&self.recorded);
+        let restarting = device.restart_counter(&self.pool.recorded);
         device.in_time(PATIENCE, "write", restarting).await??;
-        self.keeper.tell(PoolEvent::DeviceRolledBack {
+        self.pool.keeper.tell(PoolEvent::DeviceRolledBack {
             device: device.name().to_owned(),
             counter: value,
-            recorded: self.recorded.of(device.uuid()),
+            recorded: self.pool.recorded.of(device.uuid()),
             diverged,
         });
         Ok(())
@@ -169,7 +170,7 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`JobError::RolledBackWithoutQuorum`], [`JobError::StillBusy`], [`JobError::NotAtRest`]; the device stays out of use.
     pub(super) async fn distrust_returning(
-        &self,
+        self,
         offered: &Replica<D>,
         value: u64,
     ) -> Result<(), PoolError> {
@@ -180,7 +181,7 @@ impl<D: BlockDevice> Pool<D> {
             })
         };
         let mut devices = {
-            let inner = self.settled().await.map_err(|_| no_quorum())?;
+            let inner = self.pool.settled().await.map_err(|_| no_quorum())?;
             if inner
                 .devices
                 .get(&uuid)
@@ -189,7 +190,7 @@ impl<D: BlockDevice> Pool<D> {
                 return Err(JobError::StillBusy { name: name.into() }.into());
             }
             // What was prepared there is lost, and no record says yet whose it is.
-            let is_preparing = !inner.making.is_empty() || !self.growing.lock().is_empty();
+            let is_preparing = !inner.making.is_empty() || !self.pool.growing.lock().is_empty();
             if is_preparing && inner.space.is_held_on(uuid) {
                 let what = format!("a volume is being created or grown on device {name}");
                 return Err(PoolError::UnderWay { what });
@@ -212,7 +213,12 @@ impl<D: BlockDevice> Pool<D> {
                     .any(|extent| extent.device == uuid)
         };
         let (mut staying, mut stopping, mut to_erase) = (BTreeMap::new(), Vec::new(), Vec::new());
-        for volume in self.volumes_and_stores().into_iter().filter(is_concerned) {
+        for volume in self
+            .pool
+            .volumes_and_stores()
+            .into_iter()
+            .filter(is_concerned)
+        {
             let (fate, replicas) = keys_fate(&volume.record(), &devices, &older).await?;
             if fate == KeysFate::Doubt || !attached_on(&volume, uuid).is_empty() {
                 stopping.push(volume);
@@ -223,19 +229,23 @@ impl<D: BlockDevice> Pool<D> {
             staying.insert(volume.uuid(), volume);
         }
         let closed = self.close_to_reopen(stopping, uuid, name).await?;
-        let mut inner = self.inner.lock().await;
-        self.update_volumes(|table| {
-            for (volume, _) in closed.iter().filter(|(volume, _)| self.is_current(volume)) {
+        let mut inner = self.pool.inner.lock().await;
+        self.pool.update_volumes(|table| {
+            for (volume, _) in closed
+                .iter()
+                .filter(|(volume, _)| self.pool.is_current(volume))
+            {
                 table.insert(
                     volume.key(),
                     with_fault(volume, format!("device {name} went back to an older state")),
                 );
-                self.keeper.forget_troubles(volume.uuid());
+                self.pool.keeper.forget_troubles(volume.uuid());
             }
         });
         drop(closed);
-        self.settle(&mut inner).await?;
+        self.pool.settle(&mut inner).await?;
         let volumes: BTreeMap<Uuid, _> = self
+            .pool
             .volumes_and_stores()
             .into_iter()
             .map(|v| (v.uuid(), v))
@@ -280,7 +290,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Makes all that a served volume has on a device stale. Its plexes there are detached.
     async fn mark_wholly_stale(
-        &self,
+        self,
         volume: &Arc<Volume<D>>,
         device: Uuid,
         name: &str,
@@ -291,13 +301,15 @@ impl<D: BlockDevice> Pool<D> {
         };
         let region = volume.private_region()?;
         let distrusted = self
+            .pool
             .clock
             .at_most(VOLUME_PATIENCE, region.distrust(device))
             .await;
         distrusted.ok_or_else(restless)??;
         let plexes = self
+            .pool
             .clock
-            .at_most(VOLUME_PATIENCE, self.change_plexes(volume))
+            .at_most(VOLUME_PATIENCE, self.pool.change_plexes(volume))
             .await;
         let _plexes = plexes.ok_or_else(restless)?;
         let record = volume.record();
@@ -317,7 +329,7 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// The commit's.
     pub(in crate::pool) async fn review_rollback(
-        &self,
+        self,
         inner: &mut Inner<D>,
         mut record: VolumeRecord,
     ) -> Result<VolumeRecord, PoolError> {
@@ -351,7 +363,7 @@ impl<D: BlockDevice> Inner<D> {
 /// back. `old_config` names the devices because of which the configuration itself may be old. Nothing is written.
 async fn consequences<D: BlockDevice>(
     config: &Config,
-    devices: &Devices<D>,
+    devices: &Handles<D>,
     older: &BTreeSet<Uuid>,
     old_config: &[Uuid],
     is_closed: impl Fn(&VolumeRecord) -> bool,
@@ -414,7 +426,7 @@ async fn consequences<D: BlockDevice>(
 /// everything. Otherwise the record says that the volume waits.
 async fn distrust_plexes<D: BlockDevice>(
     record: &mut VolumeRecord,
-    devices: &Devices<D>,
+    devices: &Handles<D>,
     older: &BTreeSet<Uuid>,
 ) -> Result<(), PoolError> {
     let mut hold: RolledBack = record.rolled_back.take().unwrap_or_default();
@@ -445,7 +457,7 @@ async fn distrust_plexes<D: BlockDevice>(
 /// What becomes of a volume's keys, and the replicas that are to be erased.
 async fn keys_fate<D: BlockDevice>(
     record: &VolumeRecord,
-    devices: &Devices<D>,
+    devices: &Handles<D>,
     older: &BTreeSet<Uuid>,
 ) -> Result<(KeysFate, Vec<Replica<D>>), PoolError> {
     let (old, others): (Vec<&KeysReplica>, Vec<_>) = record

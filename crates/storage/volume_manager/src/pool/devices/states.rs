@@ -2,7 +2,8 @@
 
 use uuid::Uuid;
 
-use crate::pool::{Inner, Pool};
+use crate::pool::Inner;
+use crate::pool::parts::Devices;
 use block::BlockDevice;
 use pool_config::{Config, DeviceRole};
 use pool_device::device::{Device, DeviceHealth, DeviceTrouble};
@@ -37,17 +38,17 @@ pub(super) fn trouble<D: BlockDevice>(
     })
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Devices<'_, D> {
     /// The names of the devices that are in use, but fail their reads.
-    pub async fn unreadable_devices(&self) -> Vec<String> {
-        let published = self.inner.published();
+    pub async fn unreadable(self) -> Vec<String> {
+        let published = self.pool.inner.published();
         let unreadable = published.devices.values().filter(|it| it.is_unreadable());
         unreadable.map(|it| it.name().to_owned()).collect()
     }
 
     /// How all devices stand, by name.
-    pub async fn device_states(&self) -> Vec<DeviceState> {
-        let published = self.inner.published();
+    pub async fn states(self) -> Vec<DeviceState> {
+        let published = self.pool.inner.published();
         let records = published.records.values();
         let mut states: Vec<DeviceState> = records
             .map(|record| {

@@ -3,7 +3,7 @@
 use figures::Figures;
 use uuid::Uuid;
 
-use crate::pool::Pool;
+use crate::pool::parts::Devices;
 use block::BlockDevice;
 
 /// What is done on a device.
@@ -19,10 +19,10 @@ pub struct DeviceUsage {
     pub in_flight: u64,
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Devices<'_, D> {
     /// How much the devices that are there are used, by name.
-    pub async fn device_usage(&self) -> Vec<DeviceUsage> {
-        let inner = self.inner.lock().await;
+    pub async fn usage(self) -> Vec<DeviceUsage> {
+        let inner = self.pool.inner.lock().await;
         let devices = inner.devices.values().map(|device| DeviceUsage {
             uuid: device.uuid(),
             name: device.name().to_owned(),

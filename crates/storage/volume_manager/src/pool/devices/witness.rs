@@ -1,7 +1,7 @@
 //! The witness: a small device beside two disks, so that losing either of them leaves a majority.
 //!
 //! It holds a copy of the configuration and replicas of private regions, never data. The daemon makes a file for it in its
-//! state directory when [`Pool::witness_needed`] says so, and removes it when [`Pool::witnesses_to_remove`] names it and
+//! state directory when [`Devices::witness_needed`] says so, and removes it when [`Devices::witnesses_to_remove`] names it and
 //! nothing is on it any more. A witness whose file was lost is replaced: the new one is added first.
 //!
 //! A pool on shared disks has no witness, because only one head would reach it. In a pool of [machines](crate::pool::machines)
@@ -10,7 +10,8 @@
 use uuid::Uuid;
 
 use super::info;
-use crate::pool::{DeviceInfo, DeviceSource, Inner, Pool, PoolError};
+use crate::pool::parts::Devices;
+use crate::pool::{DeviceInfo, DeviceSource, Inner, PoolError};
 use block::BlockDevice;
 use pool_config::{DeviceRecord, DeviceRole, VolumeRecord};
 
@@ -66,13 +67,13 @@ impl<D: BlockDevice> Inner<D> {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Devices<'_, D> {
     /// Whether a witness is to be added: there are exactly two data devices, or two that are not closed, and no
     /// witness that works.
-    pub async fn witness_needed(&self) -> bool {
-        let inner = self.inner.lock().await;
+    pub async fn witness_needed(self) -> bool {
+        let inner = self.pool.inner.lock().await;
         inner.witness_wanted()
-            && !self.life.is_head()
+            && !self.pool.life.is_head()
             && !inner
                 .of_role(DeviceRole::Witness)
                 .any(|record| inner.is_usable(record.uuid))
@@ -81,10 +82,10 @@ impl<D: BlockDevice> Pool<D> {
     /// Adds a witness; it is named `witness`, or `witness-2` and so on while there is an old one.
     ///
     /// # Errors
-    /// [`PoolError`], as for [`Pool::device_add`].
-    pub async fn witness_add(&self, source: DeviceSource<D>) -> Result<DeviceInfo, PoolError> {
+    /// [`PoolError`], as for [`Devices::add`].
+    pub async fn witness_add(self, source: DeviceSource<D>) -> Result<DeviceInfo, PoolError> {
         let name = {
-            let inner = self.inner.lock().await;
+            let inner = self.pool.inner.lock().await;
             let config = inner.config()?;
             let taken = |name: &str| {
                 inner.joining.contains(name)
@@ -103,11 +104,13 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Witnesses that are not needed: all when there are not exactly two data devices (of all, or not closed), else those that do
-    /// not work beside one that does. [`Pool::device_remove`] removes each as soon as its `volumes` is empty; the keeper moves
+    /// not work beside one that does. [`Devices::remove`] removes each as soon as its `volumes` is empty; the keeper moves
     /// the replicas that are on it.
-    pub async fn witnesses_to_remove(&self) -> Vec<DeviceInfo> {
-        let inner = self.inner.lock().await;
-        let kept = inner.witness_to_keep().filter(|_| !self.life.is_head());
+    pub async fn witnesses_to_remove(self) -> Vec<DeviceInfo> {
+        let inner = self.pool.inner.lock().await;
+        let kept = inner
+            .witness_to_keep()
+            .filter(|_| !self.pool.life.is_head());
         let is_surplus = |witness: &&DeviceRecord| match &witness.machine {
             None => Some(witness.uuid) != kept,
             // A server's own witness file is of no use once its vote is gone.

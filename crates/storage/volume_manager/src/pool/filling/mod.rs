@@ -115,10 +115,10 @@ impl<D: BlockDevice> Filling<'_, D> {
 
     /// Ends the command that has given a volume its origin: records the start of the job, and lets the filler begin.
     pub(super) async fn start(&self, volume: &Arc<Volume<D>>) {
-        let (devices, record) = (self.pool.snapshot().await.records, volume.record());
+        let (devices, record) = (self.pool.device_view().await.records, volume.record());
         if let Some((origin, info)) = record
             .filling()
-            .zip(self.pool.filling_info(&devices, volume))
+            .zip(self.pool.jobs().filling_info(&devices, volume))
         {
             self.job(volume, origin).announce_move(None, info.to);
         }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::{JobControl, JobError};
-use crate::pool::{Pool, PoolError};
+use crate::pool::PoolError;
+use crate::pool::parts::Jobs;
 use block::BlockDevice;
 use job_engine::Outcome;
 use pool_config::{Job, VolumeRecord};
@@ -15,10 +16,10 @@ use volume::Volume;
 /// How long a cancel waits for other changes of the volume, and again for the result of its commit.
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Jobs<'_, D> {
     /// Cancels a job and records the event.
     pub(super) async fn cancel_job(
-        &self,
+        self,
         volume: &Arc<Volume<D>>,
         job: &Job,
     ) -> Result<(), PoolError> {
@@ -29,18 +30,22 @@ impl<D: BlockDevice> Pool<D> {
         })?;
         self.cancel(volume, &registered).await?;
         registered.end(Outcome::Cancelled);
-        self.keeper.wake();
+        self.pool.keeper.wake();
         Ok(())
     }
 
     async fn cancel(
-        &self,
+        self,
         volume: &Arc<Volume<D>>,
         registered: &job_engine::Job,
     ) -> Result<(), PoolError> {
         let id = registered.id();
         // A detach has them until the configuration has a quorum.
-        let changing = self.clock.at_most(PATIENCE, self.change(volume)).await;
+        let changing = self
+            .pool
+            .clock
+            .at_most(PATIENCE, self.pool.change(volume))
+            .await;
         let (keys, plexes) = changing.ok_or_else(|| JobError::NotNow {
             volume: volume.record().name.clone(),
         })?;
@@ -68,7 +73,7 @@ impl<D: BlockDevice> Pool<D> {
             }
             .into());
         }
-        self.keeper.control(registered, JobControl::Cancel);
+        self.pool.keeper.control(registered, JobControl::Cancel);
         // The members as they were: nothing of the job is believed any more when it is gone from the record.
         keys.move_members(&record, &job.keys_retire, &job.keys_fresh)
             .await?;
@@ -82,7 +87,11 @@ impl<D: BlockDevice> Pool<D> {
             })
             .await;
         if let Err(error) = changed {
-            let known = self.clock.at_most(PATIENCE, plexes.known_record()).await;
+            let known = self
+                .pool
+                .clock
+                .at_most(PATIENCE, plexes.known_record())
+                .await;
             let known = known.ok_or_else(|| JobError::NotKnown {
                 volume: record.name.clone(),
                 problem: error.to_string(),
@@ -91,7 +100,7 @@ impl<D: BlockDevice> Pool<D> {
                 return Err(error);
             }
         }
-        self.keeper.job_is_cancelled(record.uuid, &job.fresh);
+        self.pool.keeper.job_is_cancelled(record.uuid, &job.fresh);
         Ok(())
     }
 }

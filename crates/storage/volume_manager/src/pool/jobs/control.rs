@@ -7,28 +7,30 @@ use uuid::Uuid;
 use super::cancel::PATIENCE;
 use super::kinds::stored_settings;
 use super::{JobControl, JobError, JobInfo, JobName};
-use crate::pool::{Feature, Pool, PoolError};
+use crate::pool::parts::Jobs;
+use crate::pool::{Feature, PoolError};
 use block::BlockDevice;
 use job_engine::{DEFAULT_LIMIT, Job, Rules};
 use pool_config::{Change, VolumeRecord};
 use volume::Volume;
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Jobs<'_, D> {
     /// How many jobs run at a time.
-    pub fn job_limit(&self) -> usize {
-        self.engine.limit()
+    pub fn limit(self) -> usize {
+        self.pool.engine.limit()
     }
 
     /// Sets how many jobs run at a time, durably. `None` is the default.
     ///
     /// # Errors
     /// Those of a commit.
-    pub async fn set_job_limit(&self, limit: Option<u16>) -> Result<(), PoolError> {
-        let mut inner = self.settled().await?;
+    pub async fn set_limit(self, limit: Option<u16>) -> Result<(), PoolError> {
+        let mut inner = self.pool.settled().await?;
         let mut pool = inner.config()?.pool.clone();
         pool.job_limit = limit;
         inner.commit(vec![Change::Pool(pool)]).await?;
-        self.engine
+        self.pool
+            .engine
             .set_limit(limit.map_or(DEFAULT_LIMIT, usize::from));
         Ok(())
     }
@@ -36,13 +38,9 @@ impl<D: BlockDevice> Pool<D> {
     /// Controls the first job that is listed for a volume.
     ///
     /// # Errors
-    /// As of [`Pool::job_control_of`].
-    pub async fn job_control(
-        &self,
-        volume: &str,
-        control: JobControl,
-    ) -> Result<JobInfo, PoolError> {
-        self.job_control_of(volume, None, control).await
+    /// As of [`Jobs::control_of`].
+    pub async fn control(self, volume: &str, control: JobControl) -> Result<JobInfo, PoolError> {
+        self.control_of(volume, None, control).await
     }
 
     /// Controls the job of a volume that has this ID, or else its first job. Returns the job as it is afterwards, or as it was
@@ -55,17 +53,17 @@ impl<D: BlockDevice> Pool<D> {
     /// - [`JobError::NotNow`] if another change of the volume does not end. Nothing was changed.
     /// - [`JobError::NotKnown`] if the result shows only when the configuration has a quorum again.
     /// - [`JobError::Stopping`] if the job has not stopped yet.
-    pub async fn job_control_of(
-        &self,
+    pub async fn control_of(
+        self,
         volume: &str,
         id: Option<Uuid>,
         control: JobControl,
     ) -> Result<JobInfo, PoolError> {
-        let found = self.volume(volume)?;
+        let found = self.pool.volume(volume)?;
         let no_job = || JobError::NoJob {
             volume: volume.into(),
         };
-        let devices = self.inner.published().records.clone();
+        let devices = self.pool.inner.published().records.clone();
         let find = |id: Option<Uuid>| {
             let mut jobs = self.current_jobs(&devices, &found).into_iter();
             jobs.find(|job| id.is_none_or(|id| job.id == id))
@@ -77,8 +75,8 @@ impl<D: BlockDevice> Pool<D> {
             JobName::Clone | JobName::Zero => found
                 .record()
                 .filling()
-                .map(|origin| self.filling().job(&found, origin)),
-            _ => self.engine.job(info.id),
+                .map(|origin| self.pool.filling().job(&found, origin)),
+            _ => self.pool.engine.job(info.id),
         };
         let job = job.ok_or_else(no_job)?;
         if control == JobControl::Cancel {
@@ -87,25 +85,26 @@ impl<D: BlockDevice> Pool<D> {
         }
         let mut record = VolumeRecord::clone(&found.record());
         if stored_settings(&mut record, job.kind(), job.id()).is_some() {
-            self.change_settings(&found, |record| {
-                let stored = stored_settings(record, job.kind(), job.id());
-                let (paused, rate) = stored.ok_or_else(no_job)?;
-                control.apply(paused, rate);
-                Ok(())
-            })
-            .await?;
+            self.pool
+                .change_settings(&found, |record| {
+                    let stored = stored_settings(record, job.kind(), job.id());
+                    let (paused, rate) = stored.ok_or_else(no_job)?;
+                    control.apply(paused, rate);
+                    Ok(())
+                })
+                .await?;
         }
         match control {
             JobControl::Rate(rate) => job.configure(|settings| settings.rate = rate),
             _ => job.set_paused(control == JobControl::Pause),
         }
-        self.keeper.control(&job, control);
-        self.keeper.wake();
+        self.pool.keeper.control(&job, control);
+        self.pool.keeper.wake();
         // It may have ended by now.
         Ok(find(Some(info.id)).unwrap_or(info))
     }
 
-    async fn cancel_any(&self, found: &Arc<Volume<D>>, job: &Job) -> Result<(), PoolError> {
+    async fn cancel_any(self, found: &Arc<Volume<D>>, job: &Job) -> Result<(), PoolError> {
         let record = found.record();
         let volume = record.name.clone();
         if let Some(reason) = Rules::of(job.kind()).must_finish {
@@ -126,16 +125,18 @@ impl<D: BlockDevice> Pool<D> {
                 volume,
                 job: job.kind(),
             };
-            let gone = self.clock.at_most(PATIENCE, job.gone()).await;
+            let gone = self.pool.clock.at_most(PATIENCE, job.gone()).await;
             return Ok(gone.ok_or(stopping)?);
         };
         // This comes first, so that the keeper does not start the repair again. It starts none while a server is too old.
-        if moving.repair && self.may_write(Feature::AutomaticRepair) {
-            self.change_repair(|repair| repair.cancelled.extend([record.uuid]))
+        if moving.repair && self.pool.may_write(Feature::AutomaticRepair) {
+            self.pool
+                .repairs()
+                .change(|repair| repair.cancelled.extend([record.uuid]))
                 .await?;
         }
         self.cancel_job(found, moving).await?;
-        self.wait_for_release(record.uuid).await;
+        self.pool.wait_for_release(record.uuid).await;
         Ok(())
     }
 }

@@ -6,9 +6,10 @@ use uuid::Uuid;
 
 use super::progress::ranges_of;
 use super::{ByteRange, JobError};
+use crate::pool::PoolError;
 use crate::pool::change::PlexesChange;
 use crate::pool::keeper::{Decision, Trouble, region_count, stale_in};
-use crate::pool::{Pool, PoolError};
+use crate::pool::parts::Jobs;
 use block::BlockDevice;
 use pool_config::{Plex, VolumeRecord};
 use pool_device::error::VolumeError;
@@ -26,8 +27,8 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
             .into_iter()
             .map(|f| f.0)
             .collect();
-        let snapshot = pool.snapshot().await;
-        pool.note_reports(pool.clock.now());
+        let snapshot = pool.device_view().await;
+        pool.upkeep().note_reports(pool.clock.now());
         let record = volume.record();
         in_trouble.extend(pool.keeper.troubled_plexes(record.uuid));
         let unusable = |plex: &&Plex| snapshot.plex_unusable(plex).is_some();
@@ -49,6 +50,7 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
             return Err(VolumeError::NotServed { volume, reason }.into());
         }
         self.pool
+            .jobs()
             .check_dispensable(volume, &volume.record(), going, what)?;
         let in_trouble = self.plexes_in_trouble().await;
         let record = volume.record();
@@ -80,10 +82,10 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Jobs<'_, D> {
     /// The ranges of which only these plexes have a valid copy, or may have; `None` when they can go.
     pub(super) fn indispensable(
-        &self,
+        self,
         volume: &Volume<D>,
         record: &VolumeRecord,
         plexes: &[Uuid],
@@ -92,7 +94,9 @@ impl<D: BlockDevice> Pool<D> {
             .iter()
             .map(|plex| (*plex, Trouble::of_all("")))
             .collect();
-        self.decisions(volume, record, &trouble)
+        self.pool
+            .upkeep()
+            .decisions(volume, record, &trouble)
             .into_values()
             .any(|decision| !matches!(decision, Decision::Detach | Decision::Nothing))
             .then(|| self.only_in(volume, record, plexes))
@@ -100,7 +104,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Refuses when plexes hold the only valid copy of something.
     fn check_dispensable(
-        &self,
+        self,
         volume: &Volume<D>,
         record: &VolumeRecord,
         plexes: &[Uuid],
@@ -120,7 +124,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// The ranges of which only `plexes` have a valid copy.
     pub(in crate::pool) fn only_in(
-        &self,
+        self,
         volume: &Volume<D>,
         record: &VolumeRecord,
         plexes: &[Uuid],

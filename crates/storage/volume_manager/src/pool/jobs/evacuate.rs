@@ -12,8 +12,9 @@ use super::start::Draft;
 use super::{JobError, JobInfo};
 use crate::pool::change::Edit;
 use crate::pool::keeper::stale_in;
+use crate::pool::parts::Devices;
 use crate::pool::placement::Placing;
-use crate::pool::{Inner, Pool, PoolError};
+use crate::pool::{Inner, PoolError};
 use block::BlockDevice;
 use pool_config::{Change, DeviceRole, JobKind, Plex, VolumeRecord};
 use volume::Volume;
@@ -48,18 +49,14 @@ pub(super) fn stale_in_replacement<D: BlockDevice>(
     stale
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Devices<'_, D> {
     /// Moves everything of volumes away from a device that stays in the pool: one job for each volume that has data or
     /// keys there. It is closed to new data from then on. Returns when the jobs are durable.
     ///
     /// # Errors
     /// [`PoolError`]; no job was started then.
-    pub async fn device_evacuate(
-        &self,
-        name: &str,
-        rate: Option<u64>,
-    ) -> Result<Vec<JobInfo>, PoolError> {
-        let from = self.device_record(name).await?.uuid;
+    pub async fn evacuate(self, name: &str, rate: Option<u64>) -> Result<Vec<JobInfo>, PoolError> {
+        let from = self.record(name).await?.uuid;
         self.check_no_quorum_region(name, from).await?;
         self.move_away(Move { from, to: None }, rate).await
     }
@@ -69,8 +66,8 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`]; no job was started then. [`JobError::OnlyOnDead`] names what only the old device had, if it is dead.
-    pub async fn device_replace(
-        &self,
+    pub async fn replace(
+        self,
         old: &str,
         new: &str,
         rate: Option<u64>,
@@ -78,22 +75,22 @@ impl<D: BlockDevice> Pool<D> {
         if old == new {
             return Err(JobError::SameDevice { name: old.into() }.into());
         }
-        let from = self.device_record(old).await?.uuid;
+        let from = self.record(old).await?.uuid;
         self.check_no_quorum_region(old, from).await?;
-        let to = self.device_record(new).await?;
+        let to = self.record(new).await?;
         {
-            let inner = self.inner.lock().await;
+            let inner = self.pool.inner.lock().await;
             inner.named(std::slice::from_ref(&to.name), Some(DeviceRole::Data))?;
         }
         let to = to.uuid;
         let moved = self.move_away(Move { from, to: Some(to) }, rate).await?;
-        self.keeper.wake();
+        self.pool.keeper.wake();
         Ok(moved)
     }
 
     /// A quorum region does not move: what was granted there must not be forgotten between two places.
-    async fn check_no_quorum_region(&self, name: &str, device: Uuid) -> Result<(), PoolError> {
-        let documents = self.inner.lock().await.documents_on(device);
+    async fn check_no_quorum_region(self, name: &str, device: Uuid) -> Result<(), PoolError> {
+        let documents = self.pool.inner.lock().await.documents_on(device);
         if documents.is_empty() {
             return Ok(());
         }
@@ -103,16 +100,19 @@ impl<D: BlockDevice> Pool<D> {
         })
     }
 
-    async fn move_away(&self, way: Move, rate: Option<u64>) -> Result<Vec<JobInfo>, PoolError> {
-        let _held = self.keeper.hold_repairs();
-        self.abandon_repairs_from(way.from).await?;
-        self.begin_anew_when_changed(async || self.begin_moves(way, rate).await)
+    async fn move_away(self, way: Move, rate: Option<u64>) -> Result<Vec<JobInfo>, PoolError> {
+        let _held = self.pool.keeper.hold_repairs();
+        self.pool.repairs().abandon_from(way.from).await?;
+        self.pool
+            .jobs()
+            .begin_anew_when_changed(async || self.begin_moves(way, rate).await)
             .await
     }
 
     /// The volumes that have something on a device. All must be served.
-    pub(super) async fn volumes_on(&self, from: Uuid) -> Result<Vec<Arc<Volume<D>>>, PoolError> {
+    pub(super) async fn volumes_on(self, from: Uuid) -> Result<Vec<Arc<Volume<D>>>, PoolError> {
         let volumes: Vec<Arc<Volume<D>>> = self
+            .pool
             .volumes_and_stores()
             .into_iter()
             .filter(|volume| {
@@ -126,7 +126,7 @@ impl<D: BlockDevice> Pool<D> {
             .map(|volume| volume.record().name.clone())
             .collect();
         if !not_served.is_empty() {
-            let device = self.snapshot().await.name(from);
+            let device = self.pool.device_view().await.name(from);
             let volumes = not_served;
             return Err(JobError::NotServed { device, volumes }.into());
         }
@@ -135,7 +135,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Refuses when a volume has something only on a device that cannot be read.
     pub(super) fn check_not_lost(
-        &self,
+        self,
         inner: &Inner<D>,
         volume: &Volume<D>,
         record: &VolumeRecord,
@@ -149,7 +149,7 @@ impl<D: BlockDevice> Pool<D> {
                 .filter(|plex| plex.is_attached())
                 .map(|plex| plex.uuid)
                 .collect();
-            if let Some(ranges) = self.indispensable(volume, record, &attached) {
+            if let Some(ranges) = self.pool.jobs().indispensable(volume, record, &attached) {
                 let devices = &inner.config()?.devices;
                 return Err(JobError::OnlyOnDead {
                     volume: record.name.clone(),
@@ -164,27 +164,29 @@ impl<D: BlockDevice> Pool<D> {
         Ok(())
     }
 
-    async fn begin_moves(&self, way: Move, rate: Option<u64>) -> Result<Vec<JobInfo>, PoolError> {
+    async fn begin_moves(self, way: Move, rate: Option<u64>) -> Result<Vec<JobInfo>, PoolError> {
         let volumes = self.volumes_on(way.from).await?;
         if volumes.is_empty() {
-            let mut inner = self.settled().await?;
+            let mut inner = self.pool.settled().await?;
             let mut closing = inner.closing(way.from, &[])?;
             if let Change::Device(record) = &mut closing {
                 record.replaced_by = way.to;
             }
             let edits = self.pass_placement(&inner, way.from, way.to)?;
-            self.commit(&mut inner, edits, vec![closing]).await?;
+            self.pool.commit(&mut inner, edits, vec![closing]).await?;
             return Ok(Vec::new());
         }
-        self.start_jobs(volumes, Some(way.from), |inner, placing, volume, record| {
-            self.draft_move(inner, placing, volume, record, way, rate)
-        })
-        .await
+        self.pool
+            .jobs()
+            .start_jobs(volumes, Some(way.from), |inner, placing, volume, record| {
+                self.draft_move(inner, placing, volume, record, way, rate)
+            })
+            .await
     }
 
     /// Volumes that may use `old` but have nothing on it, as after a repair, may use the device that replaces it.
     pub(super) fn pass_placement(
-        &self,
+        self,
         inner: &Inner<D>,
         old: Uuid,
         new: Option<Uuid>,
@@ -199,13 +201,13 @@ impl<D: BlockDevice> Pool<D> {
             }
         };
         let mut edits = Vec::new();
-        for volume in self.volumes_and_stores() {
+        for volume in self.pool.volumes_and_stores() {
             let record = volume.record();
             let is_named = record.placement.contains(&old) || record.keys_placement.contains(&old);
             if !is_named || record.job.is_some() || record.extents().any(|e| e.device == old) {
                 continue;
             }
-            edits.push(self.edit(inner, &volume, |record| {
+            edits.push(self.pool.edit(inner, &volume, |record| {
                 pass(&mut record.placement);
                 if !record.keys_placement.contains(&new) {
                     pass(&mut record.keys_placement);
@@ -217,7 +219,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     fn draft_move(
-        &self,
+        self,
         inner: &Inner<D>,
         placing: &mut Placing<'_>,
         volume: &Volume<D>,

@@ -6,18 +6,19 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::{JobError, JobInfo, JobState};
+use crate::pool::PoolError;
 use crate::pool::change::KeysChange;
 use crate::pool::keeper::stale_in;
+use crate::pool::parts::Jobs;
 use crate::pool::placement::keys_wanted_after;
-use crate::pool::{Pool, PoolError};
 use block::BlockDevice;
 use job_engine::Outcome;
 use pool_config::{Job, VolumeRecord};
 use volume::Volume;
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Jobs<'_, D> {
     /// Whether every fresh plex is attached and complete.
-    fn is_filled(&self, volume: &Volume<D>, record: &VolumeRecord, job: &Job) -> bool {
+    fn is_filled(self, volume: &Volume<D>, record: &VolumeRecord, job: &Job) -> bool {
         job.fresh.iter().all(|fresh| {
             let plex = record.plexes.iter().find(|plex| plex.uuid == *fresh);
             plex.is_some_and(|plex| plex.is_attached())
@@ -30,12 +31,12 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError`]; the job is as before.
     pub(in crate::pool) async fn finish_job(
-        &self,
+        self,
         volume: &Arc<Volume<D>>,
     ) -> Result<bool, PoolError> {
         // Before the look at the job: whoever holds this may be cancelling it, and the keys of a job that is not in the
         // record any more must not become members, because no opening would look for them.
-        let keys = self.change_keys(volume).await;
+        let keys = self.pool.change_keys(volume).await;
         let record = volume.record();
         let (Some(job), Some(registered)) = (&record.job, self.move_job(volume)) else {
             return Ok(false);
@@ -48,12 +49,12 @@ impl<D: BlockDevice> Pool<D> {
             .await?;
         // Everything that was copied is durable; this is for writes of clients that only the fresh plexes will have.
         volume.flush().await?;
-        let plexes = self.change_plexes(volume).await;
+        let plexes = self.pool.change_plexes(volume).await;
         let now = volume.record();
         let Some(job) = now.job.clone().filter(|now| now.uuid == job.uuid) else {
             return Ok(false);
         };
-        let info = self.job_info(&self.snapshot().await.records, volume, &now);
+        let info = self.job_info(&self.pool.device_view().await.records, volume, &now);
         // What goes may be what answers: the fresh ones have been idle since they were filled, perhaps.
         let troubled = plexes.plexes_in_trouble().await;
         let in_trouble = job.fresh.iter().any(|plex| troubled.contains(plex));
@@ -83,7 +84,8 @@ impl<D: BlockDevice> Pool<D> {
         }
         if let Some(info) = info {
             let state = JobState::Running;
-            self.list_until_free(now.uuid, JobInfo { state, ..info });
+            self.pool
+                .list_until_free(now.uuid, JobInfo { state, ..info });
         }
         registered.end(Outcome::Done);
         Ok(true)

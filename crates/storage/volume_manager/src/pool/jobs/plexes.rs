@@ -8,8 +8,9 @@ use super::start::Draft;
 use super::{JobError, JobInfo, Migrate, WhichPlex};
 use crate::pool::create::{place_plexes, twice};
 use crate::pool::keeper::region_count;
+use crate::pool::parts::Jobs;
 use crate::pool::placement::{Placing, PlexRequest, keys_wanted, keys_wanted_after};
-use crate::pool::{Inner, LayoutRequest, Pool, PoolError};
+use crate::pool::{Inner, LayoutRequest, PoolError};
 use block::BlockDevice;
 use pool_config::{Config, DeviceRole, Job, JobKind, KeysReplica, Plex, PlexLayout, VolumeRecord};
 use pool_device::fresh_uuid::fresh_uuid;
@@ -51,13 +52,13 @@ pub(super) fn new_job(kind: JobKind, record: &VolumeRecord, rate: Option<u64>) -
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Jobs<'_, D> {
     /// Adds a copy to a volume, on the named devices or on any that no other copy is on. Returns when the job is durable.
     ///
     /// # Errors
     /// [`PoolError`]; the volume is as before then.
-    pub async fn volume_add_mirror(
-        &self,
+    pub async fn add_mirror(
+        self,
         volume: &str,
         on: &[String],
         rate: Option<u64>,
@@ -67,12 +68,12 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     async fn begin_mirror(
-        &self,
+        self,
         volume: &str,
         on: &[String],
         rate: Option<u64>,
     ) -> Result<JobInfo, PoolError> {
-        let found = self.volume(volume)?;
+        let found = self.pool.volume(volume)?;
         let infos = self
             .start_jobs(vec![found], None, |inner, placing, _, record| {
                 let mut job = new_job(JobKind::AddMirror, record, rate);
@@ -118,17 +119,13 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`]; the volume is as before then.
-    pub async fn volume_migrate(
-        &self,
-        volume: &str,
-        request: Migrate,
-    ) -> Result<JobInfo, PoolError> {
+    pub async fn migrate(self, volume: &str, request: Migrate) -> Result<JobInfo, PoolError> {
         self.begin_anew_when_changed(async || self.begin_migration(volume, &request).await)
             .await
     }
 
-    async fn begin_migration(&self, volume: &str, request: &Migrate) -> Result<JobInfo, PoolError> {
-        let found = self.volume(volume)?;
+    async fn begin_migration(self, volume: &str, request: &Migrate) -> Result<JobInfo, PoolError> {
+        let found = self.pool.volume(volume)?;
         let infos = self
             .start_jobs(vec![found], None, |inner, placing, _, record| {
                 let to = inner.named(&request.to, Some(DeviceRole::Data))?;
@@ -170,14 +167,10 @@ impl<D: BlockDevice> Pool<D> {
     /// [`JobError::LastCopy`] when it holds the only valid copy of something, [`JobError::Busy`] while a job has to do
     /// with it, [`VolumeError::NotServed`](crate::VolumeError::NotServed) when it is not known what the other copies have; the
     /// volume is as before then.
-    pub async fn volume_remove_mirror(
-        &self,
-        volume: &str,
-        which: WhichPlex,
-    ) -> Result<(), PoolError> {
-        let found = self.volume(volume)?;
-        let plexes = self.change_plexes(&found).await;
-        let snapshot = self.snapshot().await;
+    pub async fn remove_mirror(self, volume: &str, which: WhichPlex) -> Result<(), PoolError> {
+        let found = self.pool.volume(volume)?;
+        let plexes = self.pool.change_plexes(&found).await;
+        let snapshot = self.pool.device_view().await;
         let record = found.record();
         let wanted = match &which {
             WhichPlex::Any => record

@@ -9,8 +9,9 @@ use uuid::Uuid;
 
 use super::kinds::writes_volume;
 use super::moved::moved_ranges;
+use crate::pool::PoolError;
 use crate::pool::keeper::{CopyStatus, device_names, region_count, stale_in};
-use crate::pool::{Pool, PoolError};
+use crate::pool::parts::Jobs;
 use block::BlockDevice;
 use job_engine::{Settings, Stall};
 use pool_config::{DeviceRecord, Job, Plex, PlexLayout, PlexState, VolumeRecord};
@@ -146,31 +147,34 @@ pub(super) fn devices_by_name<'a>(
     names
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Jobs<'_, D> {
     /// The current jobs by LUN. For each volume: the job that moves data, the resync, the filling of a clone, and then the others.
-    pub async fn jobs(&self) -> Vec<JobInfo> {
-        self.jobs_of(&self.volumes_and_stores()).await
+    pub async fn list(self) -> Vec<JobInfo> {
+        self.of_volumes(&self.pool.volumes_and_stores()).await
     }
 
-    /// As [`Pool::jobs`], at a cost that does not depend on the number of idle volumes. A resync that has just begun may be missing.
-    pub async fn known_jobs(&self) -> Vec<JobInfo> {
-        let mut volumes = self.awake_volumes();
-        let jobs = self.engine.jobs();
-        volumes.extend(jobs.iter().filter_map(|job| self.volume_with(job.volume())));
+    /// As [`Jobs::list`], at a cost that does not depend on the number of idle volumes. A resync that has just begun may be missing.
+    pub async fn known(self) -> Vec<JobInfo> {
+        let mut volumes = self.pool.awake_volumes();
+        let jobs = self.pool.engine.jobs();
+        volumes.extend(
+            jobs.iter()
+                .filter_map(|job| self.pool.volume_with(job.volume())),
+        );
         volumes.sort_by_key(|volume| volume.key());
         volumes.dedup_by_key(|volume| volume.key());
-        self.jobs_of(&volumes).await
+        self.of_volumes(&volumes).await
     }
 
     /// The jobs that some of `volumes` have. A job is listed until the space that it left is free.
-    pub async fn jobs_of(&self, volumes: &[Arc<Volume<D>>]) -> Vec<JobInfo> {
-        let devices = self.inner.published();
+    pub async fn of_volumes(self, volumes: &[Arc<Volume<D>>]) -> Vec<JobInfo> {
+        let devices = self.pool.inner.published();
         volumes
             .iter()
             .filter(|volume| volume.fault().is_none())
             .flat_map(|volume| {
                 let record = volume.record();
-                let ending = self.ending_job(record.uuid).map(|job| JobInfo {
+                let ending = self.pool.ending_job(record.uuid).map(|job| JobInfo {
                     volume: record.name.clone(),
                     ..job
                 });
@@ -183,7 +187,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// The jobs of a volume that have not ended. This changes nothing, so any thread may call it.
     pub(super) fn current_jobs(
-        &self,
+        self,
         devices: &BTreeMap<Uuid, DeviceRecord>,
         volume: &Volume<D>,
     ) -> Vec<JobInfo> {
@@ -191,7 +195,7 @@ impl<D: BlockDevice> Pool<D> {
         let mut jobs = Vec::from_iter(self.job_info(devices, volume, &record));
         jobs.extend(self.resync_info(devices, volume, &record));
         jobs.extend(self.filling_info(devices, volume));
-        let mut others = self.engine.jobs_of(record.uuid);
+        let mut others = self.pool.engine.jobs_of(record.uuid);
         others.retain(|job| !job.kind().moves_data() && job.kind() != JobName::Resync);
         others.retain(|job| jobs.iter().all(|listed| listed.id != job.id()));
         jobs.extend(others.iter().filter_map(|job| {
@@ -215,16 +219,20 @@ impl<D: BlockDevice> Pool<D> {
 
     /// The job that fills a clone or zeroes new space. It is listed even before the keeper has started it.
     pub(in crate::pool) fn filling_info(
-        &self,
+        self,
         devices: &BTreeMap<Uuid, DeviceRecord>,
         volume: &Volume<D>,
     ) -> Option<JobInfo> {
         let record = volume.record();
-        let (origin, status) = (record.filling()?, self.origin_status(volume)?);
+        let (origin, status) = (record.filling()?, self.pool.origin_status(volume)?);
         let source = origin
             .source
-            .and_then(|source| Some(self.volume_with(source.volume)?.record()));
-        let running = self.engine.job(origin.uuid).and_then(|job| job.status());
+            .and_then(|source| Some(self.pool.volume_with(source.volume)?.record()));
+        let running = self
+            .pool
+            .engine
+            .job(origin.uuid)
+            .and_then(|job| job.status());
         let stall = status.trouble.map(|reason| Stall {
             reason,
             ranges: Vec::new(),
@@ -247,8 +255,8 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// The state of a job of the copier. The engine learns of a pause or a stall only at the keeper's next look.
-    fn copier_state(&self, id: Uuid, paused: bool, stall: Option<Stall>) -> JobState {
-        let status = self.engine.job(id).and_then(|job| job.status());
+    fn copier_state(self, id: Uuid, paused: bool, stall: Option<Stall>) -> JobState {
+        let status = self.pool.engine.job(id).and_then(|job| job.status());
         match (stall, status.map(|status| status.state)) {
             _ if paused => JobState::Paused,
             (Some(Stall { reason, ranges }), _) => JobState::Stalled { reason, ranges },
@@ -258,7 +266,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     fn resync_info(
-        &self,
+        self,
         devices: &BTreeMap<Uuid, DeviceRecord>,
         volume: &Volume<D>,
         record: &VolumeRecord,
@@ -279,9 +287,13 @@ impl<D: BlockDevice> Pool<D> {
         if left.is_empty() {
             return None;
         }
-        let copier = self.keeper.copy_status(record.uuid);
+        let copier = self.pool.keeper.copy_status(record.uuid);
         let left_bytes = left_bytes(record, &left, &copier);
-        let status = self.engine.job(record.uuid).and_then(|job| job.status());
+        let status = self
+            .pool
+            .engine
+            .job(record.uuid)
+            .and_then(|job| job.status());
         let total_bytes = status.map_or(0, |it| it.total_bytes).max(left_bytes);
         let is_behind = |plex: &&Plex| volume.missing_bytes(plex.uuid) > 0;
         let Settings { paused, rate } = copier.resync;
@@ -301,13 +313,13 @@ impl<D: BlockDevice> Pool<D> {
 
     /// The job of a volume's record, which moves data or adds a copy.
     pub(in crate::pool) fn job_info(
-        &self,
+        self,
         devices: &BTreeMap<Uuid, DeviceRecord>,
         volume: &Volume<D>,
         record: &VolumeRecord,
     ) -> Option<JobInfo> {
         let job = record.job.as_ref().filter(|_| volume.fault().is_none())?;
-        let copier = self.keeper.copy_status(record.uuid);
+        let copier = self.pool.keeper.copy_status(record.uuid);
         let total_bytes = total_bytes(record, job, record.region_bytes);
         let left_in = |plex: &Uuid| left_bytes(record, &stale_in(volume, record, *plex), &copier);
         let left: u64 = job.fresh.iter().map(left_in).sum();
@@ -337,14 +349,14 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError::NoSuchVolume`].
-    pub async fn plexes(&self, volume: &str) -> Result<Vec<PlexInfo>, PoolError> {
-        let volume = self.volume(volume)?;
-        Ok(plexes(&self.inner.published().records, &volume))
+    pub async fn plexes(self, volume: &str) -> Result<Vec<PlexInfo>, PoolError> {
+        let volume = self.pool.volume(volume)?;
+        Ok(plexes(&self.pool.inner.published().records, &volume))
     }
 
     /// The copies of each of `volumes`.
-    pub async fn plexes_of(&self, volumes: &[Arc<Volume<D>>]) -> Vec<Vec<PlexInfo>> {
-        let devices = self.inner.published();
+    pub async fn plexes_of(self, volumes: &[Arc<Volume<D>>]) -> Vec<Vec<PlexInfo>> {
+        let devices = self.pool.inner.published();
         volumes
             .iter()
             .map(|volume| plexes(&devices.records, volume))

@@ -14,8 +14,9 @@ use super::plexes::{devices_of, new_job};
 use super::start::Draft;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::machines::Machines;
+use crate::pool::parts::Repairs;
 use crate::pool::placement::Placing;
-use crate::pool::{Feature, Inner, Pool, PoolError};
+use crate::pool::{Feature, Inner, PoolError};
 use block::BlockDevice;
 use pool_config::{Job, JobKind, Plex, RepairRecord, VolumeRecord};
 use volume::Volume;
@@ -64,14 +65,14 @@ fn repair_from(record: &VolumeRecord, device: Uuid) -> Option<&Job> {
         .then_some(job)
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Repairs<'_, D> {
     /// Starts the job that replaces the detached `plex`. Each `attempt` prefers another device, since one may be broken
     /// without the pool knowing.
     ///
     /// # Errors
     /// [`JobError::Changed`] when the repair is not needed or not allowed any more; else as of any job.
-    pub(in crate::pool) async fn start_repair(
-        &self,
+    pub(in crate::pool) async fn start(
+        self,
         volume: &Arc<Volume<D>>,
         plex: Uuid,
         attempt: usize,
@@ -80,14 +81,15 @@ impl<D: BlockDevice> Pool<D> {
                      placing: &mut Placing<'_>,
                      volume: &Volume<D>,
                      record: &VolumeRecord| {
-            self.check_repair(inner, record)?;
+            self.check(inner, record)?;
             let changed = || JobError::Changed {
                 volume: record.name.clone(),
             };
             let mut plexes = record.plexes.iter();
             let old = plexes.find(|old| old.uuid == plex && !old.is_attached());
             let old = old.ok_or_else(changed)?;
-            let works = |device: &Uuid| inner.is_usable(*device) && !self.keeper.hangs(*device);
+            let works =
+                |device: &Uuid| inner.is_usable(*device) && !self.pool.keeper.hangs(*device);
             let own: BTreeSet<Uuid> = devices_of([old]);
             let from: Vec<Uuid> = own.into_iter().filter(|device| !works(device)).collect();
             let device = *from.first().ok_or_else(changed)?;
@@ -114,23 +116,23 @@ impl<D: BlockDevice> Pool<D> {
                 job,
             })
         };
-        let started = self.start_jobs(vec![volume.clone()], None, draft).await;
+        let started = self
+            .pool
+            .jobs()
+            .start_jobs(vec![volume.clone()], None, draft)
+            .await;
         started.map(drop)
     }
 
     /// Refuses a repair that is not allowed now. It is asked again with the commit, so that none starts after a suspension was
     /// acknowledged.
-    pub(super) fn check_repair(
-        &self,
-        inner: &Inner<D>,
-        record: &VolumeRecord,
-    ) -> Result<(), PoolError> {
+    pub(super) fn check(self, inner: &Inner<D>, record: &VolumeRecord) -> Result<(), PoolError> {
         let settings = RepairRecord::of(inner.config()?);
         let is_allowed = settings.after.delay().is_some()
             && settings.suspended_at_s.is_none()
             && !settings.cancelled.contains(&record.uuid)
-            && self.may_write(Feature::AutomaticRepair)
-            && !self.keeper.repairs_are_held();
+            && self.pool.may_write(Feature::AutomaticRepair)
+            && !self.pool.keeper.repairs_are_held();
         if is_allowed {
             return Ok(());
         }
@@ -141,15 +143,15 @@ impl<D: BlockDevice> Pool<D> {
     /// Cancels a repair job that no operator asked to cancel.
     ///
     /// # Errors
-    /// As of [`Pool::job_control`].
-    pub(in crate::pool) async fn abandon_repair(
-        &self,
+    /// As of [`Jobs::control`](crate::pool::parts::Jobs::control).
+    pub(in crate::pool) async fn abandon(
+        self,
         volume: &Arc<Volume<D>>,
         job: &Job,
         reason: &str,
     ) -> Result<(), PoolError> {
-        self.cancel_job(volume, job).await?;
-        self.keeper.tell(PoolEvent::RepairAbandoned {
+        self.pool.jobs().cancel_job(volume, job).await?;
+        self.pool.keeper.tell(PoolEvent::RepairAbandoned {
             volume: volume.record().name.clone(),
             reason: reason.to_owned(),
         });
@@ -157,10 +159,10 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// An operator empties `device`: the repairs of copies on it give way. The caller holds further repairs back.
-    pub(super) async fn abandon_repairs_from(&self, device: Uuid) -> Result<(), PoolError> {
-        let volumes = self.volumes_on(device).await?;
+    pub(super) async fn abandon_from(self, device: Uuid) -> Result<(), PoolError> {
+        let volumes = self.pool.devices().volumes_on(device).await?;
         // A repair that is being committed is in its record once the lock is held.
-        let inner = self.inner.lock().await;
+        let inner = self.pool.inner.lock().await;
         if volumes
             .iter()
             .all(|volume| repair_from(&volume.record(), device).is_none())
@@ -169,7 +171,9 @@ impl<D: BlockDevice> Pool<D> {
         }
         // No progress is given up for a command that is refused anyway.
         for volume in &volumes {
-            self.check_not_lost(&inner, volume, &volume.record(), device)?;
+            self.pool
+                .devices()
+                .check_not_lost(&inner, volume, &volume.record(), device)?;
         }
         drop(inner);
         for volume in volumes {
@@ -178,7 +182,7 @@ impl<D: BlockDevice> Pool<D> {
                 continue;
             };
             let reason = "an operator evacuates or replaces its device";
-            match self.abandon_repair(&volume, job, reason).await {
+            match self.abandon(&volume, job, reason).await {
                 // It has ended meanwhile.
                 Ok(()) | Err(PoolError::Job(JobError::NoJob { .. })) => {}
                 Err(error) => return Err(error),

@@ -7,8 +7,9 @@ use uuid::Uuid;
 use super::{JobError, JobInfo};
 use crate::pool::change::PlexesChange;
 use crate::pool::keeper::PendingFree;
+use crate::pool::parts::Jobs;
 use crate::pool::placement::Placing;
-use crate::pool::{Inner, Pool, PoolError};
+use crate::pool::{Inner, PoolError};
 use block::BlockDevice;
 use pool_config::{
     Change, DeviceRecord, Job, JobKind, KeysReplica, MAX_PLEXES, Plex, VolumeRecord,
@@ -63,25 +64,25 @@ struct Begun<'a, D> {
     draft: Draft,
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Jobs<'_, D> {
     /// Begins a job; anew from the volumes as they are then, when they have changed between the drafting and the commit. Copies
     /// of keys come and go by themselves, and after a failure of devices a volume is served through another object.
     ///
     /// # Errors
     /// Those of `begin`.
     pub(super) async fn begin_anew_when_changed<T>(
-        &self,
+        self,
         begin: impl AsyncFn() -> Result<T, PoolError>,
     ) -> Result<T, PoolError> {
         for _ in 1..DRAFTS {
-            match self.with_room(&begin).await {
+            match self.pool.with_room(&begin).await {
                 Err(PoolError::Job(JobError::Changed { volume })) => {
                     tracing::debug!(volume, "it has changed since its job was drafted");
                 }
                 begun => return begun,
             }
         }
-        self.with_room(&begin).await
+        self.pool.with_room(&begin).await
     }
 
     /// Starts a job in each of `volumes` with one commit, or in none. `draft` places what a volume's job needs. `emptied` is
@@ -90,7 +91,7 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`JobError::Busy`], that of `draft`, and those of the devices and the commit.
     pub(super) async fn start_jobs(
-        &self,
+        self,
         mut volumes: Vec<Arc<Volume<D>>>,
         emptied: Option<Uuid>,
         draft: impl Fn(
@@ -104,9 +105,9 @@ impl<D: BlockDevice> Pool<D> {
         volumes.sort_by_key(|volume| volume.uuid());
         let mut changing = Vec::with_capacity(volumes.len());
         for volume in &volumes {
-            changing.push(self.change_plexes(volume).await);
+            changing.push(self.pool.change_plexes(volume).await);
         }
-        let inner = self.settled().await?;
+        let inner = self.pool.settled().await?;
         let mut begun = Vec::with_capacity(volumes.len());
         let mut placing = inner.placing()?;
         for volume in changing {
@@ -184,12 +185,12 @@ impl<D: BlockDevice> Pool<D> {
                 begun.volume.abort_attach(&begun.draft.fresh());
             }
             // Something may still be on its way to the logs.
-            self.retire(PendingFree::unused(reserved));
+            self.pool.retire(PendingFree::unused(reserved));
             return outcome.map(|()| Vec::new());
         }
         reserved.committed();
         drop(begun);
-        let snapshot = self.snapshot().await;
+        let snapshot = self.pool.device_view().await;
         let mut infos = Vec::with_capacity(volumes.len());
         for volume in volumes {
             let record = volume.record();
@@ -198,15 +199,15 @@ impl<D: BlockDevice> Pool<D> {
                 job.announce_move(info.device.clone(), info.to.clone());
                 infos.push(info);
             }
-            self.keeper.job_begins(record.uuid);
+            self.pool.keeper.job_begins(record.uuid);
         }
-        self.keeper.wake();
+        self.pool.keeper.wake();
         Ok(infos)
     }
 
     /// The name of one that was deleted meanwhile.
-    async fn deleted(&self, begun: &[Begun<'_, D>]) -> Option<String> {
-        let inner = self.inner.lock().await;
+    async fn deleted(self, begun: &[Begun<'_, D>]) -> Option<String> {
+        let inner = self.pool.inner.lock().await;
         let volumes = &inner.config().ok()?.volumes;
         begun
             .iter()
@@ -215,11 +216,11 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     async fn commit_jobs(
-        &self,
+        self,
         begun: &[Begun<'_, D>],
         emptied: Option<Uuid>,
     ) -> Result<(), PoolError> {
-        let mut inner = self.settled().await?;
+        let mut inner = self.pool.settled().await?;
         let mut edits = Vec::with_capacity(begun.len());
         for Begun {
             volume,
@@ -228,14 +229,14 @@ impl<D: BlockDevice> Pool<D> {
         } in begun
         {
             if draft.job.repair {
-                self.check_repair(&inner, base)?;
+                self.pool.repairs().check(&inner, base)?;
             }
             if let JobKind::Replace { old, new } = draft.job.kind
                 && edits.is_empty()
             {
-                edits = self.pass_placement(&inner, old, Some(new))?;
+                edits = self.pool.devices().pass_placement(&inner, old, Some(new))?;
             }
-            edits.push(self.edit(&inner, volume, |record| {
+            edits.push(self.pool.edit(&inner, volume, |record| {
                 if !same_shape(record, base) {
                     let volume = base.name.clone();
                     return Err(JobError::Changed { volume }.into());
@@ -247,7 +248,7 @@ impl<D: BlockDevice> Pool<D> {
         let known: Vec<Uuid> = begun.iter().map(|begun| begun.base.uuid).collect();
         let closing = emptied.map(|device| inner.closing(device, &known));
         let closing = closing.transpose()?.into_iter().collect();
-        self.commit(&mut inner, edits, closing).await
+        self.pool.commit(&mut inner, edits, closing).await
     }
 }
 

@@ -20,6 +20,7 @@ use volume::Volume;
 
 use self::comparison::Comparison;
 use super::{JobError, JobName, settings_of, stored_job};
+use crate::pool::parts::Jobs;
 use crate::pool::{Pool, PoolError, SnapshotError};
 
 /// A verification that ends sooner than this stores nothing.
@@ -66,19 +67,19 @@ pub struct Verification<D> {
     start: VerificationRecord,
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Jobs<'_, D> {
     /// Verifies a volume while guests use it. With `repair`, a range that differs is made like the copy that passes the stored
     /// checksum, or else like the majority.
     ///
     /// # Errors
     /// As for [`Verification::run`].
-    pub async fn volume_verify(&self, name: &str, repair: bool) -> Result<Verified, PoolError> {
+    pub async fn verify(self, name: &str, repair: bool) -> Result<Verified, PoolError> {
         let options = VerifyOptions {
             repair,
             ..VerifyOptions::default()
         };
-        Verification::begin(self, self.volume(name)?, options)
-            .run(self)
+        Verification::begin(self.pool, self.pool.volume(name)?, options)
+            .run(self.pool)
             .await
     }
 
@@ -87,12 +88,12 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`JobError::NoSuchPlex`] if it has none.
     pub async fn device_to_believe(
-        &self,
+        self,
         name: &str,
         device: &str,
     ) -> Result<uuid::Uuid, PoolError> {
-        let record = self.volume(name)?.record();
-        let uuid = self.device_record(device).await?.uuid;
+        let record = self.pool.volume(name)?.record();
+        let uuid = self.pool.devices().record(device).await?.uuid;
         match record
             .plexes
             .iter()

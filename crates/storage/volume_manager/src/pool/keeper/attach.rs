@@ -5,36 +5,36 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::{DeviceView, PoolEvent, position, region_count};
-use crate::pool::Pool;
+use crate::pool::parts::Upkeep;
 use block::BlockDevice;
 use pool_config::{Plex, PlexState, VolumeRecord};
 use volume::Volume;
 use volume::regions::Regions;
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Upkeep<'_, D> {
     /// Whether every device of a plex answers, and has nothing in flight that could still land.
-    pub(super) fn is_ready(&self, snapshot: &DeviceView<D>, plex: &Plex) -> bool {
+    pub(super) fn is_ready(self, snapshot: &DeviceView<D>, plex: &Plex) -> bool {
         plex.extents().all(|extent| {
             snapshot.unusable(extent.device).is_none()
                 && snapshot
                     .devices
                     .get(&extent.device)
                     .is_some_and(|device| device.abandoned() == 0)
-                && !self.keeper.hangs(extent.device)
+                && !self.pool.keeper.hangs(extent.device)
         })
     }
 
-    fn forget_trouble(&self, volume: Uuid, plexes: &[Uuid]) {
-        let mut known = self.keeper.volume(volume);
+    fn forget_trouble(self, volume: Uuid, plexes: &[Uuid]) {
+        let mut known = self.pool.keeper.volume(volume);
         known.trouble.retain(|plex, _| !plexes.contains(plex));
     }
 
     /// Attaches the detached plexes of a volume that are ready: their intents are erased, their logs written with what is
     /// stale now, and only then the configuration says `attached`. The copier does the rest.
-    pub(super) async fn attach_ready(&self, volume: &Arc<Volume<D>>) {
-        let announced = self.keeper.commits.announce(self.clock.now());
-        let plexes = self.change_plexes(volume).await;
-        let snapshot = self.snapshot().await;
+    pub(super) async fn attach_ready(self, volume: &Arc<Volume<D>>) {
+        let announced = self.pool.keeper.commits.announce(self.pool.clock.now());
+        let plexes = self.pool.change_plexes(volume).await;
+        let snapshot = self.pool.device_view().await;
         if !snapshot.has_pool() {
             return;
         }
@@ -70,7 +70,7 @@ impl<D: BlockDevice> Pool<D> {
         drop(announced);
         if done.is_ok() {
             // Nothing that began before is left: whatever was said of them until now is old.
-            self.note_reports(self.clock.now());
+            self.note_reports(self.pool.clock.now());
             self.forget_trouble(volume.uuid(), &coming);
             done = plexes
                 .commit_shared(attach)
@@ -89,14 +89,14 @@ impl<D: BlockDevice> Pool<D> {
                 }
             }
         }
-        let mut known = self.keeper.volume(volume.uuid());
+        let mut known = self.pool.keeper.volume(volume.uuid());
         for plex in &coming {
             // A device that comes and goes is taken back ever more slowly: what worked is forgotten by the next restart only.
             known
                 .attach
                 .entry(*plex)
                 .or_default()
-                .failed(self.clock.now());
+                .failed(self.pool.clock.now());
             known.hopeless.remove(plex);
         }
         known.copy.worked();
@@ -108,7 +108,7 @@ impl<D: BlockDevice> Pool<D> {
         match done {
             Ok(()) => {
                 for plex in ready {
-                    self.keeper.tell(PoolEvent::PlexAttached {
+                    self.pool.keeper.tell(PoolEvent::PlexAttached {
                         volume: record.name.clone(),
                         plex: position(&record, plex.uuid),
                         devices: snapshot.names(plex),
@@ -123,6 +123,6 @@ impl<D: BlockDevice> Pool<D> {
                 );
             }
         }
-        self.keeper.wake();
+        self.pool.keeper.wake();
     }
 }

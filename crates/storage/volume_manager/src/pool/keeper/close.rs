@@ -52,7 +52,7 @@ impl<D: BlockDevice> Pool<D> {
             }))
             .await;
         }
-        self.finish_counters().await;
+        self.servers().finish_counters().await;
         Ok(())
     }
 

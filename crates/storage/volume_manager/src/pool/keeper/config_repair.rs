@@ -5,29 +5,30 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::PoolEvent;
-use crate::pool::{Inner, Pool};
+use crate::pool::Inner;
+use crate::pool::parts::ConfigCopies;
 use block::BlockDevice;
 use page_store::{Replica, ReplicaHealth};
 use pool_device::device::Device;
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> ConfigCopies<'_, D> {
     /// Repairs every copy of the configuration that can be repaired now.
-    pub(super) async fn repair_config(&self) {
+    pub(super) async fn repair(self) {
         loop {
-            let snapshot = self.snapshot().await;
-            let mut inner = self.inner.lock().await;
+            let snapshot = self.pool.device_view().await;
+            let mut inner = self.pool.inner.lock().await;
             let Some((device, absent)) = self.stale_config_copy(&inner) else {
                 return;
             };
             drop(inner);
-            let now = self.clock.now();
+            let now = self.pool.clock.now();
             // Where its copy is, the label says; read without the lock.
             let replica = if absent {
                 Self::config_place(&device).await
             } else {
                 None
             };
-            inner = self.inner.lock().await;
+            inner = self.pool.inner.lock().await;
             let repaired = match (&mut inner.config, replica) {
                 (Some(config), Some(replica)) => config.rejoin(replica).await.is_ok(),
                 (Some(config), None) if !absent => config.repair(device.uuid()).await.is_ok(),
@@ -35,11 +36,11 @@ impl<D: BlockDevice> Pool<D> {
             };
             drop(inner);
             if !repaired {
-                self.keeper.device(device.uuid()).config.failed(now);
+                self.pool.keeper.device(device.uuid()).config.failed(now);
             } else {
-                self.keeper.device(device.uuid()).config.worked();
-                self.config_well();
-                self.keeper.tell(PoolEvent::ConfigReplicaRepaired {
+                self.pool.keeper.device(device.uuid()).config.worked();
+                self.pool.upkeep().config_well();
+                self.pool.keeper.tell(PoolEvent::ConfigReplicaRepaired {
                     device: snapshot.name(device.uuid()),
                 });
             }
@@ -47,7 +48,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// A device whose copy is behind and that is well, and whether the store does not know where the copy is.
-    fn stale_config_copy(&self, inner: &Inner<D>) -> Option<(Arc<Device<D>>, bool)> {
+    fn stale_config_copy(self, inner: &Inner<D>) -> Option<(Arc<Device<D>>, bool)> {
         let config = inner.config.as_ref()?;
         if config.is_unsettled() {
             return None;
@@ -65,18 +66,18 @@ impl<D: BlockDevice> Pool<D> {
 
     /// The device, when a copy of the configuration may be written to it now.
     pub(super) fn device_fit_for_config(
-        &self,
+        self,
         inner: &Inner<D>,
         uuid: Uuid,
     ) -> Option<Arc<Device<D>>> {
         let record = inner.config().ok()?.devices.get(&uuid)?;
         let device = inner.devices.get(&uuid)?;
-        let known = self.keeper.device(uuid);
+        let known = self.pool.keeper.device(uuid);
         (record.failed.is_none()
             && device.is_online()
             && device.abandoned() == 0
             && known.hung_since.is_none()
-            && known.config.is_over(self.clock.now()))
+            && known.config.is_over(self.pool.clock.now()))
         .then(|| device.clone())
     }
 

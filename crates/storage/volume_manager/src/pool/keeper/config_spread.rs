@@ -2,18 +2,18 @@
 //! among the copies that it went on from, and those that came back. Each gets one.
 
 use super::PoolEvent;
-use crate::pool::Pool;
+use crate::pool::parts::ConfigCopies;
 use block::BlockDevice;
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> ConfigCopies<'_, D> {
     /// Gives a copy to every device that has none and can have one now.
-    pub(super) async fn spread_config(&self) {
-        if self.inner.lock().await.has_machines() {
+    pub(super) async fn spread(self) {
+        if self.pool.inner.lock().await.has_machines() {
             return self.adjust_voters().await;
         }
         loop {
             let found = {
-                let inner = self.inner.lock().await;
+                let inner = self.pool.inner.lock().await;
                 let Some(store) = &inner.config else {
                     return;
                 };
@@ -32,7 +32,7 @@ impl<D: BlockDevice> Pool<D> {
                 return;
             };
             let place = Self::config_place(&device).await;
-            let mut inner = self.inner.lock().await;
+            let mut inner = self.pool.inner.lock().await;
             // It may have left meanwhile.
             let known = inner
                 .config()
@@ -47,14 +47,14 @@ impl<D: BlockDevice> Pool<D> {
             drop(inner);
             match added {
                 Ok(()) => {
-                    self.keeper.device(device.uuid()).config.worked();
-                    self.keeper.tell(PoolEvent::ConfigReplicaRepaired {
+                    self.pool.keeper.device(device.uuid()).config.worked();
+                    self.pool.keeper.tell(PoolEvent::ConfigReplicaRepaired {
                         device: device.name().to_owned(),
                     });
                 }
                 Err(error) => {
-                    let mut known = self.keeper.device(device.uuid());
-                    known.config.failed(self.clock.now());
+                    let mut known = self.pool.keeper.device(device.uuid());
+                    known.config.failed(self.pool.clock.now());
                     tracing::warn!(
                         device = device.name(),
                         error,

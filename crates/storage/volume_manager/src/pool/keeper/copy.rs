@@ -16,6 +16,7 @@ use super::pass::{Pass, PassPace};
 use super::{region_count, stale_in};
 use crate::pool::Pool;
 use crate::pool::jobs::{ByteRange, JobName, move_stall};
+use crate::pool::parts::Jobs;
 use block::BlockDevice;
 use job_engine::{Job, Outcome, Settings, Stall};
 use pool_config::{DeviceRecord, VolumeRecord};
@@ -234,13 +235,13 @@ impl<D: BlockDevice> Copier<'_, D> {
         record.plexes.retain(|plex| !volume.is_leaving(plex.uuid));
         let regions = Work::of(volume, &record).urgent(false);
         if !regions.is_empty() {
-            let job = pool.resync_job(volume);
+            let job = pool.jobs().resync_job(volume);
             if job.status().is_some_and(|status| status.total_bytes == 0) {
                 let bytes = u64::from(regions.count_ones()) * record.region_bytes;
                 job.set_progress(0, bytes.min(record.size_bytes));
             }
             job.announce();
-            let moving = pool.move_job(volume);
+            let moving = pool.jobs().move_job(volume);
             let wait_for = |what: Option<&str>| {
                 moving
                     .iter()
@@ -252,15 +253,16 @@ impl<D: BlockDevice> Copier<'_, D> {
         }
         let record = volume.record();
         let work = Work::of(volume, &record);
-        self.pass.end_resync(work.urgent(pool.paused(&record).1));
-        pool.end_resync_if_done(volume, &work);
+        self.pass
+            .end_resync(work.urgent(pool.jobs().paused(&record).1));
+        pool.jobs().end_resync_if_done(volume, &work);
     }
 
     /// Notes whether the next pass must wait, and why.
     fn end(mut self) {
         let (keeper, now) = (&self.pool.keeper, self.pool.clock.now());
         let record = self.volume.record();
-        let (job_paused, resync_paused) = self.pool.paused(&record);
+        let (job_paused, resync_paused) = self.pool.jobs().paused(&record);
         let is_open = Work::of(self.volume, &record).is_open(job_paused, resync_paused);
         let mut known = keeper.volume(record.uuid);
         known.pass = None;
@@ -286,16 +288,16 @@ impl<D: BlockDevice> Copier<'_, D> {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Jobs<'_, D> {
     /// Runs one pass: until nothing more can be copied now, or the pass is stopped.
-    pub(super) async fn copy(&self, volume: &Arc<Volume<D>>) {
-        if self.volume_with(volume.uuid()).is_none() {
+    pub(super) async fn copy(self, volume: &Arc<Volume<D>>) {
+        if self.pool.volume_with(volume.uuid()).is_none() {
             return;
         }
         let pass = Arc::new(Pass::default());
-        self.keeper.volume(volume.uuid()).pass = Some(pass.clone());
+        self.pool.keeper.volume(volume.uuid()).pass = Some(pass.clone());
         let mut copier = Copier {
-            pool: self,
+            pool: self.pool,
             volume,
             pass: &pass,
             tried: BTreeSet::new(),
@@ -313,32 +315,35 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Whether an operator paused the job, and the resync.
-    pub(super) fn paused(&self, record: &VolumeRecord) -> (bool, bool) {
+    pub(super) fn paused(self, record: &VolumeRecord) -> (bool, bool) {
         let job = record.job.as_ref().is_some_and(|job| job.paused);
-        (job, self.keeper.volume(record.uuid).resync.paused)
+        (job, self.pool.keeper.volume(record.uuid).resync.paused)
     }
 
     /// The volume's resync in the engine. It has the volume's ID.
-    pub(in crate::pool) fn resync_job(&self, volume: &Arc<Volume<D>>) -> Job {
-        let settings = self.keeper.volume(volume.uuid()).resync;
-        self.register_job(volume, volume.uuid(), JobName::Resync, settings, &[])
+    pub(in crate::pool) fn resync_job(self, volume: &Arc<Volume<D>>) -> Job {
+        let settings = self.pool.keeper.volume(volume.uuid()).resync;
+        self.pool
+            .register_job(volume, volume.uuid(), JobName::Resync, settings, &[])
     }
 
     /// The job of the volume's record in the engine, with the record's settings.
-    pub(in crate::pool) fn move_job(&self, volume: &Arc<Volume<D>>) -> Option<Job> {
+    pub(in crate::pool) fn move_job(self, volume: &Arc<Volume<D>>) -> Option<Job> {
         let record = volume.record();
         let stored = record.job.as_ref()?;
         let settings = Settings {
             paused: stored.paused,
             rate: stored.rate_bytes_per_second,
         };
-        let job = self.register_job(volume, stored.uuid, stored.into(), settings, &[]);
+        let job = self
+            .pool
+            .register_job(volume, stored.uuid, stored.into(), settings, &[]);
         job.configure(|old| *old = settings);
         Some(job)
     }
 
-    fn end_resync_if_done(&self, volume: &Volume<D>, work: &Work) {
-        let job = self.engine.job(volume.uuid());
+    fn end_resync_if_done(self, volume: &Volume<D>, work: &Work) {
+        let job = self.pool.engine.job(volume.uuid());
         if let Some(job) = job.filter(|_| work.urgent(false).is_empty()) {
             job.end(Outcome::Done);
         }
@@ -346,18 +351,18 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Makes the engine agree with the volume's record and region log.
     pub(super) fn follow_copy_jobs(
-        &self,
+        self,
         devices: &BTreeMap<Uuid, DeviceRecord>,
         volume: &Arc<Volume<D>>,
     ) {
         let record = volume.record();
-        let mut jobs = self.engine.jobs_of(record.uuid);
+        let mut jobs = self.pool.engine.jobs_of(record.uuid);
         jobs.retain(|job| job.kind().moves_data() || job.kind() == JobName::Resync);
         if jobs.is_empty() && record.job.is_none() {
             return;
         }
         let (stall, pass, resync) = {
-            let known = self.keeper.volume(record.uuid);
+            let known = self.pool.keeper.volume(record.uuid);
             (known.stall.clone(), known.pass.clone(), known.resync)
         };
         let work = Work::of(volume, &record);
@@ -382,15 +387,15 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Ends the job of a volume when everything is copied.
-    pub(super) async fn end_job(&self, volume: &Arc<Volume<D>>) {
+    pub(super) async fn end_job(self, volume: &Arc<Volume<D>>) {
         let outcome = self.finish_job(volume).await;
-        let mut known = self.keeper.volume(volume.uuid());
+        let mut known = self.pool.keeper.volume(volume.uuid());
         match outcome {
             Ok(true) => known.clear_stall(),
             Ok(false) => {}
             Err(error) => {
                 tracing::warn!(volume = volume.record().name, %error, "a job cannot end yet");
-                known.finish.failed(self.clock.now());
+                known.finish.failed(self.pool.clock.now());
                 known.stall = Some(Stall {
                     reason: error.to_string(),
                     ranges: Vec::new(),
@@ -398,7 +403,7 @@ impl<D: BlockDevice> Pool<D> {
             }
         }
         drop(known);
-        self.keeper.wake();
+        self.pool.keeper.wake();
     }
 }
 

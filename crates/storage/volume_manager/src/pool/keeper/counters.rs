@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::pool::{Feature, Pool};
+use crate::pool::Feature;
+use crate::pool::parts::Servers;
 use block::BlockDevice;
 use block::join::{boxed, join_all};
 use pool_device::counter::Counters;
@@ -16,59 +17,59 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// How long `device fail` waits for the last round of a device, which may be broken.
 const FAIL_PATIENCE: Duration = Duration::from_secs(3);
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Servers<'_, D> {
     /// The values that the counters of the devices have reached durably. Whoever keeps them outside the pool, and gives them to
-    /// [`Pool::open_knowing`], also recognizes a pool whose devices all went back together.
-    pub fn counters(&self) -> Counters {
-        self.recorded.all().1
+    /// [`Pool::open_knowing`](crate::pool::Pool::open_knowing), also recognizes a pool whose devices all went back together.
+    pub fn counters(self) -> Counters {
+        self.pool.recorded.all().1
     }
 
     /// Whether counters are written now. Before the keeper runs it is not known what the other heads understand.
-    fn counts(&self) -> bool {
-        self.keeper.is_running()
-            && self.may_write(Feature::DeviceCounters)
-            && self.life.is_serving()
+    fn counts(self) -> bool {
+        self.pool.keeper.is_running()
+            && self.pool.may_write(Feature::DeviceCounters)
+            && self.pool.life.is_serving()
     }
 
     /// One round of a device's counter.
-    pub(super) async fn count(&self, device: &Device<D>, last: bool) {
-        let is_closing = self.keeper.state.lock().closing;
+    pub(super) async fn count(self, device: &Device<D>, last: bool) {
+        let is_closing = self.pool.keeper.state.lock().closing;
         if is_closing == last {
             self.round(device, last).await;
         }
     }
 
     /// Before an operator fails a device: it gets a value that follows all of its data, so that any snapshot is older.
-    pub(in crate::pool) async fn finish_counter(&self, device: Uuid) {
-        if let Some(handle) = self.handle_of(device)
-            && !self.keeper.hangs(device)
+    pub(in crate::pool) async fn finish_counter(self, device: Uuid) {
+        if let Some(handle) = self.pool.handle_of(device)
+            && !self.pool.keeper.hangs(device)
         {
             let round = self.round(&handle, true);
-            self.clock.at_most(FAIL_PATIENCE, round).await;
+            self.pool.clock.at_most(FAIL_PATIENCE, round).await;
         }
     }
 
-    async fn round(&self, device: &Device<D>, last: bool) {
+    async fn round(self, device: &Device<D>, last: bool) {
         if !self.counts() || !device.is_online() || device.abandoned() > 0 {
             return;
         }
-        let round = device.while_online("write", device.count(&self.recorded, last));
+        let round = device.while_online("write", device.count(&self.pool.recorded, last));
         if let Err(error) = round.await.and_then(|counted| counted) {
             tracing::debug!(device = device.name(), %error, "the counter was not advanced");
         }
     }
 
     /// At a clean stop: every device gets a value that follows all of its data, and then the values of all others.
-    pub(super) async fn finish_counters(&self) {
-        let answers = |device: &&Arc<Device<D>>| !self.keeper.hangs(device.uuid());
-        if !self.life.is_shown() {
+    pub(super) async fn finish_counters(self) {
+        let answers = |device: &&Arc<Device<D>>| !self.pool.keeper.hangs(device.uuid());
+        if !self.pool.life.is_shown() {
             return;
         }
-        let handles = self.snapshot().await.devices;
+        let handles = self.pool.device_view().await.devices;
         for _ in 0..2 {
             let rounds = handles.values().filter(answers);
             let rounds = rounds.map(|device| boxed(self.count(device, true)));
-            self.clock.at_most(PATIENCE, join_all(rounds)).await;
+            self.pool.clock.at_most(PATIENCE, join_all(rounds)).await;
         }
     }
 }

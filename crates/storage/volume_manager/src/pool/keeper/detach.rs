@@ -16,10 +16,11 @@ use uuid::Uuid;
 
 use super::state::Trouble;
 use super::{Decision, DeviceView, PoolEvent, View, decide, position, region_count, stale_in};
+use crate::pool::PoolError;
 use crate::pool::change::PlexesChange;
 use crate::pool::jobs::JobError;
 use crate::pool::lock::PoolGuard;
-use crate::pool::{Pool, PoolError};
+use crate::pool::parts::Upkeep;
 use block::BlockDevice;
 use pool_config::{Change, Plex, PlexState, VolumeRecord};
 use pool_device::lease::{MAJORITY_AGAIN, MAJORITY_PATIENCE};
@@ -35,17 +36,17 @@ const DECIDE_AGAIN: Duration = Duration::from_millis(500);
 /// Plexes whose logs failed during a detach join it; more rounds than plexes make no sense.
 const ROUNDS: usize = pool_config::MAX_PLEXES + 1;
 
-impl<D: BlockDevice> Pool<D> {
+impl<'a, D: BlockDevice> Upkeep<'a, D> {
     /// Takes note of everything that the data path has reported until now.
-    pub(in crate::pool) fn note_reports(&self, now: Duration) {
-        for report in self.keeper.reports.take() {
+    pub(in crate::pool) fn note_reports(self, now: Duration) {
+        for report in self.pool.keeper.reports.take() {
             self.note(report, now);
         }
     }
 
-    fn note(&self, report: Report, now: Duration) {
+    fn note(self, report: Report, now: Duration) {
         // What is said of a plex that takes no part is old: it must not count against it when it comes back.
-        let volume = self.volume_with(report.volume);
+        let volume = self.pool.volume_with(report.volume);
         let volume = volume.as_ref();
         let is_attached = volume.is_some_and(|volume| {
             let record = volume.record();
@@ -55,7 +56,7 @@ impl<D: BlockDevice> Pool<D> {
         if !is_attached {
             return;
         }
-        let change_marks = &self.keeper.reports.change_marks;
+        let change_marks = &self.pool.keeper.reports.change_marks;
         change_marks.add(volume.map(|volume| volume.key()));
         if let (Reported::Awaited(error), Some(volume)) = (&report.what, volume) {
             let reason = format!(
@@ -72,7 +73,7 @@ impl<D: BlockDevice> Pool<D> {
             Reported::ReadFailed(error) => {
                 tracing::warn!(volume = %report.volume, copy = %report.plex, error, "a read failed");
                 if let Some(device) = report.device {
-                    self.keeper.device(device).check_end = true;
+                    self.pool.keeper.device(device).check_end = true;
                 }
                 return;
             }
@@ -83,10 +84,14 @@ impl<D: BlockDevice> Pool<D> {
             let record = volume.filter(|_| hung)?.record();
             let plex = record.plexes.iter().find(|plex| plex.uuid == report.plex)?;
             let mut devices = plex.extents().map(|extent| extent.device);
-            devices.find(|it| self.handle_of(*it).is_some_and(|it| it.abandoned() > 0))
+            devices.find(|it| {
+                self.pool
+                    .handle_of(*it)
+                    .is_some_and(|it| it.abandoned() > 0)
+            })
         });
         if let Some(device) = device {
-            let mut device = self.keeper.device(device);
+            let mut device = self.pool.keeper.device(device);
             if hung {
                 device.begins_to_hang(now);
             } else if device.suspect.is_none() {
@@ -97,7 +102,7 @@ impl<D: BlockDevice> Pool<D> {
             report.what,
             Reported::FlushFailed(_) | Reported::LogFailed(_)
         );
-        let mut known = self.keeper.volume(report.volume);
+        let mut known = self.pool.keeper.volume(report.volume);
         let trouble = known.trouble.entry(report.plex);
         let trouble = trouble.or_insert_with(|| Trouble {
             whole: false,
@@ -113,14 +118,14 @@ impl<D: BlockDevice> Pool<D> {
     /// What is to be decided on: reports, plexes on devices that are not used any more, and those whose way out has not come to
     /// its end.
     pub(super) fn troubled(
-        &self,
+        self,
         snapshot: &DeviceView<D>,
         volume: &Volume<D>,
         record: &VolumeRecord,
         now: Duration,
         take: bool,
     ) -> BTreeMap<Uuid, Trouble> {
-        let mut known = self.keeper.volume(record.uuid);
+        let mut known = self.pool.keeper.volume(record.uuid);
         let mut all = if take {
             std::mem::take(&mut known.trouble)
         } else {
@@ -153,17 +158,17 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Takes the troubled plexes of a volume out, or says that there is no other copy.
-    pub(in crate::pool) async fn detach_troubled(&self, volume: &Arc<Volume<D>>) {
-        let mut announced = Some(self.keeper.commits.announce(self.clock.now()));
-        let plexes = self.change_plexes(volume).await;
-        let snapshot = self.snapshot().await;
+    pub(in crate::pool) async fn detach_troubled(self, volume: &Arc<Volume<D>>) {
+        let mut announced = Some(self.pool.keeper.commits.announce(self.pool.clock.now()));
+        let plexes = self.pool.change_plexes(volume).await;
+        let snapshot = self.pool.device_view().await;
         if !snapshot.has_pool() {
             return;
         }
         let mut all: BTreeMap<Uuid, Trouble> = BTreeMap::new();
         for _ in 0..ROUNDS {
             let record = volume.record();
-            all.extend(self.troubled(&snapshot, volume, &record, self.clock.now(), true));
+            all.extend(self.troubled(&snapshot, volume, &record, self.pool.clock.now(), true));
             all.retain(|uuid, _| {
                 record
                     .plexes
@@ -191,7 +196,7 @@ impl<D: BlockDevice> Pool<D> {
                     // A region became stale elsewhere since the decision; or another plex has just come, and counts as
                     // soon as nobody uses an older layout. Decide again.
                     Err(DetachError::LastCopy { .. }) => {
-                        or(volume.drained(), self.clock.sleep(DECIDE_AGAIN)).await;
+                        or(volume.drained(), self.pool.clock.sleep(DECIDE_AGAIN)).await;
                         continue;
                     }
                 }
@@ -212,25 +217,25 @@ impl<D: BlockDevice> Pool<D> {
                             }
                         }
                         if volume.mark_stale(plex, &regions).await.is_err() {
-                            self.no_other_copy(volume, plex, &trouble, self.clock.now());
+                            self.no_other_copy(volume, plex, &trouble, self.pool.clock.now());
                         }
                     }
                     Decision::LastCopy => {
-                        self.no_other_copy(volume, plex, &trouble, self.clock.now());
+                        self.no_other_copy(volume, plex, &trouble, self.pool.clock.now());
                     }
                 }
             }
         }
         // Logs that cannot be written, again and again: whoever waits gets an error rather than silence.
         for (plex, trouble) in &all {
-            self.no_other_copy(volume, *plex, trouble, self.clock.now());
+            self.no_other_copy(volume, *plex, trouble, self.pool.clock.now());
         }
-        self.keeper.wake();
+        self.pool.keeper.wake();
     }
 
     /// Decides for each troubled plex; those that give no trouble are left out.
     pub(in crate::pool) fn decisions(
-        &self,
+        self,
         volume: &Volume<D>,
         record: &VolumeRecord,
         trouble: &BTreeMap<Uuid, Trouble>,
@@ -270,7 +275,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Commits that plexes are detached, as often as it takes: writes are refused meanwhile when it fails.
     pub(super) async fn commit_detach(
-        &self,
+        self,
         volume: &PlexesChange<'_, D>,
         going: &[Uuid],
         trouble: &BTreeMap<Uuid, Trouble>,
@@ -305,17 +310,17 @@ impl<D: BlockDevice> Pool<D> {
             ) {
                 return;
             }
-            if patient_until.is_none_or(|until| self.clock.now() < until) {
+            if patient_until.is_none_or(|until| self.pool.clock.now() < until) {
                 if patient_until.is_some() {
-                    self.clock.sleep(MAJORITY_AGAIN).await;
+                    self.pool.clock.sleep(MAJORITY_AGAIN).await;
                 } else {
                     // A machine that is silent may answer again, and renew the lease before the error is delivered.
-                    let has_machines = self.inner.lock().await.has_machines();
+                    let has_machines = self.pool.inner.lock().await.has_machines();
                     let patience = MAJORITY_PATIENCE * u32::from(has_machines);
-                    patient_until = Some(self.clock.now() + patience);
+                    patient_until = Some(self.pool.clock.now() + patience);
                 }
                 // A copy of the configuration that is behind and well may be the one that is missing.
-                self.repair_config().await;
+                self.pool.config_copies().repair().await;
                 continue;
             }
             volume.refuse_writes(format!(
@@ -326,17 +331,17 @@ impl<D: BlockDevice> Pool<D> {
                 volume.last_copy(*plex);
             }
             self.config_trouble(&error);
-            self.clock.sleep(COMMIT_AGAIN).await;
+            self.pool.clock.sleep(COMMIT_AGAIN).await;
         }
         volume.allow_writes();
         self.config_well();
-        let mut known = self.keeper.volume(volume.uuid());
+        let mut known = self.pool.keeper.volume(volume.uuid());
         for plex in going {
             known.attach.entry(*plex).or_default();
         }
         drop(known);
         for plex in before.plexes.iter().filter(|p| going.contains(&p.uuid)) {
-            self.keeper.tell(PoolEvent::PlexDetached {
+            self.pool.keeper.tell(PoolEvent::PlexDetached {
                 volume: before.name.clone(),
                 plex: position(&before, plex.uuid),
                 devices: snapshot.names(plex),
@@ -346,21 +351,21 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Whoever waits for the plex gets its error.
-    fn no_other_copy(&self, volume: &Volume<D>, plex: Uuid, trouble: &Trouble, now: Duration) {
+    fn no_other_copy(self, volume: &Volume<D>, plex: Uuid, trouble: &Trouble, now: Duration) {
         volume.last_copy(plex);
         self.tell_last_copy(volume, plex, trouble.reason.clone(), now);
     }
 
     /// Tells of a plex that fails or hangs and has no other beside it, now and then.
-    fn tell_last_copy(&self, volume: &Volume<D>, plex: Uuid, reason: String, now: Duration) {
+    fn tell_last_copy(self, volume: &Volume<D>, plex: Uuid, reason: String, now: Duration) {
         let record = volume.record();
-        let mut known = self.keeper.volume(volume.uuid());
+        let mut known = self.pool.keeper.volume(volume.uuid());
         let backoff = known.hopeless.entry(plex).or_default();
         let tell = backoff.is_over(now);
         backoff.failed(now);
         drop(known);
         if tell {
-            self.keeper.tell(PoolEvent::LastCopyFails {
+            self.pool.keeper.tell(PoolEvent::LastCopyFails {
                 volume: record.name.clone(),
                 plex: position(&record, plex),
                 reason,
@@ -369,10 +374,10 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// A commit failed.
-    pub(super) fn config_trouble(&self, error: &PoolError) {
-        let first = !std::mem::replace(&mut self.keeper.state.lock().config_lost, true);
+    pub(super) fn config_trouble(self, error: &PoolError) {
+        let first = !std::mem::replace(&mut self.pool.keeper.state.lock().config_lost, true);
         if first {
-            self.keeper.tell(PoolEvent::QuorumLost {
+            self.pool.keeper.tell(PoolEvent::QuorumLost {
                 volume: None,
                 reason: error.to_string(),
             });
@@ -380,9 +385,11 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// A commit succeeded.
-    pub(super) fn config_well(&self) {
-        if std::mem::take(&mut self.keeper.state.lock().config_lost) {
-            self.keeper.tell(PoolEvent::QuorumBack { volume: None });
+    pub(super) fn config_well(self) {
+        if std::mem::take(&mut self.pool.keeper.state.lock().config_lost) {
+            self.pool
+                .keeper
+                .tell(PoolEvent::QuorumBack { volume: None });
         }
     }
 
@@ -391,12 +398,12 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// The commit's; the device is not used any more in any case.
     pub(in crate::pool) async fn device_down(
-        &self,
+        self,
         device: Uuid,
         reason: &str,
     ) -> Result<(), PoolError> {
         let mut inner = self.out_of_use(device, reason).await;
-        self.settle(&mut inner).await?;
+        self.pool.settle(&mut inner).await?;
         let Some(config) = &inner.config else {
             return Ok(());
         };
@@ -410,21 +417,21 @@ impl<D: BlockDevice> Pool<D> {
         let name = record.name.clone();
         inner.commit(vec![Change::Device(record)]).await?;
         drop(inner);
-        self.keeper.tell(PoolEvent::DeviceFailed {
+        self.pool.keeper.tell(PoolEvent::DeviceFailed {
             device: name,
             reason: reason.to_owned(),
         });
-        self.keeper.wake();
+        self.pool.keeper.wake();
         Ok(())
     }
 
     /// Fails the handle of a device. Returns with the pool's lock.
-    pub(in crate::pool) async fn out_of_use(&self, device: Uuid, reason: &str) -> PoolGuard<'_, D> {
+    pub(in crate::pool) async fn out_of_use(self, device: Uuid, reason: &str) -> PoolGuard<'a, D> {
         // Before the lock: a commit that waits for this very device has it, and waits no longer.
-        if let Some(opened) = self.handle_of(device) {
+        if let Some(opened) = self.pool.handle_of(device) {
             opened.fail(reason.to_owned());
         }
-        let inner = self.inner.lock().await;
+        let inner = self.pool.inner.lock().await;
         if let Some(opened) = inner.devices.get(&device) {
             opened.fail(reason.to_owned());
         }
@@ -432,9 +439,9 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Volumes (names) that would lose the only valid copy of something without `device`.
-    pub(in crate::pool) fn needing(&self, device: Uuid) -> Vec<String> {
+    pub(in crate::pool) fn needing(self, device: Uuid) -> Vec<String> {
         let mut names = Vec::new();
-        for volume in self.volumes_and_stores() {
+        for volume in self.pool.volumes_and_stores() {
             if volume.fault().is_some() {
                 continue;
             }

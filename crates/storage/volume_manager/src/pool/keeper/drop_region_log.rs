@@ -4,17 +4,17 @@
 
 use std::sync::Arc;
 
-use crate::pool::Pool;
+use crate::pool::parts::Upkeep;
 use block::BlockDevice;
 use volume::Volume;
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Upkeep<'_, D> {
     /// The second step.
-    pub(super) async fn drop_region_log(&self, volume: Arc<Volume<D>>) {
+    pub(super) async fn drop_region_log(self, volume: Arc<Volume<D>>) {
         volume.drained().await;
-        let _plexes = self.change_plexes(&volume).await;
-        let inner = self.inner.lock().await;
-        if !self.is_current(&volume) {
+        let _plexes = self.pool.change_plexes(&volume).await;
+        let inner = self.pool.inner.lock().await;
+        if !self.pool.is_current(&volume) {
             return;
         }
         if let Err(problem) = volume.drop_region_log(&inner.devices) {

@@ -9,9 +9,9 @@
 //! **Who comes first.** The first device that answers is taken alone: of several heads that come at the same moment one has it
 //! last, and the others find that it is gone when they begin to write.
 //!
-//! **Old answers.** The head that served may answer reads for as long as its [lease](pool_device::lease) lasts. It was decided to take
-//! over from marks that had stood still for longer than that ([`standby`](crate::standby)). Where they moved after all before the
-//! device was taken, the new head waits the lease out.
+//! **Old answers.** The head that served may answer reads for as long as its [lease](pool_device::lease) lasts. It was decided to
+//! take over from marks that had stood still for longer than that ([`standby`](crate::standby)). Where they moved after all
+//! before the device was taken, the new head waits the lease out.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,7 +23,8 @@ use uuid::Uuid;
 
 use super::life::{Life, mark_of, served};
 use crate::pool::lock::PoolGuard;
-use crate::pool::{Pool, PoolError, devices};
+use crate::pool::parts::Servers;
+use crate::pool::{PoolError, devices};
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Taken};
 use pool_device::device::Device;
@@ -215,39 +216,39 @@ impl Life {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<'a, D: BlockDevice> Servers<'a, D> {
     /// How long this machine may answer initiators.
-    pub fn lease(&self) -> Arc<Lease> {
-        self.life.lease.clone()
+    pub fn lease(self) -> Arc<Lease> {
+        self.pool.life.lease.clone()
     }
 
     /// Shares the devices with other heads from now on, and takes them with `key` while it serves.
     ///
     /// # Errors
     /// [`PoolError::NotTaken`] by the first device that does not answer well; all are as before then.
-    pub async fn share(&self, key: u64) -> Result<(), PoolError> {
-        let _alone = self.life.sharing.write().await;
-        let unreserved = &self.life.unreserved;
+    pub async fn share(self, key: u64) -> Result<(), PoolError> {
+        let _alone = self.pool.life.sharing.write().await;
+        let unreserved = &self.pool.life.unreserved;
         // Nobody has shared it yet.
         unreserved.alone.store(true, Ordering::SeqCst);
         let inner = self.take_all(key).await.inspect_err(|_| {
             unreserved.alone.store(false, Ordering::SeqCst);
         })?;
         self.count_voters(&inner);
-        self.life.key.store(key, Ordering::SeqCst);
-        self.life.lease.limit(true);
+        self.pool.life.key.store(key, Ordering::SeqCst);
+        self.pool.life.lease.limit(true);
         Ok(())
     }
 
     /// Takes all devices that are online, or none, and then locks the pool: not while a device is waited for, so that fences go
     /// on.
-    async fn take_all(&self, key: u64) -> Result<PoolGuard<'_, D>, PoolError> {
-        let devices = self.settled().await?.devices.clone();
+    async fn take_all(self, key: u64) -> Result<PoolGuard<'a, D>, PoolError> {
+        let devices = self.pool.settled().await?.devices.clone();
         let online = devices.values().filter(|device| device.bare().is_some());
-        let taking = online.map(|device| boxed(take_one(device, key, &self.life.unreserved)));
+        let taking = online.map(|device| boxed(take_one(device, key, &self.pool.life.unreserved)));
         let taken = match join_all(taking).await.into_iter().find_map(Result::err) {
             Some(error) => Err(error),
-            None => self.settled().await,
+            None => self.pool.settled().await,
         };
         if taken.is_err() {
             let_go(devices.values(), key).await;
@@ -256,12 +257,16 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Is the only machine again that may serve the pool. Devices that do not answer stay taken.
-    pub async fn share_no_more(&self) {
-        let _alone = self.life.sharing.write().await;
-        let inner = self.inner.lock().await;
-        let key = self.life.key.swap(0, Ordering::SeqCst);
-        self.life.lease.limit(false);
-        self.life.unreserved.alone.store(false, Ordering::SeqCst);
+    pub async fn share_no_more(self) {
+        let _alone = self.pool.life.sharing.write().await;
+        let inner = self.pool.inner.lock().await;
+        let key = self.pool.life.key.swap(0, Ordering::SeqCst);
+        self.pool.life.lease.limit(false);
+        self.pool
+            .life
+            .unreserved
+            .alone
+            .store(false, Ordering::SeqCst);
         if key != 0 {
             let_go(inner.devices.values(), key).await;
         }
@@ -269,14 +274,14 @@ impl<D: BlockDevice> Pool<D> {
 
     /// The names of devices that others are not kept from any more: their target has forgotten it, or another head has them. This
     /// one must not take them again as it is, because another one may have served since: it has to open the pool anew.
-    pub async fn not_taken_any_more(&self) -> Vec<String> {
-        if let Some(device) = self.life.overtaken.lock().clone() {
+    pub async fn not_taken_any_more(self) -> Vec<String> {
+        if let Some(device) = self.pool.life.overtaken.lock().clone() {
             return vec![device];
         }
         let mut lost = self.strange_devices().await;
         if !lost.is_empty() {
             // One that is being taken right now looks the same.
-            self.clock.sleep(2 * PATIENCE).await;
+            self.pool.clock.sleep(2 * PATIENCE).await;
             let still = self.strange_devices().await;
             lost.retain(|(uuid, _)| still.iter().any(|(other, _)| other == uuid));
         }
@@ -285,15 +290,19 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Devices that say that they are not taken by this head.
-    async fn strange_devices(&self) -> Vec<(Uuid, Arc<Device<D>>)> {
-        let Some(key) = self.life.key() else {
+    async fn strange_devices(self) -> Vec<(Uuid, Arc<Device<D>>)> {
+        let Some(key) = self.pool.life.key() else {
             return Vec::new();
         };
-        let devices = self.inner.lock().await.devices.clone();
+        let devices = self.pool.inner.lock().await.devices.clone();
         let asking = devices.into_iter().map(|(uuid, device)| {
             boxed(async move {
                 let disk = device.bare().filter(|_| device.is_online())?;
-                let taken = self.clock.at_most(PATIENCE, disk.is_taken_with(key)).await;
+                let taken = self
+                    .pool
+                    .clock
+                    .at_most(PATIENCE, disk.is_taken_with(key))
+                    .await;
                 matches!(taken, Some(Ok(false))).then_some((uuid, device.clone()))
             })
         });
@@ -301,42 +310,42 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Devices that know no reservations: other heads are kept from them by nothing but being off.
-    pub fn unreserved(&self) -> BTreeSet<Uuid> {
-        self.life.unreserved.used.lock().clone()
+    pub fn unreserved(self) -> BTreeSet<Uuid> {
+        self.pool.life.unreserved.used.lock().clone()
     }
 
-    /// The next to serve the pool is the head with this key; it is told by [`Pool::leave`].
-    pub fn leave_to(&self, heir: u64) {
-        self.life.heir.store(heir, Ordering::SeqCst);
+    /// The next to serve the pool is the head with this key; it is told by [`Servers::leave`].
+    pub fn leave_to(self, heir: u64) {
+        self.pool.life.heir.store(heir, Ordering::SeqCst);
     }
 
     /// What those who may serve the pool next are told on its devices. It is there when this returns, on those that answer.
     ///
     /// # Errors
     /// It is too long: nothing has changed.
-    pub async fn tell_heads(&self, text: Vec<u8>) -> Result<(), TooLong> {
+    pub async fn tell_heads(self, text: Vec<u8>) -> Result<(), TooLong> {
         if text.len() > MAX_TEXT_BYTES {
             return Err(TooLong);
         }
         {
-            let mut notice = self.life.notice.lock();
+            let mut notice = self.pool.life.notice.lock();
             if notice.1 == text {
                 return Ok(());
             }
             *notice = (notice.0 + 1, text);
         }
-        let published = self.inner.published();
+        let published = self.pool.inner.published();
         let Some(pool) = published.pool else {
             return Ok(());
         };
         let devices: Vec<_> = published.devices.values().cloned().collect();
-        self.life.write_all(pool, &devices, true).await;
+        self.pool.life.write_all(pool, &devices, true).await;
         Ok(())
     }
 
     /// The number of this opening, and of the last mark that was written.
-    pub fn last_sign(&self) -> (u64, u64) {
-        let life = &self.life;
+    pub fn last_sign(self) -> (u64, u64) {
+        let life = &self.pool.life;
         (
             life.opening.load(Ordering::SeqCst),
             life.counter.load(Ordering::SeqCst),

@@ -8,10 +8,11 @@ use futures_lite::future::or;
 use uuid::Uuid;
 
 use super::{DeviceView, PoolEvent};
+use crate::pool::PoolError;
 use crate::pool::change::KeysChange;
 use crate::pool::open::{keys_replicas, map_of};
+use crate::pool::parts::Upkeep;
 use crate::pool::placement::keys_goal;
-use crate::pool::{Pool, PoolError};
 use block::BlockDevice;
 use page_store::verdict::majority;
 use page_store::{ReplicaHealth, ReplicaInfo};
@@ -97,30 +98,30 @@ fn away_from_home<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRecor
         .collect()
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Upkeep<'_, D> {
     /// Looks at the replicas of one volume's keys and does what can be done now. True when nothing is to be done, until the
     /// volume or a device changes.
-    pub(super) async fn look_after_keys(&self, volume: Arc<Volume<D>>) -> bool {
+    pub(super) async fn look_after_keys(self, volume: Arc<Volume<D>>) -> bool {
         if let Some(are_well) = self.check_keys(&volume, false).await {
             return are_well;
         }
         // Nothing of the volume is locked while it waits for its turn.
-        let turn = self.keeper.key_repairs.acquire().await;
+        let turn = self.pool.keeper.key_repairs.acquire().await;
         let end_turn = async {
-            self.clock.sleep(REPAIR_TURN).await;
+            self.pool.clock.sleep(REPAIR_TURN).await;
             drop(turn);
             std::future::pending().await
         };
         or(self.check_keys(&volume, true), end_turn).await == Some(true)
     }
 
-    /// As [`Pool::look_after_keys`]. `None` if the keys need a repair, and `may_repair` is false.
-    async fn check_keys(&self, volume: &Arc<Volume<D>>, may_repair: bool) -> Option<bool> {
+    /// As [`Upkeep::look_after_keys`]. `None` if the keys need a repair, and `may_repair` is false.
+    async fn check_keys(self, volume: &Arc<Volume<D>>, may_repair: bool) -> Option<bool> {
         let Ok(region) = volume.private_region() else {
             return Some(true);
         };
-        let keys = self.change_keys(volume).await;
-        let snapshot = self.snapshot().await;
+        let keys = self.pool.change_keys(volume).await;
+        let snapshot = self.pool.device_view().await;
         if !snapshot.has_pool() {
             return Some(false);
         }
@@ -133,17 +134,17 @@ impl<D: BlockDevice> Pool<D> {
                 region.recover().await
             };
             let settled = settled.await;
-            let mut known = self.keeper.volume(volume.uuid());
+            let mut known = self.pool.keeper.volume(volume.uuid());
             if let Err(error) = settled {
                 let name = &volume.record().name;
                 tracing::debug!(volume = name, %error, "the keys cannot be read again yet");
-                known.keys.failed(self.clock.now());
+                known.keys.failed(self.pool.clock.now());
                 return Some(false);
             }
             known.finish.worked();
         }
         let busy = async {
-            self.clock.sleep(BUSY).await;
+            self.pool.clock.sleep(BUSY).await;
             None
         };
         let Some(Ok(mut health)) = or(async { Some(region.health_now().await) }, busy).await else {
@@ -175,7 +176,7 @@ impl<D: BlockDevice> Pool<D> {
             .keys
             .iter()
             .any(|keys| !members.contains(&keys.uuid) && !in_job(&keys.uuid));
-        let lost = self.note_lost_keys(&record, &health, self.clock.now());
+        let lost = self.note_lost_keys(&record, &health, self.pool.clock.now());
         // A commit that was under way a moment ago may have failed.
         let is_settled = region.is_unsettled() == Some(false);
         let are_in_place = well == health.len()
@@ -189,7 +190,7 @@ impl<D: BlockDevice> Pool<D> {
             return None;
         }
         let done = keys.mend(region, &record, &health, &lost).await;
-        let mut known = self.keeper.volume(record.uuid);
+        let mut known = self.pool.keeper.volume(record.uuid);
         match done {
             Ok(true) => {
                 known.keys.worked();
@@ -202,7 +203,7 @@ impl<D: BlockDevice> Pool<D> {
             Ok(false) => return Some(are_in_place && is_settled),
             Err(error) => {
                 tracing::debug!(volume = record.name, %error, "the keys could not be repaired yet");
-                known.keys.failed(self.clock.now());
+                known.keys.failed(self.pool.clock.now());
             }
         }
         Some(false)
@@ -210,13 +211,13 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Remembers since when replicas are not current and tells of new ones. Returns how long each has been so.
     fn note_lost_keys(
-        &self,
+        self,
         record: &VolumeRecord,
         health: &[ReplicaInfo],
         now: Duration,
     ) -> BTreeMap<Uuid, Duration> {
         let mut events = Vec::new();
-        let mut known = self.keeper.volume(record.uuid);
+        let mut known = self.pool.keeper.volume(record.uuid);
         known.keys_lost.retain(|uuid, _| {
             health
                 .iter()
@@ -241,7 +242,7 @@ impl<D: BlockDevice> Pool<D> {
             .collect();
         drop(known);
         for event in events {
-            self.keeper.tell(event);
+            self.pool.keeper.tell(event);
         }
         lost
     }
@@ -256,7 +257,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         health: &[ReplicaInfo],
         lost: &BTreeMap<Uuid, Duration>,
     ) -> Result<bool, Arc<PoolError>> {
-        let snapshot = self.pool.snapshot().await;
+        let snapshot = self.pool.device_view().await;
         let device_of = |uuid: Uuid| {
             let keys = record.keys.iter().find(|keys| keys.uuid == uuid);
             keys.map(|keys| keys.extent.device)
@@ -364,7 +365,11 @@ impl<D: BlockDevice> KeysChange<'_, D> {
                     .filter(leaves_majority)
                     .filter(|_| good > 0 && record.job.is_none());
                 if let Some(gone) = gone
-                    && !self.pool.find_disconnected(&snapshot.devices).await
+                    && !self
+                        .pool
+                        .config_copies()
+                        .find_disconnected(&snapshot.devices)
+                        .await
                 {
                     self.remove(&[*gone]).await?;
                 }
@@ -493,7 +498,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         record: &VolumeRecord,
         uuid: Uuid,
     ) -> Result<(), PoolError> {
-        let devices = self.pool.snapshot().await.devices;
+        let devices = self.pool.device_view().await.devices;
         let mut there = keys_replicas(&devices, record, &map_of(record)?).into_iter();
         let replica = there.find(|replica| replica.uuid == uuid);
         let replica = replica.ok_or_else(|| PoolError::Inconsistent {

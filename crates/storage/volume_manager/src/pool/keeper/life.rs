@@ -1,15 +1,15 @@
 //! The sign of life: who serves the pool says so on its devices, and who opens one looks first.
 //!
-//! **Opening.** (1) A [mark](pool_device::mark) that says *serving* is watched: when it changes, somebody serves, and the opening is
-//! refused. One that this very daemon left when it was killed is not watched. (2) The own mark is written, before anything else
-//! is. (3) Who was not the last to serve waits for longer than a mark is left alone and looks whether his stands: of several
+//! **Opening.** (1) A [mark](pool_device::mark) that says *serving* is watched: when it changes, somebody serves, and the opening
+//! is refused. One that this very daemon left when it was killed is not watched. (2) The own mark is written, before anything
+//! else is. (3) Who was not the last to serve waits for longer than a mark is left alone and looks whether his stands: of several
 //! that come at the same moment one goes on at most.
 //!
 //! **Serving.** Every second, on each device by itself, without any lock of the pool: a commit that waits must not look like a
 //! dead machine, nor a device that hangs hold up the sign on the others. Nothing is written to a device that failed, hangs or
 //! has operations that were given up. Before each mark the device is [verified](Device::verify), so that none is written to a
-//! disk that has taken its place. The [counters](pool_device::counter) advance at the same pace, in tasks of their own: they may wait
-//! for a flush.
+//! disk that has taken its place. The [counters](pool_device::counter) advance at the same pace, in tasks of their own: they may
+//! wait for a flush.
 //!
 //! **Heads** share the devices, and another one goes on when this one has died: see [`heads`](super::heads). For them the mark
 //! is no lock; a device is [taken](BlockDevice::take) before it is read.
@@ -23,7 +23,8 @@ use futures_lite::future::{or, zip};
 use uuid::Uuid;
 
 use super::heads::{Head, Unreserved};
-use crate::pool::{Pool, PoolError};
+use crate::pool::PoolError;
+use crate::pool::parts::Servers;
 use crate::standby;
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Clock, IO_ALIGNMENT_BYTES, aligned_buffer};
@@ -53,7 +54,7 @@ const STANDS: Duration = Duration::from_millis(1500);
 /// How long a device may take for a mark that somebody waits for.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// A task of [`Pool::show_life`], for one device.
+/// A task of [`Servers::show_life`], for one device.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Work {
     Mark(Uuid),
@@ -82,7 +83,7 @@ pub(in crate::pool) struct Life {
     pub(super) counter: AtomicU64,
     /// It does not serve any more.
     ended: AtomicBool,
-    /// [`Pool::show_life`] has begun.
+    /// [`Servers::show_life`] has begun.
     shown: AtomicBool,
     /// What those who may serve next are told, with its number.
     pub(super) notice: parking_lot::Mutex<(u64, Vec<u8>)>,
@@ -124,7 +125,7 @@ impl Life {
         !self.ended.load(Ordering::SeqCst) && self.overtaken.lock().is_none()
     }
 
-    /// Whether [`Pool::show_life`] has begun.
+    /// Whether [`Servers::show_life`] has begun.
     pub(super) fn is_shown(&self) -> bool {
         self.shown.load(Ordering::SeqCst)
     }
@@ -406,35 +407,36 @@ impl Life {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
-    /// Says on the devices that this process serves them, for ever; see [`pool_device::mark`]. To be run from the opening of the pool
-    /// to [`Pool::leave`].
-    pub async fn show_life(&self) {
+impl<D: BlockDevice> Servers<'_, D> {
+    /// Says on the devices that this process serves them, for ever; see [`pool_device::mark`]. To be run from the opening of the
+    /// pool to [`Servers::leave`].
+    pub async fn show_life(self) {
         let mut tasks = Tasks::default();
         let mut next_round = Duration::ZERO;
-        self.life.shown.store(true, Ordering::SeqCst);
+        self.pool.life.shown.store(true, Ordering::SeqCst);
         loop {
-            let changed = self.inner.next_publication();
+            let changed = self.pool.inner.next_publication();
             // The heartbeat never waits for the lock. If that is held, this is done in a later round.
-            if let Some(inner) = self.inner.try_lock()
+            if let Some(inner) = self.pool.inner.try_lock()
                 && let Ok(config) = inner.config()
             {
                 self.count_voters(&inner);
-                self.recorded
+                self.pool
+                    .recorded
                     .retain(|device| config.devices.contains_key(device));
             }
-            let published = self.inner.published();
+            let published = self.pool.inner.published();
             let Some(pool) = published.pool.filter(|_| !published.devices.is_empty()) else {
                 tasks.drive(changed).await;
                 continue;
             };
-            self.recorded.set_alone(!self.life.is_head());
-            let is_round = self.clock.now() >= next_round;
+            self.pool.recorded.set_alone(!self.pool.life.is_head());
+            let is_round = self.pool.clock.now() >= next_round;
             if is_round {
-                next_round = self.clock.now() + RENEW_EVERY;
+                next_round = self.pool.clock.now() + RENEW_EVERY;
             }
             for device in published.devices.values() {
-                if !self.keeper.hangs(device.uuid()) {
+                if !self.pool.keeper.hangs(device.uuid()) {
                     if is_round {
                         let device = device.clone();
                         tasks.start(Work::Counter(device.uuid()), async move {
@@ -443,22 +445,27 @@ impl<D: BlockDevice> Pool<D> {
                     }
                     let device = device.clone();
                     tasks.start(Work::Mark(device.uuid()), async move {
-                        self.life.write(pool, &device, true).await;
+                        self.pool.life.write(pool, &device, true).await;
                     });
                 }
             }
-            tasks.drive(self.clock.sleep(self.life.renew_every())).await;
+            tasks
+                .drive(self.pool.clock.sleep(self.pool.life.renew_every()))
+                .await;
         }
     }
 
     /// Says on the devices that nobody serves them any more: the last thing before a process ends.
-    pub async fn leave(&self) {
-        let inner = self.inner.lock().await;
+    pub async fn leave(self) {
+        let inner = self.pool.inner.lock().await;
         let Some(store) = &inner.config else {
             return;
         };
         let devices: Vec<_> = inner.devices.values().cloned().collect();
-        self.life.give_up(store.config().pool.uuid, &devices).await;
+        self.pool
+            .life
+            .give_up(store.config().pool.uuid, &devices)
+            .await;
     }
 }
 

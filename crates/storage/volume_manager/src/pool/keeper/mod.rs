@@ -201,7 +201,7 @@ impl<D: BlockDevice> Pool<D> {
         loop {
             let woken = self.keeper.wake.listen();
             let reported = self.keeper.reports.listen();
-            let snapshot = tasks.drive(self.snapshot()).await;
+            let snapshot = tasks.drive(self.device_view()).await;
             if snapshot.records.is_empty() {
                 // No pool: nothing of an earlier one counts.
                 *self.keeper.state.lock() = State::default();
@@ -210,7 +210,7 @@ impl<D: BlockDevice> Pool<D> {
                 .handles
                 .store(Arc::new(snapshot.devices.clone()));
             let began = self.clock.now();
-            self.scan(&snapshot, &mut tasks);
+            self.upkeep().scan(&snapshot, &mut tasks);
             let took = self.clock.now().saturating_sub(began);
             let tick = async {
                 match snapshot.has_pool() {
@@ -232,7 +232,7 @@ impl<D: BlockDevice> Pool<D> {
         self.keeper.handles.load().get(&device).cloned()
     }
 
-    pub(super) async fn snapshot(&self) -> DeviceView<D> {
+    pub(super) async fn device_view(&self) -> DeviceView<D> {
         let inner = self.inner.lock().await;
         DeviceView {
             devices: inner.devices.clone(),

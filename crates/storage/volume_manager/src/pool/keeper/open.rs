@@ -6,8 +6,9 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::{PoolEvent, position};
+use crate::pool::PoolError;
 use crate::pool::open::with_fault;
-use crate::pool::{Pool, PoolError};
+use crate::pool::parts::Upkeep;
 use block::BlockDevice;
 use block::join::{boxed, join_all};
 use pool_config::{Change, ConfigStore, Plex, PlexState, VolumeRecord};
@@ -17,7 +18,7 @@ use volume::Volume;
 /// Volumes whose logs are written at the same time.
 const TOGETHER: usize = 64;
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Upkeep<'_, D> {
     /// Detaches the plexes that cannot take part: their regions that may differ become stale in the logs of the others,
     /// then one commit says `detached` for all volumes. Volumes that cannot be served because of it get a fault, also where
     /// that commit fails.
@@ -25,7 +26,7 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError::Inconsistent`].
     pub(in crate::pool) async fn detach_missing(
-        &self,
+        self,
         config: &mut ConfigStore<D>,
         devices: &BTreeMap<Uuid, Arc<Device<D>>>,
         mut volumes: Vec<Arc<Volume<D>>>,
@@ -150,7 +151,7 @@ impl<D: BlockDevice> Pool<D> {
                 };
                 let at = position(&before, plex.uuid);
                 if before.plexes.get(at).is_some_and(|p| p.is_attached()) {
-                    self.keeper.tell(PoolEvent::PlexDetached {
+                    self.pool.keeper.tell(PoolEvent::PlexDetached {
                         volume: record.name.clone(),
                         plex: at,
                         devices: names.get(&plex.uuid).cloned().unwrap_or_default(),

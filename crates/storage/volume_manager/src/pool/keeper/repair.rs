@@ -17,9 +17,10 @@ use uuid::Uuid;
 use super::scan::Key;
 use super::state::Backoff;
 use super::{DeviceView, Keeper, PoolEvent};
+use crate::pool::PoolError;
 use crate::pool::jobs::JobError;
+use crate::pool::parts::Repairs;
 use crate::pool::repair::{RepairState, RepairStatus};
-use crate::pool::{Pool, PoolError};
 use block::BlockDevice;
 use decide::Verdict;
 use job_engine::Tasks;
@@ -32,7 +33,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// What the keeper remembers about repairs.
 #[derive(Default)]
-pub(super) struct Repairs {
+pub(super) struct RepairMemory {
     /// The record was read since the pool was opened.
     is_loaded: bool,
     /// The last look found nothing to do, and nothing to take out of the record.
@@ -107,9 +108,9 @@ impl<D: BlockDevice> Keeper<D> {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<'a, D: BlockDevice> Repairs<'a, D> {
     /// The settings of repair and the volumes that need it; `None` when there is no pool. Resting volumes cost nothing.
-    pub async fn repair_status(&self) -> Option<RepairStatus> {
+    pub async fn status(self) -> Option<RepairStatus> {
         let survey = self.survey().await?;
         let verdicts = self.verdicts(&survey);
         let volumes = verdicts.iter();
@@ -122,8 +123,8 @@ impl<D: BlockDevice> Pool<D> {
         })
     }
 
-    pub(super) fn scan_repairs<'a>(
-        &'a self,
+    pub(super) fn scan(
+        self,
         snapshot: &DeviceView<D>,
         tasks: &mut Tasks<'a, Key>,
         awake: &[Arc<Volume<D>>],
@@ -132,7 +133,7 @@ impl<D: BlockDevice> Pool<D> {
         let is_repair =
             |volume: &&Arc<Volume<D>>| volume.record().job.as_ref().is_some_and(|job| job.repair);
         let jobs = awake.iter().filter(is_repair).count();
-        let mut state = self.keeper.state.lock();
+        let mut state = self.pool.keeper.state.lock();
         let mut any_down = false;
         for device in snapshot
             .records
@@ -158,18 +159,18 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    async fn look_at_repairs(&self) {
+    async fn look_at_repairs(self) {
         let Some(survey) = self.survey().await else {
             return;
         };
-        if !self.keeper.state.lock().repairs.is_loaded {
+        if !self.pool.keeper.state.lock().repairs.is_loaded {
             return self.load_repairs(&survey);
         }
         let verdicts = self.verdicts(&survey);
-        let (now, is_held) = (self.clock.now(), self.keeper.repairs_are_held());
+        let (now, is_held) = (self.pool.clock.now(), self.pool.keeper.repairs_are_held());
         let mut events = Vec::new();
         {
-            let repairs = &mut self.keeper.state.lock().repairs;
+            let repairs = &mut self.pool.keeper.state.lock().repairs;
             let concerned: BTreeSet<Uuid> = verdicts.iter().map(|(s, _)| s.volume.uuid()).collect();
             repairs.failures.retain(|uuid, _| concerned.contains(uuid));
             repairs.blocked.retain(|uuid, _| concerned.contains(uuid));
@@ -204,27 +205,27 @@ impl<D: BlockDevice> Pool<D> {
                 verdicts.is_empty() && stored.down_s.is_empty() && stored.cancelled.is_empty();
         }
         for event in events {
-            self.keeper.tell(event);
+            self.pool.keeper.tell(event);
         }
         self.record_repairs(&survey).await;
     }
 
     /// The first look at a pool: the delay of devices that are still down continues where it was.
-    fn load_repairs(&self, survey: &Survey<D>) {
+    fn load_repairs(self, survey: &Survey<D>) {
         for (device, seconds) in &survey.record.down_s {
             if survey.down.contains_key(device) {
-                self.keeper.device(*device).down_before = Duration::from_secs(*seconds);
+                self.pool.keeper.device(*device).down_before = Duration::from_secs(*seconds);
             }
         }
-        self.keeper.state.lock().repairs.is_loaded = true;
+        self.pool.keeper.state.lock().repairs.is_loaded = true;
         if survey.record.after == RepairAfter::Unset {
             let pool = survey.pool.to_string();
-            self.keeper.tell(PoolEvent::RepairNotSet { pool });
+            self.pool.keeper.tell(PoolEvent::RepairNotSet { pool });
         }
     }
 
     /// Records how long devices have been down, and forgets the cancellations of volumes that have all their copies again.
-    async fn record_repairs(&self, survey: &Survey<D>) {
+    async fn record_repairs(self, survey: &Survey<D>) {
         let RepairRecord {
             after, cancelled, ..
         } = &survey.record;
@@ -236,7 +237,7 @@ impl<D: BlockDevice> Pool<D> {
         let down_s: BTreeMap<Uuid, u64> = down.filter(|(_, seconds)| *seconds > 0).collect();
         let mut whole = cancelled.clone();
         if !whole.is_empty() {
-            let inner = self.inner.lock().await;
+            let inner = self.pool.inner.lock().await;
             let Ok(config) = inner.config() else { return };
             whole.retain(|uuid| {
                 !config
@@ -249,9 +250,9 @@ impl<D: BlockDevice> Pool<D> {
         if !can_write || down_s == survey.record.down_s && whole.is_empty() {
             return;
         }
-        let recorded = self.change_repair(|record| {
+        let recorded = self.change(|record| {
             // A commit after the closing would undo the mark of an export.
-            if !self.keeper.repairs_are_held() {
+            if !self.pool.keeper.repairs_are_held() {
                 record.down_s = down_s;
                 record.cancelled.retain(|volume| !whole.contains(volume));
             }
@@ -261,9 +262,9 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    async fn carry_out(&self, uuid: Uuid, order: Order) {
+    async fn carry_out(self, uuid: Uuid, order: Order) {
         let attempts = {
-            let state = self.keeper.state.lock();
+            let state = self.pool.keeper.state.lock();
             state
                 .repairs
                 .failures
@@ -271,26 +272,26 @@ impl<D: BlockDevice> Pool<D> {
                 .map_or(0, |failure| failure.attempts)
         };
         let mut done = Ok(());
-        if let Some(volume) = self.volume_with(uuid) {
+        if let Some(volume) = self.pool.volume_with(uuid) {
             let record = volume.record();
             let job = record
                 .job
                 .as_ref()
                 .filter(|job| Some(job.uuid) == order.job);
             done = match (order.verdict, job) {
-                (Verdict::Start, _) => self.start_repair(&volume, order.plex, attempts).await,
+                (Verdict::Start, _) => self.start(&volume, order.plex, attempts).await,
                 (Verdict::KeepOld, Some(job)) => {
                     let reason = "the old copy is back and complete";
-                    self.abandon_repair(&volume, job, reason).await
+                    self.abandon(&volume, job, reason).await
                 }
                 (Verdict::StartOver, Some(job)) => {
                     let reason = "a device of the new copy is lost too";
-                    self.abandon_repair(&volume, job, reason).await
+                    self.abandon(&volume, job, reason).await
                 }
                 _ => Ok(()),
             };
         }
-        let repairs = &mut self.keeper.state.lock().repairs;
+        let repairs = &mut self.pool.keeper.state.lock().repairs;
         repairs.orders.remove(&uuid);
         match done {
             Ok(()) => {
@@ -303,7 +304,7 @@ impl<D: BlockDevice> Pool<D> {
             )) => {}
             Err(error) => {
                 let failure = repairs.failures.entry(uuid).or_default();
-                failure.backoff.failed(self.clock.now());
+                failure.backoff.failed(self.pool.clock.now());
                 failure.attempts += 1;
                 failure.was_room = matches!(error, PoolError::NoSpace { .. });
                 failure.free_bytes = order.free_bytes;

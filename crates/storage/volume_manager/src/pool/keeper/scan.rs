@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::copy::Work;
 use super::{DeviceView, PendingFree};
-use crate::pool::Pool;
+use crate::pool::parts::Upkeep;
 use block::BlockDevice;
 use job_engine::Tasks;
 use pool_config::{Plex, VolumeRecord};
@@ -63,23 +63,23 @@ pub(super) enum Key {
     Checksums(Uuid),
 }
 
-impl<D: BlockDevice> Pool<D> {
-    pub(super) fn scan<'a>(&'a self, snapshot: &DeviceView<D>, tasks: &mut Tasks<'a, Key>) {
+impl<'a, D: BlockDevice> Upkeep<'a, D> {
+    pub(super) fn scan(self, snapshot: &DeviceView<D>, tasks: &mut Tasks<'a, Key>) {
         if !snapshot.has_pool() {
             return;
         }
-        let now = self.clock.now();
+        let now = self.pool.clock.now();
         self.note_reports(now);
-        if self.keeper.state.lock().closing {
+        if self.pool.keeper.state.lock().closing {
             return;
         }
-        let retired: Vec<PendingFree<D>> = self.keeper.retired.lock().drain(..).collect();
+        let retired: Vec<PendingFree<D>> = self.pool.keeper.retired.lock().drain(..).collect();
         for retired in retired {
-            tasks.start(Key::Retire(retired.id), self.give_back(retired));
+            tasks.start(Key::Retire(retired.id), self.pool.give_back(retired));
         }
         self.scan_devices(snapshot, tasks, now);
         let leaving: Vec<(Uuid, Uuid)> = {
-            let state = self.keeper.state.lock();
+            let state = self.pool.keeper.state.lock();
             let due = |old: &Uuid| {
                 let known = state.devices.get(old);
                 known.is_none_or(|known| known.remove_replaced_device.is_over(now))
@@ -90,36 +90,32 @@ impl<D: BlockDevice> Pool<D> {
         };
         for (old, new) in leaving {
             let used = self
+                .pool
                 .volumes_and_stores()
                 .iter()
                 .any(|volume| volume.record().extents().any(|extent| extent.device == old));
             if !used {
                 tasks.start(
                     Key::RemoveReplaced(old),
-                    self.remove_replaced_device(old, new),
+                    self.pool.devices().remove_replaced_device(old, new),
                 );
             }
         }
-        self.wake_changed(snapshot, now);
-        let awake = self.awake_volumes();
-        self.scan_notices(snapshot, &awake);
-        self.scan_repairs(snapshot, tasks, &awake, now);
+        self.pool.wake_changed(snapshot, now);
+        let awake = self.pool.awake_volumes();
+        self.pool.scan_notices(snapshot, &awake);
+        self.pool.repairs().scan(snapshot, tasks, &awake, now);
         for volume in awake {
-            let snapshots_rest = self.scan_snapshots(tasks, &volume, now);
+            let snapshots_rest = self.pool.snapshots().scan(tasks, &volume, now);
             let rests = volume.fault().is_some() || self.scan_volume(snapshot, tasks, &volume, now);
             if rests && snapshots_rest {
-                self.let_rest(volume.key());
+                self.pool.let_rest(volume.key());
             }
         }
     }
 
-    fn scan_devices<'a>(
-        &'a self,
-        snapshot: &DeviceView<D>,
-        tasks: &mut Tasks<'a, Key>,
-        now: Duration,
-    ) {
-        let mut state = self.keeper.state.lock();
+    fn scan_devices(self, snapshot: &DeviceView<D>, tasks: &mut Tasks<'a, Key>, now: Duration) {
+        let mut state = self.pool.keeper.state.lock();
         for (uuid, device) in &snapshot.devices {
             let known = state.devices.entry(*uuid).or_default();
             let failed = snapshot
@@ -141,15 +137,15 @@ impl<D: BlockDevice> Pool<D> {
         drop(state);
         if config_due {
             tasks.start(Key::Config, async {
-                self.repair_config().await;
-                self.spread_config().await;
+                self.pool.config_copies().repair().await;
+                self.pool.config_copies().spread().await;
             });
         }
     }
 
     /// True when nothing is to be done in it, neither now nor after some time.
-    fn scan_volume<'a>(
-        &'a self,
+    fn scan_volume(
+        self,
         snapshot: &DeviceView<D>,
         tasks: &mut Tasks<'a, Key>,
         volume: &Arc<Volume<D>>,
@@ -165,7 +161,7 @@ impl<D: BlockDevice> Pool<D> {
                 self.detach_troubled(&volume).await;
             });
         }
-        self.follow_copy_jobs(&snapshot.records, volume);
+        self.pool.jobs().follow_copy_jobs(&snapshot.records, volume);
         let is_stuck = volume.has_stuck_intents();
         if is_stuck {
             self.scan_intents(tasks, volume, now);
@@ -191,14 +187,9 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// True when they were found well, and the volume was not marked as changed since.
-    fn scan_keys<'a>(
-        &'a self,
-        tasks: &mut Tasks<'a, Key>,
-        volume: &Arc<Volume<D>>,
-        now: Duration,
-    ) -> bool {
+    fn scan_keys(self, tasks: &mut Tasks<'a, Key>, volume: &Arc<Volume<D>>, now: Duration) -> bool {
         let uuid = volume.uuid();
-        let mut known = self.keeper.volume(uuid);
+        let mut known = self.pool.keeper.volume(uuid);
         let change_marks = known.change_marks;
         if known.keys_well_at == Some(change_marks) {
             return true;
@@ -208,21 +199,16 @@ impl<D: BlockDevice> Pool<D> {
             let volume = volume.clone();
             tasks.start(Key::Keys(uuid), async move {
                 let are_well = self.look_after_keys(volume).await;
-                self.keeper.volume(uuid).keys_well_at = are_well.then_some(change_marks);
+                self.pool.keeper.volume(uuid).keys_well_at = are_well.then_some(change_marks);
             });
         }
         false
     }
 
-    fn scan_intents<'a>(
-        &'a self,
-        tasks: &mut Tasks<'a, Key>,
-        volume: &Arc<Volume<D>>,
-        now: Duration,
-    ) {
+    fn scan_intents(self, tasks: &mut Tasks<'a, Key>, volume: &Arc<Volume<D>>, now: Duration) {
         let uuid = volume.uuid();
         let due = {
-            let mut known = self.keeper.volume(uuid);
+            let mut known = self.pool.keeper.volume(uuid);
             let due = now >= known.intents_at;
             if due {
                 known.intents_at = now.saturating_add(INTENTS_EVERY);
@@ -239,14 +225,14 @@ impl<D: BlockDevice> Pool<D> {
                         tracing::debug!(volume = name, %error, "an atomic write is stuck");
                     }
                 }
-                self.keeper.wake();
+                self.pool.keeper.wake();
             });
         }
     }
 
     /// True when its plexes are the same, and its log says so.
-    fn scan_mirror<'a>(
-        &'a self,
+    fn scan_mirror(
+        self,
         snapshot: &DeviceView<D>,
         tasks: &mut Tasks<'a, Key>,
         volume: Arc<Volume<D>>,
@@ -255,7 +241,7 @@ impl<D: BlockDevice> Pool<D> {
     ) -> bool {
         let uuid = volume.uuid();
         let (attach_due, sweep_due, copy_due, finish_due, is_drained) = {
-            let mut known = self.keeper.volume(uuid);
+            let mut known = self.pool.keeper.volume(uuid);
             let sweep_due = now >= known.sweep_at;
             if sweep_due {
                 known.sweep_at = now.saturating_add(SWEEP_EVERY);
@@ -281,7 +267,7 @@ impl<D: BlockDevice> Pool<D> {
             tasks.start(Key::Drain(uuid), async move {
                 let record = volume.record();
                 volume.drained().await;
-                self.keeper.volume(uuid).drained = Some(record);
+                self.pool.keeper.volume(uuid).drained = Some(record);
             });
         }
         let attach = record
@@ -303,17 +289,19 @@ impl<D: BlockDevice> Pool<D> {
             });
         }
         let work = Work::of(&volume, record);
-        let (job_paused, resync_paused) = self.paused(record);
+        let (job_paused, resync_paused) = self.pool.jobs().paused(record);
         if work.is_open(job_paused, resync_paused) {
             if copy_due {
                 let volume = volume.clone();
-                tasks.start(Key::Copy(uuid), async move { self.copy(&volume).await });
+                tasks.start(Key::Copy(uuid), async move {
+                    self.pool.jobs().copy(&volume).await
+                });
             }
         } else if record.job.is_some() && !job_paused && finish_due && !tasks.has(&Key::Copy(uuid))
         {
             let volume = volume.clone();
             tasks.start(Key::Finish(uuid), async move {
-                self.end_job(&volume).await;
+                self.pool.jobs().end_job(&volume).await;
             });
         }
         is_drained

@@ -12,7 +12,7 @@ use super::awake::Awake;
 use super::notices::Notices;
 use super::pass::Pass;
 use super::pending_free::Release;
-use super::repair::Repairs;
+use super::repair::RepairMemory;
 use crate::pool::jobs::JobInfo;
 use crate::pool::space::Reserved;
 use job_engine::{Settings, Stall};
@@ -171,7 +171,7 @@ pub(super) struct State {
     pub(super) volumes: BTreeMap<Uuid, VolumeKeeper>,
     pub(super) awake: Awake,
     pub(super) notices: Notices,
-    pub(super) repairs: Repairs,
+    pub(super) repairs: RepairMemory,
     pub(super) devices: BTreeMap<Uuid, DeviceKeeper>,
     /// When the copies of the configuration are looked at next.
     pub(super) config_at: Duration,

@@ -97,7 +97,8 @@ pub(super) async fn pool(world: &SimWorld, mib: &[u64]) -> (TestPool, Arc<EventL
 }
 
 pub(super) async fn add(pool: &TestPool, world: &SimWorld, disk: usize) {
-    pool.device_add(&format!("d{disk}"), source(world, disk))
+    pool.devices()
+        .add(&format!("d{disk}"), source(world, disk))
         .await
         .unwrap();
 }

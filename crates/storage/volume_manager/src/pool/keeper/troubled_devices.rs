@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::PoolEvent;
 use super::state::DeviceKeeper;
-use crate::pool::Pool;
+use crate::pool::parts::Upkeep;
 use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
 use pool_device::device::{Device, DeviceHealth};
 
@@ -28,13 +28,13 @@ impl DeviceKeeper {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Upkeep<'_, D> {
     /// Looks after one device: takes it out for good when it gives errors and nothing depends on it alone, and watches
     /// one that hung until it answers again.
-    pub(super) async fn look_after(&self, device: Arc<Device<D>>) {
+    pub(super) async fn look_after(self, device: Arc<Device<D>>) {
         let uuid = device.uuid();
         let (mut suspect, hung, told, check_end) = {
-            let mut known = self.keeper.device(uuid);
+            let mut known = self.pool.keeper.device(uuid);
             let suspect = known.suspect.take();
             let check_end = std::mem::take(&mut known.check_end);
             (suspect, known.hung_since, known.told, check_end)
@@ -44,7 +44,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         if device.is_disconnected() {
             // It is missing, not broken: nothing is recorded, and it is taken back when its machine answers.
-            let mut known = self.keeper.device(uuid);
+            let mut known = self.pool.keeper.device(uuid);
             (known.told, known.hung_since) = (true, None);
             return;
         }
@@ -58,14 +58,14 @@ impl<D: BlockDevice> Pool<D> {
             if needing.is_empty() {
                 if let Err(error) = self.device_down(uuid, &reason).await {
                     self.config_trouble(&error);
-                    self.keeper.device(uuid).suspect = Some(reason);
-                    self.clock.sleep(Duration::from_secs(1)).await;
+                    self.pool.keeper.device(uuid).suspect = Some(reason);
+                    self.pool.clock.sleep(Duration::from_secs(1)).await;
                     return;
                 }
             } else if !device.is_online() && !told {
                 // Not durably: the next start may believe it again, because nobody else has the data.
-                self.keeper.device(uuid).told = true;
-                self.keeper.tell(PoolEvent::DeviceFailed {
+                self.pool.keeper.device(uuid).told = true;
+                self.pool.keeper.tell(PoolEvent::DeviceFailed {
                     device: device.name().to_owned(),
                     reason: format!("{reason}; the only copy of {}", needing.join(", ")),
                 });
@@ -74,13 +74,19 @@ impl<D: BlockDevice> Pool<D> {
         if hung.is_some() {
             self.probe(&device).await;
         }
-        self.keeper.wake();
+        self.pool.keeper.wake();
     }
 
     /// Says that the last block of a device cannot be read: a file that was cut short. A write behind its end would make it
     /// long again, with zeroes in between that nobody wrote.
-    async fn without_end(&self, device: &Device<D>) -> Option<String> {
-        let record = self.snapshot().await.records.get(&device.uuid()).cloned()?;
+    async fn without_end(self, device: &Device<D>) -> Option<String> {
+        let record = self
+            .pool
+            .device_view()
+            .await
+            .records
+            .get(&device.uuid())
+            .cloned()?;
         let block = IO_ALIGNMENT_BYTES as u64;
         let last = (record.data_offset_bytes + record.data_length_bytes).checked_sub(block)?;
         let reading = device.read(last, aligned_buffer(IO_ALIGNMENT_BYTES));
@@ -90,13 +96,13 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    async fn probe(&self, device: &Device<D>) {
+    async fn probe(self, device: &Device<D>) {
         let uuid = device.uuid();
         {
-            let mut known = self.keeper.device(uuid);
+            let mut known = self.pool.keeper.device(uuid);
             if !std::mem::replace(&mut known.hung_told, true) {
                 drop(known);
-                self.keeper.tell(PoolEvent::DeviceHung {
+                self.pool.keeper.tell(PoolEvent::DeviceHung {
                     device: device.name().to_owned(),
                     reason: "operations on it do not end".into(),
                 });
@@ -112,22 +118,22 @@ impl<D: BlockDevice> Pool<D> {
                 Some(Ok(_))
             )
             && matches!(device.within(PROBE, device.verify()).await, Some(Ok(_)));
-        let hangs = self.keeper.device(uuid).hangs.len();
-        if answers && hangs >= HANGS && self.can_do_without(uuid).await {
+        let hangs = self.pool.keeper.device(uuid).hangs.len();
+        if answers && hangs >= HANGS && self.pool.devices().can_do_without(uuid).await {
             let reason = format!("it has held up the I/O of guests {hangs} times within an hour");
             if let Err(error) = self.device_down(uuid, &reason).await {
                 self.config_trouble(&error);
             }
-            self.keeper.device(uuid).hung_since = None;
+            self.pool.keeper.device(uuid).hung_since = None;
             return;
         }
-        let now = self.clock.now();
-        let mut known = self.keeper.device(uuid);
+        let now = self.pool.clock.now();
+        let mut known = self.pool.keeper.device(uuid);
         if answers {
             known.hung_since = None;
             known.hung_told = false;
             drop(known);
-            self.keeper.tell(PoolEvent::DeviceBack {
+            self.pool.keeper.tell(PoolEvent::DeviceBack {
                 device: device.name().to_owned(),
             });
         } else {

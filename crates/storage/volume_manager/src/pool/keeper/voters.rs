@@ -10,22 +10,23 @@ use uuid::Uuid;
 
 use super::{PoolEvent, TICK};
 use crate::pool::machines::votes::{self, Candidate, Step};
-use crate::pool::{Inner, Pool, PoolError};
+use crate::pool::parts::ConfigCopies;
+use crate::pool::{Inner, PoolError};
 use pool_config::{Config, DeviceRole};
 use pool_device::device::Device;
 
 /// Longer than it takes to disconnect a machine that is silent.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> ConfigCopies<'_, D> {
     /// Changes the voters of a pool of machines until they are right, or a step fails.
-    pub(in crate::pool) async fn adjust_voters(&self) {
+    pub(in crate::pool) async fn adjust_voters(self) {
         let (before, mut has_changed) = (self.voting_devices().await, false);
         loop {
             match self.change_one_voter().await {
                 Ok(true) => {
                     has_changed = true;
-                    self.keeper.voters_may_change();
+                    self.pool.keeper.voters_may_change();
                 }
                 Ok(false) => break,
                 Err(error) => {
@@ -35,25 +36,25 @@ impl<D: BlockDevice> Pool<D> {
             }
         }
         if self.awaits_heartbeat().await {
-            let mut state = self.keeper.state.lock();
-            state.config_at = state.config_at.min(self.clock.now() + TICK);
+            let mut state = self.pool.keeper.state.lock();
+            state.config_at = state.config_at.min(self.pool.clock.now() + TICK);
         }
         let devices = self.voting_devices().await;
         if has_changed && devices != before {
-            self.keeper.tell(PoolEvent::VotersChanged { devices });
+            self.pool.keeper.tell(PoolEvent::VotersChanged { devices });
         }
     }
 
     /// Whether a device cannot get a vote yet only because it is new, or has just returned.
-    async fn awaits_heartbeat(&self) -> bool {
-        let inner = self.inner.lock().await;
-        let (lease, now) = (self.lease(), self.clock.now());
+    async fn awaits_heartbeat(self) -> bool {
+        let inner = self.pool.inner.lock().await;
+        let (lease, now) = (self.pool.servers().lease(), self.pool.clock.now());
         let mut online = inner.devices.values().filter(|it| it.is_online());
         online.any(|it| !inner.votes(it.uuid()) && !lease.is_signed(it.uuid(), now))
     }
 
-    async fn voting_devices(&self) -> Vec<String> {
-        let inner = self.inner.lock().await;
+    async fn voting_devices(self) -> Vec<String> {
+        let inner = self.pool.inner.lock().await;
         let records = inner
             .config()
             .into_iter()
@@ -70,15 +71,18 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// A silent machine is noticed only after two seconds. A step that needs it in that time would leave the configuration or the
     /// keys without a majority until it returns.
-    pub(super) async fn find_disconnected(&self, devices: &BTreeMap<Uuid, Arc<Device<D>>>) -> bool {
+    pub(super) async fn find_disconnected(self, devices: &BTreeMap<Uuid, Arc<Device<D>>>) -> bool {
         let asked = devices.values().filter(|it| {
             it.is_online()
-                && !self.keeper.hangs(it.uuid())
+                && !self.pool.keeper.hangs(it.uuid())
                 && it.machine().is_some_and(|it| !it.is_local)
         });
         let asking = asked.map(|device| {
             boxed(async move {
-                self.clock.at_most(ANSWER_PATIENCE, device.verify()).await;
+                self.pool
+                    .clock
+                    .at_most(ANSWER_PATIENCE, device.verify())
+                    .await;
                 device.is_disconnected()
             })
         });
@@ -86,8 +90,8 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// False if there is nothing to do.
-    async fn change_one_voter(&self) -> Result<bool, PoolError> {
-        let inner = self.inner.lock().await;
+    async fn change_one_voter(self) -> Result<bool, PoolError> {
+        let inner = self.pool.inner.lock().await;
         let Some(step) = self.next_voter(&inner, inner.config()?) else {
             return Ok(false);
         };
@@ -104,9 +108,9 @@ impl<D: BlockDevice> Pool<D> {
                     .ok_or(PoolError::NoDevice)?,
             );
         }
-        let mut inner = self.inner.lock().await;
-        self.settle(&mut inner).await?;
-        self.count_voters(&inner);
+        let mut inner = self.pool.inner.lock().await;
+        self.pool.settle(&mut inner).await?;
+        self.pool.servers().count_voters(&inner);
         if self.next_voter(&inner, inner.config()?) != Some(step) {
             return Ok(true);
         }
@@ -116,15 +120,19 @@ impl<D: BlockDevice> Pool<D> {
             Some(replica) => store.add_replica(replica, Vec::new()).await,
             None => store.remove_replica(device, Vec::new()).await,
         };
-        self.count_voters(&inner);
+        self.pool.servers().count_voters(&inner);
         if changed.is_err() {
-            self.keeper.device(device).config.failed(self.clock.now());
+            self.pool
+                .keeper
+                .device(device)
+                .config
+                .failed(self.pool.clock.now());
         }
         Ok(changed.map(|()| true)?)
     }
 
-    fn next_voter(&self, inner: &Inner<D>, config: &Config) -> Option<Step> {
-        let (lease, now) = (self.lease(), self.clock.now());
+    fn next_voter(self, inner: &Inner<D>, config: &Config) -> Option<Step> {
+        let (lease, now) = (self.pool.servers().lease(), self.pool.clock.now());
         let candidates = config.devices.values().filter_map(|record| {
             let (device, votes) = (record.uuid, inner.votes(record.uuid));
             let machine = inner.devices.get(&device).and_then(|it| it.machine());
@@ -132,7 +140,7 @@ impl<D: BlockDevice> Pool<D> {
             let is_ready =
                 lease.is_signed(device, now) && self.device_fit_for_config(inner, device).is_some();
             let is_well = inner.devices.get(&device).is_some_and(|it| it.is_online())
-                && !self.keeper.hangs(device);
+                && !self.pool.keeper.hangs(device);
             Some(Candidate {
                 device,
                 machine: record.machine.as_deref()?,

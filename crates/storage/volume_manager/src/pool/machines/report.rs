@@ -7,7 +7,8 @@ use uuid::Uuid;
 
 use crate::pool::jobs::WhichPlex;
 use crate::pool::keeper::stale_in;
-use crate::pool::{Forecast, Pool, PoolError};
+use crate::pool::parts::Servers;
+use crate::pool::{Forecast, PoolError};
 use pool_config::{Change, DeviceRecord, Plex};
 
 /// A machine that has devices in the pool.
@@ -25,10 +26,10 @@ pub struct MachineState {
     pub is_resync_source: bool,
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Servers<'_, D> {
     /// The machines that have devices, by name.
-    pub async fn machine_states(&self) -> Vec<MachineState> {
-        let snapshot = self.snapshot().await;
+    pub async fn states(self) -> Vec<MachineState> {
+        let snapshot = self.pool.device_view().await;
         let mut by_machine: BTreeMap<&str, Vec<&DeviceRecord>> = BTreeMap::new();
         for record in snapshot.records.values() {
             if let Some(machine) = &record.machine {
@@ -37,6 +38,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         let mut sources = BTreeSet::new();
         for volume in self
+            .pool
             .awake_volumes()
             .iter()
             .filter(|it| it.fault().is_none())
@@ -69,14 +71,14 @@ impl<D: BlockDevice> Pool<D> {
                 .filter(|device| snapshot.machines.of(**device) != Some(name));
             let mut devices: Vec<String> = own.iter().map(|device| device.name.clone()).collect();
             devices.sort();
-            let inner = self.inner.lock().await;
+            let inner = self.pool.inner.lock().await;
             let votes = own.iter().any(|device| inner.votes(device.uuid));
             drop(inner);
             states.push(MachineState {
                 name: name.to_owned(),
                 devices,
                 votes,
-                without_it: self.forecast(&others.copied().collect()).await,
+                without_it: self.pool.forecasts().with(&others.copied().collect()).await,
                 is_resync_source: sources.contains(name),
             });
         }
@@ -84,9 +86,13 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// The volumes whose copies are all in one machine, by LUN. It visits every volume.
-    pub async fn unprotected_volumes(&self) -> Vec<String> {
-        let machines = self.inner.lock().await.machines();
-        let records = self.volumes().into_iter().map(|volume| volume.record());
+    pub async fn unprotected_volumes(self) -> Vec<String> {
+        let machines = self.pool.inner.lock().await.machines();
+        let records = self
+            .pool
+            .volumes()
+            .into_iter()
+            .map(|volume| volume.record());
         let unprotected = records.filter(|record| {
             let used: BTreeSet<_> = record
                 .plexes
@@ -103,8 +109,8 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// Something exists only there: nothing has changed then. Otherwise those of a commit, and it can be called again.
-    pub async fn machine_release(&self, name: &str) -> Result<Vec<String>, PoolError> {
-        let inner = self.settled().await?;
+    pub async fn release(self, name: &str) -> Result<Vec<String>, PoolError> {
+        let inner = self.pool.settled().await?;
         let (machines, config) = (inner.machines(), inner.config()?);
         let is_there = |device: &Uuid| machines.of(*device) == Some(name);
         let mut needed: Vec<String> = config
@@ -115,7 +121,7 @@ impl<D: BlockDevice> Pool<D> {
             .collect();
         drop(inner);
         let mut copies = Vec::new();
-        for volume in self.volumes_and_stores() {
+        for volume in self.pool.volumes_and_stores() {
             let record = volume.record();
             let (there, others): (Vec<&Plex>, Vec<_>) = record
                 .plexes
@@ -146,7 +152,7 @@ impl<D: BlockDevice> Pool<D> {
             let problem = format!("{name} is still needed by {}", needed.join(", "));
             return Err(PoolError::Machines { problem });
         }
-        let mut inner = self.settled().await?;
+        let mut inner = self.pool.settled().await?;
         let own = inner
             .config()?
             .devices
@@ -167,10 +173,12 @@ impl<D: BlockDevice> Pool<D> {
                 .iter()
                 .filter(|it| it.uuid == device)
                 .map(|it| it.name.clone());
-            self.volume_remove_mirror(&volume, WhichPlex::On(device.collect()))
+            self.pool
+                .jobs()
+                .remove_mirror(&volume, WhichPlex::On(device.collect()))
                 .await?;
         }
-        self.keeper.voters_may_change();
+        self.pool.keeper.voters_may_change();
         Ok(own.into_iter().map(|record| record.name).collect())
     }
 }

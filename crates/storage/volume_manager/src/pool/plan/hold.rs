@@ -67,8 +67,9 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Holds the space of `plan` and of the quorum regions, in place of what was held before. [`Pool::volume_create`] and
-    /// [`Pool::volumes_fit`] use it up for the volumes of `wanted`, and [`Pool::reserve_quorum_region`] for the regions. A volume
-    /// that is not in the plan is placed as usual.
+    /// [`Pool::volumes_fit`] use it up for the volumes of `wanted`, and
+    /// [`QuorumRegions::reserve`](crate::pool::parts::QuorumRegions::reserve) for the regions. A volume that is not in the plan
+    /// is placed as usual.
     ///
     /// # Errors
     /// [`PoolError`]; nothing is held then.

@@ -6,8 +6,9 @@ use block::BlockDevice;
 
 use super::{SnapshotError, named};
 use crate::pool::create::{Purpose, check_request};
+use crate::pool::parts::Snapshots;
 use crate::pool::volumes::{SIZE_UNIT_BYTES, check_size, padding_of};
-use crate::pool::{CreateVolume, Feature, LayoutRequest, Pool, PoolError};
+use crate::pool::{CreateVolume, Feature, LayoutRequest, PoolError};
 use pool_config::{OriginRecord, Reader, Source};
 use pool_device::fresh_uuid::fresh_uuid;
 use pool_model::HumanSize;
@@ -24,18 +25,18 @@ pub struct NewClone {
     pub reader: Reader,
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Snapshots<'_, D> {
     /// Creates a clone or a view of a snapshot, which can be used at once. The keeper must be running. A size of 0 stands for the
     /// snapshot's, and the block size is that of its volume.
     ///
     /// # Errors
     /// [`PoolError`]. There is no such volume then.
-    pub async fn volume_clone(
-        &self,
+    pub async fn create_clone(
+        self,
         mut request: CreateVolume,
         new: &NewClone,
     ) -> Result<Arc<Volume<D>>, PoolError> {
-        self.require(Feature::Clones, "clones and views")?;
+        self.pool.require(Feature::Clones, "clones and views")?;
         crate::pool::tenants::check_same_owner(&new.volume, &request.name)?;
         let change = self
             .change_snapshots(std::slice::from_ref(&new.volume))
@@ -98,10 +99,11 @@ impl<D: BlockDevice> Pool<D> {
         };
         let purpose = Purpose::Reader(new.reader, origin.clone());
         let volume = self
-            .with_room(async || self.create(request.clone(), purpose.clone()).await)
+            .pool
+            .with_room(async || self.pool.create(request.clone(), purpose.clone()).await)
             .await?;
         let rest = async {
-            self.filling().create_map(&volume).await?;
+            self.pool.filling().create_map(&volume).await?;
             if new.reader == Reader::Clone {
                 let needed_bytes = store
                     .size_for_clones(&owner.snapshots().look(|state| state.points()))
@@ -121,14 +123,21 @@ impl<D: BlockDevice> Pool<D> {
                     error => error,
                 })?;
                 // The room that is kept counts, and is not checked again until the clone is filled.
-                self.check_wish(&*self.settled().await?, &request.name, 0)?;
+                self.pool
+                    .tenants()
+                    .check_wish(&*self.pool.settled().await?, &request.name, 0)?;
             }
             Ok::<_, PoolError>(())
         };
         if let Err(error) = rest.await {
-            return self.filling().undo_creation(&volume).await.and(Err(error));
+            return self
+                .pool
+                .filling()
+                .undo_creation(&volume)
+                .await
+                .and(Err(error));
         }
-        self.filling().start(&volume).await;
+        self.pool.filling().start(&volume).await;
         Ok(volume)
     }
 }

@@ -16,7 +16,8 @@ use uuid::Uuid;
 
 use super::room::Need;
 use super::{SnapshotError, SnapshotsChange};
-use crate::pool::{Feature, Pool, PoolError, check_name};
+use crate::pool::parts::Snapshots;
+use crate::pool::{Feature, PoolError, check_name};
 use pool_config::{SnapshotRecord, SnapshotState};
 use pool_device::fresh_uuid::fresh_uuid;
 use volume::Volume;
@@ -142,17 +143,13 @@ impl<D: BlockDevice> Subject<D> {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Snapshots<'_, D> {
     /// Takes a snapshot of each volume, all at one instant. A snapshot has every write that was acknowledged before the call. If
     /// it has a write, the group has every write that was acknowledged before that one began. The keeper must be running.
     ///
     /// # Errors
     /// [`PoolError`]. No volume has the snapshot then.
-    pub async fn snapshot_create(
-        &self,
-        volumes: &[String],
-        new: &NewSnapshot,
-    ) -> Result<(), PoolError> {
+    pub async fn create(self, volumes: &[String], new: &NewSnapshot) -> Result<(), PoolError> {
         let change = self.change_snapshots(volumes).await?;
         change.check_no_transfer()?;
         for record in change.volumes.iter().map(|volume| volume.record()) {
@@ -185,7 +182,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// A snapshot of a clone reads its unfilled part from the clone's source. So that source must be readable.
-    fn check_origin(&self, volume: &Volume<D>) -> Result<(), PoolError> {
+    fn check_origin(self, volume: &Volume<D>) -> Result<(), PoolError> {
         let record = volume.record();
         let Some(origin) = &record.origin else {
             return Ok(());
@@ -197,11 +194,15 @@ impl<D: BlockDevice> Pool<D> {
         if record.has_lost_source() {
             return Err(SnapshotError::IsFilling { volume: name }.into());
         }
-        self.require(
+        self.pool.require(
             Feature::CloneSnapshots,
             "snapshots of a clone that is not filled yet",
         )?;
-        let why = match self.origin_status(volume).and_then(|status| status.trouble) {
+        let why = match self
+            .pool
+            .origin_status(volume)
+            .and_then(|status| status.trouble)
+        {
             Some(trouble) => format!("cannot read its unfilled part ({trouble})"),
             None if !origin.has_map || volume.origin().is_creating() => {
                 "is still being created".to_owned()
@@ -213,12 +214,12 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Checks the request, and gives each volume a store.
     pub(super) async fn prepare(
-        &self,
+        self,
         change: &SnapshotsChange<D>,
         new: &NewSnapshot,
     ) -> Result<Vec<Subject<D>>, PoolError> {
         check_name("snapshot", &new.name)?;
-        self.require(Feature::Snapshots, "snapshots")?;
+        self.pool.require(Feature::Snapshots, "snapshots")?;
         for volume in &change.volumes {
             let record = volume.record();
             volume.check_served()?;
@@ -244,7 +245,7 @@ impl<D: BlockDevice> Pool<D> {
             volume.snapshots().change(|state| state.is_creating = true);
             let is_about_to_sanitize = volume.is_about_to_sanitize();
             volume.mark_changed();
-            self.keeper.wake();
+            self.pool.keeper.wake();
             let medium = volume.private_region()?.medium().await?;
             if is_about_to_sanitize || medium.sanitizing.is_some() {
                 return Err(subject.not_now("is being sanitized"));
@@ -256,7 +257,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Steps 2 to 4.
     pub(super) async fn take_snapshots(
-        &self,
+        self,
         subjects: &[Subject<D>],
         new: &NewSnapshot,
     ) -> Result<(), PoolError> {
@@ -279,9 +280,9 @@ impl<D: BlockDevice> Pool<D> {
             .await
             .into_iter()
             .collect::<Result<(), _>>()?;
-        let mut inner = self.settled().await?;
+        let mut inner = self.pool.settled().await?;
         let edits = subjects.iter().zip(&snapshots).map(|(subject, snapshot)| {
-            self.edit(&inner, &subject.volume, |record| {
+            self.pool.edit(&inner, &subject.volume, |record| {
                 // The saver gives snapshots up under the pool's lock.
                 let is_kept = subject
                     .volume
@@ -300,13 +301,14 @@ impl<D: BlockDevice> Pool<D> {
             })
         });
         let edits = edits.collect::<Result<_, _>>()?;
-        let committed = self.commit(&mut inner, edits, Vec::new()).await;
+        let committed = self.pool.commit(&mut inner, edits, Vec::new()).await;
         drop(inner);
         match (committed, subjects.first().zip(snapshots.first())) {
             // The commit may have happened all the same. Old data is saved until that is known.
             (Err(error), Some((subject, snapshot))) => {
-                self.known_record(&subject.volume).await;
+                self.pool.known_record(&subject.volume).await;
                 let record = self
+                    .pool
                     .volume_with(subject.volume.uuid())
                     .map(|now| now.record());
                 let has_it = record.is_some_and(|record| {
@@ -319,19 +321,20 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Returns when no volume has a write in flight, and all hold new ones.
-    pub(super) async fn hold_writes(&self, subjects: &[Subject<D>]) -> Result<(), PoolError> {
+    pub(super) async fn hold_writes(self, subjects: &[Subject<D>]) -> Result<(), PoolError> {
         let mut holds = 1..HOLDS;
         loop {
-            let inner = self.inner.lock().await;
+            let inner = self.pool.inner.lock().await;
             subjects
                 .iter()
                 .for_each(|subject| subject.volume.hold_writes());
             drop(inner);
-            let until = self.clock.now() + HOLD_LIMIT;
+            let until = self.pool.clock.now() + HOLD_LIMIT;
             let mut busy = None;
             for subject in subjects {
-                let left = until.saturating_sub(self.clock.now());
+                let left = until.saturating_sub(self.pool.clock.now());
                 if self
+                    .pool
                     .clock
                     .at_most(left, subject.volume.drained())
                     .await
@@ -350,7 +353,7 @@ impl<D: BlockDevice> Pool<D> {
             if holds.next().is_none() {
                 return Err(busy.not_now("has I/O that has not ended within a second"));
             }
-            self.clock.sleep(HOLD_LIMIT).await;
+            self.pool.clock.sleep(HOLD_LIMIT).await;
         }
     }
 }

@@ -3,7 +3,8 @@
 use block::BlockDevice;
 
 use super::named;
-use crate::pool::{Feature, Pool, PoolError};
+use crate::pool::parts::Snapshots;
+use crate::pool::{Feature, PoolError};
 
 /// Which marks of a snapshot change.
 #[derive(Clone, Debug, Default)]
@@ -16,24 +17,24 @@ pub struct KeepSnapshot {
     pub base: Option<String>,
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Snapshots<'_, D> {
     /// Changes the marks of the snapshot `name` of each volume, with one commit. Whoever deletes snapshots looks at them.
     ///
     /// # Errors
     /// [`PoolError`].
-    pub async fn snapshot_keep(
-        &self,
+    pub async fn keep(
+        self,
         volumes: &[String],
         name: &str,
         keep: &KeepSnapshot,
     ) -> Result<(), PoolError> {
         if keep.held == Some(true) {
-            self.require(Feature::Holds, "holds on snapshots")?;
+            self.pool.require(Feature::Holds, "holds on snapshots")?;
         }
         let change = self.change_snapshots(volumes).await?;
-        let mut inner = self.settled().await?;
+        let mut inner = self.pool.settled().await?;
         let edits = change.volumes.iter().map(|volume| {
-            self.edit(&inner, volume, |record| {
+            self.pool.edit(&inner, volume, |record| {
                 let generation = named(record, name)?.generation;
                 for snapshot in &mut record.snapshots {
                     if snapshot.name == name {
@@ -47,6 +48,6 @@ impl<D: BlockDevice> Pool<D> {
             })
         });
         let edits = edits.collect::<Result<_, _>>()?;
-        self.commit(&mut inner, edits, Vec::new()).await
+        self.pool.commit(&mut inner, edits, Vec::new()).await
     }
 }

@@ -19,6 +19,7 @@ use async_lock::MutexGuardArc;
 use block::BlockDevice;
 
 use super::{Pool, PoolError};
+use crate::pool::parts::Snapshots;
 use pool_config::{SnapshotRecord, VolumeRecord};
 use volume::Volume;
 
@@ -62,46 +63,35 @@ fn named<'a>(record: &'a VolumeRecord, name: &str) -> Result<&'a SnapshotRecord,
         })
 }
 
-impl<D: BlockDevice> Pool<D> {
-    /// A volume by name, but no store: only the pool changes those.
-    ///
-    /// # Errors
-    /// [`PoolError::NoSuchVolume`], [`SnapshotError::IsStore`].
-    pub fn own_volume(&self, name: &str) -> Result<Arc<Volume<D>>, PoolError> {
-        let volume = self.volume(name)?;
-        match volume.is_store() {
-            true => Err(SnapshotError::IsStore { name: name.into() }.into()),
-            false => Ok(volume),
-        }
-    }
-
+impl<D: BlockDevice> Snapshots<'_, D> {
     /// A snapshot by name, with its volume.
     ///
     /// # Errors
     /// [`PoolError::NoSuchVolume`], [`SnapshotError::NoSuchSnapshot`].
-    pub fn volume_snapshot(
-        &self,
+    pub fn get(
+        self,
         volume: &str,
         name: &str,
     ) -> Result<(Arc<Volume<D>>, SnapshotRecord), PoolError> {
-        let volume = self.own_volume(volume)?;
+        let volume = self.pool.own_volume(volume)?;
         let snapshot = named(&volume.record(), name)?.clone();
         Ok((volume, snapshot))
     }
 
-    async fn change_snapshots(&self, names: &[String]) -> Result<SnapshotsChange<D>, PoolError> {
+    async fn change_snapshots(self, names: &[String]) -> Result<SnapshotsChange<D>, PoolError> {
         let uuids = names
             .iter()
-            .map(|name| Ok((self.own_volume(name)?.uuid(), name)));
+            .map(|name| Ok((self.pool.own_volume(name)?.uuid(), name)));
         // In one order, so that two callers never wait for each other.
         let uuids = uuids.collect::<Result<std::collections::BTreeMap<_, _>, PoolError>>()?;
         let mut turns = Vec::new();
         for uuid in uuids.keys() {
-            turns.push(self.keeper.snapshots_change(*uuid).lock_arc().await);
+            turns.push(self.pool.keeper.snapshots_change(*uuid).lock_arc().await);
         }
-        drop(self.settled().await?);
+        drop(self.pool.settled().await?);
         let now = uuids.into_iter().map(|(uuid, name)| {
-            self.volume_with(uuid)
+            self.pool
+                .volume_with(uuid)
                 .ok_or_else(|| PoolError::NoSuchVolume { name: name.clone() })
         });
         let mut volumes = now.collect::<Result<Vec<_>, _>>()?;
@@ -122,14 +112,14 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`]. No snapshot is deleted then.
-    pub async fn snapshot_delete(
-        &self,
+    pub async fn delete(
+        self,
         volumes: &[String],
         name: &str,
         force: bool,
     ) -> Result<(), PoolError> {
         let change = self.change_snapshots(volumes).await?;
-        let mut inner = self.settled().await?;
+        let mut inner = self.pool.settled().await?;
         let mut orphans = Vec::new();
         for volume in &change.volumes {
             let record = volume.record();
@@ -143,7 +133,7 @@ impl<D: BlockDevice> Pool<D> {
             for reader in snapshot
                 .readers
                 .keys()
-                .filter_map(|uuid| self.volume_with(*uuid))
+                .filter_map(|uuid| self.pool.volume_with(*uuid))
             {
                 let (snapshot, own) = (format!("{}@{name}", record.name), reader.record());
                 match (own.is_view(), force) {
@@ -166,7 +156,7 @@ impl<D: BlockDevice> Pool<D> {
             }
         }
         let edits = change.volumes.iter().map(|volume| {
-            self.edit(&inner, volume, |record| {
+            self.pool.edit(&inner, volume, |record| {
                 let snapshot = named(record, name)?.clone();
                 if record.restoring == Some(snapshot.uuid) {
                     if !force {
@@ -187,13 +177,13 @@ impl<D: BlockDevice> Pool<D> {
             .iter()
             .filter(|clone| !is_among(&change.volumes, clone));
         let others = others.map(|clone| {
-            self.edit(&inner, clone, |record| {
+            self.pool.edit(&inner, clone, |record| {
                 record.lose_source();
                 Ok(())
             })
         });
         let edits = edits.chain(others).collect::<Result<_, _>>()?;
-        self.commit(&mut inner, edits, Vec::new()).await?;
+        self.pool.commit(&mut inner, edits, Vec::new()).await?;
         drop(inner);
         for volume in &change.volumes {
             // The keeper tries again if this fails.
@@ -202,5 +192,19 @@ impl<D: BlockDevice> Pool<D> {
             }
         }
         Ok(())
+    }
+}
+
+impl<D: BlockDevice> Pool<D> {
+    /// A volume by name, but no store: only the pool changes those.
+    ///
+    /// # Errors
+    /// [`PoolError::NoSuchVolume`], [`SnapshotError::IsStore`].
+    pub fn own_volume(&self, name: &str) -> Result<Arc<Volume<D>>, PoolError> {
+        let volume = self.volume(name)?;
+        match volume.is_store() {
+            true => Err(SnapshotError::IsStore { name: name.into() }.into()),
+            false => Ok(volume),
+        }
     }
 }

@@ -10,7 +10,8 @@ use uuid::Uuid;
 use super::create::Subject;
 use super::room::Need;
 use super::{NewSnapshot, SnapshotError, SnapshotsChange, named};
-use crate::pool::{Pool, PoolError};
+use crate::pool::PoolError;
+use crate::pool::parts::Snapshots;
 use pool_config::SnapshotRecord;
 use volume::snapshots::store::Store;
 use volume::{SnapshotReadError, Volume};
@@ -20,15 +21,15 @@ const RANGES: usize = 4096;
 /// How many chunks are counted before other tasks get the processor.
 const CHUNKS_PER_STEP: u32 = 4096;
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Snapshots<'_, D> {
     /// Begins to roll each volume back to its snapshot `name`, after taking the snapshot `undo` if there is one. Their data is
     /// not served until that has ended, also after a crash. Their keys, grants, identity, size and newer snapshots stay. A
     /// rollback that is under way is replaced.
     ///
     /// # Errors
     /// [`PoolError`]. No volume has changed then.
-    pub async fn snapshot_rollback(
-        &self,
+    pub async fn roll_back(
+        self,
         volumes: &[String],
         name: &str,
         undo: Option<&NewSnapshot>,
@@ -60,16 +61,16 @@ impl<D: BlockDevice> Pool<D> {
         {
             job.announce();
         }
-        self.keeper.wake();
+        self.pool.keeper.wake();
         Ok(())
     }
 
-    /// Finds out whether [`Pool::snapshot_rollback`] is possible now. It changes nothing, and the data stays served.
+    /// Finds out whether [`Snapshots::roll_back`] is possible now. It changes nothing, and the data stays served.
     ///
     /// # Errors
     /// [`PoolError`], as the rollback would fail.
     pub async fn check_rollback(
-        &self,
+        self,
         volumes: &[String],
         name: &str,
         with_undo: bool,
@@ -84,16 +85,16 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Begins the rollback without taking a snapshot. The data of the volumes is closed.
-    async fn mark_for_rollback(&self, subjects: &[Subject<D>]) -> Result<(), PoolError> {
+    async fn mark_for_rollback(self, subjects: &[Subject<D>]) -> Result<(), PoolError> {
         // A write that is still in flight would land on top of the old data.
         self.hold_writes(subjects).await?;
         for subject in subjects {
             subject.volume.release_writes();
             subject.check_takes_writes()?;
         }
-        let mut inner = self.settled().await?;
+        let mut inner = self.pool.settled().await?;
         let edits = subjects.iter().map(|subject| {
-            self.edit(&inner, &subject.volume, |record| {
+            self.pool.edit(&inner, &subject.volume, |record| {
                 if !record
                     .good_snapshots()
                     .any(|it| Some(it.uuid) == subject.rollback_to)
@@ -105,12 +106,12 @@ impl<D: BlockDevice> Pool<D> {
             })
         });
         let edits = edits.collect::<Result<_, _>>()?;
-        let committed = self.commit(&mut inner, edits, Vec::new()).await;
+        let committed = self.pool.commit(&mut inner, edits, Vec::new()).await;
         drop(inner);
         if committed.is_err() {
             // The commit may have happened all the same. The data stays closed until that is known.
             for subject in subjects {
-                if self.known_record(&subject.volume).await.restoring != subject.rollback_to {
+                if self.pool.known_record(&subject.volume).await.restoring != subject.rollback_to {
                     return committed;
                 }
             }

@@ -10,9 +10,10 @@ use uuid::Uuid;
 
 use super::SnapshotError;
 use crate::allocator::DATA_UNIT_BYTES;
+use crate::pool::PoolError;
 use crate::pool::open::map_of;
+use crate::pool::parts::Snapshots;
 use crate::pool::places::take;
-use crate::pool::{Pool, PoolError};
 use pool_config::{Extent, Plex, VolumeRecord};
 use pool_device::device::Device;
 use pool_device::error::VolumeError;
@@ -77,9 +78,9 @@ impl<D: BlockDevice> Need<D> {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Snapshots<'_, D> {
     /// Gives a store the free slots that it needs, and takes their space in sparse files too.
-    pub(super) async fn secure_room(&self, need: &Need<D>) -> Result<(), PoolError> {
+    pub(super) async fn secure_room(self, need: &Need<D>) -> Result<(), PoolError> {
         self.make_room(need).await?;
         let allocated = self
             .allocate_slots(&need.store, need.end_bytes(), true)
@@ -88,9 +89,10 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Grows a store until it has the free slots, and if possible some more for the writes that go on meanwhile.
-    async fn make_room(&self, need: &Need<D>) -> Result<(), PoolError> {
+    async fn make_room(self, need: &Need<D>) -> Result<(), PoolError> {
         let store = &need.store;
         let spare_bytes = self
+            .pool
             .store_sizes
             .lock()
             .step_bytes
@@ -114,13 +116,13 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    /// Fails as [`Pool::secure_room`] would for these stores together. It takes nothing.
-    pub(super) async fn check_room(&self, needs: &[Need<D>]) -> Result<(), PoolError> {
+    /// Fails as [`Snapshots::secure_room`] would for these stores together. It takes nothing.
+    pub(super) async fn check_room(self, needs: &[Need<D>]) -> Result<(), PoolError> {
         let (mut planned, mut held) = (Vec::new(), Vec::new());
         let mut wished: BTreeMap<Option<String>, u64> = BTreeMap::new();
         for need in needs {
             let mut record = VolumeRecord::clone(&need.store.volume.record());
-            let kept_bytes = self.keeper.earmarked_bytes(need.owner.uuid());
+            let kept_bytes = self.pool.keeper.earmarked_bytes(need.owner.uuid());
             let more_bytes = need
                 .lacking_bytes()
                 .next_multiple_of(DATA_UNIT_BYTES)
@@ -130,11 +132,16 @@ impl<D: BlockDevice> Pool<D> {
                     .entry(record.tenant().map(str::to_owned))
                     .or_default();
                 *wish += more_bytes * record.plexes.len() as u64;
-                self.check_wish(&*self.settled().await?, &record.name, *wish)?;
+                self.pool.tenants().check_wish(
+                    &*self.pool.settled().await?,
+                    &record.name,
+                    *wish,
+                )?;
                 let size_bytes = record.size_bytes + more_bytes;
                 let grown = self
+                    .pool
                     .with_room(async || {
-                        crate::pool::grow::grow(&*self.settled().await?, &record, size_bytes)
+                        crate::pool::grow::grow(&*self.pool.settled().await?, &record, size_bytes)
                     })
                     .await;
                 let grown = grown.map_err(|error| match error {
@@ -160,7 +167,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Takes the space of a whole store in its sparse files, for a reserved snapshot.
-    pub(in crate::pool) async fn allocate_store(&self, store: &Store<D>) -> Result<(), PoolError> {
+    pub(in crate::pool) async fn allocate_store(self, store: &Store<D>) -> Result<(), PoolError> {
         // After a start it is not known which space the reservation has taken already, because that looks like holes.
         let is_checked = !store.allocated_plexes().is_empty();
         let allocated = self.allocate_slots(store, u64::MAX, is_checked).await;
@@ -176,7 +183,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Takes the space of a store up to `end_bytes`. The error says why that is not possible.
     async fn allocate_slots(
-        &self,
+        self,
         store: &Store<D>,
         end_bytes: u64,
         is_checked: bool,
@@ -205,7 +212,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Where the attached copies of a store have their bytes before `end_bytes`, by device.
     async fn extents_up_to(
-        &self,
+        self,
         record: &VolumeRecord,
         end_bytes: u64,
     ) -> Result<Vec<(Arc<Device<D>>, Vec<Extent>)>, PoolError> {
@@ -220,7 +227,7 @@ impl<D: BlockDevice> Pool<D> {
             }));
         }
         let mut by_device = BTreeMap::new();
-        for (device, extent) in self.inner.lock().await.on_devices(extents) {
+        for (device, extent) in self.pool.inner.lock().await.on_devices(extents) {
             let (_, own) = by_device
                 .entry(extent.device)
                 .or_insert_with(|| (device, Vec::new()));

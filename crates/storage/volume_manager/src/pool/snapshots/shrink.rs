@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use block::BlockDevice;
 
+use crate::pool::PoolError;
 use crate::pool::grow::Alone;
 use crate::pool::jobs::JobError;
 use crate::pool::keeper::PendingFree;
-use crate::pool::{Pool, PoolError};
+use crate::pool::parts::Snapshots;
 use pool_config::{Extent, PlexLayout, VolumeRecord};
 use volume::Volume;
 
@@ -46,18 +47,18 @@ fn truncate(record: &mut VolumeRecord, size_bytes: u64) -> Vec<Extent> {
     ends
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Snapshots<'_, D> {
     /// Makes a store smaller, with one commit. It returns only when the outcome of that commit is known.
     pub(in crate::pool) async fn shrink_store(
-        &self,
+        self,
         store: &Arc<Volume<D>>,
         size_bytes: u64,
     ) -> Result<(), PoolError> {
         let name = store.record().name.clone();
-        let _alone = Alone::of(&self.growing, store.uuid())
+        let _alone = Alone::of(&self.pool.growing, store.uuid())
             .ok_or_else(|| PoolError::Growing { name: name.clone() })?;
-        let plexes = self.change_plexes(store).await;
-        let mut inner = self.settled().await?;
+        let plexes = self.pool.change_plexes(store).await;
+        let mut inner = self.pool.settled().await?;
         let mut record = VolumeRecord::clone(&store.record());
         if !can_shrink(store) || size_bytes >= record.size_bytes {
             return Err(JobError::Changed { volume: name }.into());
@@ -68,30 +69,31 @@ impl<D: BlockDevice> Pool<D> {
         let resizing = resizing.map_err(|error| PoolError::Inconsistent {
             problem: error.to_string(),
         })?;
-        let edit = self.edit(&inner, store, |now| {
+        let edit = self.pool.edit(&inner, store, |now| {
             *now = record;
             Ok(())
         });
         // The commit gives back the extents that go entirely.
         let ends = inner.space.hold(ends);
         let committed = match edit {
-            Ok(edit) => self.commit(&mut inner, vec![edit], Vec::new()).await,
+            Ok(edit) => self.pool.commit(&mut inner, vec![edit], Vec::new()).await,
             Err(error) => Err(error),
         };
         if committed.is_ok() {
-            self.retire(PendingFree::of(store.clone(), ends));
+            self.pool.retire(PendingFree::of(store.clone(), ends));
             return Ok(());
         }
-        self.retire(PendingFree::perhaps_of(store.clone(), ends));
+        self.pool
+            .retire(PendingFree::perhaps_of(store.clone(), ends));
         // If the commit has happened all the same, settling takes it back.
-        if let Err(error) = self.settle(&mut inner).await {
+        if let Err(error) = self.pool.settle(&mut inner).await {
             tracing::warn!(store = name, %error, "it is not known yet whether a snapshot store has shrunk");
         }
         if let Err(error) = store.cancel_grow(resizing).await {
             tracing::warn!(store = name, %error, "the region log has two sizes");
         }
         drop((inner, plexes));
-        self.known_record(store).await;
+        self.pool.known_record(store).await;
         committed
     }
 }

@@ -7,7 +7,8 @@ use uuid::Uuid;
 
 use super::shrink::can_shrink;
 use crate::allocator::DATA_UNIT_BYTES;
-use crate::pool::{Pool, PoolError};
+use crate::pool::PoolError;
+use crate::pool::parts::Snapshots;
 use pool_config::StoreKind;
 use volume::Volume;
 use volume::snapshots::store::Store;
@@ -56,11 +57,11 @@ pub struct SnapshotStatus {
     pub stall: Option<String>,
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Snapshots<'_, D> {
     /// How the snapshots of a volume are doing. It waits for nothing.
-    pub fn snapshot_status(&self, volume: &Volume<D>) -> SnapshotStatus {
+    pub fn status(self, volume: &Volume<D>) -> SnapshotStatus {
         let stored = volume.record().rollback();
-        let rollback = stored.and_then(|it| self.engine.job(it.job.uuid)?.status());
+        let rollback = stored.and_then(|it| self.pool.engine.job(it.job.uuid)?.status());
         let restored_bytes = rollback
             .as_ref()
             .map(|it| it.done_bytes)
@@ -80,6 +81,7 @@ impl<D: BlockDevice> Pool<D> {
             (state.store.clone(), status)
         });
         status.store_bytes = self
+            .pool
             .store_of(volume, StoreKind::Snapshots)
             .map_or(0, |store| store.size_bytes());
         if let Some(store) = loaded {
@@ -91,16 +93,17 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Whether any volume has a store of snapshots. It does not visit the volumes.
-    pub fn has_snapshots(&self) -> bool {
-        self.volumes.load().has_kind(StoreKind::Snapshots)
+    pub fn exist(self) -> bool {
+        self.pool.volumes.load().has_kind(StoreKind::Snapshots)
     }
 
     /// Creates the store for a volume's first snapshot.
-    pub(super) async fn create_snapshot_store(&self, owner: &Volume<D>) -> Result<(), PoolError> {
-        let sizes = *self.store_sizes.lock();
+    pub(super) async fn create_snapshot_store(self, owner: &Volume<D>) -> Result<(), PoolError> {
+        let sizes = *self.pool.store_sizes.lock();
         let whole_bytes = (owner.size_bytes() + 1).next_multiple_of(DATA_UNIT_BYTES);
         let sizes_bytes = [sizes.step_bytes.min(whole_bytes), DATA_UNIT_BYTES];
-        self.create_store(owner, StoreKind::Snapshots, sizes.chunk_bytes, &sizes_bytes)
+        self.pool
+            .create_store(owner, StoreKind::Snapshots, sizes.chunk_bytes, &sizes_bytes)
             .await
             .map(drop)
     }
@@ -109,13 +112,13 @@ impl<D: BlockDevice> Pool<D> {
     /// space is not zeroed and not recorded, so this is quick, and a store that never needs it does not grow. If not all of it is
     /// there, most of what is there is kept, and the error says what is missing.
     pub(in crate::pool) async fn earmark(
-        &self,
+        self,
         owner: Uuid,
         store: &Volume<D>,
         size_bytes: u64,
     ) -> Result<(), PoolError> {
-        let inner = self.settled().await?;
-        self.keeper.set_earmark(owner, None);
+        let inner = self.pool.settled().await?;
+        self.pool.keeper.set_earmark(owner, None);
         let (record, mut refusal) = (store.record(), None);
         let mut more_bytes = size_bytes
             .saturating_sub(record.size_bytes)
@@ -124,7 +127,8 @@ impl<D: BlockDevice> Pool<D> {
             let size_bytes = record.size_bytes + more_bytes;
             match crate::pool::grow::grow(&inner, &record, size_bytes) {
                 Ok(grown) => {
-                    self.keeper
+                    self.pool
+                        .keeper
                         .set_earmark(owner, Some((grown.reserved, more_bytes)));
                     break;
                 }
@@ -137,30 +141,31 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Deletes the store of a volume that has no good snapshot. The caller has the right to change the volume's snapshots.
     pub(in crate::pool) async fn delete_unused_store(
-        &self,
+        self,
         owner: &Volume<D>,
     ) -> Result<(), PoolError> {
         let unused = {
-            let inner = self.settled().await?;
+            let inner = self.pool.settled().await?;
             let record = inner.config()?.volumes.get(&owner.uuid());
-            self.store_of(owner, StoreKind::Snapshots)
+            self.pool
+                .store_of(owner, StoreKind::Snapshots)
                 .filter(|_| record.is_none_or(|it| it.good_snapshots().next().is_none()))
         };
         match unused {
-            Some(store) => self.delete(store.uuid(), &store.record().name).await,
+            Some(store) => self.pool.delete(store.uuid(), &store.record().name).await,
             None => Ok(()),
         }
     }
 
     /// By how much a store of this size grows at a time.
-    fn step_bytes(&self, size_bytes: u64) -> u64 {
-        let least_bytes = self.store_sizes.lock().step_bytes;
+    fn step_bytes(self, size_bytes: u64) -> u64 {
+        let least_bytes = self.pool.store_sizes.lock().step_bytes;
         (size_bytes / 4).min(LARGEST_STEP_BYTES).max(least_bytes)
     }
 
     /// To how many slots a store should shrink now. It keeps one step of free space. A store that has just grown has less than
     /// one and three quarter steps, and is left alone.
-    pub(in crate::pool) fn wanted_end(&self, owner: &Volume<D>, store: &Store<D>) -> Option<u32> {
+    pub(in crate::pool) fn wanted_end(self, owner: &Volume<D>, store: &Store<D>) -> Option<u32> {
         let (points, is_creating) = owner
             .snapshots()
             .look(|state| (state.points(), state.is_creating));
@@ -168,8 +173,9 @@ impl<D: BlockDevice> Pool<D> {
         let step_bytes = self.step_bytes(needed_bytes);
         let size_bytes = (needed_bytes + step_bytes).next_multiple_of(DATA_UNIT_BYTES);
         // A new snapshot, a rollback or a clone may have been promised the free slots.
-        let is_promised =
-            is_creating || owner.is_restoring() || self.keeper.promised_bytes(owner.uuid()) > 0;
+        let is_promised = is_creating
+            || owner.is_restoring()
+            || self.pool.keeper.promised_bytes(owner.uuid()) > 0;
         let is_due = store.volume.size_bytes() >= size_bytes + step_bytes / 4 * 3
             && !is_promised
             && can_shrink(&store.volume);
@@ -177,7 +183,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// By how many bytes a store should grow now, to stay ahead of the writes. It never needs more than all unsaved chunks.
-    pub(in crate::pool) fn wanted_growth(&self, owner: &Volume<D>, store: &Store<D>) -> u64 {
+    pub(in crate::pool) fn wanted_growth(self, owner: &Volume<D>, store: &Store<D>) -> u64 {
         let step = self.step_bytes(store.volume.size_bytes()) / store.chunk_bytes;
         let (free, owed) = store.free_and_owed();
         let most = store.slots_for(owner.snapshots().look(|state| state.unsaved_chunks()));
@@ -191,18 +197,18 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Grows a store by `wanted_bytes`. If the pool lacks the room, by less, but at least by `least_bytes`.
     pub(in crate::pool) async fn grow_store(
-        &self,
+        self,
         store: &Store<D>,
         mut wanted_bytes: u64,
         least_bytes: u64,
     ) -> Result<(), PoolError> {
-        let deadline = self.clock.now() + BUSY_PATIENCE;
+        let deadline = self.pool.clock.now() + BUSY_PATIENCE;
         loop {
             let record = store.volume.record();
             if let Some((owner, kept_bytes)) = record
                 .store
                 .as_ref()
-                .and_then(|it| Some((it.owner, self.keeper.earmarked_bytes(it.owner)?)))
+                .and_then(|it| Some((it.owner, self.pool.keeper.earmarked_bytes(it.owner)?)))
             {
                 // It grows into a part of what was kept for it. The saver reports it if the rest cannot be kept.
                 let _ = self
@@ -216,11 +222,11 @@ impl<D: BlockDevice> Pool<D> {
                     .await;
             }
             let size_bytes = record.size_bytes + wanted_bytes.next_multiple_of(DATA_UNIT_BYTES);
-            match self.grow(&record.name, size_bytes).await {
-                Err(PoolError::Growing { .. }) => self.clock.sleep(GROWING).await,
+            match self.pool.grow(&record.name, size_bytes).await {
+                Err(PoolError::Growing { .. }) => self.pool.clock.sleep(GROWING).await,
                 // A mirrored store grows only between its writes, and one batch on a slow disk outlasts the wait for that.
-                Err(PoolError::Inconsistent { .. }) if self.clock.now() < deadline => {
-                    self.clock.sleep(BUSY_PAUSE).await
+                Err(PoolError::Inconsistent { .. }) if self.pool.clock.now() < deadline => {
+                    self.pool.clock.sleep(BUSY_PAUSE).await
                 }
                 Err(PoolError::NoSpace { .. } | PoolError::OverQuota { .. })
                     if wanted_bytes > least_bytes =>

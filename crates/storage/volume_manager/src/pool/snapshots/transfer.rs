@@ -27,6 +27,7 @@ use crate::VolumeError;
 use crate::pool::create::{Purpose, check_request};
 use crate::pool::jobs::{JobName, settings_of, stored_job};
 use crate::pool::keeper::PoolEvent;
+use crate::pool::parts::Transfers;
 use crate::pool::{CreateVolume, Feature, Pool, PoolError, check_name};
 use pool_device::fresh_uuid::fresh_uuid;
 use volume::activities::Transfer;
@@ -81,7 +82,7 @@ impl<'a, D: BlockDevice> Request<'a, D> {
             volume: name.into(),
         };
         let volume = pool.own_volume(name).map_err(|_| ended())?;
-        pool.adopt_transfer(&volume);
+        pool.transfers().adopt_transfer(&volume);
         volume.transfer().change(|slot| {
             let transfer = slot.as_mut().filter(|it| !it.is_ending).ok_or_else(ended)?;
             admits(transfer)
@@ -109,6 +110,7 @@ impl<'a, D: BlockDevice> Request<'a, D> {
     fn check<T>(&self, result: Result<T, VolumeError>) -> Result<T, PoolError> {
         if let Err(error) = &result {
             self.pool
+                .transfers()
                 .give_up_transfer(&self.volume, Outcome::Failed(error.to_string()));
         }
         Ok(result?)
@@ -157,14 +159,14 @@ impl TransferData {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Transfers<'_, D> {
     /// Its first request, which begins it, is running.
-    fn new_transfer(&self) -> Transfer {
+    fn new_transfer(self) -> Transfer {
         let id = fresh_uuid();
         Transfer {
             id,
             job: id,
-            seen_at: self.clock.now(),
+            seen_at: self.pool.clock.now(),
             running: 1,
             is_ending: false,
             has_failed: false,
@@ -175,20 +177,18 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`]. There is no such volume then.
-    pub async fn transfer_create(
-        &self,
-        request: CreateVolume,
-    ) -> Result<(Arc<Volume<D>>, Uuid), PoolError> {
-        self.require(Feature::Imports, "volumes from images")?;
+    pub async fn create(self, request: CreateVolume) -> Result<(Arc<Volume<D>>, Uuid), PoolError> {
+        self.pool.require(Feature::Imports, "volumes from images")?;
         check_request(&request)?;
 
         let transfer = self.new_transfer();
         let (volume, _) = self
+            .pool
             .filling()
             .create_for(request, Purpose::Import(transfer))
             .await?;
         Request {
-            pool: self,
+            pool: self.pool,
             volume: volume.clone(),
         }
         .announce(transfer.id);
@@ -200,15 +200,19 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`], also if the volume does not have the data of `base`.
-    pub async fn transfer_increment(
-        &self,
+    pub async fn increment(
+        self,
         volume: &str,
         base: Uuid,
         name: &str,
         size_bytes: u64,
     ) -> Result<Uuid, PoolError> {
         check_name("snapshot", name)?;
-        let change = self.change_snapshots(&[volume.to_owned()]).await?;
+        let change = self
+            .pool
+            .snapshots()
+            .change_snapshots(&[volume.to_owned()])
+            .await?;
         change.check_no_transfer()?;
         let (found, volume) = (&change.volumes[0], volume.to_owned());
         let record = found.record();
@@ -232,7 +236,10 @@ impl<D: BlockDevice> Pool<D> {
         // Clients are refused from here on, so that none writes between the comparison and the commit.
         let _closed = found.close_data()?;
         let subject = super::create::Subject::of(found);
-        self.hold_writes(std::slice::from_ref(&subject)).await?;
+        self.pool
+            .snapshots()
+            .hold_writes(std::slice::from_ref(&subject))
+            .await?;
         found.release_writes();
         if !is_unchanged(found, base)
             .await
@@ -248,15 +255,16 @@ impl<D: BlockDevice> Pool<D> {
             .into());
         }
         if size_bytes > record.capacity_bytes() {
-            self.grow(&volume, size_bytes).await?;
+            self.pool.grow(&volume, size_bytes).await?;
         }
         let transfer = self.new_transfer();
         found.transfer().change(|slot| *slot = Some(transfer));
         let request = Request {
-            pool: self,
+            pool: self.pool,
             volume: found.clone(),
         };
         let begun = self
+            .pool
             .change_settings(found, |record| {
                 record.set_restoring(Some(base.uuid));
                 Ok(())
@@ -264,7 +272,7 @@ impl<D: BlockDevice> Pool<D> {
             .await;
         if begun.is_err() {
             // The commit may have happened all the same. The keeper would then undo what clients write.
-            self.known_record(found).await;
+            self.pool.known_record(found).await;
             found.transfer().change(|slot| *slot = None);
         }
         begun?;
@@ -273,19 +281,20 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Lets a transfer survive a restart or a failover, or continues it after one. `first_id` is the ID that it began with.
-    /// Returns the ID for the further requests. The client must repeat every write that no [flush](Pool::transfer_flush) has
-    /// covered.
+    /// Returns the ID for the further requests. The client must repeat every write that no
+    /// [flush](crate::pool::parts::Transfers::transfer_flush) has covered.
     ///
     /// # Errors
     /// [`SnapshotError::NoTransfer`] if it is finished or undone. After any other error, the transfer is as it was.
-    pub async fn transfer_resume(&self, volume: &str, first_id: Uuid) -> Result<Uuid, PoolError> {
-        let request = Request::begin(self, volume, |it| it.job == first_id)?;
+    pub async fn transfer_resume(self, volume: &str, first_id: Uuid) -> Result<Uuid, PoolError> {
+        let request = Request::begin(self.pool, volume, |it| it.job == first_id)?;
         let found = &request.volume;
         found.check_served()?;
         if found.record().resume.transfer.is_none() {
-            self.require(Feature::ResumableTransfers, "transfers that resume")?;
+            self.pool
+                .require(Feature::ResumableTransfers, "transfers that resume")?;
             let job = self.transfer_job(found).ok_or_else(|| request.ended())?;
-            let stored = self.change_settings(found, |record| {
+            let stored = self.pool.change_settings(found, |record| {
                 if !record.incomplete && record.restoring.is_none() {
                     return Err(request.ended());
                 }
@@ -294,7 +303,13 @@ impl<D: BlockDevice> Pool<D> {
             });
             // The commit may have happened all the same. Nothing may be undone until that is known.
             if let Err(error) = stored.await
-                && self.known_record(found).await.resume.transfer.is_none()
+                && self
+                    .pool
+                    .known_record(found)
+                    .await
+                    .resume
+                    .transfer
+                    .is_none()
             {
                 return Err(error);
             }
@@ -307,8 +322,8 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// The job of the transfer that a volume receives.
-    pub fn transfer_job(&self, volume: &Volume<D>) -> Option<Job> {
-        self.engine.job(volume.transfer().get()?.job)
+    pub fn transfer_job(self, volume: &Volume<D>) -> Option<Job> {
+        self.pool.engine.job(volume.transfer().get()?.job)
     }
 
     /// Writes parts of the image, each at its offset. Without parts, it only shows that the client is there. It waits while the
@@ -316,14 +331,14 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`].
-    pub async fn transfer_write(
-        &self,
+    pub async fn write(
+        self,
         volume: &str,
         id: Uuid,
         parts: Vec<(u64, TransferData)>,
         client_gone: impl Future<Output = ()>,
     ) -> Result<(), PoolError> {
-        let request = Request::begin(self, volume, |it| it.id == id)?;
+        let request = Request::begin(self.pool, volume, |it| it.id == id)?;
         let ends = parts
             .iter()
             .map(|(offset_bytes, data)| offset_bytes.saturating_add(data.length_bytes()));
@@ -363,8 +378,8 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`]. An ID from before a restart is refused, because its writes may be lost.
-    pub async fn transfer_flush(&self, volume: &str, id: Uuid) -> Result<(), PoolError> {
-        let request = Request::begin(self, volume, |it| it.id == id)?;
+    pub async fn transfer_flush(self, volume: &str, id: Uuid) -> Result<(), PoolError> {
+        let request = Request::begin(self.pool, volume, |it| it.id == id)?;
         let _busy = self.transfer_job(&request.volume).map(|job| job.hold());
         request.check(in_background(request.volume.flush()).await)
     }
@@ -373,13 +388,13 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`]. The transfer is undone then.
-    pub async fn transfer_finish(
-        &self,
+    pub async fn finish(
+        self,
         volume: &str,
         id: Uuid,
         snapshot: Option<&NewSnapshot>,
     ) -> Result<(), PoolError> {
-        let request = Request::begin(self, volume, |it| {
+        let request = Request::begin(self.pool, volume, |it| {
             it.is_ending = it.id == id;
             it.is_ending
         })?;
@@ -391,7 +406,11 @@ impl<D: BlockDevice> Pool<D> {
             }
             changed.await;
         }
-        let change = self.change_snapshots(&[volume.to_owned()]).await?;
+        let change = self
+            .pool
+            .snapshots()
+            .change_snapshots(&[volume.to_owned()])
+            .await?;
         // An earlier write may have failed meanwhile, or the volume may have been opened again.
         let job = self.transfer_job(found).filter(|job| job.check().is_ok());
         let Some(job) = job.filter(|_| {
@@ -403,11 +422,14 @@ impl<D: BlockDevice> Pool<D> {
         found.flush().await?;
         match snapshot {
             Some(new) => {
-                self.take_snapshots(&self.prepare(&change, new).await?, new)
+                self.pool
+                    .snapshots()
+                    .take_snapshots(&self.pool.snapshots().prepare(&change, new).await?, new)
                     .await?
             }
             None => {
                 let finished = self
+                    .pool
                     .change_settings(found, |record| {
                         record.incomplete = false;
                         record.set_restoring(None);
@@ -416,7 +438,7 @@ impl<D: BlockDevice> Pool<D> {
                     .await;
                 // The commit may have happened all the same, and must not be undone then.
                 if finished.is_err() {
-                    let record = self.known_record(found).await;
+                    let record = self.pool.known_record(found).await;
                     if record.incomplete || record.restoring.is_some() {
                         return finished;
                     }
@@ -432,8 +454,8 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`SnapshotError::NoTransfer`].
-    pub fn transfer_abort(&self, volume: &str, id: Uuid) -> Result<(), PoolError> {
-        let found = self.own_volume(volume)?;
+    pub fn abort(self, volume: &str, id: Uuid) -> Result<(), PoolError> {
+        let found = self.pool.own_volume(volume)?;
         self.adopt_transfer(&found);
         // It may be ending already, after a request that has failed.
         if found
@@ -452,7 +474,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// The transfer takes no more requests, and those that wait for a permit fail. The keeper undoes it.
-    fn give_up_transfer(&self, volume: &Volume<D>, outcome: Outcome) {
+    fn give_up_transfer(self, volume: &Volume<D>, outcome: Outcome) {
         volume.transfer().change(|slot| {
             slot.iter_mut()
                 .for_each(|it| (it.is_ending, it.has_failed) = (true, true))
@@ -465,11 +487,11 @@ impl<D: BlockDevice> Pool<D> {
             job.end(outcome);
         }
         volume.mark_changed();
-        self.keeper.wake();
+        self.pool.keeper.wake();
     }
 
     /// Begins to wait for the client of a transfer that the record has from before this opening of the volume.
-    fn adopt_transfer(&self, volume: &Arc<Volume<D>>) {
+    fn adopt_transfer(self, volume: &Arc<Volume<D>>) {
         if volume.transfer().get().is_some() {
             return;
         }
@@ -482,7 +504,7 @@ impl<D: BlockDevice> Pool<D> {
                     running: 0,
                     ..self.new_transfer()
                 });
-                let job = self.register_job(
+                let job = self.pool.register_job(
                     volume,
                     stored.uuid,
                     JobName::Receive,
@@ -495,14 +517,10 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Ends a volume's transfer if it was cancelled, has failed, or has a silent client.
-    pub(in crate::pool) fn watch_transfer(
-        &self,
-        volume: &Arc<Volume<D>>,
-        now: Duration,
-    ) -> TransferState {
+    pub(in crate::pool) fn watch(self, volume: &Arc<Volume<D>>, now: Duration) -> TransferState {
         self.adopt_transfer(volume);
         let end_jobs = |reason: &str| {
-            let jobs = self.engine.jobs_of(volume.uuid()).into_iter();
+            let jobs = self.pool.engine.jobs_of(volume.uuid()).into_iter();
             jobs.filter(|job| job.kind() == JobName::Receive)
                 .for_each(|job| match job.check() {
                     Err(Stopped::Cancelled) => job.end(Outcome::Cancelled),
@@ -541,8 +559,8 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Registers the job of a client that reads a snapshot of `volume`.
-    pub fn register_send(&self, volume: &Arc<Volume<D>>) -> Job {
-        self.register_job(
+    pub fn register_send(self, volume: &Arc<Volume<D>>) -> Job {
+        self.pool.register_job(
             volume,
             fresh_uuid(),
             JobName::Send,
@@ -553,12 +571,18 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Deletes a volume whose transfer has ended early.
     pub(in crate::pool) async fn delete_incomplete(
-        &self,
+        self,
         volume: &Volume<D>,
     ) -> Result<(), PoolError> {
-        let _turn = self.keeper.snapshots_change(volume.uuid()).lock_arc().await;
+        let _turn = self
+            .pool
+            .keeper
+            .snapshots_change(volume.uuid())
+            .lock_arc()
+            .await;
         // The commit that completes it may have happened although it failed.
         let record = self
+            .pool
             .settled()
             .await?
             .config()?
@@ -566,8 +590,8 @@ impl<D: BlockDevice> Pool<D> {
             .get(&volume.uuid())
             .cloned();
         if let Some(record) = record.filter(|record| record.incomplete) {
-            self.delete(record.uuid, &record.name).await?;
-            self.keeper.tell(PoolEvent::ImportUndone {
+            self.pool.delete(record.uuid, &record.name).await?;
+            self.pool.keeper.tell(PoolEvent::ImportUndone {
                 volume: record.name,
             });
         }

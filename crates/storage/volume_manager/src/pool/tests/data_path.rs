@@ -32,7 +32,10 @@ fn volume(
             let device = world.add(16 * MIB, alignment);
             let path = format!("/disk{disk}");
             let source = DeviceSource { path, device };
-            pool.device_add(&format!("d{disk}"), source).await.unwrap();
+            pool.devices()
+                .add(&format!("d{disk}"), source)
+                .await
+                .unwrap();
         }
         let create = |name: &str, mib: u64, on: &[&str]| {
             pool.volume_create(CreateVolume {

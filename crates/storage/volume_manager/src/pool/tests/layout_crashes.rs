@@ -12,7 +12,12 @@ async fn view(pool: &Pool<SimDevice>) -> View {
     let volumes = pool.volumes();
     let volumes = volumes.iter().map(|volume| volume.record());
     let sizes = volumes.map(|record| (record.name.clone(), record.size_bytes));
-    let devices = pool.devices().await.into_iter().map(|info| info.name);
+    let devices = pool
+        .devices()
+        .list()
+        .await
+        .into_iter()
+        .map(|info| info.name);
     (sizes.collect(), devices.collect())
 }
 
@@ -26,6 +31,7 @@ async fn plex(
     // Device `d3` is disk 3.
     let disks: BTreeMap<Uuid, usize> = pool
         .devices()
+        .list()
         .await
         .into_iter()
         .map(|info| (info.uuid, usize::from(info.name.as_bytes()[1] - b'0')))
@@ -91,7 +97,7 @@ fn before_or_after_and_never_what_others_left() {
                 }
                 7 => {
                     let source = source(&world, 4);
-                    drop(pool.device_add_with("d4", source, true).await.unwrap());
+                    drop(pool.devices().add_with("d4", source, true).await.unwrap());
                 }
                 8 => pool.volume_delete("other").await.unwrap(),
                 9 => pool.volume_grow("m3", 3 * MIB).await.unwrap(),

@@ -64,7 +64,7 @@ proptest! {
             let pool = pool(&world, 2).await;
             let mut devices = Vec::new();
             for name in ["d0", "d1"] {
-                devices.push(pool.device(name).await.unwrap().uuid);
+                devices.push(pool.devices().get(name).await.unwrap().uuid);
             }
             for (number, op) in ops.into_iter().enumerate() {
                 let volumes = pool.volumes();

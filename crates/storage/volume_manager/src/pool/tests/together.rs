@@ -30,7 +30,7 @@ fn a_volume_that_is_deleted_while_it_grows_stays_deleted() {
                 Err(error) => panic!("{error}"),
             }
             assert!(pool.volume("v").is_err());
-            for info in pool.devices().await {
+            for info in pool.devices().list().await {
                 assert_eq!(info.free_bytes, info.capacity_bytes);
             }
             assert!(open(&world, &[0, 1]).await.unwrap().volumes().is_empty());

@@ -6,14 +6,14 @@ use pool_config::DeviceRole;
 /// Two disks of 64 MiB and one of 32 MiB for the witness.
 async fn with_witness(world: &SimWorld) -> Pool<SimDevice> {
     let pool = pool(world, 2).await;
-    assert!(pool.witness_needed().await);
-    let info = pool.witness_add(source(world, 2)).await.unwrap();
+    assert!(pool.devices().witness_needed().await);
+    let info = pool.devices().witness_add(source(world, 2)).await.unwrap();
     assert_eq!(
         (info.name.as_str(), info.role),
         ("witness", DeviceRole::Witness)
     );
-    assert!(!pool.witness_needed().await);
-    assert!(pool.witnesses_to_remove().await.is_empty());
+    assert!(!pool.devices().witness_needed().await);
+    assert!(pool.devices().witnesses_to_remove().await.is_empty());
     pool
 }
 
@@ -48,7 +48,7 @@ fn it_holds_keys_and_no_data_and_one_of_three_may_be_lost() {
             .unwrap()
             .to_string();
         assert!(error.contains("witness holds no data"), "{error}");
-        let uuid = pool.device("witness").await.unwrap().uuid;
+        let uuid = pool.devices().get("witness").await.unwrap().uuid;
         for record in &volumes {
             assert!(record.plexes.iter().all(|plex| !plex.is_on(uuid)));
             assert_eq!(record.keys.len(), 3);
@@ -80,7 +80,7 @@ fn it_holds_keys_and_no_data_and_one_of_three_may_be_lost() {
                     pool.grant(name, "iqn.x", Access::Rw).await.unwrap();
                 }
             }
-            assert_eq!(pool.witness_needed().await, lost == 2);
+            assert_eq!(pool.devices().witness_needed().await, lost == 2);
         }
     });
 }
@@ -91,12 +91,13 @@ fn a_third_disk_makes_it_superfluous_and_one_disk_alone_too() {
     block_on(async {
         let pool = with_witness(&world).await;
         pool.volume_create(request("v", 4)).await.unwrap();
-        pool.device_add("d3", source(&world, 3)).await.unwrap();
-        let surplus = pool.witnesses_to_remove().await;
+        pool.devices().add("d3", source(&world, 3)).await.unwrap();
+        let surplus = pool.devices().witnesses_to_remove().await;
         assert_eq!(names(&surplus), ["witness"]);
         assert_eq!(surplus[0].volumes, ["v"]);
         let error = pool
-            .device_remove("witness")
+            .devices()
+            .remove("witness")
             .await
             .err()
             .unwrap()
@@ -104,28 +105,42 @@ fn a_third_disk_makes_it_superfluous_and_one_disk_alone_too() {
         assert!(error.contains("v (keys)"), "{error}");
         // The keeper moves the keys; here the volume goes.
         pool.volume_delete("v").await.unwrap();
-        pool.device_remove("witness").await.unwrap();
-        assert!(pool.witnesses_to_remove().await.is_empty() && !pool.witness_needed().await);
+        pool.devices().remove("witness").await.unwrap();
+        assert!(
+            pool.devices().witnesses_to_remove().await.is_empty()
+                && !pool.devices().witness_needed().await
+        );
         // Back to two.
-        pool.device_remove("d3").await.unwrap();
-        assert!(pool.witness_needed().await);
-        pool.witness_add(source(&world, 2)).await.unwrap();
-        pool.device_remove("d1").await.unwrap();
-        assert_eq!(names(&pool.witnesses_to_remove().await), ["witness"]);
-        let more = pool.witness_add(source(&world, 1)).await.unwrap();
+        pool.devices().remove("d3").await.unwrap();
+        assert!(pool.devices().witness_needed().await);
+        pool.devices().witness_add(source(&world, 2)).await.unwrap();
+        pool.devices().remove("d1").await.unwrap();
+        assert_eq!(
+            names(&pool.devices().witnesses_to_remove().await),
+            ["witness"]
+        );
+        let more = pool.devices().witness_add(source(&world, 1)).await.unwrap();
         assert_eq!(more.name, "witness-2");
         assert_eq!(
-            names(&pool.witnesses_to_remove().await),
+            names(&pool.devices().witnesses_to_remove().await),
             ["witness", "witness-2"]
         );
         // The last disk takes the pool with it, and the witnesses' labels.
-        pool.device_remove("d0").await.unwrap();
+        pool.devices().remove("d0").await.unwrap();
         assert!(pool.info().await.is_none());
         for disk in [0, 1, 2] {
-            pool.device_add("new", source(&world, disk)).await.unwrap();
-            pool.device_remove("new").await.unwrap();
+            pool.devices()
+                .add("new", source(&world, disk))
+                .await
+                .unwrap();
+            pool.devices().remove("new").await.unwrap();
         }
-        let error = pool.witness_add(source(&world, 2)).await.err().unwrap();
+        let error = pool
+            .devices()
+            .witness_add(source(&world, 2))
+            .await
+            .err()
+            .unwrap();
         assert!(matches!(error, PoolError::NoDevice));
     });
 }
@@ -136,20 +151,26 @@ fn one_whose_file_was_lost_is_replaced() {
     block_on(async {
         drop(with_witness(&world).await);
         let pool = open(&world, &[0, 1]).await.unwrap();
-        assert!(pool.witness_needed().await);
+        assert!(pool.devices().witness_needed().await);
         assert!(
-            pool.witnesses_to_remove().await.is_empty(),
+            pool.devices().witnesses_to_remove().await.is_empty(),
             "not before there is another"
         );
-        let new = pool.witness_add(source(&world, 3)).await.unwrap();
+        let new = pool.devices().witness_add(source(&world, 3)).await.unwrap();
         assert_eq!(new.name, "witness-2");
-        assert!(!pool.witness_needed().await);
-        assert_eq!(names(&pool.witnesses_to_remove().await), ["witness"]);
-        pool.device_remove("witness").await.unwrap();
+        assert!(!pool.devices().witness_needed().await);
+        assert_eq!(
+            names(&pool.devices().witnesses_to_remove().await),
+            ["witness"]
+        );
+        pool.devices().remove("witness").await.unwrap();
         assert_eq!(pool.info().await.unwrap().config_members, 3);
         // The old one comes up again: it is outvoted and left out.
         let pool = open(&world, &[0, 1, 2, 3]).await.unwrap();
-        assert_eq!(names(&pool.devices().await), ["d0", "d1", "witness-2"]);
+        assert_eq!(
+            names(&pool.devices().list().await),
+            ["d0", "d1", "witness-2"]
+        );
         for lost in [0, 1, 3] {
             let rest: Vec<usize> = [0, 1, 3].into_iter().filter(|disk| *disk != lost).collect();
             open(&world, &rest).await.unwrap();
@@ -165,15 +186,15 @@ fn crashes() {
         let pool = pool(&world, 2).await;
         pool.volume_create(request("v", 1)).await.unwrap();
         world.record();
-        pool.witness_add(source(&world, 2)).await.unwrap();
+        pool.devices().witness_add(source(&world, 2)).await.unwrap();
         world.mark(1);
         drop(pool);
         let pool = open(&world, &[0, 1]).await.unwrap();
-        pool.witness_add(source(&world, 3)).await.unwrap();
+        pool.devices().witness_add(source(&world, 3)).await.unwrap();
         world.mark(2);
-        pool.device_remove("witness").await.unwrap();
+        pool.devices().remove("witness").await.unwrap();
         world.mark(3);
-        pool.device_remove("witness-2").await.unwrap();
+        pool.devices().remove("witness-2").await.unwrap();
         world.mark(4);
     });
     let mut points = 0;
@@ -189,7 +210,7 @@ fn crashes() {
         };
         block_on(async {
             let pool = open(&world, &[0, 1, 2, 3]).await.unwrap();
-            let devices = pool.devices().await;
+            let devices = pool.devices().list().await;
             let found: Vec<&str> = devices
                 .iter()
                 .filter(|info| info.role == DeviceRole::Witness)
@@ -202,16 +223,19 @@ fn crashes() {
             );
             assert_eq!(pool.volume("v").unwrap().fault(), None);
             // It goes on: the daemon's next round brings what is right.
-            while let Some(info) = pool.witnesses_to_remove().await.first() {
-                pool.device_remove(&info.name).await.unwrap();
+            while let Some(info) = pool.devices().witnesses_to_remove().await.first() {
+                pool.devices().remove(&info.name).await.unwrap();
             }
-            if pool.witness_needed().await {
-                let free = if pool.devices().await.len() == 2 {
+            if pool.devices().witness_needed().await {
+                let free = if pool.devices().list().await.len() == 2 {
                     3
                 } else {
                     2
                 };
-                pool.witness_add(source(&world, free)).await.unwrap();
+                pool.devices()
+                    .witness_add(source(&world, free))
+                    .await
+                    .unwrap();
             }
             assert_eq!(pool.info().await.unwrap().config_members, 3);
         });

@@ -70,7 +70,9 @@ impl MembershipOps {
                 return Ok(false);
             }
             *since = Some(begun);
-            if begun.elapsed() < HAND_OVER_AFTER || !self.pool.lease().is_in_force(reactor::now()) {
+            if begun.elapsed() < HAND_OVER_AFTER
+                || !self.pool.servers().lease().is_in_force(reactor::now())
+            {
                 return Ok(false);
             }
             let serving = self.servers.serving_facts()?;

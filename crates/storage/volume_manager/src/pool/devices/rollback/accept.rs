@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::Devices;
+use super::Handles;
 use crate::pool::jobs::JobError;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::open::map_of;
@@ -36,7 +36,7 @@ impl<D: BlockDevice> Pool<D> {
         believe: Option<&str>,
     ) -> Result<Arc<Volume<D>>, PoolError> {
         let believe = match believe {
-            Some(device) => Some(self.device_record(device).await?),
+            Some(device) => Some(self.devices().record(device).await?),
             None => None,
         };
         let mut inner = self.settled().await?;
@@ -129,7 +129,7 @@ fn may_be_newer(record: &VolumeRecord, hold: &RolledBack, chosen: Uuid) -> Optio
 async fn complete_plex<D: BlockDevice>(
     record: &VolumeRecord,
     hold: &RolledBack,
-    usable: &Devices<D>,
+    usable: &Handles<D>,
 ) -> Result<Option<Uuid>, PoolError> {
     let map = map_of(record)?;
     let mut plexes: Vec<&Plex> = record.plexes.iter().collect();

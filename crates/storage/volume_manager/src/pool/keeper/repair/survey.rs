@@ -7,10 +7,11 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::decide::{Case, Down, Fit, Lost, Policy, Repairing, Verdict, decide};
+use crate::pool::Feature;
 use crate::pool::jobs::{JobState, repair_targets};
 use crate::pool::keeper::DeviceView;
+use crate::pool::parts::Repairs;
 use crate::pool::repair::{RepairState, VolumeRepair};
-use crate::pool::{Feature, Pool};
 use block::BlockDevice;
 use pool_config::{DeviceRole, Job, Plex, RepairRecord, VolumeRecord};
 use pool_model::HumanSize;
@@ -140,19 +141,19 @@ impl<D: BlockDevice> Survey<D> {
     }
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Repairs<'_, D> {
     /// The pool now; `None` when there is none. It costs the same however many volumes there are.
-    pub(super) async fn survey(&self) -> Option<Survey<D>> {
-        let snapshot = self.snapshot().await;
-        let inner = self.inner.lock().await;
+    pub(super) async fn survey(self) -> Option<Survey<D>> {
+        let snapshot = self.pool.device_view().await;
+        let inner = self.pool.inner.lock().await;
         let store = inner.config.as_ref()?;
         let config = store.config();
         let record = RepairRecord::of(config);
-        let works = |device: &Uuid| inner.is_usable(*device) && !self.keeper.hangs(*device);
+        let works = |device: &Uuid| inner.is_usable(*device) && !self.pool.keeper.hangs(*device);
         let current: BTreeSet<Uuid> = store.current_on();
         let has_quorum =
             2 * current.iter().filter(|device| works(device)).count() > store.health().len();
-        let now = self.clock.now();
+        let now = self.pool.clock.now();
         let data = snapshot
             .records
             .values()
@@ -160,7 +161,7 @@ impl<D: BlockDevice> Pool<D> {
         let down = data.filter(|device| snapshot.unusable(device.uuid).is_some());
         let down: BTreeMap<Uuid, Down> = down
             .map(|device| {
-                let known = self.keeper.device(device.uuid);
+                let known = self.pool.keeper.device(device.uuid);
                 let seen = now.saturating_sub(known.down_since.unwrap_or(now));
                 let before = known.down_before;
                 (device.uuid, Down { before, seen })
@@ -181,8 +182,8 @@ impl<D: BlockDevice> Pool<D> {
             policy: Policy {
                 is_on: record.after.delay().is_some(),
                 is_suspended: record.suspended_at_s.is_some(),
-                is_understood: self.may_write(Feature::AutomaticRepair),
-                has_quorum: has_quorum && !self.keeper.config_is_lost(),
+                is_understood: self.pool.may_write(Feature::AutomaticRepair),
+                has_quorum: has_quorum && !self.pool.keeper.config_is_lost(),
             },
             record,
             down,
@@ -194,8 +195,8 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// The volumes that repair is concerned with, by LUN, and what is to be done for each. None of them rests.
-    pub(super) fn verdicts(&self, survey: &Survey<D>) -> Vec<(Subject<D>, Verdict)> {
-        let volumes = self.awake_volumes().into_iter();
+    pub(super) fn verdicts(self, survey: &Survey<D>) -> Vec<(Subject<D>, Verdict)> {
+        let volumes = self.pool.awake_volumes().into_iter();
         let served = volumes.filter(|volume| volume.fault().is_none());
         let subjects: Vec<Subject<D>> = served
             .filter_map(|volume| {
@@ -214,7 +215,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     fn repairing(
-        &self,
+        self,
         survey: &Survey<D>,
         volume: Arc<Volume<D>>,
         record: &VolumeRecord,
@@ -223,7 +224,10 @@ impl<D: BlockDevice> Pool<D> {
         let plex = |list: &[Uuid]| record.plexes.iter().find(|plex| list.contains(&plex.uuid));
         let (old, new) = (plex(&job.retire)?, plex(&job.fresh)?);
         let is_complete = |plex: &Plex| survey.works(plex) && volume.stale_count(plex.uuid) == 0;
-        let info = self.job_info(&survey.snapshot.records, &volume, record)?;
+        let info = self
+            .pool
+            .jobs()
+            .job_info(&survey.snapshot.records, &volume, record)?;
         let (state, problem) = match info.state {
             JobState::Running | JobState::Queued { .. } => (RepairState::Running, String::new()),
             JobState::Paused => (RepairState::Paused, String::new()),
@@ -246,7 +250,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     fn lost(
-        &self,
+        self,
         survey: &Survey<D>,
         volume: Arc<Volume<D>>,
         record: &VolumeRecord,
@@ -265,17 +269,21 @@ impl<D: BlockDevice> Pool<D> {
             record.plexes.iter().partition(|plex| survey.works(plex));
         let has_source = good.iter().any(|plex| volume.stale_count(plex.uuid) == 0) || {
             let bad: Vec<Uuid> = bad.iter().map(|plex| plex.uuid).collect();
-            !good.is_empty() && self.only_in(&volume, record, &bad).is_empty()
+            !good.is_empty() && self.pool.jobs().only_in(&volume, record, &bad).is_empty()
         };
         let job_runs = record.job.as_ref().map(|_| {
-            let info = self.job_info(&survey.snapshot.records, &volume, record);
+            let info = self
+                .pool
+                .jobs()
+                .job_info(&survey.snapshot.records, &volume, record);
             info.is_some_and(|info| {
                 matches!(info.state, JobState::Running | JobState::Queued { .. })
             })
         });
-        let state = self.keeper.state.lock();
+        let state = self.pool.keeper.state.lock();
         let failure = state.repairs.failures.get(&record.uuid);
-        let failure = failure.filter(|failure| failure.holds(self.clock.now(), survey.free_bytes));
+        let failure =
+            failure.filter(|failure| failure.holds(self.pool.clock.now(), survey.free_bytes));
         if failure.is_some_and(|failure| failure.was_room) {
             fit = fit.max(Fit::NoRoom);
         }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use block::BlockDevice;
 
+use crate::pool::PoolError;
 use crate::pool::jobs::{Migrate, WhichPlex};
-use crate::pool::{Pool, PoolError};
+use crate::pool::parts::Snapshots;
 use pool_config::{Plex, StoreKind, VolumeRecord};
 use volume::Volume;
 
@@ -83,26 +84,26 @@ fn surplus(owner: &VolumeRecord, store: &VolumeRecord) -> WhichPlex {
     })
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Snapshots<'_, D> {
     pub(super) async fn adjust_store(
-        &self,
+        self,
         owner: Arc<Volume<D>>,
         store: Arc<Volume<D>>,
         step: Step,
     ) {
         let done = self.take_step(&owner, &store, step).await;
-        let mut known = self.keeper.volume(owner.uuid());
+        let mut known = self.pool.keeper.volume(owner.uuid());
         match done {
             Ok(()) => known.store.worked(),
             Err(error) => {
                 tracing::warn!(store = store.record().name, ?step, %error, "a snapshot store cannot follow its volume yet");
-                known.store.failed(self.clock.now());
+                known.store.failed(self.pool.clock.now());
             }
         }
     }
 
     async fn take_step(
-        &self,
+        self,
         owner: &Volume<D>,
         store: &Arc<Volume<D>>,
         step: Step,
@@ -110,30 +111,37 @@ impl<D: BlockDevice> Pool<D> {
         let (wanted, record) = (owner.record(), store.record());
         match step {
             Step::Delete => {
-                let _turn = self.keeper.snapshots_change(owner.uuid()).lock_arc().await;
+                let _turn = self
+                    .pool
+                    .keeper
+                    .snapshots_change(owner.uuid())
+                    .lock_arc()
+                    .await;
                 match record.store_kind() {
                     Some(StoreKind::Snapshots) => self.delete_unused_store(owner).await,
                     // The volume has grown meanwhile, or was opened again.
                     Some(StoreKind::Zeroing)
                         if self
+                            .pool
                             .volume_with(owner.uuid())
                             .is_none_or(|now| now.record().zeroing().is_some()) =>
                     {
                         Ok(())
                     }
-                    _ => self.delete(store.uuid(), &record.name).await,
+                    _ => self.pool.delete(store.uuid(), &record.name).await,
                 }
             }
-            Step::DeleteIncomplete => self.delete_incomplete(owner).await,
+            Step::DeleteIncomplete => self.pool.transfers().delete_incomplete(owner).await,
             Step::ForgetTransfer => {
-                self.change_settings(store, |record| {
-                    record.resume.transfer = None;
-                    Ok(())
-                })
-                .await
+                self.pool
+                    .change_settings(store, |record| {
+                        record.resume.transfer = None;
+                        Ok(())
+                    })
+                    .await
             }
             Step::Migrate => {
-                let devices = self.snapshot().await;
+                let devices = self.pool.device_view().await;
                 let names =
                     |uuids: &[uuid::Uuid]| uuids.iter().map(|uuid| devices.name(*uuid)).collect();
                 let request = Migrate {
@@ -142,21 +150,30 @@ impl<D: BlockDevice> Pool<D> {
                     mirrors: Some(wanted.plexes.len()),
                     ..Migrate::default()
                 };
-                self.volume_migrate(&record.name, request).await.map(drop)
+                self.pool
+                    .jobs()
+                    .migrate(&record.name, request)
+                    .await
+                    .map(drop)
             }
             Step::TakePlacement => {
-                self.change_settings(store, |record| {
-                    record.placement.clone_from(&wanted.placement);
-                    Ok(())
-                })
-                .await
+                self.pool
+                    .change_settings(store, |record| {
+                        record.placement.clone_from(&wanted.placement);
+                        Ok(())
+                    })
+                    .await
             }
             Step::AddMirror => self
-                .volume_add_mirror(&record.name, &[], None)
+                .pool
+                .jobs()
+                .add_mirror(&record.name, &[], None)
                 .await
                 .map(drop),
             Step::RemoveMirror => {
-                self.volume_remove_mirror(&record.name, surplus(&wanted, &record))
+                self.pool
+                    .jobs()
+                    .remove_mirror(&record.name, surplus(&wanted, &record))
                     .await
             }
         }

@@ -12,22 +12,22 @@ use std::time::Duration;
 use block::BlockDevice;
 
 use super::scan::Key;
-use crate::pool::Pool;
+use crate::pool::parts::Snapshots;
 use crate::pool::snapshots::TransferState;
 use job_engine::Tasks;
 use pool_config::StoreKind;
 use volume::Volume;
 
-impl<D: BlockDevice> Pool<D> {
+impl<'a, D: BlockDevice> Snapshots<'a, D> {
     /// Starts what the stores of a volume need. `volume` may be one of them. True if they need no further look until it or they
     /// change.
-    pub(super) fn scan_snapshots<'a>(
-        &'a self,
+    pub(super) fn scan(
+        self,
         tasks: &mut Tasks<'a, Key>,
         volume: &Arc<Volume<D>>,
         now: Duration,
     ) -> bool {
-        let owner = match self.owner_of(volume) {
+        let owner = match self.pool.owner_of(volume) {
             Some(owner) => {
                 // The store may have been opened again, or have other copies.
                 owner.wake_layers();
@@ -37,7 +37,7 @@ impl<D: BlockDevice> Pool<D> {
         };
         let (uuid, is_open) = (owner.uuid(), !owner.is_closed());
         // Before the record is read: a transfer that is completed changes the record first.
-        let transfer = self.watch_transfer(&owner, now);
+        let transfer = self.pool.transfers().watch(&owner, now);
         let is_receiving = transfer != TransferState::None;
         self.rollback_job(&owner);
         let record = owner.record();
@@ -46,17 +46,20 @@ impl<D: BlockDevice> Pool<D> {
             tasks.start(Key::Save(uuid), self.run_saver(owner.clone()));
         }
         if record.origin.is_some() && is_open {
-            tasks.start(Key::Fill(uuid), self.filling().run_filler(owner.clone()));
+            tasks.start(
+                Key::Fill(uuid),
+                self.pool.filling().run_filler(owner.clone()),
+            );
         }
         if record.rollback_source().is_some_and(|it| it.is_good()) && is_open && !is_receiving {
             tasks.start(Key::Restore(uuid), self.restore(owner.clone()));
         }
-        let checksums_rest = !is_open || !self.do_checksums_need_care(&owner);
-        if !checksums_rest && self.keeper.volume(uuid).checksums.is_over(now) {
+        let checksums_rest = !is_open || !self.pool.do_checksums_need_care(&owner);
+        if !checksums_rest && self.pool.keeper.volume(uuid).checksums.is_over(now) {
             tasks.start(Key::Checksums(uuid), self.care_for_checksums(owner.clone()));
         }
         let step_of = |kind, is_needed| {
-            let store = self.store_of(&owner, kind)?;
+            let store = self.pool.store_of(&owner, kind)?;
             let step = if is_needed {
                 follow::next_step(&owner, &store)?
             } else {
@@ -79,19 +82,19 @@ impl<D: BlockDevice> Pool<D> {
         let Some((store, step)) = step else {
             return checksums_rest && !is_receiving;
         };
-        if self.keeper.volume(uuid).store.is_over(now) {
+        if self.pool.keeper.volume(uuid).store.is_over(now) {
             tasks.start(Key::Store(uuid), self.adjust_store(owner, store, step));
         }
         false
     }
 
-    async fn care_for_checksums(&self, volume: Arc<Volume<D>>) {
-        let done = self.look_after_checksums(&volume).await;
-        let mut known = self.keeper.volume(volume.uuid());
+    async fn care_for_checksums(self, volume: Arc<Volume<D>>) {
+        let done = self.pool.look_after_checksums(&volume).await;
+        let mut known = self.pool.keeper.volume(volume.uuid());
         // Also after a success, so that the regions of many writes share one update.
         if done.is_ok() {
             known.checksums.worked();
         }
-        known.checksums.failed(self.clock.now());
+        known.checksums.failed(self.pool.clock.now());
     }
 }

@@ -11,6 +11,7 @@ use volume::{Layer, SnapshotReadError, Volume, Writer};
 
 use crate::pool::jobs::{JobName, settings_of};
 use crate::pool::keeper::PoolEvent;
+use crate::pool::parts::Snapshots;
 use crate::pool::{Pool, PoolError, SnapshotError};
 
 /// Pieces are cut at multiples of this, which is the usual size of a snapshot's chunk.
@@ -25,13 +26,13 @@ const CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
 /// The time between two tries after a failure.
 const RETRY: Duration = Duration::from_secs(2);
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Snapshots<'_, D> {
     /// Makes the engine list the rollback that the volume's record has, and no other. Returns its job.
-    pub(in crate::pool) fn rollback_job(&self, volume: &Arc<Volume<D>>) -> Option<Job> {
+    pub(in crate::pool) fn rollback_job(self, volume: &Arc<Volume<D>>) -> Option<Job> {
         // The record of a transfer only says how it would be undone.
         let (is_receiving, record) = (volume.is_receiving(), volume.record());
         let stored = record.rollback().filter(|_| !is_receiving);
-        let mut listed = self.engine.jobs_of(record.uuid);
+        let mut listed = self.pool.engine.jobs_of(record.uuid);
         listed.retain(|job| job.kind() == JobName::Rollback);
         for earlier in listed.extract_if(.., |job| stored.is_none_or(|it| it.job.uuid != job.id()))
         {
@@ -45,7 +46,7 @@ impl<D: BlockDevice> Pool<D> {
             });
         }
         let stored = stored?;
-        let job = self.register_job(
+        let job = self.pool.register_job(
             volume,
             stored.job.uuid,
             JobName::Rollback,
@@ -68,7 +69,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Runs until the volume is rolled back, or that cannot continue in this opening of it.
-    pub(super) async fn restore(&self, volume: Arc<Volume<D>>) {
+    pub(super) async fn restore(self, volume: Arc<Volume<D>>) {
         while let Some(job) = self.rollback_job(&volume)
             && let Some(source) = volume
                 .record()
@@ -79,7 +80,7 @@ impl<D: BlockDevice> Pool<D> {
             && job.check().is_ok()
         {
             let rollback = Rollback {
-                pool: self,
+                pool: self.pool,
                 volume: &volume,
                 source,
                 job,
@@ -89,7 +90,7 @@ impl<D: BlockDevice> Pool<D> {
             {
                 rollback.job.stall(error.to_string());
                 volume.mark_changed();
-                self.clock.sleep(RETRY).await;
+                self.pool.clock.sleep(RETRY).await;
             }
         }
         volume.mark_changed();

@@ -14,6 +14,7 @@ use futures_lite::future::{or, yield_now, zip};
 
 use self::space::Compaction;
 use crate::pool::keeper::PoolEvent;
+use crate::pool::parts::Snapshots;
 use crate::pool::{Pool, PoolError};
 use pool_config::{SnapshotState, StoreKind};
 use pool_device::error::VolumeError;
@@ -46,11 +47,11 @@ struct Saver<'a, D> {
     compaction: Cell<Compaction>,
 }
 
-impl<D: BlockDevice> Pool<D> {
+impl<D: BlockDevice> Snapshots<'_, D> {
     /// Runs until the volume needs no store, or is closed.
-    pub(super) async fn run_saver(&self, owner: Arc<Volume<D>>) {
+    pub(super) async fn run_saver(self, owner: Arc<Volume<D>>) {
         let saver = Saver {
-            pool: self,
+            pool: self.pool,
             owner,
             busy_since: Cell::new(None),
             stalled_since: Cell::new(None),
@@ -69,8 +70,8 @@ impl<D: BlockDevice> Pool<D> {
             zip(saver.resize(&has_ended), saver.watch_for_hang(&has_ended)),
         )
         .await;
-        self.keeper.set_earmark(saver.owner.uuid(), None);
-        self.keeper.set_promised_bytes(saver.owner.uuid(), 0);
+        self.pool.keeper.set_earmark(saver.owner.uuid(), None);
+        self.pool.keeper.set_promised_bytes(saver.owner.uuid(), 0);
         // The volume may need a saver again by now, or have been opened again.
         saver.owner.mark_changed();
     }

@@ -35,7 +35,7 @@ async fn tell(story: Story, pool: &TestPool, world: &SimWorld) {
     match story {
         Story::AddMirror => {
             let on = names(&["d3"]);
-            drop(pool.volume_add_mirror("v", &on, None).await.unwrap());
+            drop(pool.jobs().add_mirror("v", &on, None).await.unwrap());
         }
         Story::Migrate => {
             let request = Migrate {
@@ -43,33 +43,35 @@ async fn tell(story: Story, pool: &TestPool, world: &SimWorld) {
                 mirrors: Some(2),
                 ..Migrate::default()
             };
-            drop(pool.volume_migrate("v", request).await.unwrap());
+            drop(pool.jobs().migrate("v", request).await.unwrap());
         }
-        Story::Evacuate => drop(pool.device_evacuate("d0", None).await.unwrap()),
-        Story::Replace => drop(pool.device_replace("d0", "d3", None).await.unwrap()),
+        Story::Evacuate => drop(pool.devices().evacuate("d0", None).await.unwrap()),
+        Story::Replace => drop(pool.devices().replace("d0", "d3", None).await.unwrap()),
         Story::Cancel => {
             let request = Migrate {
                 to: names(&["d2", "d3"]),
                 ..Migrate::default()
             };
-            pool.volume_migrate("v", request).await.unwrap();
+            pool.jobs().migrate("v", request).await.unwrap();
             clock
                 .sleep(Duration::from_millis(world.chance(0..200)))
                 .await;
             // It may be done already.
-            let _ = pool.job_control("v", JobControl::Cancel).await;
+            let _ = pool.jobs().control("v", JobControl::Cancel).await;
         }
         Story::Detach => {
-            pool.device_fail("d1").await.unwrap();
+            pool.devices().fail("d1").await.unwrap();
             clock.sleep(Duration::from_millis(50)).await;
-            pool.device_online("d1", source(world, 1)).await.unwrap();
+            pool.devices().online("d1", source(world, 1)).await.unwrap();
         }
         // The repair has just begun: see `begin_repair`.
         Story::Repair => {}
-        Story::RepairAbandoned => drop(pool.device_online("d1", source(world, 1)).await.unwrap()),
+        Story::RepairAbandoned => {
+            drop(pool.devices().online("d1", source(world, 1)).await.unwrap())
+        }
         Story::Grow => {
             let on = names(&["d3"]);
-            pool.volume_add_mirror("v", &on, None).await.unwrap();
+            pool.jobs().add_mirror("v", &on, None).await.unwrap();
             pool.volume_grow("v", 6 * MIB).await.unwrap();
         }
     }
@@ -78,17 +80,17 @@ async fn tell(story: Story, pool: &TestPool, world: &SimWorld) {
 /// Fails a device, and returns a moment before its copy is rebuilt, or when that has begun.
 async fn begin_repair(story: Story, pool: &TestPool, world: &SimWorld) {
     let after = pool_config::RepairAfter::Seconds(1);
-    pool.set_repair_after(after).await.unwrap();
-    pool.suspend_repair(0).await.unwrap();
-    pool.device_fail("d1").await.unwrap();
+    pool.repairs().set_after(after).await.unwrap();
+    pool.repairs().suspend(0).await.unwrap();
+    pool.devices().fail("d1").await.unwrap();
     world.clock().sleep(Duration::from_secs(2)).await;
-    pool.resume_repair().await.unwrap();
+    pool.repairs().resume().await.unwrap();
     if matches!(story, Story::RepairAbandoned) {
         let volume = pool.volume("v").unwrap();
         for _ in (0..10_000).take_while(|_| volume.record().job.is_none()) {
             world.clock().sleep(Duration::from_millis(1)).await;
         }
-        pool.job_control("v", JobControl::Pause).await.unwrap();
+        pool.jobs().control("v", JobControl::Pause).await.unwrap();
     }
 }
 
@@ -104,7 +106,7 @@ pub(super) async fn space_adds_up(pool: &TestPool) -> Result<(), String> {
             *used.entry(extent.device).or_default() += extent.length_bytes;
         }
     }
-    for info in pool.devices().await {
+    for info in pool.devices().list().await {
         let used = used.get(&info.uuid).copied().unwrap_or(0);
         if info.free_bytes + used != info.capacity_bytes {
             return Err(format!("{info:?}: {used} bytes used"));
@@ -175,11 +177,15 @@ fn one_crash(story: Story, seed: u64, stop: Stop) {
         keep(&pool);
         if !matches!(story, Story::Repair)
             && pool
-                .device("d1")
+                .devices()
+                .get("d1")
                 .await
                 .is_ok_and(|info| info.failed.is_some())
         {
-            pool.device_online("d1", source(&world, 1)).await.unwrap();
+            pool.devices()
+                .online("d1", source(&world, 1))
+                .await
+                .unwrap();
         }
         client.load(&world, 3, Duration::from_millis(5));
         for _ in 0..4000 {
@@ -191,8 +197,8 @@ fn one_crash(story: Story, seed: u64, stop: Stop) {
         assert!(
             is_whole(&volume),
             "{story:?} {seed} {stop:?}: {:#?} {:#?} {:#?}",
-            pool.jobs().await,
-            pool.plexes("v").await,
+            pool.jobs().list().await,
+            pool.jobs().plexes("v").await,
             events.all()
         );
         client.stop();
@@ -249,7 +255,7 @@ fn a_repair_that_was_told_of_outlives_a_power_cut() {
         });
         cut.run(async {
             let (pool, _) = open(&cut, &[0, 1, 2, 3]).await;
-            let verified = pool.volume_verify("v", false).await.unwrap();
+            let verified = pool.jobs().verify("v", false).await.unwrap();
             assert_eq!(verified.mismatched_bytes, 0, "seed {seed}");
         });
     }

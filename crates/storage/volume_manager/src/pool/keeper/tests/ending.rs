@@ -22,7 +22,7 @@ fn a_job_ends_although_a_device_for_its_new_keys_has_died() {
             keys_to: names(&["d4", "d5", "d6"]),
             ..Default::default()
         };
-        pool.volume_migrate("v", request).await.unwrap();
+        pool.jobs().migrate("v", request).await.unwrap();
         world.die(5);
         event(&world, &events, "done", |event| {
             matches!(event, PoolEvent::JobDone { .. })
@@ -70,11 +70,11 @@ fn what_needs_the_room_that_a_job_leaves_waits_for_it() {
             };
             let hang = Effect::Hang(comes.then_some(Duration::from_secs(3)));
             world.inject(0, Fault::new(hang).on(zeroes).once());
-            pool.volume_migrate("v", to("d1")).await.unwrap();
+            pool.jobs().migrate("v", to("d1")).await.unwrap();
             until(&world, 60, "the end", || volume.record().job.is_none()).await;
             let ended = world.time();
             let done = match next {
-                "migrate" => pool.volume_migrate("v", to("d0")).await.map(drop),
+                "migrate" => pool.jobs().migrate("v", to("d0")).await.map(drop),
                 "create" => (pool.volume_create(request("w", 16, 1, &["d0"])).await).map(drop),
                 "fit" => {
                     let fit = pool.volumes_fit(vec![request("w", 16, 1, &["d0"])]).await;
@@ -113,28 +113,28 @@ fn the_space_is_free_when_the_job_is_gone() {
                 ..Operations::CHANGES
             };
             let slow = Fault::new(Effect::Hang(Some(Duration::from_secs(8)))).on(zeroes);
-            let free = async |name| pool.device(name).await.unwrap().free_bytes;
+            let free = async |name| pool.devices().get(name).await.unwrap().free_bytes;
             if how == "cancelled" {
                 let before = free("d1").await;
-                pool.volume_migrate("v", to("d1")).await.unwrap();
-                pool.job_control("v", JobControl::Pause).await.unwrap();
+                pool.jobs().migrate("v", to("d1")).await.unwrap();
+                pool.jobs().control("v", JobControl::Pause).await.unwrap();
                 world.clock().sleep(Duration::from_secs(1)).await;
                 world.inject(1, slow.times(2));
-                pool.job_control("v", JobControl::Cancel).await.unwrap();
+                pool.jobs().control("v", JobControl::Cancel).await.unwrap();
                 assert_eq!(free("d1").await, before);
                 return;
             }
             world.inject(0, slow.times(2));
-            pool.volume_migrate("v", to("d1")).await.unwrap();
+            pool.jobs().migrate("v", to("d1")).await.unwrap();
             until(&world, 60, "the end", || volume.record().job.is_none()).await;
             if how == "listed" {
-                assert_eq!(pool.jobs().await.len(), 1);
-                while !pool.jobs().await.is_empty() {
+                assert_eq!(pool.jobs().list().await.len(), 1);
+                while !pool.jobs().list().await.is_empty() {
                     world.clock().sleep(Duration::from_millis(5)).await;
                 }
                 assert!(free("d0").await > 16 * MIB);
             }
-            pool.volume_migrate("v", to("d0")).await.unwrap();
+            pool.jobs().migrate("v", to("d0")).await.unwrap();
         });
     }
 }

@@ -59,7 +59,7 @@ fn nobody_writes_to_devices_of_an_exported_pool() {
     world.run(async {
         let (pool, _events) = pool(&world, &[64, 64, 64]).await;
         let volume = pool.volume_create(request("v", 4, 2, &[])).await.unwrap();
-        let snapshot = pool.snapshot().await;
+        let snapshot = pool.device_view().await;
         pool.close().await.unwrap();
         pool.export().await.unwrap();
         for device in snapshot.devices.values() {
@@ -82,10 +82,12 @@ fn a_stop_waits_for_a_commit_and_an_export_ends_a_detach() {
         drop(committing);
         pool.close().await.unwrap();
 
-        let (plexes, snapshot) = (pool.change_plexes(&volume).await, pool.snapshot().await);
+        let (plexes, snapshot) = (pool.change_plexes(&volume).await, pool.device_view().await);
         let (going, trouble) = ([volume.record().plexes[1].uuid], BTreeMap::new());
         pool.export().await.unwrap();
-        let detach = pool.commit_detach(&plexes, &going, &trouble, &snapshot);
+        let detach = pool
+            .upkeep()
+            .commit_detach(&plexes, &going, &trouble, &snapshot);
         assert!(clock.at_most(limit, detach).await.is_some());
     });
 }

@@ -47,7 +47,8 @@ fn what_a_crash_took_does_not_come_back_from_the_first_mirror() {
                     }
                 }
             });
-            pool.volume_add_mirror("v", &names(&["d2", "d3"]), None)
+            pool.jobs()
+                .add_mirror("v", &names(&["d2", "d3"]), None)
                 .await
                 .unwrap();
             let moment = Duration::from_micros(world.chance(0..20_000));
@@ -62,7 +63,7 @@ fn what_a_crash_took_does_not_come_back_from_the_first_mirror() {
             keep(&pool);
             until(&after, 60, "whole", || is_whole(&volume)).await;
             assert_eq!(contents(&volume).await, found);
-            let verified = pool.volume_verify("v", false).await.unwrap();
+            let verified = pool.jobs().verify("v", false).await.unwrap();
             assert!(verified.mismatches.is_empty(), "{:?}", verified.mismatches);
         });
     }

@@ -8,7 +8,7 @@ use crate::pool::{Feature, Forecast, Lack, WITNESS_BYTES};
 async fn uuids(pool: &TestPool, disks: &[usize]) -> BTreeSet<Uuid> {
     let mut found = BTreeSet::new();
     for disk in disks {
-        found.insert(pool.device(&format!("d{disk}")).await.unwrap().uuid);
+        found.insert(pool.devices().get(&format!("d{disk}")).await.unwrap().uuid);
     }
     found
 }
@@ -44,14 +44,14 @@ fn the_forecast_is_what_an_opening_serves() {
             let forecast = world.run(async {
                 let pool = crowded(&world).await;
                 if is_stale {
-                    pool.device_fail("d2").await.unwrap();
+                    pool.devices().fail("d2").await.unwrap();
                     assert!(
                         Client::new(&pool.volume("mirrored").unwrap())
                             .write(0)
                             .await
                     );
                 }
-                let forecast = pool.forecast(&uuids(&pool, &disks).await).await;
+                let forecast = pool.forecasts().with(&uuids(&pool, &disks).await).await;
                 let _ = pool.close().await;
                 drop(pool);
                 // A device that has failed is of no use to anybody.
@@ -91,18 +91,18 @@ fn a_forecast_judges_only_what_may_have_changed() {
         world.clock().sleep(2 * TICK).await;
         until(&world, 20, "rest", || pool.awake_volumes().is_empty()).await;
         let reached = uuids(&pool, &[1, 2]).await;
-        assert_eq!(pool.forecast_counting(&reached).await.1, 6);
-        let (forecast, judged) = pool.forecast_counting(&reached).await;
+        assert_eq!(pool.forecasts().counting(&reached).await.1, 6);
+        let (forecast, judged) = pool.forecasts().counting(&reached).await;
         assert!(forecast.is_complete() && judged == 0, "{judged}");
         assert!(Client::new(&volumes[3]).write(0).await);
         world.clock().sleep(2 * TICK).await;
-        assert_eq!(pool.forecast_counting(&reached).await.1, 1);
+        assert_eq!(pool.forecasts().counting(&reached).await.1, 1);
         // The only copy that the other head reaches goes away.
         let record = volumes[3].record();
         let d1 = uuids(&pool, &[1]).await.pop_first().unwrap();
         assert!(record.plexes.iter().any(|plex| plex.is_on(d1)));
-        pool.device_fail("d1").await.unwrap();
-        assert!(!pool.forecast(&reached).await.is_complete());
+        pool.devices().fail("d1").await.unwrap();
+        assert!(!pool.forecasts().with(&reached).await.is_complete());
     });
 }
 
@@ -112,22 +112,23 @@ fn a_shared_pool_gives_its_witness_up() {
     world.run(async {
         let (pool, _) = pool(&world, &[64; 2]).await;
         world.add(WITNESS_BYTES.min(256 * MIB), 512);
-        pool.witness_add(source(&world, 2)).await.unwrap();
+        pool.devices().witness_add(source(&world, 2)).await.unwrap();
         let volume = pool.volume_create(request("v", 2, 2, &[])).await.unwrap();
         assert_eq!(volume.record().keys.len(), 3);
-        assert!(pool.witnesses_to_remove().await.is_empty());
-        pool.share(7).await.unwrap();
+        assert!(pool.devices().witnesses_to_remove().await.is_empty());
+        pool.servers().share(7).await.unwrap();
         until(&world, 30, "two copies", || volume.record().keys.len() == 2).await;
-        assert_eq!(pool.witnesses_to_remove().await.len(), 1);
-        pool.device_remove("witness").await.unwrap();
-        assert!(!pool.witness_needed().await);
+        assert_eq!(pool.devices().witnesses_to_remove().await.len(), 1);
+        pool.devices().remove("witness").await.unwrap();
+        assert!(!pool.devices().witness_needed().await);
         assert!(
-            pool.forecast(&uuids(&pool, &[0, 1]).await)
+            pool.forecasts()
+                .with(&uuids(&pool, &[0, 1]).await)
                 .await
                 .is_complete()
         );
-        pool.share_no_more().await;
-        assert!(pool.witness_needed().await);
+        pool.servers().share_no_more().await;
+        assert!(pool.devices().witness_needed().await);
     });
 }
 
@@ -136,9 +137,9 @@ fn a_device_that_leaves_a_shared_pool_is_released() {
     let world = SimWorld::seeded(42);
     world.run(async {
         let (pool, _) = pool(&world, &[64; 4]).await;
-        pool.share(7).await.unwrap();
+        pool.servers().share(7).await.unwrap();
         assert!(world.device(3).is_taken_with(7).await.unwrap());
-        pool.device_remove("d3").await.unwrap();
+        pool.devices().remove("d3").await.unwrap();
         assert!(!world.device(3).is_taken_with(7).await.unwrap());
         assert!(world.device(2).is_taken_with(7).await.unwrap());
     });
@@ -151,7 +152,7 @@ fn a_head_writes_no_feature_until_it_knows_the_other_heads() {
         let (pool, _) = pool(&world, &[64]).await;
         let allowed = || Feature::ALL.map(|feature| pool.may_write(feature));
         assert!(allowed().iter().all(|allowed| *allowed));
-        pool.share(7).await.unwrap();
+        pool.servers().share(7).await.unwrap();
         assert!(allowed().iter().all(|allowed| !allowed));
         pool.withhold(BTreeSet::from([Feature::PrefixGrants]));
         assert!(pool.may_write(Feature::DeviceCounters) && !pool.may_write(Feature::PrefixGrants));

@@ -25,14 +25,14 @@ fn a_growth_that_is_found_later_is_taken_back() {
                 .unwrap();
             let client = Client::new(&volume);
             client.fill().await;
-            let free = pool.devices().await[0].free_bytes;
+            let free = pool.devices().list().await[0].free_bytes;
             grow_without_a_word(&pool, &world, 20).await;
             assert!(client.write(1).await);
             (1..3).for_each(|disk| world.clear_faults(disk));
             // Whoever changes anything next finds it.
             pool.volume_rename("v", "v").await.unwrap();
             assert_eq!(volume.size_bytes(), 8 * MIB);
-            assert_eq!(pool.devices().await[0].free_bytes, free);
+            assert_eq!(pool.devices().list().await[0].free_bytes, free);
             if mirrors > 1 {
                 world.die(1);
                 assert!(client.write(2).await, "the other copy goes");
@@ -41,7 +41,10 @@ fn a_growth_that_is_found_later_is_taken_back() {
                 })
                 .await;
                 world.revive(1);
-                pool.device_online("d1", source(&world, 1)).await.unwrap();
+                pool.devices()
+                    .online("d1", source(&world, 1))
+                    .await
+                    .unwrap();
                 until(&world, 60, "whole", || is_whole(&volume)).await;
             }
             pool.volume_grow("v", 20 * MIB).await.unwrap();
@@ -67,7 +70,7 @@ fn the_new_part_is_copied_to_a_copy_that_was_away() {
                 ..request("v", 8, 2, &["d0", "d3"])
             };
             let volume = pool.volume_create(request).await.unwrap();
-            pool.device_fail("d3").await.unwrap();
+            pool.devices().fail("d3").await.unwrap();
             // The keeper replaces the keys on it first, so that the next commit is that of the growth.
             world.clock().sleep(Duration::from_secs(10)).await;
             let start = volume.record().plexes[1].columns[0].extents[0].offset_bytes;
@@ -84,7 +87,10 @@ fn the_new_part_is_copied_to_a_copy_that_was_away() {
             }
             let volume = pool.volume("v").unwrap();
             assert_eq!(volume.size_bytes(), 20 * MIB);
-            pool.device_online("d3", source(&world, 3)).await.unwrap();
+            pool.devices()
+                .online("d3", source(&world, 3))
+                .await
+                .unwrap();
             until(&world, 60, "whole", || is_whole(&volume)).await;
             plexes_are_the_same(&world, &pool, &volume).await;
         });

@@ -79,8 +79,11 @@ fn a_device_that_is_brought_back_takes_what_was_stuck() {
             refused += u32::from(volume.has_stuck_intents());
             world.clear_faults(0);
             world.clock().sleep(Duration::from_secs(5)).await;
-            if !pool.device("d0").await.unwrap().online {
-                pool.device_online("d0", source(&world, 0)).await.unwrap();
+            if !pool.devices().get("d0").await.unwrap().online {
+                pool.devices()
+                    .online("d0", source(&world, 0))
+                    .await
+                    .unwrap();
             }
             world.clock().sleep(Duration::from_secs(5)).await;
             assert_eq!(pool.volume("v").unwrap().writes_refused(), None);

@@ -12,7 +12,7 @@ fn is_done(event: &PoolEvent) -> bool {
 
 /// Every byte of a device is free.
 async fn is_empty(pool: &TestPool, device: &str) -> bool {
-    let info = pool.device(device).await.unwrap();
+    let info = pool.devices().get(device).await.unwrap();
     info.volumes.is_empty() && info.free_bytes == info.capacity_bytes
 }
 
@@ -29,17 +29,19 @@ fn mirrors_are_added_and_removed_under_load() {
         client.fill().await;
         client.load(&world, 4, PAUSE);
         let info = pool
-            .volume_add_mirror("v", &names(&["d1"]), None)
+            .jobs()
+            .add_mirror("v", &names(&["d1"]), None)
             .await
             .unwrap();
         assert_eq!((info.kind, info.total_bytes), (JobName::AddMirror, 8 * MIB));
         assert_eq!((info.from, info.to), (names(&["d0"]), names(&["d1"])));
-        let busy = pool.volume_add_mirror("v", &[], None).await.unwrap_err();
+        let busy = pool.jobs().add_mirror("v", &[], None).await.unwrap_err();
         assert!(busy.to_string().contains("has a job already"), "{busy}");
         event(&world, &events, "done", is_done).await;
-        assert!(pool.jobs().await.is_empty());
+        assert!(pool.jobs().list().await.is_empty());
         assert_eq!(volume.record().plexes.len(), 2);
-        pool.volume_remove_mirror("v", WhichPlex::On("d0".into()))
+        pool.jobs()
+            .remove_mirror("v", WhichPlex::On("d0".into()))
             .await
             .unwrap();
         world.clock().sleep(Duration::from_secs(2)).await;
@@ -48,7 +50,7 @@ fn mirrors_are_added_and_removed_under_load() {
         assert_eq!(volume.record().plexes.len(), 1);
         client.check_all().await;
         assert_eq!(client.errors.get(), 0);
-        let info = pool.device("d0").await.unwrap();
+        let info = pool.devices().get("d0").await.unwrap();
         let keys = volume
             .record()
             .keys
@@ -101,7 +103,7 @@ fn a_volume_migrates_with_its_keys_to_another_layout_under_load() {
                 mirrors: Some(2),
                 ..Migrate::default()
             };
-            pool.volume_migrate("v", request).await.unwrap();
+            pool.jobs().migrate("v", request).await.unwrap();
             event(&world, &events, "done", is_done).await;
             fencing.await;
             client.stop();
@@ -120,7 +122,7 @@ fn a_volume_migrates_with_its_keys_to_another_layout_under_load() {
             );
             // The old devices are not needed any more.
             for device in ["d0", "d1", "d2"] {
-                pool.device_remove(device).await.unwrap();
+                pool.devices().remove(device).await.unwrap();
             }
             let (again, _) = open(&world, &[3, 4, 5, 6]).await;
             let volume = again.volume("v").unwrap();
@@ -143,40 +145,45 @@ fn a_job_is_paused_resumed_slowed_and_cancelled() {
             .unwrap();
         let client = Client::new(&volume);
         client.fill().await;
-        assert!(pool.job_control("v", JobControl::Pause).await.is_err());
+        assert!(pool.jobs().control("v", JobControl::Pause).await.is_err());
         let rate = Some(MIB);
-        pool.volume_add_mirror("v", &names(&["d1"]), rate)
+        pool.jobs()
+            .add_mirror("v", &names(&["d1"]), rate)
             .await
             .unwrap();
         let clock = world.clock();
         clock.sleep(Duration::from_secs(6)).await;
-        let info = pool.jobs().await.remove(0);
+        let info = pool.jobs().list().await.remove(0);
         assert_eq!(info.limit_bytes_per_second, rate);
         assert!(
             (3 * MIB..=8 * MIB).contains(&info.done_bytes),
             "{}",
             info.done_bytes
         );
-        let info = pool.job_control("v", JobControl::Pause).await.unwrap();
+        let info = pool.jobs().control("v", JobControl::Pause).await.unwrap();
         assert_eq!(info.state, JobState::Paused);
         clock.sleep(Duration::from_secs(2)).await;
-        let done = pool.jobs().await.remove(0).done_bytes;
+        let done = pool.jobs().list().await.remove(0).done_bytes;
         clock.sleep(Duration::from_secs(10)).await;
-        assert_eq!(pool.jobs().await.remove(0).done_bytes, done);
-        let info = pool.job_control("v", JobControl::Resume).await.unwrap();
+        assert_eq!(pool.jobs().list().await.remove(0).done_bytes, done);
+        let info = pool.jobs().control("v", JobControl::Resume).await.unwrap();
         assert_eq!(info.state, JobState::Running);
         clock.sleep(Duration::from_secs(3)).await;
-        assert!(pool.jobs().await.remove(0).done_bytes > done);
-        pool.job_control("v", JobControl::Cancel).await.unwrap();
-        assert!(pool.jobs().await.is_empty());
+        assert!(pool.jobs().list().await.remove(0).done_bytes > done);
+        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        assert!(pool.jobs().list().await.is_empty());
         assert_eq!(volume.record().plexes.len(), 1);
         clock.sleep(Duration::from_secs(5)).await;
         client.check_all().await;
         // And again, without a rate.
-        pool.volume_add_mirror("v", &names(&["d1"]), rate)
+        pool.jobs()
+            .add_mirror("v", &names(&["d1"]), rate)
             .await
             .unwrap();
-        pool.job_control("v", JobControl::Rate(None)).await.unwrap();
+        pool.jobs()
+            .control("v", JobControl::Rate(None))
+            .await
+            .unwrap();
         event(&world, &events, "done", is_done).await;
         plexes_are_the_same(&world, &pool, &volume).await;
         for expected in ["JobPaused", "JobResumed", "JobCancelled"] {
@@ -219,7 +226,7 @@ fn a_device_is_evacuated_and_replaced_under_load() {
         client.fill().await;
         client.load(&world, 2, PAUSE);
         clients.push(client);
-        let jobs = pool.device_evacuate("d0", None).await.unwrap();
+        let jobs = pool.devices().evacuate("d0", None).await.unwrap();
         assert!(jobs.len() >= 3, "{jobs:?}");
         for _ in 0..2000 {
             if is_empty(&pool, "d0").await {
@@ -232,18 +239,19 @@ fn a_device_is_evacuated_and_replaced_under_load() {
             pool.volumes().iter().all(|volume| is_whole(volume))
         })
         .await;
-        pool.device_remove("d0").await.unwrap();
+        pool.devices().remove("d0").await.unwrap();
         // And one in the place of another.
         let disk = world.disks();
         world.add(64 * MIB, 4096);
         add(&pool, &world, disk).await;
-        let devices = pool.snapshot().await.devices;
+        let devices = pool.device_view().await.devices;
         let replaced = devices
             .values()
             .find(|device| device.name() == "d1")
             .unwrap();
         let below = replaced.bare().unwrap();
-        pool.device_replace("d1", &format!("d{disk}"), None)
+        pool.devices()
+            .replace("d1", &format!("d{disk}"), None)
             .await
             .unwrap();
         event(
@@ -253,7 +261,7 @@ fn a_device_is_evacuated_and_replaced_under_load() {
             |event| matches!(event, PoolEvent::DeviceReplaced { device, .. } if device == "d1"),
         )
         .await;
-        assert!(pool.device("d1").await.is_err());
+        assert!(pool.devices().get("d1").await.is_err());
         // Although somebody still has it.
         assert!(!replaced.is_online() && below.is_closed());
         for client in &clients {
@@ -296,7 +304,8 @@ fn a_dead_device_is_replaced_from_the_mirror() {
         let disk = world.disks();
         world.add(64 * MIB, 4096);
         add(&pool, &world, disk).await;
-        pool.device_replace("d0", &format!("d{disk}"), None)
+        pool.devices()
+            .replace("d0", &format!("d{disk}"), None)
             .await
             .unwrap();
         event(
@@ -332,15 +341,18 @@ fn when_the_only_source_dies_the_job_stalls_says_what_is_lost_and_goes_on_when_i
             rate: Some(MIB),
             ..Migrate::default()
         };
-        pool.volume_migrate("v", request).await.unwrap();
+        pool.jobs().migrate("v", request).await.unwrap();
         world.clock().sleep(Duration::from_secs(3)).await;
         world.fail(0, true, true, false);
-        pool.job_control("v", JobControl::Rate(None)).await.unwrap();
+        pool.jobs()
+            .control("v", JobControl::Rate(None))
+            .await
+            .unwrap();
         event(&world, &events, "stalled", |event| {
             matches!(event, PoolEvent::JobStalled { .. })
         })
         .await;
-        let info = pool.jobs().await.remove(0);
+        let info = pool.jobs().list().await.remove(0);
         let JobState::Stalled { ranges, .. } = &info.state else {
             panic!("{info:?}");
         };
@@ -367,7 +379,8 @@ fn growing_and_punching_holes_while_a_mirror_is_added() {
         client.fill().await;
         client.limit.set((4 * MIB / BLOCK) as usize);
         client.load(&world, 4, PAUSE);
-        pool.volume_add_mirror("v", &names(&["d1"]), Some(2 * MIB))
+        pool.jobs()
+            .add_mirror("v", &names(&["d1"]), Some(2 * MIB))
             .await
             .unwrap();
         world.clock().sleep(Duration::from_secs(2)).await;
@@ -376,7 +389,10 @@ fn growing_and_punching_holes_while_a_mirror_is_added() {
             client.model.borrow_mut().zeroed(block);
         }
         pool.volume_grow("v", 12 * MIB).await.unwrap();
-        pool.job_control("v", JobControl::Rate(None)).await.unwrap();
+        pool.jobs()
+            .control("v", JobControl::Rate(None))
+            .await
+            .unwrap();
         event(&world, &events, "done", is_done).await;
         client.stop();
         world.clock().sleep(Duration::from_secs(1)).await;
@@ -403,7 +419,7 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
             .unwrap();
         let client = Client::new(&volume);
         client.fill().await;
-        let clean = pool.volume_verify("v", false).await.unwrap();
+        let clean = pool.jobs().verify("v", false).await.unwrap();
         assert_eq!((clean.checked_bytes, clean.mismatched_bytes), (24 * MIB, 0));
         // Wrong bytes in the second copy, in two places.
         let map = volume.map();
@@ -411,7 +427,7 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
             let place = map.translate(Area::Public { plex: 1 }, at, 512).unwrap()[0];
             world.overwrite(1, place.device_offset_bytes, &[0xdd; 512]);
         }
-        let found = pool.volume_verify("v", false).await.unwrap();
+        let found = pool.jobs().verify("v", false).await.unwrap();
         let places: Vec<_> = found
             .mismatches
             .iter()
@@ -424,7 +440,7 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
         assert_eq!((found.mismatched_bytes, found.repaired_bytes), (12_288, 0));
         let repaired = pool.volume_repair_believing("v", "d0").await.unwrap();
         assert_eq!(repaired.repaired_bytes, 12_288);
-        let clean = pool.volume_verify("v", false).await.unwrap();
+        let clean = pool.jobs().verify("v", false).await.unwrap();
         assert!(clean.mismatches.is_empty());
         plexes_are_the_same(&world, &pool, &volume).await;
         client.check_all().await;
@@ -445,23 +461,24 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
                 spawn(async move {
                     clock.sleep(Duration::from_millis(delay_ms)).await;
                     let any = WhichPlex::Any;
-                    pool.volume_remove_mirror("v", any).await.unwrap();
+                    pool.jobs().remove_mirror("v", any).await.unwrap();
                 })
             };
             while volume.record().plexes.len() > 1 {
-                let left = pool.volume_verify("v", false).await.unwrap();
+                let left = pool.jobs().verify("v", false).await.unwrap();
                 assert!(left.mismatches.is_empty(), "{left:?}");
                 in_the_middle += u32::from(left.skipped_bytes > 0);
             }
             removing.await;
-            pool.volume_add_mirror("v", &[], None).await.unwrap();
+            pool.jobs().add_mirror("v", &[], None).await.unwrap();
             until(&world, 60, "whole", || is_whole(&volume)).await;
         }
         assert!(in_the_middle > 0);
-        pool.volume_remove_mirror("v", WhichPlex::Any)
+        pool.jobs()
+            .remove_mirror("v", WhichPlex::Any)
             .await
             .unwrap();
-        let alone = pool.volume_verify("v", false).await.unwrap();
+        let alone = pool.jobs().verify("v", false).await.unwrap();
         assert_eq!((alone.checked_bytes, alone.mismatched_bytes), (0, 0));
         client.check_all().await;
     });
@@ -488,10 +505,10 @@ fn a_job_that_is_cancelled_while_its_end_waits_leaves_no_keys_that_the_record_do
             keys_to: names(&["d3"]),
             ..Migrate::default()
         };
-        pool.volume_migrate("v", request).await.unwrap();
+        pool.jobs().migrate("v", request).await.unwrap();
         let cancelling = {
             let pool = pool.clone();
-            spawn(async move { pool.job_control("v", JobControl::Cancel).await })
+            spawn(async move { pool.jobs().control("v", JobControl::Cancel).await })
         };
         // Everything is copied, and the end waits behind the one who cancels.
         until(&world, 30, "copied", || {
@@ -542,7 +559,7 @@ fn keys_that_moved_before_a_crash_let_go_of_their_old_device_when_the_job_ends()
             keys_to: names(&["d1"]),
             ..Migrate::default()
         };
-        pool.volume_migrate("v", request).await.unwrap();
+        pool.jobs().migrate("v", request).await.unwrap();
         let record = volume.record();
         let job = record.job.as_ref().unwrap();
         let change = pool.change_keys(&volume).await;
@@ -553,7 +570,7 @@ fn keys_that_moved_before_a_crash_let_go_of_their_old_device_when_the_job_ends()
         keep(&again);
         event(&world, &events, "done", is_done).await;
         let mut devices = again
-            .snapshot()
+            .device_view()
             .await
             .devices
             .values()
@@ -561,7 +578,7 @@ fn keys_that_moved_before_a_crash_let_go_of_their_old_device_when_the_job_ends()
             .collect::<Vec<_>>();
         devices.retain(|device| device.name() == "d0");
         let old = Arc::downgrade(&devices.remove(0));
-        again.device_remove("d0").await.unwrap();
+        again.devices().remove("d0").await.unwrap();
         until(&world, 30, "let go", || old.strong_count() == 0).await;
         let volume = again.volume("v").unwrap();
         let found = volume.private_region().unwrap().load().await.unwrap();
@@ -599,7 +616,7 @@ fn a_job_is_cancelled_after_keys_that_it_was_to_move_were_lost() {
             rate: Some(4096),
             ..Migrate::default()
         };
-        pool.volume_migrate("v", request).await.unwrap();
+        pool.jobs().migrate("v", request).await.unwrap();
         let job = volume.record().job.clone().unwrap();
         assert!(job.keys_retire.contains(&lost.uuid), "{job:?}");
         world.die(disk);
@@ -611,7 +628,7 @@ fn a_job_is_cancelled_after_keys_that_it_was_to_move_were_lost() {
         world.clock().sleep(Duration::from_secs(5)).await;
         let record = volume.record();
         assert!(record.keys.iter().all(|keys| keys.uuid != lost.uuid));
-        pool.job_control("v", JobControl::Cancel).await.unwrap();
+        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
         assert_eq!(volume.record().job, None);
         assert_eq!(region.load().await.unwrap(), keys(2));
     });
@@ -636,7 +653,7 @@ fn a_job_begins_while_keys_come_to_the_new_disk() {
             add(&pool, &world, disk).await;
             world.clock().sleep(delay).await;
             let before = keys();
-            let begun = pool.volume_add_mirror("v", &names(&["d1"]), None).await;
+            let begun = pool.jobs().add_mirror("v", &names(&["d1"]), None).await;
             assert!(begun.is_ok(), "after {delay:?}: {begun:?}");
             beside += u32::from(before != keys());
         });

@@ -43,7 +43,7 @@ fn a_migration_leaves_no_fewer_copies_of_the_keys() {
         let world = SimWorld::seeded(243);
         world.run(async {
             let (pool, _) = pool(&world, &[64; 4]).await;
-            pool.device_remove("d3").await.unwrap();
+            pool.devices().remove("d3").await.unwrap();
             let request = CreateVolume {
                 keys_on: names(named),
                 ..request("v", 4, 1, &["d0"])
@@ -55,7 +55,7 @@ fn a_migration_leaves_no_fewer_copies_of_the_keys() {
                 to: names(&["d1"]),
                 ..Migrate::default()
             };
-            pool.volume_migrate("v", to).await.unwrap();
+            pool.jobs().migrate("v", to).await.unwrap();
             while volume.record().job.is_some() {
                 let health = region.health_now().await.unwrap();
                 assert!(health.len() >= 3, "{health:?}");
@@ -85,15 +85,18 @@ fn a_change_of_the_keys_that_was_cut_off_goes_on() {
         let volume = pool.volume_create(request).await.unwrap();
         let region = volume.private_region().unwrap();
         let before = region.load().await.unwrap();
-        pool.device_fail_forced("d3").await.unwrap();
-        pool.device_evacuate("d3", None).await.unwrap();
+        pool.devices().fail_forced("d3").await.unwrap();
+        pool.devices().evacuate("d3", None).await.unwrap();
         until(&world, 60, "a change that was cut off", || {
             region.is_unsettled() == Some(true)
         })
         .await;
         world.clock().sleep(Duration::from_secs(30)).await;
         assert!(volume.record().job.is_some());
-        pool.device_online("d3", source(&world, 3)).await.unwrap();
+        pool.devices()
+            .online("d3", source(&world, 3))
+            .await
+            .unwrap();
         until(&world, 60, "the end of the job", || {
             volume.record().job.is_none()
         })
@@ -206,7 +209,7 @@ fn a_migration_makes_a_copy_of_the_keys_on_each_device_it_names() {
                 keys_to: names(keys_to),
                 ..Migrate::default()
             };
-            pool.volume_migrate("v", to).await.unwrap();
+            pool.jobs().migrate("v", to).await.unwrap();
             until(&world, 60, "the end of the job", || {
                 volume.record().job.is_none()
             })
@@ -233,11 +236,14 @@ fn named_devices_of_the_keys_are_preferred_and_not_needed() {
         let volume = pool.volume_create(made).await.unwrap();
         let region = volume.private_region().unwrap();
         region.commit(&keys(1)).await.unwrap();
-        pool.device_fail("d3").await.unwrap();
+        pool.devices().fail("d3").await.unwrap();
         until_current_on(&world, &volume, &["d0", "d1", "d2"]).await;
-        pool.device_online("d3", source(&world, 3)).await.unwrap();
+        pool.devices()
+            .online("d3", source(&world, 3))
+            .await
+            .unwrap();
         until_current_on(&world, &volume, &["d1", "d2", "d3"]).await;
-        pool.device_evacuate("d1", None).await.unwrap();
+        pool.devices().evacuate("d1", None).await.unwrap();
         until(&world, 60, "the end of the job", || {
             volume.record().job.is_none()
         })
@@ -276,9 +282,12 @@ fn an_evacuated_device_does_not_leave_keys_that_a_second_loss_ends() {
         region.commit(&keys(1)).await.unwrap();
         let client = Client::new(&volume);
         client.fill().await;
-        pool.device_evacuate("d2", None).await.unwrap();
+        pool.devices().evacuate("d2", None).await.unwrap();
         until(&world, 600, "evacuated", || volume.record().job.is_none()).await;
-        assert!(pool.witness_needed().await, "as the third for the keys");
+        assert!(
+            pool.devices().witness_needed().await,
+            "as the third for the keys"
+        );
         world.die(1);
         assert!(client.write(0).await);
         until(&world, 600, "alone", || volume.record().keys.len() == 1).await;
@@ -297,7 +306,7 @@ fn keys_do_not_need_a_witness_beside_the_only_disk_that_is_not_evacuated() {
     world.run(async {
         let (pool, _) = pool(&world, &[64; 2]).await;
         world.add(crate::pool::WITNESS_BYTES, 512);
-        pool.witness_add(source(&world, 2)).await.unwrap();
+        pool.devices().witness_add(source(&world, 2)).await.unwrap();
         let volume = pool
             .volume_create(request("v", 4, 1, &["d0"]))
             .await
@@ -308,10 +317,10 @@ fn keys_do_not_need_a_witness_beside_the_only_disk_that_is_not_evacuated() {
             .commit(&keys(1))
             .await
             .unwrap();
-        pool.device_evacuate("d1", None).await.unwrap();
+        pool.devices().evacuate("d1", None).await.unwrap();
         until(&world, 600, "alone", || volume.record().keys.len() == 1).await;
         assert!(
-            pool.witnesses_to_remove().await.is_empty(),
+            pool.devices().witnesses_to_remove().await.is_empty(),
             "the configuration needs it"
         );
         pool.close().await.unwrap();

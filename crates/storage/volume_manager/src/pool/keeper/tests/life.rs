@@ -23,7 +23,7 @@ async fn open_as(world: &SimWorld, disks: &[usize], server: Server) -> Result<Te
 /// What a daemon runs; ends with the task.
 fn live(pool: &TestPool) -> Task<()> {
     let pool = pool.clone();
-    spawn(async move { pool.show_life().await })
+    spawn(async move { pool.servers().show_life().await })
 }
 
 /// A pool on new disks, served by `stor1`.
@@ -66,7 +66,7 @@ fn what_a_machine_serves_no_other_one_takes() {
         world.add(64 * MIB, 512);
         let other = open_as(&world, &[], machine("stor2", 2)).await.unwrap();
         add(&other, &world, 3).await;
-        let forced = other.device_add_with("stolen", source(&world, 0), true);
+        let forced = other.devices().add_with("stolen", source(&world, 0), true);
         refuses(forced.await);
 
         for (disk, before) in before.iter().enumerate() {
@@ -99,7 +99,7 @@ fn a_device_that_another_machine_serves_does_not_come_back() {
                 writer.clock().sleep(Duration::from_secs(1)).await;
             }
         });
-        refuses(second.device_online("d2", source(&world, 2)).await);
+        refuses(second.devices().online("d2", source(&world, 2)).await);
     });
 }
 
@@ -177,7 +177,7 @@ fn a_stop_in_order_and_an_export_set_the_mark_free() {
                 pool.export().await.unwrap();
                 pool.resume();
             } else {
-                pool.leave().await;
+                pool.servers().leave().await;
             }
             world.clock().sleep(Duration::from_secs(5)).await;
             for disk in 0..3 {
@@ -256,7 +256,7 @@ fn old_bytes_are_no_mark() {
         for bytes in [[0x5a; MARK_BYTES], damaged] {
             world.overwrite(0, MARK_OFFSET_BYTES, &bytes);
             let pool = open_as(&world, &[0], machine("stor2", 2)).await.unwrap();
-            pool.leave().await;
+            pool.servers().leave().await;
             assert_eq!(mark(&world, 0).unwrap().server.machine, "stor2");
         }
     });

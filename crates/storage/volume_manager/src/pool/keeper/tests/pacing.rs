@@ -39,7 +39,8 @@ fn a_copy_gives_way_to_clients_of_other_volumes_on_its_disks() {
                 client.load(&world, 2, Duration::from_millis(3));
             }
             let began = world.time();
-            pool.volume_add_mirror("v", &names(&["d1"]), None)
+            pool.jobs()
+                .add_mirror("v", &names(&["d1"]), None)
                 .await
                 .unwrap();
             event(&world, &events, "done", is_done).await;
@@ -63,14 +64,22 @@ fn volumes_that_leave_a_device_share_the_rate() {
                 .unwrap();
             without_holes(&volume).await;
         }
-        let done = async || -> u64 { pool.jobs().await.iter().map(|job| job.done_bytes).sum() };
+        let done = async || -> u64 {
+            pool.jobs()
+                .list()
+                .await
+                .iter()
+                .map(|job| job.done_bytes)
+                .sum()
+        };
         let rate = Some(2 * MIB);
-        assert_eq!(pool.device_evacuate("d0", rate).await.unwrap().len(), 4);
+        assert_eq!(pool.devices().evacuate("d0", rate).await.unwrap().len(), 4);
         world.clock().sleep(Duration::from_secs(10)).await;
         let all = done().await;
         assert!((15 * MIB..26 * MIB).contains(&all), "{all}");
         // One that gets another rate has it for itself.
-        pool.job_control("b", JobControl::Rate(Some(4 * MIB)))
+        pool.jobs()
+            .control("b", JobControl::Rate(Some(4 * MIB)))
             .await
             .unwrap();
         world.clock().sleep(Duration::from_secs(2)).await;
@@ -91,13 +100,14 @@ fn a_copy_of_large_regions_gets_on() {
             .unwrap();
         assert_eq!(volume.record().region_bytes, 128 * MIB);
         let rate = Some(10 * MIB);
-        pool.volume_add_mirror("v", &names(&["d1"]), rate)
+        pool.jobs()
+            .add_mirror("v", &names(&["d1"]), rate)
             .await
             .unwrap();
         let mut before = 0;
         for _ in 0..4 {
             world.clock().sleep(Duration::from_secs(5)).await;
-            let done = pool.jobs().await[0].done_bytes;
+            let done = pool.jobs().list().await[0].done_bytes;
             let more = done - before;
             assert!((40 * MIB..60 * MIB).contains(&more), "{more}");
             before = done;
@@ -106,7 +116,7 @@ fn a_copy_of_large_regions_gets_on() {
 }
 
 async fn states(pool: &Pool<SimDevice>) -> Vec<(JobName, bool)> {
-    let jobs = pool.jobs().await.into_iter();
+    let jobs = pool.jobs().list().await.into_iter();
     let is_queued = |state: &JobState| matches!(state, JobState::Queued { .. });
     jobs.map(|job| (job.kind, is_queued(&job.state))).collect()
 }
@@ -116,7 +126,7 @@ fn a_resync_takes_the_place_of_a_new_copy_and_each_job_of_a_volume_is_controlled
     let world = SimWorld::seeded(273);
     world.run(async {
         let (pool, events) = pool(&world, &[256; 4]).await;
-        pool.set_job_limit(Some(1)).await.unwrap();
+        pool.jobs().set_limit(Some(1)).await.unwrap();
         let (slow, second) = (Some(2 * MIB), Duration::from_secs(1));
         pool.volume_create(request("a", 32, 1, &["d0"]))
             .await
@@ -126,31 +136,36 @@ fn a_resync_takes_the_place_of_a_new_copy_and_each_job_of_a_volume_is_controlled
             .await
             .unwrap();
         for name in ["a", "v"] {
-            pool.volume_add_mirror(name, &names(&["d2"]), slow)
+            pool.jobs()
+                .add_mirror(name, &names(&["d2"]), slow)
                 .await
                 .unwrap();
         }
         world.clock().sleep(second).await;
         let adding = JobName::AddMirror;
         assert_eq!(states(&pool).await, [(adding, false), (adding, true)]);
-        assert_eq!(pool.jobs().await[1].done_bytes, 0);
+        assert_eq!(pool.jobs().list().await[1].done_bytes, 0);
 
-        pool.device_fail("d1").await.unwrap();
+        pool.devices().fail("d1").await.unwrap();
         without_holes(&volume).await;
         pool.keeper.volume(volume.uuid()).resync.rate = slow;
-        pool.device_online("d1", source(&world, 1)).await.unwrap();
+        pool.devices()
+            .online("d1", source(&world, 1))
+            .await
+            .unwrap();
         world.clock().sleep(2 * second).await;
         let resyncing = [(adding, true), (adding, true), (JobName::Resync, false)];
         assert_eq!(states(&pool).await, resyncing);
-        let before = pool.jobs().await;
+        let before = pool.jobs().list().await;
         world.clock().sleep(second).await;
-        let after = pool.jobs().await;
+        let after = pool.jobs().list().await;
         assert_eq!(after[0].done_bytes, before[0].done_bytes);
         assert!(after[2].done_bytes > before[2].done_bytes);
 
         let resync = Some(volume.uuid());
         let paused = pool
-            .job_control_of("v", resync, JobControl::Pause)
+            .jobs()
+            .control_of("v", resync, JobControl::Pause)
             .await
             .unwrap();
         assert_eq!(
@@ -158,9 +173,10 @@ fn a_resync_takes_the_place_of_a_new_copy_and_each_job_of_a_volume_is_controlled
             (JobName::Resync, JobState::Paused)
         );
         world.clock().sleep(second).await;
-        assert!(pool.jobs().await[0].done_bytes > before[0].done_bytes);
+        assert!(pool.jobs().list().await[0].done_bytes > before[0].done_bytes);
         assert!(!volume.record().job.as_ref().unwrap().paused);
-        pool.job_control_of("v", resync, JobControl::Resume)
+        pool.jobs()
+            .control_of("v", resync, JobControl::Resume)
             .await
             .unwrap();
         world.clock().sleep(60 * second).await;

@@ -15,7 +15,7 @@ async fn mirrored(world: &SimWorld) -> (TestPool, Client) {
     let pool = Arc::new(Pool::open(Vec::new(), BOOT, world.clock()).await.unwrap());
     add(&pool, world, 0).await;
     add(&pool, world, 1).await;
-    pool.witness_add(source(world, 2)).await.unwrap();
+    pool.devices().witness_add(source(world, 2)).await.unwrap();
     let volume = pool.volume_create(request("v", 8, 2, &[])).await.unwrap();
     let client = Client::new(&volume);
     client.fill().await;
@@ -41,12 +41,13 @@ async fn survey(world: &SimWorld, disks: &[usize]) -> Result<Recovery<SimDevice>
 async fn choose_keys(pool: &TestPool, name: &str, device: &str) -> Arc<Volume<SimDevice>> {
     let fault = pool.volume(name).unwrap().fault().unwrap();
     assert!(fault.contains("keys recover"), "{fault}");
-    let said = pool.keys_inspect(name).await.unwrap();
+    let said = pool.keys_recovery().inspect(name).await.unwrap();
     assert!(said.problem.is_some() && said.current.is_none());
     let has = |version: &&crate::pool::KeysVersion| version.devices.iter().any(|d| d == device);
     let token = said.versions.iter().find(has).unwrap().token;
     let volume = pool
-        .keys_recover(name, device, token, LostUntil::Registered)
+        .keys_recovery()
+        .recover(name, device, token, LostUntil::Registered)
         .await
         .unwrap();
     assert_eq!(volume.fault(), None);
@@ -97,10 +98,13 @@ fn the_disk_that_is_left_goes_on_and_a_new_one_mirrors_it() {
             region.load().await.unwrap().registrants,
             keys(7).registrants
         );
-        assert!(!pool.witness_needed().await, "one disk needs none");
+        assert!(
+            !pool.devices().witness_needed().await,
+            "one disk needs none"
+        );
 
         add(&pool, &world, 3).await;
-        pool.device_replace("d1", "d3", None).await.unwrap();
+        pool.devices().replace("d1", "d3", None).await.unwrap();
         until(&world, 60, "the new mirror", || is_whole(&volume)).await;
         plexes_are_the_same(&world, &pool, &volume).await;
         client.check_all().await;
@@ -111,12 +115,15 @@ fn the_disk_that_is_left_goes_on_and_a_new_one_mirrors_it() {
             |event| matches!(event, PoolEvent::DeviceReplaced { device, .. } if device == "d1"),
         )
         .await;
-        assert!(pool.witness_needed().await, "two disks need one again");
         assert!(
-            pool.witnesses_to_remove().await.is_empty(),
+            pool.devices().witness_needed().await,
+            "two disks need one again"
+        );
+        assert!(
+            pool.devices().witnesses_to_remove().await.is_empty(),
             "not before there is another"
         );
-        pool.witness_add(source(&world, 4)).await.unwrap();
+        pool.devices().witness_add(source(&world, 4)).await.unwrap();
         assert_eq!(pool.info().await.unwrap().config_members, 3);
     });
 }
@@ -148,7 +155,10 @@ fn what_comes_back_is_copied_to_and_never_believed() {
         assert!(!is_whole(&volume), "not by itself");
         assert_eq!(pool.info().await.unwrap().config_members, 1);
 
-        pool.device_online("d1", source(&world, 1)).await.unwrap();
+        pool.devices()
+            .online("d1", source(&world, 1))
+            .await
+            .unwrap();
         event(&world, &events, "attach", |event| {
             matches!(event, PoolEvent::PlexAttached { .. })
         })
@@ -164,7 +174,7 @@ fn what_comes_back_is_copied_to_and_never_believed() {
         )
         .await;
         assert_eq!(pool.info().await.unwrap().config_members, 2);
-        assert!(pool.witness_needed().await);
+        assert!(pool.devices().witness_needed().await);
         // From here on it counts: both are needed.
         drop(pool);
         let world = world.after(Stop::Kill, 3);
@@ -195,7 +205,8 @@ fn a_volume_without_a_complete_copy_waits_for_the_device_that_has_it() {
             clients.push(client);
         }
         let slowly = Some(MIB / 4);
-        pool.volume_add_mirror("half", &names(&["d0"]), slowly)
+        pool.jobs()
+            .add_mirror("half", &names(&["d0"]), slowly)
             .await
             .unwrap();
         let half = pool.volume("half").unwrap();
@@ -212,14 +223,18 @@ fn a_volume_without_a_complete_copy_waits_for_the_device_that_has_it() {
         let (pool, _) = open(&world, &[0]).await;
         keep(&pool);
         for name in ["alone", "half"] {
-            let said = pool.keys_inspect(name).await.unwrap();
+            let said = pool.keys_recovery().inspect(name).await.unwrap();
             let token = said.versions[0].token;
             let refused = pool
-                .keys_recover(name, "d0", token, LostUntil::Registered)
+                .keys_recovery()
+                .recover(name, "d0", token, LostUntil::Registered)
                 .await;
             assert!(matches!(refused, Err(PoolError::DataAway { missing, .. }) if missing == "d1"));
         }
-        pool.device_online("d1", source(&world, 1)).await.unwrap();
+        pool.devices()
+            .online("d1", source(&world, 1))
+            .await
+            .unwrap();
         for (name, client) in ["alone", "half"].into_iter().zip(&clients) {
             let volume = choose_keys(&pool, name, "d1").await;
             client.again(&volume).check_all().await;
@@ -286,7 +301,7 @@ fn a_device_that_failed_counts_only_alone() {
         pool.volume_create(request("v", 2, 2, &["d0", "d1"]))
             .await
             .unwrap();
-        pool.device_fail("d1").await.unwrap();
+        pool.devices().fail("d1").await.unwrap();
         drop(pool);
         // At the next start its copy is brought up to date, and then it is failed again.
         let world = world.after(Stop::Kill, 1);
@@ -299,7 +314,7 @@ fn a_device_that_failed_counts_only_alone() {
             let (pool, _) = open(&world, disks).await;
             assert_eq!(pool.info().await.unwrap().config_members, 1);
             pool.volume_rename("v", "w").await.unwrap();
-            let failed = pool.device("d1").await.unwrap().failed;
+            let failed = pool.devices().get("d1").await.unwrap().failed;
             assert_eq!(failed.is_some(), disks.len() == 2);
             drop(pool);
             open(&world, disks).await;

@@ -22,13 +22,13 @@ async fn half_copied(world: &SimWorld, pool: &TestPool) -> Client {
     // What is dirty when a copy leaves has to be copied to it again.
     until(world, 30, "idle", || old.dirty().is_empty()).await;
     let blocks = client.limit.get();
-    pool.device_fail("d1").await.unwrap();
+    pool.devices().fail("d1").await.unwrap();
     for block in (0..blocks / 2).step_by(8) {
         assert!(client.write(block).await);
     }
     client.flush().await;
-    pool.device_online("d1", source(world, 1)).await.unwrap();
-    while pool.job_control("v", JobControl::Pause).await.is_err() {
+    pool.devices().online("d1", source(world, 1)).await.unwrap();
+    while pool.jobs().control("v", JobControl::Pause).await.is_err() {
         world.clock().sleep(Duration::from_micros(500)).await;
     }
     until(world, 30, "both take part", || {
@@ -48,7 +48,7 @@ async fn lose_a_flush(world: &SimWorld, pool: &TestPool) {
     let volume = pool.volume("v").unwrap();
     // With a majority elsewhere it is no error.
     drop(volume.private_region().unwrap().commit(&keys(1)).await);
-    while pool.device("d0").await.unwrap().online {
+    while pool.devices().get("d0").await.unwrap().online {
         world.clock().sleep(Duration::from_millis(1)).await;
     }
     world.fail(0, false, false, false);
@@ -79,20 +79,23 @@ fn a_write_that_is_stuck_does_not_reach_the_volume_that_is_opened_anew() {
                 return;
             }
             stuck += 1;
-            let refused = pool.device_online("d0", source(&world, 0)).await;
+            let refused = pool.devices().online("d0", source(&world, 0)).await;
             assert!(
                 matches!(refused, Err(PoolError::Job(JobError::NotAtRest { .. }))),
                 "{refused:?}"
             );
             world.resume(1);
-            pool.device_online("d0", source(&world, 0)).await.unwrap();
+            pool.devices()
+                .online("d0", source(&world, 0))
+                .await
+                .unwrap();
             assert!(!writing.await, "nobody was told that it was written");
             client.model.borrow_mut().power_failed();
             let volume = pool.volume("v").unwrap();
             assert_eq!(volume.fault(), None);
             let client = client.again(&volume);
             assert!(client.write(block).await);
-            pool.job_control("v", JobControl::Resume).await.unwrap();
+            pool.jobs().control("v", JobControl::Resume).await.unwrap();
             until(&world, 120, "whole", || is_whole(&volume)).await;
             client.check_all().await;
             plexes_are_the_same(&world, &pool, &volume).await;
@@ -128,7 +131,10 @@ fn a_flush_that_is_under_way_when_the_volume_closes_does_not_succeed() {
             }
             world.clock().sleep(Duration::from_secs(1)).await;
             world.forget(0);
-            pool.device_online("d0", source(&world, 0)).await.unwrap();
+            pool.devices()
+                .online("d0", source(&world, 0))
+                .await
+                .unwrap();
             stop.set(true);
             assert_eq!(flushed.get(), 0, "seed {seed}");
         });
@@ -149,7 +155,10 @@ fn a_copy_that_hangs_while_the_volume_is_opened_anew_is_left_out() {
             let at = log.offset_bytes + at;
             let hang = Fault::new(Effect::Hang(None)).on(Operations::READS);
             world.inject(1, hang.range(at..at + 4096).once());
-            pool.device_online("d0", source(&world, 0)).await.unwrap();
+            pool.devices()
+                .online("d0", source(&world, 0))
+                .await
+                .unwrap();
             assert_eq!(world.going_wrong(1), 1);
             pool.volume_rename("v", "w").await.unwrap();
             client.model.borrow_mut().power_failed();
@@ -167,7 +176,7 @@ fn a_copy_that_hangs_while_the_volume_is_opened_anew_is_left_out() {
                 |event| matches!(event, PoolEvent::PlexAttached { volume, .. } if volume == "w"),
             )
             .await;
-            drop(pool.job_control("w", JobControl::Resume).await);
+            drop(pool.jobs().control("w", JobControl::Resume).await);
             until(&world, 120, "whole", || is_whole(&volume)).await;
             client.check_all().await;
             plexes_are_the_same(&world, &pool, &volume).await;
@@ -228,7 +237,7 @@ fn a_device_that_hangs_while_it_is_evacuated_is_taken_out_of_its_mirrors() {
             );
             let evacuating = {
                 let pool = pool.clone();
-                spawn(async move { pool.device_evacuate("d0", None).await.map(drop) })
+                spawn(async move { pool.devices().evacuate("d0", None).await.map(drop) })
             };
             until(&world, 10, "it hangs", || world.going_wrong(0) > 0).await;
             world.hang(0);
@@ -245,11 +254,12 @@ fn a_device_that_hangs_while_it_is_evacuated_is_taken_out_of_its_mirrors() {
             .await;
             assert!(evacuating.await.is_err());
             // Not as long as it may land in what a job writes there.
-            let refused = pool.volume_add_mirror("s", &names(&["d2"]), None).await;
+            let refused = pool.jobs().add_mirror("s", &names(&["d2"]), None).await;
             assert!(refused.is_err());
             world.resume(0);
             until(&world, 120, "whole", || is_whole(&volume)).await;
-            pool.volume_add_mirror("s", &names(&["d2"]), None)
+            pool.jobs()
+                .add_mirror("s", &names(&["d2"]), None)
                 .await
                 .unwrap();
             until(&world, 120, "mirrored", || is_whole(&single)).await;
@@ -271,7 +281,7 @@ fn no_copy_is_taken_away_from_a_volume_that_is_not_served() {
         let (pool, _) = open(&world, &[1, 2, 3]).await;
         assert!(pool.volume("v").unwrap().fault().is_some());
         for which in [WhichPlex::On("d0".into()), WhichPlex::Any] {
-            let removed = pool.volume_remove_mirror("v", which).await;
+            let removed = pool.jobs().remove_mirror("v", which).await;
             assert!(removed.is_err(), "{removed:?}");
         }
         drop(pool);

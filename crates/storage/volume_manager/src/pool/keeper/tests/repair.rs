@@ -21,7 +21,8 @@ async fn mirrored(
     on: &[&str],
 ) -> (TestPool, Arc<EventList>, TestVolume, Client) {
     let (pool, events) = pool(world, mib).await;
-    pool.set_repair_after(RepairAfter::Seconds(5))
+    pool.repairs()
+        .set_after(RepairAfter::Seconds(5))
         .await
         .unwrap();
     let volume = pool.volume_create(request("v", 4, 2, on)).await.unwrap();
@@ -33,18 +34,18 @@ async fn mirrored(
 
 /// The devices of each copy.
 async fn copies(pool: &TestPool, volume: &str) -> Vec<String> {
-    let plexes = pool.plexes(volume).await.unwrap().into_iter();
+    let plexes = pool.jobs().plexes(volume).await.unwrap().into_iter();
     plexes.map(|plex| plex.devices.join("+")).collect()
 }
 
 async fn states(pool: &TestPool) -> Vec<RepairState> {
-    let volumes = pool.repair_status().await.unwrap().volumes;
+    let volumes = pool.repairs().status().await.unwrap().volumes;
     volumes.into_iter().map(|volume| volume.state).collect()
 }
 
 /// Fails a device, and waits until the repair of `v` runs, so slowly that it takes minutes.
 async fn slow_repair(world: &SimWorld, pool: &TestPool, device: &str) {
-    pool.device_fail_forced(device).await.unwrap();
+    pool.devices().fail_forced(device).await.unwrap();
     let volume = pool.volume("v").unwrap();
     for _ in 0..20_000 {
         if volume.record().job.is_some() {
@@ -53,7 +54,8 @@ async fn slow_repair(world: &SimWorld, pool: &TestPool, device: &str) {
         world.clock().sleep(Duration::from_millis(1)).await;
     }
     let job = pool
-        .job_control("v", JobControl::Rate(Some(16 << 10)))
+        .jobs()
+        .control("v", JobControl::Rate(Some(16 << 10)))
         .await;
     assert_eq!(job.unwrap().kind, JobName::Repair);
 }
@@ -83,7 +85,7 @@ fn a_new_pool_rebuilds_a_copy_after_ten_minutes_and_not_before() {
         let client = Client::new(&volume);
         client.fill().await;
         client.load(&world, 2, Duration::from_millis(500));
-        pool.device_fail("d1").await.unwrap();
+        pool.devices().fail("d1").await.unwrap();
         sleep(&world, 598).await;
         assert_eq!(states(&pool).await, [RepairState::Waiting]);
         assert_eq!(copies(&pool, "v").await, ["d0", "d1"]);
@@ -92,7 +94,11 @@ fn a_new_pool_rebuilds_a_copy_after_ten_minutes_and_not_before() {
         assert_eq!(count(&events, "v: repair to d2 began"), 1);
         assert_eq!(count(&events, "v: repair done"), 1);
         // The device is of use again when it is back.
-        let back = pool.device_online("d1", source(&world, 1)).await.unwrap();
+        let back = pool
+            .devices()
+            .online("d1", source(&world, 1))
+            .await
+            .unwrap();
         assert_eq!(back.closed, None);
     });
 }
@@ -102,8 +108,8 @@ fn a_pool_of_an_older_version_is_told_and_stays_as_it_is() {
     let world = SimWorld::seeded(2);
     let world = world.run(async {
         let (pool, ..) = mirrored(&world, &[32; 3], &[]).await;
-        let document = pool.document("repair", "pool").await.unwrap();
-        pool.remove_document(document.uuid).await.unwrap();
+        let document = pool.documents().get("repair", "pool").await.unwrap();
+        pool.documents().remove(document.uuid).await.unwrap();
         world.after(Stop::Kill, 2)
     });
     world.run(async {
@@ -112,8 +118,11 @@ fn a_pool_of_an_older_version_is_told_and_stays_as_it_is() {
         sleep(&world, 700).await;
         assert_eq!(states(&pool).await, [RepairState::Off]);
         assert_eq!(count(&events, "does not rebuild lost copies"), 1);
-        assert_eq!(pool.documents("repair").await, []);
-        pool.set_repair_after(RepairAfter::NEW_POOL).await.unwrap();
+        assert_eq!(pool.documents().list("repair").await, []);
+        pool.repairs()
+            .set_after(RepairAfter::NEW_POOL)
+            .await
+            .unwrap();
         let volume = pool.volume("v").unwrap();
         until(&world, 30, "whole", || is_whole(&volume)).await;
     });
@@ -124,7 +133,10 @@ fn the_delay_continues_over_restarts() {
     let world = SimWorld::seeded(3);
     let mut world = world.run(async {
         let (pool, ..) = mirrored(&world, &[32; 3], &[]).await;
-        pool.set_repair_after(RepairAfter::NEW_POOL).await.unwrap();
+        pool.repairs()
+            .set_after(RepairAfter::NEW_POOL)
+            .await
+            .unwrap();
         world.after(Stop::Kill, 3)
     });
     // No run lasts for ten minutes.
@@ -144,13 +156,17 @@ fn the_delay_starts_again_when_the_device_was_back() {
     let world = SimWorld::seeded(4);
     world.run(async {
         let (pool, events, ..) = mirrored(&world, &[32; 3], &[]).await;
-        pool.set_repair_after(RepairAfter::Seconds(60))
+        pool.repairs()
+            .set_after(RepairAfter::Seconds(60))
             .await
             .unwrap();
         for _ in 0..3 {
-            pool.device_fail("d1").await.unwrap();
+            pool.devices().fail("d1").await.unwrap();
             sleep(&world, 50).await;
-            pool.device_online("d1", source(&world, 1)).await.unwrap();
+            pool.devices()
+                .online("d1", source(&world, 1))
+                .await
+                .unwrap();
             sleep(&world, 20).await;
         }
         assert_eq!(count(&events, "repair to"), 0);
@@ -177,7 +193,7 @@ fn repair_keeps_to_the_named_devices_and_says_when_there_is_none() {
             confined.record().keys.clone(),
             volume.record().placement.clone(),
         );
-        pool.device_fail_forced("d1").await.unwrap();
+        pool.devices().fail_forced("d1").await.unwrap();
         sleep(&world, 30).await;
         assert_eq!(copies(&pool, "v").await, ["d0", "d3"]);
         assert_eq!(volume.record().placement, placement);
@@ -193,9 +209,9 @@ fn repair_keeps_to_the_named_devices_and_says_when_there_is_none() {
 
         // The replacement takes the place of d1 for both, although `v` has nothing there any more.
         pool.volume_delete("single").await.unwrap();
-        pool.device_replace("d1", "d4", None).await.unwrap();
+        pool.devices().replace("d1", "d4", None).await.unwrap();
         until(&world, 60, "replaced", || is_whole(&confined)).await;
-        pool.device_fail("d3").await.unwrap();
+        pool.devices().fail("d3").await.unwrap();
         ends_whole(&world, &pool, &volume, &client).await;
         assert_eq!(copies(&pool, "v").await, ["d0", "d4"]);
     });
@@ -213,7 +229,7 @@ fn a_repair_without_room_says_so_and_starts_when_there_is_room() {
                 ..request("filler", filler_mib, 1, &["d2"])
             };
             pool.volume_create(filler).await.unwrap();
-            pool.device_fail("d1").await.unwrap();
+            pool.devices().fail("d1").await.unwrap();
             sleep(&world, 100).await;
             assert_eq!(states(&pool).await, [RepairState::NoRoom], "{filler_mib}");
             assert_eq!(
@@ -239,12 +255,15 @@ fn a_device_that_returns_keeps_its_copy() {
         let client = client.again(&volume);
         slow_repair(&world, &pool, "d1").await;
         let rate = JobControl::Rate(Some(MIB));
-        pool.job_control("v", rate).await.unwrap();
+        pool.jobs().control("v", rate).await.unwrap();
         // The region of the write has been copied to the new plex by then.
         sleep(&world, 15).await;
         assert_eq!(copies(&pool, "v").await, ["d0", "d1", "d2"]);
         assert!(client.write(7).await);
-        pool.device_online("d1", source(&world, 1)).await.unwrap();
+        pool.devices()
+            .online("d1", source(&world, 1))
+            .await
+            .unwrap();
         until(&world, 600, "the end", || volume.record().job.is_none()).await;
         ends_whole(&world, &pool, &volume, &client).await;
         assert_eq!(copies(&pool, "v").await, ["d0", "d1"]);
@@ -279,13 +298,19 @@ fn a_repair_whose_source_dies_keeps_the_old_copy() {
         let (pool, _, volume, client) = mirrored(&world, &[32; 5], &[]).await;
         slow_repair(&world, &pool, "d1").await;
         sleep(&world, 10).await;
-        pool.device_fail_forced("d0").await.unwrap();
-        pool.job_control("v", JobControl::Rate(None)).await.unwrap();
+        pool.devices().fail_forced("d0").await.unwrap();
+        pool.jobs()
+            .control("v", JobControl::Rate(None))
+            .await
+            .unwrap();
         sleep(&world, 100).await;
         assert_eq!(states(&pool).await, [RepairState::Stalled]);
         assert_eq!(copies(&pool, "v").await[..2], ["d0", "d1"]);
         drop(volume);
-        pool.device_online("d0", source(&world, 0)).await.unwrap();
+        pool.devices()
+            .online("d0", source(&world, 0))
+            .await
+            .unwrap();
         let volume = pool.volume("v").unwrap();
         ends_whole(&world, &pool, &volume, &client.again(&volume)).await;
     });
@@ -296,7 +321,8 @@ fn a_stripe_that_lost_two_devices_gets_one_for_each_column() {
     let world = SimWorld::seeded(10);
     world.run(async {
         let (pool, _) = pool(&world, &[32; 7]).await;
-        pool.set_repair_after(RepairAfter::Seconds(30))
+        pool.repairs()
+            .set_after(RepairAfter::Seconds(30))
             .await
             .unwrap();
         let striped = CreateVolume {
@@ -311,9 +337,9 @@ fn a_stripe_that_lost_two_devices_gets_one_for_each_column() {
         let client = Client::new(&volume);
         client.fill().await;
         client.load(&world, 2, Duration::from_millis(200));
-        pool.device_fail("d3").await.unwrap();
+        pool.devices().fail("d3").await.unwrap();
         sleep(&world, 10).await;
-        pool.device_fail("d4").await.unwrap();
+        pool.devices().fail("d4").await.unwrap();
         sleep(&world, 40).await;
         assert_eq!(states(&pool).await, [RepairState::NoDevice]);
         world.add(32 * MIB, 512);
@@ -328,14 +354,15 @@ fn many_volumes_are_repaired_a_few_at_a_time() {
     let world = SimWorld::seeded(11);
     world.run(async {
         let (pool, events) = pool(&world, &[64; 3]).await;
-        pool.set_repair_after(RepairAfter::Seconds(5))
+        pool.repairs()
+            .set_after(RepairAfter::Seconds(5))
             .await
             .unwrap();
         for number in 0..10 {
             let volume = request(&format!("v{number}"), 1, 2, &["d0", "d1", "d2"]);
             pool.volume_create(volume).await.unwrap();
         }
-        pool.device_fail("d1").await.unwrap();
+        pool.devices().fail("d1").await.unwrap();
         until(&world, 60, "whole", || {
             pool.volumes().iter().all(|v| is_whole(v))
         })
@@ -360,7 +387,7 @@ fn a_cancelled_repair_stays_cancelled_over_a_restart_until_it_is_resumed() {
     let world = world.run(async {
         let (pool, ..) = mirrored(&world, &[32; 3], &[]).await;
         slow_repair(&world, &pool, "d1").await;
-        pool.job_control("v", JobControl::Cancel).await.unwrap();
+        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
         sleep(&world, 30).await;
         assert_eq!(states(&pool).await, [RepairState::Cancelled]);
         world.after(Stop::PowerCut, 12)
@@ -370,7 +397,7 @@ fn a_cancelled_repair_stays_cancelled_over_a_restart_until_it_is_resumed() {
         keep(&pool);
         sleep(&world, 30).await;
         assert_eq!(states(&pool).await, [RepairState::Cancelled]);
-        pool.resume_repair().await.unwrap();
+        pool.repairs().resume().await.unwrap();
         let volume = pool.volume("v").unwrap();
         until(&world, 30, "whole", || is_whole(&volume)).await;
     });
@@ -382,10 +409,13 @@ fn a_cancellation_ends_with_the_failure() {
     world.run(async {
         let (pool, _, volume, client) = mirrored(&world, &[32; 3], &[]).await;
         slow_repair(&world, &pool, "d1").await;
-        pool.job_control("v", JobControl::Cancel).await.unwrap();
-        pool.device_online("d1", source(&world, 1)).await.unwrap();
+        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        pool.devices()
+            .online("d1", source(&world, 1))
+            .await
+            .unwrap();
         sleep(&world, 30).await;
-        pool.device_fail("d1").await.unwrap();
+        pool.devices().fail("d1").await.unwrap();
         ends_whole(&world, &pool, &volume, &client).await;
     });
 }
@@ -400,21 +430,21 @@ fn nothing_starts_while_suspended_off_or_beside_an_old_head_or_another_job() {
             assert_eq!(states(&pool).await, [state]);
             assert_eq!(count(&events, "repair to"), 0);
         };
-        pool.volume_add_mirror("v", &[], Some(1024)).await.unwrap();
-        pool.device_fail("d1").await.unwrap();
+        pool.jobs().add_mirror("v", &[], Some(1024)).await.unwrap();
+        pool.devices().fail("d1").await.unwrap();
         stays(RepairState::Busy).await;
-        pool.job_control("v", JobControl::Pause).await.unwrap();
+        pool.jobs().control("v", JobControl::Pause).await.unwrap();
         stays(RepairState::BlockedByJob).await;
-        pool.suspend_repair(7).await.unwrap();
-        pool.job_control("v", JobControl::Cancel).await.unwrap();
+        pool.repairs().suspend(7).await.unwrap();
+        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
         stays(RepairState::Suspended).await;
-        pool.set_repair_after(RepairAfter::Never).await.unwrap();
-        pool.resume_repair().await.unwrap();
+        pool.repairs().set_after(RepairAfter::Never).await.unwrap();
+        pool.repairs().resume().await.unwrap();
         stays(RepairState::Off).await;
 
         // The setting was made before the old head joined.
         pool.withhold([Feature::AutomaticRepair].into());
-        let refused = pool.set_repair_after(RepairAfter::Seconds(5)).await;
+        let refused = pool.repairs().set_after(RepairAfter::Seconds(5)).await;
         assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
         let mut inner = pool.inner.lock().await;
         let record = RepairRecord {
@@ -446,14 +476,14 @@ fn an_operator_who_replaces_the_device_goes_first() {
         slow_repair(&world, &pool, "d1").await;
         world.add(32 * MIB, 512);
         add(&pool, &world, 3).await;
-        let refused = pool.device_replace("d1", "d3", None).await;
+        let refused = pool.devices().replace("d1", "d3", None).await;
         assert!(matches!(
             refused,
             Err(PoolError::Job(JobError::OnlyOnDead { .. }))
         ));
         assert_eq!(count(&events, "repair abandoned"), 0);
         pool.volume_delete("single").await.unwrap();
-        pool.device_replace("d1", "d3", None).await.unwrap();
+        pool.devices().replace("d1", "d3", None).await.unwrap();
         assert_eq!(count(&events, "repair abandoned"), 1);
         ends_whole(&world, &pool, &volume, &client).await;
         assert_eq!(copies(&pool, "v").await, ["d0", "d3"]);

@@ -110,11 +110,17 @@ fn a_job_is_carried_to_its_end() {
             to: names(&["d3"]),
             ..Migrate::default()
         };
-        pool.volume_migrate("plain", to).await.unwrap();
-        pool.job_control("plain", JobControl::Pause).await.unwrap();
+        pool.jobs().migrate("plain", to).await.unwrap();
+        pool.jobs()
+            .control("plain", JobControl::Pause)
+            .await
+            .unwrap();
         world.clock().sleep(Duration::from_secs(20)).await;
         assert_eq!(awake(&pool), [plain.lun()], "also when it is paused");
-        pool.job_control("plain", JobControl::Resume).await.unwrap();
+        pool.jobs()
+            .control("plain", JobControl::Resume)
+            .await
+            .unwrap();
         until(&world, 20, "the end", || plain.record().job.is_none()).await;
         all_rest(&world, &pool).await;
         assert_eq!(plain.regions(), 0, "its region log is gone");

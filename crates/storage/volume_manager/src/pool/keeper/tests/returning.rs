@@ -27,14 +27,20 @@ fn the_configuration_does_not_outgrow_a_small_device_that_is_away() {
         drop((made, volume));
         let (pool, _) = open(&world, &[0, 1]).await;
         keep(&pool);
-        pool.put_document(document("one", 1 << 20)).await.unwrap();
-        let more = pool.put_document(document("two", 2 << 20)).await;
+        pool.documents()
+            .put(document("one", 1 << 20))
+            .await
+            .unwrap();
+        let more = pool.documents().put(document("two", 2 << 20)).await;
         assert!(
             matches!(more, Err(PoolError::ConfigFull { .. })),
             "{more:?}"
         );
-        pool.device_online("d2", source(&world, 2)).await.unwrap();
-        while !pool.device("d2").await.unwrap().config_current {
+        pool.devices()
+            .online("d2", source(&world, 2))
+            .await
+            .unwrap();
+        while !pool.devices().get("d2").await.unwrap().config_current {
             world.clock().sleep(Duration::from_secs(1)).await;
         }
         let volume = pool.volume("small").unwrap();
@@ -70,7 +76,10 @@ fn a_device_that_was_missing_at_the_start_makes_a_majority_again() {
         };
         region.commit(&next).await.unwrap_err();
         region.recover().await.unwrap_err();
-        pool.device_online("d2", source(&world, 2)).await.unwrap();
+        pool.devices()
+            .online("d2", source(&world, 2))
+            .await
+            .unwrap();
         until(&world, 600, "a majority", || {
             region.is_unsettled() == Some(false)
         })

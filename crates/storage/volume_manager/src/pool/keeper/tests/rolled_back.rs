@@ -16,7 +16,7 @@ pub(super) const RECORDED: Duration = Duration::from_secs(5);
 
 pub(super) fn live(pool: &TestPool) {
     let pool = pool.clone();
-    spawn(async move { pool.show_life().await });
+    spawn(async move { pool.servers().show_life().await });
 }
 
 /// Starts a daemon that has `known` in its state directory.
@@ -167,9 +167,9 @@ fn a_foreign_disk_is_failed_and_never_written() {
             }
             client.check_all().await;
             client.fill().await;
-            let failed = pool.device("d0").await.unwrap().failed.unwrap();
+            let failed = pool.devices().get("d0").await.unwrap().failed.unwrap();
             assert!(failed.contains("another disk is in its place"), "{failed}");
-            let refused = pool.device_online("d0", source(&world, 0)).await;
+            let refused = pool.devices().online("d0", source(&world, 0)).await;
             assert!(matches!(
                 refused,
                 Err(PoolError::Job(JobError::WrongDevice { .. }))
@@ -177,7 +177,10 @@ fn a_foreign_disk_is_failed_and_never_written() {
             world.clock().sleep(RECORDED).await;
             assert_eq!(written.load(Ordering::SeqCst), 0);
             world.swap(0, own);
-            pool.device_online("d0", source(&world, 0)).await.unwrap();
+            pool.devices()
+                .online("d0", source(&world, 0))
+                .await
+                .unwrap();
             is_current(&world, &pool, &client).await;
         });
     }
@@ -204,9 +207,12 @@ fn a_mirror_that_goes_back_while_it_is_served_is_rebuilt() {
                 }
                 client.check_all().await;
                 world.clock().sleep(RECORDED).await;
-                let failed = pool.device("d0").await.unwrap().failed.unwrap();
+                let failed = pool.devices().get("d0").await.unwrap().failed.unwrap();
                 assert!(failed.contains(ROLLED_BACK), "{failed}");
-                pool.device_online("d0", source(&world, 0)).await.unwrap();
+                pool.devices()
+                    .online("d0", source(&world, 0))
+                    .await
+                    .unwrap();
                 assert_eq!(rollbacks(&events).len(), round);
                 assert!(Arc::ptr_eq(&pool.volume("v").unwrap(), &client.volume));
                 is_current(&world, &pool, &client).await;
@@ -252,7 +258,8 @@ fn the_only_copy_waits_for_an_operator() {
         let (read, _) = site.client.volume.read(0, aligned_buffer(512)).await;
         assert!(read.is_err());
         site.pool
-            .device_online("d0", source(&world, 0))
+            .devices()
+            .online("d0", source(&world, 0))
             .await
             .unwrap();
         waits(&site.pool);
@@ -292,7 +299,7 @@ fn a_volume_waits_only_until_its_good_copy_is_back() {
     back.run(async {
         let (pool, _) = start(&back, &[0, 2, 3, 4], Counters::new()).await;
         waits(&pool);
-        pool.device_online("d1", source(&back, 1)).await.unwrap();
+        pool.devices().online("d1", source(&back, 1)).await.unwrap();
         is_current(&back, &pool, &site.client).await;
     });
 }
@@ -308,7 +315,7 @@ fn a_whole_pool_that_goes_back_is_recognized_by_the_kept_counters_and_old_keys_a
                 world.swap(*disk, site.snapshots[*disk].clone());
             }
             world.clock().sleep(RECORDED).await;
-            let refused = site.pool.device_online("d0", source(&world, 0)).await;
+            let refused = site.pool.devices().online("d0", source(&world, 0)).await;
             assert!(matches!(
                 refused,
                 Err(PoolError::Job(JobError::RolledBackWithoutQuorum { .. }))
@@ -317,10 +324,13 @@ fn a_whole_pool_that_goes_back_is_recognized_by_the_kept_counters_and_old_keys_a
         });
         let back = world.after(Stop::Kill, 1);
         back.run(async {
-            let (pool, _) = start(&back, &disks, site.pool.counters()).await;
+            let (pool, _) = start(&back, &disks, site.pool.servers().counters()).await;
             waits(&pool);
-            let token = pool.keys_inspect("v").await.unwrap().versions[0].token;
-            let recover = || pool.keys_recover("v", "d0", token, LostUntil::Replaced);
+            let token = pool.keys_recovery().inspect("v").await.unwrap().versions[0].token;
+            let recover = || {
+                pool.keys_recovery()
+                    .recover("v", "d0", token, LostUntil::Replaced)
+            };
             assert!(recover().await.is_err());
             let volume = pool.volume_accept_rollback("v", None).await.unwrap();
             assert!(volume.fault().unwrap().contains("keys recover v"));
@@ -343,7 +353,7 @@ fn a_clean_stop_leaves_no_window() {
         add(&pool, &world, 3).await;
         pool.close().await.unwrap();
         assert_eq!(
-            pool.counters().len(),
+            pool.servers().counters().len(),
             4,
             "also of a device that has just come"
         );
@@ -363,17 +373,17 @@ fn no_power_cut_looks_like_a_rollback() {
     let world = SimWorld::seeded(980);
     world.run(async {
         let Site { pool, client, .. } = site(&world, 3, &["d0", "d1"]).await;
-        let before = pool.counters();
+        let before = pool.servers().counters();
         client.load(&world, 1, Duration::from_millis(700));
         for seed in 0..150 {
             world.landings(1).await;
             let cut = world.after(Stop::PowerCut, seed);
             cut.run(async {
-                let (_, events) = start(&cut, &[0, 1, 2], pool.counters()).await;
+                let (_, events) = start(&cut, &[0, 1, 2], pool.servers().counters()).await;
                 assert!(rollbacks(&events).is_empty(), "seed {seed}");
             });
         }
-        assert_ne!(pool.counters(), before);
+        assert_ne!(pool.servers().counters(), before);
     });
 }
 
@@ -383,7 +393,7 @@ fn an_idle_pool_writes_no_counter_and_neither_does_one_with_an_older_head() {
     world.run(async {
         let Site { pool, client, .. } = site(&world, 3, &["d0"]).await;
         let flushes = async || {
-            let devices = pool.snapshot().await.devices;
+            let devices = pool.device_view().await.devices;
             let counts = devices
                 .values()
                 .map(|device| *device.figures().of(figures::Kind::Flush));
@@ -397,13 +407,13 @@ fn an_idle_pool_writes_no_counter_and_neither_does_one_with_an_older_head() {
         );
 
         pool.withhold([Feature::DeviceCounters].into());
-        let before = pool.counters();
+        let before = pool.servers().counters();
         client.fill().await;
         world.clock().sleep(RECORDED).await;
-        assert_eq!(pool.counters(), before);
+        assert_eq!(pool.servers().counters(), before);
         pool.withhold(BTreeSet::new());
         world.clock().sleep(RECORDED).await;
-        assert_ne!(pool.counters(), before);
+        assert_ne!(pool.servers().counters(), before);
     });
 }
 
@@ -414,7 +424,7 @@ fn two_replicas_of_keys_that_return_one_after_the_other_do_not_bring_old_keys_ba
         // Two replicas exist only while the keeper changes their number. So it does not run, and the test advances the counters.
         let pool = start_without_keeper(&world, &[], Counters::new()).await;
         let record_counters = async || {
-            let devices = pool.snapshot().await.devices;
+            let devices = pool.device_view().await.devices;
             for device in devices.values().chain(devices.values()) {
                 device.count(&pool.recorded, true).await.unwrap();
             }
@@ -430,7 +440,7 @@ fn two_replicas_of_keys_that_return_one_after_the_other_do_not_bring_old_keys_ba
         let volume = pool.volume_create(request).await.unwrap();
         let (region, d2) = (
             volume.private_region().unwrap(),
-            pool.device("d2").await.unwrap(),
+            pool.devices().get("d2").await.unwrap(),
         );
         let mut record = VolumeRecord::clone(&volume.record());
         for third in record
@@ -455,7 +465,7 @@ fn two_replicas_of_keys_that_return_one_after_the_other_do_not_bring_old_keys_ba
     }
     next.run(async {
         let (pool, events) = start(&next, &[0, 2, 3, 4], Counters::new()).await;
-        pool.device_online("d1", source(&next, 1)).await.unwrap();
+        pool.devices().online("d1", source(&next, 1)).await.unwrap();
         assert_eq!(rollbacks(&events), ["d0", "d1"]);
         let volume = pool.volume("v").unwrap();
         assert!(volume.record().keys_doubtful);

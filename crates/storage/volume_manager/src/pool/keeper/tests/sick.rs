@@ -23,7 +23,7 @@ async fn served(
     }
     keep(&pool);
     let living = pool.clone();
-    spawn(async move { living.show_life().await });
+    spawn(async move { living.servers().show_life().await });
     let volume = pool.volume_create(request("v", 8, 2, &["d0", "d1"]));
     (pool.clone(), events, volume.await.unwrap())
 }
@@ -35,7 +35,12 @@ async fn troubles_after(
     seconds: u64,
 ) -> Vec<Option<DeviceTrouble>> {
     world.clock().sleep(Duration::from_secs(seconds)).await;
-    pool.devices().await.iter().map(|it| it.trouble).collect()
+    pool.devices()
+        .list()
+        .await
+        .iter()
+        .map(|it| it.trouble)
+        .collect()
 }
 
 fn delay(millis: u64) -> Fault {
@@ -121,8 +126,8 @@ fn a_copy_that_hangs_three_times_in_an_hour_stays_out_until_an_operator_brings_i
         world.clock().sleep(Duration::from_secs(60)).await;
         assert!(!volume.record().plexes[1].is_attached());
 
-        pool.device_release("d1").await.unwrap();
-        pool.device_online("d1", source(&world, 1)).await.unwrap();
+        pool.devices().release("d1").await.unwrap();
+        pool.devices().online("d1", source(&world, 1)).await.unwrap();
         hang_once(&world, &volume).await;
         until(&world, 60, "the copy is back", || is_whole(&volume)).await;
         plexes_are_the_same(&world, &pool, &volume).await;

@@ -130,14 +130,16 @@ fn case_on(kind: Disks, disks: &[u64], mib: u64, on: &[&str], test: impl AsyncFn
 impl Case {
     async fn take(&self, name: &str) {
         self.pool
-            .snapshot_create(&names(&["v"]), &new(name))
+            .snapshots()
+            .create(&names(&["v"]), &new(name))
             .await
             .unwrap();
     }
 
     async fn reserve(&self, name: &str) -> Result<(), PoolError> {
         self.pool
-            .snapshot_create(
+            .snapshots()
+            .create(
                 &names(&["v"]),
                 &NewSnapshot {
                     reserve: true,
@@ -148,7 +150,10 @@ impl Case {
     }
 
     async fn delete(&self, name: &str) -> Result<(), PoolError> {
-        self.pool.snapshot_delete(&names(&["v"]), name, false).await
+        self.pool
+            .snapshots()
+            .delete(&names(&["v"]), name, false)
+            .await
     }
 
     async fn assert_holds(&self, name: &str, number: u64) {
@@ -216,7 +221,8 @@ impl Case {
             ..Migrate::default()
         };
         self.pool
-            .volume_migrate("v:snapshots", request)
+            .jobs()
+            .migrate("v:snapshots", request)
             .await
             .unwrap();
         until(&self.world, 60, "the store has moved", || {
@@ -314,7 +320,7 @@ fn deleting_frees_what_was_said_and_the_store_goes_with_the_last_snapshot() {
         };
         assert_eq!([chunks(0), chunks(1)], [[8, 3], [6, 1]]);
         let used = || {
-            let status = case.pool.snapshot_status(&case.v);
+            let status = case.pool.snapshots().status(&case.v);
             status.store_bytes - status.free_bytes.unwrap()
         };
         let before = used();
@@ -361,7 +367,7 @@ fn a_store_is_renamed_with_its_volume_and_takes_no_commands_of_a_volume() {
             pool.volume_grow(name, 8 * MIB).await,
             pool.volume_rename(name, "x").await,
             pool.grant(name, "*", pool_config::Access::Rw).await,
-            pool.snapshot_create(&names(&[name]), &new("s")).await,
+            pool.snapshots().create(&names(&[name]), &new("s")).await,
         ];
         for refusal in refusals {
             assert!(
@@ -446,7 +452,7 @@ fn a_write_that_waits_for_room_can_be_withdrawn_and_has_changed_nothing() {
         );
         assert!(case.world.time() < until_then + Duration::from_millis(10));
         case.world.clock().sleep(Duration::from_secs(10)).await;
-        assert!(case.pool.snapshot_status(&case.v).shortage.is_some());
+        assert!(case.pool.snapshots().status(&case.v).shortage.is_some());
         assert!(live(&case.v).await.unwrap().iter().all(|it| *it == 1));
         case.assert_holds("s", 1).await;
     });
@@ -544,7 +550,7 @@ fn damage_in_the_store_is_never_read_as_data() {
 fn the_empty_keys_of_a_store_cost_no_snapshot() {
     both(&[48; 3], 1, &["d0"], async |case| {
         case.take("s").await;
-        let devices = case.pool.devices().await;
+        let devices = case.pool.devices().list().await;
         for keys in &case.store().record().keys {
             let disk = devices
                 .iter()
@@ -571,9 +577,10 @@ fn the_empty_keys_of_a_store_cost_no_snapshot() {
 fn a_store_gets_the_mirror_that_replaces_a_dead_one() {
     both(&[48; 4], 1, &["d0", "d1"], async |case| {
         case.take("s").await;
-        case.pool.device_fail("d1").await.unwrap();
+        case.pool.devices().fail("d1").await.unwrap();
         case.pool
-            .volume_add_mirror("v", &names(&["d2"]), None)
+            .jobs()
+            .add_mirror("v", &names(&["d2"]), None)
             .await
             .unwrap();
         until(&case.world, 60, "the new mirror", || {
@@ -581,7 +588,8 @@ fn a_store_gets_the_mirror_that_replaces_a_dead_one() {
         })
         .await;
         case.pool
-            .volume_remove_mirror("v", WhichPlex::On("d1".into()))
+            .jobs()
+            .remove_mirror("v", WhichPlex::On("d1".into()))
             .await
             .unwrap();
         until(&case.world, 120, "the store follows", || {
@@ -602,13 +610,15 @@ fn a_dead_store_takes_no_snapshot_and_begins_no_rollback() {
         assert!(case.v.snapshot_usage().await.is_err());
         assert!(
             case.pool
-                .snapshot_create(&volumes, &new("t"))
+                .snapshots()
+                .create(&volumes, &new("t"))
                 .await
                 .is_err()
         );
         assert!(
             case.pool
-                .snapshot_rollback(&volumes, "s", Some(&new("undo")))
+                .snapshots()
+                .roll_back(&volumes, "s", Some(&new("undo")))
                 .await
                 .is_err()
         );
@@ -624,15 +634,17 @@ fn a_rollback_whose_store_dies_is_ended_only_by_force() {
         case.part_store_from_volume().await;
         overwrite(&case.v, 2).await;
         case.pool
-            .snapshot_rollback(&names(&["v"]), "s", Some(&new("undo")))
+            .snapshots()
+            .roll_back(&names(&["v"]), "s", Some(&new("undo")))
             .await
             .unwrap();
         case.world.die(1);
         case.world.clock().sleep(Duration::from_secs(60)).await;
-        assert!(case.v.is_restoring() && case.pool.snapshot_status(&case.v).stall.is_some());
+        assert!(case.v.is_restoring() && case.pool.snapshots().status(&case.v).stall.is_some());
         assert!(case.delete("s").await.is_err());
         case.pool
-            .snapshot_delete(&names(&["v"]), "s", true)
+            .snapshots()
+            .delete(&names(&["v"]), "s", true)
             .await
             .unwrap();
         overwrite(&case.v, 3).await;
@@ -660,12 +672,14 @@ fn a_store_follows_its_volume_to_other_devices_and_copies() {
             case.assert_holds("s", 1).await;
         };
         case.pool
-            .volume_add_mirror("v", &names(&["d1"]), None)
+            .jobs()
+            .add_mirror("v", &names(&["d1"]), None)
             .await
             .unwrap();
         follows(2).await;
         case.pool
-            .volume_migrate(
+            .jobs()
+            .migrate(
                 "v",
                 Migrate {
                     to: names(&["d2", "d3"]),
@@ -676,7 +690,8 @@ fn a_store_follows_its_volume_to_other_devices_and_copies() {
             .unwrap();
         follows(2).await;
         case.pool
-            .volume_remove_mirror("v", WhichPlex::On("d2".into()))
+            .jobs()
+            .remove_mirror("v", WhichPlex::On("d2".into()))
             .await
             .unwrap();
         follows(1).await;
@@ -691,7 +706,7 @@ fn a_snapshot_is_taken_during_a_slow_migration_but_not_while_a_write_hangs() {
             rate: Some(64 << 10),
             ..Migrate::default()
         };
-        case.pool.volume_migrate("v", slow).await.unwrap();
+        case.pool.jobs().migrate("v", slow).await.unwrap();
         case.world.clock().sleep(Duration::from_secs(3)).await;
         case.take("s").await;
         assert!(case.v.record().job.is_some());
@@ -710,7 +725,8 @@ fn a_snapshot_is_taken_during_a_slow_migration_but_not_while_a_write_hangs() {
         spawn(async move { other.write(0, filled(1)).await });
         let refusal = case
             .pool
-            .snapshot_create(&names(&["v", "other"]), &new("both"))
+            .snapshots()
+            .create(&names(&["v", "other"]), &new("both"))
             .await;
         assert!(
             matches!(
@@ -738,7 +754,8 @@ fn a_rollback_zeroes_what_has_grown_keeps_the_keys_and_can_be_undone() {
         v.private_region().unwrap().commit(&keys(7)).await.unwrap();
         for (source, undo, expected) in [("s", "undo", [1, 0]), ("undo", "redo", [2, 2])] {
             case.pool
-                .snapshot_rollback(&only, source, Some(&new(undo)))
+                .snapshots()
+                .roll_back(&only, source, Some(&new(undo)))
                 .await
                 .unwrap();
             assert!(matches!(
@@ -771,7 +788,8 @@ fn a_rollback_without_room_changes_nothing() {
         case.fill_device("d0").await;
         let refusal = case
             .pool
-            .snapshot_rollback(&names(&["v"]), "s", Some(&new("undo")))
+            .snapshots()
+            .roll_back(&names(&["v"]), "s", Some(&new("undo")))
             .await;
         assert!(
             matches!(

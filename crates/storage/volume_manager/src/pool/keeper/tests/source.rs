@@ -19,7 +19,8 @@ fn writes_that_fail_in_two_ways_on_the_last_copy_have_their_end() {
         let client = Client::new(&volume);
         client.fill().await;
         client.flush().await;
-        pool.volume_add_mirror("v", &names(&["d1"]), Some(2 * MIB))
+        pool.jobs()
+            .add_mirror("v", &names(&["d1"]), Some(2 * MIB))
             .await
             .unwrap();
         let fresh = volume.record().plexes[1].uuid;
@@ -27,7 +28,7 @@ fn writes_that_fail_in_two_ways_on_the_last_copy_have_their_end() {
             volume.stale_count(fresh) <= 5
         })
         .await;
-        pool.job_control("v", JobControl::Pause).await.unwrap();
+        pool.jobs().control("v", JobControl::Pause).await.unwrap();
         let clock = world.clock();
         clock.sleep(Duration::from_secs(10)).await;
         let stale = volume.stale_of(fresh).unwrap();

@@ -8,7 +8,8 @@ async fn comes_up(world: &SimWorld, disks: &[usize], back: usize, client: &Clien
     let (pool, _) = open(world, disks).await;
     keep(&pool);
     let name = format!("d{back}");
-    pool.device_online(&name, source(world, back))
+    pool.devices()
+        .online(&name, source(world, back))
         .await
         .unwrap();
     let volume = pool.volume("v").unwrap();
@@ -39,13 +40,16 @@ fn a_start_that_cannot_record_a_new_path() {
     let world = SimWorld::seeded(908);
     world.run(async {
         let (pool, _) = pool(&world, &[64; 3]).await;
-        pool.device_fail("d0").await.unwrap();
+        pool.devices().fail("d0").await.unwrap();
         pool.close().await.unwrap();
         drop(pool);
         let mut sources: Vec<_> = [0, 1].iter().map(|disk| source(&world, *disk)).collect();
         sources[1].path = "/dev/sdq".into();
         let pool = Arc::new(Pool::open(sources, BOOT, world.clock()).await.unwrap());
-        pool.device_online("d0", source(&world, 0)).await.unwrap();
+        pool.devices()
+            .online("d0", source(&world, 0))
+            .await
+            .unwrap();
     });
 }
 
@@ -61,7 +65,7 @@ fn a_start_that_cannot_take_a_plex_out() {
         };
         let client = filled_volume(&pool, on).await;
         for name in ["d0", "d1"] {
-            pool.device_fail(name).await.unwrap();
+            pool.devices().fail(name).await.unwrap();
         }
         pool.close().await.unwrap();
         drop(pool);
@@ -85,10 +89,10 @@ fn an_import_with_one_that_had_failed() {
     world.run(async {
         let (pool, _) = pool(&world, &[64; 2]).await;
         world.add(crate::pool::WITNESS_BYTES, 512);
-        pool.witness_add(source(&world, 2)).await.unwrap();
+        pool.devices().witness_add(source(&world, 2)).await.unwrap();
         let client = filled_volume(&pool, request("v", 4, 2, &["d0", "d1"])).await;
         world.clock().sleep(Duration::from_secs(30)).await;
-        pool.device_fail("d0").await.unwrap();
+        pool.devices().fail("d0").await.unwrap();
         pool.close().await.unwrap();
         pool.export().await.unwrap();
         drop(pool);

@@ -118,10 +118,10 @@ impl Machine {
             self.pause(50..150).await;
             if self.world.chance(0..300) == 0 {
                 let heir = self.world.chance(0..4);
-                head.pool.leave_to(heir);
+                head.pool.servers().leave_to(heir);
                 let leaving = async {
                     if head.pool.close().await.is_ok() {
-                        head.pool.leave().await;
+                        head.pool.servers().leave().await;
                     }
                 };
                 or(leaving, self.pause(3000..3001)).await;
@@ -204,7 +204,7 @@ fn a_disk_that_others_cannot_be_kept_from_is_missing() {
         };
         let pool = open(false).await;
         let present = async |pool: &Pool<SimDevice>| {
-            let devices = pool.devices().await;
+            let devices = pool.devices().list().await;
             devices.iter().filter(|device| device.present).count()
         };
         assert_eq!(present(&pool).await, 2);
@@ -214,10 +214,10 @@ fn a_disk_that_others_cannot_be_kept_from_is_missing() {
         world.without_reservations(DISKS);
         add(&pool, &world, DISKS).await;
         assert_eq!(present(&pool).await, 3);
-        assert_eq!(pool.unreserved().len(), 1);
-        let back = pool.device_online("d0", source(&world, 0)).await;
+        assert_eq!(pool.servers().unreserved().len(), 1);
+        let back = pool.devices().online("d0", source(&world, 0)).await;
         assert!(matches!(back, Err(PoolError::NotTaken { .. })));
-        pool.leave().await;
+        pool.servers().leave().await;
         let pool = open(true).await;
         assert_eq!(present(&pool).await, 3);
     });

@@ -20,16 +20,17 @@ fn whoever_cancels_without_a_quorum_is_answered() {
             let client = Client::new(&volume);
             client.fill().await;
             let free = free_of(&pool).await;
-            pool.volume_add_mirror("v", &names(&["d1"]), Some(1 << 20))
+            pool.jobs()
+                .add_mirror("v", &names(&["d1"]), Some(1 << 20))
                 .await
                 .unwrap();
-            pool.job_control("v", JobControl::Pause).await.unwrap();
+            pool.jobs().control("v", JobControl::Pause).await.unwrap();
             for disk in [1, 2] {
                 let hang = Fault::new(Effect::Hang(None)).on(Operations::CHANGES);
                 world.inject(disk, hang.after(skip));
             }
             let began = world.time();
-            match pool.job_control("v", JobControl::Cancel).await {
+            match pool.jobs().control("v", JobControl::Cancel).await {
                 Ok(_) => cancelled += 1,
                 Err(PoolError::Job(JobError::NotKnown { .. })) => not_known += 1,
                 Err(_) => {}
@@ -40,7 +41,7 @@ fn whoever_cancels_without_a_quorum_is_answered() {
             world.resume(2);
             world.clock().sleep(Duration::from_secs(90)).await;
             if volume.record().job.is_some() {
-                pool.job_control("v", JobControl::Cancel).await.unwrap();
+                pool.jobs().control("v", JobControl::Cancel).await.unwrap();
             }
             assert_eq!(volume.record().plexes.len(), 1);
             for _ in 0..60 {
@@ -55,7 +56,7 @@ fn whoever_cancels_without_a_quorum_is_answered() {
 }
 
 async fn free_of(pool: &TestPool) -> Vec<u64> {
-    let devices = pool.devices().await;
+    let devices = pool.devices().list().await;
     devices.iter().map(|info| info.free_bytes).collect()
 }
 
@@ -77,8 +78,8 @@ fn a_job_is_not_cancelled_while_a_copy_cannot_be_taken_out() {
             rate: Some(1 << 20),
             ..Migrate::default()
         };
-        pool.volume_migrate("v", request).await.unwrap();
-        pool.job_control("v", JobControl::Pause).await.unwrap();
+        pool.jobs().migrate("v", request).await.unwrap();
+        pool.jobs().control("v", JobControl::Pause).await.unwrap();
         world.die(1);
         assert!(!client.write(3).await, "refused, not silent");
         event(&world, &events, "quorum lost", |event| {
@@ -86,7 +87,7 @@ fn a_job_is_not_cancelled_while_a_copy_cannot_be_taken_out() {
         })
         .await;
         let began = world.time();
-        let refused = pool.job_control("v", JobControl::Cancel).await;
+        let refused = pool.jobs().control("v", JobControl::Cancel).await;
         assert!(
             matches!(refused, Err(PoolError::Job(JobError::NotNow { .. }))),
             "{refused:?}"
@@ -94,9 +95,12 @@ fn a_job_is_not_cancelled_while_a_copy_cannot_be_taken_out() {
         assert!(world.time() - began < Duration::from_secs(60));
         assert_eq!(volume.record().plexes.len(), 3, "as it was");
         world.revive(1);
-        pool.device_online("d1", source(&world, 1)).await.unwrap();
+        pool.devices()
+            .online("d1", source(&world, 1))
+            .await
+            .unwrap();
         world.clock().sleep(Duration::from_secs(10)).await;
-        pool.job_control("v", JobControl::Cancel).await.unwrap();
+        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
         until(&world, 60, "whole", || is_whole(&volume)).await;
         assert_eq!(volume.record().plexes.len(), 2);
         assert!(client.write(4).await);
@@ -132,7 +136,10 @@ fn one_of_two_disks_is_taken_back_without_a_restart() {
             })
             .await;
             world.revive(1);
-            pool.device_online("d1", source(&world, 1)).await.unwrap();
+            pool.devices()
+                .online("d1", source(&world, 1))
+                .await
+                .unwrap();
             event(&world, &events, "detach", |event| {
                 matches!(event, PoolEvent::PlexDetached { .. })
             })
@@ -183,7 +190,7 @@ fn nobody_gets_the_space_of_a_removed_copy_while_a_write_may_land_there() {
             world.inject(disk, on_config(Effect::Error).after(1).once());
         }
         let which = crate::pool::jobs::WhichPlex::On("d1".into());
-        let removed = pool.volume_remove_mirror("v", which).await;
+        let removed = pool.jobs().remove_mirror("v", which).await;
         assert!(removed.is_err(), "it is not known");
         let other = pool
             .volume_create(request("w", 8, 1, &["d1"]))
@@ -222,7 +229,7 @@ fn a_job_that_is_cancelled_after_its_keys_were_moved_gives_them_back() {
             keys_to: names(&["d3"]),
             ..Migrate::default()
         };
-        pool.volume_migrate("v", request).await.unwrap();
+        pool.jobs().migrate("v", request).await.unwrap();
         let fresh = volume.record().job.clone().unwrap().keys_fresh;
         until(&world, 30, "copied", || {
             let record = volume.record();
@@ -247,7 +254,7 @@ fn a_job_that_is_cancelled_after_its_keys_were_moved_gives_them_back() {
         assert_eq!(members().await, fresh, "they were moved");
         assert!(volume.record().job.is_some(), "and that is not recorded");
         (0..3).for_each(|disk| world.clear_faults(disk));
-        pool.job_control("v", JobControl::Cancel).await.unwrap();
+        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
         let record = volume.record();
         assert_eq!(record.job, None);
         let known = |uuid: &Uuid| record.keys.iter().any(|keys| keys.uuid == *uuid);

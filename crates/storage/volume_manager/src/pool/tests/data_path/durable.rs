@@ -15,7 +15,10 @@ async fn pool(world: &SimWorld, mirrors: usize, writes: Writes) -> Pool<SimDevic
         let device = world.add(16 * MIB, if disk == 0 { 4096 } else { 512 });
         let path = format!("/disk{disk}");
         let source = DeviceSource { path, device };
-        pool.device_add(&format!("d{disk}"), source).await.unwrap();
+        pool.devices()
+            .add(&format!("d{disk}"), source)
+            .await
+            .unwrap();
     }
     let request = CreateVolume {
         name: "v".into(),

@@ -56,7 +56,7 @@ impl<D: BlockDevice> Saver<'_, D> {
             self.compaction.set(pass);
             return Ok(false);
         }
-        let end = self.pool.wanted_end(&self.owner, store);
+        let end = self.pool.snapshots().wanted_end(&self.owner, store);
         let Some(end) = end.filter(|end| !store.is_free_from(*end)) else {
             return Ok(false);
         };
@@ -78,14 +78,18 @@ impl<D: BlockDevice> Saver<'_, D> {
 
     /// Gives the end of a store back to the pool, if the store is too large and that end is free. Returns whether to try again.
     async fn shrink(&self, store: &Store<D>) -> bool {
-        let end = self.pool.wanted_end(&self.owner, store);
+        let end = self.pool.snapshots().wanted_end(&self.owner, store);
         let Some(end) = end.filter(|end| store.is_free_from(*end)) else {
             return false;
         };
         self.end_at(Some(end));
         self.is_resizing.set(true);
         let size_bytes = u64::from(end) * store.chunk_bytes;
-        let shrunk = self.pool.shrink_store(&store.volume, size_bytes).await;
+        let shrunk = self
+            .pool
+            .snapshots()
+            .shrink_store(&store.volume, size_bytes)
+            .await;
         self.end_at(None);
         self.owner.mark_changed();
         if let Err(error) = &shrunk {
@@ -122,14 +126,18 @@ impl<D: BlockDevice> Saver<'_, D> {
                 shrink_at = pool.clock.now() + IDLE_RETRY;
             }
             let (wanted_bytes, must_allocate) = (
-                pool.wanted_growth(&self.owner, &store),
+                pool.snapshots().wanted_growth(&self.owner, &store),
                 store.must_allocate(),
             );
             self.is_resizing.set(wanted_bytes > 0);
             let done = match (must_allocate, wanted_bytes) {
-                (true, _) => pool.allocate_store(&store).await,
+                (true, _) => pool.snapshots().allocate_store(&store).await,
                 (false, 0) => Ok(()),
-                (false, _) => pool.grow_store(&store, wanted_bytes, DATA_UNIT_BYTES).await,
+                (false, _) => {
+                    pool.snapshots()
+                        .grow_store(&store, wanted_bytes, DATA_UNIT_BYTES)
+                        .await
+                }
             };
             match &done {
                 Ok(()) if !must_allocate && wanted_bytes > 0 => self.stalled_since.set(None),
@@ -182,6 +190,7 @@ impl<D: BlockDevice> Saver<'_, D> {
             earmark.renew_at = now + IDLE_RETRY;
             let kept = self
                 .pool
+                .snapshots()
                 .earmark(self.owner.uuid(), &store.volume, earmark.size_bytes)
                 .await;
             earmark.lack = kept.err().map(|error| {

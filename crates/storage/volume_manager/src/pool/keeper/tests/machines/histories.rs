@@ -110,8 +110,8 @@ impl History {
             self.counts.borrow_mut().removals += u64::from(removed.is_ok());
             self.leaving.set(None);
         }
-        pool.set_repair_after(RepairAfter::Seconds(5)).await?;
-        let devices = pool.devices().await;
+        pool.repairs().set_after(RepairAfter::Seconds(5)).await?;
+        let devices = pool.devices().list().await;
         for path in self
             .disks
             .iter()
@@ -120,24 +120,24 @@ impl History {
             let done = match devices.iter().find(|it| it.path == *path) {
                 None => head.add(path).await,
                 Some(it) if it.failed.is_some() => head.bring_online(&it.name, path).await,
-                Some(it) if it.closed.is_some() => pool.device_reopen(&it.name).await.map(drop),
+                Some(it) if it.closed.is_some() => pool.devices().reopen(&it.name).await.map(drop),
                 Some(_) => continue,
             };
             self.site
                 .note(format!("the operator takes {path} into use: {done:?}"));
         }
-        for witness in pool.witnesses_to_remove().await {
+        for witness in pool.devices().witnesses_to_remove().await {
             if witness.volumes.is_empty() {
-                pool.device_remove(&witness.name).await?;
+                pool.devices().remove(&witness.name).await?;
             }
         }
         let (name, regions) = VOLUMES[1];
         if pool.volume(name).is_err() {
             pool.volume_create(durable(name, regions, 1, &[])).await?;
         }
-        if pool.default_mirrors(&[]).await > 1 {
-            for name in pool.unprotected_volumes().await {
-                pool.volume_add_mirror(&name, &[], None).await?;
+        if pool.servers().default_mirrors(&[]).await > 1 {
+            for name in pool.servers().unprotected_volumes().await {
+                pool.jobs().add_mirror(&name, &[], None).await?;
             }
         }
         Ok(())
@@ -146,7 +146,7 @@ impl History {
     /// Everything has healed, so the pool must become protected, and every item must be there.
     async fn recover(&self) {
         let is_complete = async |pool: &LentPool| {
-            let devices = pool.devices().await;
+            let devices = pool.devices().list().await;
             self.leaving.get().is_none()
                 && pool.volumes().len() == 2
                 && devices.len() == self.disks.len()

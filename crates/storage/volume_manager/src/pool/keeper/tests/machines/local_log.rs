@@ -124,7 +124,7 @@ fn the_write_is_undone_after_a_power_cut_at_any_step_of_the_return() {
     each_seed(64, async |copies, seed| {
         let (head, net) = (copies.take_over().await, &copies.site.net);
         net.start('a');
-        while !head.pool.device("a1").await.unwrap().online {
+        while !head.pool.devices().get("a1").await.unwrap().online {
             net.sleep(ms(1)).await;
         }
         net.world.landings(seed % 16).await;
@@ -155,10 +155,10 @@ fn the_write_is_undone_if_another_disk_of_its_copy_is_replaced() {
         copies
             .site
             .until("a is back", async |pool| {
-                pool.device("a3").await.unwrap().online
+                pool.devices().get("a3").await.unwrap().online
             })
             .await;
-        head.pool.device_evacuate("a2", None).await.unwrap();
+        head.pool.devices().evacuate("a2", None).await.unwrap();
         assert_eq!(copies.settled().await, 0);
     });
 }

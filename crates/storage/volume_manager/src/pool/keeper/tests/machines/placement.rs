@@ -84,7 +84,7 @@ impl Trial<'_> {
             }
             2 => (
                 "add-mirror",
-                pool.volume_add_mirror(volume, &on, None).await.map(drop),
+                pool.jobs().add_mirror(volume, &on, None).await.map(drop),
             ),
             3 => {
                 let size_bytes = record.size_bytes + [1, 4, 16][self.chance(3)] * MIB;
@@ -99,16 +99,17 @@ impl Trial<'_> {
                 };
                 (
                     "migrate",
-                    pool.volume_migrate(volume, request).await.map(drop),
+                    pool.jobs().migrate(volume, request).await.map(drop),
                 )
             }
             5 => (
                 "evacuate",
-                pool.device_evacuate(&disk, None).await.map(drop),
+                pool.devices().evacuate(&disk, None).await.map(drop),
             ),
             6 => (
                 "replace",
-                pool.device_replace(&disk, &self.disk(), None)
+                pool.devices()
+                    .replace(&disk, &self.disk(), None)
                     .await
                     .map(drop),
             ),
@@ -119,7 +120,7 @@ impl Trial<'_> {
                     ("online", self.head.bring_online(&dead, &dead).await)
                 }
                 None => {
-                    let failed = pool.device_fail(&disk).await;
+                    let failed = pool.devices().fail(&disk).await;
                     if failed.is_ok() {
                         self.site.net.world.die(self.site.net.disk(&disk));
                         self.dead = Some(disk);
@@ -133,7 +134,7 @@ impl Trial<'_> {
     /// Waits for jobs and repairs. Then the disks that were emptied or replaced are taken into use again.
     async fn settle(&mut self) {
         let is_quiet = async |pool: &LentPool| {
-            let repairs = pool.repair_status().await.unwrap().volumes;
+            let repairs = pool.repairs().status().await.unwrap().volumes;
             let is_stuck = |state| {
                 matches!(
                     state,
@@ -157,9 +158,9 @@ impl Trial<'_> {
         }
         self.site.until("the jobs end", is_quiet).await;
         for name in self.disks.clone() {
-            match self.head.pool.device(&name).await {
+            match self.head.pool.devices().get(&name).await {
                 Ok(device) if device.closed.is_none() => {}
-                Ok(_) => drop(self.head.pool.device_reopen(&name).await.unwrap()),
+                Ok(_) => drop(self.head.pool.devices().reopen(&name).await.unwrap()),
                 Err(_) => {
                     // Its label is erased after it has left.
                     self.site.net.sleep(ms(500)).await;
@@ -192,7 +193,7 @@ impl Trial<'_> {
 
     /// Whether keys have no place because a disk has no room. The voters must be right even then.
     async fn is_full(&self, pool: &LentPool) -> bool {
-        let (places, devices) = (Places::of(pool).await, pool.devices().await);
+        let (places, devices) = (Places::of(pool).await, pool.devices().list().await);
         let has_no_room = |free| free < 2 * KEYS_COPY_BYTES;
         places.survives(&places.voters)
             && devices
@@ -259,7 +260,7 @@ fn run(seed: u64, counts: &mut BTreeMap<&'static str, (u64, u64)>) {
             head.add(name).await.unwrap();
         }
         let (pool, after) = (head.pool.clone(), RepairAfter::Seconds(1));
-        pool.set_repair_after(after).await.unwrap();
+        pool.repairs().set_after(after).await.unwrap();
         pool.volume("v").unwrap().write(0, filled(1)).await.unwrap();
         let mut trial = Trial {
             site,

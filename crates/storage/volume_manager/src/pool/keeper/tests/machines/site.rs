@@ -28,7 +28,11 @@ impl Head {
     pub(super) async fn answer<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let answered = async {
             let answer = work.await;
-            self.pool.lease().in_force(|| self.pool.clock.now()).await;
+            self.pool
+                .servers()
+                .lease()
+                .in_force(|| self.pool.clock.now())
+                .await;
             self.is_alive().then_some(answer)
         };
         let ended = async {
@@ -47,8 +51,8 @@ impl Head {
             .open(self.machine, name)
             .ok_or(PoolError::NoDevice)?;
         let added = match machine_of(name) {
-            'w' => self.pool.witness_add(source).await,
-            _ => self.pool.device_add_with(name, source, true).await,
+            'w' => self.pool.devices().witness_add(source).await,
+            _ => self.pool.devices().add_with(name, source, true).await,
         };
         added.map(drop)
     }
@@ -58,21 +62,21 @@ impl Head {
             .net
             .open(self.machine, path)
             .ok_or(PoolError::NoDevice)?;
-        self.pool.device_release(name).await?;
-        self.pool.device_online(name, source).await.map(drop)
+        self.pool.devices().release(name).await?;
+        self.pool.devices().online(name, source).await.map(drop)
     }
 
     /// As `ringfence head remove`.
     pub(super) async fn remove(&self, machine: char) -> Result<(), PoolError> {
-        let devices = self.pool.machine_release(&machine.to_string()).await?;
+        let devices = self.pool.servers().release(&machine.to_string()).await?;
         let deadline = self.net.world.time() + ms(20_000);
         for name in devices {
-            while !self.pool.device(&name).await?.volumes.is_empty()
+            while !self.pool.devices().get(&name).await?.volumes.is_empty()
                 && self.net.world.time() < deadline
             {
                 self.net.sleep(ms(100)).await;
             }
-            self.pool.device_remove(&name).await?;
+            self.pool.devices().remove(&name).await?;
         }
         Ok(())
     }
@@ -81,7 +85,7 @@ impl Head {
         let mut rests = BTreeMap::new();
         loop {
             rests.retain(|_, until| self.net.world.time() < *until);
-            for device in self.pool.devices_without_volumes().await {
+            for device in self.pool.devices().list_without_volumes().await {
                 if !device.present
                     && device.failed.is_none()
                     && !rests.contains_key(&device.path)
@@ -158,15 +162,21 @@ impl Site {
         let opened = Pool::open_as(Vec::new(), site.server('a'), world.clock());
         let pool: Pool<Lent> = opened.await.unwrap();
         for name in single.split(' ') {
-            pool.device_add(name, site.net.plain(name)).await.unwrap();
+            pool.devices()
+                .add(name, site.net.plain(name))
+                .await
+                .unwrap();
         }
-        if pool.witness_needed().await {
+        if pool.devices().witness_needed().await {
             site.net.plug("aw", mib);
-            pool.witness_add(site.net.plain("aw")).await.unwrap();
+            pool.devices()
+                .witness_add(site.net.plain("aw"))
+                .await
+                .unwrap();
         }
         pool.volume_create(durable("v", 4, 1, &[])).await.unwrap();
         pool.close().await.unwrap();
-        pool.leave().await;
+        pool.servers().leave().await;
         site.start('a');
         site
     }
@@ -264,7 +274,7 @@ impl Site {
         let pool = Arc::new(self.take_over(machine, sources, takeover, clock).await?);
         pool.withhold(BTreeSet::new());
         let living = pool.clone();
-        spawn(async move { living.show_life().await });
+        spawn(async move { living.servers().show_life().await });
         Some(Head {
             machine,
             pool,
@@ -320,15 +330,19 @@ impl Site {
         self.heads.borrow_mut().insert(machine, head.clone());
         let pool = &head.pool;
         let restart = async {
-            while !pool.lease().has_ended() && pool.not_taken_any_more().await.is_empty() {
-                self.counters.borrow_mut().insert(machine, pool.counters());
+            while !pool.servers().lease().has_ended()
+                && pool.servers().not_taken_any_more().await.is_empty()
+            {
+                self.counters
+                    .borrow_mut()
+                    .insert(machine, pool.servers().counters());
                 self.net.sleep(ms(100)).await;
             }
             if head.is_alive() {
                 self.net.kill(machine);
             }
         };
-        let keeping = or(Box::pin(pool.keep()), Box::pin(pool.show_life()));
+        let keeping = or(Box::pin(pool.keep()), Box::pin(pool.servers().show_life()));
         or(restart, or(keeping, Box::pin(head.take_devices_back(self)))).await;
     }
 

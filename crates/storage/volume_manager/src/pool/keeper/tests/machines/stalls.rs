@@ -11,12 +11,12 @@ fn a_write_waits_for_a_silent_witness_when_the_other_server_dies() {
         let (head, net) = (site.head().await, site.net.clone());
         head.add("b1").await.unwrap();
         head.add("w1").await.unwrap();
-        head.pool.volume_add_mirror("v", &[], None).await.unwrap();
+        head.pool.jobs().add_mirror("v", &[], None).await.unwrap();
         site.until("the pool is protected", is_protected).await;
         // This commit leaves the witness's copy of the configuration behind.
         net.cut('a', 'w');
         let after = RepairAfter::Seconds(5);
-        head.pool.set_repair_after(after).await.unwrap();
+        head.pool.repairs().set_after(after).await.unwrap();
         net.kill('b');
         spawn(async move {
             net.sleep(ms(100)).await;

@@ -17,7 +17,7 @@ fn a_first_snapshot_is_taken_and_the_refusal_of_a_mirror_names_the_witness() {
             ..NewSnapshot::default()
         };
         let volumes = names(&["v"]);
-        head.pool.snapshot_create(&volumes, &new).await.unwrap();
+        head.pool.snapshots().create(&volumes, &new).await.unwrap();
         write(&head, 0, 2).await;
         let volume = head.pool.volume("v").unwrap();
         let uuid = volume.record().snapshots[0].uuid;

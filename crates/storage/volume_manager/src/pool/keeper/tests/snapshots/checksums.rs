@@ -20,7 +20,7 @@ pub(super) async fn verify_regularly(pool: &TestPool, name: &str, every_s: Optio
 
 impl Case {
     async fn repair(&self) -> Verified {
-        self.pool.volume_verify("v", true).await.unwrap()
+        self.pool.jobs().verify("v", true).await.unwrap()
     }
 
     async fn until_clean(&self) {
@@ -115,7 +115,8 @@ fn checksums_do_not_outlive_a_time_without_them() {
             match has_one_copy {
                 true => case
                     .pool
-                    .volume_remove_mirror("v", WhichPlex::Any)
+                    .jobs()
+                    .remove_mirror("v", WhichPlex::Any)
                     .await
                     .unwrap(),
                 false => verify_regularly(&case.pool, "v", None).await,
@@ -148,7 +149,8 @@ fn a_saved_chunk_is_read_from_the_copy_of_the_store_that_passes() {
             );
             assert_eq!(
                 case.pool
-                    .volume_verify("v:snapshots", false)
+                    .jobs()
+                    .verify("v:snapshots", false)
                     .await
                     .unwrap()
                     .mismatched_bytes,
@@ -170,7 +172,7 @@ fn a_checksum_comes_before_the_operator_and_before_copies_that_agree() {
                 .rot(plex, case.in_copy(plex, 2 * MIB + 8192 * plex as u64), 1);
         }
         for _ in 0..2 {
-            let found = case.pool.volume_verify("v", false).await.unwrap();
+            let found = case.pool.jobs().verify("v", false).await.unwrap();
             assert_eq!(
                 (found.mismatched_bytes, found.undecided_bytes),
                 (2 * MIB + 4096, 2 * MIB)
@@ -226,7 +228,12 @@ impl Case {
 
     /// The copy on this device has the right data, and the volume has all its checksums.
     async fn assert_good_copy_on(&self, disk: usize) {
-        let device = self.pool.device_record(&format!("d{disk}")).await.unwrap();
+        let device = self
+            .pool
+            .devices()
+            .record(&format!("d{disk}"))
+            .await
+            .unwrap();
         let plexes = &self.v.record().plexes;
         let plex = plexes.iter().position(|it| it.is_on(device.uuid)).unwrap();
         let (start, right) = (self.in_copy(plex, 0), numbered(1, 3 * MIB));
@@ -256,14 +263,15 @@ fn every_job_copies_what_passes_its_checksum_and_keeps_the_checksums() {
             case.sum_and_rot_both().await;
             let pool = &case.pool;
             match job {
-                "migrate" => drop(pool.volume_migrate("v", to_d2_and_d3(None)).await.unwrap()),
+                "migrate" => drop(pool.jobs().migrate("v", to_d2_and_d3(None)).await.unwrap()),
                 "add-mirror" => drop(
-                    pool.volume_add_mirror("v", &names(&["d2"]), None)
+                    pool.jobs()
+                        .add_mirror("v", &names(&["d2"]), None)
                         .await
                         .unwrap(),
                 ),
-                "replace" => drop(pool.device_replace("d0", "d2", None).await.unwrap()),
-                _ => drop(pool.device_evacuate("d0", None).await.unwrap()),
+                "replace" => drop(pool.devices().replace("d0", "d2", None).await.unwrap()),
+                _ => drop(pool.devices().evacuate("d0", None).await.unwrap()),
             }
             case.until_no_job().await;
             case.assert_good_copy_on(2).await;
@@ -283,7 +291,7 @@ fn a_job_that_goes_on_after_a_crash_still_checks_and_the_store_follows() {
         case.sum().await;
         case.world.rot(0, case.in_copy(0, 2 * MIB), 1);
         let slowly = to_d2_and_d3(Some(256 << 10));
-        case.pool.volume_migrate("v", slowly).await.unwrap();
+        case.pool.jobs().migrate("v", slowly).await.unwrap();
         case.after_restart(async |case| {
             case.until_no_job().await;
             case.assert_good_copy_on(2).await;
@@ -305,7 +313,7 @@ fn a_write_during_a_job_is_copied_and_voids_its_checksum() {
     case(&[48; 4], 3, &["d0", "d1"], async |case| {
         case.sum().await;
         let slowly = to_d2_and_d3(Some(256 << 10));
-        case.pool.volume_migrate("v", slowly).await.unwrap();
+        case.pool.jobs().migrate("v", slowly).await.unwrap();
         case.v.write(2 * MIB, numbered(2, BLOCK)).await.unwrap();
         case.until_no_job().await;
         case.until_clean().await;
@@ -339,7 +347,7 @@ fn damage_of_the_last_copy_is_still_reported_after_its_dead_mirror_is_replaced()
             !case.v.record().plexes[1].is_attached()
         })
         .await;
-        case.pool.device_replace("d1", "d2", None).await.unwrap();
+        case.pool.devices().replace("d1", "d2", None).await.unwrap();
         case.until_no_job().await;
         assert!(case.v.wants_verification());
         assert_eq!(case.repair().await.undecided_bytes, MIB);
@@ -366,7 +374,10 @@ fn a_snapshot_and_its_clone_are_read_from_the_copy_that_passes() {
             snapshot: "s".into(),
             reader: pool_config::Reader::Clone,
         };
-        let creating = case.pool.volume_clone(request("c", 0, 1, &["d0"]), &new);
+        let creating = case
+            .pool
+            .snapshots()
+            .create_clone(request("c", 0, 1, &["d0"]), &new);
         let clone = creating.await.unwrap();
         case.until_no_job().await;
         let (done, data) = clone.read(0, aligned_buffer(right.len())).await;

@@ -16,7 +16,8 @@ impl Case {
             reader,
         };
         self.pool
-            .volume_clone(
+            .snapshots()
+            .create_clone(
                 CreateVolume {
                     keys_on: names(&on[..1]),
                     ..request("c", 0, on.len(), on)
@@ -29,7 +30,11 @@ impl Case {
     /// The clone `c` of `v@s`, whose job has filled little or nothing.
     async fn paused_clone(&self, reader: Reader, on: &[&str]) -> TestVolume {
         let clone = self.try_clone(reader, on).await.unwrap();
-        self.pool.job_control("c", JobControl::Pause).await.unwrap();
+        self.pool
+            .jobs()
+            .control("c", JobControl::Pause)
+            .await
+            .unwrap();
         self.world.clock().sleep(Duration::from_secs(1)).await;
         assert!(
             self.pool.origin_status(&clone).unwrap().filled_bytes < clone.size_bytes() / 2,
@@ -83,13 +88,17 @@ fn a_view_takes_no_space_and_no_writes_and_keeps_its_snapshot() {
         ));
         assert!(!view.write_now(0, &numbered(3, BLOCK)) && view.sanitize_turn().is_none());
         assert!(matches!(
-            case.pool.snapshot_delete(&names(&["v"]), "s", true).await,
+            case.pool
+                .snapshots()
+                .delete(&names(&["v"]), "s", true)
+                .await,
             Err(PoolError::Snapshot(SnapshotError::HasView { .. }))
         ));
         assert!(case.pool.volume_grow("c", 32 * MIB).await.is_err());
         assert!(
             case.pool
-                .snapshot_create(&names(&["c"]), &new("t"))
+                .snapshots()
+                .create(&names(&["c"]), &new("t"))
                 .await
                 .is_err()
         );
@@ -116,7 +125,8 @@ fn the_room_that_is_kept_for_a_clone_outlasts_a_full_pool_and_is_given_back() {
             Err(PoolError::Snapshot(SnapshotError::HasClone { .. }))
         ));
         case.pool
-            .job_control("c", JobControl::Resume)
+            .jobs()
+            .control("c", JobControl::Resume)
             .await
             .unwrap();
         case.until_filled().await;
@@ -146,9 +156,10 @@ fn a_clone_needs_the_quota_only_when_it_is_created() {
                 volumes_max: 9,
                 ..Default::default()
             };
-            pool.tenant_create("acme", &tenant).await.unwrap();
+            pool.tenants().create("acme", &tenant).await.unwrap();
             let set_quota = async |mib| {
-                pool.tenant_change("acme", |it| it.quota_bytes = mib * MIB)
+                pool.tenants()
+                    .change("acme", |it| it.quota_bytes = mib * MIB)
                     .await
                     .unwrap()
             };
@@ -158,7 +169,8 @@ fn a_clone_needs_the_quota_only_when_it_is_created() {
                 .await
                 .unwrap();
             overwrite(&original, 1).await;
-            pool.snapshot_create(&names(&["acme/v"]), &new("s"))
+            pool.snapshots()
+                .create(&names(&["acme/v"]), &new("s"))
                 .await
                 .unwrap();
             let source = NewClone {
@@ -167,7 +179,8 @@ fn a_clone_needs_the_quota_only_when_it_is_created() {
                 reader: Reader::Clone,
             };
             let try_clone = async || {
-                pool.volume_clone(request("acme/c", 0, 1, &["d1"]), &source)
+                pool.snapshots()
+                    .create_clone(request("acme/c", 0, 1, &["d1"]), &source)
                     .await
             };
             assert!(
@@ -176,7 +189,10 @@ fn a_clone_needs_the_quota_only_when_it_is_created() {
             );
             set_quota(60).await;
             let clone = try_clone().await.unwrap();
-            pool.job_control("acme/c", JobControl::Pause).await.unwrap();
+            pool.jobs()
+                .control("acme/c", JobControl::Pause)
+                .await
+                .unwrap();
             set_quota(1).await;
             world.clock().sleep(Duration::from_secs(60)).await;
             assert!(pool.origin_status(&clone).unwrap().filled_bytes < 8 * MIB);
@@ -209,16 +225,21 @@ fn a_clone_without_room_is_refused_or_loses_only_its_unfilled_part() {
             Err(VolumeError::OriginLost { .. })
         ));
         assert!(matches!(
-            case.pool.jobs().await[0].state,
+            case.pool.jobs().list().await[0].state,
             JobState::Stalled { .. }
         ));
-        let refused = case.pool.snapshot_create(&names(&["c"]), &new("t")).await;
+        let refused = case
+            .pool
+            .snapshots()
+            .create(&names(&["c"]), &new("t"))
+            .await;
         assert!(matches!(
             refused,
             Err(PoolError::Snapshot(SnapshotError::NotNow { .. }))
         ));
         case.pool
-            .snapshot_delete(&names(&["v"]), "s", true)
+            .snapshots()
+            .delete(&names(&["v"]), "s", true)
             .await
             .unwrap();
         case.until_filled().await;
@@ -297,7 +318,8 @@ fn a_damaged_map_is_read_from_its_other_copy_or_stops_the_clone() {
                     "{found:?}"
                 );
                 case.pool
-                    .snapshot_delete(&names(&["v"]), "s", true)
+                    .snapshots()
+                    .delete(&names(&["v"]), "s", true)
                     .await
                     .unwrap();
                 case.until_filled().await;
@@ -326,11 +348,11 @@ fn an_unfilled_clone_has_snapshots_which_can_be_cloned_viewed_and_rolled_back_to
         case.take("s").await;
         let clone = case.paused_clone(Reader::Clone, &["d1"]).await;
         pool.withhold([Feature::CloneSnapshots].into());
-        let refused = pool.snapshot_create(&c, &new("t")).await;
+        let refused = pool.snapshots().create(&c, &new("t")).await;
         assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
         pool.withhold([].into());
         clone.write(12 * MIB, numbered(7, BLOCK)).await.unwrap();
-        pool.snapshot_create(&c, &new("t")).await.unwrap();
+        pool.snapshots().create(&c, &new("t")).await.unwrap();
         assert!(
             pool.features_in_use()
                 .await
@@ -350,7 +372,8 @@ fn an_unfilled_clone_has_snapshots_which_can_be_cloned_viewed_and_rolled_back_to
                 reader,
             };
             let volume = pool
-                .volume_clone(request(name, 0, 1, &["d1"]), &source)
+                .snapshots()
+                .create_clone(request(name, 0, 1, &["d1"]), &source)
                 .await
                 .unwrap();
             let (read, data) = volume.read(0, aligned_buffer(16 * MIB as usize)).await;
@@ -362,7 +385,7 @@ fn an_unfilled_clone_has_snapshots_which_can_be_cloned_viewed_and_rolled_back_to
         })
         .await;
         assert!(live(&second).await.unwrap() == expected);
-        pool.snapshot_rollback(&c, "t", None).await.unwrap();
+        pool.snapshots().roll_back(&c, "t", None).await.unwrap();
         until(&case.world, 60, "the rollback ends", || {
             !clone.is_restoring()
         })
@@ -372,7 +395,7 @@ fn an_unfilled_clone_has_snapshots_which_can_be_cloned_viewed_and_rolled_back_to
             clone.record().origin.is_some(),
             "the case needs unfilled chunks"
         );
-        pool.job_control("c", JobControl::Resume).await.unwrap();
+        pool.jobs().control("c", JobControl::Resume).await.unwrap();
         case.until_filled().await;
         case.delete("s").await.unwrap();
         assert!(content(&clone, "t").await.unwrap() == expected);
@@ -394,13 +417,15 @@ fn the_snapshots_of_a_clone_are_lost_when_its_source_is_deleted_by_force() {
             clone.write(12 * MIB, numbered(7, BLOCK)).await.unwrap();
             for name in ["s", "t"] {
                 case.pool
-                    .snapshot_create(&names(&["c"]), &new(name))
+                    .snapshots()
+                    .create(&names(&["c"]), &new(name))
                     .await
                     .unwrap();
             }
             assert_eq!(probes(&content(&clone, "t").await.unwrap()), [7, 1]);
             case.pool
-                .snapshot_delete(&names(volumes), "s", true)
+                .snapshots()
+                .delete(&names(volumes), "s", true)
                 .await
                 .unwrap();
             assert_eq!(clone.record().snapshot("s").is_some(), volumes.len() == 1);
@@ -429,7 +454,11 @@ fn a_snapshot_that_is_taken_while_the_source_is_deleted_is_never_good_with_other
                 case.paused_clone(Reader::Clone, &["d1"]).await,
                 names(&["c"]),
             );
-            case.pool.snapshot_create(&c, &new("first")).await.unwrap();
+            case.pool
+                .snapshots()
+                .create(&c, &new("first"))
+                .await
+                .unwrap();
             case.world.slow(1, 5);
             let deleting = async {
                 case.world
@@ -437,11 +466,12 @@ fn a_snapshot_that_is_taken_while_the_source_is_deleted_is_never_good_with_other
                     .sleep(Duration::from_millis(delay_ms))
                     .await;
                 case.pool
-                    .snapshot_delete(&names(&["v"]), "s", true)
+                    .snapshots()
+                    .delete(&names(&["v"]), "s", true)
                     .await
                     .unwrap();
             };
-            drop(zip(case.pool.snapshot_create(&c, &new("t")), deleting).await);
+            drop(zip(case.pool.snapshots().create(&c, &new("t")), deleting).await);
             assert_eq!(
                 clone.record().good_snapshots().count(),
                 0,

@@ -210,10 +210,20 @@ impl History {
             self.model.borrow_mut().in_doubt = Some(name);
             self.expect(self.pool.volume_delete(name).await);
             self.model.borrow_mut().volumes.remove(name);
-            self.expect(self.pool.snapshot_delete(&names(&["s"]), name, false).await);
+            self.expect(
+                self.pool
+                    .snapshots()
+                    .delete(&names(&["s"]), name, false)
+                    .await,
+            );
         } else {
             let at_rest = self.turns["s"].lock().await;
-            self.expect(self.pool.snapshot_create(&names(&["s"]), &new(name)).await);
+            self.expect(
+                self.pool
+                    .snapshots()
+                    .create(&names(&["s"]), &new(name))
+                    .await,
+            );
             let content = self.model.borrow().volumes["s"].clone();
             drop(at_rest);
             self.model.borrow_mut().in_doubt = Some(name);
@@ -224,7 +234,8 @@ impl History {
             };
             self.expect(
                 self.pool
-                    .volume_clone(
+                    .snapshots()
+                    .create_clone(
                         wanted,
                         &NewClone {
                             volume: "s".into(),
@@ -237,7 +248,8 @@ impl History {
             // A view has no job, and the clone's may have ended.
             let _ = self
                 .pool
-                .job_control(name, JobControl::Rate(Some(self.world.chance(1..8) << 17)))
+                .jobs()
+                .control(name, JobControl::Rate(Some(self.world.chance(1..8) << 17)))
                 .await;
         }
         self.model.borrow_mut().in_doubt = None;
@@ -249,7 +261,8 @@ impl History {
             None => (
                 self.expect(
                     self.pool
-                        .transfer_create(CreateVolume {
+                        .transfers()
+                        .create(CreateVolume {
                             size_bytes: SIZE_BYTES,
                             ..request("r", 0, 1, &[])
                         })
@@ -259,9 +272,14 @@ impl History {
                 vec![0; PLACES.len() * (PLACE_BYTES / BLOCK) as usize],
             ),
             Some((base, content)) => {
-                let base = self.expect(self.pool.volume_snapshot("r", base)).1.uuid;
+                let base = self.expect(self.pool.snapshots().get("r", base)).1.uuid;
                 (
-                    self.expect(self.pool.transfer_increment("r", base, &snapshot, 0).await),
+                    self.expect(
+                        self.pool
+                            .transfers()
+                            .increment("r", base, &snapshot, 0)
+                            .await,
+                    ),
                     content.clone(),
                 )
             }
@@ -280,7 +298,7 @@ impl History {
             content[sectors].fill(number);
         }
         if self.world.chance(0..3) == 0 {
-            self.expect(self.pool.transfer_abort("r", id));
+            self.expect(self.pool.transfers().abort("r", id));
         } else {
             self.model
                 .borrow_mut()
@@ -288,7 +306,8 @@ impl History {
                 .push(Some((snapshot.clone(), content)));
             self.expect(
                 self.pool
-                    .transfer_finish("r", id, Some(&new(&snapshot)))
+                    .transfers()
+                    .finish("r", id, Some(&new(&snapshot)))
                     .await,
             );
             self.model.borrow_mut().received.remove(0);
@@ -309,7 +328,8 @@ impl History {
                 let to = vec![device, format!("d{}", (disk + 1) % DISKS)];
                 drop(
                     self.pool
-                        .volume_migrate(
+                        .jobs()
+                        .migrate(
                             ["s", "c", "c", "w"][self.world.chance(0..4) as usize],
                             Migrate {
                                 to,
@@ -320,11 +340,12 @@ impl History {
                 );
             }
             7 => {
-                if self.pool.device_fail(&device).await.is_ok() {
+                if self.pool.devices().fail(&device).await.is_ok() {
                     self.sleep(300).await;
                     self.expect(
                         self.pool
-                            .device_online(&device, source(&self.world, disk))
+                            .devices()
+                            .online(&device, source(&self.world, disk))
                             .await,
                     );
                 }
@@ -334,7 +355,7 @@ impl History {
                 let at_rest = self.turns["s"].lock().await;
                 self.sleep(8000).await;
                 drop(at_rest);
-                let found = self.expect(self.pool.volume_verify("s", false).await);
+                let found = self.expect(self.pool.jobs().verify("s", false).await);
                 assert!(found.mismatches.is_empty(), "seed {}: {found:?}", self.seed);
             }
         }
@@ -382,6 +403,7 @@ impl History {
             let has_all_disks = copy
                 .pool
                 .devices()
+                .list()
                 .await
                 .iter()
                 .all(|device| device.failed.is_none());
@@ -410,7 +432,7 @@ pub(super) fn run(seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
             step_bytes: MIB,
         };
         // A clone is not zeroed when it is created, so free space must not be zero.
-        let device = pool.device_record("d0").await.unwrap();
+        let device = pool.devices().record("d0").await.unwrap();
         (0..DISKS).for_each(|disk| {
             world.overwrite(
                 disk,

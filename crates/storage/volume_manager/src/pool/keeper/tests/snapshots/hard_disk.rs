@@ -67,7 +67,7 @@ fn verify_compares_only_the_slots_that_are_in_use() {
         case.take("s").await;
         case.v.write(0, numbered(2, CHUNK)).await.unwrap();
         let verify = async || {
-            let verified = case.pool.volume_verify("v:snapshots", false);
+            let verified = case.pool.jobs().verify("v:snapshots", false);
             verified.await.unwrap()
         };
         case.world

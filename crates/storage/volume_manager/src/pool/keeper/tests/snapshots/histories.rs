@@ -4,9 +4,11 @@
 //!
 //! `cargo xtask sim --snapshots` runs them until 100,000 crash points are checked.
 
+mod clone;
+
+use self::clone::create_clone;
 use super::oracle::{Content, Group, Oracle, RUN, WRITERS, Write};
 use super::*;
-use crate::pool::NewClone;
 use crate::pool::ZeroingSizes;
 use crate::pool::jobs::JobControl;
 
@@ -228,10 +230,11 @@ impl History {
         let taken = match source {
             Some(source) => {
                 self.pool
-                    .snapshot_rollback(&names(volumes), source, Some(&new))
+                    .snapshots()
+                    .roll_back(&names(volumes), source, Some(&new))
                     .await
             }
-            None => self.pool.snapshot_create(&names(volumes), &new).await,
+            None => self.pool.snapshots().create(&names(volumes), &new).await,
         };
         let mut oracle = self.oracle.borrow_mut();
         let at_most = Some(oracle.begun());
@@ -262,7 +265,8 @@ impl History {
             .unwrap()
             .must_exist = false;
         self.pool
-            .snapshot_delete(&names(volumes), name, false)
+            .snapshots()
+            .delete(&names(volumes), name, false)
             .await
             .unwrap();
         self.oracle.borrow_mut().groups.remove(name);
@@ -329,17 +333,20 @@ impl History {
         let done = match self.world.chance(0..5) {
             0 if self.volume(name).record().plexes.len() == 1 => self
                 .pool
-                .volume_add_mirror(name, &[device], None)
+                .jobs()
+                .add_mirror(name, &[device], None)
                 .await
                 .is_ok(),
             0 => self
                 .pool
-                .volume_remove_mirror(name, WhichPlex::Any)
+                .jobs()
+                .remove_mirror(name, WhichPlex::Any)
                 .await
                 .is_ok(),
             1 => self
                 .pool
-                .volume_migrate(
+                .jobs()
+                .migrate(
                     name,
                     Migrate {
                         to: vec![device, other],
@@ -354,11 +361,12 @@ impl History {
                 .await
                 .is_ok(),
             _ => {
-                let has_failed = self.pool.device_fail(&device).await.is_ok();
+                let has_failed = self.pool.devices().fail(&device).await.is_ok();
                 if has_failed {
                     self.sleep(100).await;
                     self.pool
-                        .device_online(&device, source(&self.world, disk))
+                        .devices()
+                        .online(&device, source(&self.world, disk))
                         .await
                         .unwrap();
                 }
@@ -430,48 +438,11 @@ impl History {
     async fn has_failed_device(&self) -> bool {
         self.pool
             .devices()
+            .list()
             .await
             .iter()
             .any(|device| device.failed.is_some())
     }
-}
-
-/// Creates a clone with its job paused. Half of its data is in the snapshot store of its source. Returns its content.
-async fn create_clone(pool: &TestPool, wanted: CreateVolume) -> Vec<u64> {
-    let size_bytes = wanted.size_bytes;
-    let original = CreateVolume {
-        size_bytes,
-        ..request("original", 0, 2, &["d2", "d3"])
-    };
-    let original = pool.volume_create(original).await.unwrap();
-    // Numbers that no writer reaches, and a hole at the end.
-    let mut content: Vec<u64> = (0..size_bytes / BLOCK * 7 / 8)
-        .map(|sector| 1 << 40 | sector)
-        .collect();
-    let data: Vec<u8> = content
-        .iter()
-        .flat_map(|number| numbered(*number, BLOCK))
-        .collect();
-    original.write(0, data.into()).await.unwrap();
-    pool.snapshot_create(&names(&["original"]), &new("base"))
-        .await
-        .unwrap();
-    original
-        .write(size_bytes / 4, numbered(1 << 41, size_bytes / 2))
-        .await
-        .unwrap();
-    let source = NewClone {
-        volume: "original".into(),
-        snapshot: "base".into(),
-        reader: pool_config::Reader::Clone,
-    };
-    let clone = pool.volume_clone(wanted, &source).await.unwrap();
-    // The job would end before the pause is committed.
-    clone.origin().set_creating(true);
-    pool.job_control("y", JobControl::Pause).await.unwrap();
-    clone.origin().set_creating(false);
-    content.resize((size_bytes / BLOCK) as usize, 0);
-    content
 }
 
 /// Runs a history. On average, one of `landings` writes to a disk is followed by a crash point.
@@ -508,7 +479,8 @@ fn run(disks: Disks, seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
             if pool.volume(name).unwrap().record().zeroing().is_some() {
                 // So slow that the zeroing lasts for much of the history.
                 pool.volume(name).unwrap().origin().set_creating(true);
-                pool.job_control(name, JobControl::Rate(Some(32 << 10)))
+                pool.jobs()
+                    .control(name, JobControl::Rate(Some(32 << 10)))
                     .await
                     .unwrap();
                 pool.volume(name).unwrap().origin().set_creating(false);
@@ -555,7 +527,7 @@ fn run(disks: Disks, seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
             history.operate(step).await;
             if has_clone && step >= STEPS * 2 / 3 {
                 // It may reach a job that changes the copies, or the clone may be filled already.
-                drop(history.pool.job_control("y", JobControl::Resume).await);
+                drop(history.pool.jobs().control("y", JobControl::Resume).await);
             }
         }
         history.check_snapshots().await;

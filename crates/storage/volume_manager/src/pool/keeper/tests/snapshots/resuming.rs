@@ -16,7 +16,7 @@ impl Case {
     }
 
     async fn control(&self, control: JobControl) {
-        self.pool.job_control("v", control).await.unwrap();
+        self.pool.jobs().control("v", control).await.unwrap();
     }
 
     async fn sleep_s(&self, seconds: u64) {
@@ -58,7 +58,8 @@ impl Case {
     async fn roll_back_slowly(&self, name: &str) {
         let volumes = names(&["v"]);
         self.pool
-            .snapshot_rollback(&volumes, name, None)
+            .snapshots()
+            .roll_back(&volumes, name, None)
             .await
             .unwrap();
         self.control(JobControl::Rate(Some(CHUNK * 4))).await;
@@ -73,10 +74,18 @@ impl Case {
         let base = self.v.record().snapshots[0].uuid;
         let first = self
             .pool
-            .transfer_increment("v", base, "next", 0)
+            .transfers()
+            .increment("v", base, "next", 0)
             .await
             .unwrap();
-        (first, self.pool.transfer_resume("v", first).await.unwrap())
+        (
+            first,
+            self.pool
+                .transfers()
+                .transfer_resume("v", first)
+                .await
+                .unwrap(),
+        )
     }
 
     async fn send(&self, id: Uuid, chunks: std::ops::Range<u64>) -> Result<(), PoolError> {
@@ -162,7 +171,8 @@ fn a_rollback_that_replaces_a_paused_one_starts_at_the_first_byte() {
         .await;
         case.control(JobControl::Pause).await;
         case.pool
-            .snapshot_rollback(&names(&["v"]), "one", None)
+            .snapshots()
+            .roll_back(&names(&["v"]), "one", None)
             .await
             .unwrap();
         case.until_served_with(1).await;
@@ -245,7 +255,7 @@ fn a_verification_reads_no_hole_unless_another_copy_has_data_there() {
                 Fault::new(Effect::Error).on(Operations::READS).range(holes),
             );
         }
-        let found = case.pool.volume_verify("v", false).await.unwrap();
+        let found = case.pool.jobs().verify("v", false).await.unwrap();
         let offsets = Vec::from_iter(found.mismatches.iter().map(|it| it.offset_bytes));
         assert_eq!((offsets, found.checked_bytes), (vec![6 * MIB], 8 * MIB));
     });
@@ -262,12 +272,13 @@ fn a_transfer_is_whole_or_undone_whenever_the_power_fails() {
             let (flushed, resumed, mut crashes) = (Cell::new(0), Cell::new(0), 0);
             let sending = async {
                 for start in (0..CHUNKS).step_by(4) {
-                    case.pool.transfer_flush("v", id).await.unwrap();
+                    case.pool.transfers().transfer_flush("v", id).await.unwrap();
                     flushed.set(start);
                     case.send(id, start..start + 4).await.unwrap();
                 }
                 case.pool
-                    .transfer_finish("v", id, Some(&new("next")))
+                    .transfers()
+                    .finish("v", id, Some(&new("next")))
                     .await
                     .unwrap();
             };
@@ -278,24 +289,34 @@ fn a_transfer_is_whole_or_undone_whenever_the_power_fails() {
                     let returns = crashes % 4 != 0;
                     case.after_power_cut(crashes, async |case| {
                         // An ID from before the power cut cannot vouch for writes that are lost.
-                        assert!(is_no_transfer(case.pool.transfer_flush("v", id).await));
                         assert!(is_no_transfer(
-                            case.pool.transfer_finish("v", id, None).await
+                            case.pool.transfers().transfer_flush("v", id).await
+                        ));
+                        assert!(is_no_transfer(
+                            case.pool.transfers().finish("v", id, None).await
                         ));
                         let is_finished = case.v.record().snapshot("next").is_some();
                         if returns && !is_finished {
                             case.sleep_s(20).await;
-                            let id = case.pool.transfer_resume("v", first).await.unwrap();
+                            let id = case
+                                .pool
+                                .transfers()
+                                .transfer_resume("v", first)
+                                .await
+                                .unwrap();
                             case.send(id, flushed.get()..CHUNKS).await.unwrap();
                             case.pool
-                                .transfer_finish("v", id, Some(&new("next")))
+                                .transfers()
+                                .finish("v", id, Some(&new("next")))
                                 .await
                                 .unwrap();
                             resumed.set(resumed.get() + 1);
                         }
                         case.until_served_with(if returns || is_finished { 2 } else { 1 })
                             .await;
-                        assert!(is_no_transfer(case.pool.transfer_resume("v", first).await));
+                        assert!(is_no_transfer(
+                            case.pool.transfers().transfer_resume("v", first).await
+                        ));
                         case.assert_holds("s", 1).await;
                     });
                 }
@@ -312,21 +333,21 @@ fn a_transfer_that_is_being_undone_is_never_resumed() {
         case.take("s").await;
         let (first, id) = case.resumable().await;
         case.send(id, 0..16).await.unwrap();
-        case.pool.transfer_flush("v", id).await.unwrap();
+        case.pool.transfers().transfer_flush("v", id).await.unwrap();
         assert!(
             case.pool
                 .features_in_use()
                 .await
                 .contains(&Feature::ResumableTransfers)
         );
-        case.pool.transfer_abort("v", first).unwrap();
+        case.pool.transfers().abort("v", first).unwrap();
         let mut outcomes = std::collections::BTreeSet::new();
         let crashing = async {
             for seed in 0.. {
                 outcomes.insert(case.after_power_cut(seed, async |case| {
-                    let resumed = case.pool.transfer_resume("v", first).await;
+                    let resumed = case.pool.transfers().transfer_resume("v", first).await;
                     if let Ok(id) = resumed {
-                        case.pool.transfer_finish("v", id, None).await.unwrap();
+                        case.pool.transfers().finish("v", id, None).await.unwrap();
                     }
                     case.until_served_with(if resumed.is_ok() { 2 } else { 1 })
                         .await;
@@ -369,15 +390,17 @@ fn a_transfer_that_an_older_server_could_take_over_is_not_resumable() {
         let base = case.v.record().snapshots[0].uuid;
         let id = case
             .pool
-            .transfer_increment("v", base, "next", 0)
+            .transfers()
+            .increment("v", base, "next", 0)
             .await
             .unwrap();
-        let refused = case.pool.transfer_resume("v", id).await;
+        let refused = case.pool.transfers().transfer_resume("v", id).await;
         assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
         case.send(id, 0..4).await.unwrap();
         case.after_power_cut(1, async |case| {
             assert!(
-                !case.v.is_receiving() && is_no_transfer(case.pool.transfer_resume("v", id).await)
+                !case.v.is_receiving()
+                    && is_no_transfer(case.pool.transfers().transfer_resume("v", id).await)
             );
             case.until_served_with(1).await;
         });

@@ -12,9 +12,15 @@ fn is_no_room(result: Result<(), PoolError>) -> bool {
 impl Case {
     async fn roll_back(&self, name: &str, undo: Option<&str>) -> Result<(), PoolError> {
         let (volumes, undo) = (names(&["v"]), undo.map(new));
-        let check = self.pool.check_rollback(&volumes, name, undo.is_some());
+        let check = self
+            .pool
+            .snapshots()
+            .check_rollback(&volumes, name, undo.is_some());
         let was_possible = check.await.is_ok();
-        let rollback = self.pool.snapshot_rollback(&volumes, name, undo.as_ref());
+        let rollback = self
+            .pool
+            .snapshots()
+            .roll_back(&volumes, name, undo.as_ref());
         let begun = rollback.await;
         assert_eq!(was_possible, begun.is_ok(), "the dry run: {begun:?}");
         until(&self.world, 60, "the rollback ends", || {
@@ -113,7 +119,7 @@ fn a_rollback_without_undo_keeps_newer_snapshots_and_continues_after_a_crash() {
         overwrite(&case.v, 2).await;
         case.take("newer").await;
         let volumes = names(&["v"]);
-        let rollback = case.pool.snapshot_rollback(&volumes, "s", None);
+        let rollback = case.pool.snapshots().roll_back(&volumes, "s", None);
         rollback.await.unwrap();
         case.world.landings(20).await;
         assert!(case.v.is_restoring());

@@ -11,20 +11,22 @@ impl<D: block::BlockDevice> Pool<D> {
         offset_bytes: u64,
         data: TransferData,
     ) -> Result<(), PoolError> {
-        self.transfer_write(
-            volume,
-            id,
-            vec![(offset_bytes, data)],
-            std::future::pending(),
-        )
-        .await
+        self.transfers()
+            .write(
+                volume,
+                id,
+                vec![(offset_bytes, data)],
+                std::future::pending(),
+            )
+            .await
     }
 }
 
 impl Case {
     async fn increment(&self) -> Result<Uuid, PoolError> {
         self.pool
-            .transfer_increment("v", self.v.record().snapshots[0].uuid, "next", 0)
+            .transfers()
+            .increment("v", self.v.record().snapshots[0].uuid, "next", 0)
             .await
     }
 
@@ -43,7 +45,8 @@ fn a_silent_client_loses_its_transfer() {
         case.take("s").await;
         let (new, created) = case
             .pool
-            .transfer_create(request("new", 1, 1, &[]))
+            .transfers()
+            .create(request("new", 1, 1, &[]))
             .await
             .unwrap();
         let id = case.increment().await.unwrap();
@@ -67,13 +70,15 @@ fn a_silent_client_loses_its_transfer() {
         ));
         assert!(
             case.pool
-                .snapshot_delete(&names(&["v"]), "s", true)
+                .snapshots()
+                .delete(&names(&["v"]), "s", true)
                 .await
                 .is_err()
         );
         assert!(
             case.pool
-                .snapshot_rollback(&names(&["v"]), "s", Some(&super::new("undo")))
+                .snapshots()
+                .roll_back(&names(&["v"]), "s", Some(&super::new("undo")))
                 .await
                 .is_err()
         );
@@ -83,7 +88,7 @@ fn a_silent_client_loses_its_transfer() {
         })
         .await;
         assert!(matches!(
-            case.pool.transfer_finish("v", id, None).await,
+            case.pool.transfers().finish("v", id, None).await,
             Err(PoolError::Snapshot(SnapshotError::NoTransfer { .. }))
         ));
     });
@@ -102,7 +107,11 @@ fn a_transfer_with_a_failed_write_cannot_be_finished_and_can_be_repeated() {
             .transfer_part("v", id, 2 * MIB, TransferData::Zeroes(MIB))
             .await
             .unwrap_err();
-        case.pool.transfer_finish("v", id, None).await.unwrap_err();
+        case.pool
+            .transfers()
+            .finish("v", id, None)
+            .await
+            .unwrap_err();
         case.until_restored().await;
         case.increment().await.unwrap();
     });
@@ -115,7 +124,8 @@ fn an_increment_needs_the_data_of_its_base() {
         case.pool.volume_grow("v", 3 * MIB).await.unwrap();
         assert!(matches!(
             case.pool
-                .transfer_increment("v", Uuid::nil(), "next", 0)
+                .transfers()
+                .increment("v", Uuid::nil(), "next", 0)
                 .await,
             Err(PoolError::Snapshot(SnapshotError::NoBase { .. }))
         ));

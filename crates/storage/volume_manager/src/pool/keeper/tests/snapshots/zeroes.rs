@@ -48,7 +48,7 @@ fn unzeroed(size_bytes: u64, on: &[&str], test: impl AsyncFnOnce(Case)) {
             })
             .await
             .unwrap();
-        pool.job_control("v", JobControl::Pause).await.unwrap();
+        pool.jobs().control("v", JobControl::Pause).await.unwrap();
         pool.engine.set_closed(false);
         v.wake_layers();
         assert_eq!(pool.origin_status(&v).unwrap().filled_bytes, 0);
@@ -98,7 +98,7 @@ async fn put(volume: &TestVolume, at: u64, number: u64) {
 
 impl Case {
     async fn finish_zeroing(&self) {
-        let _ = self.pool.job_control("v", JobControl::Resume).await;
+        let _ = self.pool.jobs().control("v", JobControl::Resume).await;
         let is_done = || self.v.record().origin.is_none() && self.pool.volume("v:zeroing").is_err();
         until(
             &self.world,
@@ -117,7 +117,7 @@ impl Case {
     }
 
     async fn assert_copies_agree(&self) {
-        let verified = self.pool.volume_verify("v", false).await.unwrap();
+        let verified = self.pool.jobs().verify("v", false).await.unwrap();
         assert_eq!(verified.mismatches, []);
     }
 
@@ -171,6 +171,7 @@ fn no_command_waits_for_a_tebibyte_of_a_hard_disk() {
         was_quick("zeroing by a guest");
         assert_eq!(
             pool.jobs()
+                .list()
                 .await
                 .iter()
                 .map(|job| (job.kind, job.total_bytes))
@@ -187,11 +188,13 @@ fn no_command_waits_for_a_tebibyte_of_a_hard_disk() {
         assert!(
             pool.features_in_use().await.contains(&Feature::Zeroing) && v.sanitize_turn().is_some()
         );
-        pool.snapshot_create(&names(&["v"]), &new("s"))
+        pool.snapshots()
+            .create(&names(&["v"]), &new("s"))
             .await
             .unwrap();
         was_quick("a snapshot");
-        pool.snapshot_delete(&names(&["v"]), "s", false)
+        pool.snapshots()
+            .delete(&names(&["v"]), "s", false)
             .await
             .unwrap();
         pool.volume_delete("v").await.unwrap();
@@ -216,7 +219,8 @@ fn earlier_data_never_shows_while_a_mirror_grows_moves_and_has_snapshots() {
         put(v, 2 * MIB, 4).await;
         v.write_zeroes(2 * CHUNK, 4 * CHUNK, true).await.unwrap();
         case.assert_copies_agree().await;
-        pool.volume_add_mirror("v", &names(&["d2"]), None)
+        pool.jobs()
+            .add_mirror("v", &names(&["d2"]), None)
             .await
             .unwrap();
         until(&case.world, 60, "the copy is added", || {
@@ -260,7 +264,8 @@ fn a_clone_that_is_being_filled_grows_without_zeroing() {
         };
         let clone = case
             .pool
-            .volume_clone(request("c", 0, 1, &["d1"]), &source)
+            .snapshots()
+            .create_clone(request("c", 0, 1, &["d1"]), &source)
             .await
             .unwrap();
         case.pool.volume_grow("c", 8 * MIB).await.unwrap();
@@ -352,14 +357,15 @@ fn the_map_of_a_mirror_survives_the_loss_of_a_device() {
             put(&case.v, MIB, 7).await;
             match is_damaged {
                 true => case.damage_map(0..1).await,
-                false => case.pool.device_fail("d0").await.unwrap(),
+                false => case.pool.devices().fail("d0").await.unwrap(),
             }
             case.after_restart(async |case| {
                 put(&case.v, 0, 8).await;
                 if !is_damaged {
                     // The job does not end while the detached copy still has earlier data.
                     case.pool
-                        .job_control("v", JobControl::Resume)
+                        .jobs()
+                        .control("v", JobControl::Resume)
                         .await
                         .unwrap();
                     case.world.clock().sleep(Duration::from_secs(10)).await;
@@ -368,7 +374,8 @@ fn the_map_of_a_mirror_survives_the_loss_of_a_device() {
                         2 * MIB
                     );
                     case.pool
-                        .device_online("d0", source(&case.world, 0))
+                        .devices()
+                        .online("d0", source(&case.world, 0))
                         .await
                         .unwrap();
                 }
@@ -392,7 +399,11 @@ fn a_damaged_map_stops_only_the_new_space_until_an_operator_decides() {
                 ..SIZES
             });
             case.pool.volume_grow("v", 17 * MIB).await.unwrap();
-            case.pool.job_control("v", JobControl::Pause).await.unwrap();
+            case.pool
+                .jobs()
+                .control("v", JobControl::Pause)
+                .await
+                .unwrap();
             put(&case.v, 11 * MIB, 2).await;
             put(&case.v, 16 * MIB, 3).await;
             case.take("s").await;
@@ -434,7 +445,7 @@ fn after_a_reverted_disk_the_map_counts_only_when_an_operator_says_so() {
     unzeroed(2 * MIB, &["d0"], async |case| {
         let wait_for_counters = async || case.world.clock().sleep(Duration::from_secs(30)).await;
         let pool = case.pool.clone();
-        spawn(async move { pool.show_life().await });
+        spawn(async move { pool.servers().show_life().await });
         put(&case.v, 0, 1).await;
         case.v.flush().await.unwrap();
         wait_for_counters().await;
@@ -533,7 +544,7 @@ fn no_crash_shows_earlier_data_or_loses_a_write() {
                 .await
             };
             v.origin().set_creating(true);
-            pool.job_control("v", JobControl::Pause).await.unwrap();
+            pool.jobs().control("v", JobControl::Pause).await.unwrap();
             v.origin().set_creating(false);
             write(96 << 10).await;
             futures_lite::future::zip(write(0), pool.volume_grow("v", 200 << 10))
@@ -541,7 +552,7 @@ fn no_crash_shows_earlier_data_or_loses_a_write() {
                 .1
                 .unwrap();
             write(150 << 10).await;
-            pool.job_control("v", JobControl::Resume).await.unwrap();
+            pool.jobs().control("v", JobControl::Resume).await.unwrap();
             zeroed().await;
             pool.volume_grow("v", 300 << 10).await.unwrap();
             write(280 << 10).await;
@@ -569,13 +580,13 @@ async fn check_after_crash(world: &SimWorld, acknowledged: Vec<(u64, u64)>) {
         );
         // A resync would be the first job.
         let id = v.record().origin.as_ref().map(|origin| origin.uuid);
-        let _ = pool.job_control_of("v", id, JobControl::Resume).await;
+        let _ = pool.jobs().control_of("v", id, JobControl::Resume).await;
         until(world, 20, "zeroed", || {
             pool.volumes_and_stores().len() == 1 && v.record().origin.is_none()
         })
         .await;
     }
-    assert_eq!(pool.volume_verify("v", false).await.unwrap().mismatches, []);
+    assert_eq!(pool.jobs().verify("v", false).await.unwrap().mismatches, []);
 }
 
 #[test]
@@ -590,7 +601,8 @@ fn a_sparse_clone_of_four_tebibytes_takes_few_operations() {
         for at in [GIB, 3000 * GIB] {
             v.write(at, numbered(1, MIB)).await.unwrap();
         }
-        pool.snapshot_create(&names(&["v"]), &new("s"))
+        pool.snapshots()
+            .create(&names(&["v"]), &new("s"))
             .await
             .unwrap();
         let source = NewClone {
@@ -599,7 +611,8 @@ fn a_sparse_clone_of_four_tebibytes_takes_few_operations() {
             reader: Reader::UnreservedClone,
         };
         let clone = pool
-            .volume_clone(request("c", 0, 1, &[]), &source)
+            .snapshots()
+            .create_clone(request("c", 0, 1, &[]), &source)
             .await
             .unwrap();
         // Operations of all kinds are numbered, so reads, flushes and timers count too. Batches of 512 MiB would be 8,192.
@@ -637,19 +650,21 @@ fn queued_clones_rest_and_still_serve_their_guests() {
         for name in ["c0", "c1", "c2", "c3", "c4", "c5"] {
             clones.push(
                 case.pool
-                    .volume_clone(request(name, 0, 1, &[]), &source)
+                    .snapshots()
+                    .create_clone(request(name, 0, 1, &[]), &source)
                     .await
                     .unwrap(),
             );
             case.pool
-                .job_control(name, JobControl::Rate(Some(150 << 10)))
+                .jobs()
+                .control(name, JobControl::Rate(Some(150 << 10)))
                 .await
                 .unwrap();
         }
         case.pool.engine.set_closed(false);
         clones.iter().for_each(|clone| clone.wake_layers());
         case.world.clock().sleep(Duration::from_secs(3)).await;
-        let jobs = case.pool.jobs().await;
+        let jobs = case.pool.jobs().list().await;
         let queued = Vec::from_iter(
             jobs.iter()
                 .filter(|job| matches!(job.state, JobState::Queued { .. })),

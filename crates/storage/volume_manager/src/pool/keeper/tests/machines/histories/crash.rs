@@ -216,7 +216,7 @@ impl History {
     /// Whether every volume is open, and each of its copies is current unless a disk of it is dead or has failed.
     async fn is_back(&self, pool: &LentPool) -> bool {
         let net = &self.site.net;
-        let devices = pool.devices_without_volumes().await;
+        let devices = pool.devices().list_without_volumes().await;
         let is_lost = |extent: &Extent| {
             let device = devices.iter().find(|it| it.uuid == extent.device);
             device.is_none_or(|it| it.failed.is_some() || net.world.is_dead(net.disk(&it.path)))

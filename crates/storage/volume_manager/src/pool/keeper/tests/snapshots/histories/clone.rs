@@ -1,0 +1,47 @@
+//! The unfilled clone with which some histories begin.
+
+use super::*;
+use crate::pool::NewClone;
+
+/// Creates a clone with its job paused. Half of its data is in the snapshot store of its source. Returns its content.
+pub(super) async fn create_clone(pool: &TestPool, wanted: CreateVolume) -> Vec<u64> {
+    let size_bytes = wanted.size_bytes;
+    let original = CreateVolume {
+        size_bytes,
+        ..request("original", 0, 2, &["d2", "d3"])
+    };
+    let original = pool.volume_create(original).await.unwrap();
+    // Numbers that no writer reaches, and a hole at the end.
+    let mut content: Vec<u64> = (0..size_bytes / BLOCK * 7 / 8)
+        .map(|sector| 1 << 40 | sector)
+        .collect();
+    let data: Vec<u8> = content
+        .iter()
+        .flat_map(|number| numbered(*number, BLOCK))
+        .collect();
+    original.write(0, data.into()).await.unwrap();
+    pool.snapshots()
+        .create(&names(&["original"]), &new("base"))
+        .await
+        .unwrap();
+    original
+        .write(size_bytes / 4, numbered(1 << 41, size_bytes / 2))
+        .await
+        .unwrap();
+    let source = NewClone {
+        volume: "original".into(),
+        snapshot: "base".into(),
+        reader: pool_config::Reader::Clone,
+    };
+    let clone = pool
+        .snapshots()
+        .create_clone(wanted, &source)
+        .await
+        .unwrap();
+    // The job would end before the pause is committed.
+    clone.origin().set_creating(true);
+    pool.jobs().control("y", JobControl::Pause).await.unwrap();
+    clone.origin().set_creating(false);
+    content.resize((size_bytes / BLOCK) as usize, 0);
+    content
+}
