@@ -148,12 +148,12 @@ pub(super) fn devices_by_name<'a>(
 }
 
 impl<D: BlockDevice> Jobs<'_, D> {
-    /// The current jobs by LUN. For each volume: the job that moves data, the resync, the filling of a clone, and then the others.
+    /// The current jobs by LUN. For each volume: the job that moves data, the resync, the filling of a clone, the others.
     pub async fn list(self) -> Vec<JobInfo> {
         self.of_volumes(&self.pool.volumes_and_stores()).await
     }
 
-    /// As [`Jobs::list`], at a cost that does not depend on the number of idle volumes. A resync that has just begun may be missing.
+    /// As [`Jobs::list`], at a cost that does not depend on the number of idle volumes. A new resync may be missing.
     pub async fn known(self) -> Vec<JobInfo> {
         let mut volumes = self.pool.awake_volumes();
         let jobs = self.pool.engine.jobs();
