@@ -160,7 +160,7 @@ impl<D: BlockDevice> Verification<D> {
         if has_copies && self.start.size_bytes == 0 {
             self.job.announce();
         }
-        let result = self.compare(pool, has_copies).await;
+        let result = Box::pin(self.compare(pool, has_copies)).await;
         let outcome = match (self.job.check(), &result) {
             (Err(Stopped::Ended), _) => return result,
             (
@@ -178,7 +178,7 @@ impl<D: BlockDevice> Verification<D> {
                 record.resume.verifications.retain(|it| !is_own(it));
                 Ok(())
             });
-            if let Err(error) = removed.await {
+            if let Err(error) = Box::pin(removed).await {
                 tracing::warn!(volume = name, %error, "the end of its verification is not stored, so a part of it will be repeated");
             }
         }
@@ -208,8 +208,10 @@ impl<D: BlockDevice> Verification<D> {
         let (position, has_ended) = (RefCell::new(self.start.clone()), Event::new());
         let mut ended = has_ended.listen();
         let comparing = async {
-            let comparison = Comparison::open(pool, volume, &self.job, self.options()).await;
-            let result = in_background(comparison.run(&position)).await;
+            // These futures are boxed, because they would overflow the stack of an unoptimized build.
+            let comparison =
+                Box::pin(Comparison::open(pool, volume, &self.job, self.options())).await;
+            let result = in_background(Box::pin(comparison.run(&position))).await;
             has_ended.notify(1);
             result
         };
@@ -229,7 +231,7 @@ impl<D: BlockDevice> Verification<D> {
                     continue;
                 }
                 let checkpoint = position.borrow().clone();
-                if let Err(error) = self.store(pool, checkpoint).await {
+                if let Err(error) = Box::pin(self.store(pool, checkpoint)).await {
                     tracing::warn!(volume = volume.record().name, %error, "the position of its verification is not stored");
                 }
                 due = pool.clock.now() + CHECKPOINT_EVERY;
