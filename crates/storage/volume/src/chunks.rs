@@ -1,8 +1,8 @@
 //! A set of a volume's chunks, and lists of byte ranges.
 
 use std::ops::Range;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 
 const PAGE_WORDS: usize = 1024;
 const PAGE_CHUNKS: u32 = PAGE_WORDS as u32 * 64;
@@ -164,6 +164,33 @@ pub fn push_range(ranges: &mut Vec<Range<u64>>, range: Range<u64>) {
         Some(last) if last.end >= range.start => last.end = last.end.max(range.end),
         _ => ranges.push(range),
     }
+}
+
+/// The rest of a range without some sorted parts of it.
+pub(crate) fn without(bytes: Range<u64>, parts: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    let (mut rest, mut at) = (Vec::new(), bytes.start);
+    for part in parts {
+        push_range(&mut rest, at..part.start);
+        at = part.end;
+    }
+    push_range(&mut rest, at..bytes.end);
+    rest
+}
+
+/// A set with the same chunks that reaches to `size_bytes`.
+pub(crate) fn covering(filled: Arc<ChunkSet>, size_bytes: u64) -> Arc<ChunkSet> {
+    let chunks = u32::try_from(size_bytes.div_ceil(filled.chunk_bytes)).unwrap_or(u32::MAX);
+    if chunks <= filled.chunks {
+        return filled;
+    }
+    let (larger, mut at) = (ChunkSet::new(filled.chunk_bytes, chunks), 0);
+    while let Some(first) = filled.next_present(at..filled.chunks) {
+        at = filled
+            .next_missing(first..filled.chunks)
+            .unwrap_or(filled.chunks);
+        larger.insert_range(first..at);
+    }
+    Arc::new(larger)
 }
 
 #[cfg(test)]

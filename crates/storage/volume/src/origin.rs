@@ -28,7 +28,7 @@ use pool_config::{OriginRecord, VolumeRecord};
 use pool_device::error::VolumeError;
 use uuid::Uuid;
 
-use crate::chunks::{ChunkSet, push_range};
+use crate::chunks::{ChunkSet, covering, without};
 use crate::layer::{
     Admission, Checked, Condition, Context, Layer, Read, Writer, bounds, one_by_one,
 };
@@ -273,33 +273,6 @@ impl<L> Origin<L> {
     pub fn filled_within(&self, bytes: Range<u64>) -> Option<Vec<Range<u64>>> {
         Some(without(bytes.clone(), self.unfilled(bytes)?.0))
     }
-}
-
-/// The rest of a range without some sorted parts of it.
-fn without(bytes: Range<u64>, parts: Vec<Range<u64>>) -> Vec<Range<u64>> {
-    let (mut rest, mut at) = (Vec::new(), bytes.start);
-    for part in parts {
-        push_range(&mut rest, at..part.start);
-        at = part.end;
-    }
-    push_range(&mut rest, at..bytes.end);
-    rest
-}
-
-/// A set with the same chunks that reaches to `size_bytes`.
-fn covering(filled: Arc<ChunkSet>, size_bytes: u64) -> Arc<ChunkSet> {
-    let chunks = u32::try_from(size_bytes.div_ceil(filled.chunk_bytes)).unwrap_or(u32::MAX);
-    if chunks <= filled.chunks {
-        return filled;
-    }
-    let (larger, mut at) = (ChunkSet::new(filled.chunk_bytes, chunks), 0);
-    while let Some(first) = filled.next_present(at..filled.chunks) {
-        at = filled
-            .next_missing(first..filled.chunks)
-            .unwrap_or(filled.chunks);
-        larger.insert_range(first..at);
-    }
-    Arc::new(larger)
 }
 
 impl<L: Layer> Origin<L> {
