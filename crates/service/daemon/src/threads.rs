@@ -57,7 +57,7 @@ impl Threads {
     /// Writes the marks of `pool` until the reactors stop.
     pub fn start_heartbeat(&self, pool: &Arc<Pool<Disk>>) {
         let pool = Arc::clone(pool);
-        let beating = move || async move { pool.servers().show_life().await };
+        let beating = move || async move { pool.servers().run_heartbeat().await };
         drop(self.heartbeat.spawn(beating));
     }
 

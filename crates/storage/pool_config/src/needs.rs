@@ -1,15 +1,15 @@
-//! What a reader of a record has to know.
+//! The features that a reader of a record must know.
 //!
-//! Whoever changes a record writes it anew from what he has read of it, and what he does not know is gone. Most of what comes
-//! to a record later can bear that. What cannot (a volume whose writes are durable, and whose users therefore do not flush)
-//! has a name here, and the record carries the names of what it has: who does not know one of them refuses the record, and says
-//! which. A ringfence from before there were names refuses it by its version.
+//! A program that changes a record rewrites it from the fields that it has read, so unknown fields are lost. That is harmless
+//! for most new fields, but not for all. For example, the guests of a volume with durable writes do not flush. Such a feature
+//! has a name here, and a record lists the names of its features. A reader that does not know one of them refuses the record
+//! and names the feature. Versions from before these names refuse the record by its version number.
 
 use serde::{Deserialize, Serialize};
 
 use super::{DocumentRecord, SnapshotState, StoreKind, VolumeRecord, Writes};
 
-/// The writes of the volume are durable when they are answered.
+/// The writes of the volume are durable when they are acknowledged.
 const DURABLE_WRITES: &str = "durable-writes";
 
 /// The volume has grants to prefixes. A reader that ignored them would admit initiators that they keep out.
@@ -21,7 +21,7 @@ const ROLLED_BACK: &str = "rolled-back";
 /// The pool has CHAP accounts. A reader that ignored them would let everybody log in.
 const POOL_CREDENTIALS: &str = "pool-credentials";
 
-/// The devices are the local disks of several machines. A reader that ignored this would put two copies on one machine.
+/// The devices are the local disks of several servers. A reader that ignored this would put two copies on one server.
 const MACHINES: &str = "machines";
 
 /// The volume has snapshots, or is their store. A reader that ignored this would overwrite their data, or serve the store.
@@ -90,7 +90,7 @@ const KNOWN: [&str; 18] = [
 pub const NEED_KIND: &str = "needs";
 
 impl DocumentRecord {
-    /// What a reader of this record has to know.
+    /// The feature that a reader of this record must know.
     pub(super) fn need(&self) -> Option<&'static str> {
         let known = KNOWN.into_iter().find(|need| *need == self.name);
         known.filter(|_| self.kind == NEED_KIND)
@@ -98,7 +98,7 @@ impl DocumentRecord {
 }
 
 impl VolumeRecord {
-    /// What a reader of this record has to know.
+    /// The feature that a reader of this record must know.
     pub(super) fn needs(&self) -> Vec<&'static str> {
         let mut needs = Vec::new();
         if self.writes == Writes::Durable {
@@ -160,7 +160,7 @@ impl VolumeRecord {
     }
 }
 
-/// A record with the names, as one JSON object.
+/// A record and the names of its features, as one JSON object.
 #[derive(Serialize)]
 pub(super) struct WithNeeds<'a, T> {
     pub(super) needs: &'a [&'static str],
@@ -176,7 +176,7 @@ struct Needs {
 /// Refuses the payload of a record that needs something unknown.
 ///
 /// # Errors
-/// What it needs, in words.
+/// A message that names the unknown features.
 pub(super) fn check(payload: &[u8]) -> Result<(), String> {
     let Needs { needs } = serde_json::from_slice(payload).map_err(|error| error.to_string())?;
     let unknown: Vec<_> = needs

@@ -24,7 +24,7 @@ use pool_device::label::CONFIG_OFFSET_BYTES;
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Access {
-    /// The volume is not there for it.
+    /// The initiator does not see the volume.
     #[default]
     None,
     /// Reads.
@@ -84,17 +84,18 @@ impl TryFrom<u32> for BlockSize {
     }
 }
 
-/// The pool itself. One a pool.
+/// The record of the pool itself. Each pool has one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolRecord {
     /// Identity of the pool; also in every label.
     pub uuid: Uuid,
     /// Where the search for the next volume's LUN starts, so that a LUN is not reused at once.
     pub next_lun: u16,
-    /// The pool was exported in order: the next import is no power cycle, and registrations made without APTPL stay.
+    /// The pool was exported cleanly. The next import does not count as a power cycle, so registrations made without APTPL
+    /// stay.
     #[serde(default)]
     pub handover: bool,
-    /// The devices that a recovery on one server went on without. They may have newer writes than the pool.
+    /// The devices that a recovery on one server left out. They may have newer writes than the pool.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub given_up: Vec<Uuid>,
     /// How many jobs run at a time, if an operator has set that. An older version ignores it, and may drop it.
@@ -117,22 +118,22 @@ pub struct DeviceRecord {
     pub data_offset_bytes: u64,
     /// Length of that area in bytes; a multiple of 1 MiB.
     pub data_length_bytes: u64,
-    /// What it is for.
+    /// Its role.
     #[serde(default)]
     pub role: DeviceRole,
-    /// It broke, or an operator said so: nothing on it is used until it is brought back.
+    /// Why it is failed, by an error or by an operator. Nothing on it is used until it is brought online.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<String>,
-    /// Nothing new is put on it: it is being emptied, or has been and nobody has taken it into use again.
+    /// Nothing new is placed on it. It is being emptied, or was emptied and has not been put back into use.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub closed: bool,
-    /// The device that takes its place: when nothing is left on it, it leaves the pool. Only while it is `closed`.
+    /// Its replacement. This device leaves the pool when it is empty. Set only while it is `closed`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced_by: Option<Uuid>,
-    /// The machine that it is in, if the pool is made of the local disks of several machines.
+    /// The server that it is in, if the pool is made of the local disks of several servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
-    /// Its machine is being removed from the pool. It stays `closed` although copies and keys are still on it.
+    /// Its server is being removed from the pool. It stays `closed` although copies and keys are still on it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub released: bool,
 }
@@ -144,7 +145,7 @@ impl DeviceRecord {
     }
 }
 
-/// A contiguous run of a device.
+/// A contiguous range of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     /// The device.
@@ -180,9 +181,9 @@ pub struct KeysReplica {
 pub enum PlexLayout {
     /// One column; its extents follow one another.
     Linear,
-    /// Stripes: the first stripe unit is in the first column, the next in the next, round and round.
+    /// Stripe units are assigned to the columns in rotation, starting with the first column.
     Striped {
-        /// Bytes in one column before the next one's turn; a power of two, 4 KiB to 16 MiB.
+        /// Bytes of a stripe unit; a power of two, 4 KiB to 16 MiB.
         stripe_unit_bytes: u64,
     },
 }
@@ -198,10 +199,10 @@ pub struct Column {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "state")]
 pub enum PlexState {
-    /// It does, where its regions are not stale.
+    /// It takes part, in the regions that are not stale.
     #[default]
     Attached,
-    /// It does not, and nothing in it is believed but what its stale bitmap leaves when it is attached again.
+    /// It does not take part. When it is reattached, only the regions that its stale bitmap does not mark are trusted.
     Detached {
         /// Why, for people.
         reason: String,
@@ -220,10 +221,10 @@ pub struct Plex {
     pub columns: Vec<Column>,
     /// Its intents of atomic writes and its region log, on a device of the plex.
     pub log: Extent,
-    /// Whether it takes part.
+    /// Whether it takes part in I/O.
     #[serde(flatten)]
     pub state: PlexState,
-    /// The plex that this one will take the place of; extents that are the same in both are shared.
+    /// The plex that this one will replace. Extents that are the same in both are shared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<Uuid>,
 }
@@ -242,7 +243,7 @@ impl Plex {
         self.extents().any(|extent| extent.device == device)
     }
 
-    /// Whether it takes part.
+    /// Whether it takes part in I/O.
     pub fn is_attached(&self) -> bool {
         self.state == PlexState::Attached
     }
@@ -252,20 +253,20 @@ impl Plex {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "kind")]
 pub enum JobKind {
-    /// One more plex.
+    /// Adds a plex.
     AddMirror,
-    /// To other devices or another layout.
+    /// Moves the volume to other devices or another layout.
     Migrate,
-    /// Away from a device that stays in the pool.
+    /// Moves the volume off a device that stays in the pool.
     Evacuate {
         /// The device.
         device: Uuid,
     },
-    /// From a device to another one that takes its place.
+    /// Moves the volume from a device to its replacement.
     Replace {
-        /// The device that goes.
+        /// The device that is replaced.
         old: Uuid,
-        /// The device that comes.
+        /// The replacement.
         new: Uuid,
     },
 }
@@ -292,31 +293,32 @@ impl From<&Job> for JobName {
     }
 }
 
-/// Work on a volume that survives restarts: plexes that are being filled, and what goes when they are.
+/// Work on a volume that survives restarts: the plexes that are being filled, and what is removed afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
     /// Identity of the job.
     pub uuid: Uuid,
-    /// What it is for.
+    /// Its role.
     #[serde(flatten)]
     pub kind: JobKind,
     /// Plexes that are being filled.
     pub fresh: Vec<Uuid>,
-    /// Plexes that go when it is done.
+    /// Plexes that are removed when the job is done.
     pub retire: Vec<Uuid>,
-    /// Replicas of the private region (candidates in [`VolumeRecord::keys`]) that come.
+    /// Replicas of the private region that are added. They are candidates in [`VolumeRecord::keys`].
     #[serde(default)]
     pub keys_fresh: Vec<Uuid>,
-    /// Replicas of the private region that go.
+    /// Replicas of the private region that are removed.
     #[serde(default)]
     pub keys_retire: Vec<Uuid>,
-    /// Bytes per second at most; `None` backs off by itself while clients are active.
+    /// The limit in bytes per second. With `None`, the job slows down while clients are active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate_bytes_per_second: Option<u64>,
     /// An operator paused it.
     #[serde(default)]
     pub paused: bool,
-    /// The pool started it to replace a lost copy. Its kind is [`JobKind::Evacuate`], as which an older version completes it.
+    /// The pool started it to replace a lost copy. Its kind is [`JobKind::Evacuate`], so an older version completes it as an
+    /// evacuation.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub repair: bool,
     /// [`VolumeRecord::placement`] when it is done.
@@ -327,15 +329,15 @@ pub struct Job {
     pub keys_placement: Vec<Uuid>,
 }
 
-/// Why a volume waits for an operator: devices went back to an older state, and nothing else has its data.
+/// Why a volume waits for an operator: disks were reverted, and no other device has its data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RolledBack {
     /// The devices.
     pub devices: BTreeSet<Uuid>,
-    /// The configuration may have gone back with them, so that no plex is proven current.
+    /// The configuration may have been reverted with them, so no plex is proven current.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub configuration: bool,
-    /// The devices did not go back: they came from a copy of the pool that was served separately.
+    /// The devices were not reverted. They came from a copy of the pool that was served separately.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub diverged: bool,
 }
@@ -363,31 +365,31 @@ pub struct VolumeRecord {
     pub block_size: BlockSize,
     /// What survives a reboot.
     pub persist: Persist,
-    /// When a write is answered.
+    /// When a write is acknowledged.
     #[serde(default, skip_serializing_if = "Writes::is_cached")]
     pub writes: Writes,
     /// Bytes of a region of the region log: a power of two, at least 1 MiB.
     pub region_bytes: u64,
     /// The copies of the public region, 1 to [`MAX_PLEXES`].
     pub plexes: Vec<Plex>,
-    /// Where replicas of the private region (keys) may be; which of them count is in their own headers.
+    /// The candidates for replicas of the private region (keys). Their own headers say which of them are members.
     pub keys: Vec<KeysReplica>,
-    /// How many replicas of the private region there are to be.
+    /// The wanted number of replicas of the private region.
     pub keys_wanted: u8,
-    /// Devices that the data keeps to; empty for any.
+    /// The devices that the data is restricted to; empty for any.
     #[serde(default)]
     pub placement: Vec<Uuid>,
-    /// Devices that the private region is on where they can have it, an operator's choice.
+    /// The devices that an operator chose for the private region. They are used where possible.
     #[serde(default)]
     pub keys_placement: Vec<Uuid>,
-    /// Copies of the keys that look whole may be old, and nobody has chosen one since: the pool was recovered without a majority
-    /// of its configuration, or devices went back to an older state. It is not served.
+    /// Intact copies of the keys may be old, and no operator has chosen one yet. The pool was recovered without a majority of
+    /// its configuration, or disks were reverted. The volume is not served.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keys_doubtful: bool,
     /// Its data may be old. It is not served.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rolled_back: Option<RolledBack>,
-    /// Work under way.
+    /// The job in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<Job>,
     /// Grants by initiator name; `*` is everyone not named, `domain:NAME` the members of a fence domain.
@@ -396,7 +398,7 @@ pub struct VolumeRecord {
     /// Grants to all initiators whose names begin with a prefix, by that prefix without its `*`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub prefix_grants: BTreeMap<String, Access>,
-    /// What programs have noted about it.
+    /// Labels that programs have attached to it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// Set if it belongs to a tenant. [`VolumeRecord::lun`] is then only its number in the pool.
@@ -414,7 +416,8 @@ pub struct VolumeRecord {
     /// Set while it is a view, or a clone that is not filled yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<OriginRecord>,
-    /// It was created for an image that has not arrived whole. Its data is not served, and it is deleted if the transfer ends.
+    /// It was created for an image that has not fully arrived. Its data is not served, and it is deleted if the transfer ends
+    /// early.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub incomplete: bool,
     /// Where its rollback, transfer and verifications continue after a restart.
@@ -432,8 +435,8 @@ fn is_unpadded(padding_bytes: &u64) -> bool {
     *padding_bytes == 0
 }
 
-/// A record whose content is not the pool's business. In the configuration it is this as JSON on one line, a newline, and
-/// the content.
+/// A record whose content the pool does not interpret. It is stored as one line of JSON with these fields, a newline, and the
+/// content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DocumentRecord {
     /// Identity of the document.
@@ -442,7 +445,7 @@ pub struct DocumentRecord {
     pub kind: String,
     /// Its name, unique in its kind.
     pub name: String,
-    /// What it has on devices: the quorum region first. Nobody else gets these.
+    /// The extents that it owns, the quorum region first. They are not allocated to anything else.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub extents: Vec<Extent>,
     /// The content, at most [`MAX_DOCUMENT_BYTES`].
@@ -470,7 +473,7 @@ impl VolumeRecord {
         self.tenancy.map_or(self.lun, |tenancy| tenancy.lun)
     }
 
-    /// Every extent of every region; one that two plexes share comes twice.
+    /// Every extent of every region. An extent that two plexes share appears twice.
     pub fn extents(&self) -> impl Iterator<Item = &Extent> {
         self.plexes
             .iter()
@@ -502,8 +505,8 @@ impl VolumeRecord {
         patterns.map(|(name, access)| (name.as_str(), *access))
     }
 
-    /// Whether it has an EUI-64 in place of an NAA designator. udev and multipath would prefer an NAA designator, so it has not
-    /// both.
+    /// Whether it has an EUI-64 in place of an NAA designator. It never has both, because udev and multipath would prefer the
+    /// NAA designator.
     pub fn has_eui(&self) -> bool {
         self.naa.starts_with(EUI_PREFIX)
     }

@@ -19,8 +19,7 @@ use page_store::{
     ReplicaInfo, StoreError,
 };
 
-/// How long a change waits for a majority of the copies that hangs. Changes are made under the pool's lock, which others
-/// wait for.
+/// How long a change waits when a majority of the copies hangs. It is limited because a change holds the pool's lock.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 const KIND_POOL: u16 = 1;
@@ -31,7 +30,7 @@ const KIND_DOCUMENT: u16 = 4;
 /// Why the configuration could not be read or changed.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    /// The copies.
+    /// An error of the page store.
     #[error("configuration: {0}")]
     Store(#[from] StoreError),
     /// A page that is not a record.
@@ -72,7 +71,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// What a reader of all records has to know.
+    /// The features that a reader of the whole configuration must know.
     pub fn needs(&self) -> std::collections::BTreeSet<&'static str> {
         self.volumes
             .values()
@@ -93,11 +92,11 @@ pub enum Change {
     Volume(Box<VolumeRecord>),
     /// A new or changed document.
     Document(Box<DocumentRecord>),
-    /// A device, volume or document that is no more.
+    /// A device, volume or document that is removed.
     Remove(Uuid),
 }
 
-/// The configuration and where it is kept. Changes are committed first and seen in [`ConfigStore::config`] after.
+/// The configuration and its page store. A change appears in [`ConfigStore::config`] only after it is committed.
 pub struct ConfigStore<D> {
     pub(super) store: PageStore<D>,
     config: Config,
@@ -156,7 +155,7 @@ impl<D: BlockDevice> ConfigStore<D> {
     /// Opens the configuration of pool `pool` from its copies.
     ///
     /// # Errors
-    /// [`ConfigError`]; nothing that is not proven current is used.
+    /// [`ConfigError`], also when no version is proven current.
     pub async fn open(
         pool: Uuid,
         replicas: Vec<Replica<D>>,
@@ -166,7 +165,7 @@ impl<D: BlockDevice> ConfigStore<D> {
         ConfigStore::load(pool, store).await
     }
 
-    /// Opens the configuration again after a commit whose outcome is not known, and commits what is found again.
+    /// Reopens the configuration after a commit with an unknown outcome, and commits the version that it finds.
     ///
     /// # Errors
     /// [`ConfigError`].
@@ -214,7 +213,7 @@ impl<D: BlockDevice> ConfigStore<D> {
         self.store.members()
     }
 
-    /// Every copy that counts (its identity is its device's), those on devices that are not there too.
+    /// The health of every member, including those on missing devices. A copy has the UUID of its device.
     pub fn health(&self) -> Vec<ReplicaInfo> {
         self.store.health()
     }
@@ -222,17 +221,17 @@ impl<D: BlockDevice> ConfigStore<D> {
     /// Brings the stale copy on a device up to date.
     ///
     /// # Errors
-    /// [`StoreError::NotRepairable`] when nothing may be written there now; the device's.
+    /// [`StoreError::NotRepairable`] when the copy must not be written now, or the device's error.
     pub async fn repair(&mut self, device: Uuid) -> Result<(), ConfigError> {
         Ok(self.store.repair(device).await?)
     }
 
-    /// The copy on a device is stale, although it has missed no commit.
+    /// Marks the copy on a device as stale, although it has missed no commit.
     pub fn distrust(&mut self, device: Uuid) {
         self.store.distrust(device);
     }
 
-    /// Takes the copy on a device back in that was not there, and repairs it.
+    /// Takes back the copy on a device that was missing, and repairs it.
     ///
     /// # Errors
     /// As for [`ConfigStore::repair`].
@@ -242,7 +241,7 @@ impl<D: BlockDevice> ConfigStore<D> {
         self.repair(uuid).await
     }
 
-    /// Reads every copy and tells what is not as it should be; with `repair`, sets it right.
+    /// Reads every copy and reports the problems. With `repair`, it fixes them.
     ///
     /// # Errors
     /// [`StoreError::Unsettled`].
@@ -255,7 +254,7 @@ impl<D: BlockDevice> ConfigStore<D> {
         self.store.sequence()
     }
 
-    /// Pages up to the last one that holds something.
+    /// The number of pages up to the last used one.
     pub fn used_pages(&self) -> u32 {
         self.store.used_pages().last().map_or(0, |last| last + 1)
     }
@@ -265,12 +264,12 @@ impl<D: BlockDevice> ConfigStore<D> {
         self.store.used_pages().count() >= self.room_pages() as usize * percent / 100
     }
 
-    /// Whether a commit failed in a way that opening again must settle.
+    /// Whether the configuration must be reopened before the next commit.
     pub fn is_unsettled(&self) -> bool {
         self.store.is_unsettled()
     }
 
-    /// Where the copies are that could be reached.
+    /// The reachable copies.
     pub fn replicas(&self) -> Vec<Replica<D>> {
         self.store
             .replicas()
@@ -306,7 +305,7 @@ impl<D: BlockDevice> ConfigStore<D> {
         Ok(())
     }
 
-    /// Commits changes together with the end of a device's copy.
+    /// Commits changes, and removes a device's copy in the same commit.
     ///
     /// # Errors
     /// As for [`ConfigStore::commit`].
@@ -323,7 +322,7 @@ impl<D: BlockDevice> ConfigStore<D> {
         Ok(())
     }
 
-    /// Pages for which every device of the pool has room, those that are away too: their copies have to take part again.
+    /// The pages that fit on every device of the pool. Missing devices count too, because their copies must be able to rejoin.
     fn room_pages(&self) -> u32 {
         let devices = self.config.devices.values();
         devices
@@ -354,7 +353,7 @@ impl<D: BlockDevice> ConfigStore<D> {
                 .unwrap_or_default();
             if own.len() < parts.len() {
                 own.extend(free.by_ref().take(parts.len() - own.len()));
-                // What has its place beyond already, keeps it.
+                // Only a record that grows is checked. Others keep their pages, even beyond the limit.
                 if let Some(last) = own.last().filter(|last| **last >= room_pages) {
                     return Err(ConfigError::Store(StoreError::Full {
                         needed: u64::from(*last) + 1,
@@ -376,7 +375,7 @@ impl<D: BlockDevice> ConfigStore<D> {
         })
     }
 
-    /// Takes over what was committed.
+    /// Applies committed changes to the configuration in memory.
     fn adopt(&mut self, changes: Vec<Change>, places: BTreeMap<Uuid, Vec<u32>>) {
         for change in changes {
             match change {

@@ -54,7 +54,7 @@ pub fn bytes_for(bits: u32) -> u64 {
     u64::from(bits.div_ceil(PAGE_BITS)) * PAGE_BYTES
 }
 
-/// A sector of another store or from another place does not pass.
+/// The checksum includes the store and the position, so a misplaced sector fails it.
 fn checksum(store: Uuid, number: u64, sector: &[u8]) -> [u8; 4] {
     let address = crc32c::crc32c_append(crc32c::crc32c(store.as_bytes()), &number.to_le_bytes());
     crc32c::crc32c_append(address, &sector[..OFFSET_CRC32C]).to_le_bytes()
@@ -108,7 +108,7 @@ impl<D: BlockDevice> Volume<D> {
                 (start / SECTOR_BYTES as u64..).zip(data.chunks_exact(SECTOR_BYTES))
             {
                 if let Err(damaged) = decode(self.uuid(), number, sector, bits, &mut set) {
-                    // Another copy may have it whole.
+                    // Another copy may be intact.
                     let copies = self
                         .read_copies(number * SECTOR_BYTES as u64, SECTOR_BYTES as u64)
                         .await;

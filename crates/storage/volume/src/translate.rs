@@ -12,7 +12,7 @@ use pool_device::error::VolumeError;
 /// An area of a volume's address space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Area {
-    /// What a VM sees: one of its copies, by position.
+    /// The data that a guest sees: one of its copies, by position.
     Public {
         /// Which plex, from 0.
         plex: usize,
@@ -29,7 +29,7 @@ pub enum Area {
     },
 }
 
-/// A run of a device that backs a run of an area.
+/// A range of a device that backs a range of an area.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeviceRange {
     /// First byte in the area.
@@ -74,7 +74,7 @@ pub struct Map {
 /// Why a volume's record has no valid map.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MapError {
-    /// Numbers of plexes, columns or bytes of a stripe unit that cannot be.
+    /// An invalid number of plexes or columns, or an invalid stripe unit.
     #[error("{problem}")]
     Layout {
         /// What is wrong.
@@ -114,7 +114,7 @@ pub enum MapError {
 /// Smallest and largest stripe unit in bytes.
 pub const STRIPE_UNIT_BYTES: std::ops::RangeInclusive<u64> = 4096..=16 << 20;
 
-/// Bytes that a plex with these columns can hold, by their lengths; `None` when it is more than can be counted.
+/// The bytes that a plex can hold with columns of these lengths; `None` on overflow.
 pub fn capacity_bytes(layout: PlexLayout, columns: impl Iterator<Item = u64>) -> Option<u64> {
     match layout {
         PlexLayout::Linear => columns.take(1).next(),
@@ -274,7 +274,7 @@ impl Map {
             .iter()
             .map(|plex| PlexMap::new(&mut devices, plex, record.size_bytes))
             .collect::<Result<Vec<_>, _>>()?;
-        // Before the keys: a volume can be served while a device that holds nothing but a replica is away.
+        // Counted before the keys, because a volume can be served without a device that holds only a replica.
         let data_devices = devices.len();
         let keys = record
             .keys
@@ -292,7 +292,7 @@ impl Map {
         Ok(map)
     }
 
-    /// No byte of a device has two uses, but for extents that a plex shares with the one it replaces.
+    /// Checks that no extents overlap, except those that a plex shares with the one it replaces.
     fn check_disjoint(&self) -> Result<(), MapError> {
         let mut all: Vec<DeviceRange> = self.keys.clone();
         for plex in &self.plexes {
@@ -318,7 +318,7 @@ impl Map {
         Ok(())
     }
 
-    /// Every range of every area; one that two plexes share comes twice.
+    /// Every range of every area. A range that two plexes share appears twice.
     pub fn ranges(&self) -> impl Iterator<Item = DeviceRange> + '_ {
         self.plexes
             .iter()
@@ -342,7 +342,7 @@ impl Map {
         self.plexes.len()
     }
 
-    /// The devices of a plex, its log's included, as positions in [`Map::devices`]; empty for a plex that is not there.
+    /// The devices of a plex and its log, as positions in [`Map::devices`]. Empty for a plex that does not exist.
     pub fn plex_devices(&self, plex: usize) -> &[usize] {
         self.plexes.get(plex).map_or(&[], |plex| &plex.devices)
     }
@@ -357,7 +357,7 @@ impl Map {
         self.keys.len()
     }
 
-    /// Size of an area in bytes; 0 for one that is not there.
+    /// Size of an area in bytes; 0 for one that does not exist.
     pub fn area_bytes(&self, area: Area) -> u64 {
         match area {
             Area::Public { plex } => self.plexes.get(plex).map_or(0, |_| self.size_bytes),

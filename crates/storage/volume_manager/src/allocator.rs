@@ -1,7 +1,7 @@
 //! Free space of a device, derived from the extents in use, and where new extents go.
 //!
-//! Data extents are multiples of 1 MiB and taken first-fit from the bottom; private regions are multiples of 64 KiB and
-//! taken from the top, so that they do not fragment the space that volumes grow into.
+//! Data extents are multiples of 1 MiB, allocated first-fit from the bottom. Private regions are multiples of 64 KiB, allocated
+//! from the top, so that they do not fragment the space that volumes grow into.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ pub const DATA_UNIT_BYTES: u64 = 1 << 20;
 /// Alignment and granularity of private extents in bytes.
 pub const PRIVATE_UNIT_BYTES: u64 = 64 << 10;
 
-/// A run of bytes of a device: first byte and length.
+/// A range of bytes on a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Run {
     /// First byte.
@@ -27,7 +27,7 @@ impl Run {
     }
 }
 
-/// The extents in use are impossible.
+/// An extent in use overlaps another, or lies outside the data area.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the extent of {} bytes at {} is outside the data area or overlaps another", run.length_bytes, run.offset_bytes)]
 pub struct Overlap {
@@ -35,17 +35,17 @@ pub struct Overlap {
     pub run: Run,
 }
 
-/// The free runs of one device, none touching another.
+/// The free runs of one device. Adjacent runs are merged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FreeMap {
     area: Run,
-    /// Length by first byte.
+    /// The length of each run, by its offset.
     free: BTreeMap<u64, u64>,
     free_bytes: u64,
 }
 
 impl FreeMap {
-    /// What `used` leaves of `area`.
+    /// The part of `area` that `used` leaves free.
     ///
     /// # Errors
     /// [`Overlap`] when extents overlap or leave the area.
@@ -69,7 +69,7 @@ impl FreeMap {
         Ok(map)
     }
 
-    /// Whether a run has a length and lies in the area.
+    /// Whether a run is not empty and lies in the area.
     fn is_inside(&self, run: Run) -> bool {
         run.length_bytes > 0
             && run.offset_bytes >= self.area.offset_bytes
@@ -103,8 +103,8 @@ impl FreeMap {
         self.runs().map(|run| data_part(run).length_bytes).sum()
     }
 
-    /// Takes up to `length_bytes` (rounded up to [`DATA_UNIT_BYTES`]) from the bottom, in as few runs as first-fit gives:
-    /// one run that is long enough if there is one, else the lowest ones. Returns less when there is not enough.
+    /// Allocates up to `length_bytes`, rounded up to [`DATA_UNIT_BYTES`]. It takes the first run that is long enough, or else
+    /// the lowest runs. Returns less when there is not enough space.
     pub fn take_data(&mut self, length_bytes: u64) -> Vec<Run> {
         let mut need = length_bytes.div_ceil(DATA_UNIT_BYTES) * DATA_UNIT_BYTES;
         let mut taken = Vec::new();
@@ -135,7 +135,7 @@ impl FreeMap {
         taken
     }
 
-    /// Takes the run right behind `end`, up to `length_bytes` (rounded up), so that an extent can be made longer.
+    /// Allocates up to `length_bytes` (rounded up) starting at `end`, so that an extent can be lengthened.
     pub fn take_data_at(&mut self, end: u64, length_bytes: u64) -> Option<Run> {
         let need = length_bytes.div_ceil(DATA_UNIT_BYTES) * DATA_UNIT_BYTES;
         let length_bytes = (self.free.get(&end)? / DATA_UNIT_BYTES * DATA_UNIT_BYTES).min(need);
@@ -165,7 +165,7 @@ impl FreeMap {
         Some(taken)
     }
 
-    /// Takes `run` out of the map; false, and nothing changed, unless all of it is free.
+    /// Allocates `run`. Returns false and changes nothing unless all of it is free.
     pub fn take(&mut self, run: Run) -> bool {
         if !self.is_inside(run) {
             return false;
@@ -185,7 +185,7 @@ impl FreeMap {
         true
     }
 
-    /// Takes whatever of `run` is free.
+    /// Allocates the free parts of `run`.
     pub fn take_what_is_free(&mut self, run: Run) {
         let end = run.offset_bytes.saturating_add(run.length_bytes);
         let parts: Vec<Run> = self
@@ -205,7 +205,7 @@ impl FreeMap {
         }
     }
 
-    /// Gives `run` back; false, and nothing changed, unless all of it is taken.
+    /// Frees `run`. Returns false and changes nothing unless all of it is allocated.
     pub fn give(&mut self, run: Run) -> bool {
         if !self.is_inside(run) {
             return false;
@@ -275,7 +275,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against a map of 64 KiB units: nothing is given twice, nothing is lost, sizes and alignment are as asked.
+        /// No byte is allocated twice or lost, and sizes and alignment are as requested.
         #[test]
         fn every_byte_has_one_owner(ops in prop::collection::vec(op(), 1..60)) {
             let mut used: Vec<Run> = Vec::new();

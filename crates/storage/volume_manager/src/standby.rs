@@ -1,18 +1,17 @@
-//! Standing by: what a head that does not serve sees of the one that does, and when it takes over.
+//! What a standby sees of the active server, and when it takes over.
 //!
-//! [`Watch`] is a pure machine: it is told what the devices show and when, and says when the pool is to be taken over. What
-//! makes a takeover safe is not this but that the devices are taken first ([`heads`](crate::pool::keeper)); what is decided
-//! here is only that nobody is disturbed who serves.
+//! [`Watch`] is a pure state machine. Its input is the marks on the devices with their times, and it decides when to take the
+//! pool over. It only avoids disturbing a working server. A takeover is safe because it first takes the devices (see `heads` in
+//! the [keeper](crate::pool::keeper)).
 //!
 //! | a device shows | it is free |
 //! | --- | --- |
 //! | no mark | at once |
 //! | a mark of this very daemon | at once: that process was killed, and this is the next one |
-//! | that nobody serves any more | at once; when another head was named as the next, after a while |
-//! | that somebody serves | when that has stood still for [`STILL`], in answers that came promptly |
+//! | a clean stop | at once, or after a while if another server was named as the successor |
+//! | an active server | when prompt reads have shown the same mark for [`STILL`] |
 //!
-//! An array that changes its controller stops the disks of all machines for a while, and nobody has died: a look that was not
-//! answered promptly begins the waiting anew.
+//! A controller failover in an array stalls the disks of all servers, although none has died. So a slow read restarts the wait.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -32,22 +31,23 @@ use pool_device::lease::{LEASE, LEASE_IS_OVER};
 use pool_device::mark::{MARK_OFFSET_BYTES, Mark, Server};
 use pool_device::notice::{NOTICE_BYTES, NOTICE_OFFSET_BYTES, Notice};
 
-/// How long the mark of a head that serves has to stand still: longer than its lease, by any clock.
+/// How long the mark of the active server must stay unchanged. It is longer than its lease by any clock.
 pub const STILL: Duration = LEASE.saturating_add(Duration::from_secs(1));
-/// What is answered later says nothing: where reads wait, so do the signs of who serves.
+/// A slower read proves nothing: when reads are delayed, so are the heartbeats of the active server.
 pub const PROMPT: Duration = Duration::from_millis(500);
-/// How many prompt answers it takes.
-const LOOKS: u32 = 6;
-/// How long the head that was named as the next has before others.
+/// How many prompt reads must show the same mark.
+const PROMPT_READS: u32 = 6;
+/// How long the other servers wait for the one that was named as the successor.
 const HEIR_FIRST: Duration = Duration::from_secs(5);
 
-/// That it is this head's turn.
+/// The decision that this server takes over.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Takeover {
-    /// The marks that have stood still for longer than a lease.
+    /// The marks that have been unchanged for longer than a lease.
     pub still: Vec<Mark>,
-    /// No other machine can be writing: who served last was this very daemon, or has left the pool to this head in order while
-    /// it ran, or all others [are off](Watch::others_are_off). Else only reservations keep the one before from the devices.
+    /// No other server can be writing. This daemon served last, or the last server cleanly handed the pool to it while it was
+    /// running, or all others [are off](Watch::others_are_off). Otherwise only reservations keep the previous server off the
+    /// devices.
     pub alone: bool,
 }
 
@@ -55,10 +55,10 @@ pub struct Takeover {
 #[derive(Clone, Debug)]
 struct Seen {
     mark: Option<Mark>,
-    /// When the first of the looks ended that all showed this.
+    /// When the first read that showed this mark ended.
     since: Duration,
-    /// How many they are, that one included.
-    looks: u32,
+    /// How many reads in a row have shown it.
+    reads: u32,
 }
 
 /// Decides when to take over.
@@ -68,21 +68,21 @@ pub struct Watch {
     key: u64,
     /// How many devices the pool has, those that cannot be seen included.
     devices: usize,
-    /// In a pool of machines: the devices that count.
+    /// In a pool of local disks: the voting devices.
     voters: Option<BTreeSet<Uuid>>,
     seen: BTreeMap<Uuid, Seen>,
-    /// What each device showed when it answered first.
+    /// The first mark that each device showed.
     first: BTreeMap<Uuid, Option<Mark>>,
-    /// How much longer this head waits: after a takeover that failed, so that heads do not get in each other's way for ever.
+    /// An extra wait after a failed takeover, so that two servers do not block each other forever.
     delay: Duration,
     /// Nothing is taken over before this.
     not_before: Duration,
-    /// All other heads were switched off, and none has served since.
+    /// All other servers were switched off, and none has served since.
     others_are_off: bool,
 }
 
 impl Watch {
-    /// For the head `me`, which takes devices with `key`.
+    /// Creates the watch of server `me`, which takes devices with `key`.
     pub fn new(me: Server, key: u64) -> Watch {
         Watch {
             me,
@@ -97,38 +97,39 @@ impl Watch {
         }
     }
 
-    /// All other heads that may serve the pool have been switched off since their marks stand still.
+    /// Notes that all other servers of the pool were switched off after their marks stopped changing.
     pub fn others_are_off(&mut self) {
         self.others_are_off = true;
     }
 
-    /// The pool has so many devices, as far as anybody knows.
+    /// Sets the known number of devices in the pool.
     pub fn has_devices(&mut self, devices: usize) {
         self.devices = devices;
     }
 
-    /// The pool is made of machines, and only these devices count. See [`voters`].
+    /// Sets the voting devices of a pool of local disks. See [`voters`].
     pub fn has_voters(&mut self, voters: BTreeSet<Uuid>) {
         self.voters = Some(voters);
     }
 
-    /// The devices that count, as [`Watch::has_voters`] was last told.
+    /// The voting devices, as set by [`Watch::has_voters`].
     pub fn voters(&self) -> BTreeSet<Uuid> {
         self.voters.clone().unwrap_or_default()
     }
 
-    /// Whether any device looks as if no head served it.
+    /// Whether any device looks as if no server served it.
     pub fn is_any_free(&self, now: Duration) -> bool {
         self.seen.values().any(|seen| self.is_free(seen, now))
     }
 
-    /// A takeover has failed at `now`; nothing is tried for `pause`, and this head waits so much longer than others then.
+    /// Notes that a takeover has failed at `now`. No other is tried for `pause`, and this server then waits longer than the
+    /// others.
     pub fn failed(&mut self, now: Duration, pause: Duration) {
         self.not_before = now + pause;
         self.delay = pause.min(STILL);
     }
 
-    /// A device was asked for its mark at `begun`, and had answered at `ended`.
+    /// Notes the mark of a device, from a read between `begun` and `ended`.
     pub fn note(&mut self, device: Uuid, begun: Duration, ended: Duration, mark: Option<Mark>) {
         self.first.entry(device).or_insert_with(|| mark.clone());
         if ended.saturating_sub(begun) > PROMPT {
@@ -136,30 +137,30 @@ impl Watch {
             return;
         }
         let newest = self.last().map(|last| (last.opening, last.counter));
-        let is_news =
+        let is_newer =
             |mark: &Mark| newest < Some((mark.opening, mark.counter)) && mark.server != self.me;
-        if mark.as_ref().is_some_and(is_news) {
+        if mark.as_ref().is_some_and(is_newer) {
             self.others_are_off = false;
         }
         match self.seen.get_mut(&device) {
-            Some(seen) if seen.mark == mark => seen.looks += 1,
+            Some(seen) if seen.mark == mark => seen.reads += 1,
             _ => {
                 let seen = Seen {
                     mark,
                     since: ended,
-                    looks: 1,
+                    reads: 1,
                 };
                 self.seen.insert(device, seen);
             }
         }
     }
 
-    /// A device did not answer.
+    /// Notes that a device did not answer.
     pub fn silent(&mut self, device: Uuid) {
         self.seen.remove(&device);
     }
 
-    /// Whether this head is to take over at `now`.
+    /// Whether this server should take over at `now`.
     pub fn takes_over(&self, now: Duration) -> Option<Takeover> {
         if now < self.not_before {
             return None;
@@ -181,7 +182,7 @@ impl Watch {
         if free.count() < needed {
             return None;
         }
-        // Also of a device that was seen a moment later than the others, and needs no waiting for.
+        // This includes a device that was first seen a moment later than the others, and is not free yet.
         let is_over = |seen: &&Seen| now.saturating_sub(seen.since) >= LEASE_IS_OVER;
         let over = self.seen.values().filter(is_over);
         let own = self.seen.iter().filter(|seen| self.is_own(*seen));
@@ -191,12 +192,13 @@ impl Watch {
         })
     }
 
-    /// Whether nobody but this head may have written since the mark: see [`Takeover::alone`]. Another one that did not want to
-    /// wait for the heir has switched it off first, and may be about to write when the heir is back.
+    /// Whether only this server may have written since the mark: see [`Takeover::alone`]. A handover from before this daemon
+    /// started does not count. Another server may have switched this one off instead of waiting for it, and may be about to
+    /// write.
     fn is_own(&self, (device, seen): (&Uuid, &Seen)) -> bool {
         seen.mark.as_ref().is_some_and(|mark| {
             let is_mine = self.me.succeeds(&mark.server);
-            // It was written since this daemon runs.
+            // The mark was written after this daemon started.
             let is_new = || self.first.get(device) != Some(&seen.mark);
             match mark.serving {
                 true => is_mine,
@@ -212,19 +214,19 @@ impl Watch {
         let stood = now.saturating_sub(seen.since);
         match mark.serving {
             true if self.me.succeeds(&mark.server) => true,
-            true => seen.looks >= LOOKS && stood >= STILL + self.delay,
+            true => seen.reads >= PROMPT_READS && stood >= STILL + self.delay,
             false if mark.heir == 0 || mark.heir == self.key => true,
             false => stood >= HEIR_FIRST + self.delay,
         }
     }
 
-    /// Who serves, or did last: the newest mark of all devices.
+    /// The newest mark of all devices, which names the current or last active server.
     pub fn last(&self) -> Option<&Mark> {
         let marks = self.seen.values().filter_map(|seen| seen.mark.as_ref());
         marks.max_by_key(|mark| (mark.opening, mark.counter))
     }
 
-    /// For how long the newest mark has stood still.
+    /// For how long the newest mark has been unchanged.
     pub fn still_for(&self, now: Duration) -> Option<Duration> {
         let last = self.last()?;
         let seen = self.seen.values();
@@ -233,7 +235,7 @@ impl Watch {
     }
 }
 
-/// The label of a device that nobody here uses yet.
+/// Reads the label of a device that is not in use here yet.
 ///
 /// # Errors
 /// [`LabelError`].
@@ -277,17 +279,17 @@ pub async fn voters<D: BlockDevice>(
 /// The mark on a device; `None` when there is none.
 ///
 /// # Errors
-/// The device does not answer well.
+/// The device's error.
 pub async fn mark<D: BlockDevice>(disk: &D) -> io::Result<Option<Mark>> {
     let buf = aligned_buffer(IO_ALIGNMENT_BYTES);
     let (read, buf) = disk.read_fresh(MARK_OFFSET_BYTES, buf).await;
     read.map(|()| Mark::decode(&buf))
 }
 
-/// The notice on a device; `None` when there is none that is whole.
+/// The notice on a device; `None` when it is absent or damaged.
 ///
 /// # Errors
-/// The device does not answer well.
+/// The device's error.
 pub async fn notice<D: BlockDevice>(disk: &D) -> io::Result<Option<Notice>> {
     let buf = aligned_buffer(NOTICE_BYTES);
     let (read, buf) = disk.read_fresh(NOTICE_OFFSET_BYTES, buf).await;
@@ -326,7 +328,7 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    /// Three devices that show `mark` from `from` to `to`, asked every 250 ms; when the pool is taken over.
+    /// Reads `mark` from three devices every 250 ms, between `from` and `to`. Returns the time of the takeover.
     fn taken_at(
         watch: &mut Watch,
         from: u64,
@@ -349,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn who_serves_is_left_alone_and_who_has_died_is_followed() {
+    fn a_live_server_is_left_alone_and_a_dead_one_is_taken_over() {
         let mut watch = watch();
         let alive = |now: u64, _| mark(OTHER, now / 500, true, 0);
         assert_eq!(taken_at(&mut watch, 250, 60_000, alive), None);
@@ -361,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_left_in_order_is_taken_at_once_by_whom_it_was_left_to() {
+    fn the_successor_takes_over_at_once_after_a_clean_stop() {
         let left_to = |heir| move |_, _| mark(OTHER, 7, false, heir);
         assert_eq!(taken_at(&mut watch(), 250, 9000, left_to(0)), Some(250));
         let me = ME as u64;
@@ -374,9 +376,9 @@ mod tests {
         assert_eq!(taken_at(&mut watch(), 250, 9000, |_, _| None), Some(250));
     }
 
-    /// Others may be writing, unless it was this one, or whoever left in order left to it.
+    /// Other servers may be writing, unless this one served last or the pool was cleanly handed to it.
     #[test]
-    fn a_head_knows_when_nobody_else_can_be_writing() {
+    fn a_server_knows_when_no_other_can_be_writing() {
         let alone_after = |serving: Option<Mark>, mark: Option<Mark>| {
             let mut watch = watch();
             taken_at(&mut watch, 250, 500, |_, _| serving.clone());
@@ -387,11 +389,11 @@ mod tests {
         let left_to_me = |by| mark(by, 7, false, ME as u64);
         assert!(alone(mark(ME, 7, true, 0)) && alone(left_to_me(ME)));
         assert!(alone_after(mark(OTHER, 6, true, 0), left_to_me(OTHER)));
-        // It was switched off since, for all that it knows, by a third one that serves in a moment.
+        // A third server may have switched this one off since, and may be about to serve.
         assert!(!alone(left_to_me(OTHER)));
         assert!(!alone(mark(OTHER, 7, true, 0)) && !alone(mark(OTHER, 7, false, 0)));
         assert!(!alone(mark(OTHER, 7, false, 9)) && !alone(mark(ME, 7, false, 9)) && !alone(None));
-        // It was left to this one on a minority.
+        // Only a minority of the devices shows the handover to this server.
         let mut watch = watch();
         let torn = |_, device| mark(OTHER, 7, false, if device == 1 { ME as u64 } else { 0 });
         let now = taken_at(&mut watch, 250, 9000, torn).unwrap();
@@ -404,7 +406,7 @@ mod tests {
         assert!(!watch.takes_over(at(now)).unwrap().alone);
     }
 
-    /// A majority decides: neither a device that only the other head has lost, nor one that only it still has.
+    /// A majority decides. One device that only the other server has lost, or only it still reaches, does not.
     #[test]
     fn a_majority_of_the_devices_has_to_stand_still() {
         let one_lives = |now: u64, device| match device {
@@ -417,7 +419,7 @@ mod tests {
             _ => mark(OTHER, now, true, 0),
         };
         assert_eq!(taken_at(&mut watch(), 250, 9000, two_live), None);
-        // Of five devices three are seen, which is enough, or two.
+        // Three of five devices are enough, and two are not.
         let mut watch = watch();
         watch.has_devices(5);
         let dead = |_, _| mark(OTHER, 0, true, 0);
@@ -427,11 +429,11 @@ mod tests {
     }
 
     #[test]
-    fn disks_that_stand_still_for_all_are_nobodys_death() {
+    fn disks_that_stall_for_all_servers_cause_no_takeover() {
         let mut watch = watch();
         for round in 0..10 {
             for device in 1..=3 {
-                // Each look takes a second, and shows what it showed before.
+                // Each read takes a second, and shows the same mark.
                 let begun = at(round * 1000 + 1);
                 let ended = at(round * 1000 + 900);
                 watch.note(
@@ -446,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_failed_lets_others_try() {
+    fn after_a_failed_takeover_other_servers_get_a_turn() {
         let mut watch = watch();
         let dead = |_, _| mark(OTHER, 0, true, 0);
         let first = taken_at(&mut watch, 250, 9000, dead).unwrap();

@@ -189,7 +189,7 @@ impl History {
             drop(spawn(async move { keeper.keep().await }));
             if plan.counters {
                 let pool = opened.pool.clone();
-                drop(spawn(async move { pool.servers().show_life().await }));
+                drop(spawn(async move { pool.servers().run_heartbeat().await }));
             }
             verify::check(&opened.pool, &mut model, &counters).await;
             verify::check(&opened.pool, &mut model, &counters).await;

@@ -103,7 +103,7 @@ impl Resume {
 }
 
 impl VolumeRecord {
-    /// Begins a rollback to `source`, or ends one. The position of an earlier rollback is void, and so is a transfer.
+    /// Begins a rollback to `source`, or ends one. It discards the position of an earlier rollback, and any transfer.
     pub fn set_restoring(&mut self, source: Option<Uuid>) {
         self.restoring = source;
         self.resume.transfer = None;

@@ -1,9 +1,9 @@
 //! The steps of an atomic write, and their replay at open.
 //!
-//! With several plexes the intent goes to the log of every attached plex, the data to every plex that takes part, and the
-//! answer comes when the intent is gone from all logs. A plex that fails one of these steps is waited for as with every
-//! write; the intents that it keeps are erased before it is attached again. The range is held from before the intent
-//! until after it is gone, so no later write can be undone by a replay.
+//! With several plexes, the intent goes to the log of every attached plex, and the data to every plex that takes writes. The
+//! write is acknowledged when the intent is erased from all logs. If a plex fails a step, the write waits as any other does;
+//! the intents left on that plex are erased before it is reattached. The range is locked from before the intent is written
+//! until it is erased, so a replay cannot undo a later write.
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -23,7 +23,7 @@ use page_store::{QUORUM_PATIENCE, READ_PATIENCE};
 use pool_device::error::VolumeError;
 
 impl<D: BlockDevice> Mirror<D> {
-    /// On a volume with one plex.
+    /// An atomic write on a volume without a region log.
     pub(super) async fn atomic_write_only(
         &self,
         layout: LayoutGuard<D>,
@@ -38,7 +38,7 @@ impl<D: BlockDevice> Mirror<D> {
             data: data.clone(),
         };
         let slot_offset = slot.offset_bytes();
-        // From the first byte of the intent until it is gone, giving up (a dropped future too) leaves it behind.
+        // From here until the intent is erased, an error or a dropped future leaves a stuck intent.
         let mut pending = PendingIntent::new(self, slot, offset_bytes, data.clone());
         let record = intent.encode(self.uuid);
         let written = async {
@@ -56,7 +56,7 @@ impl<D: BlockDevice> Mirror<D> {
         written
     }
 
-    /// On a volume with a region log.
+    /// An atomic write on a volume with a region log.
     pub(super) async fn mirror_write_atomic(
         &self,
         mut layout: LayoutGuard<D>,
@@ -131,8 +131,8 @@ impl<D: BlockDevice> Mirror<D> {
         fan_out.for_client().await
     }
 
-    /// Writes in place again what a crash left in the intent areas. Called before the volume is served; a plex that fails
-    /// is one that is to be detached.
+    /// Replays the intents that a crash left behind. It runs before the volume is served. A plex that fails is marked for
+    /// detaching.
     pub async fn replay_intents(&self) -> Result<u32, VolumeError> {
         let layout = self.layout()?;
         let Some(tracker) = &layout.tracker else {
@@ -160,7 +160,7 @@ impl<D: BlockDevice> Mirror<D> {
                 self.replay_everywhere(&layout, tracker, intent).await?;
                 replayed += 1;
             }
-            // Also what is not a whole intent.
+            // Erase the slot even if it has no intact intent.
             for plex in &layout.plexes {
                 let log = Area::Log {
                     plex: plex.position,
@@ -173,13 +173,13 @@ impl<D: BlockDevice> Mirror<D> {
                 }
             }
         }
-        if self.nobody_left(&layout, tracker) {
+        if self.has_no_plex_left(&layout, tracker) {
             return Err(self.no_copy());
         }
         Ok(replayed)
     }
 
-    fn nobody_left(&self, layout: &Layout<D>, tracker: &RegionTracker<D>) -> bool {
+    fn has_no_plex_left(&self, layout: &Layout<D>, tracker: &RegionTracker<D>) -> bool {
         layout
             .plexes
             .iter()
@@ -192,11 +192,11 @@ impl<D: BlockDevice> Mirror<D> {
         tracker: &RegionTracker<D>,
         intent: Intent,
     ) -> Result<(), VolumeError> {
-        // A range outside the volume is not one that was acknowledged to anybody.
+        // A write outside the volume was never acknowledged.
         let range = self.bounds(layout, intent.offset_bytes, intent.data.len() as u64)?;
         let change = Change::Data(intent.data);
-        // If nothing of it went to its place before the crash, its regions need not be dirty yet; and a plex that takes no
-        // part will miss it.
+        // If the crash came before the write in place, its regions may not be dirty yet. They must be, because a detached plex
+        // misses the replay.
         let regions = tracker.regions_of(&range);
         let sequence = tracker.mark_dirty(regions.clone());
         for plex in &layout.plexes {
@@ -212,9 +212,9 @@ impl<D: BlockDevice> Mirror<D> {
                 |(index, plex): (usize, &PlexView)| u8::from(tracker.is_logged(plex.uuid)) << index;
             layout.plexes.iter().enumerate().map(logged).sum::<u8>()
         };
-        // On all at once: what hangs on a place that two plexes share takes both out.
+        // Write to all plexes at once, so that a hang on a shared extent detaches both plexes that share it.
         let mut fan_out = self.fan_out(layout, tracker, OperationKind::Write, regions);
-        // Into stale regions too: what is there is not believed.
+        // Writing to stale regions does no harm, because their data is not trusted.
         push_writes(&mut fan_out, layout, logged(), &range, &change)?;
         let fail = |failed: Vec<Failure>| {
             for (plex, why) in failed {
@@ -231,7 +231,7 @@ impl<D: BlockDevice> Mirror<D> {
         let position = layout.plexes.first().map_or(0, |plex| plex.position);
         let mut replayed = 0;
         for slot in 0..INTENT_SLOTS {
-            // There is no other copy to go on with: it has as long as the keys.
+            // There is no other copy to fall back on, so it gets the same time limit as the keys.
             let replaying = self.replay_slot(layout, slot * INTENT_SLOT_BYTES);
             let found = layout.on_log(position, QUORUM_PATIENCE, replaying).await?;
             replayed += u32::from(found);
@@ -251,7 +251,7 @@ impl<D: BlockDevice> Mirror<D> {
         let intent = read_intent(layout, log, slot_offset, self.uuid).await?;
         let found = intent.is_some();
         if let Some(intent) = intent {
-            // A range outside the volume is not one that was acknowledged to anybody; translation refuses it.
+            // A write outside the volume was never acknowledged, and translation refuses it.
             layout
                 .write_only(&self.table, intent.offset_bytes, intent.data)
                 .await?;
@@ -262,7 +262,7 @@ impl<D: BlockDevice> Mirror<D> {
     }
 }
 
-/// The whole intent in a slot.
+/// The intent in a slot, if it is intact.
 async fn read_intent<D: BlockDevice>(
     layout: &Layout<D>,
     log: Area,
@@ -281,7 +281,7 @@ async fn read_intent<D: BlockDevice>(
     Ok(Intent::decode(&whole, volume))
 }
 
-/// Makes sure that no intent is in a slot, durably; costs a read where there is none.
+/// Durably erases a slot. An empty slot costs only a read.
 async fn erase<D: BlockDevice>(
     layout: &Layout<D>,
     log: Area,

@@ -1,9 +1,10 @@
-//! Power-fail atomic writes: an intent that is durable before the data is written in place, and gone before the answer.
+//! Writes that are atomic across a power cut. An intent is durable before the data is written in place, and is erased before
+//! the write is acknowledged.
 //!
-//! The intent area has slots, one for each atomic write in flight. A slot is a header page and room for
-//! [`MAX_ATOMIC_BYTES`] of data. Steps of a write: header and data into a free slot, flush; data in place, flush;
-//! header zeroed, flush; answer. After a crash a whole intent is written in place again, a damaged one is ignored: its
-//! write had not begun in place.
+//! The intent area has one slot for each atomic write in flight. A slot is a header page and room for [`MAX_ATOMIC_BYTES`] of
+//! data. A write has three steps, each followed by a flush: write header and data to a free slot, write the data in place, and
+//! zero the header. After a crash, an intact intent is replayed. A damaged one is ignored, because its write in place had not
+//! begun.
 
 use bytes::{Bytes, BytesMut};
 use event_listener::{Event, EventListener};
@@ -17,7 +18,7 @@ use block::aligned_buffer;
 pub const HEADER_BYTES: usize = 4096;
 /// Length of a slot in bytes.
 pub const INTENT_SLOT_BYTES: u64 = HEADER_BYTES as u64 + MAX_ATOMIC_BYTES;
-/// Lanes of a volume.
+/// The number of slots, which limits the concurrent atomic writes of a volume.
 pub const INTENT_SLOTS: u64 = 4;
 /// Length of the intent area in bytes.
 pub const AREA_BYTES: u64 = INTENT_SLOTS * INTENT_SLOT_BYTES;
@@ -32,12 +33,12 @@ pub(crate) const OFFSET_OFFSET: usize = 32;
 pub(crate) const OFFSET_LENGTH: usize = 40;
 pub(crate) const OFFSET_CRC32C: usize = 508;
 
-/// A write that was to be atomic.
+/// The record of an atomic write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Intent {
-    /// Where in the public region.
+    /// Its offset in the public region.
     pub offset_bytes: u64,
-    /// What.
+    /// Its data.
     pub data: Bytes,
 }
 
@@ -62,7 +63,7 @@ impl Intent {
         buf.freeze()
     }
 
-    /// Where a header says that the data belongs: (offset, length, checksum); `None` for a slot without an intent.
+    /// The offset, length and checksum of the data, from a header. `None` for a slot without an intent.
     pub fn decode_header(header: &[u8], volume: Uuid) -> Option<(u64, u64, u32)> {
         let header = header.get(..512)?;
         let u32_at = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|i| header[at + i]));
@@ -77,7 +78,7 @@ impl Intent {
             .then(|| (u64_at(OFFSET_OFFSET), length, u32_at(OFFSET_DATA_CRC32C)))
     }
 
-    /// The intent in a slot, if there is a whole one.
+    /// The intent in a slot, if it is intact.
     pub fn decode(slot: &[u8], volume: Uuid) -> Option<Intent> {
         let (offset_bytes, length, crc) = Intent::decode_header(slot, volume)?;
         let data = slot.get(HEADER_BYTES..)?.get(..length as usize)?;
@@ -94,7 +95,7 @@ pub(crate) struct IntentSlots {
     released: Event,
 }
 
-/// A slot of one's own; free again when dropped.
+/// A reserved slot. Dropping it frees the slot.
 pub(crate) struct IntentSlot<'a> {
     intent_slots: &'a IntentSlots,
     number: u64,
@@ -119,17 +120,17 @@ impl IntentSlots {
         })
     }
 
-    /// Whoever found none listens before it looks.
+    /// Listens for a released slot. Call it before [`IntentSlots::take`], so that no release is missed.
     pub fn listen(&self) -> EventListener {
         self.released.listen()
     }
 
-    /// Those who wait look again.
+    /// Wakes all tasks that wait for a slot.
     pub fn notify(&self) {
         self.released.notify(usize::MAX);
     }
 
-    /// A slot that was kept is free again.
+    /// Frees a slot that was kept with [`IntentSlot::keep`].
     pub fn release(&self, number: u64) {
         self.free.lock().push(number);
         self.released.notify(1);
@@ -142,7 +143,7 @@ impl IntentSlot<'_> {
         self.number * INTENT_SLOT_BYTES
     }
 
-    /// Its number; it is not free until [`IntentSlots::release`].
+    /// Returns the slot's number, and keeps it reserved until [`IntentSlots::release`].
     pub fn keep(self) -> u64 {
         let number = self.number;
         std::mem::forget(self);

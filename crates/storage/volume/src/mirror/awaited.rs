@@ -1,22 +1,22 @@
-//! What operations wait for that one copy failed and no other one has answered.
+//! Operations that failed on one plex and are waiting for another that does not answer.
 
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-/// Writes wait for a plex that does not answer: the others have failed them.
+/// A plex that writes are waiting for, after they failed on the other plexes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Awaited {
     /// The plex that does not answer.
     pub plex: Uuid,
-    /// The error of another one.
+    /// The error of another plex.
     pub error: String,
 }
 
-/// The operations of a volume that wait so.
+/// All such waits of a volume.
 #[derive(Debug, Default)]
 pub(super) struct AllAwaited(Mutex<Vec<Awaited>>);
 
-/// An operation that waits; not any more when it is dropped.
+/// Registers one wait until it is dropped.
 pub(super) struct Awaiting<'a> {
     all: &'a AllAwaited,
     what: Awaited,

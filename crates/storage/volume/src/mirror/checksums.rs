@@ -1,8 +1,8 @@
-//! The checksums of a mirror's regions at rest. They tell which of two copies is right.
+//! The checksums of a mirror's idle regions. They show which of two differing copies is right.
 //!
-//! The store has one bit for each region, and then a CRC32C for each MiB. **The checksums of a region count while its bit is set
-//! and the region is not dirty.** So a write makes them void with the log entry that it needs anyway. The sweep leaves such a
-//! region dirty until the keeper has cleared its bit, durably. No write ever waits for the store.
+//! The store has one bit for each region, and then a CRC32C for each MiB. **The checksums of a region are valid while its bit
+//! is set and the region is not dirty.** So a write invalidates them with the log entry that it needs anyway. The sweep leaves
+//! such a region dirty until the keeper has durably cleared its bit. No write ever waits for the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -36,11 +36,11 @@ enum Known {
 
 struct State {
     known: Known,
-    /// How many comparisons and copies are using each region. It stays dirty if it becomes so.
+    /// How many comparisons and copies are using each region. The sweep does not clean a pinned region.
     pinned: BTreeMap<u32, usize>,
     /// Since when readers have been waiting for the keeper to open the store.
     awaited_since: Option<Duration>,
-    /// The log says already that data is copied without a check.
+    /// The warning that data is copied without a check has been logged.
     has_warned: bool,
     /// The regions in which a copy has failed its checksum while it was copied.
     damaged: BTreeSet<u32>,
@@ -51,7 +51,7 @@ struct State {
 /// Which regions of a volume have checksums.
 pub struct Checksums {
     state: Mutex<State>,
-    /// Held by whoever creates, reads, writes or deletes the store.
+    /// Held while the store is created, read, written or deleted.
     pub turn: async_lock::Mutex<()>,
 }
 
@@ -146,7 +146,7 @@ impl Checksums {
         Pin(self, region)
     }
 
-    /// The volume has no store. The caller has the turn, or knows that the record allows none.
+    /// Notes that the volume has no store. The caller holds `turn`, or knows that the record allows no store.
     pub fn forget(&self) {
         self.state.lock().known = Known::NoStore;
     }
@@ -166,8 +166,8 @@ impl Checksums {
         !std::mem::replace(&mut self.state.lock().has_warned, true)
     }
 
-    /// Notes that a copy fails its checksum. Returns whether that is news. Only news asks for a comparison, because a stalled
-    /// clone meets the same damage again and again.
+    /// Notes that a copy fails its checksum, and returns whether the damage is new. Only new damage requests a comparison,
+    /// because a stalled clone meets the same damage repeatedly.
     pub(super) fn note_damage(&self, region: u32) -> bool {
         let mut state = self.state.lock();
         let is_new = state.damaged.insert(region);
@@ -180,7 +180,7 @@ impl Checksums {
         self.state.lock().wants_comparison = true;
     }
 
-    /// The bits of a store that may be set, and those that surely are. `None` until they have been read.
+    /// The bits of a store that may be set, and those that are known to be. `None` until they have been read.
     fn bits(&self, of: Uuid) -> Option<(Regions, Regions)> {
         match &self.state.lock().known {
             Known::Bits {
@@ -224,7 +224,7 @@ impl<D: BlockDevice> Mirror<D> {
         store.filter(|store| !store.is_closed())
     }
 
-    /// How many bytes have checksums that count.
+    /// How many bytes have valid checksums.
     pub fn summed_bytes(&self) -> u64 {
         let mut summed = match &self.checksums.state.lock().known {
             Known::Bits { surely, .. } => surely.clone(),
@@ -243,7 +243,7 @@ impl<D: BlockDevice> Mirror<D> {
             .is_none_or(|(maybe, _)| self.dirty().iter().any(|region| maybe.get(region)))
     }
 
-    /// Stores the checksums of pinned regions, and clears the bits of dirty ones. The caller has the turn.
+    /// Stores the checksums of pinned regions, and clears the bits of dirty ones. The caller holds [`Checksums::turn`].
     pub async fn update_checksums(
         &self,
         store: &Arc<Volume<D>>,

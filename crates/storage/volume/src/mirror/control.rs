@@ -22,9 +22,9 @@ type Devices<D> = std::collections::BTreeMap<Uuid, Arc<Device<D>>>;
 
 /// A volume that is about to grow; see [`Mirror::begin_grow`].
 pub struct Grow<'a, D> {
-    /// Nobody reads or writes meanwhile.
+    /// Blocks all reads and writes.
     _everything: Option<RangeGuard<'a>>,
-    /// No plex is taken out meanwhile.
+    /// Blocks detaching.
     _changing: Option<async_lock::MutexGuard<'a, ()>>,
     old: Option<Arc<RegionTracker<D>>>,
     new: Option<Arc<RegionTracker<D>>>,
@@ -33,9 +33,9 @@ pub struct Grow<'a, D> {
 impl<D: BlockDevice> Mirror<D> {
     // ---- layouts
 
-    /// The layout of a record that is about to be committed, with the volume's own tracker. Also where one plex stays:
-    /// operations of the layout before may write there what they read before, and only the write table keeps them from
-    /// doing so after a later write. [`Mirror::drop_region_log`] lets go of the tracker.
+    /// Builds the layout of a record that is about to be committed. It keeps the volume's tracker even if only one plex
+    /// remains. Operations on the previous layout may still write back data that they read earlier, and only the write table
+    /// orders them before later writes. [`Mirror::drop_region_log`] releases the tracker.
     ///
     /// # Errors
     /// What is missing or impossible, in words.
@@ -48,7 +48,7 @@ impl<D: BlockDevice> Mirror<D> {
         Layout::new(record, map, devices, self.tracker.load_full())
     }
 
-    /// Whether the volume has a region log that says nothing any more: it has one plex, complete, and nothing is under way.
+    /// Whether the volume has a region log that it no longer needs: it has one complete plex, no job and no stuck intent.
     pub fn needs_no_log(&self) -> bool {
         let record = self.record.load();
         let tracker = self.tracker.load();
@@ -61,9 +61,8 @@ impl<D: BlockDevice> Mirror<D> {
         record.job.is_none() && plex.is_attached() && is_complete && !self.has_stuck_intents()
     }
 
-    /// Back to the straight path, without a tracker, if the volume needs none and nobody uses an older layout: with one plex
-    /// nothing but clients writes. The caller has the lock under which the configuration is committed, and that of the
-    /// volume's plexes.
+    /// Returns to the direct path without a tracker, if the volume needs none and no older layout is in use. With one plex,
+    /// only clients write. The caller holds the pool's lock and the lock of the volume's plexes.
     ///
     /// # Errors
     /// What is missing, in words.
@@ -78,8 +77,8 @@ impl<D: BlockDevice> Mirror<D> {
         Ok(())
     }
 
-    /// Puts a committed record, and the layout made for it, in place. Operations that began before go on with the layout
-    /// that they have; see [`Mirror::drained`].
+    /// Publishes a committed record and its layout. Operations in flight keep the layout that they have; see
+    /// [`Mirror::drained`].
     pub(crate) fn set_layout(
         &self,
         record: VolumeRecord,
@@ -103,7 +102,7 @@ impl<D: BlockDevice> Mirror<D> {
         if let Some(tracker) = &tracker {
             tracker.after_publish(number, &attached, &recorded);
         }
-        // A volume that went back to the straight path forgets its tracker; a later plex begins a new one.
+        // A volume that returned to the direct path drops its tracker. Adding a plex later creates a new one.
         let had = self.tracker.swap(tracker.clone());
         let replaced = old.as_ref().and_then(|old| old.tracker.clone());
         for earlier in [had, replaced].into_iter().flatten() {
@@ -112,7 +111,7 @@ impl<D: BlockDevice> Mirror<D> {
                 .is_some_and(|tracker| Arc::ptr_eq(tracker, &earlier));
             if !same {
                 earlier.retire();
-                // Those who wait there look at the layout that is in place now.
+                // Operations that wait on the old tracker must check the new layout.
                 earlier.notify();
             }
         }
@@ -128,8 +127,7 @@ impl<D: BlockDevice> Mirror<D> {
         follow(&record);
     }
 
-    /// Waits until nobody uses a layout that was published before the present one. Plexes that came with it take part in
-    /// every write from then on.
+    /// Waits until no layout older than the current one is in use. From then on, the plexes that it added receive every write.
     pub async fn drained(&self) {
         let number = self.generations.drained().await;
         if let Some(tracker) = self.tracker.load_full() {
@@ -147,7 +145,7 @@ impl<D: BlockDevice> Mirror<D> {
         self.refuse_as_deleted();
         drop(self.layout.swap(None));
         if let Some(tracker) = self.tracker.load_full() {
-            // Those who wait for a plex see that there is no layout any more.
+            // Operations that wait for a plex must see that the layout is gone.
             tracker.notify();
         }
     }
@@ -157,7 +155,7 @@ impl<D: BlockDevice> Mirror<D> {
         self.layout.load().is_none()
     }
 
-    // ---- what is known
+    // ---- state
 
     /// Number of regions; 0 without a region log.
     pub fn regions(&self) -> u32 {
@@ -167,7 +165,7 @@ impl<D: BlockDevice> Mirror<D> {
             .map_or(0, |tracker| tracker.count())
     }
 
-    /// Where a plex has no valid data; empty without a region log, `None` for a plex that it does not know.
+    /// The regions in which a plex has no valid data. Empty without a region log, and `None` for an unknown plex.
     pub fn stale_of(&self, plex: Uuid) -> Option<Regions> {
         match &*self.tracker.load() {
             Some(tracker) => tracker.stale(plex),
@@ -180,7 +178,7 @@ impl<D: BlockDevice> Mirror<D> {
         self.stale_of(plex).map_or(0, |stale| stale.count_ones())
     }
 
-    /// Where writes may be in flight, as the region log has it.
+    /// The regions in which the log says that writes may be in flight.
     pub fn dirty(&self) -> Regions {
         match &*self.tracker.load() {
             Some(tracker) => tracker.dirty(),
@@ -188,7 +186,7 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    /// Where plexes may differ since the last crash.
+    /// The regions in which plexes may differ since the last crash.
     pub fn unsettled(&self) -> Regions {
         match &*self.tracker.load() {
             Some(tracker) => tracker.unsettled.load(tracker.count()),
@@ -196,8 +194,8 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    /// Where a plex is not read: as [`Mirror::stale_of`], but a region that was copied counts until that is recorded durably.
-    /// This is what operators are shown.
+    /// The regions in which a plex is not read. Unlike [`Mirror::stale_of`], this includes a copied region until the copy is
+    /// recorded durably. Operators see this set.
     pub fn missing_in(&self, plex: Uuid) -> Option<Regions> {
         let mut stale = self.stale_of(plex)?;
         let tracker = self.tracker.load();
@@ -224,7 +222,7 @@ impl<D: BlockDevice> Mirror<D> {
         plex.map_or(0, |plex| self.missing_bytes(plex.uuid))
     }
 
-    /// Bytes in which plexes may differ since the last crash, in writes that nobody was told of.
+    /// Bytes in which unacknowledged writes may have left the plexes different at the last crash.
     pub fn unsettled_bytes(&self) -> u64 {
         self.bytes_in(&self.unsettled())
     }
@@ -241,7 +239,7 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    /// What clients do; nothing is counted without a region log.
+    /// The activity of clients. Nothing is counted without a region log.
     pub fn client_load(&self) -> ClientLoad {
         match &*self.tracker.load() {
             Some(tracker) => ClientLoad {
@@ -252,7 +250,7 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    /// What must be detached before an opened volume is served, and why.
+    /// The plexes that must be detached before an opened volume is served, each with the reason.
     pub fn to_detach(&self) -> Vec<(Uuid, String)> {
         match &*self.tracker.load() {
             Some(tracker) => tracker.to_detach(),
@@ -260,14 +258,15 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    // ---- plexes that go
+    // ---- detaching plexes
 
-    /// The first step of a detach: what the plexes may miss is stale there, durably on all other attached plexes. Next come
-    /// the commit that says so and the layout without them. There is no way back: until then, writes that fail on them wait.
+    /// The first step of a detach. It marks the regions that the plexes may miss as stale, durably in the logs of all other
+    /// attached plexes. The caller then commits the detach and publishes the layout without them. This cannot be undone: writes
+    /// that fail on them wait for that layout.
     ///
     /// # Errors
-    /// [`DetachError::LastCopy`], and nothing has changed. [`DetachError::Logs`]: others failed; the plexes are leaving
-    /// nevertheless, and the call is to be repeated with those as well.
+    /// [`DetachError::LastCopy`] changes nothing. After [`DetachError::Logs`], other plexes have failed too. `plexes` are still
+    /// leaving, and the caller must repeat the call with the failed ones added.
     pub async fn begin_detach(&self, plexes: &[Uuid]) -> Result<(), DetachError> {
         let _changing = self.changing.lock().await;
         let Ok(tracked) = self.tracked() else {
@@ -281,8 +280,8 @@ impl<D: BlockDevice> Mirror<D> {
             .map_err(DetachError::Logs)
     }
 
-    /// Asks all plexes that take part for a sign of life: a write of their region logs, a block of each device, a flush. Of
-    /// an idle volume nobody notices otherwise that a device has died. Returns those that fail or do not answer.
+    /// Probes all attached plexes: it writes their region logs, and reads a block of each device and flushes it. Otherwise a
+    /// dead device of an idle volume would go unnoticed. Returns the plexes that fail or do not answer.
     pub async fn unresponsive_plexes(&self) -> Vec<Failure> {
         let _changing = self.changing.lock().await;
         let Ok(tracked) = self.tracked() else {
@@ -296,7 +295,7 @@ impl<D: BlockDevice> Mirror<D> {
         for (index, plex) in layout.plexes.iter().enumerate() {
             for device in layout.map.plex_devices(plex.position) {
                 let uuid = layout.map.devices()[*device];
-                asking.push(index, uuid, layout.ask_device(*device));
+                asking.push(index, uuid, layout.probe_device(*device));
             }
         }
         silent.extend(asking.for_keeper().await.err().unwrap_or_default());
@@ -310,8 +309,8 @@ impl<D: BlockDevice> Mirror<D> {
         slot.is_some_and(|slot| slot.is_leaving())
     }
 
-    /// Whether all of these plexes are on their way out, and what they may miss is stale there,
-    /// durably on all other attached plexes. If so, nobody reads that from them any more, even if they answer again.
+    /// Whether all these plexes are leaving, and the regions that they may miss are durably stale in the logs of all other
+    /// attached plexes. If so, those regions are no longer read from them, even if they answer again.
     pub async fn is_detaching(&self, plexes: &[Uuid]) -> bool {
         if !plexes.iter().all(|plex| self.is_leaving(*plex))
             || self.begin_detach(plexes).await.is_err()
@@ -333,8 +332,8 @@ impl<D: BlockDevice> Mirror<D> {
         true
     }
 
-    /// Makes regions of an attached plex stale, durably on every log, its own too; writes that wait for the plex there are
-    /// answered.
+    /// Marks regions of an attached plex as stale, durably in every log including its own. Writes that wait for the plex in
+    /// those regions complete.
     ///
     /// # Errors
     /// [`DetachError`]; nothing has changed.
@@ -357,8 +356,8 @@ impl<D: BlockDevice> Mirror<D> {
         Ok(())
     }
 
-    /// Says that there is no other copy of something that a plex holds, so that it stays: operations that failed on it and
-    /// were reported before this call get their error; those that hang go on.
+    /// Declares that a plex holds the only copy of some data, so it stays attached. Operations that failed on it and were
+    /// reported before this call return their error. Those that hang keep waiting.
     pub fn last_copy(&self, plex: Uuid) {
         if let Some(tracker) = self.tracker.load_full() {
             if let Some(slot) = tracker.slot(plex) {
@@ -368,16 +367,15 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    // ---- plexes that come
+    // ---- attaching plexes
 
-    /// Before the commit of a record with attached plexes that do not take part yet (new ones, or ones that come back):
-    /// their logs are formatted, and written from now on with all others. `stale` says where they have no valid data;
-    /// for one that comes back that is added to what is known and to what its own log has. Next come
-    /// [`Mirror::prepare_layout`], the commit, [`Volume::publish`](crate::Volume::publish) and [`Mirror::drained`]; or
-    /// [`Mirror::abort_attach`].
+    /// Prepares the commit of a record that attaches new or returning plexes. Their logs are formatted, and from now on written
+    /// with all others. `stale` gives the regions in which they have no valid data. For a returning plex, the known stale
+    /// regions and those in its own log are added. The caller continues with [`Mirror::prepare_layout`], the commit,
+    /// [`Volume::publish`](crate::Volume::publish) and [`Mirror::drained`], or calls [`Mirror::abort_attach`].
     ///
-    /// Nothing that was given up may be in flight on their devices. It ends within a few times [`HANG_LIMIT`]: who calls it keeps
-    /// plexes that fail meanwhile from being taken out.
+    /// Their devices must have no abandoned operations. This ends within a few times [`HANG_LIMIT`], because no failing plex
+    /// can be detached while the caller waits here.
     ///
     /// # Errors
     /// [`VolumeError`]; nothing has changed.
@@ -387,8 +385,8 @@ impl<D: BlockDevice> Mirror<D> {
         devices: &Devices<D>,
         stale: &[(Uuid, Regions)],
     ) -> Result<(), SyncError> {
-        // What still has an older layout may have a plex that comes back in sight. Not for ever: it may wait for a plex to be
-        // detached, and whoever does that may wait for the caller.
+        // An operation on an older layout may still use a returning plex, so wait for it. The wait is limited: the operation
+        // may wait for a detach, and the detach may wait for the caller.
         self.layout()?;
         if self
             .clock
@@ -403,7 +401,7 @@ impl<D: BlockDevice> Mirror<D> {
         let map = Map::new(next).map_err(|error| self.impossible(error.to_string()))?;
         let known = self.tracker.load_full();
         for (position, plex) in next.plexes.iter().enumerate() {
-            // What was given up earlier may land in the log that is written here first; from now on nobody gives up more.
+            // An abandoned write could land in the log that is formatted here. From now on no more are abandoned on this plex.
             let begins = plex.is_attached()
                 && !known
                     .as_ref()
@@ -440,7 +438,7 @@ impl<D: BlockDevice> Mirror<D> {
         Ok(())
     }
 
-    /// The commit that was to attach them failed for sure.
+    /// Undoes [`Mirror::prepare_attach`] after its commit has definitely failed.
     pub fn abort_attach(&self, plexes: &[Uuid]) {
         let record = self.record();
         let recorded: Vec<Uuid> = record.plexes.iter().map(|plex| plex.uuid).collect();
@@ -457,7 +455,7 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    /// Whether the volume still goes by this tracker. Whoever asks holds `changing`.
+    /// Whether this is still the volume's tracker. The caller holds `changing`.
     pub(super) fn is_present(&self, tracker: &Arc<RegionTracker<D>>) -> bool {
         let present = self.tracker.load();
         present
@@ -474,11 +472,12 @@ impl<D: BlockDevice> Mirror<D> {
 
     // ---- growing
 
-    /// Before the commit of a larger record: with a region log, stops reads and writes for a moment and writes the logs for
-    /// the new size. Next come [`Mirror::prepare_layout`], the commit and [`Volume::publish`](crate::Volume::publish), then the
-    /// result is dropped; or [`Mirror::cancel_grow`]. Whoever calls it has the lock under which the configuration is committed,
-    /// and keeps it until the end: a detach in between would wait for it for ever. The new bytes read as zeroes on every attached
-    /// plex.
+    /// Prepares the commit of a larger record. With a region log, this briefly blocks reads and writes, and writes the logs for
+    /// the new size. The caller continues with [`Mirror::prepare_layout`], the commit and
+    /// [`Volume::publish`](crate::Volume::publish) and then drops the result, or calls [`Mirror::cancel_grow`].
+    ///
+    /// The caller holds the pool's lock throughout. Otherwise a detach could take that lock and wait for the grow forever. The
+    /// new bytes read as zeroes on every attached plex.
     ///
     /// # Errors
     /// [`SyncError`]; also when operations in flight do not end in time. The volume is as before.
@@ -493,9 +492,8 @@ impl<D: BlockDevice> Mirror<D> {
         };
         self.layout()?;
         let everything = self.table.take(0..u64::MAX, Use::Write);
-        // An operation that waits for a plex to be detached may take as long as the keeper does, and the keeper may wait
-        // for the caller.
-        // A store grows by itself and tries again, so it keeps no commit of a fence waiting.
+        // An operation may be waiting for the keeper to detach a plex, and the keeper may wait for the caller, so this wait is
+        // limited. A store grows automatically and retries, so its limit is short and does not delay the commit of a fence.
         let patience = if self.record().store.is_some() {
             HANG_LIMIT / 50
         } else {
@@ -511,7 +509,7 @@ impl<D: BlockDevice> Mirror<D> {
         let new = old.resized(next)?;
         if let Err(failed) = self.write_twice(&layout, &new).await {
             old.continue_from(&new);
-            // Best effort: the logs may have both sizes then, and say the same.
+            // Best effort. If this fails too, the logs may have both sizes, with the same content.
             let again = self.write_twice(&layout, &old).await;
             tracing::warn!(volume = %self.uuid, restored = again.is_ok(), "growing was abandoned");
             return Err(SyncError::Failed(failed));
@@ -540,10 +538,10 @@ impl<D: BlockDevice> Mirror<D> {
         Ok(())
     }
 
-    /// The commit that was to make it larger failed for sure.
+    /// Undoes [`Mirror::begin_grow`] after its commit has definitely failed.
     ///
     /// # Errors
-    /// [`SyncError`]: the logs could not be written in the old size again; they have both sizes then, and say the same.
+    /// [`SyncError`] when the logs could not be rewritten for the old size. They then have both sizes, with the same content.
     pub async fn cancel_grow(&self, grow: Grow<'_, D>) -> Result<(), SyncError> {
         if let (Some(old), Some(new)) = (&grow.old, &grow.new) {
             self.tracker.store(Some(old.clone()));

@@ -1,8 +1,8 @@
-//! When a change of the data is answered: at once, or when it is on the medium ([`Writes`]).
+//! When a write is acknowledged: at once, or when it is on the medium ([`Writes`]).
 //!
-//! Whoever changes data looks at the end of it, not at its beginning, whether it has to be durable. So everything that was
-//! answered without that had ended before the volume became durable, and a flush that begins then covers it: nobody has to be
-//! waited for.
+//! A write checks at its end, not at its start, whether it must be durable. So every write that was acknowledged without a
+//! flush had ended before the volume became durable. A flush that starts then covers them all, and need not wait for writes in
+//! flight.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
@@ -10,7 +10,7 @@ use super::Mirror;
 use block::BlockDevice;
 use pool_config::{VolumeRecord, Writes};
 
-/// Who wants it.
+/// Whether the record or an initiator asks for durable writes.
 #[derive(Debug, Default)]
 pub(super) struct Durability {
     by_record: AtomicBool,
@@ -25,12 +25,12 @@ impl Durability {
         }
     }
 
-    /// Whether anybody wants it.
+    /// Whether writes must be durable.
     pub(super) fn is_wanted(&self) -> bool {
         self.by_record.load(SeqCst) || self.by_initiators.load(SeqCst)
     }
 
-    /// Takes over what a new record says.
+    /// Applies the setting of a new record.
     pub(super) fn follow(&self, record: &VolumeRecord) {
         let durable = record.writes == Writes::Durable;
         self.by_record.store(durable, SeqCst);
@@ -38,13 +38,13 @@ impl Durability {
 }
 
 impl<D: BlockDevice> Mirror<D> {
-    /// Whether changes of the data are durable when they are answered.
+    /// Whether writes are durable when they are acknowledged.
     pub fn is_durable(&self) -> bool {
         self.durability.is_wanted()
     }
 
-    /// An initiator wants durable changes although the record does not ask for them, or none does any more. A flush makes it
-    /// true of what was answered before. Returns what was so before.
+    /// Sets whether an initiator asks for durable writes, independently of the record. Earlier writes become durable with the
+    /// next flush. Returns the previous setting.
     pub fn make_durable(&self, wanted: bool) -> bool {
         self.durability.by_initiators.swap(wanted, SeqCst)
     }

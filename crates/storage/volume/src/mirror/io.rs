@@ -1,4 +1,4 @@
-//! Reads and writes of the device ranges of one area: translation, splitting, and what direct I/O asks for.
+//! Reads and writes of the device ranges of one area: translation, splitting, and alignment for direct I/O.
 
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
@@ -12,7 +12,7 @@ use pool_device::device::Device;
 use pool_device::error::VolumeError;
 
 impl<D: BlockDevice> Layout<D> {
-    /// The device of a range, for an operation of a volume without a tracker: those are all of clients.
+    /// The device of a range. Without a tracker, every operation is a client's, so this notes a use by a client.
     fn device_for(&self, range: &DeviceRange) -> Result<&Device<D>, VolumeError> {
         let device = self.device(range)?;
         if self.tracker.is_none() {
@@ -21,23 +21,24 @@ impl<D: BlockDevice> Layout<D> {
         Ok(device)
     }
 
-    /// Fills `buf` from the area when one device has it all at hand.
+    /// Fills `buf` from the area, if one device can supply all of it without waiting.
     pub(super) fn read_now(&self, area: Area, offset_bytes: u64, buf: &mut [u8]) -> bool {
         let length_bytes = buf.len() as u64;
         self.at_one_place(area, offset_bytes, length_bytes)
             .is_some_and(|(device, place)| device.read_now(place, buf))
     }
 
-    /// Writes to the only plex of a volume without a tracker, when one device takes it all at once.
+    /// Writes to the only plex of a volume without a tracker, if one device accepts all of it without waiting.
     pub(super) fn write_now(&self, offset_bytes: u64, data: &[u8]) -> bool {
-        // Blocks of a device that a write would have to lock are left to `write_only`.
+        // A write that must lock whole device blocks is left to `write_only`.
         !self.read_modify_write
             && self
                 .at_one_place(self.only(), offset_bytes, data.len() as u64)
                 .is_some_and(|(device, place)| device.write_now(place, data))
     }
 
-    /// [`Layout::read_now`] and [`Layout::write_now`] of several, on the only plex: each device gets its own together.
+    /// [`Layout::read_now`] and [`Layout::write_now`] for a batch, on the only plex. Each device gets its operations in one
+    /// call.
     pub(super) fn batch_now(&self, batch: &mut [Batched<'_>], may_write: bool) {
         let may_write = may_write && !self.read_modify_write;
         let place = |one: &Batched<'_>| {
@@ -58,7 +59,7 @@ impl<D: BlockDevice> Layout<D> {
         }
     }
 
-    /// Where a run of an area is, if that is one place.
+    /// The device and offset of a range of an area, if the range is contiguous on one device.
     fn at_one_place(
         &self,
         area: Area,
@@ -72,7 +73,7 @@ impl<D: BlockDevice> Layout<D> {
         }
     }
 
-    /// Fills `buf` from the area; its parts on different ranges in parallel.
+    /// Fills `buf` from the area. Parts on different device ranges are read in parallel.
     pub(super) async fn read(
         &self,
         area: Area,
@@ -86,7 +87,7 @@ impl<D: BlockDevice> Layout<D> {
         if let [range] = ranges.as_slice() {
             return self.read_one(range, buf).await;
         }
-        // Parts of one buffer, put together again when they are all back.
+        // Split the buffer into parts, and rejoin them when all reads have ended.
         let parts: Vec<_> = ranges
             .iter()
             .map(|range| {
@@ -117,8 +118,8 @@ impl<D: BlockDevice> Layout<D> {
         }
     }
 
-    /// Writes to an area, the parts on different ranges in parallel; the caller excludes overlapping writes where a
-    /// device needs a coarser alignment.
+    /// Writes to an area, with the parts on different device ranges in parallel. If a device needs a coarser alignment, the
+    /// caller must exclude overlapping writes.
     pub(super) async fn write(
         &self,
         area: Area,
@@ -146,7 +147,7 @@ impl<D: BlockDevice> Layout<D> {
         join_all(parts).await.into_iter().collect()
     }
 
-    /// Writes `data` to a run of a device; past its cache when a flush follows at once.
+    /// Writes `data` to a range of a device. It bypasses the cache when a flush follows at once.
     pub(super) async fn write_range(
         &self,
         device: &Device<D>,
@@ -261,13 +262,13 @@ pub(super) fn whole_blocks(offset_bytes: u64, length_bytes: u64) -> std::ops::Ra
     start..end
 }
 
-/// Whether the device takes this without help.
+/// Whether the device accepts this offset and buffer as they are.
 fn is_aligned(alignment: usize, offset_bytes: u64, data: &[u8]) -> bool {
     let mask = alignment - 1;
     (offset_bytes as usize | data.len() | data.as_ptr() as usize) & mask == 0
 }
 
-/// Fills `buf` from a run of a device.
+/// Fills `buf` from a range of a device.
 pub(super) async fn read_range<D: BlockDevice>(
     device: &Device<D>,
     offset_bytes: u64,
@@ -292,7 +293,7 @@ pub(super) async fn read_range<D: BlockDevice>(
     (result, buf)
 }
 
-/// Writes `data` to a run of a device.
+/// Writes `data` to a range of a device.
 async fn write_range<D: BlockDevice>(
     device: &Device<D>,
     offset_bytes: u64,
@@ -337,7 +338,7 @@ async fn write_unaligned<D: BlockDevice>(
     device.write(start, whole.freeze()).await
 }
 
-/// Makes a run of a device read as zeroes; what is not whole blocks of the device is written.
+/// Makes a range of a device read as zeroes. Partial device blocks at its ends are written as data.
 pub(super) async fn zero_range<D: BlockDevice>(
     device: &Device<D>,
     start: u64,

@@ -1,10 +1,9 @@
 //! A layout: the addresses of a volume and the devices they lead to, replaced as a whole.
 //!
-//! **Replacing.** An operation holds the layout that it began with to its end. [`Volume::publish`](crate::Volume::publish)
-//! puts a new one in place at once; [`Generations::drained`] tells when nobody uses an older one any more. A write that
-//! waits for a failed plex to be taken out holds the old layout meanwhile. That is no deadlock: what it waits for is the
-//! *publication* of a layout without the plex, never the end of the old one; it then ends, and only then is the old
-//! layout drained.
+//! **Replacing.** An operation keeps the layout that it began with until it ends. [`Volume::publish`](crate::Volume::publish)
+//! installs a new one at once, and [`Generations::drained`] waits until no older one is in use. A write that waits for a failed
+//! plex to be detached holds the old layout meanwhile. That is no deadlock: it waits for the *publication* of a layout without
+//! the plex, not for the old layout to drain. The write then ends, and the old layout drains.
 
 mod coverage;
 
@@ -30,31 +29,31 @@ use pool_device::error::{Outage, VolumeError};
 pub struct Layout<D> {
     /// Where the data is.
     pub map: Arc<Map>,
-    /// By [`DeviceRange::device_index`]; `None` for one that is not there.
+    /// Indexed by [`DeviceRange::device_index`]; `None` for a missing device.
     devices: Vec<Option<Member<D>>>,
     /// Some device needs a coarser alignment than the volume's logical blocks have.
     pub(super) read_modify_write: bool,
-    /// Some device may have at hand what is asked for.
+    /// Some device may be able to answer without waiting.
     pub(super) answers_now: bool,
     /// The plexes that take part: those that are attached.
     pub(super) plexes: SmallVec<[PlexView; 1]>,
-    /// Which regions are where, once a volume has had more than one plex. Without it the volume has one plex, and
-    /// operations go straight to it.
+    /// The state of the regions, once a volume has had more than one plex. Without it the volume has one plex, and operations
+    /// go straight to it.
     pub(crate) tracker: Option<Arc<RegionTracker<D>>>,
-    /// The plexes that are in another machine, by bit.
+    /// The plexes that are on another server, as a bit mask.
     pub(super) remote: u8,
     /// Some plex shares extents with another one.
     pub(super) shares: bool,
-    /// The volume's: what is written is flushed right after. Given when it is published.
+    /// Whether the volume's writes are flushed at once. Set when the layout is published.
     pub(super) durability: Arc<Durability>,
-    /// Given when it is published.
+    /// Set when the layout is published.
     pub(super) generation: Option<Generation>,
 }
 
 /// A device of a layout.
 struct Member<D> {
     device: Arc<Device<D>>,
-    /// The incarnation in which this layout writes to it: a flush of a later one says nothing about these writes.
+    /// The incarnation that this layout writes to. A flush of a later one does not cover these writes.
     incarnation: u64,
 }
 
@@ -69,8 +68,8 @@ pub(super) struct PlexView {
 }
 
 impl<D: BlockDevice> Layout<D> {
-    /// The layout of `record` over the devices that are there. Without a tracker the volume must have one plex, attached,
-    /// with all of its devices.
+    /// The layout of `record` on the available devices. Without a tracker, the volume must have one attached plex with all its
+    /// devices.
     ///
     /// # Errors
     /// What is missing, in words.
@@ -91,7 +90,7 @@ impl<D: BlockDevice> Layout<D> {
             })
             .collect();
         if tracker.is_some() {
-            // The thread that would wait for one of them is the one that notices that it hangs.
+            // A thread that blocked on one of them could not notice that it hangs.
             for member in members.iter().flatten() {
                 member.device.never_block();
             }
@@ -191,7 +190,7 @@ impl<D: BlockDevice> Layout<D> {
     /// The device of a range.
     ///
     /// # Errors
-    /// [`VolumeError::Device`] when it is not there.
+    /// [`VolumeError::Device`] when it is missing.
     pub(super) fn device(&self, range: &DeviceRange) -> Result<&Arc<Device<D>>, VolumeError> {
         self.member(range.device_index, range.device)
             .map(|member| &member.device)
@@ -221,7 +220,7 @@ impl<D: BlockDevice> Layout<D> {
         member.device.flush_since(member.incarnation).await
     }
 
-    /// Whether the machines of the pool lend its devices.
+    /// Whether the servers of the pool lend its devices.
     pub(super) fn is_lent(&self) -> bool {
         self.devices
             .iter()
@@ -229,7 +228,7 @@ impl<D: BlockDevice> Layout<D> {
             .any(|member| member.device.is_lent())
     }
 
-    /// Whether all its devices deallocate, including those of detached plexes. A missing device has no say.
+    /// Whether all its devices deallocate, including those of detached plexes. Missing devices are ignored.
     pub(super) fn deallocates(&self) -> bool {
         let mut members = self.devices.iter().flatten();
         members.all(|member| member.device.deallocates())
@@ -242,15 +241,15 @@ impl<D: BlockDevice> Layout<D> {
         }
     }
 
-    /// Reads a block of a device, its label, and flushes it.
-    pub(super) async fn ask_device(&self, index: usize) -> Result<(), VolumeError> {
+    /// Probes a device: reads the block of its label, and flushes it.
+    pub(super) async fn probe_device(&self, index: usize) -> Result<(), VolumeError> {
         let uuid = self.map.devices().get(index).copied().unwrap_or_default();
         let device = &self.member(index, uuid)?.device;
         device.read(0, aligned_buffer(IO_ALIGNMENT_BYTES)).await.0?;
         self.flush_device(index).await
     }
 
-    /// Operations on the devices of a plex that nobody waits for and that may still land.
+    /// The number of abandoned operations on the devices of a plex. They may still land.
     pub(super) fn abandoned(&self, position: usize) -> u64 {
         self.map
             .plex_devices(position)
@@ -260,7 +259,8 @@ impl<D: BlockDevice> Layout<D> {
             .sum()
     }
 
-    /// After an operation on these devices was given up: counts a hang for those on which it goes on, and names them.
+    /// Call this after an operation on these devices was abandoned. It counts a hang for each device on which it is still
+    /// running, and returns their names.
     pub(super) fn count_hangs(&self, devices: impl Iterator<Item = usize>) -> Vec<&str> {
         let mut names = Vec::new();
         for member in devices.filter_map(|index| self.devices.get(index)?.as_ref()) {
@@ -274,7 +274,7 @@ impl<D: BlockDevice> Layout<D> {
 
     /// The public region of the only plex of a volume without a tracker.
     pub(super) fn only(&self) -> Area {
-        // `new` lets no layout without an attached plex pass.
+        // `new` refuses a layout without an attached plex.
         Area::Public {
             plex: self.plexes.first().map_or(0, |plex| plex.position),
         }
@@ -302,7 +302,7 @@ impl<D: BlockDevice> Layout<D> {
     /// Runs something on the log of a plex for at most `limit`.
     ///
     /// # Errors
-    /// The operation's, and that of a device that does not answer.
+    /// The operation's error, or a hang of the device.
     pub(super) async fn on_log<T>(
         &self,
         position: usize,
@@ -343,7 +343,7 @@ struct Live {
     numbers: BTreeSet<u64>,
 }
 
-/// The number of a published layout; the layout is in use as long as it lives.
+/// The number of a published layout. The layout counts as in use until this is dropped.
 pub(super) struct Generation {
     number: u64,
     all: Arc<Generations>,

@@ -251,7 +251,7 @@ impl<D: BlockDevice> Mirror<D> {
 }
 
 impl<D> Mirror<D> {
-    /// Makes the keeper and the health check look at the volume again.
+    /// Makes the keeper and the health check examine the volume again.
     pub fn mark_changed(&self) {
         self.change_mark.note();
     }

@@ -1,35 +1,37 @@
 //! One operation on several plexes at once, and what is done when one of them fails or hangs.
 //!
-//! **What a client's operation waits for.** When some plex has done it and another one failed, or lags behind for
-//! [`HANG_LIMIT`], the operation must not be answered while anybody believes the plex that missed it. It reports the
-//! plex and waits until one of these is so:
+//! **What a client's operation waits for.** Suppose that one plex has completed it, and another has failed or lags for
+//! [`HANG_LIMIT`]. The operation must not be acknowledged while the plex that missed it is still trusted. It reports that plex
+//! and waits for one of these:
 //!
-//! 1. the plex does it after all;
+//! 1. the plex completes it after all;
 //! 2. a layout without the plex is published (its stale bits were made durable before that);
-//! 3. the plex is stale in these regions, durably: what it missed is not believed;
-//! 4. the keeper says that there is no other copy of something that the plex holds (`Slot::refuse` after the report): a
-//!    failure is then the client's error, a hang goes on.
+//! 3. the plex is durably stale in these regions, so its data there is not trusted;
+//! 4. the keeper declares that the plex holds the only copy of some data (`Slot::refuse` after the report). A failure is then
+//!    returned to the client, and a hang keeps waiting.
 //!
-//! **No wakeup is lost.** Each of these changes a state first and notifies [`RegionTracker::changed`] then; the operation
-//! listens first, looks at the state then, and waits only if nothing has changed. The count of refusals is read before
-//! the report is pushed, so that every answer to it is seen.
+//! **No wakeup is lost.** Each of these events changes the state and then notifies [`RegionTracker::changed`]. The operation
+//! listens, then checks the state, and waits only if nothing has changed. It reads the count of refusals before it pushes the
+//! report, so it sees every answer to the report.
 //!
-//! **No deadlock.** The operation holds its range, its layout and a place in the drain of that layout while it waits.
-//! Whoever ends the wait (`begin_detach`, the commit of the configuration, `publish`, `mark_stale`, `last_copy`) takes
-//! no range and waits for no drain.
+//! **No deadlock.** While it waits, the operation holds its range and its layout, which therefore cannot drain. The steps that
+//! end the wait (`begin_detach`, the commit of the configuration, `publish`, `mark_stale`, `last_copy`) lock no range and wait
+//! for no drain.
 //!
-//! Nobody decides about the plexes of a volume that is closed: what some plex has not done by then is answered with
-//! [`VolumeError::NotServed`], whatever others have done.
+//! The keeper decides nothing about the plexes of a closed volume. An operation that some plex has not completed by then fails
+//! with [`VolumeError::NotServed`], even if other plexes have.
 //!
-//! When no plex has done it and all have failed, it is the client's error at once, and nobody is reported: no plex is
-//! better than another. The caller then takes the regions for unsettled. When some have failed and the others do not answer, it
-//! waits for them, which is told ([`Trouble::Awaited`]).
+//! If all plexes fail, the client gets the error at once. No plex is reported, because none is better than another. The caller
+//! then marks the regions as unsettled. If some fail and the others do not answer, the operation waits for those and reports
+//! [`Trouble::Awaited`].
 //!
-//! **The keeper's operations** do not wait for the keeper. They are given up when a plex fails, or when any has not ended
-//! after the limit. It is reported only when another one has done it: all disks may be slow for a while, a flush takes as long as
-//! there is something to write back, and no copy is to be taken out for that. Only what can be given up is done in this way:
-//! flushes, log writes ([`super::regions`] keeps the next one from overtaking one that was given up), and writes to regions that
-//! stay stale. Writes to valid regions are always done as for a client: a write that was given up could land over a later one.
+//! **The keeper's operations** do not wait for the keeper. They are abandoned when a plex fails, or has not finished within the
+//! limit. A slow plex is reported only if another has finished. All disks may be slow for a while, for example during a large
+//! flush, and that is no reason to detach a copy.
+//!
+//! Only operations that are safe to abandon run this way: flushes, log writes, and writes to regions that stay stale.
+//! [`super::regions`] keeps the next log write from overtaking an abandoned one. Writes to valid regions always run like a
+//! client's, because an abandoned write could land over a later one.
 //!
 //! Operations of the data path are dropped only at the end of the process: a dropped one leaves its device operations
 //! running and its range unlocked.
@@ -49,8 +51,8 @@ use super::reports::{Report, Trouble};
 use block::BlockDevice;
 use pool_device::error::VolumeError;
 
-/// How long one plex may lag behind another one, and how long an operation of the keeper may take. Of a write nobody looks for up
-/// to two seconds which plex has it, so that a lag is noticed that much later ([`PlexFanOut::is_quiet`]).
+/// How long one plex may lag behind another, and how long an operation of the keeper may take. A write's lag is noticed up to
+/// two seconds later, because its plexes are not checked separately at first ([`PlexFanOut::is_quiet`]).
 pub const HANG_LIMIT: Duration = Duration::from_secs(5);
 
 /// What is done on the plexes.
@@ -62,8 +64,8 @@ pub(super) enum OperationKind {
     Flush,
     /// The region log is written.
     Log,
-    /// An intent is written or removed. As long as the configuration has the plex, opening replays what is in its log: a
-    /// plex that is only about to leave is waited for.
+    /// An intent is written or erased. Opening replays the log of every plex that the configuration has, so this waits even for
+    /// a plex that is leaving.
     Intent,
 }
 
@@ -72,7 +74,7 @@ type Operation<'a> = dyn Future<Output = Result<(), VolumeError>> + 'a;
 /// A device operation that has not ended.
 enum Running<'a> {
     Own(Pin<Box<Operation<'a>>>),
-    /// It lies with the caller.
+    /// The caller owns the future.
     Lent(Pin<&'a mut Operation<'a>>),
 }
 
@@ -85,9 +87,9 @@ impl Running<'_> {
     }
 }
 
-/// A device operation that is a part of the whole.
+/// One device operation of a fan-out.
 pub(super) struct Part<'a> {
-    /// The plexes that it is for, by bit of their position in [`PlexFanOut::names`].
+    /// The plexes that it is for, as a bit mask of positions in [`PlexFanOut::names`].
     plexes: u8,
     device: Uuid,
     state: State<'a>,
@@ -97,34 +99,34 @@ enum State<'a> {
     Running(Running<'a>),
     Done,
     Failed(VolumeError),
-    /// Nobody needs it any more.
+    /// Its result is no longer needed.
     Gone,
 }
 
-/// A plex that did not do what it should, and why.
+/// A plex that failed or hung, and the reason.
 pub type Failure = (Uuid, String);
 
-/// The operation.
+/// One operation on several plexes.
 pub(super) struct PlexFanOut<'a, D> {
     pub(super) volume: &'a Mirror<D>,
     pub(super) tracker: &'a RegionTracker<D>,
     pub(super) what: OperationKind,
     /// The plexes.
     pub(super) names: SmallVec<[Uuid; 2]>,
-    /// The regions concerned; empty when it is about none in particular.
+    /// The affected regions; empty if the operation has none.
     pub(super) regions: Range<u32>,
-    /// The plexes that count, by bit: those that had valid data before, and those that had none, have done it, and are
-    /// believed by now. If all of them fail, the operation has failed.
+    /// The plexes that count, as a bit mask. These had valid data before, or have completed the write and become trusted since.
+    /// The operation fails if all of them fail.
     pub(super) valid: u8,
     pub(super) parts: SmallVec<[Part<'a>; 2]>,
-    /// No part waits for another one's end to be seen: see [`PlexFanOut::poll_quietly`].
+    /// The task need not be woken for each part: see [`PlexFanOut::poll_quietly`].
     pub(super) is_quiet: bool,
-    /// Done for the keeper, it keeps nobody waiting: as long as no plex has done it, it goes on.
+    /// An operation of the keeper that blocks nothing else. It has no time limit until some plex has completed it.
     pub(super) is_patient: bool,
 }
 
 impl Part<'_> {
-    /// Polls it when it runs; false when it still does.
+    /// Polls the part if it is running. Returns false if it is still running.
     fn poll(&mut self, context: &mut Context<'_>) -> bool {
         if let State::Running(operation) = &mut self.state {
             match operation.poll(context) {
@@ -137,9 +139,9 @@ impl Part<'_> {
     }
 }
 
-/// How a plex stands.
+/// The progress of the operation on one plex.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum PlexProgress {
     Done,
     Running,
     Failed,
@@ -175,12 +177,12 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
         });
     }
 
-    /// Makes the part with this number be for `plex` too.
+    /// Makes the part with this number count for `plex` too.
     pub(super) fn share(&mut self, part: usize, plex: usize) {
         self.parts[part].plexes |= 1 << plex;
     }
 
-    /// Polls what runs; true when nothing does any more.
+    /// Polls the running parts. Returns true when all have ended.
     fn poll(&mut self, context: &mut Context<'_>) -> bool {
         let mut ended = true;
         for part in &mut self.parts {
@@ -189,8 +191,8 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
         ended
     }
 
-    /// As [`PlexFanOut::poll`], but only the last of those that run wakes the task when it ends: the others are looked at
-    /// then. One of them that has ended is not seen before, which the caller must bear.
+    /// As [`PlexFanOut::poll`], but only the last running part wakes the task. The others are polled again then, so the caller
+    /// must tolerate seeing their end late.
     fn poll_quietly(&mut self, context: &mut Context<'_>) -> bool {
         let running = |part: &Part<'_>| matches!(part.state, State::Running(_));
         while let Some(last) = self.parts.iter().rposition(running) {
@@ -205,20 +207,20 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
         true
     }
 
-    fn standing(&self, plex: usize) -> Standing {
-        let mut standing = Standing::Done;
+    fn progress(&self, plex: usize) -> PlexProgress {
+        let mut progress = PlexProgress::Done;
         for part in &self.parts {
             if part.plexes >> plex & 1 == 0 {
                 continue;
             }
             match part.state {
-                State::Failed(_) => return Standing::Failed,
-                State::Gone => return Standing::Gone,
-                State::Running(_) => standing = Standing::Running,
+                State::Failed(_) => return PlexProgress::Failed,
+                State::Gone => return PlexProgress::Gone,
+                State::Running(_) => progress = PlexProgress::Running,
                 State::Done => {}
             }
         }
-        standing
+        progress
     }
 
     fn all_done(&self) -> bool {
@@ -238,10 +240,10 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
             return false;
         }
         self.plexes()
-            .any(|plex| self.standing(plex) != Standing::Running)
+            .any(|plex| self.progress(plex) != PlexProgress::Running)
     }
 
-    /// Runs all parts until they have ended, or until some plex has and the others have lagged for the limit.
+    /// Runs all parts until they have ended, or until one plex has ended and the others have lagged for the limit.
     async fn run(&mut self) {
         if self.is_quiet && self.run_quietly().await {
             return;
@@ -266,8 +268,8 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
         .await;
     }
 
-    /// Runs all parts without looking which of them ends first, for a second or two: true when all have ended. As long as
-    /// nothing is wrong a task is woken once; a hang is noticed that much later.
+    /// Runs all parts for a second or two without tracking which ends first. Returns true when all have ended. A healthy
+    /// operation wakes its task only once, and a hang is noticed that much later.
     async fn run_quietly(&mut self) -> bool {
         let clock = &self.volume.clock;
         let mut timer = pin!(None);
@@ -286,12 +288,12 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
         .await
     }
 
-    /// Whether `plex` need not do it any more: nobody believes what it missed.
+    /// Whether the operation no longer needs `plex`, because the data that it missed is not trusted.
     fn is_gone(&self, plex: usize) -> bool {
         let uuid = self.names[plex];
         if self.volume.is_closed() {
-            // Nobody detaches plexes of a closed volume. What hangs may still land: nothing is placed on a device with
-            // operations that were given up, and no volume is opened anew over one.
+            // The plexes of a closed volume are never detached. A hung write may still land, but a device with abandoned
+            // operations gets no new extents, and no volume is reopened on it.
             return true;
         }
         match self.what {
@@ -304,8 +306,8 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
         }
     }
 
-    /// For the keeper: whether it does not matter because the plex takes no part any more. That it is stale is no excuse:
-    /// it is being filled.
+    /// For an operation of the keeper: whether the plex no longer takes part. Being stale is not enough, because the operation
+    /// may be filling it.
     fn is_left_out(&self, plex: usize) -> bool {
         match self.what {
             OperationKind::Write => !self.volume.takes_part(self.names[plex]),
@@ -358,10 +360,11 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
         }
     }
 
-    /// Runs it for a client: see the text of the module.
+    /// Runs the operation for a client. See the [module](self).
     ///
     /// # Errors
-    /// The error of a plex when no plex that counts has done it, or when the keeper said that there is no other copy.
+    /// The error of a plex when no plex that counts has completed it, or when the keeper has declared a failed plex the last
+    /// copy.
     pub(super) async fn for_client(&mut self) -> Result<(), VolumeError> {
         self.run().await;
         if self.all_done() {
@@ -377,10 +380,10 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
             let mut done = 0u8;
             let mut bad = 0u8;
             for plex in self.plexes() {
-                match self.standing(plex) {
-                    Standing::Done => done |= 1 << plex,
-                    Standing::Gone => {}
-                    Standing::Running | Standing::Failed => {
+                match self.progress(plex) {
+                    PlexProgress::Done => done |= 1 << plex,
+                    PlexProgress::Gone => {}
+                    PlexProgress::Running | PlexProgress::Failed => {
                         if self.is_gone(plex) {
                             self.forget(plex);
                         } else {
@@ -392,8 +395,7 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
             self.count_filled(done);
             if bad == 0 {
                 if self.volume.is_closed() {
-                    // Somebody was let go only because nobody decides about plexes any more: it may be the one that the next
-                    // opening believes.
+                    // A plex may have been dropped only because the volume is closed. The next opening may trust that plex.
                     return Err(self.volume.not_served());
                 }
                 return if done & self.valid != 0 || self.valid == 0 {
@@ -404,11 +406,11 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
             }
             let running = self
                 .plexes()
-                .filter(|plex| self.standing(*plex) == Standing::Running)
+                .filter(|plex| self.progress(*plex) == PlexProgress::Running)
                 .fold(0u8, |mask, plex| mask | 1 << plex);
             if done & self.valid == 0 && running == 0 {
-                // Every plex that counts has failed. Not while it runs on one that is just becoming valid: there too it could
-                // land after a later write.
+                // Every plex that counts has failed. This waits even for a plex that is just becoming valid, where the write
+                // could also land after a later one.
                 return Err(self.take_error(self.valid));
             }
             if done & self.valid == 0 && awaited.is_none() {
@@ -438,9 +440,9 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
                             };
                             self.report(plex, what);
                         }
-                        // Of a tracker that is not the volume's any more the keeper says nothing.
+                        // The keeper does not answer reports for a retired tracker.
                         Some(before) if refusals > before || tracker.is_retired() => {
-                            if self.standing(plex) == Standing::Failed {
+                            if self.progress(plex) == PlexProgress::Failed {
                                 refused |= 1 << plex;
                             }
                         }
@@ -449,7 +451,7 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
                 }
             }
             if refused != 0 && running & bad == 0 {
-                // Not while it runs on a plex that is believed: it could land there after a later write.
+                // Not while the write is running on a trusted plex, where it could land after a later write.
                 return Err(self.take_error(refused));
             }
             let was_running = running;
@@ -458,10 +460,10 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
                 self.poll(context);
                 let running = self
                     .plexes()
-                    .filter(|plex| self.standing(*plex) == Standing::Running)
+                    .filter(|plex| self.progress(*plex) == PlexProgress::Running)
                     .fold(0u8, |mask, plex| mask | 1 << plex);
                 if running != was_running {
-                    // A hang that became a failure is reported anew.
+                    // A hang that became a failure is reported again.
                     for (plex, reported) in reported.iter_mut().enumerate() {
                         if (was_running & !running) >> plex & 1 == 1 {
                             *reported = None;
@@ -475,20 +477,20 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
         }
     }
 
-    /// A plex that was being filled when a write began may be the only one that is left by now.
+    /// Counts plexes that have become valid since the write began. One of them may be the only plex left.
     fn count_filled(&mut self, done: u8) {
         if self.what != OperationKind::Write || done & self.valid != 0 {
             return;
         }
-        let is_believed = |plex: &usize| {
+        let is_trusted = |plex: &usize| {
             let regions = self.regions.clone();
-            done >> plex & 1 == 1 && self.tracker.is_believed(self.names[*plex], regions)
+            done >> plex & 1 == 1 && self.tracker.is_trusted(self.names[*plex], regions)
         };
-        let filled = self.plexes().filter(is_believed);
+        let filled = self.plexes().filter(is_trusted);
         self.valid |= filled.fold(0, |mask, plex| mask | 1 << plex);
     }
 
-    /// Runs it for the keeper, which nobody must keep waiting.
+    /// Runs the operation for the keeper, which must never be blocked.
     ///
     /// # Errors
     /// The plexes that failed or did not answer. They are reported, unless none has answered.
@@ -496,7 +498,7 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
         {
             let clock = &self.volume.clock;
             let mut timer = pin!(None);
-            // Some plex had ended it when the timer was set: the others lag behind.
+            // Some plex had finished when the timer was set, so the others are lagging.
             let mut lagging = false;
             poll_fn(|context| {
                 loop {
@@ -522,14 +524,14 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
         }
         let any_done = self
             .plexes()
-            .any(|plex| self.standing(plex) == Standing::Done);
+            .any(|plex| self.progress(plex) == PlexProgress::Done);
         let mut troubles = Vec::new();
         for plex in self.plexes() {
-            let what = match self.standing(plex) {
-                Standing::Done | Standing::Gone => continue,
-                Standing::Running | Standing::Failed if self.is_left_out(plex) => continue,
-                Standing::Failed => self.failed(self.error_of(plex).unwrap_or_default()),
-                Standing::Running => Trouble::Hung {
+            let what = match self.progress(plex) {
+                PlexProgress::Done | PlexProgress::Gone => continue,
+                PlexProgress::Running | PlexProgress::Failed if self.is_left_out(plex) => continue,
+                PlexProgress::Failed => self.failed(self.error_of(plex).unwrap_or_default()),
+                PlexProgress::Running => Trouble::Hung {
                     seconds: HANG_LIMIT.as_secs(),
                 },
             };
@@ -553,7 +555,7 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
         }
     }
 
-    /// Takes a plex out; parts that only it needs are left to themselves.
+    /// Drops a plex from the operation, and abandons the parts that only it needs.
     fn forget(&mut self, plex: usize) {
         for part in &mut self.parts {
             part.plexes &= !(1 << plex);

@@ -1,10 +1,9 @@
 //! Reads of a volume with a region log.
 //!
-//! A read shares its range with other reads and waits for writes that overlap it. It goes to one plex that has valid data,
-//! in this machine if there is one:
-//! the one that was read up to here last, so that sequential runs stay on one device, unless that one is busier than
-//! others; else the one with the fewest reads in flight. What one plex cannot read, or does not within the limit, another
-//! one gives; what failed is then written again where it failed (a disk gives such a sector a new place).
+//! A read shares its range with other reads, and waits for overlapping writes. It goes to one plex that has valid data,
+//! preferably on this server. A sequential read stays on the plex of the previous read, unless that plex is busier than the
+//! others. Otherwise the plex with the fewest reads in flight is chosen. If a plex fails the read or exceeds the time limit,
+//! another plex serves it. A range that failed is then rewritten, which makes a disk reallocate the bad sector.
 //!
 //! Regions that are unsettled are settled first.
 
@@ -25,7 +24,7 @@ use crate::translate::Area;
 use block::{Allocation, BlockDevice, aligned_buffer};
 use pool_device::error::VolumeError;
 
-/// Reads more in flight than on the least busy plex that a sequential run may have and still stay.
+/// A sequential run stays on its plex while that has at most this many more reads in flight than the least busy one.
 const RUN_MAY_LAG: u32 = 4;
 
 /// A read in flight on a plex.
@@ -33,7 +32,7 @@ struct Reading<'a>(&'a Slot);
 
 impl<'a> Reading<'a> {
     fn new(slot: &'a Slot) -> Reading<'a> {
-        // The counts only balance: no order with anything else matters.
+        // The counts only balance the load, so relaxed ordering is enough.
         slot.reads.fetch_add(1, Ordering::Relaxed);
         Reading(slot)
     }
@@ -46,7 +45,7 @@ impl Drop for Reading<'_> {
 }
 
 impl<D: BlockDevice> Layout<D> {
-    /// The plex to read `range` from, out of some by bit; `None` when there is none.
+    /// Chooses the plex to read `range` from, among the bit mask `plexes`. `None` when there is none.
     fn choose(&self, plexes: u8, range: &Range<u64>) -> Option<usize> {
         let local = plexes & !self.remote;
         let plexes = if local == 0 { plexes } else { local };
@@ -61,7 +60,7 @@ impl<D: BlockDevice> Layout<D> {
         let count = u64::from(plexes.count_ones()).max(1);
         let (least, _) = candidates()
             .map(|(index, slot)| {
-                // Of plexes that are equally busy, others for other places.
+                // Among equally busy plexes, the choice rotates with the offset.
                 let turn = (range.start >> 20).wrapping_add(index as u64) % count;
                 (load(slot), turn, index)
             })
@@ -78,14 +77,14 @@ impl<D: BlockDevice> Layout<D> {
         Some(run.map_or(least, |(index, _)| index))
     }
 
-    /// Notes that `range` is read from a plex, for those who go on from there.
+    /// Notes where a read on a plex ends, to detect sequential reads.
     fn note_read(&self, index: usize, range: &Range<u64>) {
         if let Some(slot) = &self.plexes[index].slot {
             slot.next_read.store(range.end, Ordering::Relaxed);
         }
     }
 
-    /// The plexes that have valid data in the region, by bit.
+    /// The plexes that have valid data in the region, as a bit mask.
     pub(super) fn valid(&self, region: u32) -> u8 {
         let mut valid = 0u8;
         for (index, plex) in self.plexes.iter().enumerate() {
@@ -95,7 +94,7 @@ impl<D: BlockDevice> Layout<D> {
         valid
     }
 
-    /// The plexes that a read of the region may go to, by bit: those that are about to leave only if there is no other.
+    /// The plexes that may serve a read of the region, as a bit mask. Leaving plexes are included only if there is no other.
     pub(super) fn readable(&self, region: u32) -> u8 {
         let (mut staying, mut leaving) = (0u8, 0u8);
         for (index, plex) in self.plexes.iter().enumerate() {
@@ -113,8 +112,8 @@ impl<D: BlockDevice> Layout<D> {
 }
 
 impl<D: BlockDevice> Mirror<D> {
-    /// Reads what the best plex has at hand, when nobody is writing it and nothing must be settled first. Most reads of a
-    /// mirror end here.
+    /// Reads from the best plex without waiting, if the range is not being written and is settled. Most reads of a mirror end
+    /// here.
     pub(super) fn mirror_read_now(
         &self,
         layout: &Layout<D>,
@@ -191,7 +190,7 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    /// Reads a range that nobody writes, and says what could not be read where.
+    /// Reads a range that the caller has locked. Also returns which plexes failed to read which parts.
     async fn read_runs(
         &self,
         layout: &Layout<D>,
@@ -230,7 +229,7 @@ impl<D: BlockDevice> Mirror<D> {
         (result, whole.unwrap_or(buf), failed)
     }
 
-    /// Reads a run from the best of its plexes that can.
+    /// Reads a run from the best plex, and tries the others if that fails.
     async fn read_run(
         &self,
         layout: &Layout<D>,
@@ -253,7 +252,7 @@ impl<D: BlockDevice> Mirror<D> {
                 layout.read(area, run.start, buf).await
             };
             if plexes == 0 {
-                // The last one: it takes as long as it takes.
+                // The last plex has no time limit.
                 return read.await;
             }
             match self.ask_plex(layout, plex.position, read).await {
@@ -264,7 +263,7 @@ impl<D: BlockDevice> Mirror<D> {
                     last_error = Some(error);
                 }
                 None => {
-                    // Its buffer is still in the hands of the device.
+                    // The device still owns the old buffer.
                     buf = aligned_buffer(length);
                     self.report(Report {
                         volume: self.uuid,
@@ -282,7 +281,7 @@ impl<D: BlockDevice> Mirror<D> {
         (Err(error), buf)
     }
 
-    /// Writes again, from another plex, what a plex could not read. If it cannot be written either, the plex is reported.
+    /// Rewrites a range that a plex could not read, with data from another plex. If the write fails too, the plex is reported.
     async fn repair(
         &self,
         layout: &Layout<D>,
@@ -331,7 +330,8 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    /// Waits for an operation on the plex at `position` of the map; `None` when it was given up, after [`HANG_LIMIT`].
+    /// Waits for an operation on the plex at `position` of the map. After [`HANG_LIMIT`] it abandons the operation and returns
+    /// `None`.
     pub(super) async fn ask_plex<T>(
         &self,
         layout: &Layout<D>,
@@ -371,7 +371,7 @@ impl<D: BlockDevice> Mirror<D> {
         let plexes = layout.readable(first);
         let index = plexes.trailing_zeros() as usize;
         if tracker.unsettled.get(first) || index >= layout.plexes.len() {
-            // Plexes may differ; to call it allocated is always right.
+            // The plexes may differ, and "allocated" is always a safe answer.
             return Ok(Allocation {
                 allocated: true,
                 length_bytes,

@@ -1,11 +1,11 @@
-//! Why a volume refuses writes, and the end of atomic writes that were given up.
+//! Why a volume refuses writes, and how stuck atomic writes are finished.
 //!
-//! An atomic write whose intent could not be removed is *stuck*: what opens the volume next would write its data in place,
-//! over whatever was written since. So nothing is written, and nobody is told that somebody is fenced, until it has an end.
-//! Opening the volume is one; [`Mirror::finish_intents`], for the keeper, is the other, and does the same: where writing in
-//! place may have begun, the data is written in place again, everywhere; then the intent is erased, everywhere. From there on the
-//! volume takes writes as before. Nobody sees the difference to a write that ended before its sender got the error: meanwhile
-//! nothing is written, what it may change is not read, and no fence is answered.
+//! An atomic write is *stuck* when its intent could not be erased. The next opening would replay it over later writes. So until
+//! it is finished, the volume takes no writes, its range is not read, and no fence is confirmed.
+//!
+//! Opening the volume finishes it, and so does [`Mirror::finish_intents`], which the keeper calls. If the write in place may
+//! have begun, both repeat it on all plexes. They then erase the intent everywhere, and the volume takes writes again.
+//! Initiators cannot distinguish this from a write that ended before its sender got the error.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -27,9 +27,9 @@ const STUCK: &str = "the intent of an atomic write could not be removed yet";
 pub(super) struct Refusals {
     /// It was deleted.
     deleted: bool,
-    /// Atomic writes that were given up.
+    /// The stuck atomic writes.
     stuck: Vec<Stuck>,
-    /// What the keeper says, such as that the configuration has no quorum.
+    /// The keeper's reason, such as that the configuration has no quorum.
     keeper: Option<String>,
 }
 
@@ -43,19 +43,19 @@ impl Refusals {
     }
 }
 
-/// An atomic write that was given up, with a slot that nobody else gets.
+/// A stuck atomic write. Its slot stays reserved.
 #[derive(Clone)]
 struct Stuck {
     slot: u64,
     range: Range<u64>,
-    /// `None` when its intent was not durable yet: then nothing was written in place.
+    /// `None` if its intent was not durable yet, so that nothing was written in place.
     data: Option<Bytes>,
 }
 
-/// An atomic write under way. Dropped before its intent is gone it is stuck.
+/// An atomic write in progress. It becomes stuck if this is dropped before its intent is erased.
 pub(super) struct PendingIntent<'a, D: BlockDevice> {
     volume: &'a Mirror<D>,
-    /// Free again when it is dropped.
+    /// Dropping it frees the slot.
     slot: Option<IntentSlot<'a>>,
     offset_bytes: u64,
     data: Bytes,
@@ -64,7 +64,7 @@ pub(super) struct PendingIntent<'a, D: BlockDevice> {
 }
 
 impl<'a, D: BlockDevice> PendingIntent<'a, D> {
-    /// From the first byte of the intent until [`PendingIntent::done`].
+    /// Create it before the intent is written, and keep it until [`PendingIntent::done`].
     pub(super) fn new(
         volume: &'a Mirror<D>,
         slot: IntentSlot<'a>,
@@ -80,7 +80,7 @@ impl<'a, D: BlockDevice> PendingIntent<'a, D> {
         }
     }
 
-    /// The intent is gone.
+    /// Notes that the intent is erased.
     pub(super) fn done(mut self) {
         self.slot = None;
     }
@@ -92,7 +92,7 @@ impl<D: BlockDevice> Drop for PendingIntent<'_, D> {
             return;
         };
         let data = std::mem::take(&mut self.data);
-        // Within the volume: that was checked first.
+        // The range was checked to be within the volume.
         let end = self.offset_bytes.saturating_add(data.len() as u64);
         self.volume.change_refusals(|refusals| {
             refusals.stuck.push(Stuck {
@@ -101,7 +101,7 @@ impl<D: BlockDevice> Drop for PendingIntent<'_, D> {
                 data: self.durable.then_some(data),
             });
         });
-        // Those who wait for a slot are refused.
+        // Writes that wait for a slot must see the refusal.
         self.volume.intent_slots.notify();
     }
 }
@@ -117,8 +117,8 @@ impl<D: BlockDevice> Mirror<D> {
         self.change_mark.note();
     }
 
-    /// Why every write is refused now; `None` in health. While an intent of an atomic write could not be removed, it may
-    /// still be written in place: nobody may be told that its sender is fenced.
+    /// Why every write is refused now, if it is. A stuck atomic write may still be replayed, so its sender must not be reported
+    /// as fenced meanwhile.
     pub fn writes_refused(&self) -> Option<String> {
         if !self.refuses_writes.load(Ordering::SeqCst) {
             return None;
@@ -126,7 +126,7 @@ impl<D: BlockDevice> Mirror<D> {
         self.refusals.lock().reason().map(str::to_owned)
     }
 
-    /// Says no to a read of what an atomic write that is stuck may change still.
+    /// Refuses a read of a range that a stuck atomic write may still change.
     ///
     /// # Errors
     /// [`VolumeError::Undecided`].
@@ -152,7 +152,7 @@ impl<D: BlockDevice> Mirror<D> {
         self.change_refusals(|refusals| refusals.keeper = Some(reason));
     }
 
-    /// Takes [`Mirror::refuse_writes`] back. What a stuck intent refuses stays refused.
+    /// Undoes [`Mirror::refuse_writes`]. A stuck intent still blocks writes.
     pub fn allow_writes(&self) {
         self.change_refusals(|refusals| refusals.keeper = None);
     }
@@ -168,10 +168,10 @@ impl<D: BlockDevice> Mirror<D> {
         self.is_undecided.load(Ordering::Acquire)
     }
 
-    /// A slot of one's own.
+    /// Waits for a free slot.
     ///
     /// # Errors
-    /// [`VolumeError::WritesRefused`]; those who wait when it comes to that get it too.
+    /// [`VolumeError::WritesRefused`], also if the refusal begins during the wait.
     pub(super) async fn slot(&self) -> Result<IntentSlot<'_>, VolumeError> {
         loop {
             let released = self.intent_slots.listen();
@@ -183,10 +183,11 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    /// Ends atomic writes that are stuck: see the [module](self). One at a time may run. It waits like a write of a client.
+    /// Finishes the stuck atomic writes: see the [module](self). Only one call may run at a time. It waits like a client's
+    /// write.
     ///
     /// # Errors
-    /// [`VolumeError`]; what is stuck still refuses writes still.
+    /// [`VolumeError`]. Writes stay refused while any atomic write is stuck.
     pub async fn finish_intents(&self) -> Result<(), VolumeError> {
         loop {
             let Some(stuck) = self.refusals.lock().stuck.first().cloned() else {

@@ -1,4 +1,4 @@
-//! What the data path tells about plexes that fail, and to whom.
+//! Reports about failing plexes, from the data path to the keeper.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -17,12 +17,12 @@ pub enum Trouble {
     WriteFailed(String),
     /// A flush failed, and why.
     FlushFailed(String),
-    /// Data could be read from another plex only, and the bad place could not be written again.
+    /// Only another plex could read the data, and rewriting the bad range failed.
     ReadFailed(String),
     /// The region log or an intent could not be written, and why.
     LogFailed(String),
-    /// It has not ended an operation that another plex failed, and no other one can have done it: who sent it waits. With the
-    /// error of the other one. Nothing is to be decided: neither is better than the other.
+    /// An operation is waiting for this plex, after it failed on another with this error and no plex has completed it. The
+    /// keeper has nothing to decide, because neither plex is better.
     Awaited(String),
     /// An operation did not end in time.
     Hung {
@@ -40,21 +40,20 @@ pub struct Report {
     pub plex: Uuid,
     /// The device that failed, where it is known.
     pub device: Option<Uuid>,
-    /// The regions that the operation was for; empty where it was for none in particular.
+    /// The regions of the operation; empty if it has none.
     pub regions: Range<u32>,
     /// What happened.
     pub what: Trouble,
 }
 
-/// The reports that nobody has taken yet. One a pool, shared by all of its volumes.
+/// The queue of reports for the keeper. All volumes of a pool share one.
 ///
-/// Nothing is lost between two threads: a report is in the queue before listeners are notified, and a keeper that
-/// listens first, then takes, then waits, sees it either way.
+/// A report is queued before listeners are notified. So a keeper that listens, then takes, and then waits misses none.
 #[derive(Default)]
 pub struct Reports {
     queue: Mutex<VecDeque<Report>>,
     pushed: Event,
-    /// What has changed without being in trouble.
+    /// The volumes that have changed without a failure.
     pub change_marks: Arc<ChangeMarks>,
 }
 

@@ -1,9 +1,9 @@
 //! Writes, zeroes and flushes of a volume with a region log.
 //!
-//! A write takes its range in the write table, makes its regions dirty in the log unless they are, and goes to all plexes
-//! that take part there, in parallel. Which plexes those are is looked up after the regions are dirty, for that is when
-//! a plex that does not take part became stale there. It is answered when all have done it; [`super::plex_fan_out`] says
-//! what happens when one does not.
+//! A write locks its range in the write table, and makes its regions dirty in the log unless they are. It then goes in parallel
+//! to all plexes that take writes there. Those are looked up after the regions are dirty, because that step makes the other
+//! plexes stale there. The write is acknowledged when all have completed it. [`super::plex_fan_out`] describes what happens
+//! when one does not.
 
 use std::ops::Range;
 use std::pin::pin;
@@ -23,7 +23,7 @@ use block::BlockDevice;
 use pool_device::device::Device;
 use pool_device::error::VolumeError;
 
-/// Zeroes that a mirrored volume writes at once, in bytes, at most.
+/// The most bytes that a mirrored volume zeroes in one operation.
 const ZERO_BYTES: u64 = 32 << 20;
 
 /// What is written.
@@ -33,9 +33,9 @@ pub(super) enum Change {
     Data(Bytes),
     /// Zeroes.
     Zeroes {
-        /// How many.
+        /// Their length.
         length_bytes: u64,
-        /// The space may be given back.
+        /// The space may be deallocated.
         deallocate: bool,
     },
 }
@@ -65,7 +65,7 @@ impl Change {
 /// A run of a volume whose regions are all on the same plexes.
 pub(super) struct Run {
     pub(super) range: Range<u64>,
-    /// By bit of the position in [`Layout::plexes`]: where writes go, or where reads may.
+    /// The plexes that receive writes or may serve reads, as a bit mask of positions in [`Layout::plexes`].
     pub(super) plexes: u8,
     /// Those that have valid data.
     pub(super) valid: u8,
@@ -80,7 +80,7 @@ struct Place<'a, D> {
 }
 
 impl<D: BlockDevice> Place<'_, D> {
-    /// Writes when the device takes all of it without waiting. `false`: nothing is known of the range.
+    /// Writes if the device accepts all of it without waiting. After `false`, the content of the range is undefined.
     fn write_now(&self, layout: &Layout<D>, data: &Bytes) -> bool {
         !layout.durability.is_wanted()
             && !layout.read_modify_write
@@ -113,7 +113,7 @@ impl<D: BlockDevice> Layout<D> {
                 plexes |= u8::from(slot.takes_writes(region)) << index;
                 valid |= u8::from(slot.is_valid(region)) << index;
             }
-            // One that became valid between the two looks.
+            // A plex may have become valid between the two checks.
             plexes |= valid;
             match runs.last_mut() {
                 Some(last) if (last.plexes, last.valid) == (plexes, valid) => {
@@ -129,7 +129,7 @@ impl<D: BlockDevice> Layout<D> {
         runs
     }
 
-    /// Where a run lies that two plexes have, each in one piece and neither where the other one is; `None` for any other.
+    /// The two places of a run, if exactly two plexes have it, each in one piece, and no extents are shared.
     fn two_places(&self, run: &Run) -> Option<[Place<'_, D>; 2]> {
         if self.shares || run.plexes.count_ones() != 2 {
             return None;
@@ -145,7 +145,7 @@ impl<D: BlockDevice> Layout<D> {
         };
         let length_bytes = run.range.end - run.range.start;
         let ranges = self.map.translate(area, run.range.start, length_bytes);
-        // What is wrong is said where all cases are treated.
+        // The general path reports any error.
         let [range] = ranges.ok()?.into_inner().ok()?;
         let device = self.device(&range).ok()?;
         Some(Place {
@@ -155,7 +155,7 @@ impl<D: BlockDevice> Layout<D> {
         })
     }
 
-    /// The range that a write must have to itself.
+    /// The range that a write must lock.
     pub(super) fn locked(&self, range: &Range<u64>) -> Range<u64> {
         if self.read_modify_write {
             whole_blocks(range.start, range.end - range.start)
@@ -179,7 +179,7 @@ impl<D: BlockDevice> Mirror<D> {
         bounds(offset_bytes, length_bytes, layout.map.size_bytes())
     }
 
-    /// Zeroes go to the devices in pieces: each takes its own time over them, and the slower one must not count as hung.
+    /// Zeroes in pieces. Devices zero at very different speeds, and the slower one must not count as hung.
     pub(super) async fn mirror_zero(
         &self,
         mut layout: LayoutGuard<D>,
@@ -217,7 +217,7 @@ impl<D: BlockDevice> Mirror<D> {
         loop {
             let range = self.bounds(&layout, offset_bytes, change.length_bytes())?;
             let Some(tracker) = &layout.tracker else {
-                // The volume lost its tracker since the layout was looked at first.
+                // The volume has dropped its tracker since the first check of the layout.
                 return match change {
                     Change::Data(data) => layout.write_only(&self.table, offset_bytes, data).await,
                     Change::Zeroes {
@@ -243,7 +243,7 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    /// Writes a range that the caller has to itself.
+    /// Writes a range that the caller has locked.
     pub(super) async fn write_locked(
         &self,
         layout: &Layout<D>,
@@ -283,7 +283,7 @@ impl<D: BlockDevice> Mirror<D> {
         Ok(())
     }
 
-    /// Making a change durable in all logs.
+    /// The fan-out that makes change `sequence` durable in all logs.
     pub(super) fn logs<'a>(
         &'a self,
         layout: &'a Layout<D>,
@@ -293,7 +293,7 @@ impl<D: BlockDevice> Mirror<D> {
     ) -> PlexFanOut<'a, D> {
         self.change_mark.note();
         let mut fan_out = self.fan_out(layout, tracker, OperationKind::Log, regions);
-        // Not those of the layout: one that is about to be attached must have it before this layout is replaced.
+        // Not the plexes of the layout: a joining plex needs the change before this layout is replaced.
         fan_out.names = tracker.logged();
         for index in 0..fan_out.names.len() {
             let uuid = fan_out.names[index];
@@ -345,7 +345,7 @@ impl<D: BlockDevice> Mirror<D> {
                 if one.write_now(layout, data) && other.write_now(layout, data) {
                     return Ok(());
                 }
-                // The common case of what takes time, without allocating.
+                // The common asynchronous case, which needs no allocation.
                 let first = pin!(one.write(layout, data));
                 let second = pin!(other.write(layout, data));
                 let mut fan_out = fan_out();
@@ -361,25 +361,25 @@ impl<D: BlockDevice> Mirror<D> {
             }
         };
         if result.is_err() {
-            // Each of them may have some of it. Before the range is given back, so that nobody reads it unsettled. One that
-            // is being filled is filled anew, unless it is about to become valid.
-            let mut believed = run.valid.count_ones();
+            // Each plex may have a part of the write. Mark the regions before the range is unlocked, so that no read sees the
+            // difference. A plex that is being filled must copy them again, unless it is about to become valid.
+            let mut trusted = run.valid.count_ones();
             for (index, plex) in layout.plexes.iter().enumerate() {
                 if (run.plexes & !run.valid) >> index & 1 == 1 {
                     let given_up = regions
                         .clone()
                         .all(|region| tracker.give_up_if_stale(plex.uuid, region..region + 1));
-                    believed += u32::from(!given_up);
+                    trusted += u32::from(!given_up);
                 }
             }
-            if believed > 1 {
+            if trusted > 1 {
                 tracker.unsettle(regions);
             }
         }
         result
     }
 
-    /// Makes what completed before durable on every attached plex.
+    /// Makes all completed writes durable on every attached plex.
     pub(super) async fn mirror_flush(&self, layout: LayoutGuard<D>) -> Result<(), VolumeError> {
         let Some(tracker) = &layout.tracker else {
             return layout.flush(layout.only()).await;
@@ -389,7 +389,7 @@ impl<D: BlockDevice> Mirror<D> {
             .await
     }
 
-    /// Flushing the devices of some plexes, by bit.
+    /// The fan-out that flushes the devices of the plexes in a bit mask.
     pub(super) fn flushes<'a>(
         &'a self,
         layout: &'a Layout<D>,
@@ -443,8 +443,9 @@ impl<D: BlockDevice> Mirror<D> {
     }
 }
 
-/// Adds the device operations of a change on some plexes. A place that two plexes share is written once, for both, also when
-/// the other one is not among them: once the one is given up, the operation could land after a later write to the other one.
+/// Adds the device operations of a change on some plexes. An extent that two plexes share is written once, and the operation
+/// counts for both, even if only one is in `plexes`. Otherwise it could be abandoned with that plex, and land after a later
+/// write to the other.
 pub(super) fn push_writes<'a, D: BlockDevice>(
     fan_out: &mut PlexFanOut<'a, D>,
     layout: &'a Layout<D>,
@@ -455,7 +456,7 @@ pub(super) fn push_writes<'a, D: BlockDevice>(
     push_copies(fan_out, layout, 0, plexes, range, change)
 }
 
-/// As [`push_writes`], of data that some plexes, by bit, have already: no place of theirs is written.
+/// As [`push_writes`], for data that the plexes in the bit mask `having` already have. None of their extents is written.
 pub(super) fn push_copies<'a, D: BlockDevice>(
     fan_out: &mut PlexFanOut<'a, D>,
     layout: &'a Layout<D>,

@@ -1,12 +1,11 @@
 //! The write table: which ranges of a volume are being read and written now.
 //!
-//! Overlapping writes exclude each other, so that all plexes end with the same one of them. A write waits for reads
-//! that overlap it and a read for writes: otherwise a read could return what one plex has already and another has
-//! not, and after a crash the other one counts. First come, first served: whoever asks is in the table at once and
-//! waits for those before it that overlap, so that nobody starves.
+//! Overlapping writes exclude each other, so all plexes end up with the same one. Reads and overlapping writes also exclude
+//! each other. Otherwise a read could return data that only one plex has, and a crash could bring back the other's. An
+//! operation enters the table at once and waits only for earlier ones that overlap it, so none starves.
 //!
-//! One short mutex: the table holds what is in flight (tens of entries), and an uncontended lock costs less than
-//! anything that would avoid it. A one-plex volume takes no part unless its device needs whole blocks.
+//! One briefly held mutex is enough. The table has tens of entries, and an uncontended lock costs less than any way to avoid
+//! it. A volume with one plex does not use the table, unless its device needs whole blocks.
 
 use std::future::poll_fn;
 use std::ops::Range;
@@ -15,12 +14,12 @@ use std::task::{Poll, Waker};
 use parking_lot::{Mutex, MutexGuard};
 use slab::Slab;
 
-/// What somebody does with a range.
+/// How an operation uses a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Use {
     /// Reads it.
     Read,
-    /// Writes it, or must see that nobody else does.
+    /// Writes it, or needs exclusive access.
     Write,
 }
 
@@ -28,7 +27,7 @@ struct Entry {
     ticket: u64,
     range: Range<u64>,
     usage: Use,
-    /// Of somebody who waits.
+    /// Set while the operation waits.
     waker: Option<Waker>,
 }
 
@@ -37,7 +36,7 @@ struct Entries {
     next_ticket: u64,
     /// In no order.
     list: Slab<Entry>,
-    /// Of the entries, by their keys: what can be searched fast. Empty where there is none.
+    /// The ranges of the entries, indexed by key, for a fast search. A vacant key has an empty range.
     ranges: Vec<Range<u64>>,
     /// Entries with a waker.
     waiting: usize,
@@ -49,7 +48,7 @@ pub(crate) struct WriteTable {
     entries: Mutex<Entries>,
 }
 
-/// A range in use; given back when dropped.
+/// A locked range. Dropping it unlocks the range.
 pub(crate) struct RangeGuard<'a> {
     table: &'a WriteTable,
     key: usize,
@@ -71,15 +70,15 @@ impl Entries {
         self.list.remove(key)
     }
 
-    /// Whether somebody uses a part of the range.
+    /// Whether any entry overlaps the range.
     fn is_touched(&self, range: &Range<u64>) -> bool {
-        // All of them, without a branch: faster than to stop early.
+        // Checking all entries without a branch is faster than stopping early.
         self.ranges.iter().fold(false, |touched, other| {
             touched | ((other.start < range.end) & (range.start < other.end))
         })
     }
 
-    /// Whether somebody with an earlier ticket is in the way.
+    /// Whether an entry with an earlier ticket conflicts with this one.
     fn is_blocked(&self, own: &Entry) -> bool {
         self.list
             .iter()
@@ -94,7 +93,7 @@ fn conflict(a: &Entry, b: &Entry) -> bool {
 }
 
 impl WriteTable {
-    /// Waits until nobody who came earlier is in the way, and takes the range. An empty range is in nobody's way.
+    /// Locks the range, after waiting for earlier operations that conflict. An empty range conflicts with nothing.
     pub async fn take(&self, range: Range<u64>, usage: Use) -> RangeGuard<'_> {
         let (guard, free) = self.enter(range, usage);
         if !free {
@@ -103,13 +102,13 @@ impl WriteTable {
         guard
     }
 
-    /// Takes the range if nobody is in the way.
+    /// Locks the range if no operation conflicts.
     pub(crate) fn take_now(&self, range: Range<u64>, usage: Use) -> Option<RangeGuard<'_>> {
         let (guard, free) = self.enter(range, usage);
         free.then_some(guard)
     }
 
-    /// Enters the range; the second value says whether it is ours already.
+    /// Adds an entry. The second value says whether it has the range without waiting.
     fn enter(&self, range: Range<u64>, usage: Use) -> (RangeGuard<'_>, bool) {
         let mut entries = self.entries.lock();
         let ticket = entries.next_ticket;
@@ -125,17 +124,17 @@ impl WriteTable {
         (RangeGuard { table: self, key }, free)
     }
 
-    /// Holds the table still: nobody enters or leaves it meanwhile. For the sweep of the region log.
+    /// Locks the table, so that no operation enters or leaves it. The sweep of the region log uses this.
     pub fn frozen(&self) -> Frozen<'_> {
         Frozen(self.entries.lock())
     }
 }
 
-/// The table, held still.
+/// The locked table.
 pub(crate) struct Frozen<'a>(MutexGuard<'a, Entries>);
 
 impl Frozen<'_> {
-    /// The ranges that are being written, or that somebody waits to write.
+    /// The ranges of all writes, including those that wait.
     pub fn writes(&self) -> impl Iterator<Item = &Range<u64>> {
         self.0
             .list
@@ -239,8 +238,8 @@ mod tests {
     }
 
     proptest! {
-        /// Beside a list in order of coming: somebody has his range when nobody before him is in the way, and whoever
-        /// waited is woken then.
+        /// The model is a list in order of arrival. An operation has its range when no earlier one conflicts, and a waiting
+        /// operation is woken then.
         #[test]
         fn as_a_list_in_order(steps in vec((any::<bool>(), 0..40u64, 1..12u64, any::<bool>(), any::<Index>()), 1..80)) {
             let table = WriteTable::default();
@@ -282,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn first_come_first_served_and_who_gives_up_is_in_nobodys_way() {
+    fn ranges_are_granted_in_order_and_a_dropped_waiter_blocks_nothing() {
         block_on(async {
             let table = WriteTable::default();
             let read = table.take(0..10, Use::Read).await;

@@ -52,7 +52,7 @@ impl<D: BlockDevice> Store<D> {
         if points.is_empty() {
             store.format_piece(0).await?;
         }
-        // A batch that has failed may have left writes in a cache. Nothing is believed before it is durable.
+        // A failed batch may have left writes in a cache. Flush them before anything that is read is trusted.
         store.volume.flush().await?;
         let last_batch = store.read_table().await?;
         store.take_used_slots(points).await?;

@@ -273,7 +273,7 @@ impl<L: Layer, D: BlockDevice> Snapshots<L, D> {
         Ok(data)
     }
 
-    /// Has the saver give up the snapshots that read the same entry of a chunk as the snapshot of `generation`.
+    /// Asks the saver to drop the snapshots that read the same entry of a chunk as the snapshot of `generation`.
     fn report_damage(&self, store: &Store<D>, chunk: u32, generation: u32) {
         let table = store.table.lock();
         let damaged = table.index.find(chunk, generation);

@@ -65,7 +65,7 @@ impl Slots {
         }
     }
 
-    /// The slot behind the `count` lowest ones, if there are so many.
+    /// The slot after the `count` lowest ones, if there are that many.
     pub(super) fn end_of_lowest(&self, mut count: u64) -> Option<u32> {
         for (start, end) in &self.runs {
             if count <= u64::from(end - start) {

@@ -123,7 +123,7 @@ pub enum Outcome {
 }
 
 impl<D: BlockDevice> Store<D> {
-    /// How many chunks so many bytes have.
+    /// The number of chunks in `size_bytes`.
     pub fn chunks_in(&self, size_bytes: u64) -> u32 {
         // No snapshot is taken of a volume with more.
         u32::try_from(size_bytes.div_ceil(self.chunk_bytes)).unwrap_or(u32::MAX)
@@ -142,7 +142,7 @@ impl<D: BlockDevice> Store<D> {
         ((self.piece_sectors() - 1) * SECTOR_ENTRIES) as u32
     }
 
-    /// How many slots it takes to save so many chunks, with their part of the table.
+    /// How many slots it takes to save this many chunks, with their part of the table.
     pub fn slots_for(&self, chunks: u64) -> u64 {
         chunks + chunks.div_ceil(self.piece_entries().into())
     }

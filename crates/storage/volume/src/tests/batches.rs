@@ -9,7 +9,7 @@ const BYTES: usize = 2 << 20;
 /// A batch has one read or write in each part of this length; some cross from one device to the next.
 const PART: usize = BYTES / 8;
 
-/// Asks for some batches, and tells how many reads and how many writes were done.
+/// Submits some batches, and returns how many reads and how many writes were done.
 fn batches(volume: &Volume<SimDevice>, random: &mut Random, copy: &mut [u8]) -> [usize; 2] {
     let mut done = [0, 0];
     for _ in 0..16 {

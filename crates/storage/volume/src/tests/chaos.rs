@@ -107,7 +107,7 @@ async fn trouble(lab: Lab, volume: Arc<Volume<SimDevice>>, devices: Devices, cli
         clock
             .sleep(Duration::from_micros(500 + clients.below(8000)))
             .await;
-        // Only while both copies are whole: two failures are a client's error, and that is right.
+        // Inject faults only while both copies are complete. Two failures correctly give the client an error.
         let is_whole = || {
             volume.record().plexes.iter().all(Plex::is_attached)
                 && volume.to_detach().is_empty()
@@ -120,10 +120,10 @@ async fn trouble(lab: Lab, volume: Arc<Volume<SimDevice>>, devices: Devices, cli
                     .all(|plex| volume.stale_count(plex.uuid) == 0)
         };
         if !is_whole() {
-            mend(&lab, &volume, &devices).await;
+            reattach(&lab, &volume, &devices).await;
             continue;
         }
-        // What has met the trouble before this one needs the disk that is fine.
+        // Operations that met the previous fault still need the healthy disk.
         let begun = clients.begun.borrow().clone();
         while !begun.is_disjoint(&clients.begun.borrow()) {
             clock.sleep(Duration::from_micros(100)).await;
@@ -165,8 +165,8 @@ async fn trouble(lab: Lab, volume: Arc<Volume<SimDevice>>, devices: Devices, cli
     }
 }
 
-/// Brings back what was detached, and fills it.
-async fn mend(lab: &Lab, volume: &Volume<SimDevice>, devices: &Devices) {
+/// Reattaches the detached plexes, and fills them.
+async fn reattach(lab: &Lab, volume: &Volume<SimDevice>, devices: &Devices) {
     for device in devices.values() {
         if !device.is_online() {
             let disk = (0..lab.world.disks())
@@ -228,7 +228,7 @@ fn history(seed: u64, rounds: u32) -> (u32, u32) {
                     .await;
                 if volume.record().plexes.iter().all(Plex::is_attached) && random.within(0..2) == 0
                 {
-                    // What was read is read again, whichever plex is there.
+                    // Reading again returns the same data, whichever plex is left.
                     let settled = volume.stale_count(plex_uuid(0)) == 0
                         && volume.stale_count(plex_uuid(1)) == 0;
                     let disk = random.within(0..2) as usize;
@@ -286,7 +286,7 @@ fn history(seed: u64, rounds: u32) -> (u32, u32) {
         clients
             .read(&volume, 0..VOLUME_BYTES / SECTOR as u64, "at the end")
             .await;
-        mend(&lab, &volume, &devices).await;
+        reattach(&lab, &volume, &devices).await;
         assert!(volume.unsettled().is_empty());
         let compared = volume
             .compare_region(0, Repair::No, &[], &Unpaced)

@@ -107,7 +107,7 @@ fn a_volume_that_grows_into_larger_regions_loses_nothing_at_any_crash() {
         fill(&volume, MIB, 4096, 2).await;
         volume.flush().await.unwrap();
         lab.world.record();
-        // Given up once, then done.
+        // The grow is cancelled once, and then completed.
         let growing = volume.begin_grow(&grown).await.unwrap();
         volume.cancel_grow(growing).await.unwrap();
         fill(&volume, MIB + 8192, 4096, 3).await;

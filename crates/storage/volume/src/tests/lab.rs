@@ -1,4 +1,4 @@
-//! A mirrored volume without a pool: disks with fixed places for everything, and a keeper that does the least.
+//! A mirrored volume without a pool. It has disks with fixed extents, and a minimal keeper.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const DISK_BYTES: u64 = 64 * MIB;
 pub(super) const LOG_AT: u64 = 40 * MIB;
 const KEYS_AT: u64 = 44 * MIB;
 
-/// As fast as it goes.
+/// A pace without a limit.
 pub(super) struct Unpaced;
 
 impl Pace for Unpaced {
@@ -30,11 +30,11 @@ impl Pace for Unpaced {
     }
 }
 
-/// A volume of its own, without a pool: disks with fixed places for everything, and a keeper that does the least.
+/// A volume without a pool. It has disks with fixed extents, and a minimal keeper.
 #[derive(Clone)]
 pub(super) struct Lab {
     pub(super) world: SimWorld,
-    /// What the configuration says.
+    /// The committed record.
     pub(super) record: Arc<parking_lot::Mutex<VolumeRecord>>,
     pub(super) reports: Arc<Reports>,
 }
@@ -195,7 +195,7 @@ impl Lab {
         (devices, record, layout)
     }
 
-    /// A volume as it was opened, with what has to be detached still in it.
+    /// Opens the volume, without detaching the plexes that failed.
     pub(super) async fn opened(&self, create: bool) -> (Devices, Arc<Volume<SimDevice>>) {
         let (devices, record, layout) = self.layout(create).await;
         let region = PrivateRegion::create(
@@ -238,7 +238,7 @@ impl Lab {
         (devices, volume)
     }
 
-    /// Commits a record: a crash comes before, after, or while nobody knows yet.
+    /// Commits a record. A crash can come before the commit, after it, or before the caller learns of it.
     pub(super) async fn commit(&self, record: &VolumeRecord) {
         let clock = self.world.clock();
         let pause = || Duration::from_micros(self.world.chance(0..1000));
@@ -268,7 +268,7 @@ impl Lab {
         Ok(())
     }
 
-    /// What a keeper does at least: detaches what is reported, or says that there is no other copy.
+    /// The minimal keeper. It detaches a reported plex, or declares it the last copy.
     pub(super) async fn keep(self, volume: Arc<Volume<SimDevice>>, devices: Devices) {
         loop {
             let listener = self.reports.listen();
@@ -281,7 +281,7 @@ impl Lab {
                 match self.detach(&volume, &devices, &[plex]).await {
                     Ok(()) => {}
                     Err(DetachError::LastCopy { .. }) => volume.last_copy(plex),
-                    // Nobody could be told: both have failed.
+                    // No log could be written, because both plexes have failed.
                     Err(DetachError::Logs(_)) => {
                         volume.last_copy(plex);
                         let clock = self.world.clock();

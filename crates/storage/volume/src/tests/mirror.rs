@@ -117,7 +117,7 @@ fn left_behind(plex: usize) {
         fill(&volume, 4096, 4096, 3).await;
         assert_eq!(read(&volume, 0, 8192).await[..4096], [2; 4096]);
         assert!(lab.world.time() - before < Duration::from_secs(1));
-        // The write that hung lands now: in a plex that nobody believes.
+        // The hung write lands now, in a plex that is no longer trusted.
         lab.world.resume(plex);
         assert_eq!(read(&volume, 0, 4096).await, [2; 4096]);
         assert!(volume.stale_of(plex_uuid(plex)).unwrap().get(0));
@@ -184,7 +184,7 @@ fn overlapping_writes_leave_the_plexes_alike() {
 }
 
 #[test]
-fn what_one_plex_cannot_read_another_gives_and_the_place_is_written_again() {
+fn an_unreadable_range_is_served_by_another_plex_and_rewritten() {
     let lab = Lab::new(4, &[512, 512], &[&[0], &[1]], 4 * MIB);
     lab.world.run(async {
         let (devices, volume) = lab.volume(true).await;
@@ -202,7 +202,7 @@ fn what_one_plex_cannot_read_another_gives_and_the_place_is_written_again() {
             lab.reports.take().is_empty(),
             "nothing is left to complain about"
         );
-        // Not even a write helps: the plex is taken out.
+        // The rewrite fails too, so the plex is detached.
         drop(simulation::spawn(lab.clone().keep(volume.clone(), devices)));
         for operations in [Operations::READS, Operations::CHANGES] {
             let bad = Fault::new(Effect::Error).on(operations);
@@ -211,7 +211,7 @@ fn what_one_plex_cannot_read_another_gives_and_the_place_is_written_again() {
         while volume.record().plexes[0].is_attached() {
             assert_eq!(read(&volume, 0, 4096).await, [7; 4096]);
         }
-        // On the last one it is the client's error.
+        // On the last plex, the client gets the error.
         let bad = Fault::new(Effect::Error).on(Operations::READS);
         lab.world.inject(1, bad);
         let (result, _) = volume.read(0, BytesMut::zeroed(4096)).await;
@@ -244,7 +244,7 @@ fn a_write_that_fails_everywhere_is_the_clients_error_and_reads_stay_stable() {
 }
 
 #[test]
-fn the_only_valid_copy_is_never_given_up() {
+fn the_only_valid_copy_is_never_detached() {
     let lab = Lab::new(5, &[512, 512], &[&[0], &[1]], 4 * MIB);
     lab.world.run(async {
         let (devices, volume) = lab.volume(true).await;
@@ -268,7 +268,7 @@ fn the_only_valid_copy_is_never_given_up() {
         fill(&volume, 0, 4096, 2).await;
         assert_eq!(read(&volume, 0, 4096).await, [2; 4096]);
         lab.world.clear_faults(1);
-        // Its error is the client's, and it stays.
+        // The client gets its error, and the plex stays attached.
         bad(0, 20 * MIB..21 * MIB);
         assert!(volume.write(0, vec![3; 4096].into()).await.is_err());
         assert!(volume.read(0, BytesMut::zeroed(512)).await.0.is_err());
@@ -277,7 +277,7 @@ fn the_only_valid_copy_is_never_given_up() {
                 .await
                 .is_err()
         );
-        // A failure elsewhere cannot detach it either: the client has to live with it.
+        // A failure in another region cannot detach it either, so the client gets the error.
         bad(0, 2 * MIB..3 * MIB);
         assert!(volume.write(2 * MIB, vec![3; 4096].into()).await.is_err());
         assert!(volume.record().plexes[0].is_attached());
@@ -323,7 +323,7 @@ fn a_volume_moves_to_another_plex_under_load_and_back_to_the_straight_path() {
                 }
                 last
             });
-            // The rest of the stripes is old: it must not be believed.
+            // The rest of the stripes has old data, which must not be trusted.
             for disk in 1..3 {
                 lab.world.overwrite(disk, MIB, &vec![0x5a; 2 << 20]);
             }
@@ -540,7 +540,7 @@ fn a_device_that_is_missing_at_open_is_detached_and_what_it_had_in_flight_is_sta
 }
 
 #[test]
-fn a_log_write_that_was_given_up_is_not_overtaken() {
+fn an_abandoned_log_write_is_not_overtaken() {
     for seed in 0..10 {
         let lab = Lab::new(seed, &[512, 512], &[&[0], &[1]], 4 * MIB);
         lab.world.run(async {
@@ -556,14 +556,14 @@ fn a_log_write_that_was_given_up_is_not_overtaken() {
             );
             assert!(volume.sweep().await.is_err());
             assert!(volume.dirty().is_empty());
-            // What is written now must be in the log for good.
+            // This write must stay in the log.
             let before = lab.world.time();
             fill(&volume, 2 * MIB, 4096, 2).await;
             assert!(lab.world.time() - before > Duration::from_secs(2));
             assert!(!lab.reports.take().is_empty());
         });
         let lab = lab.after(Stop::Kill, seed);
-        // The other log is not there to say so.
+        // The other log must not supply the bit.
         lab.world.die(0);
         lab.world.run(async {
             let (_devices, volume) = lab.volume(false).await;

@@ -71,7 +71,7 @@ impl Model {
         self.writes.len() - 1
     }
 
-    /// A write was answered; `durable` if that was promised.
+    /// Notes that a write was acknowledged. With `durable`, it must survive a power cut.
     pub(super) fn write_ends(&mut self, number: usize, durable: bool) {
         let now = self.tick();
         self.writes[number].ended = Some(now);
@@ -97,7 +97,7 @@ impl Model {
         }
     }
 
-    /// A write failed: its sectors hold anything of before or of it.
+    /// Notes that a write failed. Each of its sectors may have the old or the new data.
     pub(super) fn write_fails(&mut self, number: usize) {
         let now = self.tick();
         self.writes[number].ended = Some(now);
@@ -178,7 +178,7 @@ impl Model {
                 sector.now.clone_from(&sector.left);
             }
         }
-        // What is durable of what may be there is not known until it is flushed again.
+        // Which of the possible values are durable is unknown until the next flush.
         self.writes.clear();
     }
 }

@@ -1,4 +1,4 @@
-//! Orders of events that chance seldom finds.
+//! Orders of events that random tests rarely find.
 
 use crate::regions::compare::Repair;
 use std::cell::Cell;
@@ -55,10 +55,10 @@ fn back(plex: usize) -> impl FnOnce(&mut Vec<Plex>) {
     move |plexes| plexes[plex].state = PlexState::Attached
 }
 
-/// The intent of an atomic write that cannot be erased on a plex is replayed after a crash as long as the configuration
-/// has the plex: until then nothing may be answered that the replay would undo.
+/// An intent that cannot be erased on a plex is replayed after a crash, as long as the configuration has that plex. Until the
+/// detach is committed, no write that the replay would undo may be acknowledged.
 #[test]
-fn no_replay_undoes_what_was_answered_while_a_plex_was_about_to_leave() {
+fn no_replay_undoes_a_write_acknowledged_while_a_plex_was_leaving() {
     let lab = lab(2);
     let answered = Cell::new(false);
     lab.world.run(async {
@@ -91,8 +91,7 @@ fn no_replay_undoes_what_was_answered_while_a_plex_was_about_to_leave() {
     });
 }
 
-/// A plex that was removed in health misses what is written after that; an operation that still has the older layout
-/// must not copy from it.
+/// A healthy plex that was removed misses later writes. An operation that still has the older layout must not copy from it.
 #[test]
 fn nothing_is_settled_from_a_plex_that_was_removed() {
     let lab = lab(3);
@@ -118,8 +117,8 @@ fn nothing_is_settled_from_a_plex_that_was_removed() {
     });
 }
 
-/// What is written by itself, from what was read before: a chunk that is settled, a difference that is repaired, a place
-/// that could not be read. Meanwhile the plex that it was read from is removed, and a client writes to the one that stays.
+/// The volume itself writes data that it has read: to settle a chunk, to repair a difference, or to rewrite an unreadable
+/// range. Meanwhile the source plex is removed, and a client writes to the remaining one.
 #[test]
 fn nothing_old_lands_after_a_write_to_the_only_plex_that_is_left() {
     for what in 0..3 {
@@ -180,7 +179,7 @@ fn nothing_old_lands_after_a_write_to_the_only_plex_that_is_left() {
     }
 }
 
-/// The device with the only valid copy of something is missing at one start: nothing is given up.
+/// The device with the only valid copy of a region is missing at one start. No data is lost.
 #[test]
 fn the_only_copy_of_a_region_is_not_detached_at_open() {
     let lab = lab(2);
@@ -214,10 +213,9 @@ fn the_only_copy_of_a_region_is_not_detached_at_open() {
     });
 }
 
-/// A region that is being made dirty while a plex comes to take part in everything: what the log says of it and what
-/// operations see is the same.
+/// A region is made dirty while a joining plex becomes attached. The log and the visible sets must agree afterwards.
 #[test]
-fn what_is_written_while_a_plex_comes_can_be_copied_to_it() {
+fn a_write_while_a_plex_joins_can_be_copied_to_it() {
     let lab = lab(2);
     lab.world.run(async {
         let (devices, volume) = lab.volume(true).await;
@@ -240,7 +238,7 @@ fn what_is_written_while_a_plex_comes_can_be_copied_to_it() {
     });
 }
 
-/// Whoever attaches a plex keeps everybody from detaching another; a write that waits for that must not be waited for.
+/// An attach blocks the detach of another plex. So it must not wait for a write that waits for that detach.
 #[test]
 fn attaching_does_not_wait_for_a_write_that_waits_for_a_detach() {
     let lab = lab(3);
@@ -275,7 +273,7 @@ fn attaching_does_not_wait_for_a_write_that_waits_for_a_detach() {
 
 /// A write that fails on the only valid plex and not on the one that is being filled.
 #[test]
-fn a_plex_that_has_what_the_client_was_told_failed_is_filled_anew() {
+fn a_plex_that_has_a_failed_write_is_filled_again() {
     let lab = lab(2);
     lab.world.run(async {
         let (_devices, volume) = lab.volume(true).await;
@@ -293,7 +291,7 @@ fn a_plex_that_has_what_the_client_was_told_failed_is_filled_anew() {
     });
 }
 
-/// The intent of an atomic write is durable, nothing else: what its replay writes is missing on a detached plex.
+/// Only the intent of an atomic write is durable. A detached plex misses the data that the replay writes.
 #[test]
 fn a_replay_is_missed_by_a_detached_plex() {
     for seed in 0..10 {
@@ -327,7 +325,7 @@ fn a_replay_is_missed_by_a_detached_plex() {
     }
 }
 
-/// An error is not answered while the write still runs on a plex that is believed: it could land after a later one.
+/// No error is returned while the write is running on a trusted plex, where it could land after a later write.
 #[test]
 fn an_error_waits_for_what_hangs_on_another_plex() {
     let lab = lab(3);
@@ -352,7 +350,7 @@ fn an_error_waits_for_what_hangs_on_another_plex() {
     });
 }
 
-/// A write fails on a plex; before the keeper hears of it, that plex is the only one and the region log is gone.
+/// A write fails on a plex. Before the keeper takes the report, that plex becomes the only one and the region log is dropped.
 #[test]
 fn a_write_that_failed_on_what_is_the_only_plex_now_is_answered() {
     let lab = lab(2);
@@ -373,10 +371,10 @@ fn a_write_that_failed_on_what_is_the_only_plex_now_is_answered() {
     });
 }
 
-/// A plex that misses a write and has nothing of it in its own log: what it misses is in the logs of the others before the
-/// configuration says that it is detached, or nobody would know it after a crash once the region is idle.
+/// A plex misses a write, and its own log does not show that. The other logs must have the stale region before the detach is
+/// committed. Otherwise a crash would lose it once the region is idle.
 #[test]
-fn what_a_plex_missed_is_known_after_a_crash_right_behind_its_detach() {
+fn stale_regions_survive_a_crash_right_after_a_detach() {
     let lab = lab(2);
     lab.world.run(async {
         let (devices, volume) = lab.volume(true).await;
@@ -408,7 +406,7 @@ fn what_a_plex_missed_is_known_after_a_crash_right_behind_its_detach() {
     });
 }
 
-/// A device that was opened anew, and what it lost before: a flush of the volume is not one of what was written then.
+/// A device loses data and is reopened. A flush of the volume must not claim to cover the writes from before.
 #[test]
 fn a_flush_does_not_vouch_for_what_was_written_through_an_earlier_opening() {
     let lab = lab(2);
@@ -435,8 +433,8 @@ fn a_flush_does_not_vouch_for_what_was_written_through_an_earlier_opening() {
     });
 }
 
-/// A copy becomes valid while a write to it is under way that has failed everywhere else: it counts when it has ended there,
-/// and nobody writes anew before that.
+/// A copy becomes valid during a write that has failed on all other plexes. The write succeeds when it ends on that copy, and
+/// no later write overtakes it.
 #[test]
 fn a_write_that_reaches_only_a_copy_that_became_valid_is_done() {
     let lab = lab(2);
@@ -459,7 +457,7 @@ fn a_write_that_reaches_only_a_copy_that_became_valid_is_done() {
             fill(&volume, 0, 4096, 3).await;
         };
         let keeping = async {
-            // The copy that failed is believed until it is taken out.
+            // The copy that failed is trusted until it is detached.
             while volume.record().plexes[0].is_attached() {
                 lab.reports.listen().await;
                 drop(lab.detach(&volume, &devices, &[plex_uuid(0)]).await);

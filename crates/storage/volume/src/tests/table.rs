@@ -9,7 +9,7 @@ use super::layers::{snapshot, store_volume};
 use super::*;
 use crate::snapshots::store::{Outcome, Store};
 
-/// With chunks of 64 KiB, the table for 100 GiB has so many pieces. This test has as many, with smaller chunks.
+/// With chunks of 64 KiB, the table for 100 GiB has this many pieces. This test has as many, with smaller chunks.
 const PIECES: usize = 431;
 const CHUNK_BYTES: u64 = 4096;
 const CHUNKS: u32 = 1024;

@@ -7,8 +7,8 @@ use pool_config::Plex;
 use volume::Volume;
 
 impl<D: BlockDevice> Pool<D> {
-    /// How many bytes of one copy take space on its devices. `None` if no copy can tell. It asks the devices about every run,
-    /// which can take long. It holds nothing of the volume meanwhile, so a device that hangs keeps nobody else waiting.
+    /// How many bytes of one copy are allocated on its devices. `None` if no complete copy answers. It queries every run, which
+    /// can take long. It holds no lock meanwhile, so a device that hangs blocks nothing else.
     pub async fn allocated_bytes(&self, volume: &Volume<D>) -> Option<u64> {
         let record = volume.record();
         let is_whole = |plex: &&Plex| plex.is_attached() && volume.missing_bytes(plex.uuid) == 0;

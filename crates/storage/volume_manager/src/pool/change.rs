@@ -1,17 +1,17 @@
-//! Changing a volume: the one way that there is.
+//! The single path by which a volume changes.
 //!
-//! A volume is what its record in the configuration says. A change is a new record, made durable with one commit and then put
-//! in place in the [`Volume`] that is in use. Who decides something by the record keeps others from changing it from the
+//! A volume is defined by its record in the configuration. A change is a new record, which one commit makes durable and which
+//! is then published to the live [`Volume`]. Code that bases a decision on the record must hold the matching lock from the
 //! decision to the publication:
 //!
-//! | what changes | the right to it |
+//! | what changes | the lock |
 //! | --- | --- |
 //! | which replicas of the keys there are | [`Pool::change_keys`] |
 //! | which plexes there are, which of them take part, and the job | [`Pool::change_plexes`] |
 //! | both, in this order | [`Pool::change`] |
-//! | name, settings, grants, how a job goes on | none: [`Pool::change_settings`] |
+//! | name, settings, grants, a job's pause and rate | none: [`Pool::change_settings`] |
 //!
-//! The pool's own lock comes last, and is held for a commit and no longer.
+//! The pool's own lock is taken last, and is held only for a commit.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -27,10 +27,10 @@ use block::BlockDevice;
 use pool_config::{Change, Extent, VolumeRecord};
 use volume::{Layout, Volume};
 
-/// Between two tries to learn what became of a commit.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// The delay between two attempts to learn the outcome of a commit.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The right to change something of a volume: one has it at a time. What needs it is a method of it.
+/// The exclusive right to change one aspect of a volume. Operations that need it are its methods.
 pub(in crate::pool) struct VolumeChange<'a, D, Of> {
     pub(in crate::pool) pool: &'a Pool<D>,
     pub(in crate::pool) volume: Arc<Volume<D>>,
@@ -38,10 +38,10 @@ pub(in crate::pool) struct VolumeChange<'a, D, Of> {
     _of: Of,
 }
 
-/// Of the replicas of the keys: from the look at the members to the commit of the record. A list of members that is older than
-/// the record would take new members for leftovers.
+/// The lock of the replicas of the keys. It is held from reading the members to committing the record. With a member list older
+/// than the record, new members would look like leftovers.
 pub(in crate::pool) struct Keys;
-/// Of the plexes and the job.
+/// The lock of the plexes and the job.
 pub(in crate::pool) struct Plexes;
 
 pub(in crate::pool) type KeysChange<'a, D> = VolumeChange<'a, D, Keys>;
@@ -55,19 +55,20 @@ impl<D, Of> Deref for VolumeChange<'_, D, Of> {
     }
 }
 
-/// A new record of a volume, made from the one that is in force. [`Pool::commit`] puts it in place.
+/// A new record of a volume, derived from the current one. [`Pool::commit`] publishes it.
 pub(in crate::pool) struct Edit<D> {
     pub(in crate::pool) volume: Arc<Volume<D>>,
     pub(in crate::pool) record: VolumeRecord,
-    /// `None`: it stays.
+    /// `None` if the layout does not change.
     layout: Option<Layout<D>>,
 }
 
 impl<D: BlockDevice, Of> VolumeChange<'_, D, Of> {
-    /// Changes the record by `change`, durably. What the volume has no more then is given back when nothing can reach it.
+    /// Durably changes the record with `change`. Extents that the volume loses are freed when no I/O can reach them.
     ///
     /// # Errors
-    /// That of `change`, and nothing has changed; else the outcome may not be known: [`VolumeChange::known_record`] waits for it.
+    /// An error of `change` changes nothing. After any other error the outcome may be unknown; [`VolumeChange::known_record`]
+    /// waits for it.
     pub(in crate::pool) async fn commit(
         &self,
         change: impl FnOnce(&mut VolumeRecord) -> Result<(), PoolError>,
@@ -75,14 +76,14 @@ impl<D: BlockDevice, Of> VolumeChange<'_, D, Of> {
         self.pool.commit_one(&self.volume, change).await
     }
 
-    /// After a change that failed: waits until its outcome is known, and returns what the record is now.
+    /// Waits until the outcome of a failed change is known, and returns the current record.
     pub(in crate::pool) async fn known_record(&self) -> Arc<VolumeRecord> {
         self.pool.known_record(&self.volume).await
     }
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// Waits for the right to change a volume's keys and plexes.
+    /// Locks a volume's keys and plexes.
     pub(in crate::pool) async fn change(
         &self,
         volume: &Arc<Volume<D>>,
@@ -91,7 +92,7 @@ impl<D: BlockDevice> Pool<D> {
         (keys, self.change_plexes(volume).await)
     }
 
-    /// Waits for the right to change which replicas of its keys a volume has. They may hang: a plex is taken out without it.
+    /// Locks the replicas of a volume's keys. They may hang, so detaching a plex does not need this lock.
     pub(in crate::pool) async fn change_keys(&self, volume: &Arc<Volume<D>>) -> KeysChange<'_, D> {
         let lock = self.keeper.keys_change(volume.uuid());
         VolumeChange {
@@ -102,7 +103,7 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    /// Waits for the right to change a volume's plexes and its job.
+    /// Locks a volume's plexes and its job.
     pub(in crate::pool) async fn change_plexes(
         &self,
         volume: &Arc<Volume<D>>,
@@ -116,10 +117,11 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    /// Changes what of a record nobody else decides by: nothing of where the volume is.
+    /// Changes settings that need no lock of the volume. `change` must not alter its size, plexes, keys or the identity of its
+    /// job.
     ///
     /// # Errors
-    /// As of [`VolumeChange::commit`].
+    /// As for [`VolumeChange::commit`].
     pub(in crate::pool) async fn change_settings(
         &self,
         volume: &Arc<Volume<D>>,
@@ -144,10 +146,10 @@ impl<D: BlockDevice> Pool<D> {
         self.commit(&mut inner, vec![edit], Vec::new()).await
     }
 
-    /// The pool's lock, when it is known what became of the last commit.
+    /// Takes the pool's lock, and settles the outcome of the last commit.
     ///
     /// # Errors
-    /// [`PoolError`] while that cannot be known.
+    /// [`PoolError`] while the outcome cannot be determined.
     pub(in crate::pool) async fn settled(&self) -> Result<PoolGuard<'_, D>, PoolError> {
         let mut inner = self.inner.lock().await;
         self.settle(&mut inner).await?;
@@ -161,17 +163,17 @@ impl<D: BlockDevice> Pool<D> {
         Ok(inner)
     }
 
-    /// The record of a volume with a change, for [`Pool::commit`].
+    /// Applies `change` to a copy of a volume's record, for [`Pool::commit`].
     ///
     /// # Errors
-    /// That of `change`; [`PoolError::NoSuchVolume`], [`JobError::Changed`] when `volume` is not in use any more.
+    /// The error of `change`. [`PoolError::NoSuchVolume`] or [`JobError::Changed`] when `volume` was deleted or reopened.
     pub(in crate::pool) fn edit(
         &self,
         inner: &Inner<D>,
         volume: &Arc<Volume<D>>,
         change: impl FnOnce(&mut VolumeRecord) -> Result<(), PoolError>,
     ) -> Result<Edit<D>, PoolError> {
-        // From the configuration: a volume that was deleted must not come back.
+        // Use the record in the configuration, so that a deleted volume does not come back.
         let before = inner.config()?.volumes.get(&volume.uuid());
         let before = before.ok_or_else(|| PoolError::NoSuchVolume {
             name: volume.record().name.clone(),
@@ -195,11 +197,11 @@ impl<D: BlockDevice> Pool<D> {
         })
     }
 
-    /// Makes edits durable, and what goes with them, with one commit, and puts them in place. What their volumes had and have no
-    /// more is given back when nothing can reach it. Without a change there is no commit.
+    /// Commits `edits` and `also` together, and publishes the edits. Extents that their volumes lose are freed when no I/O can
+    /// reach them. If nothing changes, there is no commit.
     ///
     /// # Errors
-    /// [`PoolError`]: nothing has changed, or it is not known; [`Pool::settle`] makes the volumes follow what is found.
+    /// [`PoolError`]. Nothing has changed, or the outcome is unknown until [`Pool::settle`] updates the volumes.
     pub(in crate::pool) async fn commit(
         &self,
         inner: &mut Inner<D>,
@@ -237,14 +239,14 @@ impl<D: BlockDevice> Pool<D> {
         committed
     }
 
-    /// Whether `volume` is the object through which a volume is served. Under the pool's lock.
+    /// Whether `volume` is the object that currently serves its LUN. The caller holds the pool's lock.
     pub(in crate::pool) fn is_current(&self, volume: &Arc<Volume<D>>) -> bool {
         let volumes = self.volumes.load();
         let current = volumes.get(volume.key());
         current.is_some_and(|current| Arc::ptr_eq(current, volume))
     }
 
-    /// Waits until the outcome of the last change is known, and returns what the record of a volume is then.
+    /// Waits until the outcome of the last change is known, and returns the volume's record.
     pub(in crate::pool) async fn known_record(&self, volume: &Volume<D>) -> Arc<VolumeRecord> {
         loop {
             let mut inner = self.inner.lock().await;
@@ -254,12 +256,12 @@ impl<D: BlockDevice> Pool<D> {
                 return volume.record();
             };
             tracing::warn!(%error, "the outcome of a change is not known yet");
-            self.clock.sleep(LOOK_AGAIN).await;
+            self.clock.sleep(RETRY_DELAY).await;
         }
     }
 }
 
-/// Whether two records of a volume say the same of where it is: then they have one layout.
+/// Whether two records of a volume have the same layout.
 fn same_places(a: &VolumeRecord, b: &VolumeRecord) -> bool {
     let job = |record: &VolumeRecord| record.job.as_ref().map(|job| job.uuid);
     (a.size_bytes, a.region_bytes) == (b.size_bytes, b.region_bytes)
@@ -273,7 +275,7 @@ fn gone(before: &VolumeRecord, after: &VolumeRecord) -> Vec<Extent> {
     if same_places(before, after) {
         return Vec::new();
     }
-    // One that has grown where it is has not gone.
+    // An extent that has grown in place is not freed.
     let kept = |extent: &Extent| after.extents().any(|kept| kept.overlaps(extent));
     let mut gone = extents_of(before);
     gone.retain(|extent| !kept(extent));

@@ -26,8 +26,8 @@ impl ChangedVolumes {
 pub(super) type KeysByUuid = Mutex<HashMap<Uuid, VolumeKey>>;
 
 impl<D: BlockDevice> Pool<D> {
-    /// Reports every volume once, and then each one that is created, changed, opened again or deleted. The keeper adds all
-    /// volumes when a device changes, and each volume once in five minutes.
+    /// Reports every volume once, and then each one that is created, changed, reopened or deleted. The keeper adds all volumes
+    /// when a device changes, and each volume once in five minutes.
     pub fn watch_volumes(&self) -> ChangedVolumes {
         let luns = self.keeper.reports.change_marks.watch();
         let volumes = self.volumes.load();

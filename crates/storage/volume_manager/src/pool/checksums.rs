@@ -1,6 +1,6 @@
-//! The life of the store that has a mirror's [checksums](volume::checksums). A comparison creates it. It stays when
-//! copies come and go. It is deleted when the volume grows or has only one copy left, and whenever it cannot be used: the next
-//! comparison makes the checksums again.
+//! Creating and deleting the store of a mirror's [checksums](volume::checksums). A comparison creates it, and it survives the
+//! addition and removal of copies. It is deleted when the volume grows or has only one copy left, and whenever it is unusable.
+//! The next comparison then computes the checksums again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use volume::checksums::{Pin, store_bytes};
 use volume::regions::copy::CHUNK_BYTES;
 use volume::regions::{MAX_REGIONS, Regions};
 
-/// How long the keeper waits for a comparison that is writing checksums, before it looks again.
+/// How long the keeper waits for a comparison that is writing checksums, before it tries again later.
 const TURN_PATIENCE: Duration = Duration::from_secs(5);
 
 /// The setting of a volume that was not verified regularly so far. No store that is left over from earlier fits its epoch.
@@ -49,7 +49,7 @@ fn keeps_data<D: BlockDevice>(
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// Adds to a commit what keeps the checksums of volumes whose plexes it changes. The region log goes on through such a
+    /// Adds the edits that keep the checksums of volumes whose plexes a commit changes. The region log continues through such a
     /// change, so it still shows every write. A mirror that ends up without checksums is verified next.
     pub(super) fn carry_checksums(&self, inner: &Inner<D>, edits: &mut Vec<Edit<D>>) {
         let mut carried = Vec::new();
@@ -102,7 +102,7 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    /// Records the checksums of dirty regions as void, or deletes a store that cannot be used. Then the regions can become clean.
+    /// Records the checksums of dirty regions as invalid, or deletes an unusable store. The regions can then become clean.
     pub(super) async fn look_after_checksums(&self, volume: &Volume<D>) -> Result<(), PoolError> {
         match self
             .clock
@@ -114,13 +114,13 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    /// Returns the store, unless there is none any more. The caller has the turn.
+    /// Returns the store, if there still is one. The caller holds the `turn` lock of the checksums.
     async fn update_checksums(
         &self,
         volume: &Volume<D>,
         new: &[(Pin<'_>, Vec<u32>)],
     ) -> Result<Option<Arc<Volume<D>>>, PoolError> {
-        // Another opening of the volume has its own idea of the store.
+        // If the volume was reopened, the new object tracks the store.
         let is_current = || {
             self.volume_by_key(volume.key())
                 .is_some_and(|now| std::ptr::eq(&raw const *now, volume))

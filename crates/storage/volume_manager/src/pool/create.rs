@@ -1,7 +1,7 @@
 //! Creating volumes.
 //!
-//! Under the pool's lock the extents are taken and held, and the name and LUN are set aside. Without it they are zeroed
-//! and the private region is made. With it again, one commit makes the volume.
+//! The extents, the name and the LUN are reserved under the pool's lock. Without the lock, the extents are zeroed and the
+//! private region is created. One commit under the lock then creates the volume.
 
 mod plexes;
 
@@ -44,7 +44,7 @@ pub(super) fn check_request(request: &CreateVolume) -> Result<(), PoolError> {
     if let Some(identity) = &request.identity {
         identity.check()?;
     }
-    // A volume that is restored may have been given more copies after it was created.
+    // A restored volume may have been given more copies after it was created.
     let is_restored = request.identity.is_some() && request.mirrors <= MAX_PLEXES;
     let problem = if request.mirrors > MAX_MIRRORS && !is_restored {
         format!(
@@ -71,7 +71,7 @@ pub(super) enum Purpose {
 
 type OriginOf<'a, D> = &'a dyn Fn(&Inner<D>, &VolumeRecord) -> Option<OriginRecord>;
 
-/// A volume that is being made.
+/// A volume that is being created.
 struct Draft {
     record: VolumeRecord,
     reserved: Reserved,
@@ -127,7 +127,7 @@ impl<D: BlockDevice> Pool<D> {
                 let is_counted = !request.is_mailbox;
                 self.draft(&mut inner, request).or_else(|error| {
                     if is_counted && matches!(error, PoolError::NoSpace { .. }) {
-                        self.tenants().check_wish(&inner, &name, bytes)?;
+                        self.tenants().check_requested_quota(&inner, &name, bytes)?;
                     }
                     Err(error)
                 })?
@@ -139,7 +139,7 @@ impl<D: BlockDevice> Pool<D> {
             Purpose::Reader(_, origin) => record.origin = Some(origin.clone()),
             Purpose::Import(_) => record.incomplete = true,
         }
-        // Before any time is spent on zeroes.
+        // Check before any time is spent on zeroing.
         self.tenants().check_quota(&inner, &record)?;
         record.origin = record.origin.clone().or_else(|| origin_of(&inner, &record));
         let key = record.key();
@@ -164,7 +164,7 @@ impl<D: BlockDevice> Pool<D> {
         });
         inner.making.insert(name.clone(), key);
         drop(inner);
-        // Whatever was there before must be gone before the volume exists.
+        // Old data must be erased before the volume exists.
         let made = async {
             zero(&extents).await?;
             take_space_of_logs(&devices, &record).await?;
@@ -187,7 +187,7 @@ impl<D: BlockDevice> Pool<D> {
         };
         self.settle(&mut inner).await?;
         check_usable(&inner, &record)?;
-        // Another one may have been made with it meanwhile.
+        // Another volume may have been created with this identity meanwhile.
         check_identity(&inner, given.as_ref())?;
         let edits = self.edits_beside(&inner, &purpose, &mut record)?;
         self.tenants().check_quota(&inner, &record)?;
@@ -261,10 +261,10 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    /// Whether all these volumes could be made, one after the other. Nothing changes.
+    /// Checks whether all these volumes could be created in this order. Nothing changes.
     ///
     /// # Errors
-    /// The position of the first that could not be, and why.
+    /// The position of the first volume that could not be created, and the reason.
     pub async fn volumes_fit(&self, requests: Vec<CreateVolume>) -> Result<(), (usize, PoolError)> {
         let position = Cell::new(0);
         let fit = self.with_room(async || {
@@ -297,7 +297,7 @@ impl<D: BlockDevice> Pool<D> {
         fit
     }
 
-    /// The volume as it would be made, with its extents held.
+    /// Builds the record of a new volume, and reserves its extents.
     fn draft(&self, inner: &mut Inner<D>, request: CreateVolume) -> Result<Draft, PoolError> {
         self.check_volume_name(inner, &request.name)?;
         if !request.prefix_grants.is_empty() {
@@ -355,7 +355,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 }
 
-/// Devices may have gone while the lock was not held.
+/// Devices may have become unusable while the lock was not held.
 fn check_usable<D: BlockDevice>(inner: &Inner<D>, record: &VolumeRecord) -> Result<(), PoolError> {
     let devices: BTreeSet<Uuid> = record.extents().map(|extent| extent.device).collect();
     for device in devices {
@@ -364,7 +364,7 @@ fn check_usable<D: BlockDevice>(inner: &Inner<D>, record: &VolumeRecord) -> Resu
     Ok(())
 }
 
-/// A new identity is nobody else's; one that was given may be.
+/// Refuses a given identity that another volume has. A generated one is always unique.
 fn check_identity<D: BlockDevice>(
     inner: &Inner<D>,
     given: Option<&VolumeIdentity>,
@@ -375,7 +375,7 @@ fn check_identity<D: BlockDevice>(
     }
 }
 
-/// The same among volumes of which none is made yet.
+/// The same check among volumes that are not created yet.
 fn check_beside(drafts: &[Draft], given: Option<&VolumeIdentity>) -> Result<(), PoolError> {
     let mut records = drafts.iter().map(|draft| &draft.record);
     given.map_or(Ok(()), |identity| identity.check_free(&mut records))
@@ -493,7 +493,7 @@ fn place<D: BlockDevice>(
     })
 }
 
-/// The first name that comes twice.
+/// The first name that appears twice.
 pub(super) fn twice(names: &[String]) -> String {
     let mut seen = BTreeSet::new();
     names

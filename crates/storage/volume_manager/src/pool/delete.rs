@@ -11,11 +11,11 @@ use uuid::Uuid;
 use volume::Volume;
 
 impl<D: BlockDevice> Pool<D> {
-    /// Deletes a volume, of any layout and whatever job it has. The caller has stopped serving it: later operations fail,
-    /// those in flight are waited for, and the space is given back to the devices.
+    /// Deletes a volume, whatever its layout and job. The caller has stopped serving it. New operations fail, those in flight
+    /// are waited for, and the space is discarded on the devices.
     ///
     /// # Errors
-    /// [`PoolError`]. A failure to give space back is not one: it is zeroed before it is used again.
+    /// [`PoolError`]. A failed discard is no error, because space is zeroed before it is reused.
     pub async fn volume_delete(&self, name: &str) -> Result<(), PoolError> {
         let uuid = self.own_volume(name)?.uuid();
         let _snapshots = self.keeper.snapshots_change(uuid).lock_arc().await;
@@ -91,7 +91,7 @@ impl<D: BlockDevice> Pool<D> {
                 region.close().await;
             }
         }
-        // A write that was given up meanwhile could land after the discard. No space is taken from its device until it has ended.
+        // An abandoned write could land after the discard. Nothing is allocated on its device until it has ended.
         extents.retain(|(device, _)| device.abandoned() == 0);
         if let Err(error) = discard(&extents).await {
             tracing::warn!(volume = name, %error, "the space of a deleted volume could not be freed yet");

@@ -1,4 +1,4 @@
-//! Documents: records of the configuration whose content is not the pool's business. Fence domains are kept in them.
+//! Documents: records of the configuration whose content the pool does not interpret. Fence domains are kept in them.
 
 use uuid::Uuid;
 
@@ -17,7 +17,7 @@ impl<D: BlockDevice> DocumentRecords<'_, D> {
     /// As [`DocumentRecords::list`], when the outcome of the last commit is known.
     ///
     /// # Errors
-    /// [`PoolError`] while that cannot be known.
+    /// [`PoolError`] while the outcome cannot be determined.
     pub async fn list_settled(self, kind: &str) -> Result<Vec<DocumentRecord>, PoolError> {
         self.find(kind, |_| true).await
     }
@@ -42,11 +42,11 @@ impl<D: BlockDevice> DocumentRecords<'_, D> {
             .pop()
     }
 
-    /// Makes `body` the content of the document of a kind and name, which has no extents; durable at `Ok`. Nothing is written
-    /// when it is so already.
+    /// Durably sets the content of the document with this kind and name, which has no extents. Nothing is written if the
+    /// content is unchanged.
     ///
     /// # Errors
-    /// As of [`DocumentRecords::put`].
+    /// As for [`DocumentRecords::put`].
     pub async fn keep(self, kind: &str, name: &str, body: Vec<u8>) -> Result<(), PoolError> {
         let kept = self.find(kind, |document| document.name == name);
         let kept = kept.await?.pop();
@@ -63,9 +63,8 @@ impl<D: BlockDevice> DocumentRecords<'_, D> {
         .await
     }
 
-    /// Makes a document, or puts a new one in the place of the one with its identity; durable at `Ok`. Its extents are those
-    /// that it had, and the one of [`QuorumRegions::reserve`](crate::pool::parts::QuorumRegions::reserve); those that it has no
-    /// more are free.
+    /// Durably creates a document, or replaces the one with its UUID. It may keep its old extents and add the one from
+    /// [`QuorumRegions::reserve`](crate::pool::parts::QuorumRegions::reserve). Extents that it drops are freed.
     ///
     /// # Errors
     /// [`PoolError::NameTaken`] when another one of its kind has the name, [`PoolError::InvalidDocument`],
@@ -114,7 +113,7 @@ impl<D: BlockDevice> DocumentRecords<'_, D> {
         Ok(())
     }
 
-    /// Removes a document and gives its extents back. It is no error when there is none.
+    /// Removes a document and frees its extents. It is no error if the document does not exist.
     ///
     /// # Errors
     /// [`PoolError`]; the document is as before then.
@@ -149,7 +148,7 @@ impl<D: BlockDevice> Inner<D> {
         found
     }
 
-    /// The documents that have an extent on a device, as people call them.
+    /// The display names of the documents that have an extent on a device.
     pub(super) fn documents_on(&self, device: Uuid) -> Vec<String> {
         self.config
             .as_ref()
@@ -157,7 +156,7 @@ impl<D: BlockDevice> Inner<D> {
     }
 }
 
-/// The documents that have an extent on a device, as people call them: `domain NAME`.
+/// The display names of the documents that have an extent on a device, such as `domain NAME (quorum)`.
 pub(super) fn documents_on(config: &Config, device: Uuid) -> Vec<String> {
     let all = config.documents.values();
     let mut names: Vec<String> = all

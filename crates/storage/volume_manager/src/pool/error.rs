@@ -1,4 +1,4 @@
-//! What can go wrong with a pool, in words that say what to do.
+//! The errors of a pool. Each message says what to do.
 
 use thiserror::Error;
 use uuid::Uuid;
@@ -9,14 +9,14 @@ use pool_device::label::{LabelError, MIN_DEVICE_BYTES};
 use pool_model::HumanSize;
 use private_region::PrivateRegionError;
 
-/// What kind of failure it is, for exit codes and for who asked.
+/// The kind of a failure, for exit codes and API replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PoolErrorKind {
     /// There is no such thing.
     NotFound,
-    /// The request makes no sense as it is.
+    /// The request is invalid.
     Usage,
-    /// The request makes sense and cannot be granted as things are; nothing was changed.
+    /// The request is valid, but the current state does not allow it. Nothing was changed.
     Refused,
     /// Something broke.
     Failed,
@@ -31,7 +31,7 @@ pub enum PoolError {
         /// The name.
         name: String,
     },
-    /// Something about snapshots.
+    /// An error about snapshots.
     #[error(transparent)]
     Snapshot(#[from] super::SnapshotError),
     /// No device of that name.
@@ -48,7 +48,7 @@ pub enum PoolError {
         /// The name.
         name: String,
     },
-    /// Not a name.
+    /// An invalid name.
     #[error(
         "'{name}' cannot be the name of a {what}: use 1 to 64 letters, digits, '-', '_' and '.', with a letter or digit first"
     )]
@@ -58,7 +58,7 @@ pub enum PoolError {
         /// What was given.
         name: String,
     },
-    /// Not an initiator name.
+    /// An invalid initiator name.
     #[error("{name:?} is not an initiator name: {reason}; '*' is everyone")]
     InvalidInitiator {
         /// What was given.
@@ -74,7 +74,7 @@ pub enum PoolError {
         /// What was given.
         name: String,
     },
-    /// A feature that an older head of the pool does not understand.
+    /// A feature that an older server of the pool does not understand.
     #[error(
         "not every server of this pool understands {feature}: upgrade all servers first (`ringfence server list`)"
     )]
@@ -82,7 +82,7 @@ pub enum PoolError {
         /// The feature, in words.
         feature: &'static str,
     },
-    /// Not a size.
+    /// An invalid size.
     #[error("a volume of {size_bytes} bytes: {problem}")]
     InvalidSize {
         /// What was given.
@@ -106,14 +106,14 @@ pub enum PoolError {
         /// Its size.
         size_bytes: u64,
     },
-    /// The label is not one that can be used, or there is something else.
+    /// The label is unusable.
     #[error(
         "{path}: {source}; if nobody needs what is on it, add the device with --force, which erases it"
     )]
     Label {
         /// The device.
         path: String,
-        /// What it says.
+        /// What is wrong with the label.
         source: LabelError,
     },
     /// A device of another pool.
@@ -125,12 +125,12 @@ pub enum PoolError {
     OtherPool {
         /// The device.
         path: String,
-        /// Whose it is.
+        /// The pool that it belongs to.
         pool: Uuid,
         /// Its name there.
         name: String,
     },
-    /// A device that a recovery of this pool went on without.
+    /// A device that a recovery of this pool left out.
     #[error(
         "{path} was device {name} of this pool, and the pool was recovered without it. It may have newer writes than the \
          pool. If nobody needs them, add it with --force, which gives them up"
@@ -149,7 +149,7 @@ pub enum PoolError {
         /// Its name.
         name: String,
     },
-    /// Another machine serves the pool of a device.
+    /// Another server serves the pool of a device.
     #[error(
         "server {machine} is serving the pool on {path}, and a second writer would destroy it; stop ringfence there first, or release \
          the pool there with `ringfence pool export`"
@@ -157,10 +157,10 @@ pub enum PoolError {
     Served {
         /// The device.
         path: String,
-        /// The machine's name.
+        /// The server's name.
         machine: String,
     },
-    /// Whether another machine serves the pool of a device cannot be told.
+    /// It cannot be determined whether another server serves the pool of a device.
     #[error(
         "another server may be serving the pool on {path}, and the device responds too slowly to check; make sure that no other server \
          serves it, then try again"
@@ -169,7 +169,7 @@ pub enum PoolError {
         /// The device.
         path: String,
     },
-    /// Heads share devices that others can be kept from.
+    /// A shared device on which other servers cannot be blocked from writing.
     #[error("other servers cannot be blocked from writing to {path}: {reason}")]
     NotTaken {
         /// The device.
@@ -227,7 +227,7 @@ pub enum PoolError {
         "{detail}; the pool was served from two places: choose the copy to continue from with --from PATH"
     )]
     ChooseCopy {
-        /// What they say.
+        /// The state of the copies.
         detail: String,
     },
     /// No version of the configuration is on that device.
@@ -236,7 +236,7 @@ pub enum PoolError {
         /// What was named.
         path: String,
     },
-    /// No complete copy of the data is there, so that there is no use for the keys.
+    /// No complete copy of the data is available, so recovering the keys would be useless.
     #[error(
         "volume {volume} has no complete copy of its data on the available devices; bring {missing} back first (`ringfence device online \
          NAME`)"
@@ -255,7 +255,7 @@ pub enum PoolError {
         /// The volumes.
         volumes: String,
     },
-    /// Something that ends by itself is in the way.
+    /// An operation in progress is in the way. It ends by itself.
     #[error("{what}; try again shortly")]
     UnderWay {
         /// What it is.
@@ -268,16 +268,16 @@ pub enum PoolError {
     QuorumDevice {
         /// The device.
         name: String,
-        /// Whose.
+        /// The documents that own the regions.
         documents: String,
     },
-    /// A document that cannot be kept.
+    /// A document that cannot be stored.
     #[error("the document cannot be stored: {problem}")]
     InvalidDocument {
         /// What is wrong.
         problem: String,
     },
-    /// A quorum region could not be made.
+    /// A quorum region could not be created.
     #[error("no quorum region could be created on device {device}: {problem}")]
     QuorumRegion {
         /// The device.
@@ -285,7 +285,7 @@ pub enum PoolError {
         /// Why.
         problem: String,
     },
-    /// A device that is not there.
+    /// A device that is missing.
     #[error("device {name} is not at {path}; fix that, then run `ringfence device online {name}`")]
     DeviceMissing {
         /// The device.
@@ -301,7 +301,7 @@ pub enum PoolError {
         /// The device.
         name: String,
     },
-    /// A layout that cannot be.
+    /// An invalid layout.
     #[error("{problem}")]
     InvalidLayout {
         /// What is wrong, and what is right.
@@ -314,14 +314,14 @@ pub enum PoolError {
         match .available { 0 => "is none".to_owned(), 1 => "is 1".to_owned(), more => format!("are {more}") }
     )]
     TooFewDevices {
-        /// What for.
+        /// What needs them.
         what: String,
-        /// How many.
+        /// How many are needed.
         needed: usize,
         /// How many there are.
         available: usize,
     },
-    /// What was asked for would not survive the loss of a machine.
+    /// The request conflicts with the rules for a pool of local disks, such as surviving the loss of a server.
     #[error("{problem}")]
     Machines {
         /// Why.
@@ -348,7 +348,7 @@ pub enum PoolError {
     /// The pool has devices already.
     #[error("there is a pool with {devices} devices already; export it first")]
     NotEmpty {
-        /// How many.
+        /// How many are needed.
         devices: usize,
     },
     /// Nothing to recover.
@@ -357,7 +357,7 @@ pub enum PoolError {
         /// The volume.
         volume: String,
     },
-    /// The version of the keys that a person chose is not there, or not there any more.
+    /// The version of the keys that an operator chose is not, or no longer, on that device.
     #[error(
         "device {device} does not hold that version of the keys of volume {volume}; look again with `ringfence keys {volume}`"
     )]
@@ -387,7 +387,7 @@ pub enum PoolError {
     /// Not enough free space.
     #[error("no space for {what} of {}: {places}", HumanSize(*.needed_bytes))]
     NoSpace {
-        /// What for.
+        /// What needs them.
         what: &'static str,
         /// How much is needed.
         needed_bytes: u64,
@@ -433,7 +433,7 @@ pub enum PoolError {
         /// The volume.
         name: String,
     },
-    /// Nothing that initiators could know a volume by.
+    /// An invalid NAA identifier or serial number.
     #[error("{problem}")]
     InvalidIdentity {
         /// What is wrong.
@@ -477,7 +477,7 @@ pub enum PoolError {
     /// A device failed.
     #[error(transparent)]
     Device(#[from] VolumeError),
-    /// A private region could not be made.
+    /// A private region could not be created.
     #[error(transparent)]
     PrivateRegion(#[from] PrivateRegionError),
 }

@@ -1,7 +1,7 @@
 //! Features that not every version knows, and whether they may be written to the pool.
 //!
-//! The heads of a shared pool are upgraded one at a time, and each must still be able to take the pool over. So a feature is
-//! written only when every head understands it.
+//! The servers of a shared pool are upgraded one at a time, and each must still be able to take the pool over. So a feature is
+//! written only when every server understands it.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use pool_config::NEED_KIND;
 /// Something stored in a pool that an older version would refuse, ignore or leave out of date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feature {
-    /// Counters that show when a device has gone back to an older state.
+    /// Counters that show when a disk was reverted.
     DeviceCounters,
     /// Grants to all initiators whose names begin with a prefix.
     PrefixGrants,
@@ -21,7 +21,7 @@ pub enum Feature {
     AutomaticRepair,
     /// Tokens, webhooks and CHAP accounts that are stored in the pool.
     PoolCredentials,
-    /// Devices that are the local disks of several machines.
+    /// Devices that are the local disks of several servers.
     Machines,
     /// Snapshots of volumes, and their stores.
     Snapshots,
@@ -83,7 +83,7 @@ impl Feature {
         Feature::ResumableTransfers,
     ];
 
-    /// The name under which heads report it to each other.
+    /// The name under which servers report it to each other.
     pub fn name(self) -> &'static str {
         match self {
             Feature::DeviceCounters => "device-counters",
@@ -110,8 +110,8 @@ impl Feature {
         }
     }
 
-    /// The name under which a record demands it of its reader. An older version can ignore the counters themselves, but not that
-    /// a volume is held because its device went back.
+    /// The name under which a record demands it of its reader. An older version can ignore the counters themselves, but not
+    /// that a volume is held because its disk was reverted.
     fn need(self) -> &'static str {
         match self {
             Feature::DeviceCounters => "rolled-back",
@@ -123,15 +123,15 @@ impl Feature {
 /// What is known about the features of a pool.
 #[derive(Debug, Default)]
 pub(super) struct Features {
-    /// The features that some head does not understand; `None` until the daemon has said which.
+    /// The features that some server does not understand; `None` until the daemon has set them.
     withheld: parking_lot::Mutex<Option<BTreeSet<Feature>>>,
     /// The features in use, and the sequence of the configuration that they were found in.
     in_use: parking_lot::Mutex<Option<(u64, BTreeSet<Feature>)>>,
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// Whether every head of the pool understands `feature`. In a pool that is not shared this is always true. In a shared pool
-    /// it is false until [`Pool::withhold`] has been called.
+    /// Whether every server of the pool understands `feature`. In a pool that is not shared this is always true. In a shared
+    /// pool it is false until [`Pool::withhold`] has been called.
     pub fn may_write(&self, feature: Feature) -> bool {
         match &*self.features.withheld.lock() {
             Some(withheld) => !withheld.contains(&feature),
@@ -139,7 +139,7 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    /// Refuses a feature that some head does not understand. `in_words` names it for the operator.
+    /// Refuses a feature that some server does not understand. `in_words` names it for the operator.
     ///
     /// # Errors
     /// [`PoolError::HeadTooOld`].
@@ -150,8 +150,8 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    /// Says which features some head does not understand. The daemon calls it before the keeper starts, and whenever the heads
-    /// change.
+    /// Sets the features that some server does not understand. The daemon calls it before the keeper starts, and whenever the
+    /// servers change.
     pub fn withhold(&self, features: BTreeSet<Feature>) {
         *self.features.withheld.lock() = Some(features);
     }

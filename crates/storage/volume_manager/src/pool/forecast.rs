@@ -1,12 +1,12 @@
-//! What another head would serve if it opened the pool now, with only some of the devices.
+//! What another server would serve if it opened the pool now, with only some of the devices.
 //!
 //! The rules are those of [opening](super::open) a pool: more than half of the devices, a majority of the copies of the
 //! configuration, and for each volume a current copy of every region and a majority of the copies of its keys. Only copies that
 //! are known to be current count, so the forecast errs on the safe side.
 //!
-//! A head asks every second, so a forecast must not walk all volumes. A volume that [rests](Pool::awake_volumes) has only current
-//! copies: its result changes only with the configuration, the table of volumes or the devices. Until one of these changes, only
-//! the volumes that do not rest are judged again.
+//! A server asks every second, so a forecast must not walk all volumes. A volume that [rests](super::Pool::awake_volumes) has
+//! only current copies: its result changes only with the configuration, the table of volumes or the devices. Until one of these
+//! changes, only the volumes that do not rest are judged again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -37,7 +37,7 @@ pub enum Lack {
     Keys,
 }
 
-/// What a head would serve with the devices that it reaches.
+/// What a server would serve with the devices that it reaches.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Forecast {
     /// The pool would open.
@@ -75,7 +75,7 @@ impl<D> Default for Latest<D> {
 }
 
 impl<D: BlockDevice> Forecasts<'_, D> {
-    /// What a head would serve that reaches these devices and may write to them.
+    /// What a server would serve if it reached these devices and could write to them.
     pub async fn with(self, reached: &BTreeSet<Uuid>) -> Forecast {
         self.counting(reached).await.0
     }

@@ -59,7 +59,7 @@ impl<D: BlockDevice> Pool<D> {
         let name = normal(grantee)?;
         self.set(volume, |record| {
             if let Some(prefix) = prefix_of(&name) {
-                // An older head cannot open a volume that has one already, and access must always be removable.
+                // If the volume already has one, older servers cannot open it anyway. Removing access must always be possible.
                 if record.prefix_grants.is_empty() {
                     self.check_prefix_grants()?;
                 }
@@ -93,7 +93,7 @@ impl<D: BlockDevice> Pool<D> {
         .await
     }
 
-    /// Refuses while a head would not understand a grant to a prefix.
+    /// Refuses while some server would not understand a grant to a prefix.
     pub(super) fn check_prefix_grants(&self) -> Result<(), PoolError> {
         self.require(Feature::PrefixGrants, "grants to a prefix")
     }

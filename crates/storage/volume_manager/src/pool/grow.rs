@@ -27,20 +27,20 @@ use volume::translate::{Area, Map, capacity_bytes};
 pub(super) struct Grown {
     pub(super) record: VolumeRecord,
     pub(super) reserved: Reserved,
-    /// What is zeroed of the extents it has: from its size to their end. Held too, so that nobody gets them meanwhile.
+    /// The part of its old extents past the old size, which is zeroed too. It is held, so that it is not reallocated meanwhile.
     tail: Reserved,
     /// Everything to be zeroed.
     zero: Vec<Extent>,
 }
 
-/// While this lives, nobody else changes the size of a volume.
+/// The exclusive right to change the size of a volume.
 pub(super) struct Alone<'a> {
     growing: &'a Mutex<BTreeSet<Uuid>>,
     volume: Uuid,
 }
 
 impl<'a> Alone<'a> {
-    /// `None` while there is another one of the volume.
+    /// `None` while the volume is already being resized.
     pub(super) fn of(growing: &'a Mutex<BTreeSet<Uuid>>, volume: Uuid) -> Option<Alone<'a>> {
         let is_first = growing.lock().insert(volume);
         is_first.then(|| Alone { growing, volume })
@@ -95,7 +95,7 @@ impl<D: BlockDevice> Pool<D> {
     ) -> Result<Option<ZeroedFirst>, PoolError> {
         check_size(size_bytes, self.volume(name)?.block_size())?;
         self.check_padding(size_bytes)?;
-        // Zeroes of one that is overtaken would land on what another has made room for.
+        // With two concurrent grows, the zeroes of the slower one could land on space that is already in use.
         let uuid = self.volume(name)?.uuid();
         let _alone = Alone::of(&self.growing, uuid)
             .ok_or_else(|| PoolError::Growing { name: name.into() })?;
@@ -141,7 +141,7 @@ impl<D: BlockDevice> Pool<D> {
             }
             self.tenants().check_growth(&inner, &before, size_bytes)?;
             let grown = grow(&inner, &before, size_bytes)?;
-            // A detached plex may grow on a device that is away: its new part is stale and not believed.
+            // A detached plex may grow on a missing device, because its new part is stale.
             for extent in &grown.zero {
                 if is_attached_on(&grown.record, extent.device) {
                     inner.check_usable(extent.device)?;
@@ -165,7 +165,7 @@ impl<D: BlockDevice> Pool<D> {
             let zeroed: Vec<(Arc<Device<D>>, Extent)> =
                 growth.zero_first.iter().filter_map(on_device).collect();
             let done = zero(&zeroed).await;
-            // From here on no plex is detached, attached or retired; zeroes took too long to keep them waiting.
+            // From here on no plex is detached, attached or retired. Zeroing takes too long to hold this lock.
             let _plexes = self.change_plexes(&volume).await;
             let mut inner = self.inner.lock().await;
             if let Err(error) = done {
@@ -173,7 +173,7 @@ impl<D: BlockDevice> Pool<D> {
                 return Err(error);
             }
             self.settle(&mut inner).await?;
-            // It may have been deleted meanwhile, or be served through another object.
+            // It may have been deleted or reopened meanwhile.
             let Some(now) = inner.config()?.volumes.get(&before.uuid).cloned() else {
                 grown.reserved.freed();
                 return Err(PoolError::NoSuchVolume { name: name.into() });
@@ -188,7 +188,7 @@ impl<D: BlockDevice> Pool<D> {
                 grown.reserved.freed();
                 return Err(error);
             }
-            // What else may have changed meanwhile: grants, states of plexes, the name.
+            // Keep what else has changed meanwhile: grants, states of plexes and the name.
             record.size_bytes = size_bytes;
             record.padding_bytes = padding_bytes;
             record.region_bytes = grown.record.region_bytes;
@@ -208,7 +208,7 @@ impl<D: BlockDevice> Pool<D> {
                 Err(error) => Err(error),
             };
             if let Err(error) = committed {
-                // Where the outcome is not known, settling takes it back: now, or when there is a quorum again.
+                // If the outcome is unknown, settling undoes the grow, now or when there is a quorum again.
                 if let Err(error) = self.settle(&mut inner).await {
                     tracing::warn!(volume = name, %error, "the outcome of a growth is not known yet");
                 }
@@ -229,7 +229,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 }
 
-/// Whether a device holds anything of a plex that is believed.
+/// Whether a device holds a part of an attached plex.
 fn is_attached_on(record: &VolumeRecord, device: Uuid) -> bool {
     let mut attached = record.plexes.iter().filter(|plex| plex.is_attached());
     attached.any(|plex| plex.is_on(device))
@@ -260,7 +260,7 @@ pub(super) fn grow<D: BlockDevice>(
     let mut placing = inner.placing()?;
     let in_order = placing.together(|placing| grow_plexes(inner, placing, before, &record, &[]));
     record = match in_order {
-        // A copy that grew before another one may have taken the only place where that one can.
+        // A copy that grew first may have taken the only space that a later copy can use.
         Err(error @ PoolError::NoSpace { .. }) if before.plexes.len() > 1 => {
             grow_apart(inner, &mut placing, before, &record)?.ok_or(error)?
         }
@@ -283,7 +283,7 @@ pub(super) fn grow<D: BlockDevice>(
     })
 }
 
-/// Grows the plexes with the devices that none of them is on shared out among them, if there is a way.
+/// Grows the plexes by dividing the devices that none of them uses among them, if that is possible.
 fn grow_apart<D: BlockDevice>(
     inner: &Inner<D>,
     placing: &mut Placing<'_>,
@@ -327,7 +327,7 @@ fn more_bytes(plex: &Plex, size_bytes: u64) -> Result<u64, PoolError> {
     Ok(more.fold(0, u64::saturating_add))
 }
 
-/// Grows every plex of `record`, which has its new size, each `off` the devices that are not for it.
+/// Grows every plex of `record`, which has its new size. `off` lists for each plex the devices that it must avoid.
 fn grow_plexes<D: BlockDevice>(
     inner: &Inner<D>,
     placing: &mut Placing<'_>,
@@ -338,7 +338,7 @@ fn grow_plexes<D: BlockDevice>(
     let (mut record, size_bytes) = (record.clone(), record.size_bytes);
     for index in 0..record.plexes.len() {
         let plex = &record.plexes[index];
-        // The same extents serve a plex and the one that will take its place.
+        // A plex and its replacement share the new extents.
         let twin = before.plexes.iter().position(|other| {
             other.replaces == Some(plex.uuid) || plex.replaces == Some(other.uuid)
         });
@@ -356,7 +356,7 @@ fn grow_plexes<D: BlockDevice>(
             }
             continue;
         }
-        // With what the plexes before it have just grown onto.
+        // This includes the devices that earlier plexes have just grown onto.
         let mut avoid = avoided(&record, index);
         avoid.extend(placing.machines.outside(plex));
         avoid.extend(off.get(index).into_iter().flatten());
@@ -379,13 +379,12 @@ fn added(before: &Plex, now: &Plex) -> Vec<Vec<Extent>> {
         .collect()
 }
 
-/// Devices that a plex must not grow on: those of the plexes that it is to be independent of, and one that is being
-/// emptied.
+/// The devices that a plex must not grow on: those of the plexes that it must be independent of, and one that is being emptied.
 fn avoided(record: &VolumeRecord, index: usize) -> BTreeSet<Uuid> {
     let plex = &record.plexes[index];
     let mut avoid = BTreeSet::new();
     let job = record.job.as_ref();
-    // What a job fills and what it retires are never there together when it is done.
+    // A plex that a job fills may share devices with one that it retires, because only one of them remains.
     let apart = |a: &Plex, b: &Plex| {
         job.is_some_and(|job| job.fresh.contains(&a.uuid) && job.retire.contains(&b.uuid))
     };
@@ -402,7 +401,7 @@ fn avoided(record: &VolumeRecord, index: usize) -> BTreeSet<Uuid> {
     avoid
 }
 
-/// Where a plex grows first: its own devices, then the others that the volume may be on.
+/// The devices that a plex grows on, in order: its own, then the others that the volume may use.
 fn order<D: BlockDevice>(
     inner: &Inner<D>,
     record: &VolumeRecord,
@@ -463,7 +462,7 @@ fn grow_plex(
             continue;
         }
         let last = column.extents.last().copied();
-        // A column keeps to its device, then takes one that no other column is on, then any.
+        // A column prefers its own device, then one that no other column uses, then any.
         let others: BTreeSet<Uuid> = plex
             .columns
             .iter()
@@ -490,7 +489,7 @@ fn grow_plex(
     Ok(())
 }
 
-/// What the plexes have past the end of the volume: no job filled it and no write reached it, so it may hold anything.
+/// The parts of the plexes past the end of the volume. They were never written or copied, so they may hold anything.
 fn tail(record: &VolumeRecord, size_bytes: u64) -> Result<Vec<Extent>, PoolError> {
     let mut tail = Vec::new();
     for (index, plex) in record.plexes.iter().enumerate() {

@@ -3,10 +3,10 @@
 //!
 //! This is decided at an opening, before any configuration is read:
 //!
-//! | devices that contradict what this machine remembers | what happens |
+//! | devices that contradict what this server remembers | what happens |
 //! | --- | --- |
 //! | some | they are failed, and nothing on them is read |
-//! | all | every device counts as [rolled back](super::devices), so every volume waits for an operator |
+//! | all | every device counts as [reverted](super::devices), so every volume waits for an operator |
 //! | it does not decide between devices that contradict each other | the pool is not opened |
 //!
 //! A snapshot on which only `pool recover` ran has no history of its own, but its configuration would win. See [`outvoting`].
@@ -33,11 +33,11 @@ pub(super) struct Found {
     pub(super) values: BTreeMap<Uuid, u64>,
     /// The devices that have another one, or the configuration of a recovered snapshot. They are failed.
     pub(super) foreign: BTreeSet<Uuid>,
-    /// All devices have another history than the one that this machine remembered.
+    /// All devices have another history than the one that this server remembered.
     pub(super) is_replaced: bool,
 }
 
-/// Reads the counter of a device that nobody else writes to any more.
+/// Reads the counter of a device that no other server writes to any more.
 ///
 /// # Errors
 /// [`VolumeError::Device`].
@@ -67,7 +67,7 @@ async fn read_all<D: BlockDevice>(
     (read, errors)
 }
 
-/// For a recovery, which has no state directory.
+/// Refuses devices with different histories. It is for a recovery, which has no state directory.
 ///
 /// # Errors
 /// [`PoolError::Diverged`].
@@ -95,8 +95,9 @@ fn undecided<D: BlockDevice>(groups: &[Vec<Uuid>], labelled: &[Labelled<D>]) -> 
     }
 }
 
-/// The devices among `older` whose configuration would win over a majority that has seen later states of them. That happens when
-/// `pool recover` ran on a snapshot. Devices that a real recovery left behind are no such majority: they know no later state.
+/// The devices among `older` whose configuration would win over a majority that has seen later states of them. That happens
+/// when `pool recover` ran on a snapshot. Devices that a real recovery left behind are no such majority, because they know no
+/// later state.
 async fn outvoting<D: BlockDevice>(
     pool: Uuid,
     labelled: &[&Labelled<D>],
@@ -125,8 +126,8 @@ async fn outvoting<D: BlockDevice>(
     (witnesses.refusal.is_none() && !witnesses.versions.is_empty()).then_some(winners)
 }
 
-/// In a pool of machines, refuses an opening that needs the vote of a device that went back, while a voter is missing. That voter
-/// may have the current configuration, which the opening would replace for good.
+/// In a pool of local disks, refuses an opening that needs the vote of a reverted disk while a voter is missing. That voter may
+/// have the current configuration, which the opening would replace for good.
 async fn check_enough_trusted_votes<D: BlockDevice>(
     pool: Uuid,
     labelled: &[&Labelled<D>],

@@ -1,4 +1,4 @@
-//! What initiators know a volume by.
+//! The identifiers by which initiators know a volume.
 
 use uuid::Uuid;
 
@@ -19,7 +19,7 @@ pub struct VolumeIdentity {
 }
 
 impl VolumeIdentity {
-    /// That of a new volume: 60 bits of its UUID, and the UUID.
+    /// The identity of a new volume. The NAA has 60 bits of its UUID, and the serial number is the UUID.
     pub(super) fn of(uuid: Uuid) -> Self {
         Self {
             naa: format!("3{:015x}", uuid.as_u128() >> 68),
@@ -35,7 +35,7 @@ impl VolumeIdentity {
         self.naa.strip_prefix("eui.").unwrap_or(&self.naa)
     }
 
-    /// Whether it can be one.
+    /// Checks the form of both identifiers.
     pub(super) fn check(&self) -> Result<(), PoolError> {
         let Self { naa, serial } = self;
         let digits = self.digits();
@@ -72,7 +72,8 @@ impl VolumeIdentity {
         Err(PoolError::InvalidIdentity { problem })
     }
 
-    /// Refuses it when a volume has a part of it: initiators would take the two for one disk with two paths.
+    /// Refuses the identity if a volume has either identifier. Initiators would treat the two volumes as one disk with two
+    /// paths.
     pub(super) fn check_free(
         &self,
         volumes: &mut dyn Iterator<Item = &VolumeRecord>,

@@ -1,9 +1,9 @@
-//! Pools come and go as a whole: import and export.
+//! Importing and exporting a pool.
 //!
-//! **Handover.** An export in order marks the pool (`PoolRecord::handover`) when nobody is served any more; an import of a
-//! marked pool is no power cycle, so that registrations made without APTPL stay (they would be dropped by a reboot). The
-//! order at import: every private region is stamped with the boot identity of the machine it is on now, durably; then the
-//! mark is removed; then volumes are served.
+//! **Handover.** A clean export marks the pool (`PoolRecord::handover`) after it has stopped serving. The import of a marked
+//! pool is no power cycle, so registrations made without APTPL stay, although a reboot would drop them. The import first
+//! durably stamps every private region with the boot id of the new server. It then removes the mark, and then serves the
+//! volumes.
 //!
 //! | crash | what is found |
 //! | --- | --- |
@@ -13,8 +13,8 @@
 //! | at import, when the mark cannot be removed | no volume is served until a commit has removed it (`Inner::commit`) |
 //! | at import, after the mark is removed | an open pool whose private regions are of this boot |
 //!
-//! Jobs do not stop an export: they are in the records and go on after the import. A volume whose private region could not
-//! be opened at import is not stamped: once it can be, a reboot lies in between, as far as anyone knows.
+//! Jobs do not block an export. They are in the records, and continue after the import. A private region that could not be
+//! opened at import is not stamped, so its next opening counts as a reboot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,12 +29,12 @@ use block::join::{boxed, join_all};
 use pool_config::Change;
 use pool_device::device::Device;
 
-/// Between two looks at devices that something is in flight on.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+/// How often devices with operations in flight are polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl<D: BlockDevice> Pool<D> {
-    /// Brings the pool that lives on `devices` up in this one, which is empty: volumes, grants and keys, with nothing but
-    /// what is on the devices. The checks are those of [`Pool::open`].
+    /// Opens the pool on `devices` in this object, which must be empty. Volumes, grants and keys all come from the devices. The
+    /// checks are those of [`Pool::open`].
     ///
     /// # Errors
     /// [`PoolError::NotEmpty`]; as for [`Pool::open`]. The pool is empty then.
@@ -50,20 +50,20 @@ impl<D: BlockDevice> Pool<D> {
                 devices: inner.joining.len(),
             });
         }
-        // What still ended after the export of the last one has said something of that one.
+        // Tasks that ended after the last export may have left state of the old pool.
         self.keeper.forget_pool();
         self.engine.jobs().iter().for_each(job_engine::Job::leave);
         self.assemble(&mut inner, devices).await?;
-        // `Pool::close` came before the export of the last one.
+        // `Pool::close` was called before the last export.
         self.resume();
         Ok(())
     }
 
-    /// Ends the use of the pool in order, so that it can be imported elsewhere. The caller has stopped serving its volumes
-    /// and the keeper (`Pool::close`); afterwards this pool is empty and lets go of its devices.
+    /// Cleanly stops using the pool, so that it can be imported elsewhere. The caller has stopped serving its volumes, and has
+    /// stopped the keeper (`Pool::close`). Afterwards this object is empty and has closed its devices.
     ///
     /// # Errors
-    /// [`PoolError`] before anything has ended: the pool is as before.
+    /// [`PoolError`]. Nothing was closed, and the pool is as before.
     pub async fn export(&self) -> Result<(), PoolError> {
         // Without the lock: a flush may wait for a plex to be detached, which is a commit.
         let volumes = self.volumes_and_stores();
@@ -81,7 +81,7 @@ impl<D: BlockDevice> Pool<D> {
         let mut pool = inner.config()?.pool.clone();
         pool.handover = true;
         if let Err(error) = inner.commit(vec![Change::Pool(pool)]).await {
-            // The pool stays in use: if the mark is there after all, settling removes it.
+            // The pool stays in use. If the mark was committed after all, settling removes it.
             self.settle(&mut inner).await?;
             return Err(error);
         }
@@ -113,7 +113,7 @@ impl<D: BlockDevice> Pool<D> {
         self.keeper.forget_pool();
         let devices = std::mem::take(&mut *inner).devices;
         for device in devices.values() {
-            // Whoever still has it, a task of the keeper or a volume that grows, begins nothing more on it.
+            // A task of the keeper or a grow may still hold the device, and must start nothing more on it.
             device.fail("its pool was exported");
         }
         if self
@@ -132,7 +132,7 @@ impl<D: BlockDevice> Pool<D> {
 async fn released<D: BlockDevice>(devices: &BTreeMap<Uuid, Arc<Device<D>>>) {
     for device in devices.values() {
         while device.release().is_err() {
-            device.clock().sleep(LOOK_AGAIN).await;
+            device.clock().sleep(POLL_INTERVAL).await;
         }
     }
 }

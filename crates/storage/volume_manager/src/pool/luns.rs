@@ -14,7 +14,7 @@ use super::{Inner, Pool, PoolError};
 const PLAIN_LUNS: u16 = 255;
 
 impl<D: BlockDevice> Pool<D> {
-    /// The LUN that somebody asked for, if it is free.
+    /// The requested LUN, if it is free.
     pub(super) fn named_lun(&self, inner: &Inner<D>, lun: u16) -> Result<u16, PoolError> {
         if lun >= LUNS {
             return Err(PoolError::InvalidLun { lun });

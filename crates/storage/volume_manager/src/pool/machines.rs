@@ -1,8 +1,9 @@
-//! Pools that are made of the local disks of several machines. Copies and keys count machines there, not devices.
+//! Pools that are made of the local disks of several servers. Copies and keys are spread over servers, not over devices. In
+//! this module's names, a *machine* is a server or the witness.
 //!
-//! - A plex lies within one machine, and the plexes of a volume are on different machines.
-//! - While fewer than three machines vote, all keys are on the one that has the votes. From then on each replica of a volume's
-//!   keys is on another voting machine.
+//! - A plex lies within one server, and the plexes of a volume are on different servers.
+//! - While fewer than three machines vote, all keys are on the one that has the votes. With three or more, each replica of a
+//!   volume's keys is on a different voting machine.
 //!
 //! [`votes`] decides which devices vote. In other pools every device is independent of all others.
 
@@ -25,21 +26,21 @@ pub use report::MachineState;
 /// Which machine each device is in, and which machines vote.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Machines {
-    /// Empty in a pool that is not made of machines.
+    /// Empty in a pool that is not made of local disks.
     of: BTreeMap<Uuid, String>,
-    /// How many machines have a device that new data may go to.
+    /// How many servers have a device that new data may go to.
     servers: usize,
     /// The machines that keys belong on: one, or at least three.
     voting: BTreeSet<String>,
-    /// Two machines vote. That is only so between two steps of a change, and it is not known where the votes will end.
+    /// Two machines vote. That happens only between two steps of a change, when the final voters are not known yet.
     is_changing: bool,
-    /// The machines that have no data device.
+    /// The witnesses, which have no data device.
     witnesses: BTreeSet<String>,
     /// The machines that vote and have no usable device.
     away: BTreeSet<String>,
 }
 
-/// What may hold only one replica of a volume's keys.
+/// A unit that may hold only one replica of a volume's keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Holder<'a> {
     Device(Uuid),
@@ -87,7 +88,7 @@ impl Machines {
         }
     }
 
-    /// Whether the pool is made of machines.
+    /// Whether the pool is made of local disks.
     pub(super) fn exist(&self) -> bool {
         !self.of.is_empty()
     }
@@ -97,7 +98,7 @@ impl Machines {
         self.voting.len() >= votes::SPREAD
     }
 
-    /// Whether the copies of a volume must be on different machines.
+    /// Whether the copies of a volume must be on different servers.
     pub(super) fn separates_copies(&self) -> bool {
         self.servers > 1
     }
@@ -110,7 +111,7 @@ impl Machines {
         self.of(plex.log.device)
     }
 
-    /// The devices that a plex cannot extend to, because they are in other machines.
+    /// The devices that a plex cannot extend to, because they are in other servers.
     pub(super) fn outside(&self, plex: &Plex) -> impl Iterator<Item = Uuid> {
         let own = self.of_plex(plex);
         let others = self
@@ -128,7 +129,7 @@ impl Machines {
                 .all(|other| self.of(*other) != self.of(device))
     }
 
-    /// Whether the parts of `old` that are on `from` may move to `device`. Only a whole plex moves to another machine.
+    /// Whether the parts of `old` that are on `from` may move to `device`. Only a whole plex moves to another server.
     pub(super) fn allows_move(
         &self,
         old: &Plex,
@@ -205,8 +206,8 @@ impl Machines {
         misplaced
     }
 
-    /// Whether a replica of keys on `device` is given up even if no other takes its place, because its machine has no vote. Any
-    /// other replica waits for its machine to return.
+    /// Whether a replica of keys on `device` is removed even without a replacement, because its machine has no vote. Any other
+    /// replica waits for its machine to return.
     pub(super) fn gives_keys_up(&self, device: Uuid) -> bool {
         !self.is_changing && self.holder(device).is_none()
     }
@@ -221,7 +222,7 @@ impl Machines {
         Ok(())
     }
 
-    /// Refuses a mirror whose keys would not survive the loss of a machine.
+    /// Refuses a mirror whose keys would not survive the loss of a server.
     pub(super) fn check_keys(&self, plexes: usize, keys: usize) -> Result<(), PoolError> {
         if self.is_spread() && plexes > 1 && keys < DEFAULT_KEYS_REPLICAS {
             let problem = match self.away.first() {
@@ -288,8 +289,9 @@ impl<D: BlockDevice> Servers<'_, D> {
             .for_each(|device| device.report_to(&lease));
     }
 
-    /// The configuration cannot be opened again. If a machine is away, a change of the voters may have been cut off that needs
-    /// it. The lease would still count the voters from before that change, and initiators would see every commit fail.
+    /// Call this when the configuration cannot be reopened. If a server is away, it may be needed by an interrupted change of
+    /// the voters. The lease would still count the old voters, and initiators would see every commit fail, so this ends the
+    /// lease.
     pub(super) fn end_lease_if_cut_off(self, inner: &Inner<D>) {
         if inner
             .devices
@@ -300,8 +302,8 @@ impl<D: BlockDevice> Servers<'_, D> {
         }
     }
 
-    /// How many copies a new volume gets unless the operator chooses: two if the devices `on` are in two machines. If none is
-    /// named, all devices count.
+    /// The default number of copies of a new volume: two if the devices `on` are in two servers. If none is named, all devices
+    /// count.
     pub async fn default_mirrors(self, on: &[String]) -> usize {
         let inner = self.pool.inner.lock().await;
         let devices = inner
@@ -316,7 +318,7 @@ impl<D: BlockDevice> Servers<'_, D> {
     }
 }
 
-/// The changes that record where `opened` are now: their paths and their machines.
+/// The changes that record where `opened` are now: their paths and their servers.
 pub(super) fn relocations<D: BlockDevice>(
     config: &Config,
     opened: &BTreeMap<Uuid, Arc<Device<D>>>,
@@ -341,10 +343,10 @@ pub(super) fn relocations<D: BlockDevice>(
                 record.path = device.path();
                 record.machine = device.machine().map(|machine| machine.name);
             }
-            // It was missing when the second machine joined.
+            // It was missing when the second server joined.
             None if has_machines && record.machine.is_none() => {
                 record.machine = home.and_then(|it| it.machine()).map(|it| it.name);
-                // It is looked for at its path, which must therefore name its machine as the other paths do.
+                // It is searched for at its path, which must therefore name its server as the other paths do.
                 if let (Some(home), Some(machine)) = (home, &record.machine)
                     && let Some((scheme, _)) = home.path().split_once("://")
                     && record.path.starts_with('/')

@@ -1,8 +1,8 @@
 //! The pool: devices and volumes, and every change of them.
 //!
-//! Every change is one commit of the configuration, which is on every device and open by quorum. What must hold before a
-//! commit (zeroes under a new volume, its private region, a label) is made and durable first; what follows from it
-//! (space given back, a label erased) comes after and may be lost by a crash without harm.
+//! Every change is one commit of the configuration, which is on every device and is opened by quorum. Its preconditions are
+//! made durable first, such as a new volume's private region or a label. Its consequences come afterwards, such as freeing
+//! space or erasing a label, and a crash may lose them without harm.
 
 mod allocated;
 mod change;
@@ -89,7 +89,7 @@ use table::VolumeTable;
 pub use tenants::TenantUsage;
 pub use volumes::VolumeSettings;
 
-/// A pool, open. Shared by everyone; changes are serialized inside. A change that has begun must be run to its end.
+/// An open pool. All threads share it, and it serializes changes itself. A change that has begun must run to its end.
 pub struct Pool<D> {
     boot_id: Uuid,
     clock: Clock,
@@ -129,17 +129,17 @@ impl<D> Default for Inner<D> {
 struct Inner<D> {
     /// `None` until there is a device.
     config: Option<ConfigStore<D>>,
-    /// The devices that are there.
+    /// The available devices.
     devices: BTreeMap<Uuid, Arc<Device<D>>>,
     /// What is free, and what is held.
     space: Space,
-    /// The names of the volumes; `None`: to be gathered again.
+    /// The names of the volumes; `None` when they must be collected again.
     names: Option<VolumeNames>,
     /// Names and keys of volumes that are being created.
     making: BTreeMap<String, VolumeKey>,
     /// Names of devices that are being added.
     joining: BTreeSet<String>,
-    /// Space of quorum regions that no document has yet, by the document that is to have it.
+    /// The space of quorum regions that are not committed yet, by their future document.
     quorum_regions: BTreeMap<Uuid, Reserved>,
     /// Space that is held for the volumes of a restore.
     held: plan::Held,
@@ -184,8 +184,8 @@ impl<D: BlockDevice> Inner<D> {
         Ok(store.config())
     }
 
-    /// The devices of these names, each once; all must be there, in use and not being emptied, and of `role` where one is
-    /// asked for. What an operator names may be closed: it is open when something is there.
+    /// The devices with these names, without duplicates. Each must be usable, not being emptied, and of `role` if one is given.
+    /// An operator may name a closed device, which is opened once something is placed on it.
     fn named(&self, names: &[String], role: Option<DeviceRole>) -> Result<Vec<Uuid>, PoolError> {
         let config = self.config()?;
         let mut uuids = Vec::new();
@@ -212,7 +212,7 @@ impl<D: BlockDevice> Inner<D> {
         Ok(uuids)
     }
 
-    /// Whether something new may be put on a device, and if not why.
+    /// Refuses a device on which nothing new may be placed, with the reason.
     fn check_usable(&self, device: Uuid) -> Result<(), PoolError> {
         let Some(record) = self.config()?.devices.get(&device) else {
             return Err(PoolError::NoSuchDevice {
@@ -289,7 +289,7 @@ impl<D: BlockDevice> Pool<D> {
         Ok(volume)
     }
 
-    /// What `pool show` tells; `None` when there is no pool.
+    /// The data for `pool show`; `None` when there is no pool.
     pub async fn info(&self) -> Option<PoolInfo> {
         let inner = self.inner.lock().await;
         let store = inner.config.as_ref()?;
@@ -306,7 +306,7 @@ impl<D: BlockDevice> Pool<D> {
             .map(|device| device.name.clone())
             .collect();
         missing.sort();
-        // A copy on a device that is out of use counts only until it is asked.
+        // A copy on an unusable device still looks current until the next write, so it is not counted.
         let in_use = |uuid: &Uuid| {
             let record = config.devices.get(uuid);
             record.is_some_and(|record| record.failed.is_none())

@@ -1,4 +1,4 @@
-//! What goes into the pool's operations and what they tell.
+//! The arguments and results of the pool's operations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ pub struct DeviceSource<D> {
     pub device: Arc<D>,
 }
 
-/// What `device list` and `device show` tell.
+/// The data for `device list` and `device show`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceInfo {
     /// Identity of the device.
@@ -26,7 +26,7 @@ pub struct DeviceInfo {
     pub name: String,
     /// Where it was last opened.
     pub path: String,
-    /// What it is for.
+    /// Its role.
     pub role: DeviceRole,
     /// Size in bytes.
     pub size_bytes: u64,
@@ -36,32 +36,32 @@ pub struct DeviceInfo {
     pub free_bytes: u64,
     /// Names of the volumes that have an extent on it.
     pub volumes: Vec<String>,
-    /// False if the device was not given when the pool was opened, or its machine no longer answers.
+    /// False if the device was not given when the pool was opened, or its server no longer answers.
     pub present: bool,
     /// Its copy of the configuration is current, or it needs none.
     pub config_current: bool,
-    /// Why it is not used, when it broke or an operator said so.
+    /// Why it is failed, by an error or by an operator.
     pub failed: Option<String>,
-    /// Operations on it are tried.
+    /// It is in use.
     pub online: bool,
-    /// What went wrong since the pool was opened.
+    /// Its errors since the pool was opened.
     pub errors: DeviceErrors,
-    /// Operations that were given up and may still land.
+    /// Abandoned operations that may still land.
     pub abandoned: u64,
-    /// Why nothing new is put on it, when that is so.
+    /// Why nothing new is placed on it, if it is closed.
     pub closed: Option<DeviceClosed>,
     /// What is wrong with it although it is in use.
     pub trouble: Option<DeviceTrouble>,
 }
 
-/// What `pool show` tells.
+/// The data for `pool show`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PoolInfo {
     /// Identity of the pool.
     pub uuid: Uuid,
-    /// Number of devices, the witness and missing ones included.
+    /// Number of devices, including tiebreakers and missing ones.
     pub devices: usize,
-    /// Names of the devices that are not there.
+    /// Names of the missing devices.
     pub missing: Vec<String>,
     /// Number of volumes.
     pub volumes: usize,
@@ -82,26 +82,25 @@ pub struct PoolInfo {
 /// How a copy of a volume is laid out over devices.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LayoutRequest {
-    /// One device after the other; on one alone where there is room.
+    /// Concatenated, and on a single device if one has room.
     #[default]
     Linear,
     /// Stripes over several devices.
     Striped {
-        /// Number of devices, at least 2; `None` for as many as there are for each copy.
+        /// Number of devices, at least 2; `None` for as many as each copy can have.
         columns: Option<usize>,
-        /// Bytes on one device before the next one's turn, a power of two of 4 KiB to 16 MiB; `None` for
-        /// [`DEFAULT_STRIPE_UNIT_BYTES`].
+        /// Bytes of a stripe unit, a power of two from 4 KiB to 16 MiB; `None` for [`DEFAULT_STRIPE_UNIT_BYTES`].
         stripe_unit_bytes: Option<u64>,
     },
 }
 
-/// Bytes of a stripe unit where none is asked for.
+/// The default stripe unit in bytes.
 pub const DEFAULT_STRIPE_UNIT_BYTES: u64 = 64 << 10;
 
 /// Most columns of a striped plex.
 pub const MAX_COLUMNS: usize = 128;
 
-/// Replicas of a private region where `keys_on` names no devices and there are as many.
+/// The default number of replicas of a private region, if there are enough devices.
 pub const DEFAULT_KEYS_REPLICAS: usize = 3;
 
 /// What to create.
@@ -113,26 +112,26 @@ pub struct CreateVolume {
     pub size_bytes: u64,
     /// How each copy is laid out.
     pub layout: LayoutRequest,
-    /// Number of copies, each on devices of its own; 0 is taken for 1.
+    /// Number of copies, each on devices of its own; 0 means 1.
     pub mirrors: usize,
-    /// Names of the devices that the data keeps to, now and when it grows; empty for any.
+    /// Names of the devices that the data is restricted to, now and when it grows; empty for any.
     pub on: Vec<String>,
-    /// Names of the devices for the private region, one replica each, and one more elsewhere where that is an even number;
-    /// empty for [`DEFAULT_KEYS_REPLICAS`] on any devices, those of the data first.
+    /// Names of the devices for the private region, with one replica each. An even number gets one more replica elsewhere. If
+    /// it is empty, [`DEFAULT_KEYS_REPLICAS`] go to any devices, preferably those of the data.
     pub keys_on: Vec<String>,
     /// Logical block size.
     pub block_size: BlockSize,
     /// What survives a reboot.
     pub persist: Persist,
-    /// When a write is answered.
+    /// When a write is acknowledged.
     pub writes: Writes,
     /// Its LUN; `None` for one that the pool chooses.
     pub lun: Option<u16>,
-    /// LUNs that it is not to have: somebody may still take them for a volume that was deleted.
+    /// LUNs that it must not get, because an initiator may still associate them with a deleted volume.
     pub luns_held: BTreeSet<u16>,
-    /// What initiators are to know it by; `None` for a new identity.
+    /// The identifiers that initiators see; `None` for new ones.
     pub identity: Option<VolumeIdentity>,
-    /// What initiators may do with it from its first moment, as in [`VolumeRecord::grants`](crate::VolumeRecord::grants).
+    /// Its initial grants, as in [`VolumeRecord::grants`](crate::VolumeRecord::grants).
     pub grants: BTreeMap<String, Access>,
     /// Its grants to prefixes, each written with its `*`.
     pub prefix_grants: BTreeMap<String, Access>,

@@ -38,7 +38,7 @@ impl VolumeNames {
         self.0.contains(name)
     }
 
-    /// Does to the names what `changes` do to the volumes of `before`.
+    /// Updates the names for `changes` to the volumes of `before`.
     pub(super) fn follow(&mut self, before: &Config, changes: &[Change]) {
         for change in changes {
             let (uuid, name) = match change {

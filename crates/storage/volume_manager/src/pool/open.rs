@@ -39,14 +39,14 @@ pub(super) struct Labelled<D> {
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// Opens the pool that lives on `devices`; with no device, a pool that is empty until the first `device_add`.
-    /// `boot_id` is the kernel's (/proc/sys/kernel/random/boot_id), `clock` that of whatever drives the devices. Volumes
-    /// whose devices are missing or whose private region cannot be trusted are there with a [`Volume::fault`].
+    /// Opens the pool on `devices`. Without devices, the pool is empty until the first `device_add`. `boot_id` is the kernel's
+    /// (/proc/sys/kernel/random/boot_id), and `clock` belongs to the runtime of the devices. A volume with missing devices or
+    /// an untrusted private region gets a fault.
     ///
-    /// A minority of devices may be missing or unusable. A device that says it is of the pool but is not in its
-    /// configuration (an addition that was interrupted) is left out.
+    /// A minority of the devices may be missing or unusable. A device with the pool's label that is not in its configuration,
+    /// as after an interrupted addition, is ignored.
     ///
-    /// It is for devices that no other machine reaches; else see [`Pool::open_as`].
+    /// Use this only for devices that no other server reaches. Otherwise see [`Pool::open_as`].
     ///
     /// # Errors
     /// [`PoolError`]; nothing is served that is not proven current.
@@ -58,9 +58,9 @@ impl<D: BlockDevice> Pool<D> {
         Self::open_with(devices, boot_id, None, None, Counters::new(), clock).await
     }
 
-    /// As [`Pool::open`], for devices that other machines may reach: refused while another one serves the pool. What `server`
-    /// is says the pool on its devices from now on; the caller runs
-    /// [`Servers::show_life`](crate::pool::parts::Servers::show_life).
+    /// As [`Pool::open`], for devices that other servers may reach. It is refused while another server serves the pool. From
+    /// now on the marks on the devices name `server`. The caller runs
+    /// [`Servers::run_heartbeat`](crate::pool::parts::Servers::run_heartbeat).
     ///
     /// # Errors
     /// As for [`Pool::open`]; [`PoolError::Served`].
@@ -72,11 +72,11 @@ impl<D: BlockDevice> Pool<D> {
         Self::open_knowing(devices, server, None, Counters::new(), clock).await
     }
 
-    /// As [`Pool::open_as`], for a head: it takes the devices from the others, and no registration is lost, since for the
-    /// initiators nothing was switched off.
+    /// As [`Pool::open_as`], for one of several servers of a pool. It takes the devices from the other servers. No registration
+    /// is lost, because the initiators saw no power cycle.
     ///
     /// # Errors
-    /// As for [`Pool::open_as`]; [`PoolError::NotTaken`] when another head came first.
+    /// As for [`Pool::open_as`]; [`PoolError::NotTaken`] when another server came first.
     pub async fn open_as_head(
         devices: Vec<DeviceSource<D>>,
         server: Server,
@@ -137,7 +137,7 @@ impl<D: BlockDevice> Pool<D> {
         Ok(pool)
     }
 
-    /// Brings the pool that lives on `devices` up in `inner`, which is empty. Nothing is changed there on an error.
+    /// Opens the pool on `devices` into `inner`, which is empty. An error leaves `inner` unchanged.
     pub(super) async fn assemble(
         &self,
         inner: &mut Inner<D>,
@@ -229,8 +229,8 @@ impl<D: BlockDevice> Pool<D> {
         if !moved.is_empty()
             && let Err(error) = config.commit(moved).await
         {
-            // A device that has failed may have a vote that was read and nothing that can be written: without a majority the
-            // pool comes up all the same, so that a device can be brought back.
+            // A failed device may have given its vote to the opening, but cannot be written. The pool opens even without a
+            // writable majority, so that a device can be brought back.
             tracing::warn!(%error, "the new paths of devices could not be recorded");
         }
         let handover = config.config().pool.handover;
@@ -241,11 +241,11 @@ impl<D: BlockDevice> Pool<D> {
         };
         let mut volumes = open_volumes(self, &handles, config.config(), restart).await?;
         if handover {
-            // Every private region has this boot's identity now: from here on a reboot is one again.
+            // Every private region now has this boot's id, so the next reboot counts as a power cycle again.
             let mut record = config.config().pool.clone();
             record.handover = false;
             if let Err(error) = config.commit(vec![Change::Pool(record)]).await {
-                // Were they served, the next power cut would be taken for none. The next commit removes the mark.
+                // If they were served, the next power cut would count as a handover. The next commit removes the mark.
                 for volume in &mut volumes {
                     if volume.fault().is_none() {
                         let fault =
@@ -255,7 +255,7 @@ impl<D: BlockDevice> Pool<D> {
                 }
             }
         }
-        // Plexes that cannot take part do not, durably, before anything is served.
+        // Durably detach the plexes that cannot take part, before anything is served.
         let volumes = self
             .upkeep()
             .detach_missing(&mut config, &handles, volumes)
@@ -276,8 +276,8 @@ impl<D: BlockDevice> Pool<D> {
         Ok(())
     }
 
-    /// What happened to the machine since the private regions of volumes were written that are opened now. What heads share is
-    /// opened by one after the other, and for the initiators no power was lost.
+    /// How volumes that are opened now treat a changed boot id. The servers of a shared pool open it in turn, and the
+    /// initiators see no power cycle.
     pub(super) fn restart(&self) -> Restart {
         match self.life.is_head() {
             true => Restart::Handover,
@@ -285,7 +285,7 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    /// After a commit whose outcome was not known: opens the configuration again and makes the volumes follow it.
+    /// Reopens the configuration after a commit with an unknown outcome, and updates the volumes to match it.
     pub(super) async fn settle(&self, inner: &mut Inner<D>) -> Result<(), PoolError> {
         let Some(before) = &mut inner.config else {
             return Ok(());
@@ -297,7 +297,7 @@ impl<D: BlockDevice> Pool<D> {
         let mut config = reopened.inspect_err(|_| self.servers().end_lease_if_cut_off(inner))?;
         let before = inner.config()?;
         check(config.config())?;
-        let taken_back = not_to_be_followed(before, config.config());
+        let taken_back = changes_to_undo(before, config.config());
         if !taken_back.is_empty() {
             config.commit(taken_back).await?;
         }
@@ -307,7 +307,7 @@ impl<D: BlockDevice> Pool<D> {
         let mut deleted = Vec::new();
         for volume in self.volumes_and_stores() {
             match config.config().volumes.get(&volume.uuid()) {
-                // What is in flight is not waited for with the pool's lock in hand: it may need the keeper to end.
+                // Do not wait for operations in flight under the pool's lock, because they may need the keeper to end.
                 None => {
                     volume.shut();
                     deleted.push(volume);
@@ -342,7 +342,7 @@ impl<D: BlockDevice> Pool<D> {
             .set_limit(job_limit.map_or(job_engine::DEFAULT_LIMIT, usize::from));
         inner.config = Some(config);
         for volume in deleted {
-            // Somebody may use it still.
+            // Operations on it may still be in flight.
             let reserved = inner.space.hold(extents_of(&volume.record()));
             self.retire(PendingFree::of(volume, reserved));
         }
@@ -350,17 +350,17 @@ impl<D: BlockDevice> Pool<D> {
     }
 }
 
-/// Undoes what a commit turned out to have done and a pool in use cannot follow any more.
-fn not_to_be_followed(before: &Config, found: &Config) -> Vec<Change> {
+/// The changes that undo a commit which succeeded after all, but which the running pool can no longer apply.
+fn changes_to_undo(before: &Config, found: &Config) -> Vec<Change> {
     let mut changes = Vec::new();
     if found.pool.handover {
-        // An export failed: the pool is in use, and a reboot would be one.
+        // An export failed. The pool is still in use, so a reboot must count as a power cycle.
         let mut pool = found.pool.clone();
         pool.handover = false;
         changes.push(Change::Pool(pool));
     }
     for record in before.volumes.values() {
-        // A growth failed: its region log has the old size again, and initiators were told of no other.
+        // A grow failed. The region log has the old size again, and initiators never saw the new one.
         let now = found.volumes.get(&record.uuid);
         if now.is_some_and(|now| {
             (now.size_bytes, now.padding_bytes) != (record.size_bytes, record.padding_bytes)
@@ -371,16 +371,16 @@ fn not_to_be_followed(before: &Config, found: &Config) -> Vec<Change> {
     changes
 }
 
-/// What happened to the machine since the private regions were written.
+/// What happened to the server since the private regions were written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Restart {
-    /// It may have been rebooted: their boot identity tells.
+    /// It may have been rebooted. Their boot id shows whether it was.
     PowerOn,
-    /// The pool was exported in order, perhaps elsewhere, or it is one that heads share: no power was lost.
+    /// The pool was exported cleanly, perhaps elsewhere, or several servers share it. There was no power cycle.
     Handover,
 }
 
-/// What a device says about itself.
+/// Reads the label of an offered device.
 pub(super) async fn read_label<D: BlockDevice>(
     source: DeviceSource<D>,
     clock: Clock,
@@ -394,7 +394,7 @@ pub(super) async fn read_label<D: BlockDevice>(
         clock.clone(),
     );
     let reading = async {
-        // What an earlier process wrote and did not flush must not be believed before it is durable.
+        // Unflushed writes of an earlier process must be durable before they are trusted.
         unnamed.first_flush(PATIENCE).await?;
         let reading = pool_device::device::read_label(&unnamed);
         unnamed.in_time(PATIENCE, "read", reading).await?
@@ -443,7 +443,7 @@ pub(super) fn config_replica<D>(labelled: &Labelled<D>) -> Replica<D> {
     }
 }
 
-/// The volume, not served.
+/// The same volume with a fault, so that it is not served.
 pub(super) fn with_fault<D: BlockDevice>(volume: &Volume<D>, fault: String) -> Arc<Volume<D>> {
     let record = VolumeRecord::clone(&volume.record());
     Arc::new(volume.with_fault(record, fault))
@@ -484,8 +484,8 @@ pub(super) fn map_of(record: &VolumeRecord) -> Result<Map, PoolError> {
     })
 }
 
-/// The devices on which nothing is in flight that somebody gave up. For a volume that is opened in a running daemon the others
-/// are missing: a write of its earlier life could still land there, on what the new opening believes.
+/// The devices without abandoned operations. A volume that is opened in a running daemon treats the others as missing. A write
+/// from its previous opening could still land there, on data that the new opening trusts.
 pub(super) fn at_rest<D: BlockDevice>(
     devices: &BTreeMap<Uuid, Arc<Device<D>>>,
 ) -> BTreeMap<Uuid, Arc<Device<D>>> {
@@ -495,7 +495,7 @@ pub(super) fn at_rest<D: BlockDevice>(
         .collect()
 }
 
-/// Opens one volume; what is wrong with it becomes its fault.
+/// Opens one volume. Any error becomes its fault.
 pub(super) async fn open_volume<D: BlockDevice>(
     pool: &Pool<D>,
     devices: &BTreeMap<Uuid, Arc<Device<D>>>,
@@ -565,7 +565,7 @@ pub(super) async fn open_volume<D: BlockDevice>(
     }
 }
 
-/// The replicas of a private region that are there, by translation like every other access.
+/// The available replicas of a private region. Their addresses are translated like those of every other access.
 pub(super) fn keys_replicas<D: BlockDevice>(
     devices: &BTreeMap<Uuid, Arc<Device<D>>>,
     record: &VolumeRecord,

@@ -1,8 +1,8 @@
 //! Where new extents go: plexes, replacements of a part of one, and replicas of a private region.
 //!
-//! Rules: plexes of a volume never share a device (the caller names those of the others in `avoid`); columns of a stripe
-//! are on different devices; nothing goes to a device that is missing, failed or has operations that were given up; a
-//! witness gets replicas of private regions only. [`Machines`] has more rules.
+//! The plexes of a volume never share a device; the caller lists the devices of the others in `avoid`. The columns of a stripe
+//! are on different devices. Nothing goes to a device that is missing, has failed or has abandoned operations. A tiebreaker
+//! gets only replicas of private regions. [`Machines`] has more rules.
 
 mod arrange;
 mod keys;
@@ -32,7 +32,7 @@ type ColumnsAndLog = (Vec<Vec<Extent>>, Extent);
 pub(super) struct PlexRequest<'a> {
     /// Size of the volume in bytes.
     pub(super) size_bytes: u64,
-    /// Without a number of columns: as many as can be had.
+    /// A stripe without a number of columns gets as many as possible.
     pub(super) layout: LayoutRequest,
     /// The devices it may be on, the preferred ones first.
     pub(super) on: &'a [Uuid],
@@ -70,7 +70,7 @@ pub(super) fn check_layout(layout: LayoutRequest) -> Result<(), PoolError> {
     Ok(())
 }
 
-/// Bytes of each column of a striped plex, whole data units; `None` when they cannot be counted.
+/// Bytes of each column of a striped plex, in whole data units; `None` on overflow.
 pub(super) fn column_bytes(size_bytes: u64, columns: usize, unit_bytes: u64) -> Option<u64> {
     size_bytes
         .div_ceil(unit_bytes)
@@ -79,7 +79,7 @@ pub(super) fn column_bytes(size_bytes: u64, columns: usize, unit_bytes: u64) -> 
         .checked_next_multiple_of(DATA_UNIT_BYTES)
 }
 
-/// Extents being placed; what was placed is given back when this is dropped.
+/// A placement in progress. Dropping it frees the extents.
 pub(super) struct Placing<'a> {
     config: &'a Config,
     /// Devices that can be used, for data or not.
@@ -90,8 +90,7 @@ pub(super) struct Placing<'a> {
 }
 
 impl<D: BlockDevice> Inner<D> {
-    /// Whether something new may be put on a device: it is there, in health, and nothing that was given up may still
-    /// land on it.
+    /// Whether something new may be placed on a device: it is present, online and has no abandoned operations.
     pub(super) fn is_usable(&self, device: Uuid) -> bool {
         self.check_usable(device).is_ok()
     }
@@ -116,7 +115,8 @@ impl<D: BlockDevice> Inner<D> {
         })
     }
 
-    /// Devices that new data may go to: `placement` in its order, or all, the emptiest first; none that is closed.
+    /// The devices that new data may go to: `placement` in its order, or else all, the emptiest first. Closed devices are left
+    /// out.
     ///
     /// # Errors
     /// [`PoolError::NoDevice`], [`PoolError::Inconsistent`].
@@ -151,12 +151,12 @@ impl Placing<'_> {
         self.taking.finish()
     }
 
-    /// Lets extents go to devices that cannot be used now: for plexes of which nothing is believed.
+    /// Allows extents on devices that are unusable now. It is for detached plexes, whose new part is stale.
     pub(super) fn allow(&mut self, devices: impl IntoIterator<Item = Uuid>) {
         self.usable.extend(devices);
     }
 
-    /// Gives back what `place` took when it fails.
+    /// Runs `place`, and frees its extents if it fails.
     fn attempt<T>(
         &mut self,
         place: impl FnOnce(&mut Self) -> Result<Option<T>, PoolError>,
@@ -169,10 +169,10 @@ impl Placing<'_> {
         placed
     }
 
-    /// All of several placements or nothing.
+    /// Runs several placements, and keeps all of them or none.
     ///
     /// # Errors
-    /// That of `place`.
+    /// The error of `place`.
     pub(super) fn together<T>(
         &mut self,
         place: impl FnOnce(&mut Self) -> Result<T, PoolError>,
@@ -185,7 +185,7 @@ impl Placing<'_> {
         placed
     }
 
-    /// Bytes that data can have on each of `devices`.
+    /// The bytes that are free for data on each of `devices`.
     ///
     /// # Errors
     /// [`PoolError::Inconsistent`].
@@ -277,7 +277,7 @@ impl Placing<'_> {
         self.in_one_machine(&candidates, |this, devices| this.plex_on(request, devices))
     }
 
-    /// The first success of `place` with the `devices` of one machine, or else its last error.
+    /// Tries `place` with the `devices` of each server in turn. Returns the first success, or the last error.
     fn in_one_machine<T>(
         &mut self,
         devices: &[Uuid],
@@ -356,7 +356,7 @@ impl Placing<'_> {
         })
     }
 
-    /// On one device if one has room for all of it, else over several in the order given.
+    /// Places a linear plex on one device if one has room for it, or else over several in the given order.
     fn linear(
         &mut self,
         size_bytes: u64,
@@ -381,7 +381,7 @@ impl Placing<'_> {
         Ok(None)
     }
 
-    /// On the first `count` devices that have room for a column.
+    /// Places a stripe on the first `count` devices that have room for a column.
     fn striped(
         &mut self,
         size_bytes: u64,
@@ -418,8 +418,8 @@ impl Placing<'_> {
             .map(|log| (columns, log)))
     }
 
-    /// A plex that takes the place of `old` without its extents on `from`: those are new, the others shared. Its log is
-    /// its own. A column goes to a device without another one where there is one.
+    /// Places a replacement for `old`. It gets new extents for those on `from`, shares the others, and has its own log. A
+    /// column goes to a device without another column if possible.
     ///
     /// # Errors
     /// [`PoolError::NoSpace`].
@@ -470,7 +470,7 @@ impl Placing<'_> {
                 .filter(|extent| from.contains(&extent.device))
                 .map(|extent| extent.length_bytes)
                 .sum();
-            // All that moves of a column goes to one device if one has the room.
+            // The moved parts of a column go to one device, if one has room.
             let mut homes: Vec<Vec<Uuid>> = Vec::new();
             homes.extend(unused.iter().map(|device| vec![*device]));
             if old.columns.len() == 1 {
@@ -545,8 +545,8 @@ impl Placing<'_> {
         Ok(Some(extents))
     }
 
-    /// More for the end of a column whose last extent is `last`: right behind it where `in_place` allows and there is
-    /// room, then on `devices` in their order. The first is the part that makes `last` longer.
+    /// Extends a column whose last extent is `last`. It first lengthens `last` if `in_place` allows it, and then uses `devices`
+    /// in their order. The first result is the part that lengthens `last`.
     ///
     /// # Errors
     /// [`PoolError::NoSpace`].

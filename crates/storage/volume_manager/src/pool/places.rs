@@ -1,8 +1,8 @@
-//! Space for what a fence writes: keys, region logs with the intents of atomic writes, quorum regions, the configuration with
-//! its documents.
+//! Preallocating what a fence writes: keys, region logs with the intents of atomic writes, quorum regions, and the
+//! configuration with its documents.
 //!
-//! A file may have holes, and the file system below may be full when one is written to. So these places take their space
-//! when they are made; what an earlier version left as holes takes it after the pool was opened, as far as there is room.
+//! A file may have holes, and its file system may be full when one is written. So these places are allocated when they are
+//! created. Holes that an earlier version left are allocated after the pool is opened, as far as there is room.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,12 +21,12 @@ use pool_device::device::Device;
 use pool_device::error::VolumeError;
 use pool_device::label::{CONFIG_OFFSET_BYTES, LABEL_AREA_BYTES};
 
-/// How long a device may take to find space for one place.
+/// How long a device may take to allocate one place.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long a device may take to say how it is.
-const LOOK_PATIENCE: Duration = Duration::from_secs(3);
+/// How long a device may take to report its condition.
+const CONDITION_PATIENCE: Duration = Duration::from_secs(3);
 
-/// A run of one opening of a device.
+/// A range of one incarnation of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Run {
     device: Uuid,
@@ -35,15 +35,15 @@ struct Run {
     length_bytes: u64,
 }
 
-/// What is known to have its space.
+/// The places that are known to be allocated.
 #[derive(Default)]
 pub(super) struct Secured {
-    /// The change of the configuration whose places were all looked at, and the openings of the devices then.
+    /// The sequence of the last configuration whose places were all allocated, and the incarnations of the devices then.
     complete: Option<(u64, Vec<(Uuid, u64)>)>,
     runs: BTreeSet<Run>,
 }
 
-/// Takes the space of the region logs of a volume that is being made. Those of its keys is taken with them.
+/// Allocates the region logs of a new volume. Its keys are allocated when they are created.
 pub(super) async fn take_space_of_logs<D: BlockDevice>(
     devices: &BTreeMap<Uuid, Arc<Device<D>>>,
     record: &VolumeRecord,
@@ -65,7 +65,7 @@ pub(super) async fn take<D: BlockDevice>(
     device.in_time(PATIENCE, "allocate", taking).await?
 }
 
-/// The start of an area of pages that has to have its space.
+/// The part of a page store's area that must be allocated.
 fn start_of(area: Extent, used_pages: u32) -> Extent {
     let geometry = Geometry::of(area.length_bytes);
     let secured = geometry.map_or(area.length_bytes, |area| area.secured_bytes(used_pages));
@@ -75,7 +75,7 @@ fn start_of(area: Extent, used_pages: u32) -> Extent {
     }
 }
 
-/// What a fence may write to, the most needed first. `whole` are volumes whose data belongs to it.
+/// The places that a fence may write, the most important first. They include all data of the volumes in `whole`.
 fn places(config: &Config, used_pages: u32, whole: &BTreeSet<Uuid>) -> Vec<Extent> {
     let volumes = config.volumes.values();
     let keys = volumes.clone().flat_map(|volume| &volume.keys);
@@ -115,8 +115,8 @@ impl<D: BlockDevice> Inner<D> {
 }
 
 impl<D: BlockDevice> Devices<'_, D> {
-    /// Takes the space of everything that a fence writes to, where it has none yet; `whole` are volumes whose data belongs to
-    /// that. Costs nothing when nothing has changed. Returns the devices, by name, that have no room for it.
+    /// Allocates every place that a fence writes, including all data of the volumes in `whole`. It costs nothing when nothing
+    /// has changed. Returns the names of the devices that lack the room.
     pub async fn secure_places(self, whole: &BTreeSet<Uuid>) -> Vec<String> {
         let (state, devices, wanted) = {
             let inner = self.pool.inner.lock().await;
@@ -135,7 +135,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         };
         let known = std::mem::take(&mut self.pool.secured.lock().runs);
         let (mut runs, mut without_room) = (BTreeSet::new(), BTreeSet::new());
-        // One that does not answer is asked once, not for each place.
+        // A device that fails is tried once, not for each place.
         let mut failing = BTreeSet::new();
         let mut touched = BTreeSet::new();
         let mut complete = true;
@@ -175,7 +175,7 @@ impl<D: BlockDevice> Devices<'_, D> {
             runs.insert(run);
         }
         for device in touched.iter().filter_map(|uuid| devices.get(uuid)) {
-            // What was taken is there after a crash, too.
+            // Flush, so that the allocation survives a crash.
             if let Err(error) = device.in_time(PATIENCE, "flush", device.flush()).await {
                 tracing::debug!(device = device.name(), %error, "not flushed");
             }
@@ -186,7 +186,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         without_room.into_iter().collect()
     }
 
-    /// What can be said of the devices that are in use, without reading them; one that does not answer is left out.
+    /// The condition of the devices that are in use, without reading their data. A device that does not answer is left out.
     pub async fn conditions(self) -> BTreeMap<Uuid, Condition> {
         let devices: Vec<Arc<Device<D>>> = {
             let inner = self.pool.inner.lock().await;
@@ -198,7 +198,7 @@ impl<D: BlockDevice> Devices<'_, D> {
                 let condition = self
                     .pool
                     .clock
-                    .at_most(LOOK_PATIENCE, device.condition())
+                    .at_most(CONDITION_PATIENCE, device.condition())
                     .await;
                 Some((device.uuid(), condition?.ok()?))
             })

@@ -1,7 +1,7 @@
-//! Quorum regions: a page store with one replica on a device of the pool, for what a quorum device must not forget.
+//! Quorum regions: page stores with one replica on a device of the pool, for the durable state of a quorum device.
 //!
-//! A region is an extent of a document (of a fence domain). Losing its device makes these calls fail, and nothing else
-//! does. It is opened for each call: its device may be opened anew or brought back in between.
+//! A region is an extent of a fence domain's document. Losing its device makes only these calls fail. Each call opens the
+//! region, because its device may have been reopened since the last one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use pool_config::Extent;
 use pool_device::device::Device;
 use pool_device::error::VolumeError;
 
-/// How long the device is waited for. A write that was given up may still land.
+/// How long a call waits for the device. A write that times out may still land.
 pub const QUORUM_LIMIT: Duration = Duration::from_secs(3);
 
 /// Most bytes of the content.
@@ -34,7 +34,7 @@ pub(crate) const OFFSET_CONTENT: usize = 8;
 /// Why a quorum region could not be read or written.
 #[derive(Debug, Error)]
 pub enum QuorumError {
-    /// The document is not there or has no region.
+    /// The document does not exist or has no region.
     #[error("there is no quorum region of {0}")]
     NoRegion(Uuid),
     /// Its device cannot be used.
@@ -43,13 +43,13 @@ pub enum QuorumError {
     /// Its device failed or did not answer in time. What was being written may still be found later.
     #[error("quorum region: {0}")]
     Io(#[from] VolumeError),
-    /// Its content is not there as it was written.
+    /// Its content is damaged.
     #[error("quorum region: {0}")]
     Store(#[from] StoreError),
-    /// More than it holds.
+    /// The content is too long.
     #[error("a quorum region holds {QUORUM_MAX_BYTES} bytes, not {0}")]
     TooLong(usize),
-    /// What is there was not written by this program.
+    /// The content was not written by this program.
     #[error("the content of the quorum region cannot be")]
     Impossible,
 }
@@ -71,9 +71,9 @@ impl<'a, D: BlockDevice> QuorumRegions<'a, D> {
         self.pool.quorum.0.lock().await
     }
 
-    /// Takes the space of a quorum region on a device of any role, and makes an empty region there, durably.
-    /// [`DocumentRecords::put`](crate::pool::parts::DocumentRecords::put) with the extent makes it the document's; until then it
-    /// is forgotten by a restart. Again for the same document, it gives the space back that was taken before.
+    /// Reserves a quorum region on a device of any role, and durably formats it.
+    /// [`DocumentRecords::put`](crate::pool::parts::DocumentRecords::put) with the extent assigns it to the document. Until
+    /// then a restart frees it. A second call for the same document frees the earlier reservation.
     ///
     /// # Errors
     /// [`PoolError`]; no space is taken then.
@@ -119,7 +119,7 @@ impl<'a, D: BlockDevice> QuorumRegions<'a, D> {
         Ok(extent)
     }
 
-    /// Gives the space back that was taken for a document and did not become its own.
+    /// Frees a region that was reserved for a document and not assigned to it.
     pub async fn release(self, document: Uuid) {
         let mut inner = self.pool.inner.lock().await;
         if let Some(reserved) = inner.quorum_regions.remove(&document) {
@@ -141,11 +141,11 @@ impl<'a, D: BlockDevice> QuorumRegions<'a, D> {
         device.in_time(QUORUM_LIMIT, "read", read).await?
     }
 
-    /// Writes the content of the quorum region of a document, at most [`QUORUM_MAX_BYTES`]; durable at `Ok`.
+    /// Durably writes the content of a document's quorum region, at most [`QUORUM_MAX_BYTES`].
     ///
     /// # Errors
-    /// [`QuorumError`], after at most [`QUORUM_LIMIT`] of waiting for the device. Where the device failed or did not answer,
-    /// either content may be found later: it is to be read before it is relied on.
+    /// [`QuorumError`], after at most [`QUORUM_LIMIT`] of waiting for the device. If the device failed or did not answer, the
+    /// region may have the old or the new content, so the caller must read it before relying on it.
     pub async fn write(self, document: Uuid, content: &[u8]) -> Result<(), QuorumError> {
         if content.len() > QUORUM_MAX_BYTES {
             return Err(QuorumError::TooLong(content.len()));
@@ -172,7 +172,7 @@ impl<'a, D: BlockDevice> QuorumRegions<'a, D> {
         let record = config.documents.get(&document);
         let extent = record.and_then(|record| record.extents.first());
         let extent = *extent.ok_or(QuorumError::NoRegion(document))?;
-        // Not while a write that was given up may land over what is read or written now.
+        // Refuse while an abandoned write may still land in the region.
         inner.check_usable(extent.device)?;
         let replica = inner.replica(extent)?;
         let device = replica.device.clone();

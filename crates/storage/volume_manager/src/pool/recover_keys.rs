@@ -1,4 +1,4 @@
-//! Volumes that are not served because of their keys: what the replicas say, and going on from one of them.
+//! Inspecting and recovering the keys of a volume that is not served because of them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::jobs::JobError;
 use super::open::{at_rest, keys_replicas, map_of, open_volume};
-use super::recover_pool::{believe_only, doubtful};
+use super::recover_pool::{doubtful, trust_only};
 use super::space::Reserved;
 use super::zeroing::zero;
 use super::{Inner, Pool, PoolError};
@@ -20,23 +20,23 @@ use pool_config::{KeysReplica, VolumeRecord};
 use private_region::{Inspection, PrivateRegion, Version};
 use volume::Volume;
 
-/// How long a change of the keys that is under way may take before it counts as hung.
+/// How long a change of the keys in progress may take before it counts as hung.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How one replica of a private region is.
+/// The state of one replica of a private region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeysCopy {
-    /// It has everything.
+    /// It has every commit.
     Current,
-    /// It misses something, and why.
+    /// It is out of date, for this reason.
     Stale(String),
-    /// Its device is not there.
+    /// Its device is missing.
     Missing,
-    /// It is there and is not a replica of this volume, or not a whole one.
+    /// It is damaged, or is not a replica of this volume.
     Damaged(String),
     /// Its device fails or does not answer.
     Unreadable(String),
-    /// It does not count: it is to be made one, or to go.
+    /// It is not a member. It is about to be added or removed.
     Unused,
 }
 
@@ -60,7 +60,7 @@ pub struct KeysReplicaStatus {
     pub uuid: Uuid,
     /// Name of its device.
     pub device: String,
-    /// How it is.
+    /// Its state.
     pub state: KeysCopy,
     /// Sequence of its newest valid header.
     pub sequence: Option<u64>,
@@ -79,7 +79,7 @@ pub struct KeysVersion {
     pub state: Result<State, String>,
 }
 
-/// What the devices say about a volume's keys.
+/// The state of a volume's keys on the devices.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeysInspection {
     /// Why the keys cannot be served; `None` when they can.
@@ -92,7 +92,7 @@ pub struct KeysInspection {
     pub current: Option<usize>,
 }
 
-/// Replicas that are written and that nobody knows of.
+/// New replicas that are written but not committed.
 struct Draft {
     keys: Vec<KeysReplica>,
     reserved: Reserved,
@@ -102,17 +102,17 @@ struct Draft {
 struct Keys<D> {
     record: Arc<VolumeRecord>,
     replicas: Vec<Replica<D>>,
-    /// Of each replica of the record: its device's name.
+    /// Each replica of the record, with the name of its device.
     devices: Vec<(KeysReplica, String)>,
-    /// Where the record is doubtful: the plexes that the volume goes on with, and no others.
-    believed: Option<Vec<Uuid>>,
+    /// If the record is doubtful: the only plexes that the volume continues with.
+    trusted_plexes: Option<Vec<Uuid>>,
 }
 
 impl<D: BlockDevice> KeysRecovery<'_, D> {
-    /// Reads what the devices say about a volume's keys, whether it is served or not. Writes nothing.
+    /// Reads a volume's keys from the devices, whether it is served or not. Writes nothing.
     ///
     /// # Errors
-    /// [`PoolError::NoSuchVolume`]; what the devices say is never an error.
+    /// [`PoolError::NoSuchVolume`]. The state of the replicas is never an error.
     pub async fn inspect(self, name: &str) -> Result<KeysInspection, PoolError> {
         let (volume, keys) = {
             let inner = self.pool.inner.lock().await;
@@ -128,7 +128,7 @@ impl<D: BlockDevice> KeysRecovery<'_, D> {
             inspection.current = None;
         }
         if let Ok(region) = volume.private_region() {
-            // What is served knows more than the copies tell.
+            // An open region also knows of replicas that are stale although their headers look current.
             for info in region.health().await {
                 let status = inspection.replicas.iter_mut();
                 if let ReplicaHealth::Stale(why) = info.health
@@ -143,21 +143,22 @@ impl<D: BlockDevice> KeysRecovery<'_, D> {
         Ok(inspection)
     }
 
-    /// A person's choice for a volume whose keys have no majority or contradict one another: its keys become the version
-    /// `token` (of [`KeysRecovery::inspect`]) that device `from` has, marked as lost (SPC-4 5.13.5.3) `until` what ends that,
-    /// on new replicas. Where an earlier recovery turns out to have happened, it is as that one said. The
-    /// caller has stopped serving the volume. A volume that was served stays the same one; one with a fault is opened
-    /// again and comes back in the place of the old one.
+    /// Recovers a volume whose keys have no majority or contradict one another. The operator chooses version `token` (from
+    /// [`KeysRecovery::inspect`]) on device `from`. It is written to new replicas, and marked as lost (SPC-4 5.13.5.3) `until`
+    /// the given event. If an earlier recovery turns out to have succeeded, its result stands.
     ///
-    /// The new replicas are written in space that nobody uses. Then one commit of the configuration names them instead of
-    /// the old ones, which nobody asks any more: a crash before it leaves everything as it was.
+    /// The caller has stopped serving the volume. A volume that was served keeps its object. One with a fault is reopened, and
+    /// the new object is returned.
     ///
-    /// After a [recovery of the pool](super::Recovery) it is the choice that serving the volume waits for, whether its keys have
-    /// a majority or not.
+    /// The new replicas are written to free space. One commit of the configuration then names them instead of the old ones,
+    /// which are never read again. A crash before that commit changes nothing.
+    ///
+    /// After a [recovery of the pool](super::Recovery), a volume is not served until this choice is made, even if its keys have
+    /// a majority.
     ///
     /// # Errors
-    /// [`PoolError::KeysHaveQuorum`], [`PoolError::KeysNotThere`], [`PoolError::KeysBusy`], [`PoolError::DataAway`]; no space;
-    /// any device.
+    /// [`PoolError::KeysHaveQuorum`], [`PoolError::KeysNotThere`], [`PoolError::KeysBusy`], [`PoolError::DataAway`], a lack of
+    /// space, or the error of any device.
     pub async fn recover(
         self,
         name: &str,
@@ -165,7 +166,7 @@ impl<D: BlockDevice> KeysRecovery<'_, D> {
         token: u64,
         until: LostUntil,
     ) -> Result<Arc<Volume<D>>, PoolError> {
-        // The keeper and jobs must not go on with what they know of the old replicas. They may hang with these.
+        // Keep the keeper and jobs from acting on the old replicas. They may be hanging on them, so the wait is limited.
         let volume = self.pool.volume(name)?;
         let changing = self.pool.change_keys(&volume);
         let changing = self.pool.clock.at_most(PATIENCE, changing).await;
@@ -183,14 +184,14 @@ impl<D: BlockDevice> KeysRecovery<'_, D> {
             return Err(JobError::RollbackNotAccepted { volume }.into());
         }
         if keys.record.keys_doubtful {
-            keys.believed = Some(self.pool.believed(&keys.record).await?);
+            keys.trusted_plexes = Some(self.pool.trusted_plexes(&keys.record).await?);
         }
         let said = PrivateRegion::inspect(volume.uuid(), &keys.replicas).await?;
         if said.problem.is_none() && !keys.record.keys_doubtful {
             if let Ok(region) = volume.private_region()
                 && region.is_closed().await
             {
-                // A recovery whose outcome was not known: this is the outcome.
+                // An earlier recovery with an unknown outcome has succeeded.
                 region.replace(keys.replicas).await?;
                 return Ok(volume);
             }
@@ -220,7 +221,7 @@ impl<D: BlockDevice> KeysRecovery<'_, D> {
                 return Err(error);
             }
         };
-        // From here on the old replicas may be dropped: what was closed stays closed when this fails.
+        // From here on the old replicas may be dropped, so the region stays closed if this fails.
         self.finish_recovery(&volume, &keys, draft).await
     }
 
@@ -259,7 +260,7 @@ impl<D: BlockDevice> KeysRecovery<'_, D> {
         }
     }
 
-    /// Commits the configuration that names them.
+    /// Commits the configuration that names the new replicas.
     async fn finish_recovery(
         self,
         volume: &Arc<Volume<D>>,
@@ -284,11 +285,11 @@ impl<D: BlockDevice> KeysRecovery<'_, D> {
         let edit = self.pool.edit(&inner, &current, |record| {
             record.keys = new;
             record.keys_doubtful = false;
-            if let Some(believed) = &keys.believed {
-                believe_only(record, believed, "its device was not there");
+            if let Some(trusted_plexes) = &keys.trusted_plexes {
+                trust_only(record, trusted_plexes, "its device was not there");
             }
             if let Some(job) = &mut record.job {
-                // They were of the old replicas.
+                // These referred to the old replicas.
                 job.keys_fresh.clear();
                 job.keys_retire.clear();
             }
@@ -308,8 +309,8 @@ impl<D: BlockDevice> KeysRecovery<'_, D> {
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// Opens a volume again that is not served, after what was missing has come back. Returns the volume in the place of
-    /// the old one; it may have a fault still. One that is served is left alone.
+    /// Reopens a volume that is not served, after what it lacked has returned. Returns the new object, which may still have a
+    /// fault. A volume that is served is left alone.
     ///
     /// # Errors
     /// [`PoolError::NoSuchVolume`], [`PoolError::Inconsistent`].
@@ -330,7 +331,7 @@ impl<D: BlockDevice> Pool<D> {
         record: VolumeRecord,
     ) -> Result<Arc<Volume<D>>, PoolError> {
         if inner.config()?.pool.handover {
-            // The import did not get so far: see `Inner::commit`.
+            // The import could not remove the mark: see `Inner::commit`.
             inner.commit(Vec::new()).await?;
         }
         let record = self.devices().review_rollback(inner, record).await?;
@@ -368,7 +369,7 @@ fn keys_of<D: BlockDevice>(inner: &Inner<D>, volume: &Volume<D>) -> Result<Keys<
         replicas: keys_replicas(&inner.devices, &record, &map),
         devices,
         record,
-        believed: None,
+        trusted_plexes: None,
     })
 }
 
@@ -407,11 +408,11 @@ fn place<D: BlockDevice>(
         .iter()
         .map(|replica| replica.extent.device)
         .collect();
-    // The one that was chosen before all.
+    // The device of the chosen replica comes first.
     if let Some(index) = record.keys.iter().position(|keys| keys.uuid == chosen) {
         first.swap(0, index);
     }
-    // The keys are worth more than their place: the devices that were named come first, and any will do.
+    // Having the keys matters more than their placement, so any device will do after the named ones.
     let on = inner.keys_devices(&record.keys_placement, &first)?;
     let mut placing = inner.placing()?;
     let keys = placing.all_keys(&[], &[], &on, record.keys_wanted)?;

@@ -1,16 +1,16 @@
-//! Going on without a majority of the configuration: when devices are gone for good, and a person says so.
+//! Recovering a pool without a majority of its configuration, when an operator declares that devices are gone for good.
 //!
-//! One commit makes the copies that are left the whole of the configuration. It also makes sure that nothing is believed
-//! that depends on this version being the latest, which nobody can prove:
+//! One commit makes the remaining copies the whole configuration. It cannot be proven that this version is the latest, so the
+//! commit also makes sure that nothing relies on that:
 //!
-//! - Devices that are not there are failed: `device online` takes them back, and copies to them all that they are to have.
-//! - Of each volume either the plexes here are believed or those that are missing, never some of both: the others take no
-//!   part and have a new identity, which no region log knows, so that they are stale everywhere.
-//! - No volume is served before a person has chosen its keys, too
-//!   ([`KeysRecovery::recover`](crate::pool::parts::KeysRecovery::recover)): copies of them may have moved, and the old ones
-//!   still look whole.
+//! - Missing devices are failed. `device online` takes them back, and copies everything to them again.
+//! - For each volume, either the available plexes are trusted or the missing ones, never some of both. The others are detached
+//!   and get a new identity that no region log knows, so they are stale everywhere.
+//! - No volume is served until an operator has also chosen its keys
+//!   ([`KeysRecovery::recover`](crate::pool::parts::KeysRecovery::recover)). Their copies may have moved, and the old ones
+//!   still look intact.
 //!
-//! Before its first header is durable everything is as it was; from then on the pool opens from these devices.
+//! Nothing changes until the first header of that commit is durable. From then on the pool opens from these devices.
 
 mod plan;
 mod server;
@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 use super::consistency::check;
 use super::history::check_one_history;
-use super::keeper::look_for_others;
+use super::keeper::check_no_other_server;
 use super::open::{Labelled, config_replica, map_of, read_label};
 use super::verdict::{OfferedDevice, pool_of, unusable};
 use super::{DeviceSource, Pool, PoolError};
@@ -38,30 +38,30 @@ use pool_device::device::Device;
 use volume::regions::RegionTracker;
 use volume::regions::complete::Complete;
 
-pub(super) use plan::{believe_only, doubtful};
+pub(super) use plan::{doubtful, trust_only};
 pub use server::{Surviving, SurvivingVolume, Survivor};
 
-/// Why a device that was not there is not used.
+/// The failure reason of a device that was missing at the recovery.
 const LEFT_BEHIND: &str = "left behind when the pool was recovered";
 
-/// What a recovery would go on from, and without.
+/// What a recovery would keep and leave out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveryInfo {
     /// Identity of the pool.
     pub pool: Uuid,
-    /// The version that it goes on from.
+    /// The version that it continues from.
     pub chosen: RecoveryVersion,
-    /// Versions that are given up, the newest first.
+    /// The versions that are discarded, the newest first.
     pub others: Vec<RecoveryVersion>,
-    /// What was given and cannot be used, and why.
+    /// The given devices that cannot be used, each with the reason.
     pub unusable: Vec<String>,
-    /// The devices of the pool that are not there.
+    /// The missing devices of the pool.
     pub missing: Vec<DeviceRecord>,
     /// Its volumes, by name.
     pub volumes: Vec<RecoveryVolume>,
 }
 
-/// A recovery that has been looked into and not begun: nothing is written yet.
+/// A recovery that is planned. Nothing is written yet.
 pub struct Recovery<D> {
     store: ConfigStore<D>,
     changes: Vec<Change>,
@@ -69,12 +69,12 @@ pub struct Recovery<D> {
 }
 
 impl<D: BlockDevice> Recovery<D> {
-    /// Looks what is left on `devices` of a pool that they cannot open. It goes on from the newest version of the
-    /// configuration, or from that of the device that was opened at `from`. Nothing is written.
+    /// Plans the recovery of a pool that `devices` cannot open. It continues from the newest version of the configuration, or
+    /// from that of the device at path `from`. Nothing is written.
     ///
     /// # Errors
     /// [`PoolError::NothingToRecover`] when they have a majority; [`PoolError::ChooseCopy`] when the copies contradict one
-    /// another and `from` names none; [`PoolError::NoSuchCopy`]; [`PoolError::Diverged`]; a version that is not whole.
+    /// another and `from` names none; [`PoolError::NoSuchCopy`]; [`PoolError::Diverged`]; or damage in the chosen version.
     pub async fn survey(
         devices: Vec<DeviceSource<D>>,
         from: Option<&str>,
@@ -88,7 +88,7 @@ impl<D: BlockDevice> Recovery<D> {
         let labelled: Vec<Labelled<D>> = labelled.into_iter().flatten().collect();
         let pool = pool_of(&offers)?;
         let handles: Vec<_> = labelled.iter().map(|l| l.device.clone()).collect();
-        look_for_others(&handles, None).await?;
+        check_no_other_server(&handles, None).await?;
         check_one_history(pool, &labelled).await?;
         let replicas: Vec<_> = labelled.iter().map(config_replica).collect();
         let copies = ConfigStore::inspect(pool, &replicas).await?;
@@ -111,8 +111,8 @@ impl<D: BlockDevice> Recovery<D> {
         let mut store = ConfigStore::continue_from(pool, replicas, chosen).await?;
         check(store.config())?;
         let is_chosen = |version: &ConfigVersion| version.devices.contains(&chosen);
-        // A device that failed is not written to once the pool is open: it would be a vote that is always missing. Unless a
-        // person says that it is all that is left.
+        // A failed device is not written once the pool is open, so its vote would always be missing. It is used only if no
+        // other device has the chosen version.
         let devices = store.config().devices.values();
         let failed = devices.filter(|record| record.failed.is_some());
         let failed: BTreeSet<Uuid> = failed.map(|record| record.uuid).collect();
@@ -169,26 +169,30 @@ impl<D: BlockDevice> Recovery<D> {
         })
     }
 
-    /// What it would go on from, and without.
+    /// What it would keep and leave out.
     pub fn info(&self) -> &RecoveryInfo {
         &self.info
     }
 
-    /// Goes on. Afterwards the pool can be opened from these devices.
+    /// Commits the recovery. Afterwards the pool can be opened from these devices.
     ///
     /// # Errors
-    /// [`PoolError::Config`]: nothing has changed, or, with [`StoreError::Unsettled`], another survey tells.
+    /// [`PoolError::Config`]. Nothing has changed, except after [`StoreError::Unsettled`], when another survey shows the
+    /// outcome.
     pub async fn go_on(mut self) -> Result<(), PoolError> {
         Ok(self.store.commit(self.changes).await?)
     }
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// The plexes that a volume with a doubtful record goes on with: those that are there, if they have everything.
+    /// The plexes that a volume with a doubtful record continues with: the available ones, if they have all the data.
     ///
     /// # Errors
     /// [`PoolError::DataAway`].
-    pub(super) async fn believed(&self, record: &VolumeRecord) -> Result<Vec<Uuid>, PoolError> {
+    pub(super) async fn trusted_plexes(
+        &self,
+        record: &VolumeRecord,
+    ) -> Result<Vec<Uuid>, PoolError> {
         let inner = self.inner.lock().await;
         let usable = |uuid: &Uuid| inner.check_usable(*uuid).is_ok();
         let devices = inner.devices.iter().filter(|(uuid, _)| usable(uuid));
@@ -205,7 +209,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 }
 
-/// Names of the devices that have data of a volume and are not there.
+/// Names of the missing devices that have data of a volume.
 fn missing<D>(
     config: &Config,
     record: &VolumeRecord,
@@ -219,7 +223,7 @@ fn missing<D>(
     names
 }
 
-/// The changes of the devices' records, and the devices that are not there, by name. Those in `back` are used again.
+/// The changes of the devices' records, and the missing devices sorted by name. Those in `back` are used again.
 fn devices_after(
     config: &Config,
     paths: &BTreeMap<Uuid, String>,
@@ -243,7 +247,7 @@ fn devices_after(
     (changes, missing)
 }
 
-/// The device to go on from; `None` when none has a version.
+/// The device to continue from; `None` when none has a version.
 fn choose(
     copies: &ConfigCopies,
     paths: &BTreeMap<Uuid, String>,
@@ -267,7 +271,7 @@ fn choose(
     }
 }
 
-/// How the volumes are, and what is to be changed in their records.
+/// Reports the state of each volume, and adds the changes of their records to `changes`.
 async fn volumes<D: BlockDevice>(
     config: &Config,
     here: &BTreeMap<Uuid, Arc<Device<D>>>,
@@ -288,7 +292,7 @@ async fn volumes<D: BlockDevice>(
         // The configuration may list snapshots that were deleted, and whose slots were used again.
         record.distrust_stores();
         if let Complete::Here(plexes) | Complete::Away(plexes) = complete {
-            believe_only(&mut record, &plexes, LEFT_BEHIND);
+            trust_only(&mut record, &plexes, LEFT_BEHIND);
         }
         changes.push(Change::Volume(Box::new(record)));
     }

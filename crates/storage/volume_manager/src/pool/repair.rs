@@ -13,7 +13,7 @@ impl<D: BlockDevice> Repairs<'_, D> {
     /// Sets when copies are rebuilt. Jobs that run continue.
     ///
     /// # Errors
-    /// [`PoolError::HeadTooOld`], and those of a commit.
+    /// [`PoolError::HeadTooOld`], or the error of the commit.
     pub async fn set_after(self, after: RepairAfter) -> Result<(), PoolError> {
         self.change(|record| record.after = after).await
     }
@@ -22,7 +22,7 @@ impl<D: BlockDevice> Repairs<'_, D> {
     /// second suspension restarts it.
     ///
     /// # Errors
-    /// As of [`Repairs::set_after`].
+    /// As for [`Repairs::set_after`].
     pub async fn suspend(self, now_s: i64) -> Result<(), PoolError> {
         self.change(|record| record.suspended_at_s = Some(now_s))
             .await
@@ -31,7 +31,7 @@ impl<D: BlockDevice> Repairs<'_, D> {
     /// Ends a suspension, and allows the repair of volumes whose job was cancelled.
     ///
     /// # Errors
-    /// As of [`Repairs::set_after`].
+    /// As for [`Repairs::set_after`].
     pub async fn resume(self) -> Result<(), PoolError> {
         self.change(|record| {
             record.suspended_at_s = None;

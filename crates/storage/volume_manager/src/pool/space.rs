@@ -1,10 +1,10 @@
-//! Free space: what the records and the extents that are held leave of the devices.
+//! Free space: the parts of the devices that are neither in a record nor held.
 //!
-//! An extent is *held* while it is nobody's: it was placed and is being zeroed, or a commit has freed it and I/O may still
-//! be in flight. Held extents are given to nobody else, so that neither needs the pool's lock.
+//! An extent is *held* while no record owns it: it was placed and is being prepared, or a commit has freed it and I/O may still
+//! be in flight. Held extents are not allocated again, so neither phase needs the pool's lock.
 //!
-//! The free maps are kept and changed step by step. Wherever the outcome of a change is not known they are dropped, and
-//! built again from the records and what is held.
+//! The free maps are cached and updated incrementally. Whenever the outcome of a change is unknown, they are dropped and
+//! rebuilt from the records and the held extents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use pool_model::HumanSize;
 pub(super) fn free_maps(config: &Config) -> Result<BTreeMap<Uuid, FreeMap>, PoolError> {
     let mut used: BTreeMap<Uuid, Vec<Run>> = BTreeMap::new();
     for volume in config.volumes.values() {
-        // What a plex shares with the one it replaces comes twice; `Map::new` allows no other coincidence.
+        // Extents that a plex shares with the one it replaces appear twice. `Map::new` allows no other overlap.
         let extents: BTreeSet<(Uuid, u64, u64)> = volume
             .extents()
             .map(|extent| (extent.device, extent.offset_bytes, extent.length_bytes))
@@ -57,7 +57,7 @@ pub(super) fn free_maps(config: &Config) -> Result<BTreeMap<Uuid, FreeMap>, Pool
         .collect()
 }
 
-/// The free space of a pool. Used under the pool's lock, but for what is held.
+/// The free space of a pool. It is used under the pool's lock, except through held extents.
 #[derive(Default)]
 pub(super) struct Space {
     shared: Arc<Mutex<Shared>>,
@@ -65,7 +65,7 @@ pub(super) struct Space {
 
 #[derive(Default)]
 struct Shared {
-    /// `None`: to be built again.
+    /// `None` when they must be rebuilt.
     maps: Option<BTreeMap<Uuid, FreeMap>>,
     held: BTreeMap<u64, Vec<Extent>>,
     next_id: u64,
@@ -102,8 +102,8 @@ impl Shared {
         id
     }
 
-    /// Makes extents free that nobody has. What somebody else holds too is free when he says so: a change of a volume that was
-    /// repeated before it was known that the first one had failed gives the same space back, each in its own time.
+    /// Frees extents that no record owns. An extent with a second holder stays held until that one releases it too. That
+    /// happens when a change of a volume is repeated before the first attempt is known to have failed.
     fn give(&mut self, extents: &[Extent]) {
         let is_held = self.held.values().flatten().any(|held| {
             let mut extents = extents.iter();
@@ -123,7 +123,7 @@ impl Shared {
 }
 
 impl Space {
-    /// Drops the maps: the records have changed in a way that was not followed.
+    /// Drops the cached maps, after the records have changed without updating them.
     pub(super) fn forget(&self) {
         self.shared.lock().maps = None;
     }
@@ -148,7 +148,7 @@ impl Space {
         }
     }
 
-    /// Whether extents are held here. Those of a pool that was exported are not: they may be anybody's since.
+    /// Whether `reserved` is held in this pool. Extents from before an export are not, and may have been reallocated since.
     pub(super) fn holds(&self, reserved: &Reserved) -> bool {
         Arc::ptr_eq(&self.shared, &reserved.shared)
     }
@@ -160,7 +160,7 @@ impl Space {
         held.any(|extent| extent.device == device)
     }
 
-    /// Free bytes of each device: (all, for data).
+    /// The free bytes of each device.
     ///
     /// # Errors
     /// As for [`free_maps`].
@@ -188,11 +188,11 @@ impl Space {
 pub(super) struct FreeBytes {
     /// In all.
     pub(super) all: u64,
-    /// What data extents can use of it.
+    /// The part that data extents can use.
     pub(super) for_data: u64,
 }
 
-/// Extents being taken; given back when it is dropped.
+/// An allocation in progress. Dropping it frees the extents.
 pub(super) struct Taking {
     shared: Arc<Mutex<Shared>>,
     id: u64,
@@ -235,7 +235,7 @@ impl Taking {
         Ok(taken.map(|(extents, ())| extents).unwrap_or_default())
     }
 
-    /// Up to `length_bytes` right behind `end`.
+    /// Up to `length_bytes`, starting at `end`.
     pub(super) fn data_at(
         &mut self,
         config: &Config,
@@ -265,13 +265,13 @@ impl Taking {
         Ok(taken.and_then(|(extents, ())| extents.first().copied()))
     }
 
-    /// Where to [`Taking::back_to`].
+    /// A position for [`Taking::back_to`].
     pub(super) fn mark(&self) -> usize {
         let shared = self.shared.lock();
         shared.held.get(&self.id).map_or(0, Vec::len)
     }
 
-    /// Gives back what was taken since `mark`.
+    /// Frees what was taken since `mark`.
     pub(super) fn back_to(&mut self, mark: usize) {
         let mut shared = self.shared.lock();
         let Some(held) = shared.held.get_mut(&self.id) else {
@@ -293,7 +293,7 @@ impl Taking {
             extents,
             done: false,
         };
-        // Held twice for a moment; this one gives nothing back.
+        // The extents are now held under the new id, so dropping `self` must not free them.
         self.shared.lock().held.remove(&self.id);
         reserved
     }
@@ -308,8 +308,8 @@ impl Drop for Taking {
     }
 }
 
-/// Extents that are held. Dropped without a word of who has them, the free maps are built again from the records:
-/// always right, once the commit about them is done.
+/// Held extents. If this is dropped without `committed` or `freed`, the free maps are rebuilt from the records. That is always
+/// correct once the commit about them has ended.
 #[must_use]
 pub(super) struct Reserved {
     shared: Arc<Mutex<Shared>>,
@@ -324,13 +324,13 @@ impl Reserved {
         &self.extents
     }
 
-    /// The records have all of them now, or still.
+    /// Ends the hold, because the records own all the extents.
     pub(super) fn committed(mut self) {
         self.shared.lock().held.remove(&self.id);
         self.done = true;
     }
 
-    /// Nobody has them.
+    /// Ends the hold and frees the extents, because no record owns them.
     pub(super) fn freed(mut self) {
         let mut shared = self.shared.lock();
         shared.held.remove(&self.id);
@@ -403,7 +403,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn what_two_hold_is_free_when_both_have_let_go_of_it() {
+    fn an_extent_with_two_holders_is_free_when_both_have_released_it() {
         let device = DeviceRecord {
             uuid: Uuid::from_u128(1),
             name: "d".into(),

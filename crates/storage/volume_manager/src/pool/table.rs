@@ -1,4 +1,4 @@
-//! What there is by LUN (volumes, logical units): a snapshot that readers share and a change that copies little of it.
+//! A table of volumes or logical units by LUN. Readers share a snapshot, and a change copies only a small part of it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl<T> LunTable<T> {
         chunk[usize::from(lun) % CHUNK].as_ref()
     }
 
-    /// Puts a value in the place of the one of that LUN.
+    /// Sets the value of a LUN.
     pub fn insert(&mut self, lun: u16, value: Arc<T>) {
         let (at, within) = (usize::from(lun) / CHUNK, usize::from(lun) % CHUNK);
         if self.chunks.len() <= at {
@@ -58,7 +58,7 @@ impl<T> LunTable<T> {
         self.chunks[at] = Some(Arc::new(chunk));
     }
 
-    /// The LUNs that have a value which `earlier` has not.
+    /// The LUNs whose value is new or different since `earlier`.
     pub(crate) fn new_since<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = u16> + 'a {
         fn differ<T>(now: Option<&Arc<T>>, before: Option<&Arc<T>>) -> bool {
             now.is_some_and(|now| !before.is_some_and(|before| Arc::ptr_eq(now, before)))
@@ -73,7 +73,7 @@ impl<T> LunTable<T> {
             .filter(|lun| differ(self.get(*lun), earlier.get(*lun)))
     }
 
-    /// Takes the value of a LUN away, if there is one.
+    /// Removes the value of a LUN, if there is one.
     pub fn remove(&mut self, lun: u16) {
         let (at, within) = (usize::from(lun) / CHUNK, usize::from(lun) % CHUNK);
         if let Some(Some(chunk)) = self.chunks.get(at) {
@@ -172,7 +172,7 @@ mod tests {
             let mut oracle = BTreeMap::new();
             let mut snapshot = None;
             for (number, (lun, value)) in ops.into_iter().enumerate() {
-                // Few LUNs, so that they meet again, and far apart.
+                // Use few LUNs, so that they repeat, and spread them over many chunks.
                 let lun = lun % 7 * 2000 + lun % 2;
                 let before = table.clone();
                 match value {

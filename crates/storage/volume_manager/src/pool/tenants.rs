@@ -314,7 +314,7 @@ impl<D: BlockDevice> Tenants<'_, D> {
 
     /// Refuses a new volume of `bytes` in all that is beyond its tenant's quota. This error wins over a lack of room, so that
     /// a tenant cannot measure the free space.
-    pub(super) fn check_wish(
+    pub(super) fn check_requested_quota(
         self,
         inner: &Inner<D>,
         volume: &str,

@@ -1,7 +1,7 @@
-//! Which pool the devices that are given make up, and how each device stands: pure functions.
+//! Pure functions that decide which pool the given devices belong to, and the state of each device.
 //!
-//! Between the two comes the page store's own verdict on the copies of the configuration (`page_store::verdict`): what is
-//! current, or lost quorum, fork, foreign, torn, empty. Nothing that a label says is believed against the configuration.
+//! Between the two steps, the page store judges the copies of the configuration (`page_store::verdict`). If a label contradicts
+//! the configuration, the label is not trusted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +11,12 @@ use super::PoolError;
 use pool_config::{Config, DeviceRecord};
 use pool_device::label::Areas;
 
-/// What one device that is given says about itself.
+/// A device that was given, and its label.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct OfferedDevice {
     /// Where it was opened.
     pub(super) path: String,
-    /// Its label; or why it has none that can be used.
+    /// Its label, or why it has no usable one.
     pub(super) says: Result<LabelReport, String>,
 }
 
@@ -31,14 +31,14 @@ pub(super) struct LabelReport {
     pub(super) areas: Areas,
 }
 
-/// How a device of the configuration stands.
+/// The state of a device of the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Standing {
-    /// There, and its copy of the configuration is current.
+    /// It is present, and its copy of the configuration is current.
     Current,
-    /// There, but its copy is behind or damaged: it is repaired, and nothing in it was believed.
+    /// It is present, but its copy is behind or damaged. The copy was not trusted, and is repaired.
     Stale,
-    /// There, but recorded as failed: not used until an operator brings it back.
+    /// It is present, but recorded as failed. It is not used until an operator brings it online.
     Failed,
     /// Not given, or given and unusable.
     Missing,
@@ -92,8 +92,8 @@ pub(super) fn unusable(offers: &[OfferedDevice]) -> Vec<String> {
         .collect()
 }
 
-/// How every device of the configuration stands. What is offered and is not in the configuration (an addition that was
-/// interrupted, a device that was removed while it was away) has no standing: it is left out.
+/// The state of every device of the configuration. An offered device that is not in the configuration is ignored. That happens
+/// after an interrupted addition, or when a device was removed while it was missing.
 ///
 /// # Errors
 /// [`PoolError::Inconsistent`] when a label and the configuration disagree about where the areas are.
@@ -127,7 +127,7 @@ pub(super) fn standings(
     Ok(standings)
 }
 
-/// Whether a label is of this record. A device that grew has its new end in the label first.
+/// Whether the areas of a label match this record. A device that grew has its new end in the label first.
 pub(super) fn same_areas(record: &DeviceRecord, areas: Areas) -> bool {
     record.data_offset_bytes == areas.data_offset_bytes
         && record.data_length_bytes <= areas.data_length_bytes

@@ -4,10 +4,10 @@ use super::{Feature, Pool, PoolError, SnapshotError};
 use block::BlockDevice;
 use pool_config::{Limits, StoreKind, VolumeRecord, Writes};
 
-/// What of a volume is to be set; `None` leaves it as it is.
+/// The settings of a volume to change. `None` keeps a setting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VolumeSettings {
-    /// When a write is answered.
+    /// When a write is acknowledged.
     pub writes: Option<Writes>,
     /// How often its copies are compared, in seconds. The inner `None` is never.
     pub verify_every_s: Option<Option<u64>>,
@@ -19,7 +19,7 @@ pub struct VolumeSettings {
 
 /// The public region of a volume is a multiple of this, in bytes. Initiators may see less of it.
 pub const SIZE_UNIT_BYTES: u64 = 4096;
-/// Largest volume in bytes (1 EiB), far below what arithmetic could not hold.
+/// Largest volume in bytes (1 EiB). Arithmetic on such sizes is far from overflowing.
 pub const MAX_SIZE_BYTES: u64 = 1 << 60;
 /// Number of logical unit numbers (single level addressing, SAM-5 4.7.7.2).
 pub(super) const LUNS: u16 = 16_384;
@@ -59,7 +59,7 @@ impl VolumeSettings {
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// Refuses a size that some head could not serve. The Proxmox plugin recognizes "multiple of 4096", and rounds up.
+    /// Refuses a size that some server could not serve. The Proxmox plugin recognizes "multiple of 4096", and rounds up.
     pub(super) fn check_padding(&self, capacity_bytes: u64) -> Result<(), PoolError> {
         match padding_of(capacity_bytes) {
             0 => Ok(()),
@@ -103,8 +103,8 @@ impl<D: BlockDevice> Pool<D> {
         self.commit(&mut inner, edits, Vec::new()).await
     }
 
-    /// Changes settings of a volume. When its writes become durable, that holds for those that are answered from now on; a
-    /// flush ([`Volume::flush`](crate::Volume::flush)) makes it true of the others.
+    /// Changes settings of a volume. Durable writes apply to those that are acknowledged from now on. Earlier writes become
+    /// durable with a flush ([`Volume::flush`](crate::Volume::flush)).
     ///
     /// # Errors
     /// [`PoolError`].

@@ -1,4 +1,4 @@
-//! Zeroing extents that nobody uses, and giving them back to their devices, without the pool's lock.
+//! Zeroing and discarding unused extents, without the pool's lock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,14 +13,14 @@ use pool_config::Extent;
 use pool_device::device::Device;
 use pool_device::error::VolumeError;
 
-/// Bytes zeroed by one operation: what a device that has to write them all can do in [`PATIENCE`].
+/// Bytes zeroed by one operation. A device that has to write them all can do so within [`PATIENCE`].
 const PIECE_BYTES: u64 = 256 << 20;
 
 /// How long one piece may take before the device counts as hung.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 impl<D: BlockDevice> Inner<D> {
-    /// `extents` with their devices; those on devices that are not there are left out.
+    /// `extents` with their devices. Those on missing devices are left out.
     pub(super) fn on_devices(
         &self,
         extents: impl IntoIterator<Item = Extent>,
@@ -32,21 +32,20 @@ impl<D: BlockDevice> Inner<D> {
     }
 }
 
-/// Zeroes extents and makes that durable, the devices beside one another.
+/// Durably zeroes extents, on all devices in parallel.
 ///
 /// # Errors
-/// [`PoolError::Device`], that of any device.
+/// [`PoolError::Device`] if any device fails.
 pub(super) async fn zero<D: BlockDevice>(
     extents: &[(Arc<Device<D>>, Extent)],
 ) -> Result<(), PoolError> {
     on_each(extents, zero_on).await
 }
 
-/// Gives the space of extents that nobody needs back to their devices, beside one another. It costs no writing: what is used
-/// again is zeroed then.
+/// Discards unused extents, on all devices in parallel. It writes nothing, because space is zeroed when it is reused.
 ///
 /// # Errors
-/// [`PoolError::Device`], that of any device.
+/// [`PoolError::Device`] if any device fails.
 pub(super) async fn discard<D: BlockDevice>(
     extents: &[(Arc<Device<D>>, Extent)],
 ) -> Result<(), PoolError> {

@@ -274,8 +274,9 @@ impl Keeping {
     /// Also checks the disks and advances their counters, as a daemon does.
     fn with_counters(pool: &Arc<Pool<SimDevice>>) -> Keeping {
         let pool = pool.clone();
-        let both =
-            async move { futures_lite::future::or(pool.keep(), pool.servers().show_life()).await };
+        let both = async move {
+            futures_lite::future::or(pool.keep(), pool.servers().run_heartbeat()).await
+        };
         Keeping(Some(spawn(both)))
     }
 }

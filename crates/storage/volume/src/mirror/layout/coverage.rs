@@ -1,4 +1,4 @@
-//! What the copies of a volume have together.
+//! Whether the copies of a volume together have all its data.
 
 use block::BlockDevice;
 use uuid::Uuid;
@@ -13,7 +13,7 @@ impl<D: BlockDevice> Mirror<D> {
         let mut missing = Regions::new(count, true);
         for stale in plexes.into_iter().filter_map(|plex| self.missing_in(plex)) {
             if stale.count() != count {
-                // The volume has just grown. The next look will tell.
+                // The volume has just grown. The next call gives the real number.
                 return 0;
             }
             let mut valid = Regions::new(count, true);

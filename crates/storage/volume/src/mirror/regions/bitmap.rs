@@ -26,7 +26,7 @@ fn mask_of(index: usize, count: u32) -> u64 {
 }
 
 impl Regions {
-    /// No region of `count`, or all of them.
+    /// An empty or full set of `count` regions.
     pub fn new(count: u32, full: bool) -> Regions {
         let words = (0..words_for(count))
             .map(|index| if full { mask_of(index, count) } else { 0 })
@@ -47,7 +47,7 @@ impl Regions {
         }
     }
 
-    /// Writes a bit for each region from `first` on, which is a multiple of 8; `bits` is zeroes before.
+    /// Writes a bit for each region from `first` on, which is a multiple of 8. `bits` must be zeroed.
     pub fn write_bits(&self, first: u32, bits: &mut [u8]) {
         let own = self.words.iter().flat_map(|word| word.to_le_bytes());
         for (bits, own) in bits.iter_mut().zip(own.skip(first as usize / 8)) {
@@ -55,7 +55,7 @@ impl Regions {
         }
     }
 
-    /// Number of regions that could be in it.
+    /// The number of possible regions.
     pub fn count(&self) -> u32 {
         self.count
     }
@@ -67,7 +67,7 @@ impl Regions {
             .is_some_and(|word| word >> (region % 64) & 1 == 1)
     }
 
-    /// Puts `region` in and says whether it was missing; one out of range is ignored.
+    /// Adds `region`, and returns whether it was missing. A region out of range is ignored.
     pub fn set(&mut self, region: u32) -> bool {
         if region >= self.count {
             return false;
@@ -78,7 +78,7 @@ impl Regions {
         missing
     }
 
-    /// Takes `region` out and says whether it was there.
+    /// Removes `region`, and returns whether it was there.
     pub fn clear(&mut self, region: u32) -> bool {
         let was = self.get(region);
         if was {
@@ -87,14 +87,14 @@ impl Regions {
         was
     }
 
-    /// Puts in all regions of a range.
+    /// Adds all regions of a range.
     pub fn set_range(&mut self, range: Range<u32>) {
         for region in range.start..range.end.min(self.count) {
             self.set(region);
         }
     }
 
-    /// Puts in what `other` has and says whether any of it was missing.
+    /// Adds the regions of `other`, and returns whether any was missing.
     pub fn union(&mut self, other: &Regions) -> bool {
         let mut changed = false;
         let count = self.count;
@@ -106,7 +106,7 @@ impl Regions {
         changed
     }
 
-    /// Takes out what `other` has.
+    /// Removes the regions of `other`.
     pub fn subtract(&mut self, other: &Regions) {
         for (mine, theirs) in self.words.iter_mut().zip(&other.words) {
             *mine &= !theirs;
@@ -145,7 +145,12 @@ impl Regions {
 
     /// The same set for regions of another size and a volume of another number of regions: a region is in the new set
     /// if any byte of it is in a region of this one.
-    pub fn resized(&self, region_bytes: u64, new_region_bytes: u64, new_count: u32) -> Regions {
+    pub(crate) fn resized(
+        &self,
+        region_bytes: u64,
+        new_region_bytes: u64,
+        new_count: u32,
+    ) -> Regions {
         let mut new = Regions::new(new_count, false);
         for region in self.iter() {
             // Counts are below 2^32 and regions at most 2^60 bytes: u128 holds every product.
@@ -160,8 +165,8 @@ impl Regions {
     }
 }
 
-/// A set of regions that threads share. All operations are sequentially consistent; what one region's bit says
-/// relative to another set's is argued where the two are used.
+/// A set of regions that threads share. All operations are sequentially consistent. The ordering between two sets is explained
+/// where they are used.
 #[derive(Debug, Default)]
 pub(crate) struct AtomicRegions {
     words: Box<[AtomicU64]>,
@@ -181,7 +186,7 @@ impl AtomicRegions {
             .is_some_and(|word| word.load(Ordering::SeqCst) >> (region % 64) & 1 == 1)
     }
 
-    /// Puts `region` in; one that is in costs a load only.
+    /// Adds `region`. If it is already there, this costs only a load.
     pub fn set(&self, region: u32) {
         if let Some(word) = self.words.get(region as usize / 64) {
             let bit = 1 << (region % 64);
@@ -191,7 +196,7 @@ impl AtomicRegions {
         }
     }
 
-    /// Takes `region` out and says whether it was there.
+    /// Removes `region`, and returns whether it was there.
     pub fn clear(&self, region: u32) -> bool {
         self.words.get(region as usize / 64).is_some_and(|word| {
             let bit = 1 << (region % 64);
@@ -207,7 +212,7 @@ impl AtomicRegions {
         }
     }
 
-    /// Makes the set be `other`, word by word.
+    /// Replaces the set with `other`, one word at a time.
     pub fn store(&self, other: &Regions) {
         for (mine, theirs) in self.words.iter().zip(&other.words) {
             mine.store(*theirs, Ordering::SeqCst);
@@ -219,7 +224,7 @@ impl AtomicRegions {
         range.into_iter().any(|region| self.get(region))
     }
 
-    /// What is in it now, word by word, out of `count`.
+    /// A copy of the set with `count` regions, read one word at a time.
     pub fn load(&self, count: u32) -> Regions {
         let mut regions = Regions::new(count, false);
         for (mine, theirs) in regions.words.iter_mut().zip(&self.words) {
@@ -228,7 +233,7 @@ impl AtomicRegions {
         regions
     }
 
-    /// Takes everything out and returns it, word by word.
+    /// Empties the set one word at a time, and returns its content.
     pub fn take(&self, count: u32) -> Regions {
         let mut regions = Regions::new(count, false);
         for (mine, theirs) in regions.words.iter_mut().zip(&self.words) {

@@ -1,5 +1,5 @@
-//! Reads that are checked against a mirror's [checksums](crate::mirror::checksums). Whatever copies a volume's data reads in this
-//! way, so that it does not spread the damage of one copy. The reads of guests are not checked.
+//! Reads that are checked against a mirror's [checksums](crate::checksums). Everything that copies a volume's data uses them,
+//! so that the damage of one copy does not spread. The reads of guests are not checked.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::mirror::checksums::{Pin, decode};
 use crate::mirror::{Layout, Mirror};
 use pool_device::error::VolumeError;
 
-/// How long readers wait for the keeper to open or delete the store of checksums, and how often they look.
+/// How long readers wait for the keeper to open or delete the store of checksums.
 const OPEN_PATIENCE: Duration = Duration::from_secs(20);
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The checksums of one region.
 pub(super) struct RegionSums<'a, D> {
@@ -48,7 +48,7 @@ impl<D: BlockDevice> RegionSums<'_, D> {
 }
 
 impl<D: BlockDevice> Mirror<D> {
-    /// The store of checksums, if there is one that counts. After a start, the keeper has to read it first.
+    /// The store of checksums, if there is a valid one. After a start, the keeper has to read it first.
     async fn opened_checksum_store(&self) -> Option<Arc<Volume<D>>> {
         loop {
             let is_without =
@@ -63,7 +63,7 @@ impl<D: BlockDevice> Mirror<D> {
                 self.warn_unchecked("their storage is not open");
                 return None;
             }
-            self.clock.sleep(LOOK).await;
+            self.clock.sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -164,7 +164,7 @@ impl<D: BlockDevice> Mirror<D> {
         while at < end {
             let region = at / record.region_bytes;
             let region_end = ((region + 1) * record.region_bytes).min(end);
-            // A volume has at most 32,000 regions.
+            // A volume has at most `MAX_REGIONS` regions, so the number fits.
             let sums = self.region_checksums(region as u32).await;
             while at < region_end {
                 let summed = || sums.as_ref().and_then(|sums| sums.at(at));
@@ -177,7 +177,7 @@ impl<D: BlockDevice> Mirror<D> {
                 let (read, data) = self.read_range(range.start, aligned_buffer(length)).await;
                 read?;
                 let mut data = data.freeze();
-                // A write may come at any moment. A difference is damage only if the checksum still counts afterwards.
+                // A write may come at any moment. A difference is damage only if the checksum is still valid afterwards.
                 if let Some(sum) = sum
                     && crc32c::crc32c(&data) != sum
                     && summed().is_some()

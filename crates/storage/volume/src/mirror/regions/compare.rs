@@ -1,4 +1,4 @@
-//! Comparing plexes, region by region, while clients go on.
+//! Comparing plexes, region by region, while clients use the volume.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -28,10 +28,10 @@ const CHUNKS_IN_FLIGHT: usize = 8;
 pub enum Repair {
     /// Nothing.
     No,
-    /// They are made like one that passes the stored checksum, or else like more than half of those that can be read. Without
-    /// either nothing is written.
+    /// Rewrite them from a plex that passes the stored checksum, or else from a majority of the readable plexes. Without
+    /// either, nothing is written.
     ByMajority,
-    /// The same, but this plex comes before the majority where it has valid data and can be read. It counts even if no copy
+    /// The same, but this plex overrides the majority where it has valid data and can be read. It is used even if no copy
     /// passes the checksum.
     Believing(Uuid),
 }
@@ -41,29 +41,29 @@ pub enum Repair {
 pub struct Mismatch {
     /// The bytes.
     pub range: Range<u64>,
-    /// The plexes that differ from the one that is believed; if none is, from the first.
+    /// The plexes that differ from the trusted one, or from the first if none is trusted.
     pub plexes: Vec<Uuid>,
-    /// A majority, a checksum or the operator says what is right.
+    /// A majority, a checksum or the operator decided which data is right.
     pub is_decided: bool,
-    /// It is a checksum.
+    /// A checksum decided it.
     pub by_checksum: bool,
-    /// They were made the same.
+    /// The plexes were made equal.
     pub repaired: bool,
 }
 
 /// The index of the plex that is right, and whether its checksum says so.
-type Believed = Option<(usize, bool)>;
+type Trusted = Option<(usize, bool)>;
 
 /// What a comparison found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Compared {
     /// Where plexes differ.
     pub mismatches: Vec<Mismatch>,
-    /// What a plex could not read, and whether it was written again from another one.
+    /// The ranges that a plex could not read, and whether each was rewritten from another plex.
     pub unreadable: Vec<(Uuid, Range<u64>, bool)>,
     /// The chunks that fail their checksum in every copy. They are left alone.
     pub corrupt: Vec<Range<u64>>,
-    /// The pace said stop.
+    /// The comparison was stopped before the end of the region.
     pub stopped: bool,
     /// For each chunk, the checksum of what all copies have now. `None` where they still differ.
     pub sums: Vec<Option<u32>>,
@@ -206,7 +206,7 @@ impl<D: BlockDevice> Mirror<D> {
         failure.map_or(Ok(all), Err)
     }
 
-    /// What each copy has of a range within one region. It is for data that has failed its own checksum.
+    /// Reads a range within one region from each copy. It is for data that has failed its own checksum.
     pub(crate) async fn read_copies(&self, offset_bytes: u64, length_bytes: u64) -> Vec<Bytes> {
         let (Ok(tracked), range) = (self.tracked(), offset_bytes..offset_bytes + length_bytes)
         else {
@@ -254,8 +254,8 @@ impl<D: BlockDevice> Mirror<D> {
             .map(|(index, _)| *index);
         let mut sum = Some(0);
         let mut at = chunk.start;
-        // By block, then joined: (range, plexes that differ by bit, plexes that cannot read it by bit, the believed one).
-        let mut places: Vec<(Range<u64>, u8, u8, Believed)> = Vec::new();
+        // Runs of blocks with the same result: (range, mask of differing plexes, mask of unreadable plexes, trusted plex).
+        let mut places: Vec<(Range<u64>, u8, u8, Trusted)> = Vec::new();
         while at < chunk.end {
             let block = at..(at + BLOCK_BYTES).min(chunk.end);
             let within = (block.start - chunk.start) as usize..(block.end - chunk.start) as usize;
@@ -263,25 +263,25 @@ impl<D: BlockDevice> Mirror<D> {
             let copies: Vec<(usize, &[u8])> = copies
                 .map(|(index, found)| (*index, &found.data[within.clone()]))
                 .collect();
-            let believed = copies
+            let trusted = copies
                 .iter()
                 .find(|(index, _)| Some(*index) == proven)
-                .or_else(|| believed(layout, &copies, &block, repair));
+                .or_else(|| trusted(layout, &copies, &block, repair));
             let (mut differ, mut bad) = (0u8, 0u8);
             for (index, found) in &contents {
                 if is_bad(found, &block) {
                     bad |= 1 << index;
-                } else if let Some((_, right)) = believed.or(copies.first())
+                } else if let Some((_, right)) = trusted.or(copies.first())
                     && found.data[within.clone()] != **right
                 {
                     differ |= 1 << index;
                 }
             }
             sum = sum
-                .zip(believed)
+                .zip(trusted)
                 .map(|(sum, (_, data))| crc32c::crc32c_append(sum, data));
             if differ | bad != 0 {
-                let source = believed.map(|(index, _)| (*index, proven.is_some()));
+                let source = trusted.map(|(index, _)| (*index, proven.is_some()));
                 match places.last_mut() {
                     Some((range, d, b, s))
                         if range.end == block.start && (*d, *b, *s) == (differ, bad, source) =>
@@ -347,7 +347,7 @@ impl<D: BlockDevice> Mirror<D> {
             }
         }
         if written != 0 {
-            // Nobody is told of a repair that a power cut undoes.
+            // A repair must be durable before it is reported.
             self.flushes(layout, tracker, written, 0..0)
                 .for_client()
                 .await?;
@@ -357,7 +357,7 @@ impl<D: BlockDevice> Mirror<D> {
 }
 
 /// Which of the copies of a block is right, if that can be said. Each comes with the index of its plex in the layout.
-fn believed<'a, 'b, D>(
+fn trusted<'a, 'b, D>(
     layout: &Layout<D>,
     copies: &'a [(usize, &'b [u8])],
     block: &Range<u64>,

@@ -1,4 +1,4 @@
-//! Where a volume's data is when some of its devices are gone for good: what a recovery of the pool goes by.
+//! Which plexes have a volume's data when some devices are gone for good. A recovery of the pool relies on this.
 
 use uuid::Uuid;
 
@@ -10,22 +10,22 @@ use block::BlockDevice;
 use pool_config::{Plex, VolumeRecord};
 use pool_device::error::VolumeError;
 
-/// The plexes that are to be believed from now on, none beside them.
+/// The only plexes to trust from now on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Complete {
-    /// These are on devices that are there, and have everything together.
+    /// These plexes are on available devices, and together have all the data.
     Here(Vec<Uuid>),
-    /// These need devices that are missing; those that are there add nothing to them.
+    /// These plexes need missing devices. The available plexes add nothing to them.
     Away(Vec<Uuid>),
-    /// Neither: each side has the only copy of something.
+    /// The available and the missing plexes each have the only copy of some data.
     Scattered,
 }
 
 impl<D: BlockDevice> RegionTracker<D> {
-    /// Which plexes have everything, as far as the devices that are there tell. Nothing is written.
+    /// Which plexes have all the data, according to the logs on the available devices. Nothing is written.
     ///
     /// # Errors
-    /// [`VolumeError::NotServed`] when there are more regions than can be.
+    /// [`VolumeError::NotServed`] when the volume has too many regions.
     pub async fn complete(
         record: &VolumeRecord,
         map: &Map,
@@ -68,7 +68,7 @@ impl<D: BlockDevice> RegionTracker<D> {
     }
 }
 
-/// The regions that are valid in none of the plexes that `of` says yes to.
+/// The regions that are valid in none of the plexes that `of` selects.
 fn lacking<D>(image: &Image<D>, of: impl Fn(&Member<D>) -> bool) -> Regions {
     let mut nowhere = Regions::new(image.dirty.set.count(), true);
     for member in image.members.iter().filter(|member| of(member)) {

@@ -1,16 +1,16 @@
-//! Filling plexes, region by region, while clients go on.
+//! Filling plexes, region by region, while clients use the volume.
 //!
-//! **Filling.** A region that is filled is *copying* in the plexes that are stale there, so that every write goes to them
-//! too. It is copied in chunks; each has its range in the write table to itself, so that a client waits for one chunk at
-//! most: a write that came before is in what is copied, one that comes later goes to the plex itself. When all chunks
-//! are there, [`Mirror::finish`] flushes the plexes and clears the bits. A client's write that fails on a plex that is
-//! being filled takes the plex out of copying there, and the region stays stale.
+//! **Filling.** A region that is being filled is marked *copying* in the plexes that are stale there, so every write goes to
+//! them too. It is copied in chunks. Each chunk locks its range in the write table, so a client waits for one chunk at most. An
+//! earlier write is in the copied data, and a later one goes to the plex directly. When all chunks are copied,
+//! [`Mirror::finish`] flushes the plexes and clears the bits. If a client's write fails on a plex that is being filled, the
+//! copying mark is cleared and the region stays stale.
 //!
 //! Where a region has checksums, a copy that passes them is the source. If none does, the data is copied as it is. The checksums
 //! stay, so every comparison reports that chunk.
 //!
-//! Filling does not wait for the keeper, who is the one that calls it; settling and repairing do, as every write to valid
-//! regions, so the keeper runs them beside its other work.
+//! Filling does not wait for the keeper, because the keeper calls it. Settling and repairing do, like every write to valid
+//! regions, so the keeper runs them concurrently with its other work.
 
 pub use job_engine::Pace;
 use std::cell::{Cell, RefCell};
@@ -32,11 +32,11 @@ use block::join::{boxed, join_all};
 use block::{BlockDevice, aligned_buffer};
 use pool_device::error::VolumeError;
 
-/// What is copied at once, in bytes, at most.
+/// The most bytes that are copied at once.
 pub const CHUNK_BYTES: u64 = 1 << 20;
-/// The unit in which a bad place is looked for, in bytes.
+/// The unit in which unreadable or differing data is located, in bytes.
 pub(super) const BLOCK_BYTES: u64 = 4096;
-/// The unit in which zeroes are given back, in bytes.
+/// The unit in which zeroes are deallocated, in bytes.
 const HOLE_BYTES: usize = 64 * 1024;
 /// How many chunks of one region ask the pace for a permit at the same time.
 const TOGETHER: u64 = 8;
@@ -48,9 +48,9 @@ pub struct Synced {
     pub(crate) copied_bytes: u64,
     /// Bytes written as zeroes.
     pub(crate) zero_bytes: u64,
-    /// The pace said stop, or the volume has grown meanwhile: the region is not done.
+    /// The region is not done, because the job was stopped or the volume has grown.
     pub stopped: bool,
-    /// What no plex could read; the region is not done then.
+    /// The ranges that no plex could read. If there are any, the region is not done.
     pub unreadable: Vec<Range<u64>>,
 }
 
@@ -63,7 +63,7 @@ pub enum SyncError {
     /// No plex has valid data there.
     #[error("no copy has valid data in region {0}")]
     NoCopy(u32),
-    /// Something that nobody waits for may still land on a plex that is to be filled.
+    /// An abandoned write may still land on a plex that is to be filled.
     #[error("operations are still in flight on copy {0}")]
     Abandoned(Uuid),
     /// Plexes failed or hung; they are reported.
@@ -85,14 +85,14 @@ pub(crate) struct Found {
     pub(super) data: Bytes,
     /// The plex that the data is from, or the first of several; `None` when no byte could be read.
     pub(crate) source: Option<usize>,
-    /// What some plex could not read and another one could.
+    /// The ranges that one plex could not read and another could.
     pub(crate) bad: Vec<(usize, Range<u64>)>,
-    /// What no plex could read.
+    /// The ranges that no plex could read.
     pub(crate) unreadable: Vec<Range<u64>>,
 }
 
 impl Found {
-    /// It as changes: data, and zeroes that are given back; nothing for what could not be read.
+    /// The content as writes of data and deallocations of zeroes. Unreadable ranges are left out.
     pub(in crate::mirror) fn changes(&self) -> Vec<(Range<u64>, Change)> {
         let mut changes: Vec<(Range<u64>, Change)> = Vec::new();
         let mut at = self.range.start;
@@ -151,7 +151,7 @@ impl<D: BlockDevice> Mirror<D> {
         Ok(Tracked(layout))
     }
 
-    /// Reads a range from the first of some plexes that can, block by block where none can read all of it.
+    /// Reads a range from the first of `plexes`. If that fails, it reads block by block and tries each plex.
     pub(crate) async fn read_any(
         &self,
         layout: &Layout<D>,
@@ -201,7 +201,7 @@ impl<D: BlockDevice> Mirror<D> {
                     }
                 }
             }
-            // One that hangs is not asked again and again.
+            // A plex that hangs is not tried again.
             order.retain(|index| Some(*index) != hung);
             if done {
                 found.bad.extend(bad);
@@ -251,7 +251,7 @@ impl<D: BlockDevice> Mirror<D> {
     /// Fills a region in all attached plexes that are stale there. It stays stale until [`Mirror::finish`].
     ///
     /// # Errors
-    /// [`SyncError`]; the region is as stale as before.
+    /// [`SyncError`]. The region stays stale.
     pub async fn sync_region<P: Pace>(&self, region: u32, pace: &P) -> Result<Synced, SyncError> {
         self.settle_region(region, pace).await?;
         let mut synced = Synced::default();
@@ -286,7 +286,7 @@ impl<D: BlockDevice> Mirror<D> {
             targets.push(slot.clone());
         }
         for slot in &targets {
-            // Before the first chunk is taken: a write that is not in the table yet will see it.
+            // Set before the first chunk is locked, so every write that enters the table later sees it.
             slot.copying.set(region);
         }
         Ok((tracker.clone(), targets))
@@ -381,7 +381,7 @@ impl<D: BlockDevice> Mirror<D> {
             return Ok(false);
         }
         for (index, plex) in layout.plexes.iter().enumerate() {
-            // Checked again under the lock, because a write that was given up may have held the range until now.
+            // Check again under the lock. A write may have been abandoned while it held the range.
             if targets >> index & 1 == 1 && layout.abandoned(plex.position) > 0 {
                 return Err(SyncError::Abandoned(plex.uuid));
             }
@@ -462,8 +462,8 @@ impl<D: BlockDevice> Mirror<D> {
         true
     }
 
-    /// Makes regions that were filled valid: flushes the plexes, clears the bits, durably. Returns those of `regions` that
-    /// are valid on every attached plex now.
+    /// Makes filled regions valid: it flushes the plexes and durably clears the stale bits. Returns those of `regions` that are
+    /// now valid on every attached plex.
     ///
     /// # Errors
     /// [`SyncError`]; nothing became valid.
@@ -479,8 +479,8 @@ impl<D: BlockDevice> Mirror<D> {
             targets |= u8::from(copied) << index;
         }
         if targets != 0 {
-            // Those that were read from too: what a client wrote before there was a log is in no log, and where a crash takes
-            // it from the source, it must not be in what was copied.
+            // Flush the sources too. A write from before the volume had a log is in no log. If a crash lost it on the source
+            // but not in the copy, the plexes would differ unnoticed.
             let mut flushes = self.flushes(layout, tracker, u8::MAX, 0..0);
             flushes.is_patient = true;
             flushes.for_keeper().await.map_err(SyncError::Failed)?;
@@ -511,7 +511,7 @@ impl<D: BlockDevice> Mirror<D> {
         Ok(regions.iter().copied().filter(valid).collect())
     }
 
-    /// Settles a region, unless it is.
+    /// Settles a region, if it is unsettled.
     ///
     /// # Errors
     /// [`SyncError`].

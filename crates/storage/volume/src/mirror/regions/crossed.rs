@@ -1,11 +1,11 @@
-//! Logs that each call the other's plex stale.
+//! Two logs that each mark the other's plex as stale.
 //!
-//! A head that misses a plex marks it stale in the logs that it reaches, and then commits the detach. If it fails between the
-//! two, the plex stays attached, and no write was acknowledged without it. Another head may then do the same from the other side.
-//! Read together, the two logs say that no plex is valid in the regions that were dirty.
+//! A server that cannot reach a plex marks it stale in the logs that it reaches, and then commits the detach. If the server
+//! fails in between, the plex stays attached, and no write was acknowledged without it. Another server may then do the same
+//! from the other side. Read together, the two logs say that no plex is valid in the regions that were dirty.
 //!
-//! An attached plex has all acknowledged writes wherever its own log calls it valid. A head that finds it alone relies on that
-//! too.
+//! An attached plex has all acknowledged writes wherever its own log calls it valid. A server that finds only this plex relies
+//! on that too.
 
 use uuid::Uuid;
 
@@ -16,7 +16,7 @@ use super::merge::{LogPages, merge};
 use pool_config::VolumeRecord;
 
 /// Where no attached plex is valid, the first one whose own log calls it valid becomes valid. The others are copied from it.
-pub(super) fn believe_own_log<D>(
+pub(super) fn trust_own_log<D>(
     image: &mut Image<D>,
     logs: &[(Uuid, &LogPages)],
     record: &VolumeRecord,

@@ -1,4 +1,4 @@
-//! A mirror on two machines marks a region dirty only in the log of the local plex. That saves a round trip.
+//! A mirror on two servers marks a region dirty only in the log of the local plex. That saves a round trip.
 //!
 //! A dirty bit matters only when both plexes are to be trusted again, and both logs are read before that:
 //!
@@ -6,9 +6,9 @@
 //! - If one is missing, it is detached. When it joins again, it is stale wherever its own log says dirty
 //!   ([`RegionTracker::join`]). A plex that replaces it and keeps some of its extents is stale everywhere.
 //!
-//! With a third plex this would not hold: two others could differ in a region that only the missing log has. Stale bits always go
-//! to all logs, because a plex that is found alone must know what it has missed. So does the dirty bit of a region with
-//! [checksums](crate::mirror::checksums), which it makes void.
+//! With a third plex this would not hold: two others could differ in a region that only the missing log has. Stale bits always
+//! go to all logs, because a plex that is found alone must know what it has missed. So does the dirty bit of a region with
+//! [checksums](crate::checksums), because it invalidates them.
 
 use std::future::pending;
 use std::ops::Range;
@@ -57,7 +57,7 @@ impl<D> Layout<D> {
 }
 
 impl<D: BlockDevice> Mirror<D> {
-    /// Whether the machines of the pool lend its devices.
+    /// Whether the servers of the pool lend its devices.
     pub fn is_lent(&self) -> bool {
         self.layout().is_ok_and(|layout| layout.is_lent())
     }
@@ -84,7 +84,7 @@ impl<D: BlockDevice> Mirror<D> {
         self.change_mark.note();
         let mut in_local_log = pin!(tracker.persist(local, sequence));
         let ended = async {
-            // After an error the log lacks the change. It is tried again beside the other log, which reports the plex.
+            // After an error the log lacks the change. The retry on both logs reports the plex.
             let _ = in_local_log.as_mut().await;
             true
         };
@@ -95,7 +95,7 @@ impl<D: BlockDevice> Mirror<D> {
         match or(ended, is_slow).await {
             true if tracker.is_local_log_enough(local, sequence) => Ok(()),
             true => in_all_logs.await,
-            // A hang shows only when another plex is done.
+            // A hang is detected only when another plex has finished.
             false => {
                 let continued = async {
                     let _ = in_local_log.await;

@@ -1,8 +1,8 @@
-//! The region log: what it is to say, and making that durable.
+//! The content of the region log in memory, and how it is made durable.
 //!
-//! Every change of the image gets the next sequence number. A plex's log is written by one caller at a time; the others
-//! wait, and the next one writes everything that has changed meanwhile: many setters share a write and a flush. Each page
-//! has two copies, and a write goes to the one that is not the newest.
+//! Every change of the image gets the next sequence number. One caller at a time writes a plex's log. The others wait, and the
+//! next one writes all changes made meanwhile, so many changes share a write and a flush. Each page has two copies, and a write
+//! goes to the older one.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,50 +20,50 @@ use block::join::{boxed, join_all};
 use pool_device::device::Device;
 use pool_device::error::VolumeError;
 
-/// A set of regions as the log is to have it.
+/// A set of regions, as it is to be written to the log.
 #[derive(Clone)]
 pub(super) struct Page {
     pub(super) set: Regions,
-    /// Of its last change.
+    /// The sequence number of its last change.
     pub(super) sequence: u64,
 }
 
-/// Between two looks whether a device has ended what it was given.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+/// How often a device is polled for the end of its abandoned operations.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What a plex is to the log.
+/// The state of a plex in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     /// It takes part, and its log is written.
     Attached,
-    /// Its log is written already, but operations may still run without it: whatever is written is stale there.
-    /// With the number of the layout that has it, once it is published.
+    /// Its log is written, but operations may still run without it, so every written region becomes stale on it. The number is
+    /// that of the layout that adds it, once that is published.
     Joining(Option<u64>),
-    /// It is to be detached: its log is not written any more, and whatever is written is stale there, but operations
-    /// that failed on it wait until the layout without it is published.
+    /// It is being detached. Its log is no longer written, and every written region becomes stale on it. Operations that failed
+    /// on it wait until the layout without it is published.
     Leaving,
-    /// It takes no part; whatever is written is stale there.
+    /// It takes no part. Every written region becomes stale on it.
     Detached,
-    /// As detached, and not in the record of the layout with this number any more.
+    /// As `Detached`, and removed from the record by the layout with this number.
     Gone(u64),
 }
 
 /// Where a plex's region log is.
 pub(super) struct PlexLog<D> {
-    /// Another one after each attachment.
+    /// Changes with each attachment.
     id: u64,
     pub(super) device: Arc<Device<D>>,
-    /// In which its pages were written: a flush of another one says nothing about them.
+    /// The incarnation in which its pages were written. A flush of another one does not cover them.
     pub(super) incarnation: u64,
     /// First byte of the plex's log extent on the device.
     pub(super) offset_bytes: u64,
     /// Every change up to this one is durable here.
     pub(super) durable: u64,
-    /// Somebody writes it.
+    /// A write of this log is in progress.
     writing: bool,
-    /// Whoever wrote it gave up: until the device has ended what it was given, a later write to the same copies could be
-    /// overtaken by it, so there is none.
-    given_up: bool,
+    /// The last write was abandoned. It could land over a later write to the same copies, so none starts until the device has
+    /// ended it.
+    is_abandoned: bool,
     /// Which copy of each page is the newest.
     pub(super) newest: [u8; PAGES],
 }
@@ -77,7 +77,7 @@ impl<D: BlockDevice> PlexLog<D> {
             offset_bytes,
             durable: 0,
             writing: false,
-            given_up: false,
+            is_abandoned: false,
             newest: [0; PAGES],
         }
     }
@@ -102,15 +102,15 @@ impl<D> Member<D> {
         matches!(self.state, State::Attached | State::Joining(_))
     }
 
-    /// Whether a region that is written now is stale there.
+    /// Whether a write makes its regions stale on this plex.
     pub(super) fn misses_writes(&self) -> bool {
         self.state != State::Attached
     }
 }
 
-/// What the log is to say.
+/// The content that the log is to have.
 pub(super) struct Image<D> {
-    /// Of the last change.
+    /// The sequence number of the last change.
     pub(super) sequence: u64,
     pub(super) dirty: Page,
     pub(super) members: Vec<Member<D>>,
@@ -123,13 +123,13 @@ impl<D> Image<D> {
             .find(|member| member.slot.uuid == plex)
     }
 
-    /// The number of a change that is made now.
+    /// Takes the sequence number for a new change.
     pub(super) fn step(&mut self) -> u64 {
         self.sequence += 1;
         self.sequence
     }
 
-    /// Makes every page be written again.
+    /// Marks every page for rewriting.
     pub(super) fn touch_all(&mut self) -> u64 {
         let sequence = self.step();
         self.dirty.sequence = sequence;
@@ -140,11 +140,11 @@ impl<D> Image<D> {
     }
 }
 
-/// What a caller who needs a change durable does next.
+/// The next step of a caller that needs a change to be durable.
 enum Turn<D> {
     Done,
     Wait,
-    /// Until the device has ended what it was given.
+    /// Wait until the device has ended its abandoned operations.
     WaitFor(Arc<Device<D>>),
     Lead(Write<D>),
 }
@@ -158,7 +158,7 @@ struct Write<D> {
     incarnation: u64,
     offset_bytes: u64,
     pages: Vec<(usize, u8, Bytes)>,
-    /// Up to which change that is everything.
+    /// The pages contain every change up to this one.
     sequence: u64,
 }
 
@@ -168,7 +168,7 @@ impl<D: BlockDevice> Write<D> {
             let at = page_offset(self.offset_bytes, *page, *copy);
             boxed(async move {
                 match self.device.is_lent() {
-                    // Its lender flushes it in the same round trip.
+                    // The lending server flushes it in the same round trip.
                     true => self.device.write_past_cache(at, bytes.clone()).await,
                     false => self.device.write(at, bytes.clone()).await,
                 }
@@ -187,11 +187,11 @@ pub(super) fn page_offset(offset_bytes: u64, page: usize, copy: u8) -> u64 {
     offset_bytes + LOG_OFFSET + ((2 * page + usize::from(copy)) * PAGE_BYTES) as u64
 }
 
-/// The caller that writes a log. Whatever ends it lets the next one go on.
+/// The write of a log that is in progress. However it ends, dropping this lets the next writer start.
 struct Lead<'a, D: BlockDevice> {
     tracker: &'a RegionTracker<D>,
     write: Write<D>,
-    /// `None` when it was given up.
+    /// `None` if it was abandoned.
     done: Option<bool>,
 }
 
@@ -201,12 +201,12 @@ impl<D: BlockDevice> Drop for Lead<'_, D> {
         let log = image
             .member(self.write.plex)
             .and_then(|member| member.log.as_mut());
-        // One that was attached again meanwhile is not ours.
+        // If the plex was reattached meanwhile, it has another log.
         if let Some(log) = log
             && log.id == self.write.id
         {
             log.writing = self.done.is_none();
-            log.given_up = self.done.is_none();
+            log.is_abandoned = self.done.is_none();
             if self.done == Some(true) {
                 log.durable = log.durable.max(self.write.sequence);
                 for (page, copy, _) in &self.write.pages {
@@ -223,7 +223,7 @@ impl<D: BlockDevice> RegionTracker<D> {
     /// Makes every change up to `sequence` durable in the log of `plex`, or returns when the plex is not logged any more.
     ///
     /// # Errors
-    /// The device's; the next caller tries again.
+    /// The device's error. The next caller retries.
     pub(crate) async fn persist(&self, plex: Uuid, sequence: u64) -> Result<(), VolumeError> {
         loop {
             // Listen before looking, so that a change between the two is not missed.
@@ -249,7 +249,7 @@ impl<D: BlockDevice> RegionTracker<D> {
                     result?;
                 }
                 (Turn::WaitFor(device), Some(listener)) => {
-                    let again = device.clock().sleep(LOOK_AGAIN);
+                    let again = device.clock().sleep(POLL_INTERVAL);
                     futures_lite::future::or(listener, again).await;
                 }
                 (Turn::WaitFor(_), None) => {}
@@ -259,10 +259,10 @@ impl<D: BlockDevice> RegionTracker<D> {
         }
     }
 
-    /// As [`Self::persist`], for those who keep others waiting: they give up when the device does not answer.
+    /// As [`Self::persist`], with a time limit, for callers that block others.
     ///
     /// # Errors
-    /// The device's, also when it hangs.
+    /// The device's error, or a hang.
     pub(crate) async fn persist_in_time(
         &self,
         plex: Uuid,
@@ -300,13 +300,13 @@ impl<D: BlockDevice> RegionTracker<D> {
         if log.durable >= sequence {
             return Turn::Done;
         }
-        if log.writing && !log.given_up {
+        if log.writing && !log.is_abandoned {
             return Turn::Wait;
         }
-        if log.given_up && log.device.abandoned() > 0 {
+        if log.is_abandoned && log.device.abandoned() > 0 {
             return Turn::WaitFor(log.device.clone());
         }
-        log.given_up = false;
+        log.is_abandoned = false;
         log.writing = true;
         let (durable, newest) = (log.durable, log.newest);
         let write = Write {
@@ -324,7 +324,7 @@ impl<D: BlockDevice> RegionTracker<D> {
         })
     }
 
-    /// Notes that these regions are written, for the log; returns the change that must be durable before they are.
+    /// Marks these regions dirty in the image. Returns the change that must be durable before they are written.
     pub(crate) fn mark_dirty(&self, regions: Range<u32>) -> u64 {
         let mut image = self.image.lock();
         let image = &mut *image;
@@ -356,11 +356,11 @@ impl<D: BlockDevice> RegionTracker<D> {
         needed
     }
 
-    /// After the change of [`Self::mark_dirty`] is durable: lets operations see it.
+    /// Makes the change of [`Self::mark_dirty`] visible to operations, after it is durable.
     pub(crate) fn show_dirty(&self, regions: Range<u32>) {
         let image = self.image.lock();
         for member in &image.members {
-            // One that leaves takes part until the layout without it is published.
+            // A leaving plex takes part until the layout without it is published.
             if member.misses_writes() && member.state != State::Leaving {
                 for region in regions.clone() {
                     member.slot.stale.set(region);

@@ -1,8 +1,8 @@
-//! The bytes of the region log.
+//! The on-disk format of the region log.
 //!
-//! A page of 4 KiB holds one set of regions. It is eight sectors that each say everything about themselves, because a
-//! sector is what no crash tears: a page that was being written at a crash is, sector by sector, the old or the new one,
-//! and both are valid. So a crash never costs what it did not concern.
+//! A page of 4 KiB holds one set of regions. It has eight self-describing sectors, because a crash does not tear a sector. If a
+//! crash interrupts the write of a page, each sector is old or new, and both are valid. So a crash never loses bits that the
+//! write did not change.
 
 use bytes::{Bytes, BytesMut};
 use uuid::Uuid;
@@ -41,10 +41,10 @@ pub(crate) const OFFSET_REGION_SHIFT: usize = 52;
 pub(crate) const OFFSET_REGIONS_SET: usize = 56;
 pub(crate) const OFFSET_CRC32C: usize = 508;
 
-// The log has its place behind the intents.
+// The log follows the intents, and must fit into the extent.
 const _: () = assert!(LOG_OFFSET + LOG_BYTES as u64 <= crate::PLEX_LOG_BYTES);
 
-/// What a set of regions says.
+/// The meaning of a set of regions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// Writes may be in flight there.
@@ -82,7 +82,7 @@ impl Geometry {
     }
 
     /// Sectors that hold a set.
-    pub fn sectors(self) -> usize {
+    pub(crate) fn sectors(self) -> usize {
         self.count.div_ceil(SECTOR_REGIONS) as usize
     }
 }
@@ -94,7 +94,7 @@ pub struct Sector {
     pub kind: Kind,
     /// Which sector of its page.
     pub number: u8,
-    /// Of the commit that changed the set last; the higher one counts.
+    /// The sequence number of the set's last change. The higher one counts.
     pub sequence: u64,
     /// The number and the size of the regions.
     pub geometry: Geometry,
@@ -102,12 +102,12 @@ pub struct Sector {
     pub regions: Regions,
 }
 
-/// What 512 bytes of a log are.
+/// The result of decoding 512 bytes of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
     /// Never written since the log was formatted.
     Blank,
-    /// Nothing that was ever written there whole.
+    /// Neither blank nor a valid sector.
     Damaged,
     /// A sector.
     Sector(Sector),

@@ -1,4 +1,4 @@
-//! Plexes that come and go.
+//! Detaching and attaching plexes in the region log.
 
 use std::sync::atomic::Ordering;
 
@@ -9,7 +9,7 @@ use super::log::{Image, State};
 use super::{RegionTracker, Regions};
 use block::BlockDevice;
 
-/// Why a plex cannot be taken out.
+/// Why a plex cannot be detached.
 #[derive(Debug, Error)]
 pub enum DetachError {
     /// It has the only valid copy of some regions.
@@ -26,12 +26,12 @@ pub enum DetachError {
 }
 
 impl<D: BlockDevice> RegionTracker<D> {
-    /// The first step of a detach: the plexes take no part in what is not known to be on them. Returns the change that
-    /// must be durable on the others before the configuration says so. Again for the same plexes it changes nothing.
+    /// The first step of a detach: marks the plexes as leaving, and as stale in all dirty regions. Returns the change that must
+    /// be durable on the other plexes before the detach is committed. It is idempotent.
     ///
     /// # Errors
-    /// [`DetachError::LastCopy`], and nothing is changed then. The check and the change are one step under the mutex, so
-    /// that two plexes cannot both go because each counts on the other.
+    /// [`DetachError::LastCopy`], which changes nothing. The check and the change happen under one lock, so two plexes cannot
+    /// both leave by relying on each other.
     pub(crate) fn begin_leaving(&self, plexes: &[Uuid]) -> Result<u64, DetachError> {
         let mut image = self.image.lock();
         self.check_other_copies(&image, plexes)?;
@@ -48,7 +48,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             }
             if member.is_logged() {
                 member.state = State::Leaving;
-                // Before anything of it is durable: from here on nobody who fails on it answers early.
+                // Set before the change is durable. From here on, an operation that fails on this plex waits for the detach.
                 member.slot.leaving.store(true, Ordering::SeqCst);
             }
             if member.state == State::Leaving {
@@ -62,7 +62,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             needed = needed.max(member.stale.sequence);
         }
         drop(image);
-        // Those who wait for the log of a plex that leaves need not.
+        // Operations that wait for the log of a leaving plex can continue.
         self.notify();
         Ok(needed)
     }
@@ -78,7 +78,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             }
         }
         for member in &image.members {
-            // Also those that failed before the volume is served.
+            // This includes plexes that failed while the volume was being opened.
             let holds = member.state == State::Attached
                 || member.state == State::Leaving && member.trouble.is_some();
             if !plexes.contains(&member.slot.uuid) || !holds {
@@ -96,9 +96,9 @@ impl<D: BlockDevice> RegionTracker<D> {
         Ok(())
     }
 
-    /// Before a layout is put in place: what the plexes that are not in it will be stale in becomes visible, so that nobody
-    /// who still has an older layout reads from them, or copies, what they missed. That is also what is dirty: writes to
-    /// it say nothing more.
+    /// Runs before a layout is published. It makes the stale regions of the plexes that are not in it visible, so that no
+    /// operation on an older layout reads or copies data that they missed. Dirty regions are included, because later writes to
+    /// them mark nothing.
     pub(crate) fn before_publish(&self, attached: &[Uuid]) {
         let image = self.image.lock();
         for member in &image.members {
@@ -109,7 +109,7 @@ impl<D: BlockDevice> RegionTracker<D> {
         }
     }
 
-    /// After a layout with this number is in place.
+    /// Runs after the layout with this number is published.
     pub(crate) fn after_publish(&self, number: u64, attached: &[Uuid], recorded: &[Uuid]) {
         let mut image = self.image.lock();
         let Image { dirty, members, .. } = &mut *image;
@@ -124,7 +124,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             let gone = !recorded.contains(&uuid);
             match member.state {
                 State::Gone(_) => continue,
-                // On its way in by a later commit.
+                // A later commit attaches it.
                 State::Joining(None) => continue,
                 State::Attached | State::Joining(Some(_)) | State::Leaving | State::Detached => {
                     member.state = if gone {
@@ -135,28 +135,27 @@ impl<D: BlockDevice> RegionTracker<D> {
                 }
             }
             member.stale.set.union(&dirty.set);
-            // What became dirty since `before_publish`.
+            // This adds the regions that became dirty since `before_publish`.
             member.slot.stale.union(&member.stale.set);
             member.log = None;
             member.trouble = None;
             let count = self.geometry.count;
             member.slot.copying.store(&Regions::new(count, false));
-            // Only now, with the new layout in place: see the text of the module.
+            // Only now that the new layout is published: see "Ordering" in the parent module.
             member.slot.leaving.store(false, Ordering::SeqCst);
         }
         drop(image);
         self.notify();
     }
 
-    /// Nobody uses a layout that was published before the one with this number: plexes that came with it, or before, are
-    /// written by everybody.
+    /// Notes that no layout older than this number is in use. The plexes that joined up to it now receive every write.
     pub(crate) fn drained(&self, number: u64) {
         let mut image = self.image.lock();
         for member in &mut image.members {
             if matches!(member.state, State::Joining(Some(at)) if at <= number) {
                 member.state = State::Attached;
-                // What a write is making stale now would not become visible any more. It is not shown before it is durable
-                // to anybody: its regions are not dirty in sight until then.
+                // A write in progress may have marked regions stale, and `show_dirty` would now skip this plex. Showing them
+                // early is safe: no operation sees those regions as dirty until the change is durable.
                 member.slot.stale.union(&member.stale.set);
             }
         }
@@ -165,7 +164,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             .retain(|member| !matches!(member.state, State::Gone(at) if at <= number));
     }
 
-    /// Whether the plex takes part or is on its way in or out.
+    /// Whether the plex is attached, joining or leaving.
     pub(crate) fn is_member(&self, plex: Uuid) -> bool {
         let image = self.image.lock();
         image.members.iter().any(|member| {
@@ -173,7 +172,7 @@ impl<D: BlockDevice> RegionTracker<D> {
         })
     }
 
-    /// Whether some plex is not yet written by everybody.
+    /// Whether the plex may not receive every write yet.
     pub(crate) fn is_joining(&self, plex: Uuid) -> bool {
         let image = self.image.lock();
         image
@@ -217,7 +216,7 @@ impl<D: BlockDevice> RegionTracker<D> {
         Ok(member.stale.sequence)
     }
 
-    /// After the change of [`Self::mark_stale`] is durable on every log, the plex's own included.
+    /// Makes the change of [`Self::mark_stale`] visible, after it is durable in every log including the plex's own.
     pub(crate) fn show_stale(&self, plex: Uuid, regions: &Regions) {
         if let Some(slot) = self.slot(plex) {
             slot.stale.union(regions);
@@ -225,7 +224,7 @@ impl<D: BlockDevice> RegionTracker<D> {
         self.notify();
     }
 
-    /// Takes back [`Self::mark_stale`], which could not be made durable.
+    /// Undoes [`Self::mark_stale`], which could not be made durable.
     pub(crate) fn unmark_stale(&self, plex: Uuid, regions: &Regions) {
         let mut image = self.image.lock();
         let next = image.step();
@@ -241,8 +240,8 @@ impl<D: BlockDevice> RegionTracker<D> {
         }
     }
 
-    /// Of `regions`, those that were copied to every plex that was stale there become valid in the image: (plex, region).
-    /// See [`Self::show_valid`].
+    /// Clears the stale bits of `regions` in the image, for each plex that they were copied to. Returns the pairs of plex and
+    /// region, and the change. See [`Self::show_valid`].
     pub(crate) fn clear_stale(&self, regions: &[u32]) -> (Vec<(Uuid, u32)>, u64) {
         let mut image = self.image.lock();
         let next = image.sequence + 1;
@@ -264,12 +263,12 @@ impl<D: BlockDevice> RegionTracker<D> {
         (cleared, next)
     }
 
-    /// After the change of [`Self::clear_stale`] is durable: the plexes take part there.
+    /// Makes the change of [`Self::clear_stale`] visible, after it is durable.
     pub(crate) fn show_valid(&self, cleared: &[(Uuid, u32)]) {
         let image = self.image.lock();
         for (plex, region) in cleared {
             let member = image.members.iter().find(|m| m.slot.uuid == *plex);
-            // One that began to leave meanwhile may have missed a write there.
+            // A plex that began to leave meanwhile may have missed a write there.
             if let Some(member) = member
                 && !member.stale.set.get(*region)
             {
@@ -281,7 +280,7 @@ impl<D: BlockDevice> RegionTracker<D> {
         self.notify();
     }
 
-    /// Takes back [`Self::clear_stale`], which could not be made durable.
+    /// Undoes [`Self::clear_stale`], which could not be made durable.
     pub(crate) fn restore_stale(&self, cleared: &[(Uuid, u32)]) {
         let mut image = self.image.lock();
         let next = image.step();
@@ -295,7 +294,7 @@ impl<D: BlockDevice> RegionTracker<D> {
         self.notify();
     }
 
-    /// What must be detached before the volume is served, and why.
+    /// The plexes that must be detached before the volume is served, each with the reason.
     pub(crate) fn to_detach(&self) -> Vec<(Uuid, String)> {
         let image = self.image.lock();
         image
@@ -305,10 +304,10 @@ impl<D: BlockDevice> RegionTracker<D> {
             .collect()
     }
 
-    /// A plex failed before the volume is served.
+    /// Notes that a plex failed before the volume is served.
     pub(crate) fn fail_at_open(&self, plex: Uuid, reason: String) {
         let mut image = self.image.lock();
-        // What it may miss becomes stale when it is detached: it may have the only copy.
+        // Its regions become stale only when it is detached, because it may have the only copy.
         if let Some(member) = image.member(plex) {
             member.state = State::Leaving;
             member.slot.leaving.store(true, Ordering::SeqCst);

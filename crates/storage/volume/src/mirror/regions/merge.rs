@@ -1,4 +1,4 @@
-//! What several plexes' region logs say together.
+//! Merging the region logs of several plexes.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub(super) struct LogPages {
     pub(super) newest: [u8; PAGES],
 }
 
-/// Reads a log; a device that does not answer in time has none.
+/// Reads a log, with a time limit.
 pub(super) async fn read_log<D: BlockDevice>(
     device: &Device<D>,
     offset_bytes: u64,
@@ -49,8 +49,8 @@ fn parse_log(bytes: &[u8], volume: Uuid) -> LogPages {
         })
         .collect();
     for (page, copies) in sectors.iter().enumerate() {
-        // The copy that is newest in any sector: the other one is written next. A torn copy is not, unless nothing of
-        // the older one is left to lose.
+        // The copy whose oldest sector is newer counts as the newest, and the other is written next. So a torn copy is
+        // overwritten before an intact one.
         let oldest_sector = |copy: &[Found; SECTORS]| {
             copy.iter()
                 .map(|found| match found {
@@ -81,26 +81,26 @@ pub(super) fn page_of(logs: &[&LogPages], plex: Uuid) -> Option<usize> {
         .map(|(_, page)| page)
 }
 
-/// What several logs say together.
+/// The result of merging logs.
 pub(super) struct Merged {
     pub(super) sets: BTreeMap<Kind, Regions>,
-    /// What is in a set only because a damaged sector may have had it.
+    /// The regions that are in a set only because a damaged sector may have had them.
     pub(super) unproven: BTreeMap<Kind, Regions>,
-    /// The highest sequence in any of them.
+    /// The highest sequence in any log.
     pub(super) highest: u64,
-    /// All say the same, whole, in the volume's geometry.
+    /// All logs are intact and equal, and have the volume's geometry.
     pub(super) uniform: bool,
 }
 
-/// One set, as far as sectors of one geometry tell it.
+/// The sectors of one set that have the same geometry.
 #[derive(Default)]
 struct Candidate<'a> {
     /// By number of the sector: the one with the highest sequence.
     sectors: BTreeMap<u8, &'a Sector>,
 }
 
-/// Merges logs: for each set and sector the highest sequence counts, if at least one log has both copies of that sector
-/// whole; a damaged copy may have been newer. Where none has, everything in the sector counts as set.
+/// Merges logs. For each set and sector, the highest sequence counts, if at least one log has both copies of that sector
+/// undamaged. Otherwise a damaged copy may have been newer, so all bits of the sector count as set.
 pub(super) fn merge(logs: &[&LogPages], record: &VolumeRecord, geometry: Geometry) -> Merged {
     let mut candidates: BTreeMap<Kind, BTreeMap<Geometry, Candidate<'_>>> = BTreeMap::new();
     let mut highest = 0;
@@ -139,8 +139,8 @@ pub(super) fn merge(logs: &[&LogPages], record: &VolumeRecord, geometry: Geometr
             uniform = false;
             continue;
         };
-        // Of the geometries that are there completely, the newest: a grow writes the same sets in the new one, and
-        // overwrites the old one only after that.
+        // Use the newest geometry that is complete. A grow writes the same sets in the new geometry before it overwrites the
+        // old one.
         let chosen = by_geometry
             .iter()
             .filter(|(geometry, candidate)| {
@@ -164,16 +164,16 @@ pub(super) fn merge(logs: &[&LogPages], record: &VolumeRecord, geometry: Geometr
             let Some(sector) = candidate.sectors.get(&(number as u8)) else {
                 continue;
             };
-            let vouched = logs.iter().any(|log| vouches(log, kind, number));
+            let is_proven = logs.iter().any(|log| is_undamaged(log, kind, number));
             for region in sector.regions.iter() {
                 set.set(first + region);
             }
-            if !vouched {
+            if !is_proven {
                 doubt.set_range(first..first + SECTOR_REGIONS);
             }
-            uniform &= logs
-                .iter()
-                .all(|log| vouches(log, kind, number) && newest(log, kind, number) == Some(sector));
+            uniform &= logs.iter().all(|log| {
+                is_undamaged(log, kind, number) && newest(log, kind, number) == Some(sector)
+            });
         }
         uniform &= *their_geometry == geometry;
         doubt.subtract(&set);
@@ -182,7 +182,7 @@ pub(super) fn merge(logs: &[&LogPages], record: &VolumeRecord, geometry: Geometr
         let resized = |set: &Regions| set.resized(theirs, ours, geometry.count);
         let mut all = resized(&set);
         if away.contains(&kind) {
-            // Logs of before a growth say nothing of its part of a copy that took none.
+            // A log from before a grow does not cover the new regions, which a detached plex has missed.
             let known = u64::from(their_geometry.count) * theirs / ours;
             all.set_range(u32::try_from(known).unwrap_or(u32::MAX)..geometry.count);
         }
@@ -214,8 +214,8 @@ fn places(log: &LogPages, kind: Kind, number: usize) -> impl Iterator<Item = [&F
         })
 }
 
-/// Whether nothing that a log had of this sector can be lost.
-fn vouches(log: &LogPages, kind: Kind, number: usize) -> bool {
+/// Whether a log has this sector with no damaged copy, so that it has lost no change.
+fn is_undamaged(log: &LogPages, kind: Kind, number: usize) -> bool {
     let mut any = false;
     for copies in places(log, kind, number) {
         any = true;

@@ -1,25 +1,25 @@
-//! Which regions of a volume are where: the region log and what is kept of it in memory.
+//! The state of a volume's regions: the region log, and its copy in memory.
 //!
 //! A [`RegionTracker`] exists for a volume with more than one plex. It has, by region:
 //!
 //! - *dirty*: a write may be in flight; after a crash the plexes may differ there;
 //! - *stale*, for each plex: it has no valid data there;
 //! - *copying*, for each plex: it is being filled there, so writes go to it although it is stale;
-//! - *unsettled*: it was dirty at open, or a write failed on every plex: plexes may differ in writes nobody was told of.
+//! - *unsettled*: it was dirty at open, or a write failed on every plex, so the plexes may differ in unacknowledged writes.
 //!
-//! **Two views.** The *image* ([`log::Image`], under one short mutex) is what the log on disk is to say. The *visible*
-//! sets (atomics) are what operations go by. A bit that forbids something (dirty, stale) is durable before it is
-//! visible, one that allows something again is cleared in the image, made durable and only then in sight; so what
-//! operations go by is never more than what a crash would leave.
+//! **Two views.** The *image* ([`log::Image`], under one briefly held mutex) is the content that the log on disk is to have.
+//! Operations use the *visible* sets, which are atomics. A bit that forbids something (dirty, stale) is durable before it is
+//! visible. A stale bit is cleared in the image, then on disk, and only then in the visible set. So operations never rely on
+//! more than a crash would leave.
 //!
-//! **Orders.** All atomics are sequentially consistent. Where the order of two of them matters:
+//! **Ordering.** All atomics are sequentially consistent. Their order matters in these cases:
 //!
-//! - A region becomes valid by clearing stale first, copying then; [`Slot::takes_writes`] loads copying first, stale then. A
-//!   writer that finds neither would have loaded copying after it was cleared, hence stale after that too.
-//! - A plex that leaves: `leaving` is set before anything is durable and cleared after the layout without the plex is
-//!   published, which is after its stale set became visible; writers load leaving first.
-//! - Clearing dirty (the sweep) happens under the mutex of the write table with no write of the region in the table, and
-//!   writers look at dirty after they entered it: each sees the other.
+//! - A region becomes valid by clearing stale and then copying. [`Slot::takes_writes`] loads copying and then stale. A writer
+//!   that sees copying cleared therefore sees stale cleared too, and does not skip the plex.
+//! - When a plex is detached, `leaving` is set before anything is durable. It is cleared after the layout without the plex is
+//!   published, which is after its stale set became visible. Writers load `leaving` first.
+//! - The sweep clears dirty under the mutex of the write table, while no write of the region is in the table. Writers check
+//!   dirty after they have entered the table. So each sees the other.
 
 mod bitmap;
 mod checked;
@@ -56,14 +56,14 @@ use log::Image;
 /// What operations must know of one plex, without a lock.
 pub struct Slot {
     pub(super) uuid: Uuid,
-    /// No valid data.
+    /// The regions without valid data.
     pub(super) stale: AtomicRegions,
-    /// Being filled: writes go there all the same.
+    /// The regions that are being filled. They receive writes although they are stale.
     pub(super) copying: AtomicRegions,
-    /// It is being detached: it is written to as if it were valid everywhere, and who fails on it waits for the layout
-    /// without it.
+    /// It is being detached. It receives writes as if it were valid everywhere, and an operation that fails on it waits for the
+    /// layout without it.
     pub(super) leaving: AtomicBool,
-    /// How often the keeper said that there is no other copy of what it holds.
+    /// How often the keeper has declared that it holds the only copy of some data.
     refusals: AtomicU64,
     /// Reads in flight.
     pub(super) reads: AtomicU32,
@@ -99,7 +99,7 @@ impl Slot {
         self.is_leaving() || self.copying.get(region) || !self.stale.get(region)
     }
 
-    /// Says that there is no other copy of something that the plex holds.
+    /// Declares that the plex holds the only copy of some data.
     pub(super) fn refuse(&self) {
         self.refusals.fetch_add(1, Ordering::SeqCst);
     }
@@ -116,7 +116,7 @@ pub(super) struct Settled {
     chunks: BTreeMap<u32, Regions>,
 }
 
-/// Which regions of a volume are where. Shared by all layouts of the volume until its size changes.
+/// The state of a volume's regions. All layouts of the volume share it until its size changes.
 pub struct RegionTracker<D> {
     volume: Uuid,
     geometry: Geometry,
@@ -127,11 +127,11 @@ pub struct RegionTracker<D> {
     pub(super) unsettled: AtomicRegions,
     settled: Mutex<Settled>,
     image: Mutex<Image<D>>,
-    /// Notified after every change that somebody may wait for.
+    /// Notified after every change that an operation may wait for.
     changed: Event,
-    /// Another tracker has taken its place (the volume has grown): operations begin anew.
+    /// The tracker was replaced, for example because the volume has grown. Operations must restart.
     retired: AtomicBool,
-    /// Operations of clients begun, for the copier to back off.
+    /// The number of client operations that have started. Background copies use it to back off.
     pub(super) operations: AtomicU64,
     pub(super) in_flight: AtomicU64,
 }
@@ -154,7 +154,7 @@ impl<D> RegionTracker<D> {
         }
     }
 
-    /// Notified after every change that somebody may wait for.
+    /// Notified after every change that an operation may wait for.
     pub(super) fn changed(&self) -> &Event {
         &self.changed
     }
@@ -189,7 +189,7 @@ impl<D> RegionTracker<D> {
         start.min(end)..end
     }
 
-    /// What is known of a plex; `None` for one that was never told of.
+    /// The state of a plex; `None` for an unknown one.
     pub fn slot(&self, plex: Uuid) -> Option<Arc<Slot>> {
         let image = self.image.lock();
         image
@@ -199,7 +199,7 @@ impl<D> RegionTracker<D> {
             .map(|member| member.slot.clone())
     }
 
-    /// Whether operations must begin anew with another tracker.
+    /// Whether operations must restart with another tracker.
     pub(super) fn is_retired(&self) -> bool {
         self.retired.load(Ordering::SeqCst)
     }
@@ -208,8 +208,8 @@ impl<D> RegionTracker<D> {
         self.retired.store(true, Ordering::SeqCst);
     }
 
-    /// Notes that regions are written, so that the sweep leaves them alone: now, and again when the result is dropped. The
-    /// caller is in the write table until after that.
+    /// Marks regions as written, now and again when the result is dropped, so that the sweep skips them. The caller stays in
+    /// the write table until after that.
     pub(super) fn touching(&self, regions: Range<u32>) -> Touching<'_> {
         let touching = Touching {
             touched: &self.touched,
@@ -224,12 +224,12 @@ impl<D> RegionTracker<D> {
         regions.all(|region| self.dirty.get(region))
     }
 
-    /// The regions that the log says writes may be in flight in.
+    /// The dirty regions of the image.
     pub(super) fn dirty(&self) -> Regions {
         self.image.lock().dirty.set.clone()
     }
 
-    /// The regions in which the log says that a plex has no valid data; `None` for a plex that was never told of.
+    /// The stale regions of a plex in the image; `None` for an unknown plex.
     pub(super) fn stale(&self, plex: Uuid) -> Option<Regions> {
         let image = self.image.lock();
         image
@@ -248,11 +248,11 @@ impl<D> RegionTracker<D> {
             .any(|member| member.slot.uuid == plex && member.is_logged())
     }
 
-    /// Whether the plex is stale in all of these regions, durably, and not about to leave or to become valid: then what
-    /// it missed is not believed. Regions that were being filled are no longer.
+    /// Whether the plex is durably stale in all these regions, and neither leaving nor about to become valid. If so, a write
+    /// that it missed does no harm, and this stops the filling of these regions.
     ///
-    /// Under the image's mutex: clearing stale begins there ([`Self::clear_stale`]), so a plex that has failed either is
-    /// taken out of copying before the copier looks, or counts as valid from the copier's look on.
+    /// This holds the image's mutex, as [`Self::clear_stale`] does. So a plex that has failed either loses its copying mark
+    /// before that check, or counts as valid from that check on.
     pub(super) fn give_up_if_stale(&self, plex: Uuid, regions: Range<u32>) -> bool {
         let image = self.image.lock();
         let Some(member) = image.members.iter().find(|member| member.slot.uuid == plex) else {
@@ -274,7 +274,7 @@ impl<D> RegionTracker<D> {
     }
 
     /// Whether the plex has valid data in all of these regions, or is about to: see [`Self::clear_stale`].
-    pub(super) fn is_believed(&self, plex: Uuid, mut regions: Range<u32>) -> bool {
+    pub(super) fn is_trusted(&self, plex: Uuid, mut regions: Range<u32>) -> bool {
         let image = self.image.lock();
         let member = image.members.iter().find(|member| member.slot.uuid == plex);
         member.is_some_and(|member| {

@@ -1,4 +1,4 @@
-//! Making, reading and extending the region log.
+//! Creating, reading and extending the region log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::crossed::believe_own_log;
+use super::crossed::trust_own_log;
 use super::local_log::add_what_one_log_has;
 use super::log::{Image, Member, Page, PlexLog, State};
 use super::log_page::{Geometry, Kind, LOG_BYTES, LOG_OFFSET, PAGES};
@@ -21,10 +21,10 @@ use pool_config::{MAX_PLEXES, Plex, VolumeRecord};
 use pool_device::device::Device;
 use pool_device::error::VolumeError;
 
-/// The devices of a pool that are there.
+/// The available devices of a pool.
 pub type Devices<D> = BTreeMap<Uuid, Arc<Device<D>>>;
 
-/// Where a plex's log extent is, if its device is there.
+/// The device and offset of a plex's log extent, if the device is available.
 fn log_of<D: BlockDevice>(
     map: &Map,
     position: usize,
@@ -37,7 +37,7 @@ fn log_of<D: BlockDevice>(
     Some((device.clone(), range.device_offset_bytes))
 }
 
-/// Whether every device of a plex is there.
+/// Whether every device of a plex is available.
 fn is_there<D>(map: &Map, position: usize, devices: &Devices<D>) -> bool {
     map.plex_devices(position)
         .iter()
@@ -60,7 +60,7 @@ impl<D: BlockDevice> RegionTracker<D> {
     /// Formats the logs of a new volume's plexes, or of one that has had one plex so far: nothing is dirty or stale.
     ///
     /// # Errors
-    /// [`VolumeError`]; the logs are not to be used then.
+    /// [`VolumeError`]. The logs must not be used then.
     pub async fn create(
         record: &VolumeRecord,
         map: &Map,
@@ -84,7 +84,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             {
                 let id = image.step();
                 member.log = Some(PlexLog::new(id, device.clone(), offset_bytes));
-                // The intents stay: one of an atomic write in flight may be there.
+                // Keep the intents, because an atomic write may be in flight.
                 formats.push(boxed(format(device, offset_bytes, false)));
             } else {
                 member.state = State::Detached;
@@ -140,12 +140,12 @@ impl<D: BlockDevice> RegionTracker<D> {
         join_all(writes).await.into_iter().collect()
     }
 
-    /// Reads the logs of the attached plexes of a volume with more than one. It always gives an answer: an attached plex
-    /// whose devices are not there, or whose log cannot be read, is one that is to be detached
-    /// ([`super::crate::Mirror::to_detach`]), and what cannot be proven counts as dirty, or stale.
+    /// Reads the logs of the attached plexes of a volume with more than one. An attached plex with a missing device or an
+    /// unreadable log is no error: it is marked for detaching ([`crate::Mirror::to_detach`]). Regions whose state cannot
+    /// be proven count as dirty or stale.
     ///
     /// # Errors
-    /// [`VolumeError::NotServed`] when there are more regions than can be.
+    /// [`VolumeError::NotServed`] when the volume has too many regions.
     pub async fn open(
         record: &VolumeRecord,
         map: &Map,
@@ -173,8 +173,8 @@ impl<D: BlockDevice> RegionTracker<D> {
         Ok(Arc::new(tracker))
     }
 
-    /// Before the volume is served: makes the image durable on all logs; a plex whose log cannot be written is to be
-    /// detached.
+    /// Makes the image durable in all logs before the volume is served. A plex whose log cannot be written is marked for
+    /// detaching.
     async fn write_or_leave(&self) {
         let sequence = self.sequence();
         for plex in self.logged() {
@@ -184,10 +184,10 @@ impl<D: BlockDevice> RegionTracker<D> {
         }
     }
 
-    /// Prepares plexes that the next record has attached and this tracker does not: their logs are formatted and written
-    /// from now on, and what is written from now on is stale there. `stale` says where they have no valid data; for one
-    /// that was here before, that is added to what is known. Returns the change that must be durable on every log before
-    /// the record is committed.
+    /// Prepares the plexes that are attached in the next record but not in this tracker. Their logs are formatted and written
+    /// from now on, and every written region becomes stale on them. `stale` gives the regions in which they have no valid data;
+    /// for a returning plex it is added to the known ones. Returns the change that must be durable in every log before the
+    /// record is committed.
     ///
     /// # Errors
     /// [`VolumeError`], and nothing is changed.
@@ -216,12 +216,12 @@ impl<D: BlockDevice> RegionTracker<D> {
                 None => Regions::new(count, false),
             };
             if self.slot(plex.uuid).is_some() {
-                // Where it had writes in flight when it left, it may have what the others do not.
+                // Where it had writes in flight when it left, it may have data that the others lack.
                 let own = read_log(&device, offset_bytes, next.uuid).await?;
                 let mut own = merge(&[&own], next, self.geometry).sets;
                 let dirty = own.remove(&Kind::Dirty);
                 set.union(&dirty.unwrap_or_else(|| Regions::new(count, true)));
-                // An attachment that a crash cut short may have told this log only.
+                // An attachment that a crash interrupted may have written only this log.
                 if let Some(stale) = own.remove(&Kind::Stale(plex.uuid)) {
                     set.union(&stale);
                 }
@@ -252,11 +252,11 @@ impl<D: BlockDevice> RegionTracker<D> {
             if let Some(known) = &known {
                 all.union(&known.stale.set);
             }
-            // What is dirty is stale in every plex that does not take part: writers rely on it.
+            // Writers rely on every dirty region being stale in every plex that does not take part.
             all.union(&image.dirty.set);
             let mut member = new_member(uuid, page, State::Joining(None), all, sequence);
             if let Some(known) = known {
-                // Operations may still have the old slot in sight.
+                // Operations may still hold the old slot.
                 known.slot.stale.union(&member.stale.set);
                 member.slot = known.slot;
                 member.slot.copying.store(&Regions::new(count, false));
@@ -276,7 +276,7 @@ impl<D: BlockDevice> RegionTracker<D> {
         }
     }
 
-    /// The commit that was to attach them failed for sure.
+    /// Undoes [`Self::join`] after its commit has definitely failed.
     pub(crate) fn abort_join(&self, plexes: &[Uuid], recorded: &[Uuid]) {
         let mut image = self.image.lock();
         for member in &mut image.members {
@@ -292,17 +292,17 @@ impl<D: BlockDevice> RegionTracker<D> {
         self.notify();
     }
 
-    /// Whether it is for a volume of this size and division.
+    /// Whether it has the geometry of this record.
     pub(crate) fn fits(&self, record: &VolumeRecord) -> bool {
         Geometry::new(record.size_bytes, record.region_bytes) == Some(self.geometry)
     }
 
-    /// Makes every page be written again; returns the change.
+    /// Marks every page for rewriting, and returns the change.
     pub(crate) fn touch_all(&self) -> u64 {
         self.image.lock().touch_all()
     }
 
-    /// After a tracker of another size wrote the logs: the next write of this one is newer than all of its.
+    /// Makes the next write of this tracker newer than all writes of `other`, which has written the logs for another size.
     pub(crate) fn continue_from(&self, other: &RegionTracker<D>) {
         let mut image = self.image.lock();
         let theirs = other.image.lock();
@@ -320,14 +320,14 @@ impl<D: BlockDevice> RegionTracker<D> {
         }
     }
 
-    /// The same for a volume of the size in `record`; the caller has stopped all operations. What plexes that take no part
-    /// have in the new bytes is not known, so it is stale.
+    /// A copy of the tracker for the size in `record`. The caller has stopped all operations. The new regions are stale on
+    /// plexes that take no part, because their content there is unknown.
     ///
-    /// The logs are to be written twice, so that no copy in the old geometry is left: a crash before the first round is
-    /// complete finds the old one complete, a later one the new one, and both say the same.
+    /// The logs must be written twice, so that no copy in the old geometry remains. After a crash in the first round the old
+    /// geometry is complete, and after a later crash the new one. Both have the same content.
     ///
     /// # Errors
-    /// [`VolumeError::NotServed`]: more regions than can be.
+    /// [`VolumeError::NotServed`] when the volume has too many regions.
     pub(crate) fn resized(
         &self,
         record: &VolumeRecord,
@@ -337,7 +337,8 @@ impl<D: BlockDevice> RegionTracker<D> {
 
     fn with_geometry(&self, geometry: Geometry) -> RegionTracker<D> {
         let mut image = self.image.lock();
-        // The volume may end within its last region. Here too, so that it holds when the growth fails and is found later.
+        // The volume may end within its last region, which then grows too. Mark it in this tracker as well, in case a grow that
+        // seemed to fail is found committed later.
         let last = self.geometry.count.saturating_sub(1);
         for member in image.members.iter_mut().filter(|m| m.misses_writes()) {
             member.stale.set.set(last);
@@ -385,7 +386,7 @@ impl<D: BlockDevice> RegionTracker<D> {
     }
 }
 
-/// What the logs of the attached plexes say together, and whether all say the same, whole. Nothing is written.
+/// Merges the logs of the attached plexes. Also returns whether they are all intact and equal. Nothing is written.
 pub(super) async fn read_image<D: BlockDevice>(
     record: &VolumeRecord,
     map: &Map,
@@ -456,7 +457,7 @@ pub(super) async fn read_image<D: BlockDevice>(
             let id = image.step();
             let mut log = PlexLog::new(id, device.clone(), *offset_bytes);
             log.newest = pages.newest;
-            // Where all logs say the same, nothing needs to be written before the next change.
+            // If all logs are equal, nothing needs to be written before the next change.
             log.durable = if uniform { highest } else { 0 };
             member.log = Some(log);
             member.state = State::Attached;
@@ -475,8 +476,8 @@ pub(super) async fn read_image<D: BlockDevice>(
         .iter()
         .map(|(plex, (.., pages))| (*plex, pages))
         .collect();
-    believe_own_log(&mut image, &logs, record, geometry);
-    believe_the_last(&mut image, &unproven);
+    trust_own_log(&mut image, &logs, record, geometry);
+    trust_last_copies(&mut image, &unproven);
     add_what_one_log_has(&mut image, &logs, record, geometry, is_lent);
     (image, uniform)
 }
@@ -501,9 +502,9 @@ fn new_member<D>(
     }
 }
 
-/// Where no attached plex would be valid only because a sector of the log was damaged, those whose sector it was are
-/// valid: without them there is nothing, and a single log cannot know more. They are unsettled there.
-fn believe_the_last<D>(image: &mut Image<D>, unproven: &BTreeMap<Kind, Regions>) {
+/// Where a damaged log sector is the only reason that no attached plex is valid, this trusts the plexes that the sector
+/// describes. There is no other data, and a single log cannot know more. Those regions become unsettled.
+fn trust_last_copies<D>(image: &mut Image<D>, unproven: &BTreeMap<Kind, Regions>) {
     let nowhere = image.valid_nowhere();
     let attached = |member: &&mut Member<D>| member.state == State::Attached;
     for member in image.members.iter_mut().filter(attached) {
@@ -522,8 +523,8 @@ fn free_page<D>(image: &Image<D>) -> Option<usize> {
     (1..PAGES).find(|page| image.members.iter().all(|member| member.page != *page))
 }
 
-/// Takes all pages out of a log extent, and all intents if asked to, durably. A device that hangs is given up: whoever waits
-/// here keeps the plexes of the volume, and a copy that fails meanwhile could not be taken out.
+/// Durably erases all pages of a log extent, and with `intents` also the intents. It has a time limit, because the caller holds
+/// the lock of the volume's plexes, and no failing plex can be detached meanwhile.
 async fn format<D: BlockDevice>(
     device: Arc<Device<D>>,
     offset_bytes: u64,

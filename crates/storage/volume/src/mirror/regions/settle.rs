@@ -1,9 +1,9 @@
-//! Settling: making all plexes the same where a crash, or a write that failed on all of them, may have left them different.
+//! Settling makes all plexes equal where a crash, or a write that failed on all of them, may have left them different.
 //!
-//! It goes by chunks, each under exclusion: the first plex that can be read is copied over the others and they are
-//! flushed, then data of the chunk may be answered. So whatever is answered is on every plex that could answer for it
-//! later. A region is settled when all of its chunks are; until then its dirty bit stays, and a crash begins anew. A write
-//! needs no settled chunk: it makes the plexes the same where it goes.
+//! It locks one chunk at a time, copies it from the first readable plex to the others, and flushes them. Only then is the chunk
+//! read for a client. So any data that is returned is on every plex that could serve it later. A region is settled when all its
+//! chunks are. Until then its dirty bit stays, and settling starts over after a crash. A write needs no settled chunk, because
+//! it makes the plexes equal in its range.
 
 use std::ops::Range;
 
@@ -17,7 +17,7 @@ use block::BlockDevice;
 use pool_device::error::VolumeError;
 
 impl<D> RegionTracker<D> {
-    /// Takes regions for unsettled. The caller has the range of its failed write to itself.
+    /// Marks regions as unsettled. The caller has locked the range of its failed write.
     pub(crate) fn unsettle(&self, regions: Range<u32>) {
         let mut settled = self.settled.lock();
         for region in regions {
@@ -57,7 +57,7 @@ impl<D> RegionTracker<D> {
         true
     }
 
-    /// Notes that a chunk is settled; the caller has it to itself.
+    /// Notes that a chunk is settled. The caller has locked it.
     fn note_settled(&self, offset_bytes: u64, size_bytes: u64) {
         let (region, chunk) = self.chunk_of(offset_bytes);
         let bytes = self.bytes_of(region, size_bytes);
@@ -96,8 +96,8 @@ impl<D: BlockDevice> Mirror<D> {
         Ok(())
     }
 
-    /// Settles one chunk, unless it is. A plex that fails meanwhile is waited for as by any write: the keeper calls this
-    /// beside its other work.
+    /// Settles one chunk, if it is unsettled. Like any write, this waits for the keeper if a plex fails. So the keeper must run
+    /// it concurrently with its other work.
     pub(crate) async fn settle_chunk(
         &self,
         layout: &Layout<D>,
@@ -114,7 +114,7 @@ impl<D: BlockDevice> Mirror<D> {
         if readable.count_ones() > 1 {
             let found = self.read_any(layout, readable, &chunk).await;
             let Some(source) = found.source else {
-                // Nobody can read any of it: there is nothing that could differ.
+                // No plex can read any of it, so no read can see a difference.
                 tracker.note_settled(chunk.start, size_bytes);
                 return Ok(());
             };
@@ -122,7 +122,7 @@ impl<D: BlockDevice> Mirror<D> {
             let mut fan_out = self.fan_out(layout, tracker, OperationKind::Write, regions.clone());
             fan_out.valid = readable;
             for (part, change) in found.changes() {
-                // What the first plex could not read is written to it again.
+                // If the first plex could not read everything, it is rewritten too.
                 let having = u8::from(found.bad.is_empty()) << source;
                 push_copies(&mut fan_out, layout, having, readable, &part, &change)?;
             }

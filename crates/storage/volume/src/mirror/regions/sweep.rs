@@ -1,16 +1,18 @@
 //! Clearing dirty regions, lazily.
 //!
-//! A region is clean when every plex has everything of it, durably. So the sweep takes regions in which nothing was
-//! written between the last sweep and this one, flushes all plexes, and clears those in which nothing was written since
-//! (*touched*) or is being written (the write table). A write touches its regions after it entered the table and before it
-//! looks at dirty, and again when it is done and before it leaves the table, because the sweep's flush may have begun
-//! while it was under way. The sweep looks at touched and clears dirty while it holds the table still. So a write either
-//! is seen, or ended before the flush began, or finds its region clean and makes it dirty again.
+//! A region is clean when all its data is durable on every plex. The sweep takes the regions that were not written since the
+//! last sweep, and flushes all plexes. It then clears those that were not written since (*touched*) and are not being written
+//! (the write table).
 //!
-//! A region that has [checksums](crate::mirror::checksums) stays dirty until they are recorded as void.
+//! A write touches its regions after it enters the table and before it checks dirty. It touches them again before it leaves the
+//! table, because the sweep's flush may have begun during the write. The sweep checks touched and clears dirty while it holds
+//! the table's lock. So the sweep sees a write, or the write ended before the flush began, or it finds its region clean and
+//! makes it dirty again.
 //!
-//! The bits are durable later, with the next change: what the log has too much of costs time after a crash, no more. What
-//! detached plexes miss is in their stale sets, which are not touched here.
+//! A region that has [checksums](crate::checksums) stays dirty until they are recorded as invalid.
+//!
+//! A bit is cleared in memory before it is cleared on disk. An extra dirty bit in the log only costs time after a crash. The
+//! sweep does not change the stale sets, which record what detached plexes miss.
 
 use std::sync::atomic::Ordering;
 
@@ -106,13 +108,13 @@ impl<D: BlockDevice> Mirror<D> {
         Ok(())
     }
 
-    /// Before a clean stop, when no client uses the volume any more: nothing is dirty, so that the next open has nothing to
-    /// settle.
+    /// Clears all dirty regions before a clean stop, so that the next opening has nothing to settle. No client may use the
+    /// volume any more.
     ///
     /// # Errors
-    /// [`SyncError::Failed`]: plexes could not be flushed or their logs not be written.
+    /// [`SyncError::Failed`]: plexes could not be flushed, or their logs could not be written.
     pub async fn close_clean(&self) -> Result<(), SyncError> {
-        // The first takes note of what was written lately, the second finds it idle.
+        // The first sweep resets the touched regions, and the second finds them idle.
         self.sweep().await?;
         self.sweep().await
     }

@@ -11,7 +11,7 @@ use super::Table;
 /// The most pieces that are placed, and read, as one run.
 const LONGEST_RUN: usize = 64;
 
-/// The length of the next run of a table that has so many pieces. It grows with the table, so a small one wastes no reads.
+/// The length of the next run of a table with this many pieces. It grows with the table, so a small one wastes no reads.
 pub(in crate::snapshots) fn run_length(pieces: usize) -> u32 {
     (pieces / 2).clamp(1, LONGEST_RUN) as u32
 }

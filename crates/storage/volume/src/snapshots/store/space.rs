@@ -12,7 +12,7 @@ use crate::snapshots::slots::Slots;
 use pool_config::Plex;
 use pool_device::error::VolumeError;
 
-/// How many bytes of freed slots are given back to the devices at a time.
+/// How many bytes of freed slots are deallocated at a time.
 const ERASED_AT_ONCE: u64 = 8 << 20;
 
 impl Table {
@@ -23,8 +23,8 @@ impl Table {
     }
 }
 
-/// Space of a store is being taken in its sparse files. What stays free is given back as soon as no reserved snapshot and no
-/// rollback needs it.
+/// An allocation of a store's space in its sparse files. Space that stays free is deallocated as soon as no reserved snapshot
+/// and no rollback needs it.
 pub struct Allocating<'a, D: BlockDevice> {
     store: &'a Store<D>,
     erasures: u64,
@@ -139,8 +139,8 @@ impl<D: BlockDevice> Store<D> {
         table.to_erase = table.free.clone();
     }
 
-    /// Whether freed slots still take space on their devices. A reserved snapshot keeps that space. A hard disk has
-    /// nothing to give back, and would write the zeroes.
+    /// Whether freed slots are still allocated on their devices. A reserved snapshot keeps that space. A hard disk cannot
+    /// deallocate, and would write the zeroes.
     pub fn has_slots_to_erase(&self) -> bool {
         let table = self.table.lock();
         table.to_erase.count() > 0

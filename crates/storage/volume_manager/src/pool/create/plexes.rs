@@ -8,7 +8,7 @@ use uuid::Uuid;
 use crate::pool::placement::{Need, Placing, PlexRequest, arrange, column_bytes};
 use crate::pool::{DEFAULT_STRIPE_UNIT_BYTES, LayoutRequest, MAX_COLUMNS, PoolError};
 
-/// `mirrors` plexes, none on a device of another. Stripes without a number of columns get as many as all plexes can have.
+/// Places `mirrors` plexes that share no device. A stripe without a number of columns gets as many as all plexes can have.
 pub(in crate::pool) fn place_plexes(
     placing: &mut Placing<'_>,
     size_bytes: u64,
@@ -88,7 +88,7 @@ fn place_all(
         }
         Ok(plexes)
     });
-    // There are enough devices: for want of space a copy took more than its share, or the wrong ones.
+    // There are enough devices, but for lack of space one copy took too many of them, or the wrong ones.
     match one_after_the_other {
         Err(PoolError::NoSpace { .. } | PoolError::TooFewDevices { .. })
             if mirrors > 1 && !is_apart => {}

@@ -1,4 +1,4 @@
-//! Whether a device may be taken into the pool: what is on it, and whose it is.
+//! Whether a device may be added to the pool, judging by its content and its owner.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use pool_device::device::Device;
 use pool_device::error::VolumeError;
 use pool_device::label::{self, LABEL_AREA_BYTES, Label, LabelError};
 
-/// How long a device may take to show what is on it, or to have it erased.
+/// How long reading or erasing the ends of a device may take.
 pub(in crate::pool) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// What was found on a device.
@@ -18,23 +18,23 @@ pub(in crate::pool) const PATIENCE: Duration = Duration::from_secs(30);
 pub(super) struct Found {
     /// The verdict on the label area.
     pub(super) label: Result<Label, LabelError>,
-    /// What somebody else left, by name.
+    /// The name of any foreign content.
     pub(super) signature: Option<String>,
 }
 
-/// What taking a device needs.
+/// What must be done before a device is added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Claim {
-    /// Nothing is on it that anybody could miss.
+    /// It holds nothing of value.
     Free,
-    /// What is on it is to be erased first.
+    /// Its content must be erased first.
     Erase,
 }
 
-/// Decides: what is on a device, the pool it is to join, and whether the operator insists.
+/// Decides from the content of a device, the pool that it is to join, and `force`.
 ///
 /// # Errors
-/// [`PoolError`] says what is on it. A member of the pool is never taken.
+/// [`PoolError`] names the content. A member of the pool is always refused.
 pub(super) fn claim(
     path: &str,
     found: Found,
@@ -51,7 +51,7 @@ pub(super) fn claim(
                 Some(what) => forced(PoolError::Foreign { path, what }),
             };
         }
-        // It could not be looked at.
+        // It could not be read.
         Err(LabelError::Device(error)) => return Err(error.into()),
         Err(source) => return forced(PoolError::Label { path, source }),
     };
@@ -83,14 +83,14 @@ pub(super) fn claim(
 /// Reads both ends of a device.
 ///
 /// # Errors
-/// [`VolumeError::Device`]; a device that does not answer in time is one.
+/// [`VolumeError::Device`], also on a timeout.
 pub(super) async fn look<D: BlockDevice>(device: &Device<D>) -> Result<Found, VolumeError> {
     let size_bytes = device.size_bytes();
     let (tail_at, tail_bytes) = tail(device, size_bytes);
     let head = read(device, 0, PROBE_BYTES.min(size_bytes)).await?;
     let tail = read(device, tail_at, tail_bytes).await?;
     let mut padded = tail;
-    // What is behind the last whole block of the device cannot be read; it takes its place as zeroes.
+    // The bytes after the last whole block cannot be read, so they are padded with zeroes.
     padded.resize((size_bytes - tail_at) as usize, 0);
     let ends = Ends {
         size_bytes,
@@ -117,7 +117,7 @@ pub(super) async fn erase<D: BlockDevice>(device: &Device<D>) -> Result<(), Volu
     in_time(device, "flush", device.flush()).await
 }
 
-/// Offset and length of the end of a device that is looked at: whole blocks.
+/// Offset and length of the inspected end of a device, in whole blocks.
 fn tail<D: BlockDevice>(device: &Device<D>, size_bytes: u64) -> (u64, u64) {
     let alignment = device.alignment_bytes().max(1) as u64;
     let block = IO_ALIGNMENT_BYTES as u64;
@@ -138,7 +138,7 @@ async fn read<D: BlockDevice>(
     Ok(in_time(device, "read", reading).await?.to_vec())
 }
 
-/// The outcome of `work`, or an error when it takes too long.
+/// The outcome of `work`, or an error on a timeout.
 pub(in crate::pool) async fn in_time<D: BlockDevice, T>(
     device: &Device<D>,
     operation: &'static str,

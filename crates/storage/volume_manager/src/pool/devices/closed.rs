@@ -1,17 +1,17 @@
 //! Devices that are closed to new data and keys: those that are being emptied, and those that have been.
 //!
-//! - The commit that begins `evacuate` or `replace` closes the device. While a job empties it nothing can be put on it.
-//! - When the last of these jobs has ended and nothing is left there, it stays closed to all that the pool chooses by
-//!   itself: new volumes, growth, copies of keys. An operator opens it, by a word or by naming it for something new.
-//! - When something is left there, because a job was cancelled, the evacuation has come to nothing and the device is open.
+//! - The commit that begins `evacuate` or `replace` closes the device. Nothing can be placed on it while a job empties it.
+//! - When the last of these jobs has ended and the device is empty, it stays closed to automatic placement: new volumes, growth
+//!   and copies of keys. An operator opens it with `device online`, or by naming it for something new.
+//! - If a job was cancelled and something is left on the device, the evacuation has failed and the device is opened.
 //!
-//! One that is replaced says by what, and leaves the pool when it is empty, whatever restarts lie between.
+//! A device that is being replaced records its replacement. It leaves the pool when it is empty, even across restarts.
 //!
 //! A device whose machine is [released](crate::pool::parts::Servers::release) stays closed until it is removed or an operator
 //! opens it. The keeper empties it without a job.
 //!
-//! So a closed device is being emptied or empty. One function sees to it in every commit, so that it is durable with what it
-//! follows from.
+//! So a closed device is being emptied or is empty. [`complete`] enforces this in every commit, so the state is durable
+//! together with its cause.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ use pool_config::{Change, Config, DeviceRecord, Extent, JobKind, VolumeRecord};
 pub enum DeviceClosed {
     /// Jobs move everything away from it.
     Emptying,
-    /// It was emptied, and nobody has taken it into use again.
+    /// It was emptied, and has not been put back into use.
     Emptied,
 }
 
@@ -41,7 +41,7 @@ fn empties(record: &VolumeRecord, device: Uuid) -> bool {
     )
 }
 
-/// The device that a volume's job puts in the place of `device`.
+/// The replacement of `device` in a volume's job.
 fn successor(record: &VolumeRecord, device: Uuid) -> Option<Uuid> {
     match record.job.as_ref()?.kind {
         JobKind::Replace { old, new } if old == device => Some(new),
@@ -73,7 +73,7 @@ pub(in crate::pool) fn closed(config: &Config, device: Uuid) -> Option<DeviceClo
     })
 }
 
-/// An extent on `device` that a record has and had not before.
+/// Whether `record` has an extent on `device` that `before` lacks.
 fn new_on(record: &VolumeRecord, before: Option<&VolumeRecord>, device: Uuid) -> bool {
     let within = |old: &Extent, new: &Extent| {
         old.device == new.device
@@ -86,7 +86,7 @@ fn new_on(record: &VolumeRecord, before: Option<&VolumeRecord>, device: Uuid) ->
         .any(|new| !before.is_some_and(|before| before.extents().any(|old| within(old, new))))
 }
 
-/// The changes with those of closed devices that follow from them.
+/// Adds the changes of closed devices that follow from `changes`.
 ///
 /// # Errors
 /// [`PoolError::DeviceUnusable`] when something new would go to a device that is being emptied.
@@ -137,7 +137,7 @@ pub(in crate::pool) fn complete(
             }
         }
         let before = record.clone();
-        // Also by the job that ends with this commit.
+        // This includes a job that ends with this commit.
         let jobs = config.volumes.values().chain(volumes.values().copied());
         if let Some(successor) = jobs.filter_map(|v| successor(v, device)).next() {
             record.replaced_by = Some(successor);
@@ -172,7 +172,7 @@ pub(in crate::pool) fn complete(
     Ok(changes)
 }
 
-/// Nothing can be put on it now.
+/// The error for a device that is being emptied.
 pub(in crate::pool) fn being_emptied(name: &str) -> PoolError {
     PoolError::DeviceUnusable {
         name: name.into(),
@@ -182,7 +182,7 @@ pub(in crate::pool) fn being_emptied(name: &str) -> PoolError {
 }
 
 impl<D: BlockDevice> Devices<'_, D> {
-    /// Takes a device into use again that was evacuated: new data and keys may go to it.
+    /// Puts an evacuated device back into use, so that new data and keys may go to it.
     ///
     /// # Errors
     /// [`JobError::InService`] when it is not closed, [`JobError::BeingEmptied`].
@@ -203,7 +203,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         record.closed = false;
         inner.commit(vec![Change::Device(record)]).await?;
         drop(inner);
-        self.pool.keeper.tell(PoolEvent::DeviceBack {
+        self.pool.keeper.record_event(PoolEvent::DeviceBack {
             device: name.into(),
         });
         self.pool.keeper.wake();

@@ -1,7 +1,7 @@
 //! Using the new space of a device that has grown.
 //!
-//! The label has the new end first, then the configuration: after a crash in between the label allows more than is used, and
-//! the device is extended when it is looked at again.
+//! The new end is written to the label first, and then to the configuration. After a crash in between, the label allows more
+//! than is used, and the next check extends the device.
 
 use super::claim::{PATIENCE, in_time};
 use crate::pool::PoolError;
@@ -10,15 +10,15 @@ use block::BlockDevice;
 use pool_config::{Change, DeviceRole};
 use pool_device::label::{Label, LabelError};
 
-/// Extents of data are multiples of it.
+/// Data extents are multiples of this.
 const UNIT_BYTES: u64 = crate::allocator::DATA_UNIT_BYTES;
 
 impl<D: BlockDevice> Devices<'_, D> {
-    /// Uses all of a device that has `size_bytes` now (see [`BlockDevice::condition`]). Returns the bytes that extents can use
-    /// more than before; 0 when there is nothing to gain, and for a witness.
+    /// Extends a device to its new `size_bytes` (see [`BlockDevice::condition`]). Returns the additional bytes for extents.
+    /// That is 0 when there is nothing to gain, and for a tiebreaker.
     ///
     /// # Errors
-    /// [`PoolError`]; what was used before still is.
+    /// [`PoolError`]. The device keeps its old size.
     pub async fn extend(self, name: &str, size_bytes: u64) -> Result<u64, PoolError> {
         let before = self.record(name).await?;
         let usable = size_bytes.saturating_sub(before.data_offset_bytes) / UNIT_BYTES * UNIT_BYTES;
@@ -43,7 +43,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         if label.areas.data_length_bytes < usable {
             let mut areas = label.areas;
             areas.data_length_bytes = usable;
-            // `write` numbers the second copy one higher.
+            // `write_label` numbers the second copy one higher.
             let label = Label {
                 sequence: label.sequence + 1,
                 size_bytes,

@@ -1,4 +1,4 @@
-//! Declaring a device broken, and what that takes away.
+//! Failing a device by command, and what is lost without it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,30 +16,30 @@ use page_store::{ReplicaHealth, ReplicaInfo};
 use pool_config::{Change, Plex, VolumeRecord};
 use volume::Volume;
 
-/// How long an operator waits for a commit under way before the device is failed that may be what it waits for.
+/// How long the command waits for a commit in progress, which may be hanging on this very device.
 const COMMIT_PATIENCE: Duration = Duration::from_secs(3);
-/// How long an operator waits for the keeper to take plexes out: longer than that takes when their copies answer.
+/// How long the command waits for the keeper to detach plexes. That takes less time if the other copies answer.
 const DETACH_PATIENCE: Duration = Duration::from_secs(20);
-/// Between two looks meanwhile.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+/// How often it checks meanwhile.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Losses that a text names; the rest is counted.
+/// How many losses a message names. The rest are counted.
 const SHOWN: usize = 8;
-/// Why a device is out of use that an operator failed.
+/// The failure reason of a device that an operator failed.
 const REASON: &str = "an operator said so";
 
 /// What is lost without a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// The only valid copy of a part of a volume is there.
+    /// It has the only valid copy of a part of a volume.
     Data {
         /// The volume.
         volume: String,
-        /// The part; empty where that is not known, because the volume is not served.
+        /// The part. It is empty if it is unknown because the volume is not served.
         ranges: Vec<ByteRange>,
     },
-    /// The private region of a volume loses its majority: no registration and no reservation can be changed then, and the
-    /// next start does not serve the volume.
+    /// The private region of a volume loses its majority. Registrations and reservations can no longer change, and the next
+    /// start does not serve the volume.
     Keys {
         /// The volume.
         volume: String,
@@ -48,7 +48,7 @@ pub enum Loss {
         /// Copies that are needed.
         need: usize,
     },
-    /// The configuration loses its majority: nothing in the pool can be changed then, and the next start does not open it.
+    /// The configuration loses its majority. Nothing in the pool can change, and the next start does not open it.
     Configuration {
         /// Current copies that are left.
         have: usize,
@@ -57,7 +57,7 @@ pub enum Loss {
     },
     /// It is a quorum device.
     QuorumDevice {
-        /// Whose, such as `domain NAME (quorum)`.
+        /// Its owner, such as `domain NAME (quorum)`.
         of: String,
     },
 }
@@ -86,7 +86,7 @@ impl fmt::Display for Loss {
     }
 }
 
-/// Losses for people; the first few of many.
+/// Describes the first few losses, for a message.
 pub(in crate::pool) fn text_of_losses(losses: &[Loss]) -> String {
     let mut parts: Vec<String> = losses.iter().take(SHOWN).map(Loss::to_string).collect();
     if losses.len() > SHOWN {
@@ -95,25 +95,25 @@ pub(in crate::pool) fn text_of_losses(losses: &[Loss]) -> String {
     parts.join("; ")
 }
 
-/// Whether a majority goes with some of the copies: the current ones elsewhere and the number needed, if so. What had none
-/// before loses none.
+/// If losing the copies `there` costs a majority: the current copies elsewhere, and the number needed. A majority that was
+/// already lost does not count.
 fn majority_lost(members: usize, elsewhere: usize, there: usize) -> Option<(usize, usize)> {
     let need = majority(members);
     (elsewhere < need && elsewhere + there >= need).then_some((elsewhere, need))
 }
 
 impl<D: BlockDevice> Devices<'_, D> {
-    /// Declares a device broken: nothing on it is used until it is brought back. Returns when its plexes are detached.
+    /// Fails a device, so that nothing on it is used until it is brought online. Returns when its plexes are detached.
     ///
     /// # Errors
-    /// [`JobError::WouldLose`] when something else needs it; nothing was changed then. Where there is no quorum anyway the
-    /// device is out of use, which ends the waiting for one that hangs, and the error tells what could not be recorded:
-    /// [`JobError::NotRecorded`], [`JobError::NotDetached`]. It never waits without end.
+    /// [`JobError::WouldLose`] when the device is needed; nothing is changed then. If there is no quorum anyway, the device is
+    /// still taken out of use, which ends any wait for it. [`JobError::NotRecorded`] or [`JobError::NotDetached`] then says
+    /// what could not be recorded. All waits are limited.
     pub async fn fail(self, name: &str) -> Result<(), PoolError> {
         let device = self.record(name).await?.uuid;
         let mut losses = self.losses_without(device).await;
         if losses.is_empty() {
-            // That takes time, in which the device may become needed.
+            // This takes time, and the device may become needed meanwhile.
             self.pool.servers().finish_counter(device).await;
             losses = self.losses_without(device).await;
         }
@@ -126,17 +126,17 @@ impl<D: BlockDevice> Devices<'_, D> {
         self.detach_all(device, name, &[]).await
     }
 
-    /// As [`Devices::fail`], whatever it takes away; returns what that is.
+    /// As [`Devices::fail`], even if something is lost. Returns the losses.
     ///
     /// # Errors
-    /// As of [`Devices::fail`], but for [`JobError::WouldLose`].
+    /// As for [`Devices::fail`], except [`JobError::WouldLose`].
     pub async fn fail_forced(self, name: &str) -> Result<Vec<Loss>, PoolError> {
         let device = self.record(name).await?.uuid;
         let losses = self.losses_without(device).await;
         self.pool.servers().finish_counter(device).await;
         let reason = match losses.as_slice() {
             [] => REASON.to_owned(),
-            // Whoever looks at the device or at the events later finds what went with it.
+            // The losses then appear in the device's status and in the event log.
             losses => format!("{REASON}, although {}", text_of_losses(losses)),
         };
         let quorum = |loss: &Loss| matches!(loss, Loss::Configuration { .. });
@@ -148,7 +148,7 @@ impl<D: BlockDevice> Devices<'_, D> {
             })
             .collect();
         if losses.iter().any(quorum) {
-            // As long as its copy of the configuration counts: that it failed, and that its plexes take no part.
+            // Record the failure and detach the plexes while its copy of the configuration still counts.
             let recorded = self.record_failed(device, &reason).await;
             let detached = match &recorded {
                 Ok(()) => self.detach_all(device, name, &kept).await,
@@ -166,7 +166,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         Ok(losses)
     }
 
-    /// Has the plexes on a device that is out of use taken out, but for those of the volumes in `kept`, which have no other.
+    /// Detaches the plexes on a device that is out of use. The volumes in `kept` have no other plex, and may keep theirs.
     async fn detach_all(self, device: Uuid, name: &str, kept: &[String]) -> Result<(), PoolError> {
         for volume in self.pool.volumes_and_stores() {
             if volume.fault().is_some() || attached_on(&volume, device).is_empty() {
@@ -189,26 +189,26 @@ impl<D: BlockDevice> Devices<'_, D> {
         Ok(())
     }
 
-    /// Has the plexes of a volume on a device that is out of use taken out. Returns when they are, when that has been
-    /// tried without success, and after a while in any case.
+    /// Detaches a volume's plexes on a device that is out of use. Returns when they are detached, when an attempt has failed,
+    /// or after a time limit.
     pub(super) async fn detach_soon(self, volume: &Arc<Volume<D>>, device: Uuid) {
-        self.pool.keeper.not_hopeless(volume.uuid());
+        self.pool.keeper.retry_detaching(volume.uuid());
         if self.pool.handle_of(device).is_none() || !self.pool.keeper.is_running() {
             return self.pool.upkeep().detach_troubled(volume).await;
         }
-        // The keeper's task is never dropped half-way, whatever it waits for.
+        // Let the keeper do it, because its task is never dropped halfway.
         self.pool.keeper.wake();
         let until = self.pool.clock.now().saturating_add(DETACH_PATIENCE);
         while self.pool.clock.now() < until
             && !attached_on(volume, device).is_empty()
-            && !self.pool.keeper.is_hopeless(volume.uuid())
+            && !self.pool.keeper.has_undetachable_plex(volume.uuid())
             && self.pool.volume_with(volume.uuid()).is_some()
         {
-            self.pool.clock.sleep(LOOK_AGAIN).await;
+            self.pool.clock.sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Commits that a device failed that is still used.
+    /// Commits the failure of a device that is still in use.
     async fn record_failed(self, device: Uuid, reason: &str) -> Result<(), PoolError> {
         let mut inner = self.pool.settled().await?;
         let record = inner.config()?.devices.get(&device).cloned();
@@ -217,17 +217,17 @@ impl<D: BlockDevice> Devices<'_, D> {
         let name = record.name.clone();
         inner.commit(vec![Change::Device(record)]).await?;
         drop(inner);
-        self.pool.keeper.tell(PoolEvent::DeviceFailed {
+        self.pool.keeper.record_event(PoolEvent::DeviceFailed {
             device: name,
             reason: reason.to_owned(),
         });
         Ok(())
     }
 
-    /// What is lost without a device, by volume: all that somebody has to be told before it is failed. Nothing where it is
-    /// of no use now: it is away, or hangs, which gives no quorum and stops no commit.
+    /// What would be lost without a device, for the warning before it is failed. A device that is missing or hangs costs no
+    /// majority, because it contributes to none now.
     ///
-    /// It waits for nothing that may hang for longer than a few seconds.
+    /// No wait in it lasts longer than a few seconds.
     pub async fn losses_without(self, device: Uuid) -> Vec<Loss> {
         let mut losses: Vec<Loss> = self
             .pool
@@ -254,7 +254,8 @@ impl<D: BlockDevice> Devices<'_, D> {
             }
             losses.extend(self.keys_lost(&volume, &record, device).await);
         }
-        // A commit that waits for this very device has the lock; then nothing is known, and it must be failed.
+        // A commit that hangs on this very device may hold the lock. Then nothing more can be checked, and the device must be
+        // failed.
         if let Some(inner) = self
             .pool
             .clock
@@ -317,7 +318,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         }
     }
 
-    /// Of a volume that is not served: whether no copy of it is left that has nothing on the device.
+    /// For a volume that is not served: whether every usable copy depends on the device.
     fn only_there(self, record: &VolumeRecord, device: Uuid) -> bool {
         let mut attached = record.plexes.iter().filter(|plex| plex.is_attached());
         let elsewhere = |plex: &Plex| {
@@ -327,7 +328,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         record.plexes.iter().any(|plex| plex.is_on(device)) && !attached.any(elsewhere)
     }
 
-    /// Whether a device can be counted on now.
+    /// Whether a device is online and answers.
     fn answers(self, device: Uuid) -> bool {
         let hangs = self.pool.keeper.hangs(device);
         let handle = self.pool.handle_of(device);
@@ -352,7 +353,7 @@ impl<D: BlockDevice> Devices<'_, D> {
                 });
                 (copies.len(), current.collect())
             }
-            // It is not served, and nobody has read which of them count: all may.
+            // The volume is not served, so the members are unknown. Any candidate may be one.
             Err(_) => {
                 let devices = record.keys.iter().map(|keys| keys.extent.device);
                 (record.keys.len(), devices.collect())
@@ -369,7 +370,7 @@ impl<D: BlockDevice> Devices<'_, D> {
     }
 }
 
-/// The plexes of a volume that take part and have something on `device`.
+/// The attached plexes of a volume that have an extent on `device`.
 pub(super) fn attached_on<D: BlockDevice>(volume: &Volume<D>, device: Uuid) -> Vec<Uuid> {
     let record = volume.record();
     let plexes = record.plexes.iter();

@@ -1,4 +1,4 @@
-//! The devices of a pool: they come, fail, are brought back, and go.
+//! Adding, failing, restoring and removing the devices of a pool.
 
 mod claim;
 mod closed;
@@ -43,9 +43,9 @@ pub use states::DeviceState;
 pub use usage::DeviceUsage;
 pub use witness::WITNESS_BYTES;
 
-/// How long a removal waits for space that is being given back to the device, and how often it looks.
+/// How long a removal waits for space on the device to be freed.
 const FREE_PATIENCE: Duration = Duration::from_secs(10);
-const FREE_LOOK: Duration = Duration::from_millis(20);
+const FREE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A device that is about to join.
 struct Joining<D> {
@@ -77,7 +77,7 @@ impl<D> Joining<D> {
 }
 
 impl<D: BlockDevice> Devices<'_, D> {
-    /// Adds a device under `name`; the first one makes the pool. A device that carries anything else is refused.
+    /// Adds a device under `name`. The first device creates the pool. A device with other content is refused.
     ///
     /// # Errors
     /// [`PoolError`]; the device is not in the pool then.
@@ -85,8 +85,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         self.add_with(name, source, false).await
     }
 
-    /// As [`Devices::add`]; with `force`, what somebody else left on the device is erased first. A device of this
-    /// pool is refused even so.
+    /// As [`Devices::add`]. With `force`, foreign content is erased first. A device of this pool is still refused.
     ///
     /// # Errors
     /// [`PoolError`]; the device is not in the pool then.
@@ -99,8 +98,8 @@ impl<D: BlockDevice> Devices<'_, D> {
         self.join(name, source, force, DeviceRole::Data).await
     }
 
-    /// Adds a device. Nothing that the new device is slow to do is done under the pool's lock, but for its copy of the
-    /// configuration.
+    /// Adds a device. The only I/O on the new device under the pool's lock is for its copy of the configuration, unless it is
+    /// the first device.
     pub(super) async fn join(
         self,
         name: &str,
@@ -156,7 +155,7 @@ impl<D: BlockDevice> Devices<'_, D> {
             });
         }
         let claim = match claim(&path, found, config, force) {
-            // A witness has no data.
+            // A tiebreaker has no data.
             Err(PoolError::FormerMember { .. }) if role == DeviceRole::Witness => Claim::Free,
             claim => claim?,
         };
@@ -166,8 +165,8 @@ impl<D: BlockDevice> Devices<'_, D> {
         let pool = config.pool.uuid;
         inner.joining.insert(name.to_owned());
         drop(inner);
-        // Only now is it certain that nobody misses what is on it. The label first: once the configuration counts on this device,
-        // it must be found again.
+        // Only now is it certain that its content may be overwritten. Write the label first, so that the device can be found
+        // once the configuration relies on it.
         let prepared = match self.pool.life.own_new(&joining.device).await {
             Ok(()) => prepare(&joining, claim, Some(pool)).await,
             Err(error) => Err(error),
@@ -182,25 +181,25 @@ impl<D: BlockDevice> Devices<'_, D> {
         let added = match inner.config.as_mut() {
             Some(config) if config.config().pool.uuid == pool => {
                 let change = Change::Device(joining.record.clone());
-                // In a pool of machines the keeper decides whether it votes.
+                // In a pool of local disks, the keeper decides whether it votes.
                 let added = match joining.record.machine {
                     Some(_) => config.commit(vec![change]).await,
                     None => config.add_replica(joining.replica(), vec![change]).await,
                 };
                 added.map_err(|error| (error.into(), config.is_unsettled()))
             }
-            // It was exported, or its last device removed.
+            // The pool was exported, or its last device was removed.
             _ => Err((PoolError::NoDevice, false)),
         };
         if let Err((error, unsettled)) = added {
-            // It may be the device that does not answer: nobody else waits for it.
+            // The new device may be hanging, so release the lock before it is written again.
             drop(inner);
             let device = &joining.device;
             if !unsettled
                 && let Err(error) =
                     in_time(device, "write", pool_device::device::erase_label(device)).await
             {
-                // The configuration does not know it: it is left out wherever it comes up, and can be added again.
+                // The configuration does not list it, so every opening ignores it, and it can be added again.
                 tracing::warn!(device = name, %error, "the label of a device that was not added stays");
             }
             return Err(error);
@@ -208,7 +207,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         self.joined(&mut inner, joining)
     }
 
-    /// Makes a pool with its first device.
+    /// Creates a pool with its first device.
     async fn first_device(
         self,
         inner: &mut Inner<D>,
@@ -233,7 +232,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         };
         let (record, replica) = (joining.record.clone(), joining.replica());
         let config = ConfigStore::create(pool, record, replica, repair.document(None)).await?;
-        // The label last: with it the pool is there, and whole.
+        // Write the label last. Once it exists, the pool exists and is complete.
         pool_device::device::write_label(&joining.device, &label).await?;
         self.pool.engine.set_limit(job_engine::DEFAULT_LIMIT);
         inner.config = Some(config);
@@ -254,11 +253,11 @@ impl<D: BlockDevice> Devices<'_, D> {
         info(inner, joining.record.uuid).ok_or(PoolError::NoSuchDevice { name })
     }
 
-    /// Removes a device that no volume uses and erases its label and both ends. The last data device takes the pool with it. A
-    /// device that is dead or away can be removed too.
+    /// Removes a device that no volume uses, and erases its label and both ends. Removing the last data device destroys the
+    /// pool. A dead or missing device can be removed too.
     ///
     /// # Errors
-    /// [`PoolError::DeviceInUse`] says by what.
+    /// [`PoolError::DeviceInUse`] names the users.
     pub async fn remove(self, name: &str) -> Result<(), PoolError> {
         self.wait_until_free(name).await;
         self.pass_vote_on(name).await?;
@@ -313,7 +312,7 @@ impl<D: BlockDevice> Devices<'_, D> {
             }
             vec![uuid]
         } else {
-            // The pool ends; a witness alone is none.
+            // The pool ends, because a tiebreaker alone is no pool.
             let all = config.devices.keys().copied().collect();
             inner.config = None;
             all
@@ -327,7 +326,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         drop(guard);
         for device in erased {
             device.expect_nothing();
-            // One that is dead keeps its label: it is outvoted, and left out wherever it comes up again.
+            // A dead device keeps its label. If it returns, it is outvoted and ignored.
             if let Err(error) = erase(&device).await {
                 tracing::warn!(device = device.name(), %error, "the label of a removed device stays");
             }
@@ -337,8 +336,8 @@ impl<D: BlockDevice> Devices<'_, D> {
         Ok(())
     }
 
-    /// In a pool of machines, closes an empty voter, so that another device gets its vote first. Its machine would otherwise have
-    /// none for a while, and all keys would move.
+    /// In a pool of local disks, closes an empty voter, so that another device gets its vote first. Its server would otherwise
+    /// have none for a while, and all keys would move.
     async fn pass_vote_on(self, name: &str) -> Result<(), PoolError> {
         let mut inner = self.pool.settled().await?;
         let config = inner.config.as_ref().map(ConfigStore::config);
@@ -372,8 +371,8 @@ impl<D: BlockDevice> Devices<'_, D> {
         Ok(())
     }
 
-    /// What a volume just left is given back to its devices in the background: who removes a device then need not come
-    /// again. Waits until it is, for a while, where no volume uses the device any more.
+    /// Waits a limited time for the space on an unused device to be freed. That happens in the background after a volume has
+    /// left it, and the operator should not have to repeat the removal.
     async fn wait_until_free(self, name: &str) {
         let mut began = None;
         loop {
@@ -393,7 +392,7 @@ impl<D: BlockDevice> Devices<'_, D> {
             if now.saturating_sub(*began.get_or_insert(now)) >= FREE_PATIENCE {
                 return;
             }
-            self.pool.clock.sleep(FREE_LOOK).await;
+            self.pool.clock.sleep(FREE_POLL_INTERVAL).await;
         }
     }
 
@@ -424,7 +423,7 @@ impl<D: BlockDevice> Devices<'_, D> {
             Ok(()) => {
                 self.pool
                     .keeper
-                    .tell(PoolEvent::DeviceReplaced { device: name, with });
+                    .record_event(PoolEvent::DeviceReplaced { device: name, with });
             }
             Err(error) => {
                 tracing::debug!(name, %error, "a replaced device cannot leave yet");
@@ -488,7 +487,7 @@ fn infos_without_volumes<D: BlockDevice>(inner: &Inner<D>) -> Vec<DeviceInfo> {
     infos
 }
 
-/// Makes a device ready: what is to be erased is gone; with a pool, it has its label.
+/// Prepares a device: erases it if needed, and writes its label if the pool exists.
 async fn prepare<D: BlockDevice>(
     joining: &Joining<D>,
     claim: Claim,
@@ -520,7 +519,7 @@ async fn prepare<D: BlockDevice>(
     Ok(())
 }
 
-/// What a device is in use by: each volume, and what of it is there.
+/// The users of a device: each volume, and which of its parts are there.
 fn uses(config: &Config, device: Uuid) -> Vec<String> {
     let mut uses: Vec<String> = config
         .volumes

@@ -1,9 +1,9 @@
-//! Taking devices back.
+//! Bringing devices back online.
 //!
-//! **Volumes with their only copy on the device** cannot go on with the layout that they have: what was written through
-//! the old handle and not flushed may be lost, and the region log in memory takes it for present. They are closed, and
-//! when the device is back they are opened anew, as after a crash: from what the logs say, with what was in flight
-//! unsettled. Whoever serves them then gives the new [`Volume`] to its initiators as a unit that was switched on again.
+//! **Volumes with their only copy on the device** cannot keep their layout. Unflushed writes through the old handle may be
+//! lost, but the region log in memory counts them as present. So these volumes are closed, and reopened from their logs when
+//! the device is back, as after a crash. Writes that were in flight become unsettled. The target then presents the new
+//! [`Volume`] to initiators as a logical unit after a power cycle.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,25 +26,25 @@ use volume::Volume;
 
 /// How long a device that is offered may take to answer.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(20);
-/// How long a volume may take to come to rest before it is opened anew.
+/// How long a volume's I/O may take to end before the volume is reopened.
 const REST_PATIENCE: Duration = Duration::from_secs(20);
 
-/// Volumes with plexes that take part on a device that is to be opened anew.
+/// Volumes with attached plexes on a device that is to be reopened.
 pub(super) struct Attached<D> {
-    /// They have their only copy of something there.
+    /// The device has the only copy of some of their data.
     only: Vec<Arc<Volume<D>>>,
-    /// Their plexes there are on their way out and wait for a quorum, which the device may be what it lacks for.
+    /// Their plexes on it are leaving and wait for a quorum, which this device may restore.
     pub(super) leaving: Vec<Arc<Volume<D>>>,
 }
 
-/// A volume that is closed to be opened anew. Nobody changes its keys or its plexes meanwhile.
+/// A volume that is closed for reopening, with the locks of its keys and plexes.
 type Closed<'a, D> = (KeysChange<'a, D>, PlexesChange<'a, D>);
 
 impl<'a, D: BlockDevice> Devices<'a, D> {
-    /// Before a device is opened anew: no plex on it may take part in a volume that others have copies of, because what the
-    /// old handle lost would count as present. Those that can be are detached. Without a quorum that cannot be recorded;
-    /// where everything else of a detach is done, it is recorded with the return of the device.
-    pub(super) async fn attached_for_good(
+    /// Detaches the plexes on a device before it is reopened, where other copies exist. Otherwise writes that the old handle
+    /// lost would count as present. Without a quorum, a detach cannot be recorded. If its other steps are done, it is committed
+    /// together with the return of the device.
+    pub(super) async fn detach_before_reopening(
         self,
         device: Uuid,
         name: &str,
@@ -59,7 +59,7 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
             leaving: Vec::new(),
         };
         for volume in self.pool.volumes_and_stores() {
-            // With one plex and no region log there is nobody to compare it with.
+            // With one plex and no region log, there is no other copy that could differ.
             if volume.fault().is_some()
                 || volume.regions() == 0
                 || attached_on(&volume, device).is_empty()
@@ -77,7 +77,7 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
                     found.leaving.push(volume);
                     continue;
                 }
-                // Nobody can be detached until it has a quorum again.
+                // No plex can be detached until the configuration has a quorum again.
                 return Err(JobError::NoQuorum {
                     volume: volume.record().name.clone(),
                     device: name.into(),
@@ -89,7 +89,7 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
         Ok(found)
     }
 
-    /// Lets go of the handle of a device that failed, so that it can be opened anew.
+    /// Closes the handle of a failed device, so that it can be reopened.
     ///
     /// # Errors
     /// [`JobError::InService`], [`JobError::StillBusy`].
@@ -108,9 +108,9 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
             .map_err(|_| JobError::StillBusy { name }.into())
     }
 
-    /// Takes a device back that failed or was missing: newly opened, with its own label. What it missed is copied to it.
-    /// A volume that has its only copy of something there is opened anew: see the [module](self). Of a device that went back
-    /// to an older state nothing is believed: see [`super::rollback`].
+    /// Brings a failed or missing device back online. `source` is newly opened and must have the device's label. The writes
+    /// that it missed are copied to it. A volume with its only copy of some data on it is reopened: see the [module](self).
+    /// Nothing on a reverted disk is trusted: see [`super::rollback`].
     ///
     /// # Errors
     /// [`JobError::WrongDevice`], [`JobError::InService`], [`JobError::StillBusy`], [`JobError::NoQuorum`]; nothing was
@@ -176,13 +176,13 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
             self.distrust_returning(&offered, counter).await?;
         }
         offered.device.expect_history(&self.pool.recorded);
-        let attached = self.attached_for_good(uuid, name).await?;
+        let attached = self.detach_before_reopening(uuid, name).await?;
         let closed = self.close_to_reopen(attached.only, uuid, name).await?;
         let leaving = &attached.leaving;
         let taken = self
             .take_back(record, source, offered, &closed, leaving)
             .await;
-        // What was reported until now was of the old opening.
+        // The reports so far are about the old opening.
         if !closed.is_empty() {
             self.pool.upkeep().note_reports(self.pool.clock.now());
         }
@@ -191,17 +191,19 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
         let served = taken?;
         opened?;
         self.pool.keeper.device_is_back(uuid);
-        self.pool.keeper.tell(PoolEvent::DeviceBack {
+        self.pool.keeper.record_event(PoolEvent::DeviceBack {
             device: name.into(),
         });
         for volume in served {
-            self.pool.keeper.tell(PoolEvent::VolumeReopened { volume });
+            self.pool
+                .keeper
+                .record_event(PoolEvent::VolumeReopened { volume });
         }
         self.pool.keeper.wake();
         self.get(name).await
     }
 
-    /// Closes the volumes, which end what they have under way: with the error of the device, as nobody else has the data.
+    /// Closes the volumes. Their operations in flight end with the device's error, because no other copy has the data.
     ///
     /// # Errors
     /// [`JobError::StillBusy`], [`JobError::NotAtRest`].
@@ -215,7 +217,7 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
         if !devices.contains_key(&device) {
             return Ok(Vec::new());
         }
-        let restless = |volume: &Volume<D>| {
+        let not_at_rest = |volume: &Volume<D>| {
             PoolError::from(JobError::NotAtRest {
                 volume: volume.record().name.clone(),
                 device: name.into(),
@@ -228,14 +230,14 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
                 .clock
                 .at_most(REST_PATIENCE, self.pool.change(&volume))
                 .await;
-            let changing = changing.ok_or_else(|| restless(&volume))?;
+            let changing = changing.ok_or_else(|| not_at_rest(&volume))?;
             let record = volume.record();
             let hangs = |uuid| {
                 let left = devices.get(uuid).is_some_and(|used| used.abandoned() > 0);
                 left || *uuid != device && self.pool.keeper.hangs(*uuid)
             };
             if record.extents().any(|extent| hangs(&extent.device)) {
-                return Err(restless(&volume));
+                return Err(not_at_rest(&volume));
             }
             quiet.push(changing);
         }
@@ -246,7 +248,7 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
                 if let Ok(region) = volume.private_region() {
                     region.close().await;
                 }
-                // What was given up to that end may still land, on a copy that the new opening would believe.
+                // A write that was abandoned meanwhile may still land, on a copy that the new opening would trust.
                 let record = volume.record();
                 for used in record.extents().filter_map(|e| devices.get(&e.device)) {
                     wait_until_quiet(used).await;
@@ -259,8 +261,9 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
                 .await
                 .is_none()
             {
-                // It stays closed: what is left in flight must not meet a new opening. The next try goes on from here.
-                let error = restless(volume);
+                // It stays closed, because operations in flight must not overlap a new opening. The next attempt continues from
+                // here.
+                let error = not_at_rest(volume);
                 if let Err(error) = self.reopen_handle(&quiet[..at]).await {
                     tracing::error!(%error, "a volume that was closed could not be opened again");
                 }
@@ -270,7 +273,7 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
         Ok(quiet)
     }
 
-    /// Opens closed volumes anew, also after an error: then they may have a fault.
+    /// Reopens closed volumes. This also runs after an error, and they may then have a fault.
     async fn reopen_handle(self, closed: &[Closed<'_, D>]) -> Result<(), PoolError> {
         let mut result = Ok(());
         for (volume, _) in closed {
@@ -285,7 +288,7 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
                     self.pool.keeper.forget_troubles(volume.uuid());
                     self.pool
                         .keeper
-                        .tell(PoolEvent::VolumeReopened { volume: name });
+                        .record_event(PoolEvent::VolumeReopened { volume: name });
                 }
                 Err(error) => result = Err(error),
             }
@@ -293,8 +296,8 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
         result
     }
 
-    /// Puts the newly opened device (`offered`: its copy of the configuration) in its place, durably, and the plexes of
-    /// `leaving` on it out with the same commit. Returns the volumes that can be served again.
+    /// Installs the newly opened device, whose copy of the configuration is `offered`. The same commit detaches the plexes of
+    /// `leaving` on it. Returns the volumes that can be served again.
     async fn take_back(
         self,
         record: DeviceRecord,
@@ -307,7 +310,7 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
         let mut inner = self.pool.inner.lock().await;
         let mut opened = false;
         if let Err(error) = self.pool.settle(&mut inner).await {
-            // This device may be what the configuration lacks for a quorum.
+            // The configuration may need this device for its quorum.
             match inner.devices.get(&uuid) {
                 Some(device) if !device.is_online() && device.abandoned() == 0 => {
                     device.bring_online(source.device.clone(), source.path.clone());
@@ -339,11 +342,11 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
             && let Some(config) = &mut inner.config
             && let Err(error) = config.repair(uuid).await
         {
-            // The keeper tries again; if the commit below needs this copy for its quorum, it says so.
+            // The keeper tries again. If the commit below needs this copy for its quorum, it fails with its own error.
             tracing::warn!(device = name, %error, "the copy of the configuration is not current yet");
         }
-        // What an operator takes into use is open, if nobody is emptying it. A device that returns with its machine stays as it
-        // was.
+        // A device that an operator brings online is opened, unless a job is emptying it. A device that returns with its server
+        // stays as it was.
         let has_returned = record.machine.is_some() && record.failed.is_none();
         let changed = DeviceRecord {
             path: source.path.clone(),
@@ -366,7 +369,7 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
             });
             match edit {
                 Ok(edit) => edits.push(edit),
-                // Deleted or opened anew meanwhile: then there is nothing left to say.
+                // The volume was deleted or reopened meanwhile, so there is nothing to record.
                 Err(PoolError::NoSuchVolume { .. } | PoolError::Job(JobError::Changed { .. })) => {}
                 Err(error) => return Err(error),
             }
@@ -384,7 +387,7 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
                 volume.publish(VolumeRecord::clone(&record), layout);
             }
         }
-        // And those that could not be served are opened again: without it, or without a majority of the configuration.
+        // Reopen the volumes that were not served for lack of this device, or of a majority of the configuration.
         let mut served = Vec::new();
         for volume in self.pool.volumes_and_stores() {
             let record = VolumeRecord::clone(&volume.record());
@@ -404,7 +407,7 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
 }
 
 impl<D: BlockDevice> Inner<D> {
-    /// Takes a device in that was not there, and its copy of the configuration, which may be what that lacks for a majority.
+    /// Adds a device that was missing, and its copy of the configuration, which may restore the majority.
     async fn take_in(&mut self, copy: Replica<D>) {
         self.devices.insert(copy.uuid, copy.device.clone());
         if (self.votes(copy.uuid) || !self.has_machines())

@@ -1,4 +1,4 @@
-//! Devices that went back to an older state: nothing on them is believed.
+//! Reverted disks, which went back to an older state. Nothing on them is trusted.
 //!
 //! | on the device | where enough is left elsewhere | otherwise |
 //! | --- | --- | --- |
@@ -7,8 +7,8 @@
 //! | a copy of the configuration | it is repaired | both of these, for every volume |
 //! | a quorum region | | it is erased: the domain has lost its quorum device |
 //!
-//! The order is: the commit of the records, the erasing, and last the device's [counter](pool_device::counter). After a crash
-//! before the last step the counter still shows the rollback, and all steps are done again.
+//! The records are committed first, then the replicas are erased, and last the device's [counter](pool_device::counter)
+//! advances. After a crash before the last step, the counter still shows a reverted disk, and all steps are repeated.
 
 mod accept;
 mod plan;
@@ -25,7 +25,7 @@ use crate::pool::jobs::JobError;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::open::{keys_replicas, map_of, with_fault};
 use crate::pool::parts::Devices;
-use crate::pool::recover_pool::believe_only;
+use crate::pool::recover_pool::trust_only;
 use crate::pool::{Inner, PoolError};
 use block::BlockDevice;
 use block::join::{boxed, join_all};
@@ -43,7 +43,7 @@ use volume::regions::{RegionTracker, Regions};
 use plan::KeysFate;
 pub(in crate::pool) use plan::not_served;
 
-/// Volumes that are looked at together.
+/// How many volumes are checked concurrently.
 const TOGETHER: usize = 64;
 /// How long a volume may take to note that its copies are stale.
 const VOLUME_PATIENCE: Duration = Duration::from_secs(20);
@@ -52,7 +52,7 @@ const REASON: &str = "its device went back to an older state";
 
 type Handles<D> = BTreeMap<Uuid, Arc<Device<D>>>;
 
-/// What follows from a rollback.
+/// The changes that a reverted disk requires.
 struct Consequences<D> {
     records: Vec<VolumeRecord>,
     /// Replicas of keys, and quorum regions.
@@ -60,11 +60,11 @@ struct Consequences<D> {
 }
 
 impl<D: BlockDevice> Devices<'_, D> {
-    /// At an opening, before any volume is opened: deals with the devices whose counters are below their recorded values.
-    /// One that cannot be written is failed.
+    /// Handles the devices whose counters are below their recorded values. It runs when the pool is opened, before any volume
+    /// is. A device that cannot be written is failed.
     ///
     /// # Errors
-    /// The commit's: the pool must not be opened then.
+    /// The commit's error. The pool must not be opened then.
     pub(in crate::pool) async fn distrust_at_open(
         self,
         store: &mut ConfigStore<D>,
@@ -85,7 +85,7 @@ impl<D: BlockDevice> Devices<'_, D> {
             .count();
         let is_config_old =
             members.iter().any(is_older) && !plan::meets_every_majority(trusted, members.len());
-        // One that is recorded as failed is dealt with when it is brought online.
+        // A device that is recorded as failed is handled when it is brought online.
         let older = devices
             .values()
             .filter(|device| device.is_online() && is_older(&device.uuid()));
@@ -155,7 +155,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         device.in_time(PATIENCE, "flush", device.flush()).await??;
         let restarting = device.restart_counter(&self.pool.recorded);
         device.in_time(PATIENCE, "write", restarting).await??;
-        self.pool.keeper.tell(PoolEvent::DeviceRolledBack {
+        self.pool.keeper.record_event(PoolEvent::DeviceRolledBack {
             device: device.name().to_owned(),
             counter: value,
             recorded: self.pool.recorded.of(device.uuid()),
@@ -164,8 +164,8 @@ impl<D: BlockDevice> Devices<'_, D> {
         Ok(())
     }
 
-    /// Before a device is brought online whose counter shows only `value`. `offered` is its copy of the configuration. Volumes
-    /// that cannot do without the device get a fault; the caller opens them again.
+    /// Prepares a reverted disk, whose counter shows `value`, to be brought online. `offered` is its copy of the configuration.
+    /// Volumes that need the device get a fault, and the caller reopens them.
     ///
     /// # Errors
     /// [`JobError::RolledBackWithoutQuorum`], [`JobError::StillBusy`], [`JobError::NotAtRest`]; the device stays out of use.
@@ -189,7 +189,7 @@ impl<D: BlockDevice> Devices<'_, D> {
             {
                 return Err(JobError::StillBusy { name: name.into() }.into());
             }
-            // What was prepared there is lost, and no record says yet whose it is.
+            // Anything prepared there is lost, and no record names its owner yet.
             let is_preparing = !inner.making.is_empty() || !self.pool.growing.lock().is_empty();
             if is_preparing && inner.space.is_held_on(uuid) {
                 let what = format!("a volume is being created or grown on device {name}");
@@ -201,7 +201,12 @@ impl<D: BlockDevice> Devices<'_, D> {
             inner.devices.clone()
         };
         devices.insert(uuid, offered.device.clone());
-        if !self.attached_for_good(uuid, name).await?.leaving.is_empty() {
+        if !self
+            .detach_before_reopening(uuid, name)
+            .await?
+            .leaving
+            .is_empty()
+        {
             return Err(no_quorum());
         }
         let older = BTreeSet::from([uuid]);
@@ -271,7 +276,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         if let Some(store) = &mut inner.config {
             store.distrust(uuid);
         }
-        // Also without a change: it proves that the others are a majority, before the copy here is erased.
+        // Commit even without a change. That proves that the others are a majority, before this copy is erased.
         let changes = found
             .records
             .iter()
@@ -295,7 +300,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         device: Uuid,
         name: &str,
     ) -> Result<(), PoolError> {
-        let restless = || JobError::NotAtRest {
+        let not_at_rest = || JobError::NotAtRest {
             volume: volume.record().name.clone(),
             device: name.into(),
         };
@@ -305,13 +310,13 @@ impl<D: BlockDevice> Devices<'_, D> {
             .clock
             .at_most(VOLUME_PATIENCE, region.distrust(device))
             .await;
-        distrusted.ok_or_else(restless)??;
+        distrusted.ok_or_else(not_at_rest)??;
         let plexes = self
             .pool
             .clock
             .at_most(VOLUME_PATIENCE, self.pool.change_plexes(volume))
             .await;
-        let _plexes = plexes.ok_or_else(restless)?;
+        let _plexes = plexes.ok_or_else(not_at_rest)?;
         let record = volume.record();
         for plex in record.plexes.iter().filter(|plex| plex.is_on(device)) {
             let all = Regions::new(volume.regions(), true);
@@ -324,10 +329,10 @@ impl<D: BlockDevice> Devices<'_, D> {
         Ok(())
     }
 
-    /// Before a volume is opened again: if it waits for an operator, a complete copy may have come back meanwhile.
+    /// Before a volume is reopened, checks whether it still has to wait for an operator. A complete copy may have returned.
     ///
     /// # Errors
-    /// The commit's.
+    /// The commit's error.
     pub(in crate::pool) async fn review_rollback(
         self,
         inner: &mut Inner<D>,
@@ -359,8 +364,8 @@ impl<D: BlockDevice> Inner<D> {
     }
 }
 
-/// What follows for the quorum regions, and for the volumes that `is_closed` says yes to, when the devices in `older` were rolled
-/// back. `old_config` names the devices because of which the configuration itself may be old. Nothing is written.
+/// Computes the changes for the quorum regions, and for the volumes that `is_closed` selects, when the devices in `older` were
+/// reverted. `old_config` names the reverted devices that may have made the configuration itself old. Nothing is written.
 async fn consequences<D: BlockDevice>(
     config: &Config,
     devices: &Handles<D>,
@@ -422,8 +427,8 @@ async fn consequences<D: BlockDevice>(
     Ok(found)
 }
 
-/// Gives up the plexes on devices that were rolled back (now: `older`; earlier: the record says so) if the others have
-/// everything. Otherwise the record says that the volume waits.
+/// Discards the plexes on reverted disks, if the other plexes have all the data. Otherwise it records that the volume waits for
+/// an operator. The reverted disks are those in `older` and those that the record already names.
 async fn distrust_plexes<D: BlockDevice>(
     record: &mut VolumeRecord,
     devices: &Handles<D>,
@@ -448,7 +453,7 @@ async fn distrust_plexes<D: BlockDevice>(
             ));
     let others: Vec<Uuid> = others.iter().map(|plex| plex.uuid).collect();
     match can_do_without {
-        true => believe_only(record, &others, REASON),
+        true => trust_only(record, &others, REASON),
         false => record.rolled_back = Some(hold),
     }
     Ok(())
@@ -478,7 +483,7 @@ async fn keys_fate<D: BlockDevice>(
         .iter()
         .filter(|keys| members.contains(&keys.uuid))
         .count();
-    // A device that is away may have gone back too. When it returns, nothing would show that this replica is old as well.
+    // A missing device may have been reverted too. When it returns, nothing would show that this replica is also old.
     let is_checked = |keys: &&KeysReplica| {
         let device = devices.get(&keys.extent.device);
         device.is_some_and(|device| device.is_online())

@@ -1,15 +1,15 @@
-//! What others left on a device: file systems, partition tables, volume managers, disk images.
+//! Recognizing foreign content on a device: file systems, partition tables, volume managers and disk images.
 //!
-//! A pure function of the first and last [`PROBE_BYTES`] of a device. Offsets and magic numbers are those of the formats'
-//! own documents. It is there to keep an operator from losing data, so that it rather takes something for a signature
-//! that is none: whatever is not known by name is *unknown data*.
+//! This is a pure function of the first and last [`PROBE_BYTES`] of a device. Offsets and magic numbers are from the
+//! documentation of each format. It protects operators from losing data, so it prefers a false alarm: anything that it cannot
+//! name is *unknown data*.
 
 use pool_device::blkid;
 
-/// Bytes looked at, and erased by `--force`, at each end of a device.
+/// Bytes that are inspected, and erased by `--force`, at each end of a device.
 pub const PROBE_BYTES: u64 = 1 << 20;
 
-/// Bytes at each end of a device that must be zero where nothing is known by name.
+/// Bytes at each end of a device that must be zero if no signature matches.
 const BLANK_BYTES: usize = 128 << 10;
 
 const KIB: usize = 1 << 10;
@@ -19,13 +19,13 @@ const KIB: usize = 1 << 10;
 pub struct Ends<'a> {
     /// Its size in bytes.
     pub size_bytes: u64,
-    /// Its first bytes, [`PROBE_BYTES`] where it has as many.
+    /// Its first [`PROBE_BYTES`], or all of a smaller device.
     pub head: &'a [u8],
-    /// Its last bytes, as many.
+    /// Its last bytes, with the same length.
     pub tail: &'a [u8],
 }
 
-/// Magic numbers at fixed places near the start: where, what, and whose. The first that fits counts.
+/// Magic numbers near the start, as offset, bytes and name. The first match counts.
 const AT_START: &[(usize, &[u8], &str)] = &[
     (0, b"LUKS\xba\xbe", "a LUKS encrypted volume"),
     (16 * KIB, b"SKUL\xba\xbe", "a LUKS encrypted volume"),
@@ -93,7 +93,7 @@ const AT_END: &[(usize, &[u8], &str)] = &[
     (512, b"conectix", "a VHD disk image"),
 ];
 
-/// Says by name what a device carries; `None` when both ends are blank.
+/// Names the content of a device; `None` when both ends are blank.
 pub fn recognise(ends: Ends<'_>) -> Option<String> {
     // A crash while a label is written or erased can leave our own signature without the label.
     if ends.head.get(blkid::PLACE).is_some_and(blkid::is_ours) {
@@ -148,7 +148,7 @@ fn at_end(ends: Ends<'_>) -> Option<&'static str> {
     found.map(|(_, _, what)| *what)
 }
 
-/// ext2, ext3 and ext4 have one magic number; their features tell them apart.
+/// ext2, ext3 and ext4 share one magic number. Their feature flags distinguish them.
 fn ext(ends: Ends<'_>) -> Option<&'static str> {
     const SUPERBLOCK: usize = 1024;
     if !ends.starts(SUPERBLOCK + 0x38, b"\x53\xef") {
@@ -217,7 +217,7 @@ fn zfs(ends: Ends<'_>) -> Option<&'static str> {
         [b"\x0c\xb1\xba\x00", b"\x00\xba\xb1\x0c"]
             .iter()
             .any(|magic| {
-                // 8 bytes: the other half of a big endian one comes first.
+                // The magic has 8 bytes. In big endian, its zero half comes first.
                 let swapped = if magic[0] == 0 { 4 } else { 0 };
                 let at = offset + swapped;
                 usize::try_from(at).is_ok_and(|at| ends.starts(at, *magic)) || ends.ends(at, *magic)

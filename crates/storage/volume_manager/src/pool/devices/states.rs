@@ -1,4 +1,4 @@
-//! How the devices stand, without what is on them: it costs the same however many volumes there are.
+//! The state of the devices without their content, so the cost does not depend on the number of volumes.
 
 use uuid::Uuid;
 
@@ -8,7 +8,7 @@ use block::BlockDevice;
 use pool_config::{Config, DeviceRole};
 use pool_device::device::{Device, DeviceHealth, DeviceTrouble};
 
-/// How a device stands.
+/// The state of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceState {
     /// Identity of the device.
@@ -17,11 +17,11 @@ pub struct DeviceState {
     pub name: String,
     /// Where it was last opened.
     pub path: String,
-    /// Why operations on it are not tried, in words; `None` when they are.
+    /// Why it is unusable; `None` when it is usable.
     pub unusable: Option<String>,
 }
 
-/// What is wrong with a device that is in use. A witness may be far away, so only data devices count as slow.
+/// What is wrong with a device that is in use. A tiebreaker or witness may be far away, so only data devices count as slow.
 pub(super) fn trouble<D: BlockDevice>(
     inner: &Inner<D>,
     config: &Config,
@@ -46,7 +46,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         unreadable.map(|it| it.name().to_owned()).collect()
     }
 
-    /// How all devices stand, by name.
+    /// The states of all devices, sorted by name.
     pub async fn states(self) -> Vec<DeviceState> {
         let published = self.pool.inner.published();
         let records = published.records.values();

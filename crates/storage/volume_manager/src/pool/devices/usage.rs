@@ -1,4 +1,4 @@
-//! How much the devices are used.
+//! The I/O statistics of the devices.
 
 use figures::Figures;
 use uuid::Uuid;
@@ -6,21 +6,21 @@ use uuid::Uuid;
 use crate::pool::parts::Devices;
 use block::BlockDevice;
 
-/// What is done on a device.
+/// The I/O statistics of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceUsage {
     /// Identity of the device.
     pub uuid: Uuid,
     /// Its name.
     pub name: String,
-    /// What has been done on it since the daemon started.
+    /// Its operations since the daemon started.
     pub figures: Figures,
     /// Operations that have not ended.
     pub in_flight: u64,
 }
 
 impl<D: BlockDevice> Devices<'_, D> {
-    /// How much the devices that are there are used, by name.
+    /// The statistics of the available devices, sorted by name.
     pub async fn usage(self) -> Vec<DeviceUsage> {
         let inner = self.pool.inner.lock().await;
         let devices = inner.devices.values().map(|device| DeviceUsage {

@@ -1,11 +1,11 @@
-//! The witness: a small device beside two disks, so that losing either of them leaves a majority.
+//! The tiebreaker: a small device beside two disks, so that losing either disk leaves a majority. The code calls it a witness.
 //!
-//! It holds a copy of the configuration and replicas of private regions, never data. The daemon makes a file for it in its
-//! state directory when [`Devices::witness_needed`] says so, and removes it when [`Devices::witnesses_to_remove`] names it and
-//! nothing is on it any more. A witness whose file was lost is replaced: the new one is added first.
+//! It holds a copy of the configuration and replicas of private regions, never data. The daemon creates a file for it in its
+//! state directory when [`Devices::witness_needed`] says so. It removes the file when [`Devices::witnesses_to_remove`] names it
+//! and it is empty. If the file is lost, a new tiebreaker is added before the old one is removed.
 //!
-//! A pool on shared disks has no witness, because only one head would reach it. In a pool of [machines](crate::pool::machines)
-//! the witness is a file in a machine of its own.
+//! A pool on shared disks has no such file, because only one server would reach it. In a pool of [local
+//! disks](crate::pool::machines), the file is on the witness, which is a separate computer.
 
 use uuid::Uuid;
 
@@ -15,11 +15,12 @@ use crate::pool::{DeviceInfo, DeviceSource, Inner, PoolError};
 use block::BlockDevice;
 use pool_config::{DeviceRecord, DeviceRole, VolumeRecord};
 
-/// Size for a witness's file in bytes: room for a replica of every possible volume and for as large a configuration as
-/// any device has. The file is sparse; it takes what is written.
+/// Size of a tiebreaker's file in bytes. It has room for a replica of every possible volume, and for the largest configuration.
+/// The file is sparse.
 pub const WITNESS_BYTES: u64 = 32 << 30;
 
-/// Number of data devices that need a witness: of all, for the configuration, or of those that are not closed, for keys.
+/// The number of data devices that needs a tiebreaker. All devices count for the configuration, and those that are not closed
+/// for keys.
 const DATA_DEVICES: usize = 2;
 
 impl<D: BlockDevice> Inner<D> {
@@ -32,7 +33,7 @@ impl<D: BlockDevice> Inner<D> {
     }
 
     fn witness_wanted(&self) -> bool {
-        // Those without a copy of the configuration, which a recovery left behind, have no vote.
+        // Devices that a recovery left behind have no copy of the configuration, and so no vote.
         let votes = self
             .config
             .as_ref()
@@ -43,8 +44,8 @@ impl<D: BlockDevice> Inner<D> {
         open == DATA_DEVICES || disks.len() == DATA_DEVICES
     }
 
-    /// The witness that stays: of those that work the one with the most keys, else the first by name. There are several when one
-    /// that was away comes back after another took its place.
+    /// The tiebreaker to keep: the working one with the most keys, or else the first by name. There are several when a missing
+    /// one returns after it was replaced.
     pub(in crate::pool) fn witness_to_keep(&self) -> Option<Uuid> {
         if !self.witness_wanted() {
             return None;
@@ -58,7 +59,7 @@ impl<D: BlockDevice> Inner<D> {
             let works = self.is_usable(device);
             works.then(|| volumes.values().filter(has).count())
         };
-        // The keeper asks all the time: they are counted only where there is a choice.
+        // The keeper calls this often, so keys are counted only when there is a choice.
         let kept = self.of_role(DeviceRole::Witness).min_by(|a, b| {
             let more = keys(b.uuid).cmp(&keys(a.uuid));
             more.then_with(|| a.name.cmp(&b.name))
@@ -68,8 +69,8 @@ impl<D: BlockDevice> Inner<D> {
 }
 
 impl<D: BlockDevice> Devices<'_, D> {
-    /// Whether a witness is to be added: there are exactly two data devices, or two that are not closed, and no
-    /// witness that works.
+    /// Whether a tiebreaker must be added: there are exactly two data devices, or two that are not closed, and no tiebreaker
+    /// works.
     pub async fn witness_needed(self) -> bool {
         let inner = self.pool.inner.lock().await;
         inner.witness_wanted()
@@ -79,7 +80,7 @@ impl<D: BlockDevice> Devices<'_, D> {
                 .any(|record| inner.is_usable(record.uuid))
     }
 
-    /// Adds a witness; it is named `witness`, or `witness-2` and so on while there is an old one.
+    /// Adds a tiebreaker. It is named `witness`, or `witness-2` and so on while an old one exists.
     ///
     /// # Errors
     /// [`PoolError`], as for [`Devices::add`].
@@ -103,9 +104,8 @@ impl<D: BlockDevice> Devices<'_, D> {
         self.join(&name, source, false, DeviceRole::Witness).await
     }
 
-    /// Witnesses that are not needed: all when there are not exactly two data devices (of all, or not closed), else those that do
-    /// not work beside one that does. [`Devices::remove`] removes each as soon as its `volumes` is empty; the keeper moves
-    /// the replicas that are on it.
+    /// The tiebreakers that are not needed. With exactly two data devices (in all, or not closed) one is kept, and otherwise
+    /// none. The keeper moves their replicas, and [`Devices::remove`] removes each once its `volumes` is empty.
     pub async fn witnesses_to_remove(self) -> Vec<DeviceInfo> {
         let inner = self.pool.inner.lock().await;
         let kept = inner

@@ -40,7 +40,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
         registered: &job_engine::Job,
     ) -> Result<(), PoolError> {
         let id = registered.id();
-        // A detach has them until the configuration has a quorum.
+        // A detach holds these locks until the configuration has a quorum.
         let changing = self
             .pool
             .clock
@@ -74,7 +74,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
             .into());
         }
         self.pool.keeper.control(registered, JobControl::Cancel);
-        // The members as they were: nothing of the job is believed any more when it is gone from the record.
+        // Restore the old members first. Once the job is gone from the record, no opening reads its replicas.
         keys.move_members(&record, &job.keys_retire, &job.keys_fresh)
             .await?;
         let changed = plexes
@@ -105,7 +105,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
     }
 }
 
-/// The record without what a job brought.
+/// Removes a job, and what it has added, from the record.
 fn roll_back(record: &mut VolumeRecord, fresh: &[Uuid], keys: &[Uuid]) {
     record.plexes.retain(|plex| !fresh.contains(&plex.uuid));
     record.keys.retain(|replica| !keys.contains(&replica.uuid));

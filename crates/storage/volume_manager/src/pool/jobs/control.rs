@@ -23,7 +23,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
     /// Sets how many jobs run at a time, durably. `None` is the default.
     ///
     /// # Errors
-    /// Those of a commit.
+    /// The commit's error.
     pub async fn set_limit(self, limit: Option<u16>) -> Result<(), PoolError> {
         let mut inner = self.pool.settled().await?;
         let mut pool = inner.config()?.pool.clone();
@@ -38,7 +38,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
     /// Controls the first job that is listed for a volume.
     ///
     /// # Errors
-    /// As of [`Jobs::control_of`].
+    /// As for [`Jobs::control_of`].
     pub async fn control(self, volume: &str, control: JobControl) -> Result<JobInfo, PoolError> {
         self.control_of(volume, None, control).await
     }

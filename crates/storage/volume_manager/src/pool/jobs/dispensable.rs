@@ -1,4 +1,4 @@
-//! Before a copy is given up: whether those that it is left to are there.
+//! Checks that the remaining copies are complete and answer, before a copy is removed.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +17,8 @@ use volume::Volume;
 use volume::regions::Regions;
 
 impl<D: BlockDevice> PlexesChange<'_, D> {
-    /// The attached plexes of a volume that give trouble or do not answer now. The region log knows only of those that
-    /// somebody has used: the device of an idle volume dies unnoticed.
+    /// The attached plexes of a volume that fail or do not answer now. It probes them, because the device of an idle volume can
+    /// die unnoticed.
     pub(super) async fn plexes_in_trouble(&self) -> BTreeSet<Uuid> {
         let (pool, volume) = (self.pool, &self.volume);
         let mut in_trouble: BTreeSet<Uuid> = volume
@@ -45,7 +45,7 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
     ) -> Result<(), PoolError> {
         let volume = &self.volume;
         if let Some(reason) = volume.fault() {
-            // Its region log was not read: a copy that is left may miss something.
+            // Its region log was not read, so a remaining copy may be incomplete.
             let volume = volume.record().name.clone();
             return Err(VolumeError::NotServed { volume, reason }.into());
         }
@@ -83,7 +83,7 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
 }
 
 impl<D: BlockDevice> Jobs<'_, D> {
-    /// The ranges of which only these plexes have a valid copy, or may have; `None` when they can go.
+    /// The ranges of which these plexes have, or may have, the only valid copy. `None` when they can be removed.
     pub(super) fn indispensable(
         self,
         volume: &Volume<D>,

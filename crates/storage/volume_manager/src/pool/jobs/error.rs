@@ -1,4 +1,4 @@
-//! Why a job or a change of plexes is refused, in words that say what to do.
+//! The errors of jobs and of changes of plexes. Each message says what to do.
 
 use thiserror::Error;
 
@@ -9,7 +9,7 @@ use pool_config::StoreKind;
 /// Why a job or a change of plexes is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum JobError {
-    /// One job a volume.
+    /// A volume has at most one job that moves data.
     #[error(
         "volume {volume} has a job already ({job}); wait for it or cancel it with `ringfence job cancel {volume}`"
     )]
@@ -25,13 +25,13 @@ pub enum JobError {
         /// The volume.
         volume: String,
     },
-    /// A resync is no job of an operator.
+    /// A resync cannot be cancelled.
     #[error("volume {volume} is being resynchronized; that can be paused but not cancelled")]
     Resync {
         /// The volume.
         volume: String,
     },
-    /// A clone is not whole without its filling.
+    /// The filling of a clone cannot be cancelled, because the clone would stay incomplete.
     #[error(
         "the filling of clone {volume} cannot be cancelled; pause it, or delete the clone: `ringfence volume delete {volume}`"
     )]
@@ -61,7 +61,7 @@ pub enum JobError {
         /// The kind of job.
         job: super::JobName,
     },
-    /// The only valid copy of something would go.
+    /// The only valid copy of some data would be lost.
     #[error("volume {volume}: {what} holds the only valid copy of {ranges}; {advice}")]
     LastCopy {
         /// The volume.
@@ -73,7 +73,7 @@ pub enum JobError {
         /// What to do.
         advice: &'static str,
     },
-    /// A dead device is to be emptied, and something is nowhere else.
+    /// A dead device is to be emptied, and it has the only copy of some data.
     #[error(
         "volume {volume} has {ranges} only on device {device}, which cannot be read: bring it back (`ringfence device online {device}`), \
          or if it is permanently lost, {}; then repeat the command",
@@ -111,7 +111,7 @@ pub enum JobError {
         /// The volume.
         volume: String,
     },
-    /// Volumes that lack something cannot be moved.
+    /// Volumes that are not served cannot be moved.
     #[error(
         "device {device} holds part of {}, which is not served now and cannot be moved: bring back the missing devices (`ringfence device \
          list`), or if they are permanently lost, delete the affected volumes (`ringfence volume delete NAME --force`); then repeat the \
@@ -142,7 +142,7 @@ pub enum JobError {
         /// The device.
         name: String,
     },
-    /// The copies that there are cannot be told of new ones.
+    /// The region logs of the existing copies cannot be written.
     #[error("volume {volume}: {problem}; try again when its devices are healthy")]
     Copies {
         /// The volume.
@@ -166,7 +166,7 @@ pub enum JobError {
         /// The volumes whose jobs do it.
         volumes: Vec<String>,
     },
-    /// A volume that has to be opened anew does not come to rest.
+    /// A volume must be reopened, but its operations do not end.
     #[error(
         "volume {volume} has the only valid copy of some data on device {device} and must be reopened with it, but it has operations in \
          flight that do not end; try again when its other devices respond"
@@ -177,7 +177,7 @@ pub enum JobError {
         /// The device.
         device: String,
     },
-    /// A plex on the device takes part, and the configuration has no quorum to say that it does not any more.
+    /// A plex on the device is attached, and the configuration has no quorum to detach it.
     #[error(
         "the configuration has no quorum to take the copy of volume {volume} on device {device} out first: first bring another device online, or restart the daemon; nothing was changed"
     )]
@@ -195,7 +195,7 @@ pub enum JobError {
         /// What would be lost; not empty.
         losses: Vec<Loss>,
     },
-    /// A device that hangs or was lost is out of use, and that could not be committed.
+    /// A device that hangs or was lost is out of use, but its failure could not be committed.
     #[error(
         "device {device} is not used any more, but that could not be recorded ({problem}); the next start would use it again: bring another device online, then repeat the command"
     )]
@@ -205,7 +205,7 @@ pub enum JobError {
         /// Why.
         problem: String,
     },
-    /// A device is out of use, and its plexes still count.
+    /// A device is out of use, but its plexes are still attached.
     #[error(
         "device {device} is not used any more, but it could not yet be recorded that the copy of volume {volume} on it is detached: this \
          is retried automatically, and writes to the volume may be refused until it succeeds; see `ringfence device list` for devices to \
@@ -217,7 +217,7 @@ pub enum JobError {
         /// The device.
         device: String,
     },
-    /// Something else is being changed in the volume, and does not end.
+    /// Another change of the volume does not end.
     #[error(
         "the job of volume {volume} cannot be cancelled now: a copy or the keys of the volume are being changed, and that change has not \
          finished; the job is unchanged; bring missing devices online (see `ringfence device list`), then repeat the command"
@@ -226,7 +226,7 @@ pub enum JobError {
         /// The volume.
         volume: String,
     },
-    /// Whether a job is cancelled shows later.
+    /// The outcome of a cancel is not known yet.
     #[error(
         "it is not known whether the job of volume {volume} is cancelled ({problem}): the result is known when the configuration has a \
          quorum again; bring missing devices online (see `ringfence device list`), then repeat the command"
@@ -237,7 +237,7 @@ pub enum JobError {
         /// What failed.
         problem: String,
     },
-    /// A device that was rolled back cannot help to record that.
+    /// The other devices are too few to record that a disk was reverted.
     #[error(
         "device {device} went back to an older state, such as a snapshot, and the other devices are too few to record that. Put its current state back, or bring other devices online first. To continue with the older state, restart the daemon: volumes that have no other copy then wait for `ringfence volume accept-older-data`"
     )]
@@ -245,7 +245,7 @@ pub enum JobError {
         /// The device.
         device: String,
     },
-    /// The data comes before the keys.
+    /// The older data must be accepted before the keys are recovered.
     #[error(
         "the data of volume {volume} went back to an older state: accept it first with `ringfence volume accept-older-data {volume}`"
     )]
@@ -261,19 +261,19 @@ pub enum JobError {
         /// The volume.
         volume: String,
     },
-    /// The plex that would be chosen went back, and another one may be newer.
+    /// The plex that would be chosen was reverted, and another one may be newer.
     #[error(
         "the copy of volume {volume} on {older} went back to an older state. The copy on {other} did not: it may be newer, but it may lack writes since it was detached. Choose one with `--believe {other}` or `--believe {older}`; the other is overwritten"
     )]
     CopyMayBeNewer {
         /// The volume.
         volume: String,
-        /// A device of the plex that went back.
+        /// A device of the reverted plex.
         older: String,
         /// A device of the other plex.
         other: String,
     },
-    /// Another medium than the one that is expected.
+    /// The offered device is not the expected one.
     #[error("{path} is not device {name} of this pool: {problem}")]
     WrongDevice {
         /// The device's name.
@@ -321,7 +321,7 @@ impl JobError {
     }
 }
 
-/// A store is deleted with what it is for.
+/// The advice for deleting a volume. A store is deleted together with what it holds.
 fn how_to_delete(volume: &str) -> String {
     match StoreKind::in_name(volume) {
         Some((owner, StoreKind::Snapshots)) => {

@@ -1,4 +1,4 @@
-//! Emptying devices: those that stay, and those that others replace.
+//! Emptying a device, to evacuate or to replace it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use pool_config::{Change, DeviceRole, JobKind, Plex, VolumeRecord};
 use volume::Volume;
 use volume::regions::Regions;
 
-/// Where what is on a device goes.
+/// The source and destination of a move.
 #[derive(Clone, Copy)]
 struct Move {
     from: Uuid,
@@ -28,7 +28,7 @@ struct Move {
     to: Option<Uuid>,
 }
 
-/// Where a plex that replaces `old` is stale at first: where `old` is, and where it has extents of its own.
+/// The initial stale regions of a plex that replaces `old`: those of `old`, and those on its own extents.
 pub(super) fn stale_in_replacement<D: BlockDevice>(
     volume: &Volume<D>,
     record: &VolumeRecord,
@@ -42,7 +42,7 @@ pub(super) fn stale_in_replacement<D: BlockDevice>(
     }
     for range in moved_ranges(old, new, record.size_bytes) {
         for region in range.start / record.region_bytes..range.end.div_ceil(record.region_bytes) {
-            // Regions are at most 32,000.
+            // A volume has at most `MAX_REGIONS` regions, so the number fits.
             stale.set(u32::try_from(region).unwrap_or(u32::MAX));
         }
     }
@@ -50,8 +50,8 @@ pub(super) fn stale_in_replacement<D: BlockDevice>(
 }
 
 impl<D: BlockDevice> Devices<'_, D> {
-    /// Moves everything of volumes away from a device that stays in the pool: one job for each volume that has data or
-    /// keys there. It is closed to new data from then on. Returns when the jobs are durable.
+    /// Evacuates a device that stays in the pool, with one job for each volume that has data or keys there. The device is
+    /// closed to new data from then on. Returns when the jobs are durable.
     ///
     /// # Errors
     /// [`PoolError`]; no job was started then.
@@ -61,11 +61,12 @@ impl<D: BlockDevice> Devices<'_, D> {
         self.move_away(Move { from, to: None }, rate).await
     }
 
-    /// Puts a device in the place of another one, which may be dead: one job for each volume that has data or keys there.
-    /// When they are done, the old device leaves the pool. Returns when the jobs are durable.
+    /// Replaces a device, which may be dead, with one job for each volume that has data or keys there. When the jobs are done,
+    /// the old device leaves the pool. Returns when the jobs are durable.
     ///
     /// # Errors
-    /// [`PoolError`]; no job was started then. [`JobError::OnlyOnDead`] names what only the old device had, if it is dead.
+    /// [`PoolError`]; no job was started then. If the old device is dead, [`JobError::OnlyOnDead`] names the data that only it
+    /// had.
     pub async fn replace(
         self,
         old: &str,
@@ -88,7 +89,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         Ok(moved)
     }
 
-    /// A quorum region does not move: what was granted there must not be forgotten between two places.
+    /// Refuses a device with a quorum region. Such a region is never moved, because a grant could be lost on the way.
     async fn check_no_quorum_region(self, name: &str, device: Uuid) -> Result<(), PoolError> {
         let documents = self.pool.inner.lock().await.documents_on(device);
         if documents.is_empty() {
@@ -105,7 +106,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         self.pool.repairs().abandon_from(way.from).await?;
         self.pool
             .jobs()
-            .begin_anew_when_changed(async || self.begin_moves(way, rate).await)
+            .retry_when_changed(async || self.begin_moves(way, rate).await)
             .await
     }
 
@@ -253,7 +254,7 @@ impl<D: BlockDevice> Devices<'_, D> {
                 None => {
                     let kept = inner.data_devices(&job.placement)?;
                     match placing.replacement(plex, &[from], &kept, &avoid) {
-                        // It has to leave: where the devices it keeps to have no room, others will do.
+                        // It must leave, so other devices will do if those of its placement have no room.
                         Err(PoolError::NoSpace { .. } | PoolError::Machines { .. })
                             if !job.placement.is_empty() =>
                         {
@@ -287,7 +288,7 @@ impl<D: BlockDevice> Devices<'_, D> {
                 taken.insert(new.extent.device);
                 keys.push(new);
             } else if record.keys.len() == 1 {
-                // The only one must not just go.
+                // The last replica must not be removed without a replacement.
                 return Err(PoolError::NoSpace {
                     what: "the keys",
                     needed_bytes: private_region::MIN_REGION_BYTES,

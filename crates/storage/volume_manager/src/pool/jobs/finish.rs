@@ -26,7 +26,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
         })
     }
 
-    /// Ends the job of a volume if everything is copied. Whether it has ended.
+    /// Ends the job of a volume if everything is copied. Returns whether it has ended.
     ///
     /// # Errors
     /// [`PoolError`]; the job is as before.
@@ -34,20 +34,20 @@ impl<D: BlockDevice> Jobs<'_, D> {
         self,
         volume: &Arc<Volume<D>>,
     ) -> Result<bool, PoolError> {
-        // Before the look at the job: whoever holds this may be cancelling it, and the keys of a job that is not in the
-        // record any more must not become members, because no opening would look for them.
+        // Lock before reading the job, because the holder of the lock may be cancelling it. The keys of a cancelled job must
+        // not become members, because no opening would read them.
         let keys = self.pool.change_keys(volume).await;
         let record = volume.record();
         let (Some(job), Some(registered)) = (&record.job, self.move_job(volume)) else {
             return Ok(false);
         };
-        // An atomic write that is stuck is in the logs of plexes that would go.
+        // A stuck atomic write has its intent in the logs of the plexes that would be removed.
         if job.paused || volume.has_stuck_intents() || !self.is_filled(volume, &record, job) {
             return Ok(false);
         }
         keys.move_members(&record, &job.keys_fresh, &job.keys_retire)
             .await?;
-        // Everything that was copied is durable; this is for writes of clients that only the fresh plexes will have.
+        // The copied data is already durable. This flush is for client writes that only the fresh plexes will keep.
         volume.flush().await?;
         let plexes = self.pool.change_plexes(volume).await;
         let now = volume.record();
@@ -55,7 +55,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
             return Ok(false);
         };
         let info = self.job_info(&self.pool.device_view().await.records, volume, &now);
-        // What goes may be what answers: the fresh ones have been idle since they were filled, perhaps.
+        // The fresh plexes may have been idle since they were filled, and died unnoticed. Probe them before the old ones go.
         let troubled = plexes.plexes_in_trouble().await;
         let in_trouble = job.fresh.iter().any(|plex| troubled.contains(plex));
         let stuck = volume.has_stuck_intents();
@@ -78,7 +78,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
                 return Err(error);
             }
             if !is_concluded(&known, &job) {
-                // It was cancelled; what it was to retire is in use.
+                // The job was cancelled, and the plexes that it was to retire are in use.
                 return Ok(false);
             }
         }
@@ -93,10 +93,10 @@ impl<D: BlockDevice> Jobs<'_, D> {
 }
 
 impl<D: BlockDevice> KeysChange<'_, D> {
-    /// Makes the members of the private region what they are to be: `come` are members and `go` are not, one change at a
-    /// time, alternately, so that there are never many fewer than before. What the keeper gave up since the job began, and
-    /// replaced, does not come; nor does what cannot be written, as long as a majority of what is planned is there. `record` was
-    /// read since the right to change the keys is held.
+    /// Adds `come` to the members of the private region, and removes `go`. It alternates single changes, so there are never
+    /// many fewer members than before. It skips a replica that the keeper has replaced since the job began. It also skips one
+    /// that cannot be written, as long as a majority of the planned members exists. `record` must have been read under the lock
+    /// of the keys.
     pub(super) async fn move_members(
         &self,
         record: &VolumeRecord,
@@ -120,7 +120,8 @@ impl<D: BlockDevice> KeysChange<'_, D> {
                 && let Err(error) = self.add_member(record, *uuid).await
             {
                 missing += 1;
-                // A device that nothing else was put on may have died since. The keeper makes up for it, elsewhere if need be.
+                // A device that holds nothing else may have died unnoticed. The keeper adds the replica later, elsewhere if
+                // necessary.
                 if 2 * (planned - missing.min(planned)) <= planned {
                     return Err(error);
                 }
@@ -130,7 +131,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
                 region.remove_replica(*uuid).await?;
             }
         }
-        // What does not count may have been half added, or half removed before a crash: it is outvoted and forgotten as well.
+        // A replica that is not a member may have been half added, or half removed before a crash. Outvote and drop it too.
         for uuid in going.chain(go.iter().filter(is_candidate)) {
             region.remove_replica(*uuid).await?;
         }
@@ -138,14 +139,14 @@ impl<D: BlockDevice> KeysChange<'_, D> {
     }
 }
 
-/// Whether the record is one after the job, and not one after the job was cancelled.
+/// Whether the record shows that the job was completed, and not cancelled.
 fn is_concluded(record: &VolumeRecord, job: &Job) -> bool {
     let has = |uuid: &Uuid| record.plexes.iter().any(|plex| plex.uuid == *uuid);
     let keys = |uuid: &Uuid| record.keys.iter().any(|keys| keys.uuid == *uuid);
     job.fresh.iter().all(has) && !job.retire.iter().any(has) && !job.keys_retire.iter().any(keys)
 }
 
-/// The record after the job.
+/// Applies the result of the job to the record.
 fn conclude(record: &mut VolumeRecord, job: &Job) {
     record.plexes.retain(|p| !job.retire.contains(&p.uuid));
     record.keys.retain(|k| !job.keys_retire.contains(&k.uuid));

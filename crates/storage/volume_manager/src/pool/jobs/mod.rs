@@ -1,21 +1,21 @@
 //! Work on volumes that survives restarts: new mirrors, migration, evacuation and replacement of devices.
 //!
-//! A job is a part of the volume's record: plexes that are being filled (*fresh*), plexes that go (*retire*), and the same
-//! for replicas of the keys. It begins with one commit that adds the fresh plexes, attached and stale, and ends with one
-//! that takes the retired ones away. In between the keeper copies; the region log is the progress. So a crash at any
-//! moment leaves the volume before the job, in it, or after it, and never anything else:
+//! A job is a part of the volume's record. It lists the plexes that are being filled (*fresh*), those that will be removed
+//! (*retire*), and the same for replicas of the keys. One commit adds the fresh plexes, attached and stale, and another removes
+//! the retired ones. In between the keeper copies, and the region log records the progress. So a crash at any moment leaves the
+//! volume before the job, in it, or after it:
 //!
 //! | step | a crash after it leaves |
 //! | --- | --- |
 //! | 1. extents placed and held, logs written: everything stale in the fresh plexes | the volume as before; the extents are free |
 //! | 2. commit: fresh plexes, job | the job, from its beginning |
 //! | 3. copying, region by region; bits cleared after a flush | the job, at the last bits that were cleared |
-//! | 4. keys: one member comes, one goes, and so on | the job; members are as their headers say; step 4 goes on |
+//! | 4. keys: members are added and removed alternately | the job; members are as their headers say; step 4 continues |
 //! | 5. commit: retired plexes and replicas are gone, no job | the volume after the job; retired extents are free |
-//! | 6. retired extents are given back to the devices | the same |
+//! | 6. retired extents are discarded on the devices | the same |
 //!
-//! Cancelling is the commit of step 5 with the fresh ones gone instead of the retired ones, after the members of the
-//! keys are as before.
+//! Cancelling first restores the members of the keys. It then makes the commit of step 5, but removes the fresh plexes and
+//! replicas instead of the retired ones.
 
 mod cancel;
 mod control;
@@ -47,20 +47,21 @@ use crate::pool::LayoutRequest;
 pub struct Migrate {
     /// Names of the devices for the data; at least one.
     pub to: Vec<String>,
-    /// Names of the devices for the private region; empty: those of the data, then others that the data does not leave.
+    /// Names of the devices for the private region. If it is empty, those of the data are used, and then others that the data
+    /// is not leaving.
     pub keys_to: Vec<String>,
-    /// Layout of the new plexes; `None`: as that of the first one now.
+    /// Layout of the new plexes; `None` for that of the first existing plex.
     pub layout: Option<LayoutRequest>,
-    /// Number of new plexes; `None`: as many as now.
+    /// Number of new plexes; `None` for the current number.
     pub mirrors: Option<usize>,
-    /// Bytes per second at most.
+    /// The limit in bytes per second.
     pub rate: Option<u64>,
 }
 
 /// Which plex.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum WhichPlex {
-    /// Any: a detached one first, else the last.
+    /// A detached plex if there is one, or else the last.
     #[default]
     Any,
     /// The one at this position, from 0.
@@ -74,11 +75,11 @@ pub enum WhichPlex {
 pub enum JobControl {
     /// Copy nothing more until it is resumed.
     Pause,
-    /// Go on.
+    /// Continue after a pause.
     Resume,
-    /// Give it up; the volume is as before.
+    /// Stop the job, and undo its changes to the volume.
     Cancel,
-    /// Copy at most so many bytes per second; `None`: as clients allow.
+    /// Limit it to this many bytes per second. With `None`, it yields to clients.
     Rate(Option<u64>),
 }
 

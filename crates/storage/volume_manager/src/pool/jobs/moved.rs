@@ -1,10 +1,10 @@
-//! Which regions of a volume a replacement plex does not have yet: those that touch an extent it does not share.
+//! The regions that a replacement plex lacks at first: those that touch an extent which it does not share.
 
 use std::ops::Range;
 
 use pool_config::{Column, Plex, PlexLayout};
 
-/// Runs of a column, as (start, end) of its own addresses, that are in other places in `new` than in `old`.
+/// The ranges of a column's own addresses that are stored in different places in `new` and `old`.
 fn moved_runs(old: &Column, new: &Column) -> Vec<Range<u64>> {
     let mut runs: Vec<Range<u64>> = Vec::new();
     let mut add = |run: Range<u64>| match runs.last_mut() {
@@ -41,8 +41,8 @@ fn moved_runs(old: &Column, new: &Column) -> Vec<Range<u64>> {
     runs
 }
 
-/// Runs of the volume's addresses, at most `size_bytes`, that `new` may have in another place than `old`. With stripes
-/// whole rows are taken: never too little.
+/// The ranges of the volume, up to `size_bytes`, that `new` may store in another place than `old`. With stripes they are
+/// rounded out to whole rows.
 pub(super) fn moved_ranges(old: &Plex, new: &Plex, size_bytes: u64) -> Vec<Range<u64>> {
     if old.layout != new.layout || old.columns.len() != new.columns.len() {
         return std::iter::once(0..size_bytes).collect();

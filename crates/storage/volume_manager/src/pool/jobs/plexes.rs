@@ -35,7 +35,7 @@ pub(super) fn devices_of<'a>(plexes: impl IntoIterator<Item = &'a Plex>) -> BTre
         .collect()
 }
 
-/// A job without anything in it.
+/// An empty job.
 pub(super) fn new_job(kind: JobKind, record: &VolumeRecord, rate: Option<u64>) -> Job {
     Job {
         uuid: fresh_uuid(),
@@ -63,7 +63,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
         on: &[String],
         rate: Option<u64>,
     ) -> Result<JobInfo, PoolError> {
-        self.begin_anew_when_changed(async || self.begin_mirror(volume, on, rate).await)
+        self.retry_when_changed(async || self.begin_mirror(volume, on, rate).await)
             .await
     }
 
@@ -120,7 +120,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
     /// # Errors
     /// [`PoolError`]; the volume is as before then.
     pub async fn migrate(self, volume: &str, request: Migrate) -> Result<JobInfo, PoolError> {
-        self.begin_anew_when_changed(async || self.begin_migration(volume, &request).await)
+        self.retry_when_changed(async || self.begin_migration(volume, &request).await)
             .await
     }
 
@@ -161,12 +161,12 @@ impl<D: BlockDevice> Jobs<'_, D> {
         first(infos, volume)
     }
 
-    /// Takes a copy away from a volume.
+    /// Removes a copy of a volume.
     ///
     /// # Errors
-    /// [`JobError::LastCopy`] when it holds the only valid copy of something, [`JobError::Busy`] while a job has to do
-    /// with it, [`VolumeError::NotServed`](crate::VolumeError::NotServed) when it is not known what the other copies have; the
-    /// volume is as before then.
+    /// [`JobError::LastCopy`] when it holds the only valid copy of some data, [`JobError::Busy`] while a job involves it, and
+    /// [`VolumeError::NotServed`](crate::VolumeError::NotServed) when the state of the other copies is unknown. The volume is
+    /// unchanged then.
     pub async fn remove_mirror(self, volume: &str, which: WhichPlex) -> Result<(), PoolError> {
         let found = self.pool.volume(volume)?;
         let plexes = self.pool.change_plexes(&found).await;
@@ -233,8 +233,8 @@ fn first(infos: Vec<JobInfo>, volume: &str) -> Result<JobInfo, PoolError> {
     })
 }
 
-/// Devices for the keys of a volume that goes to `to`: those, witnesses, others that the data is not on now, and where there
-/// are too few of these, those that it leaves: fewer copies than there could be would only be made again.
+/// The devices for the keys of a volume that moves to `to`, in order: those devices, tiebreakers, other devices without its
+/// data, and last the devices that it leaves. Those are included because the keeper would add missing copies there anyway.
 fn keys_beside<D: BlockDevice>(
     inner: &Inner<D>,
     record: &VolumeRecord,
@@ -264,8 +264,8 @@ fn keys_beside<D: BlockDevice>(
     Ok(devices)
 }
 
-/// Replicas on the devices that the job names for them and then on `others`, as many as there should be: those that are
-/// there stay, others come, the rest goes.
+/// Places the replicas on the devices that the job names, and then on `others`. Existing replicas on the chosen devices stay,
+/// and the job retires the rest. Returns the new ones.
 fn move_keys(
     placing: &mut Placing<'_>,
     record: &VolumeRecord,

@@ -18,20 +18,20 @@ use pool_config::{DeviceRecord, Job, Plex, PlexLayout, PlexState, VolumeRecord};
 use volume::Volume;
 use volume::regions::Regions;
 
-/// A job as it stands.
+/// The current state of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobInfo {
     /// Identity of the job; of the volume for a resync.
     pub id: Uuid,
     /// The volume.
     pub volume: String,
-    /// What is done.
+    /// Its kind.
     pub kind: JobName,
     /// The name of the device that is evacuated or replaced, or whose copy is rebuilt.
     pub device: Option<String>,
-    /// Whether it goes on.
+    /// Whether it is running.
     pub state: JobState,
-    /// Bytes that need no copying any more. It only grows while the job lives, but for what a device that went away misses.
+    /// Bytes that no longer need copying. This only grows, unless a device goes missing and misses writes.
     pub done_bytes: u64,
     /// Bytes in all.
     pub total_bytes: u64,
@@ -43,22 +43,22 @@ pub struct JobInfo {
     pub to: Vec<String>,
 }
 
-/// Whether a plex takes part, for people.
+/// The state of a plex, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlexInfo {
-    /// Which copy, from 0.
+    /// Its position, from 0.
     pub position: usize,
     /// Identity.
     pub uuid: Uuid,
     /// How its columns combine.
     pub layout: PlexLayout,
-    /// Columns.
+    /// The number of columns.
     pub columns: usize,
-    /// Whether it takes part.
+    /// Whether it is attached.
     pub state: PlexState,
     /// A job is filling it.
     pub fresh: bool,
-    /// It goes when the job is done.
+    /// It is removed when the job is done.
     pub retiring: bool,
     /// Names of its devices.
     pub devices: Vec<String>,
@@ -68,7 +68,7 @@ pub struct PlexInfo {
     pub size_bytes: u64,
 }
 
-/// Runs of regions as bytes.
+/// Converts a set of regions to ranges of bytes.
 pub(super) fn ranges_of(regions: &Regions, region_bytes: u64, size_bytes: u64) -> Vec<ByteRange> {
     let mut ranges: Vec<ByteRange> = Vec::new();
     for region in regions.iter() {
@@ -254,7 +254,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
         })
     }
 
-    /// The state of a job of the copier. The engine learns of a pause or a stall only at the keeper's next look.
+    /// The state of a job of the copier. The engine learns of a pause or a stall only at the keeper's next scan.
     fn copier_state(self, id: Uuid, paused: bool, stall: Option<Stall>) -> JobState {
         let status = self.pool.engine.job(id).and_then(|job| job.status());
         match (stall, status.map(|status| status.state)) {

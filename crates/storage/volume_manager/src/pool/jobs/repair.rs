@@ -21,8 +21,8 @@ use block::BlockDevice;
 use pool_config::{Job, JobKind, Plex, RepairRecord, VolumeRecord};
 use volume::Volume;
 
-/// Those of `usable` that the replacement of `plex` may go to, in their order: devices that the volume keeps to, that no other
-/// copy is on, and that no other column of a stripe is on. `from` are the devices that it leaves.
+/// The devices of `usable` that the replacement of `plex` may go to, in their order. They are in the volume's placement, and
+/// hold no other copy and no other column of a stripe. `from` are the devices that it leaves.
 pub(in crate::pool) fn repair_targets(
     record: &VolumeRecord,
     plex: &Plex,
@@ -70,7 +70,7 @@ impl<D: BlockDevice> Repairs<'_, D> {
     /// without the pool knowing.
     ///
     /// # Errors
-    /// [`JobError::Changed`] when the repair is not needed or not allowed any more; else as of any job.
+    /// [`JobError::Changed`] when the repair is no longer needed or allowed. Otherwise as for any job.
     pub(in crate::pool) async fn start(
         self,
         volume: &Arc<Volume<D>>,
@@ -124,7 +124,7 @@ impl<D: BlockDevice> Repairs<'_, D> {
         started.map(drop)
     }
 
-    /// Refuses a repair that is not allowed now. It is asked again with the commit, so that none starts after a suspension was
+    /// Refuses a repair that is not allowed now. The commit checks again, so that none starts after a suspension was
     /// acknowledged.
     pub(super) fn check(self, inner: &Inner<D>, record: &VolumeRecord) -> Result<(), PoolError> {
         let settings = RepairRecord::of(inner.config()?);
@@ -140,10 +140,10 @@ impl<D: BlockDevice> Repairs<'_, D> {
         Err(JobError::Changed { volume }.into())
     }
 
-    /// Cancels a repair job that no operator asked to cancel.
+    /// Cancels a repair job on the pool's own initiative.
     ///
     /// # Errors
-    /// As of [`Jobs::control`](crate::pool::parts::Jobs::control).
+    /// As for [`Jobs::control`](crate::pool::parts::Jobs::control).
     pub(in crate::pool) async fn abandon(
         self,
         volume: &Arc<Volume<D>>,
@@ -151,14 +151,14 @@ impl<D: BlockDevice> Repairs<'_, D> {
         reason: &str,
     ) -> Result<(), PoolError> {
         self.pool.jobs().cancel_job(volume, job).await?;
-        self.pool.keeper.tell(PoolEvent::RepairAbandoned {
+        self.pool.keeper.record_event(PoolEvent::RepairAbandoned {
             volume: volume.record().name.clone(),
             reason: reason.to_owned(),
         });
         Ok(())
     }
 
-    /// An operator empties `device`: the repairs of copies on it give way. The caller holds further repairs back.
+    /// Cancels the repairs of copies on `device`, which an operator is emptying. The caller keeps new repairs from starting.
     pub(super) async fn abandon_from(self, device: Uuid) -> Result<(), PoolError> {
         let volumes = self.pool.devices().volumes_on(device).await?;
         // A repair that is being committed is in its record once the lock is held.
@@ -169,7 +169,7 @@ impl<D: BlockDevice> Repairs<'_, D> {
         {
             return Ok(());
         }
-        // No progress is given up for a command that is refused anyway.
+        // Do not discard progress for a command that is refused anyway.
         for volume in &volumes {
             self.pool
                 .devices()

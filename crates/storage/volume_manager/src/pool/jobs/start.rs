@@ -1,4 +1,4 @@
-//! The beginning of a job, the same for all kinds: steps 1 and 2 of the table in [`super`].
+//! The start of a job, which is the same for all kinds: steps 1 and 2 of the table in [`super`].
 
 use std::sync::Arc;
 
@@ -22,9 +22,9 @@ use volume::regions::Regions;
 pub(super) struct Draft {
     /// Plexes to be filled, and where each is stale.
     pub(super) fresh: Vec<(Plex, Regions)>,
-    /// Replicas of the keys that come.
+    /// Replicas of the keys that are added.
     pub(super) keys: Vec<KeysReplica>,
-    /// The job; its lists of fresh plexes and keys are filled in.
+    /// The job. [`Draft::apply`] fills in its lists of fresh plexes and keys.
     pub(super) job: Job,
 }
 
@@ -45,10 +45,10 @@ impl Draft {
     }
 }
 
-/// How often a job is drafted anew: what changes a volume beside it does so now and then, and never for long.
+/// How often a job is drafted at most. Concurrent changes of a volume are rare and brief.
 const DRAFTS: usize = 10;
 
-/// What must not have changed between the drafting and the commit.
+/// Whether two records agree in everything that must not change between the draft and the commit.
 fn same_shape(a: &VolumeRecord, b: &VolumeRecord) -> bool {
     a.size_bytes == b.size_bytes
         && a.region_bytes == b.region_bytes
@@ -65,12 +65,12 @@ struct Begun<'a, D> {
 }
 
 impl<D: BlockDevice> Jobs<'_, D> {
-    /// Begins a job; anew from the volumes as they are then, when they have changed between the drafting and the commit. Copies
-    /// of keys come and go by themselves, and after a failure of devices a volume is served through another object.
+    /// Runs `begin`, and repeats it if a volume has changed between the draft and the commit. The keeper moves copies of keys
+    /// at any time, and reopens a volume after a device has failed.
     ///
     /// # Errors
-    /// Those of `begin`.
-    pub(super) async fn begin_anew_when_changed<T>(
+    /// The error of `begin`.
+    pub(super) async fn retry_when_changed<T>(
         self,
         begin: impl AsyncFn() -> Result<T, PoolError>,
     ) -> Result<T, PoolError> {
@@ -86,10 +86,10 @@ impl<D: BlockDevice> Jobs<'_, D> {
     }
 
     /// Starts a job in each of `volumes` with one commit, or in none. `draft` places what a volume's job needs. `emptied` is
-    /// the device that they empty, of which no other volume has anything.
+    /// the device that the jobs empty; no other volume may use it.
     ///
     /// # Errors
-    /// [`JobError::Busy`], that of `draft`, and those of the devices and the commit.
+    /// [`JobError::Busy`], or the error of `draft`, of a device or of the commit.
     pub(super) async fn start_jobs(
         self,
         mut volumes: Vec<Arc<Volume<D>>>,
@@ -101,7 +101,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
             &VolumeRecord,
         ) -> Result<Draft, PoolError>,
     ) -> Result<Vec<JobInfo>, PoolError> {
-        // In one order, so that two callers never wait for one another.
+        // Lock in a fixed order, so that two callers cannot deadlock.
         volumes.sort_by_key(|volume| volume.uuid());
         let mut changing = Vec::with_capacity(volumes.len());
         for volume in &volumes {
@@ -171,7 +171,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
         let started = match &outcome {
             Ok(()) => true,
             Err(_) => {
-                // The commit may have happened all the same.
+                // The commit may have succeeded after all.
                 let mut all = true;
                 for begun in &begun {
                     let known = begun.volume.known_record().await;
@@ -184,7 +184,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
             for begun in begun.iter().take(prepared) {
                 begun.volume.abort_attach(&begun.draft.fresh());
             }
-            // Something may still be on its way to the logs.
+            // Writes to the logs may still be in flight.
             self.pool.retire(PendingFree::unused(reserved));
             return outcome.map(|()| Vec::new());
         }
@@ -205,7 +205,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
         Ok(infos)
     }
 
-    /// The name of one that was deleted meanwhile.
+    /// The name of a volume that was deleted meanwhile, if there is one.
     async fn deleted(self, begun: &[Begun<'_, D>]) -> Option<String> {
         let inner = self.pool.inner.lock().await;
         let volumes = &inner.config().ok()?.volumes;
@@ -253,10 +253,10 @@ impl<D: BlockDevice> Jobs<'_, D> {
 }
 
 impl<D: BlockDevice> Inner<D> {
-    /// The change that closes a device which is emptied of these volumes.
+    /// The change that closes a device which these volumes are leaving.
     ///
     /// # Errors
-    /// [`JobError::Changed`] when another volume has come to it meanwhile.
+    /// [`JobError::Changed`] when another volume has been placed on it meanwhile.
     pub(super) fn closing(&self, device: Uuid, volumes: &[Uuid]) -> Result<Change, PoolError> {
         let config = self.config()?;
         let mut others = config

@@ -1,4 +1,4 @@
-//! Taking detached plexes in again when their devices are well.
+//! Reattaching detached plexes when their devices work again.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use volume::Volume;
 use volume::regions::Regions;
 
 impl<D: BlockDevice> Upkeep<'_, D> {
-    /// Whether every device of a plex answers, and has nothing in flight that could still land.
+    /// Whether every device of a plex answers and has no abandoned operations.
     pub(super) fn is_ready(self, snapshot: &DeviceView<D>, plex: &Plex) -> bool {
         plex.extents().all(|extent| {
             snapshot.unusable(extent.device).is_none()
@@ -29,8 +29,8 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         known.trouble.retain(|plex, _| !plexes.contains(plex));
     }
 
-    /// Attaches the detached plexes of a volume that are ready: their intents are erased, their logs written with what is
-    /// stale now, and only then the configuration says `attached`. The copier does the rest.
+    /// Attaches the detached plexes of a volume that are ready. It erases their intents and writes their logs with the current
+    /// stale regions, and only then commits them as `attached`. The copier does the rest.
     pub(super) async fn attach_ready(self, volume: &Arc<Volume<D>>) {
         let announced = self.pool.keeper.commits.announce(self.pool.clock.now());
         let plexes = self.pool.change_plexes(volume).await;
@@ -58,7 +58,7 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         };
         let mut next = VolumeRecord::clone(&record);
         attach(&mut next);
-        // What is stale is known to the volume; nothing is added to it.
+        // The volume already knows their stale regions, so none are added.
         let stale: Vec<_> = coming
             .iter()
             .map(|plex| (*plex, Regions::new(region_count(&record), false)))
@@ -69,7 +69,7 @@ impl<D: BlockDevice> Upkeep<'_, D> {
             .map_err(|error| error.to_string());
         drop(announced);
         if done.is_ok() {
-            // Nothing that began before is left: whatever was said of them until now is old.
+            // No earlier operation is left, so all reports about these plexes are obsolete.
             self.note_reports(self.pool.clock.now());
             self.forget_trouble(volume.uuid(), &coming);
             done = plexes
@@ -91,13 +91,13 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         }
         let mut known = self.pool.keeper.volume(volume.uuid());
         for plex in &coming {
-            // A device that comes and goes is taken back ever more slowly: what worked is forgotten by the next restart only.
+            // The delay grows even after a success, so that a flapping device is reattached more and more slowly.
             known
                 .attach
                 .entry(*plex)
                 .or_default()
                 .failed(self.pool.clock.now());
-            known.hopeless.remove(plex);
+            known.undetachable.remove(plex);
         }
         known.copy.worked();
         if done.is_ok() && record.job.as_ref().is_some_and(|job| job.repair) {
@@ -108,7 +108,7 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         match done {
             Ok(()) => {
                 for plex in ready {
-                    self.pool.keeper.tell(PoolEvent::PlexAttached {
+                    self.pool.keeper.record_event(PoolEvent::PlexAttached {
                         volume: record.name.clone(),
                         plex: position(&record, plex.uuid),
                         devices: snapshot.names(plex),

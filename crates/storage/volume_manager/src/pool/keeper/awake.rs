@@ -1,6 +1,6 @@
-//! Which volumes the keeper looks at. One in which nothing is to be done rests, and costs nothing, until it is
-//! [marked as changed](pool_config::change_marks) or something becomes different about a device. So that no forgotten mark can
-//! leave a volume alone for ever, each is also marked as changed by the clock, a few at a time.
+//! Which volumes the keeper scans. A volume with nothing to do rests and costs nothing, until it is [marked as
+//! changed](pool_config::change_marks) or the state of a device changes. A timer also marks all volumes, a few at a time, so
+//! that a forgotten mark cannot leave one unattended forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -16,27 +16,27 @@ use block::BlockDevice;
 use pool_config::{DeviceRecord, VolumeKey};
 use volume::Volume;
 
-/// The clock marks all LUNs once in this time.
+/// The timer marks each LUN once in this time.
 pub(super) const ROUND: Duration = Duration::from_secs(300);
 
 /// The volumes that do not rest.
 #[derive(Default)]
 pub(super) struct Awake {
     keys: BTreeSet<VolumeKey>,
-    /// As they were at the last look.
+    /// The devices at the last scan.
     devices: Option<DevicesSeen>,
-    /// When that was.
-    looked_at: Duration,
+    /// The time of the last scan.
+    scanned_at: Duration,
 }
 
 impl Awake {
-    /// The next look is at all volumes.
+    /// Makes the next scan visit all volumes.
     pub(super) fn mark_all_changed(&mut self) {
         self.devices = None;
     }
 }
 
-/// What of the devices bears on volumes.
+/// The state of the devices that affects volumes.
 #[derive(PartialEq, Eq)]
 struct DevicesSeen {
     records: BTreeMap<Uuid, DeviceRecord>,
@@ -68,16 +68,16 @@ impl DevicesSeen {
     }
 }
 
-/// The LUNs whose turn has come in this time, each once.
+/// The LUNs that the timer marks in this interval, each once.
 fn by_the_clock(time: Range<Duration>) -> impl Iterator<Item = u16> {
     let luns = u128::from(LUNS);
     let [from, to] = [time.start, time.end].map(|at| at.as_millis() * luns / ROUND.as_millis());
-    // They begin with the last: most pools have only the first.
+    // Start with the highest LUN, because most pools use only the low ones.
     (from..to.min(from + luns)).map(move |turn| (luns - 1 - turn % luns) as u16) // below LUNS
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// Wakes the volumes that are to be looked at now.
+    /// Wakes the volumes that the next scan must visit.
     pub(super) fn wake_changed(&self, snapshot: &DeviceView<D>, now: Duration) {
         let mut marked = self.keeper.reports.change_marks.take();
         let devices = DevicesSeen::of(snapshot);
@@ -85,7 +85,7 @@ impl<D: BlockDevice> Pool<D> {
         let mut state = self.keeper.state.lock();
         let state = &mut *state;
         let awake = &mut state.awake;
-        let since = std::mem::replace(&mut awake.looked_at, now);
+        let since = std::mem::replace(&mut awake.scanned_at, now);
         if awake.devices.as_ref() == Some(&devices) {
             let due = by_the_clock(since..now).flat_map(VolumeKey::all_of);
             marked.extend(due.filter(|key| key.kind.is_none() || volumes.get(*key).is_some()));
@@ -101,14 +101,14 @@ impl<D: BlockDevice> Pool<D> {
         awake.keys.retain(|key| volumes.get(*key).is_some());
     }
 
-    /// The volumes that did not rest at the keeper's last look: all that had a job then, or copies that differed, are among them.
+    /// The volumes that did not rest at the keeper's last scan. They include all that had a job or differing copies then.
     pub fn awake_volumes(&self) -> Vec<Arc<Volume<D>>> {
         let state = self.keeper.state.lock();
         let keys = state.awake.keys.iter();
         keys.filter_map(|key| self.volume_by_key(*key)).collect()
     }
 
-    /// Nothing is to be done in this volume as it is.
+    /// Lets a volume rest, because there is nothing to do for it.
     pub(super) fn let_rest(&self, key: VolumeKey) {
         self.keeper.state.lock().awake.keys.remove(&key);
     }

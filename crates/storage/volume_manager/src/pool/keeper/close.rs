@@ -9,21 +9,21 @@ use block::BlockDevice;
 use block::join::{boxed, join_all};
 use volume::Volume;
 
-/// A volume that has not stopped after this is left as it is: the next start resynchronizes what may differ.
+/// A volume that has not stopped after this time is left as it is. The next start resynchronizes its dirty regions.
 const PATIENCE: Duration = Duration::from_secs(10);
 const TOGETHER: usize = 64;
-/// Between two words to those who wait in a volume that is deleted.
+/// How often the waiting operations of a deleted volume are refused.
 const REFUSE_EVERY: Duration = Duration::from_millis(100);
 
 impl<D: BlockDevice> Pool<D> {
-    /// Stops in order, after the last I/O of clients: the keeper begins nothing more, copies stop after their chunks,
-    /// volumes are flushed and their logs say that nothing is in flight. What does not end within a few seconds is left to
+    /// Stops cleanly, after the last I/O of clients. The keeper starts nothing new, and copying stops after the chunks in
+    /// flight. Volumes are flushed, and their logs are marked clean. Anything that does not end within a few seconds is left to
     /// the next start.
     ///
-    /// The keeper does nothing any more until [`Pool::resume`].
+    /// The keeper stays idle until [`Pool::resume`].
     ///
     /// # Errors
-    /// None now; what could not be flushed is found by the next start.
+    /// None at present. The next start finds what could not be flushed.
     pub async fn close(&self) -> Result<(), PoolError> {
         {
             let mut state = self.keeper.state.lock();
@@ -31,7 +31,7 @@ impl<D: BlockDevice> Pool<D> {
             state.volumes.values().for_each(|known| known.stop_pass());
         }
         self.engine.set_closed(true);
-        // A commit that is under way comes to its end first.
+        // Wait for a commit in progress.
         drop(self.inner.lock().await);
         for batch in self.volumes_and_stores().chunks(TOGETHER) {
             join_all(batch.iter().filter(|v| v.fault().is_none()).map(|volume| {
@@ -56,8 +56,8 @@ impl<D: BlockDevice> Pool<D> {
         Ok(())
     }
 
-    /// Ends the I/O of a volume that is deleted. What waits there for a plex that failed gets its error: nobody decides about
-    /// plexes of a volume that is no more.
+    /// Ends the I/O of a deleted volume. Operations that wait for a failed plex get its error, because the keeper no longer
+    /// detaches plexes of this volume.
     pub(in crate::pool) async fn drain_deleted(&self, volume: &Volume<D>) {
         let refuse = async {
             loop {
@@ -70,9 +70,9 @@ impl<D: BlockDevice> Pool<D> {
         or(volume.close(), refuse).await;
     }
 
-    /// Lets the keeper go on after [`Pool::close`]: the pool is not given up after all, or it is another one now.
+    /// Restarts the keeper after [`Pool::close`], when the pool stays in use after all or another one was opened.
     pub fn resume(&self) {
-        self.life.go_on();
+        self.life.resume();
         self.keeper.state.lock().closing = false;
         self.engine.set_closed(false);
         self.keeper.wake();

@@ -1,4 +1,4 @@
-//! Copies of the configuration that are behind: brought up to date when their device is well.
+//! Repairing stale copies of the configuration when their devices work.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ impl<D: BlockDevice> ConfigCopies<'_, D> {
             };
             drop(inner);
             let now = self.pool.clock.now();
-            // Where its copy is, the label says; read without the lock.
+            // The label gives the location of the copy. It is read without the lock.
             let replica = if absent {
                 Self::config_place(&device).await
             } else {
@@ -39,15 +39,17 @@ impl<D: BlockDevice> ConfigCopies<'_, D> {
                 self.pool.keeper.device(device.uuid()).config.failed(now);
             } else {
                 self.pool.keeper.device(device.uuid()).config.worked();
-                self.pool.upkeep().config_well();
-                self.pool.keeper.tell(PoolEvent::ConfigReplicaRepaired {
-                    device: snapshot.name(device.uuid()),
-                });
+                self.pool.upkeep().note_config_committed();
+                self.pool
+                    .keeper
+                    .record_event(PoolEvent::ConfigReplicaRepaired {
+                        device: snapshot.name(device.uuid()),
+                    });
             }
         }
     }
 
-    /// A device whose copy is behind and that is well, and whether the store does not know where the copy is.
+    /// A working device with a stale copy, and whether the page store lacks the location of that copy.
     fn stale_config_copy(self, inner: &Inner<D>) -> Option<(Arc<Device<D>>, bool)> {
         let config = inner.config.as_ref()?;
         if config.is_unsettled() {
@@ -81,7 +83,7 @@ impl<D: BlockDevice> ConfigCopies<'_, D> {
         .then(|| device.clone())
     }
 
-    /// Where the copy of the configuration on a device is: its label says so.
+    /// Reads the location of a device's copy of the configuration from its label.
     pub(super) async fn config_place(device: &Arc<Device<D>>) -> Option<Replica<D>> {
         let label = pool_device::device::read_label(device).await.ok()?;
         Some(Replica {

@@ -1,5 +1,5 @@
-//! Devices of the pool that have no copy of the configuration: after a recovery ([`crate::pool::Recovery`]) those that were not
-//! among the copies that it went on from, and those that came back. Each gets one.
+//! Adding copies of the configuration to devices that have none. After a recovery ([`crate::pool::Recovery`]), those are the
+//! devices that lacked the chosen version, and those that have returned.
 
 use super::PoolEvent;
 use crate::pool::parts::ConfigCopies;
@@ -48,9 +48,11 @@ impl<D: BlockDevice> ConfigCopies<'_, D> {
             match added {
                 Ok(()) => {
                     self.pool.keeper.device(device.uuid()).config.worked();
-                    self.pool.keeper.tell(PoolEvent::ConfigReplicaRepaired {
-                        device: device.name().to_owned(),
-                    });
+                    self.pool
+                        .keeper
+                        .record_event(PoolEvent::ConfigReplicaRepaired {
+                            device: device.name().to_owned(),
+                        });
                 }
                 Err(error) => {
                     let mut known = self.pool.keeper.device(device.uuid());

@@ -1,4 +1,4 @@
-//! Keeps the [counters](pool_device::counter) of a pool's devices going.
+//! Advancing the [counters](pool_device::counter) of a pool's devices.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,13 +18,14 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const FAIL_PATIENCE: Duration = Duration::from_secs(3);
 
 impl<D: BlockDevice> Servers<'_, D> {
-    /// The values that the counters of the devices have reached durably. Whoever keeps them outside the pool, and gives them to
-    /// [`Pool::open_knowing`](crate::pool::Pool::open_knowing), also recognizes a pool whose devices all went back together.
+    /// The values that the counters of the devices have durably reached. A caller that stores them outside the pool and passes
+    /// them to [`Pool::open_knowing`](crate::pool::Pool::open_knowing) also detects a pool whose disks were all reverted
+    /// together.
     pub fn counters(self) -> Counters {
         self.pool.recorded.all().1
     }
 
-    /// Whether counters are written now. Before the keeper runs it is not known what the other heads understand.
+    /// Whether counters are written now. Before the keeper runs, the features of the other servers are unknown.
     fn counts(self) -> bool {
         self.pool.keeper.is_running()
             && self.pool.may_write(Feature::DeviceCounters)
@@ -39,7 +40,7 @@ impl<D: BlockDevice> Servers<'_, D> {
         }
     }
 
-    /// Before an operator fails a device: it gets a value that follows all of its data, so that any snapshot is older.
+    /// Advances a device's counter past all its data before an operator fails it, so that every snapshot of it is older.
     pub(in crate::pool) async fn finish_counter(self, device: Uuid) {
         if let Some(handle) = self.pool.handle_of(device)
             && !self.pool.keeper.hangs(device)
@@ -59,10 +60,10 @@ impl<D: BlockDevice> Servers<'_, D> {
         }
     }
 
-    /// At a clean stop: every device gets a value that follows all of its data, and then the values of all others.
+    /// At a clean stop, advances each device's counter past all its data, and then records the values of all others on it.
     pub(super) async fn finish_counters(self) {
         let answers = |device: &&Arc<Device<D>>| !self.pool.keeper.hangs(device.uuid());
-        if !self.pool.life.is_shown() {
+        if !self.pool.life.has_started() {
             return;
         }
         let handles = self.pool.device_view().await.devices;

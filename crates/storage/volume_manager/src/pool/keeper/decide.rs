@@ -1,34 +1,34 @@
-//! What to do about plexes that gave trouble: pure, so that every case is a line of a table.
+//! A pure function that decides what happens to failing plexes, so that each case can be tested as a row of a table.
 //!
-//! Invariant: the last valid copy of a region is never given up. A plex is detached only when every region that is valid
-//! in it is valid in an attached plex that gave no trouble.
+//! Invariant: the last valid copy of a region is never discarded. A plex is detached only when every region that is valid in it
+//! is also valid in a plex that stays attached.
 
 /// A plex as the decision sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::pool) struct View {
-    /// It takes part.
+    /// It is attached.
     pub(in crate::pool) attached: bool,
-    /// It is on its way out already, and there is no way back: it covers for nobody.
+    /// Its detach has begun and cannot be undone, so it does not count as a copy for others.
     pub(in crate::pool) leaving: bool,
-    /// It gave the trouble that is being decided on.
+    /// It has the failure that is being decided on.
     pub(in crate::pool) trouble: bool,
 }
 
-/// What to do with one plex that gave trouble.
+/// What happens to one failing plex.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::pool) enum Decision {
-    /// Nothing: it takes no part already.
+    /// Nothing, because it is already detached or has not failed.
     Nothing,
-    /// It takes no part from now on.
+    /// It is detached.
     Detach,
-    /// It holds the only valid copy of something, but not of the regions that gave trouble: those are stale in it.
+    /// It holds the only valid copy of some data, but not of the regions that failed. Those are marked stale in it.
     MarkRegionsStale,
-    /// It holds the only valid copy of what gave trouble: the error is the initiator's.
+    /// It holds the only valid copy of a region that failed, so the initiator gets the error.
     LastCopy,
 }
 
-/// Decides for each plex. `troubled` says which regions gave trouble in a plex (by position), `stale` where a plex has no
-/// valid data. With several plexes in trouble the one that is most complete is kept where no other is.
+/// Decides for each plex. For the position of a plex and a region, `troubled` says whether the region failed there, and `stale`
+/// whether it has no valid data. If failing plexes must stay, the most complete one is kept first.
 pub(in crate::pool) fn decide(
     plexes: &[View],
     regions: u32,
@@ -43,7 +43,7 @@ pub(in crate::pool) fn decide(
     let covered = |kept: &[bool], plex: usize, region: u32| {
         (0..plexes.len()).any(|other| other != plex && kept[other] && valid(other, region))
     };
-    // Those that must stay, most complete first: each that stays may cover for the next.
+    // Find the plexes that must stay, the most complete first. Each one that stays may make the next unnecessary.
     let mut order: Vec<usize> = (0..plexes.len())
         .filter(|plex| plexes[*plex].attached && plexes[*plex].trouble)
         .collect();
@@ -65,7 +65,7 @@ pub(in crate::pool) fn decide(
             } else if (0..regions)
                 .filter(|region| troubled(plex, *region) && valid(plex, *region))
                 .all(|region| {
-                    // Covered by one that is well there: kept, and not in trouble in this region.
+                    // Another plex has the region: it stays, and did not fail there.
                     (0..plexes.len()).any(|other| {
                         other != plex
                             && kept[other]
@@ -86,8 +86,8 @@ pub(in crate::pool) fn decide(
 mod tests {
     use super::*;
 
-    /// A plex a word: `a` attached, `l` as that and leaving, or `d` detached, then a letter a region: `.` valid, `s` stale, `!`
-    /// valid and in trouble, `x` stale and in trouble.
+    /// Each word is a plex. Its first letter is `a` for attached, `l` for attached and leaving, or `d` for detached. One letter
+    /// follows for each region: `.` valid, `s` stale, `!` valid and failing, `x` stale and failing.
     fn run(plexes: &str) -> String {
         let rows: Vec<&[u8]> = plexes.split(' ').map(str::as_bytes).collect();
         let views: Vec<View> = rows
@@ -119,12 +119,12 @@ mod tests {
     #[test]
     fn the_table() {
         for (plexes, expected) in [
-            // One copy: its error is the initiator's.
+            // One copy: the initiator gets its error.
             ("a!..", "L"),
-            // Two complete copies: the one in trouble goes.
+            // Two complete copies: the failing one is detached.
             ("a!.. a...", "D-"),
             ("a... a.!.", "-D"),
-            // The other one is detached: what it holds is not believed.
+            // The other one is detached, so its data is not trusted.
             ("a!.. d...", "L-"),
             ("d!.. a...", "--"),
             // The other one is stale where this one gave trouble, or elsewhere.
@@ -133,20 +133,20 @@ mod tests {
             ("a!!. a.s.", "L-"),
             // A third one covers what the second lacks.
             ("a!.. a.s. as..", "D--"),
-            // A plex that is being filled goes whenever it gives trouble; a source of it does not.
+            // A failing plex that is being filled is always detached. Its source is not.
             ("a... ax.s", "-D"),
             ("a..! asss", "L-"),
             ("a..! a..s", "L-"),
             ("a..! ass.", "M-"),
-            // Both in trouble: the more complete one stays, and in what is troubled in both it is the last copy.
+            // Both fail: the more complete one stays, and is the last copy of the regions that failed in both.
             ("a!.. a!..", "LD"),
             ("a!.. a!s.", "LD"),
             ("a!s. a!..", "DL"),
-            // Both in trouble, each with what the other lacks: both stay, and each is stale where the other is well.
+            // Both fail, and each has what the other lacks: both stay, and a failed region becomes stale if the other has it.
             ("a!s. a.s! a...", "DD-"),
             ("a!.s as!.", "LM"),
             ("a!.s a.s!", "ML"),
-            // One that is on its way out already goes, however complete it is, and counts for nobody until then.
+            // A plex that is already leaving is detached however complete it is, and does not count as a copy meanwhile.
             ("l!.. a...", "D-"),
             ("l!!! a!!!", "DL"),
             ("l... a!..", "-L"),

@@ -1,8 +1,8 @@
-//! Taking plexes in trouble out of a volume.
+//! Detaching failing plexes from a volume.
 //!
-//! The order: the regions that may be in flight become stale in the plexes that go, durably, in the logs of those that
-//! stay; the configuration says `detached`; a layout without them is published; then the writes that waited are
-//! answered. A crash after the first step leaves an attached plex with stale regions, which is resynchronized.
+//! First the dirty regions are marked stale for the leaving plexes, durably in the logs of those that stay. Then the
+//! configuration records `detached`, a layout without them is published, and the waiting writes are acknowledged. A crash after
+//! the first step leaves an attached plex with stale regions, which is resynchronized.
 //!
 //! Each volume has its own task. The tasks write their logs side by side, so they share the devices' flushes. Then they
 //! [share one commit](super::shared_commit).
@@ -29,15 +29,15 @@ use volume::regions::DetachError;
 use volume::regions::Regions;
 use volume::reports::{Report, Trouble as Reported};
 
-/// Between two tries of a commit that a detach waits for.
+/// The delay between two attempts of the commit of a detach.
 const COMMIT_AGAIN: Duration = Duration::from_secs(1);
-/// How long a detach waits for a plex that has just come.
+/// How long a detach waits for a plex that has just been attached.
 const DECIDE_AGAIN: Duration = Duration::from_millis(500);
-/// Plexes whose logs failed during a detach join it; more rounds than plexes make no sense.
+/// A plex whose log fails during a detach is added to it, so no more rounds than plexes are needed.
 const ROUNDS: usize = pool_config::MAX_PLEXES + 1;
 
 impl<'a, D: BlockDevice> Upkeep<'a, D> {
-    /// Takes note of everything that the data path has reported until now.
+    /// Takes all pending reports of the data path.
     pub(in crate::pool) fn note_reports(self, now: Duration) {
         for report in self.pool.keeper.reports.take() {
             self.note(report, now);
@@ -45,7 +45,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
     }
 
     fn note(self, report: Report, now: Duration) {
-        // What is said of a plex that takes no part is old: it must not count against it when it comes back.
+        // A report about a detached plex is obsolete, and must not count against it when it is reattached.
         let volume = self.pool.volume_with(report.volume);
         let volume = volume.as_ref();
         let is_attached = volume.is_some_and(|volume| {
@@ -62,14 +62,14 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
             let reason = format!(
                 "it does not answer, and the other copy failed ({error}): writes wait for its device or the path to it"
             );
-            self.tell_last_copy(volume, report.plex, reason, now);
+            self.report_last_copy(volume, report.plex, reason, now);
             return;
         }
         let (reason, hung) = match &report.what {
             Reported::Awaited(_) => return,
             Reported::WriteFailed(error) | Reported::LogFailed(error) => (error.clone(), false),
             Reported::FlushFailed(error) => (error.clone(), false),
-            // What cannot be read is read from another plex; the copier and `verify` say what is damaged.
+            // Another plex serves the read. The copier and `verify` report what is damaged.
             Reported::ReadFailed(error) => {
                 tracing::warn!(volume = %report.volume, copy = %report.plex, error, "a read failed");
                 if let Some(device) = report.device {
@@ -79,7 +79,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
             }
             Reported::Hung { seconds } => (format!("no answer for {seconds} seconds"), true),
         };
-        // The report of a read that was given up names only the plex.
+        // The report of an abandoned read names only the plex.
         let device = report.device.or_else(|| {
             let record = volume.filter(|_| hung)?.record();
             let plex = record.plexes.iter().find(|plex| plex.uuid == report.plex)?;
@@ -115,8 +115,8 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         }
     }
 
-    /// What is to be decided on: reports, plexes on devices that are not used any more, and those whose way out has not come to
-    /// its end.
+    /// The plexes that need a decision: those that were reported, those on unusable devices, and those with an unfinished
+    /// detach.
     pub(super) fn troubled(
         self,
         snapshot: &DeviceView<D>,
@@ -138,15 +138,15 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
                 .any(|plex| plex.uuid == *uuid && plex.is_attached())
         });
         for plex in record.plexes.iter().filter(|plex| plex.is_attached()) {
-            let hopeless = known
-                .hopeless
+            let undetachable = known
+                .undetachable
                 .get(&plex.uuid)
                 .is_some_and(|backoff| !backoff.is_over(now));
-            if hopeless {
+            if undetachable {
                 continue;
             }
             if let Some(reason) = snapshot.plex_unusable(plex) {
-                // No region of it answers.
+                // All its regions are affected.
                 all.insert(plex.uuid, Trouble::of_all(reason));
             } else if volume.is_leaving(plex.uuid) {
                 let reason = "it gave trouble while the other copies did not answer";
@@ -157,7 +157,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         all
     }
 
-    /// Takes the troubled plexes of a volume out, or says that there is no other copy.
+    /// Detaches the failing plexes of a volume, or declares them the last copy.
     pub(in crate::pool) async fn detach_troubled(self, volume: &Arc<Volume<D>>) {
         let mut announced = Some(self.pool.keeper.commits.announce(self.pool.clock.now()));
         let plexes = self.pool.change_plexes(volume).await;
@@ -193,8 +193,8 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
                         }
                         continue;
                     }
-                    // A region became stale elsewhere since the decision; or another plex has just come, and counts as
-                    // soon as nobody uses an older layout. Decide again.
+                    // Since the decision, a region became stale in another plex. Or a plex has just been attached, and counts
+                    // once the older layouts have drained. Decide again.
                     Err(DetachError::LastCopy { .. }) => {
                         or(volume.drained(), self.pool.clock.sleep(DECIDE_AGAIN)).await;
                         continue;
@@ -226,14 +226,14 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
                 }
             }
         }
-        // Logs that cannot be written, again and again: whoever waits gets an error rather than silence.
+        // The logs failed in every round. Give the waiting operations an error, so that they do not hang.
         for (plex, trouble) in &all {
             self.no_other_copy(volume, *plex, trouble, self.pool.clock.now());
         }
         self.pool.keeper.wake();
     }
 
-    /// Decides for each troubled plex; those that give no trouble are left out.
+    /// Decides for each failing plex. The others are left out.
     pub(in crate::pool) fn decisions(
         self,
         volume: &Volume<D>,
@@ -273,7 +273,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
             .collect()
     }
 
-    /// Commits that plexes are detached, as often as it takes: writes are refused meanwhile when it fails.
+    /// Commits the detach of plexes, and retries until it succeeds. Writes are refused while the commit keeps failing.
     pub(super) async fn commit_detach(
         self,
         volume: &PlexesChange<'_, D>,
@@ -314,34 +314,34 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
                 if patient_until.is_some() {
                     self.pool.clock.sleep(MAJORITY_AGAIN).await;
                 } else {
-                    // A machine that is silent may answer again, and renew the lease before the error is delivered.
+                    // A silent server may answer again, and renew the lease before the error is delivered.
                     let has_machines = self.pool.inner.lock().await.has_machines();
                     let patience = MAJORITY_PATIENCE * u32::from(has_machines);
                     patient_until = Some(self.pool.clock.now() + patience);
                 }
-                // A copy of the configuration that is behind and well may be the one that is missing.
+                // A stale copy of the configuration on a working device may restore the majority.
                 self.pool.config_copies().repair().await;
                 continue;
             }
             volume.refuse_writes(format!(
                 "a copy failed and this cannot be recorded durably in the configuration: {error}"
             ));
-            // Those who wait get an error, not silence.
+            // Give the waiting operations an error, so that they do not hang.
             for plex in going {
                 volume.last_copy(*plex);
             }
-            self.config_trouble(&error);
+            self.note_config_failed(&error);
             self.pool.clock.sleep(COMMIT_AGAIN).await;
         }
         volume.allow_writes();
-        self.config_well();
+        self.note_config_committed();
         let mut known = self.pool.keeper.volume(volume.uuid());
         for plex in going {
             known.attach.entry(*plex).or_default();
         }
         drop(known);
         for plex in before.plexes.iter().filter(|p| going.contains(&p.uuid)) {
-            self.pool.keeper.tell(PoolEvent::PlexDetached {
+            self.pool.keeper.record_event(PoolEvent::PlexDetached {
                 volume: before.name.clone(),
                 plex: position(&before, plex.uuid),
                 devices: snapshot.names(plex),
@@ -350,22 +350,22 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         }
     }
 
-    /// Whoever waits for the plex gets its error.
+    /// Gives the operations that wait for the plex its error.
     fn no_other_copy(self, volume: &Volume<D>, plex: Uuid, trouble: &Trouble, now: Duration) {
         volume.last_copy(plex);
-        self.tell_last_copy(volume, plex, trouble.reason.clone(), now);
+        self.report_last_copy(volume, plex, trouble.reason.clone(), now);
     }
 
-    /// Tells of a plex that fails or hangs and has no other beside it, now and then.
-    fn tell_last_copy(self, volume: &Volume<D>, plex: Uuid, reason: String, now: Duration) {
+    /// Records an event for a last copy that fails or hangs, at growing intervals.
+    fn report_last_copy(self, volume: &Volume<D>, plex: Uuid, reason: String, now: Duration) {
         let record = volume.record();
         let mut known = self.pool.keeper.volume(volume.uuid());
-        let backoff = known.hopeless.entry(plex).or_default();
-        let tell = backoff.is_over(now);
+        let backoff = known.undetachable.entry(plex).or_default();
+        let is_due = backoff.is_over(now);
         backoff.failed(now);
         drop(known);
-        if tell {
-            self.pool.keeper.tell(PoolEvent::LastCopyFails {
+        if is_due {
+            self.pool.keeper.record_event(PoolEvent::LastCopyFails {
                 volume: record.name.clone(),
                 plex: position(&record, plex),
                 reason,
@@ -373,30 +373,30 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         }
     }
 
-    /// A commit failed.
-    pub(super) fn config_trouble(self, error: &PoolError) {
+    /// Notes that a commit has failed.
+    pub(super) fn note_config_failed(self, error: &PoolError) {
         let first = !std::mem::replace(&mut self.pool.keeper.state.lock().config_lost, true);
         if first {
-            self.pool.keeper.tell(PoolEvent::QuorumLost {
+            self.pool.keeper.record_event(PoolEvent::QuorumLost {
                 volume: None,
                 reason: error.to_string(),
             });
         }
     }
 
-    /// A commit succeeded.
-    pub(super) fn config_well(self) {
+    /// Notes that a commit has succeeded.
+    pub(super) fn note_config_committed(self) {
         if std::mem::take(&mut self.pool.keeper.state.lock().config_lost) {
             self.pool
                 .keeper
-                .tell(PoolEvent::QuorumBack { volume: None });
+                .record_event(PoolEvent::QuorumBack { volume: None });
         }
     }
 
-    /// Takes a device out for good: every plex on it that is not the last copy will be detached by the next look.
+    /// Durably fails a device. The next scan detaches every plex on it that is not a last copy.
     ///
     /// # Errors
-    /// The commit's; the device is not used any more in any case.
+    /// The commit's error. The device is out of use in any case.
     pub(in crate::pool) async fn device_down(
         self,
         device: Uuid,
@@ -417,7 +417,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         let name = record.name.clone();
         inner.commit(vec![Change::Device(record)]).await?;
         drop(inner);
-        self.pool.keeper.tell(PoolEvent::DeviceFailed {
+        self.pool.keeper.record_event(PoolEvent::DeviceFailed {
             device: name,
             reason: reason.to_owned(),
         });
@@ -427,7 +427,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
 
     /// Fails the handle of a device. Returns with the pool's lock.
     pub(in crate::pool) async fn out_of_use(self, device: Uuid, reason: &str) -> PoolGuard<'a, D> {
-        // Before the lock: a commit that waits for this very device has it, and waits no longer.
+        // Fail it before taking the lock. A commit that hangs on this device holds the lock, and this ends its wait.
         if let Some(opened) = self.pool.handle_of(device) {
             opened.fail(reason.to_owned());
         }
@@ -438,7 +438,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         inner
     }
 
-    /// Volumes (names) that would lose the only valid copy of something without `device`.
+    /// The names of the volumes that would lose the only valid copy of some data without `device`.
     pub(in crate::pool) fn needing(self, device: Uuid) -> Vec<String> {
         let mut names = Vec::new();
         for volume in self.pool.volumes_and_stores() {

@@ -1,6 +1,6 @@
-//! A volume that is left with one plex goes back to the straight path, in two steps: its first layout with one plex keeps the
-//! region log and the write table, because whoever settles, repairs or copies by an older layout may still write what it
-//! read before. When nobody does, the log has no purpose any more.
+//! A volume that is left with one plex returns to the direct path in two steps. Its first layout with one plex keeps the region
+//! log and the write table. An operation that settles, repairs or copies on an older layout may still write data that it read
+//! earlier. The log is dropped when those layouts have drained.
 
 use std::sync::Arc;
 

@@ -39,23 +39,23 @@ impl Recorder {
     }
 }
 
-/// Where events go. The call must not block and must not call the pool.
+/// A sink for events. It must not block and must not call the pool.
 pub trait PoolEvents: Send + Sync {
     /// Takes an event.
     fn record(&self, event: PoolEvent);
 }
 
-/// Keeps them all, for tests and small tools.
+/// A sink that keeps all events, for tests and small tools.
 #[derive(Debug, Default)]
 pub struct EventList(parking_lot::Mutex<Vec<PoolEvent>>);
 
 impl EventList {
-    /// What came so far.
+    /// The events so far.
     pub fn all(&self) -> Vec<PoolEvent> {
         self.0.lock().clone()
     }
 
-    /// Whether an event that `is` says yes to has come.
+    /// Whether any event so far matches `is`.
     pub fn any(&self, is: impl FnMut(&PoolEvent) -> bool) -> bool {
         self.0.lock().iter().any(is)
     }

@@ -1,17 +1,17 @@
-//! Heads: machines that share the devices of a pool. One serves it; when it dies, another one takes the devices from it and goes
-//! on.
+//! Servers that share the devices of a pool, which the code calls *heads*. One is active. When it dies, another takes the
+//! devices from it and continues.
 //!
-//! **What makes it certain** is that a device which was [taken](BlockDevice::take) refuses the writes of all others. So every
-//! opening first takes, then reads: the pool as a whole, and each device that is added or comes back. One that cannot be taken
-//! counts as missing, and without a majority there is no configuration to open. Disks that know no reservations are used where it
-//! is certain by other means that no other machine writes: see [`Head::alone`].
+//! **Safety.** A device that was [taken](BlockDevice::take) refuses the writes of all other servers. So a device is always
+//! taken before it is read, whether the pool is opened or the device is added or returns. A device that cannot be taken counts
+//! as missing, and without a majority the configuration does not open. Disks without reservations are used only when other
+//! means ensure that no other server writes: see [`Head::alone`].
 //!
-//! **Who comes first.** The first device that answers is taken alone: of several heads that come at the same moment one has it
-//! last, and the others find that it is gone when they begin to write.
+//! **Races.** The first device that answers is taken before all others. If several servers try at once, one takes it last, and
+//! the others find it gone when they begin to write.
 //!
-//! **Old answers.** The head that served may answer reads for as long as its [lease](pool_device::lease) lasts. It was decided to
-//! take over from marks that had stood still for longer than that ([`standby`](crate::standby)). Where they moved after all
-//! before the device was taken, the new head waits the lease out.
+//! **Stale replies.** The previous server may answer reads until its [lease](pool_device::lease) expires. A takeover is decided
+//! from marks that were unchanged for longer than that ([`standby`](crate::standby)). If a mark changed after all before its
+//! device was taken, the new server waits for the lease to expire.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -32,30 +32,30 @@ use pool_device::lease::{LEASE_IS_OVER, Lease};
 use pool_device::mark::{Mark, Server};
 use pool_device::notice::MAX_TEXT_BYTES;
 
-/// How long a device may take where guests wait, as in a takeover. What takes longer is missing. An operator waits for
-/// [`devices::PATIENCE`]: to be taken, a busy disk has to answer some commands in a row and make two of them durable.
+/// How long a device may take while guests wait, as in a takeover. A slower device counts as missing. An operator's command
+/// waits for [`devices::PATIENCE`], because taking a busy disk needs several commands in a row, two of them durable.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// A machine that shares the devices of a pool with others.
+/// A server that shares the devices of a pool with others.
 #[derive(Clone, Debug, Default)]
 pub struct Head {
-    /// What it takes devices with: never 0, and no other head has the same.
+    /// The key with which it takes devices. It is never 0, and is unique among the servers.
     pub key: u64,
-    /// The marks from which it was decided to take over: see [`Watch`](crate::standby::Watch).
+    /// The marks on which the takeover was decided: see [`Watch`](crate::standby::Watch).
     pub still: Vec<Mark>,
-    /// No other machine can write to the devices, whatever they know of reservations: all other heads were switched off, or
-    /// [`Takeover::alone`](crate::standby::Takeover::alone).
+    /// No other server can write to the devices, even without reservations. All others were switched off, or
+    /// [`Takeover::alone`](crate::standby::Takeover::alone) holds.
     pub alone: bool,
 }
 
-/// Which devices may be used that know no reservations.
+/// Which devices without reservations may be used.
 #[derive(Debug, Default)]
 pub(super) struct Unreserved {
-    /// All.
+    /// All of them may be used.
     alone: AtomicBool,
-    /// Those that came to the pool since this opening: no other machine has ever written there for it.
+    /// The devices that were added since this opening. No other server has written to them for this pool.
     new: parking_lot::Mutex<BTreeSet<Uuid>>,
-    /// Those that are.
+    /// The devices without reservations that are in use.
     used: parking_lot::Mutex<BTreeSet<Uuid>>,
 }
 
@@ -67,7 +67,7 @@ impl Unreserved {
         }
     }
 
-    /// Whether this device may be used, which is noted.
+    /// Whether this device may be used. If so, it is noted as used.
     fn admits(&self, device: Uuid) -> bool {
         let admits = self.alone.load(Ordering::SeqCst) || self.new.lock().contains(&device);
         if admits {
@@ -78,17 +78,17 @@ impl Unreserved {
 }
 
 impl Life {
-    /// What a head takes devices with.
+    /// The key with which this server takes devices, if the pool is shared.
     pub(super) fn key(&self) -> Option<u64> {
         Some(self.key.load(Ordering::SeqCst)).filter(|key| *key != 0)
     }
 
-    /// Whether the devices are shared with other heads.
+    /// Whether the devices are shared with other servers.
     pub(in crate::pool) fn is_head(&self) -> bool {
         self.key().is_some()
     }
 
-    /// Takes a device that is the pool's: whoever else uses it is thrown out. A daemon that shares nothing takes none.
+    /// Takes a device of the pool, which locks out every other server. It does nothing if the pool is not shared.
     ///
     /// # Errors
     /// [`PoolError::NotTaken`].
@@ -100,14 +100,14 @@ impl Life {
             return Ok(());
         };
         take_one(device, key, &self.unreserved).await?;
-        // While it was away another head may have tried to open the pool on it alone.
+        // While it was missing here, another server may have tried to open the pool on it alone.
         if let Some(mark) = mark_of(device).await {
             self.opening.fetch_max(mark.opening, Ordering::SeqCst);
         }
         Ok(())
     }
 
-    /// As [`Life::own`], of a device that comes to the pool.
+    /// As [`Life::own`], for a device that is being added to the pool.
     ///
     /// # Errors
     /// [`PoolError::NotTaken`].
@@ -127,10 +127,10 @@ impl Life {
         }
     }
 
-    /// Takes the devices of a pool from the other heads; gives those that it has.
+    /// Takes the devices of a pool from the other servers. Returns those that it got.
     ///
     /// # Errors
-    /// [`PoolError::Served`]: another one serves, or takes them at the same moment.
+    /// [`PoolError::Served`] when another server is active, or takes them at the same time.
     pub(super) async fn take_from_heads<D: BlockDevice>(
         &self,
         pool: Uuid,
@@ -155,7 +155,7 @@ impl Life {
         let opening = opening.unwrap_or_default().saturating_add(1);
         self.opening.store(opening, Ordering::SeqCst);
 
-        // All heads go in this order.
+        // All servers use this order.
         let mut order: Vec<&Arc<Device<D>>> = devices.iter().collect();
         order.sort_by_key(|device| device.uuid());
         let mut rest = order.into_iter();
@@ -186,8 +186,8 @@ impl Life {
         Ok(had)
     }
 
-    /// Takes a device and says so on it. Whether the mark of the one before stood still until then; `None` when the device cannot
-    /// be had.
+    /// Takes a device and writes this server's mark. Returns whether the previous mark was unchanged until then, or `None` when
+    /// the device cannot be taken.
     async fn take_and_mark<D: BlockDevice>(
         &self,
         pool: Uuid,
@@ -217,19 +217,19 @@ impl Life {
 }
 
 impl<'a, D: BlockDevice> Servers<'a, D> {
-    /// How long this machine may answer initiators.
+    /// The lease under which this server may answer initiators.
     pub fn lease(self) -> Arc<Lease> {
         self.pool.life.lease.clone()
     }
 
-    /// Shares the devices with other heads from now on, and takes them with `key` while it serves.
+    /// Shares the devices with other servers from now on, and takes them with `key` while this server is active.
     ///
     /// # Errors
-    /// [`PoolError::NotTaken`] by the first device that does not answer well; all are as before then.
+    /// [`PoolError::NotTaken`] for the first device that fails. All devices are as before then.
     pub async fn share(self, key: u64) -> Result<(), PoolError> {
         let _alone = self.pool.life.sharing.write().await;
         let unreserved = &self.pool.life.unreserved;
-        // Nobody has shared it yet.
+        // No other server has used the pool yet.
         unreserved.alone.store(true, Ordering::SeqCst);
         let inner = self.take_all(key).await.inspect_err(|_| {
             unreserved.alone.store(false, Ordering::SeqCst);
@@ -240,8 +240,8 @@ impl<'a, D: BlockDevice> Servers<'a, D> {
         Ok(())
     }
 
-    /// Takes all devices that are online, or none, and then locks the pool: not while a device is waited for, so that fences go
-    /// on.
+    /// Takes all online devices or none, and then locks the pool. The lock is not held while a device is awaited, so that
+    /// fences can proceed.
     async fn take_all(self, key: u64) -> Result<PoolGuard<'a, D>, PoolError> {
         let devices = self.pool.settled().await?.devices.clone();
         let online = devices.values().filter(|device| device.bare().is_some());
@@ -256,7 +256,7 @@ impl<'a, D: BlockDevice> Servers<'a, D> {
         taken
     }
 
-    /// Is the only machine again that may serve the pool. Devices that do not answer stay taken.
+    /// Makes this the only server of the pool again. Devices that do not answer stay taken.
     pub async fn share_no_more(self) {
         let _alone = self.pool.life.sharing.write().await;
         let inner = self.pool.inner.lock().await;
@@ -272,25 +272,26 @@ impl<'a, D: BlockDevice> Servers<'a, D> {
         }
     }
 
-    /// The names of devices that others are not kept from any more: their target has forgotten it, or another head has them. This
-    /// one must not take them again as it is, because another one may have served since: it has to open the pool anew.
+    /// The names of the devices on which other servers are no longer locked out. Their target has lost the reservation, or
+    /// another server has taken them. Another server may have served since, so this one must reopen the pool and not simply
+    /// retake them.
     pub async fn not_taken_any_more(self) -> Vec<String> {
         if let Some(device) = self.pool.life.overtaken.lock().clone() {
             return vec![device];
         }
-        let mut lost = self.strange_devices().await;
+        let mut lost = self.devices_not_taken().await;
         if !lost.is_empty() {
-            // One that is being taken right now looks the same.
+            // A device that is being taken right now looks the same.
             self.pool.clock.sleep(2 * PATIENCE).await;
-            let still = self.strange_devices().await;
+            let still = self.devices_not_taken().await;
             lost.retain(|(uuid, _)| still.iter().any(|(other, _)| other == uuid));
         }
         let names = lost.iter().map(|(_, device)| device.name().to_owned());
         names.collect()
     }
 
-    /// Devices that say that they are not taken by this head.
-    async fn strange_devices(self) -> Vec<(Uuid, Arc<Device<D>>)> {
+    /// The devices that report that this server has not taken them.
+    async fn devices_not_taken(self) -> Vec<(Uuid, Arc<Device<D>>)> {
         let Some(key) = self.pool.life.key() else {
             return Vec::new();
         };
@@ -309,20 +310,20 @@ impl<'a, D: BlockDevice> Servers<'a, D> {
         join_all(asking).await.into_iter().flatten().collect()
     }
 
-    /// Devices that know no reservations: other heads are kept from them by nothing but being off.
+    /// The devices without reservations. Only being switched off keeps other servers from writing to them.
     pub fn unreserved(self) -> BTreeSet<Uuid> {
         self.pool.life.unreserved.used.lock().clone()
     }
 
-    /// The next to serve the pool is the head with this key; it is told by [`Servers::leave`].
+    /// Names the server with this key as the successor. [`Servers::leave`] writes that to the marks.
     pub fn leave_to(self, heir: u64) {
         self.pool.life.heir.store(heir, Ordering::SeqCst);
     }
 
-    /// What those who may serve the pool next are told on its devices. It is there when this returns, on those that answer.
+    /// Sets the notice for the standbys. When this returns, it is on all devices that answer.
     ///
     /// # Errors
-    /// It is too long: nothing has changed.
+    /// [`TooLong`]. Nothing has changed.
     pub async fn tell_heads(self, text: Vec<u8>) -> Result<(), TooLong> {
         if text.len() > MAX_TEXT_BYTES {
             return Err(TooLong);
@@ -358,7 +359,7 @@ impl<'a, D: BlockDevice> Servers<'a, D> {
 #[error("messages between servers on the devices are limited to {MAX_TEXT_BYTES} bytes")]
 pub struct TooLong;
 
-/// Takes a device. What does not answer in time cannot be had.
+/// Takes a device. A timeout is an error.
 async fn take<D: BlockDevice>(
     device: &Device<D>,
     key: u64,
@@ -379,7 +380,7 @@ async fn take<D: BlockDevice>(
     }
 }
 
-/// Takes a device that must be had.
+/// Takes a device that the caller cannot do without.
 ///
 /// # Errors
 /// [`PoolError::NotTaken`].

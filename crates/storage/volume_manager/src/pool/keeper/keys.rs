@@ -1,4 +1,4 @@
-//! The replicas of private regions: repaired where their device is well, built anew elsewhere where it is lost.
+//! Repairing the replicas of private regions in place if their device works, and rebuilding them elsewhere if it is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,23 +20,23 @@ use pool_config::{DeviceRecord, DeviceRole, KeysReplica, VolumeRecord};
 use private_region::PrivateRegion;
 use volume::Volume;
 
-/// How long a replica may be behind on a device that hangs before another one is made elsewhere.
+/// How long a replica may be stale on a device that hangs, before another one is created elsewhere.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// A private region that is busy for longer is looked at another time.
+/// A private region that stays busy for longer is checked in a later scan.
 const BUSY: Duration = Duration::from_secs(5);
 /// How many volumes have their keys repaired at once. They share their commits, and leave the disks time for guests and fences.
 pub(super) const REPAIRS_AT_ONCE: usize = 32;
 /// A repair that takes longer may be hanging, and no longer counts among those.
 const REPAIR_TURN: Duration = Duration::from_secs(2);
 
-/// Whether a witness has a use for keys: they can be on two disks, of which neither may be a majority.
+/// Whether keys need a tiebreaker: there are exactly two open disks, and neither may be a majority alone.
 fn witness_is_needed(devices: &BTreeMap<Uuid, DeviceRecord>) -> bool {
     let disks = devices.values().filter(|d| d.role == DeviceRole::Data);
     disks.filter(|disk| !disk.closed).count() == 2
 }
 
-/// Replicas on a witness that has no use, or is to go, unless an operator wants them there. In a pool of machines: those that
-/// belong elsewhere.
+/// The replicas on a tiebreaker that is not needed or is being removed, unless an operator named it. In a pool of local disks,
+/// the replicas that belong elsewhere.
 fn unneeded<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRecord) -> Vec<Uuid> {
     if snapshot.machines.exist() {
         let is_open = |device| {
@@ -46,7 +46,7 @@ fn unneeded<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRecord) -> 
                 .is_some_and(|it| !it.closed && it.role == DeviceRole::Data)
         };
         let works = |device| is_open(device) && snapshot.unusable(device).is_none();
-        // A job that moves keys has two replicas in one machine for a while.
+        // A job that moves keys has two replicas on one server for a while.
         return match record
             .job
             .as_ref()
@@ -57,7 +57,7 @@ fn unneeded<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRecord) -> 
         };
     }
     let is_needed = witness_is_needed(&snapshot.records) && !snapshot.is_shared;
-    // One that does not work may come back, as long as there is no other.
+    // A tiebreaker that does not work may return, so its replica stays as long as there is no other.
     let is_surplus = |device: Uuid| {
         snapshot.witness.is_some_and(|kept| kept != device) && snapshot.unusable(device).is_none()
     };
@@ -74,9 +74,9 @@ fn unneeded<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRecord) -> 
         .collect()
 }
 
-/// Replicas on other devices than an operator named, while a named one is there without any: what took the place of one
-/// that was away.
-fn away_from_home<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRecord) -> Vec<Uuid> {
+/// The replicas outside the devices that an operator named, while a named device is usable and has none. They stood in for that
+/// device while it was missing.
+fn off_named_devices<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRecord) -> Vec<Uuid> {
     let has = |device: &Uuid| record.keys.iter().any(|keys| keys.extent.device == *device);
     let is_free = |device: &Uuid| {
         let known = snapshot.records.get(device);
@@ -99,8 +99,8 @@ fn away_from_home<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRecor
 }
 
 impl<D: BlockDevice> Upkeep<'_, D> {
-    /// Looks at the replicas of one volume's keys and does what can be done now. True when nothing is to be done, until the
-    /// volume or a device changes.
+    /// Checks the replicas of one volume's keys, and does what can be done now. Returns true when nothing more is needed until
+    /// the volume or a device changes.
     pub(super) async fn look_after_keys(self, volume: Arc<Volume<D>>) -> bool {
         if let Some(are_well) = self.check_keys(&volume, false).await {
             return are_well;
@@ -125,8 +125,8 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         if !snapshot.has_pool() {
             return Some(false);
         }
-        // A change of the replicas that was cut off, or a commit whose user does not come again: nothing can be changed there
-        // until it is read again, and nobody else may do so for a long time.
+        // A change of the replicas was interrupted, or a commit failed and its caller did not retry. Nothing can be committed
+        // until the region is reopened, and no other caller may come for a long time.
         if region.is_unsettled() == Some(true) {
             let there = keys_replicas(&snapshot.devices, &volume.record(), &volume.map());
             let settled = async {
@@ -150,7 +150,7 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         let Some(Ok(mut health)) = or(async { Some(region.health_now().await) }, busy).await else {
             return Some(false);
         };
-        // The next commit would find out; it may be long in coming, and the next loss before it.
+        // The next commit would detect this, but it may come only after the next loss.
         for info in &mut health {
             if info.health == ReplicaHealth::Current
                 && let Some(problem) = info.device.and_then(|device| snapshot.unusable(device))
@@ -177,25 +177,25 @@ impl<D: BlockDevice> Upkeep<'_, D> {
             .iter()
             .any(|keys| !members.contains(&keys.uuid) && !in_job(&keys.uuid));
         let lost = self.note_lost_keys(&record, &health, self.pool.clock.now());
-        // A commit that was under way a moment ago may have failed.
+        // A commit that was just in progress may have failed.
         let is_settled = region.is_unsettled() == Some(false);
         let are_in_place = well == health.len()
             && !leftover
             && unneeded(&snapshot, &record).is_empty()
-            && away_from_home(&snapshot, &record).is_empty();
+            && off_named_devices(&snapshot, &record).is_empty();
         if are_in_place && members.len() >= snapshot.machines.keys_wanted(record.keys_wanted) {
             return Some(is_settled);
         }
         if !may_repair {
             return None;
         }
-        let done = keys.mend(region, &record, &health, &lost).await;
+        let done = keys.repair_step(region, &record, &health, &lost).await;
         let mut known = self.pool.keeper.volume(record.uuid);
         match done {
             Ok(true) => {
                 known.keys.worked();
                 if snapshot.machines.exist() {
-                    // Between two steps the keys may depend on two machines.
+                    // Between two steps the keys may depend on two servers.
                     known.keys_at = Duration::ZERO;
                 }
             }
@@ -209,7 +209,7 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         Some(false)
     }
 
-    /// Remembers since when replicas are not current and tells of new ones. Returns how long each has been so.
+    /// Tracks since when replicas are stale, and records an event for each new one. Returns how long each has been stale.
     fn note_lost_keys(
         self,
         record: &VolumeRecord,
@@ -242,15 +242,15 @@ impl<D: BlockDevice> Upkeep<'_, D> {
             .collect();
         drop(known);
         for event in events {
-            self.pool.keeper.tell(event);
+            self.pool.keeper.record_event(event);
         }
         lost
     }
 }
 
 impl<D: BlockDevice> KeysChange<'_, D> {
-    /// One step towards as many current replicas as are wanted. `Ok(true)` when it did something.
-    async fn mend(
+    /// Takes one step towards the wanted number of current replicas. Returns true when it did something.
+    async fn repair_step(
         &self,
         region: &PrivateRegion<D>,
         record: &VolumeRecord,
@@ -279,10 +279,12 @@ impl<D: BlockDevice> KeysChange<'_, D> {
                     None => self.add_member(record, info.uuid).await.is_ok(),
                 };
                 if is_repaired {
-                    self.pool.keeper.tell(PoolEvent::KeysReplicaRepaired {
-                        volume: record.name.clone(),
-                        device: device.map_or_else(String::new, |device| snapshot.name(device)),
-                    });
+                    self.pool
+                        .keeper
+                        .record_event(PoolEvent::KeysReplicaRepaired {
+                            volume: record.name.clone(),
+                            device: device.map_or_else(String::new, |device| snapshot.name(device)),
+                        });
                     return Ok(true);
                 }
             }
@@ -291,7 +293,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
                 dead.push(info.uuid);
             }
         }
-        // What an interrupted change left behind goes first: then the record says what there is.
+        // First remove what an interrupted change left behind, so that the record matches the members.
         let members: BTreeSet<Uuid> = health.iter().map(|info| info.uuid).collect();
         let job = record.job.as_ref();
         let leftovers: Vec<Uuid> = record
@@ -309,7 +311,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
             self.remove(&leftovers).await?;
             return Ok(true);
         }
-        // A witness that is not needed any more is left like one that is dead, but only for another device.
+        // A tiebreaker that is no longer needed is treated like a dead one, but is left only for another device.
         for replica in unneeded(&snapshot, record) {
             if members.contains(&replica) && !dead.contains(&replica) {
                 dead.push(replica);
@@ -321,7 +323,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
                 .any(|it| it.uuid == *replica && it.health == ReplicaHealth::Current)
         };
         if snapshot.machines.exist() {
-            // A machine that is being removed may be gone already, unnoticed. It must not be among the last two.
+            // A server that is being removed may already be gone, unnoticed. It must not be among the last two.
             let is_open = |replica| {
                 device_of(replica)
                     .and_then(|it| snapshot.records.get(&it))
@@ -329,9 +331,9 @@ impl<D: BlockDevice> KeysChange<'_, D> {
             };
             dead.sort_by_key(|replica| (is_current(replica), is_open(*replica)));
         }
-        // With all well, one that stands in for another goes home, and nowhere else.
+        // If all replicas are healthy, one that stands in for a named device moves back to a named device, and nowhere else.
         let away = if dead.is_empty() && members.len() >= usize::from(record.keys_wanted) {
-            away_from_home(&snapshot, record)
+            off_named_devices(&snapshot, record)
         } else {
             Vec::new()
         };
@@ -339,8 +341,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         let good = members.len() - dead.len();
         let new = self.place(record, good, &dead, !away.is_empty()).await?;
         let Some(new) = new else {
-            // There are as many as there should be without it: a dead one more, which a job left behind, only asks for a
-            // larger majority.
+            // There are enough replicas without it. An extra dead one, left behind by a job, only raises the majority.
             if let Some(gone) = dead.first()
                 && record.job.is_none()
                 && good >= snapshot.machines.keys_wanted(record.keys_wanted).max(1)
@@ -354,7 +355,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
                     |gone: &&Uuid| device_of(**gone).is_some_and(|it| machines.gives_keys_up(it));
                 let mut gone = dead.iter().find(is_given_up);
                 if gone.is_some() && !machines.is_spread() {
-                    // A dead one in the machine that keeps the keys would be needed for the last steps.
+                    // Remove a dead one on the server that keeps the keys first, or the last steps would need it.
                     gone = dead.first();
                 }
                 let leaves_majority = |gone: &&Uuid| {
@@ -375,11 +376,12 @@ impl<D: BlockDevice> KeysChange<'_, D> {
                 }
                 return Ok(gone.is_some());
             }
-            // Of two, a dead one, or one on a witness beside the only disk, would be needed and not help.
+            // Of two replicas, one that is dead or on a tiebreaker beside the only disk is needed for the majority and protects
+            // nothing.
             let unneeded = unneeded(&snapshot, record);
             let is_unneeded = unneeded.iter().any(|gone| dead.contains(gone));
             let is_dead = away.is_empty() && record.job.is_none();
-            // No other head reaches a witness, so a shared pool is better off with the copies on its disks alone.
+            // No other server reaches a tiebreaker, so a shared pool is better off with only the copies on its disks.
             if let Some(gone) = unneeded.iter().find(|gone| dead.contains(gone))
                 && snapshot.is_shared
                 && good >= 2
@@ -402,18 +404,20 @@ impl<D: BlockDevice> KeysChange<'_, D> {
             }
         }
         added?;
-        self.pool.keeper.tell(PoolEvent::KeysReplicaRebuilt {
-            volume: record.name.clone(),
-            device: snapshot.name(new.extent.device),
-        });
+        self.pool
+            .keeper
+            .record_event(PoolEvent::KeysReplicaRebuilt {
+                volume: record.name.clone(),
+                device: snapshot.name(new.extent.device),
+            });
         if let Some(dead) = dead.first() {
             self.remove(&[*dead]).await?;
         }
         Ok(true)
     }
 
-    /// Commits a candidate for one more replica, where there should be one more than `good` and a device for it; with `home`
-    /// only one that an operator named.
+    /// Commits a candidate for one more replica, if more than `good` are wanted and a device is available. With `home`, it uses
+    /// only a device that an operator named.
     async fn place(
         &self,
         record: &VolumeRecord,
@@ -453,13 +457,13 @@ impl<D: BlockDevice> KeysChange<'_, D> {
             })
             .collect();
         if machines.exist() && dead.is_empty() {
-            // Without room for a third replica, a second one would only make the keys depend on two machines.
+            // Without room for a third replica, a second one would only make the keys depend on two servers.
             let mut placing = inner.placing()?;
             free.retain(|device| placing.has_room_for_keys(*device).unwrap_or(false));
         }
         let places = machines.keys_places(free.iter().copied());
         let goal = keys_goal(machines.keys_wanted(record.keys_wanted), good + places);
-        // A dead one is worth replacing by itself; without one, an even number is no better than the odd one below.
+        // A dead replica is always worth replacing. Otherwise an even number is no better than the odd one below it.
         if free.is_empty() || (good >= goal || dead.is_empty() && good + 1 > goal) {
             return Ok(None);
         }
@@ -473,14 +477,14 @@ impl<D: BlockDevice> KeysChange<'_, D> {
             }
             known.keys_refused.clone()
         };
-        // A device may have died that nobody else writes to: with one that fails again and again it would never end.
+        // Try other devices first. An idle device may have died unnoticed, and would fail every attempt.
         let (others, tried): (Vec<Uuid>, Vec<Uuid>) = free
             .into_iter()
             .partition(|device| !refused.contains(device));
         let mut placing = inner.placing()?;
         let replica = match placing.keys(&others, &taken) {
             Err(_) if !tried.is_empty() => placing.keys(&tried, &taken)?,
-            // No room there: it is well where it is.
+            // The named device has no room, and the replica works where it is.
             Err(PoolError::NoSpace { .. }) if home => return Ok(None),
             placed => placed?,
         };
@@ -492,7 +496,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         Ok(Some(replica))
     }
 
-    /// Makes a replica of the record one that counts.
+    /// Makes a candidate in the record a member.
     pub(in crate::pool) async fn add_member(
         &self,
         record: &VolumeRecord,
@@ -507,7 +511,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         Ok(self.private_region()?.add_replica(replica).await?)
     }
 
-    /// Replicas do not count any more, then the record does not have them any more.
+    /// Removes replicas from the members, and then from the record.
     async fn remove(&self, gone: &[Uuid]) -> Result<(), Arc<PoolError>> {
         let region = self.private_region().map_err(PoolError::from)?;
         for uuid in gone {

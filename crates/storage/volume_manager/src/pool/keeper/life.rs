@@ -1,18 +1,18 @@
-//! The sign of life: who serves the pool says so on its devices, and who opens one looks first.
+//! The heartbeat. The active server keeps rewriting its mark on the devices, and every opening checks the marks first.
 //!
-//! **Opening.** (1) A [mark](pool_device::mark) that says *serving* is watched: when it changes, somebody serves, and the opening
-//! is refused. One that this very daemon left when it was killed is not watched. (2) The own mark is written, before anything
-//! else is. (3) Who was not the last to serve waits for longer than a mark is left alone and looks whether his stands: of several
-//! that come at the same moment one goes on at most.
+//! **Opening.** First, a [mark](pool_device::mark) that says *serving* is watched. If it changes, another server is active, and
+//! the opening is refused. A mark that this daemon left when it was killed is not watched. Second, the server writes its own
+//! mark before anything else. Third, a server that was not the last to serve waits for longer than the heartbeat interval, and
+//! checks that its mark is still there. So at most one of several simultaneous openings continues.
 //!
-//! **Serving.** Every second, on each device by itself, without any lock of the pool: a commit that waits must not look like a
-//! dead machine, nor a device that hangs hold up the sign on the others. Nothing is written to a device that failed, hangs or
-//! has operations that were given up. Before each mark the device is [verified](Device::verify), so that none is written to a
-//! disk that has taken its place. The [counters](pool_device::counter) advance at the same pace, in tasks of their own: they may
-//! wait for a flush.
+//! **Serving.** The mark is written every second, on each device separately and without any lock of the pool. A waiting commit
+//! must not look like a dead server, and a hung device must not delay the heartbeat on the others. Nothing is written to a
+//! device that has failed, hangs or has abandoned operations. The device is [verified](Device::verify) before each mark, so
+//! that none is written to a disk that has replaced it. The [counters](pool_device::counter) advance at the same pace, in
+//! separate tasks because they may wait for a flush.
 //!
-//! **Heads** share the devices, and another one goes on when this one has died: see [`heads`](super::heads). For them the mark
-//! is no lock; a device is [taken](BlockDevice::take) before it is read.
+//! **Shared pools.** When several servers share the devices, another takes over when this one dies: see
+//! [`heads`](super::heads). The mark is no lock for them, so a device is [taken](BlockDevice::take) before it is read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,60 +34,60 @@ use pool_device::lease::Lease;
 use pool_device::mark::{MARK_BYTES, MARK_OFFSET_BYTES, Mark, Server, is_marked};
 use pool_device::notice::{NOTICE_OFFSET_BYTES, Notice};
 
-/// Between two writings of a mark.
+/// The interval between two writes of a mark.
 const RENEW_EVERY: Duration = Duration::from_secs(1);
-/// The same of a head: a [lease](pool_device::lease) outlives three that are late.
+/// The same in a shared pool, where a [lease](pool_device::lease) must survive three late heartbeats.
 const HEAD_RENEWS_EVERY: Duration = Duration::from_millis(500);
-/// A mark stands still when it was read so many times, this far apart, and never changed.
-const LOOKS: u32 = 6;
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// What is answered later says nothing: where reads wait, so do the writes of who serves.
+/// A mark counts as unchanged after this many prompt reads.
+const PROMPT_READS: u32 = 6;
+const READ_EVERY: Duration = Duration::from_millis(500);
+/// A slower read proves nothing: when reads are delayed, so are the writes of the active server.
 const PROMPT: Duration = Duration::from_millis(500);
-/// How long a device may take to show its mark.
-const SILENT: Duration = Duration::from_secs(5);
-/// Looks after which it cannot be told whether a device that answers too late is served.
-const MOST_LOOKS: u32 = 60;
+/// How long a read of a mark may take.
+const READ_PATIENCE: Duration = Duration::from_secs(5);
+/// After this many reads of a slow device, the opening is refused because the check is inconclusive.
+const MOST_READS: u32 = 60;
 /// How often the first mark is written to a slow device before the opening is refused.
 const MOST_WRITES: u32 = 10;
-/// How long a new mark is left alone before it counts.
-const STANDS: Duration = Duration::from_millis(1500);
-/// How long a device may take for a mark that somebody waits for.
+/// How long a new mark must stay in place before it counts.
+const CONFIRM_AFTER: Duration = Duration::from_millis(1500);
+/// How long a write of a mark may take when a caller waits for it.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// A task of [`Servers::show_life`], for one device.
+/// A task of [`Servers::run_heartbeat`], for one device.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Work {
     Mark(Uuid),
     Counter(Uuid),
 }
 
-/// What this process says on devices.
+/// The heartbeat of this process, and its claim on the devices.
 pub(in crate::pool) struct Life {
-    /// `None`: it says nothing, since nobody else reaches its devices.
+    /// `None` if no marks are written, because no other server reaches the devices.
     me: Option<Server>,
     pub(super) clock: Clock,
-    /// What it takes devices with; 0 when it is no head.
+    /// The key with which it takes devices; 0 when the pool is not shared.
     pub(super) key: AtomicU64,
-    /// Who is to serve next; 0 for whoever comes.
+    /// The key of the successor; 0 for any server.
     pub(super) heir: AtomicU64,
-    /// Marks of others that stood still when it was decided to take over from them.
+    /// The unchanged marks of other servers on which the takeover was decided.
     pub(super) still: Vec<Mark>,
     pub(super) unreserved: Unreserved,
-    /// Written by who begins or ends to share the pool, read by who brings a device into it: so none is missed. It comes before
-    /// all other locks.
+    /// Locked for writing while sharing begins or ends, and for reading while a device is added or returns, so that no device
+    /// is missed. It is taken before all other locks.
     pub(in crate::pool) sharing: async_lock::RwLock<()>,
-    /// A device that shows the mark of a later opening, by whomever: this one is over.
+    /// A device that shows the mark of a later opening, which ends this one.
     pub(super) overtaken: parking_lot::Mutex<Option<String>>,
     pub(super) lease: Arc<Lease>,
     pub(super) opening: AtomicU64,
     pub(super) counter: AtomicU64,
-    /// It does not serve any more.
+    /// This process has stopped serving.
     ended: AtomicBool,
-    /// [`Servers::show_life`] has begun.
-    shown: AtomicBool,
-    /// What those who may serve next are told, with its number.
+    /// [`Servers::run_heartbeat`] has begun.
+    has_started: AtomicBool,
+    /// The notice for the standbys, with its number.
     pub(super) notice: parking_lot::Mutex<(u64, Vec<u8>)>,
-    /// Whoever writes the mark of a device, with the number of the notice that it has.
+    /// For each device, the lock for writing its mark, which holds the number of the notice on it.
     writing: parking_lot::Mutex<BTreeMap<Uuid, Arc<async_lock::Mutex<u64>>>>,
 }
 
@@ -110,13 +110,13 @@ impl Life {
             opening: AtomicU64::new(1),
             counter: AtomicU64::new(0),
             ended: AtomicBool::new(false),
-            shown: AtomicBool::new(false),
+            has_started: AtomicBool::new(false),
             writing: parking_lot::Mutex::default(),
         }
     }
 
-    /// The pool is not given up after all, or there is a new one.
-    pub(in crate::pool) fn go_on(&self) {
+    /// Resumes serving, when the pool stays in use after all or a new one was created.
+    pub(in crate::pool) fn resume(&self) {
         self.ended.store(false, Ordering::SeqCst);
     }
 
@@ -125,12 +125,12 @@ impl Life {
         !self.ended.load(Ordering::SeqCst) && self.overtaken.lock().is_none()
     }
 
-    /// Whether [`Servers::show_life`] has begun.
-    pub(super) fn is_shown(&self) -> bool {
-        self.shown.load(Ordering::SeqCst)
+    /// Whether [`Servers::run_heartbeat`] has begun.
+    pub(super) fn has_started(&self) -> bool {
+        self.has_started.load(Ordering::SeqCst)
     }
 
-    /// Makes sure that nobody else serves a device that is offered to `pool`.
+    /// Checks that no other server serves a device that is offered to `pool`.
     ///
     /// # Errors
     /// [`PoolError::Served`], [`PoolError::MaybeServed`].
@@ -143,13 +143,13 @@ impl Life {
             return Ok(());
         }
         if self.is_head() {
-            // The other heads of the pool are kept from it when it is taken.
+            // Taking the device locks out the other servers of this pool.
             let mark = mark_of(device).await;
             if mark.is_some_and(|mark| Some(mark.pool) == pool) {
                 return Ok(());
             }
         }
-        look_for_others(std::slice::from_ref(device), self.me.as_ref()).await?;
+        check_no_other_server(std::slice::from_ref(device), self.me.as_ref()).await?;
         Ok(())
     }
 
@@ -157,7 +157,7 @@ impl Life {
         self.writing.lock().entry(device).or_default().clone()
     }
 
-    /// Between two writings of a mark.
+    /// The interval between two writes of a mark.
     fn renew_every(&self) -> Duration {
         match self.key() {
             None => RENEW_EVERY,
@@ -165,7 +165,7 @@ impl Life {
         }
     }
 
-    /// Writes the notice of a device that has an older one; the number of the one that it has then.
+    /// Writes the notice to a device that has an older one. Returns the number of the notice that it has afterwards.
     async fn write_notice<D: BlockDevice>(&self, pool: Uuid, disk: &D, has: u64) -> u64 {
         let (number, text) = {
             let notice = self.notice.lock();
@@ -192,8 +192,8 @@ impl Life {
         }
     }
 
-    /// Whether another head has opened the pool since. Where a device is taken, it says so by itself; elsewhere an operator may
-    /// have called this machine dead that was not, and this ends it before its next sign of life.
+    /// Whether another server has opened the pool since. A device with reservations shows that by refusing writes. Without
+    /// them, an operator may have wrongly declared this server dead, and this check stops it before its next heartbeat.
     async fn is_overtaken<D: BlockDevice>(&self, pool: Uuid, device: &Device<D>, disk: &D) -> bool {
         if self.key().is_none() {
             return false;
@@ -208,7 +208,7 @@ impl Life {
         is_later
     }
 
-    /// Writes the mark of a device that is well. One that cannot be written is no reason to stop serving.
+    /// Writes the mark of a working device. A failed write is no reason to stop serving.
     pub(super) async fn write<D: BlockDevice>(
         &self,
         pool: Uuid,
@@ -223,7 +223,7 @@ impl Life {
         }
         let reading_since = self.clock.now();
         if serving {
-            // Together: the lease of a head waits for both. A read that fails is no reason to stop serving.
+            // Both reads run concurrently, because the lease waits for them. A failed read is no reason to stop serving.
             let (_, is_overtaken) =
                 zip(device.verify(), self.is_overtaken(pool, device, &*disk)).await;
             if is_overtaken || !device.is_online() {
@@ -279,11 +279,11 @@ impl Life {
         .await;
     }
 
-    /// Takes devices, unless somebody else serves them; gives those that it has, of a head perhaps not all. See the
-    /// [module](self).
+    /// Takes devices, unless another server serves them. Returns those that it got, which in a shared pool may not be all. See
+    /// the [module](self).
     ///
     /// # Errors
-    /// [`PoolError::Served`], [`PoolError::MaybeServed`]; the mark is as before, or says that nobody serves.
+    /// [`PoolError::Served`], [`PoolError::MaybeServed`]. The mark is unchanged, or says that no server is active.
     pub(in crate::pool) async fn take<D: BlockDevice>(
         &self,
         pool: Uuid,
@@ -297,7 +297,7 @@ impl Life {
             self.ended.store(false, Ordering::SeqCst);
             return self.take_from_heads(pool, devices, me, key).await;
         }
-        let found = look_for_others(devices, Some(me)).await?;
+        let found = check_no_other_server(devices, Some(me)).await?;
         let opening = found.iter().map(|mark| mark.opening).max();
         let opening = opening.unwrap_or_default().saturating_add(1);
         self.opening.store(opening, Ordering::SeqCst);
@@ -322,8 +322,8 @@ impl Life {
         standing.map(|()| all())
     }
 
-    /// Waits, then checks that no device shows another server. `found` has the marks that stood still before. A device that still
-    /// shows one of them has no other server: it is slow to write, and gets the own mark again.
+    /// Waits, then checks that no device shows another server. `found` has the marks that were unchanged before. A device that
+    /// still shows one of them has no other server. It is slow to write, and gets this server's mark again.
     ///
     /// A write that `is_late` may have replaced the mark of another server just before the check. So a second check follows, by
     /// which that server has renewed its mark.
@@ -337,7 +337,7 @@ impl Life {
     ) -> Result<(), PoolError> {
         let mut writes = 1;
         loop {
-            self.clock.sleep(STANDS).await;
+            self.clock.sleep(CONFIRM_AFTER).await;
             let mut slow = None;
             for device in devices {
                 match mark_of(device).await {
@@ -357,7 +357,7 @@ impl Life {
         }
     }
 
-    /// Says on devices that nobody serves them any more.
+    /// Marks the devices as no longer served.
     pub(in crate::pool) async fn give_up<D: BlockDevice>(
         &self,
         pool: Uuid,
@@ -367,7 +367,7 @@ impl Life {
         let Some(me) = &self.me else {
             return;
         };
-        // Where somebody else has written his, it stays.
+        // A mark of another server is not overwritten.
         let mut own = Vec::new();
         for device in devices.iter().filter(|device| device.is_online()) {
             let mark = mark_of(device).await;
@@ -378,7 +378,7 @@ impl Life {
         self.write_all(pool, &own, false).await;
     }
 
-    /// Renews the marks of devices, for ever.
+    /// Renews the marks of devices. It never returns.
     async fn renew<D: BlockDevice>(&self, pool: Uuid, devices: &[Arc<Device<D>>]) {
         let mut tasks = Tasks::default();
         loop {
@@ -408,12 +408,12 @@ impl Life {
 }
 
 impl<D: BlockDevice> Servers<'_, D> {
-    /// Says on the devices that this process serves them, for ever; see [`pool_device::mark`]. To be run from the opening of the
-    /// pool to [`Servers::leave`].
-    pub async fn show_life(self) {
+    /// Runs the heartbeat on the devices, and never returns; see [`pool_device::mark`]. It must run from the opening of the
+    /// pool until [`Servers::leave`].
+    pub async fn run_heartbeat(self) {
         let mut tasks = Tasks::default();
         let mut next_round = Duration::ZERO;
-        self.pool.life.shown.store(true, Ordering::SeqCst);
+        self.pool.life.has_started.store(true, Ordering::SeqCst);
         loop {
             let changed = self.pool.inner.next_publication();
             // The heartbeat never waits for the lock. If that is held, this is done in a later round.
@@ -455,7 +455,7 @@ impl<D: BlockDevice> Servers<'_, D> {
         }
     }
 
-    /// Says on the devices that nobody serves them any more: the last thing before a process ends.
+    /// Marks the devices as no longer served. This is the last step before the process ends.
     pub async fn leave(self) {
         let inner = self.pool.inner.lock().await;
         let Some(store) = &inner.config else {
@@ -469,25 +469,25 @@ impl<D: BlockDevice> Servers<'_, D> {
     }
 }
 
-/// Reads the sector of a device's mark, past the caches of this machine. `None` when the device cannot show it.
-async fn look<D: BlockDevice>(device: &Device<D>) -> Option<Vec<u8>> {
+/// Reads the sector of a device's mark, bypassing this server's caches. `None` when the read fails.
+async fn read_mark_sector<D: BlockDevice>(device: &Device<D>) -> Option<Vec<u8>> {
     let disk = device.bare()?;
     let reading = disk.read_fresh(MARK_OFFSET_BYTES, aligned_buffer(IO_ALIGNMENT_BYTES));
-    let (result, buf) = device.clock().at_most(SILENT, reading).await?;
+    let (result, buf) = device.clock().at_most(READ_PATIENCE, reading).await?;
     result.ok()?;
     Some(buf[..MARK_BYTES].to_vec())
 }
 
-/// The mark of a device. `None` when there is none, or the device cannot show it.
+/// The mark of a device. `None` when there is none, or the read fails.
 pub(super) async fn mark_of<D: BlockDevice>(device: &Device<D>) -> Option<Mark> {
-    Mark::decode(&look(device).await?)
+    Mark::decode(&read_mark_sector(device).await?)
 }
 
-/// Makes sure that nobody else serves any of the devices; gives the marks that are there.
+/// Checks that no other server serves any of the devices. Returns their marks.
 ///
 /// # Errors
 /// [`PoolError::Served`], [`PoolError::MaybeServed`].
-pub(in crate::pool) async fn look_for_others<D: BlockDevice>(
+pub(in crate::pool) async fn check_no_other_server<D: BlockDevice>(
     devices: &[Arc<Device<D>>],
     me: Option<&Server>,
 ) -> Result<Vec<Mark>, PoolError> {
@@ -496,13 +496,13 @@ pub(in crate::pool) async fn look_for_others<D: BlockDevice>(
     found.into_iter().filter_map(Result::transpose).collect()
 }
 
-/// Watches the mark of a device, if there is one that may change. A device that cannot show it says nothing: the others of its
-/// pool have marks too.
+/// Watches the mark of a device, if it has one that may change. An unreadable device is ignored, because the other devices of
+/// its pool have marks too.
 async fn watch<D: BlockDevice>(
     device: &Device<D>,
     me: Option<&Server>,
 ) -> Result<Option<Mark>, PoolError> {
-    let Some(first) = look(device).await else {
+    let Some(first) = read_mark_sector(device).await else {
         return Ok(None);
     };
     let mark = Mark::decode(&first);
@@ -511,10 +511,10 @@ async fn watch<D: BlockDevice>(
         return Ok(mark);
     }
     let mut still = 0;
-    for _ in 0..MOST_LOOKS {
-        device.clock().sleep(LOOK_EVERY).await;
+    for _ in 0..MOST_READS {
+        device.clock().sleep(READ_EVERY).await;
         let began = device.clock().now();
-        let Some(sector) = look(device).await else {
+        let Some(sector) = read_mark_sector(device).await else {
             continue;
         };
         let now = Mark::decode(&sector);
@@ -522,12 +522,12 @@ async fn watch<D: BlockDevice>(
             return Ok(now);
         }
         if sector != first {
-            // One that was being written may have been read in parts.
+            // The read may have raced with a write, and returned a torn mark.
             let who = now.or(mark);
             return Err(who.map_or_else(|| maybe_served(device), |who| served(device, &who)));
         }
         still += u32::from(device.clock().now().saturating_sub(began) <= PROMPT);
-        if still >= LOOKS {
+        if still >= PROMPT_READS {
             if let Some(mark) = &mark {
                 let (machine, path) = (name_of(mark), device.path());
                 tracing::warn!(
@@ -548,7 +548,7 @@ fn maybe_served<D: BlockDevice>(device: &Device<D>) -> PoolError {
     }
 }
 
-/// The name of a machine, from bytes that anybody may have written.
+/// The server's name in a mark, escaped because the bytes are untrusted.
 fn name_of(mark: &Mark) -> String {
     mark.server.machine.escape_debug().to_string()
 }

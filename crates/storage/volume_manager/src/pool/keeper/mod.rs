@@ -1,21 +1,19 @@
-//! The keeper: what a pool does by itself. It takes plexes in trouble out of their volumes and back in, copies what they
-//! missed, carries jobs on, repairs replicas and rebuilds lost copies.
+//! The keeper does a pool's automatic work. It detaches failing plexes and reattaches them, copies what they missed, continues
+//! jobs, repairs replicas and rebuilds lost copies.
 //!
-//! One future, [`Pool::keep`], looks again and again ([`scan`]) at the devices and at the volumes that are [`awake`], and runs a
-//! task for everything that is to be done.
-//! Tasks of different volumes run beside one another; what hangs holds up nothing but itself. No task holds the pool's
-//! lock over anything longer than a commit. Tasks that detach or attach plexes, or move keys, share their commits
-//! ([`shared_commit`]).
+//! One future, [`Pool::keep`], repeatedly [scans](scan) the devices and the volumes that are [`awake`], and starts a task for
+//! each piece of work. Tasks of different volumes run concurrently, so one that hangs delays no other. No task holds the pool's
+//! lock for longer than a commit. Tasks that detach or attach plexes, or move keys, share their commits ([`shared_commit`]).
 //!
 //! The keeper must run on the same thread as the operations that change devices, plexes, snapshots or jobs. Grants, documents,
 //! reports and the heartbeat may use other threads.
 //!
 //! Invariants:
-//! - Whoever changes which plexes a volume has, or which of them take part, holds the volume's `plexes` mutex from the
-//!   decision to the publication.
-//! - A detach is durable (region log, then configuration) before a write that waits for it is answered.
-//! - The last valid copy of a region is never given up by the keeper ([`mod@decide`]).
-//! - Extents are given back only when no layout that has them is in use and no operation is left on their device.
+//! - A change of a volume's plexes, or of which are attached, holds the volume's `plexes` mutex from the decision to the
+//!   publication.
+//! - A detach is durable (region log, then configuration) before a write that waits for it is acknowledged.
+//! - The keeper never discards the last valid copy of a region ([`mod@decide`]).
+//! - Extents are freed only when no layout that has them is in use, and their device has no abandoned operations.
 
 mod attach;
 mod awake;
@@ -67,7 +65,7 @@ pub(super) use decide::{Decision, View, decide};
 pub use events::{EventList, PoolEvent, PoolEvents};
 pub use heads::{Head, TooLong};
 use job_engine::Tasks;
-pub(super) use life::{Life, look_for_others};
+pub(super) use life::{Life, check_no_other_server};
 pub use notices::{FullDevice, KEYS_COPY_BYTES, KeysShortage, LiteralGrant};
 use pending_free::Returns;
 pub(super) use pending_free::{PendingFree, wait_until_quiet};
@@ -76,24 +74,24 @@ use state::State;
 pub(super) use state::Trouble;
 pub(super) use verbs::CopyStatus;
 
-/// Between two looks when nothing wakes the keeper.
+/// The interval between two scans when nothing wakes the keeper.
 const TICK: Duration = Duration::from_millis(500);
-/// Between two looks at least.
-const BREATH: Duration = Duration::from_millis(2);
-/// After a long look, the tasks have the thread for this many times its length. One of them may be holding the pool's lock.
+/// The shortest pause between two scans.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(2);
+/// After a long scan, the tasks have the thread for this many times its length. One of them may be holding the pool's lock.
 const TASKS_SHARE: u32 = 4;
-/// The longest pause that follows from that. A write may be waiting for the next look.
-const LONGEST_BREATH: Duration = Duration::from_millis(50);
+/// The longest pause between two scans under load. A write may be waiting for the next one.
+const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
 /// The keeper's own part of a pool.
 pub(super) struct Keeper<D> {
     pub(super) events: Arc<events::Recorder>,
-    /// There may be something to do.
+    /// Notified when there may be something to do.
     wake: Event,
     /// [`Pool::keep`] runs.
     running: AtomicBool,
     pub(super) reports: Arc<Reports>,
-    /// The devices as the last look found them.
+    /// The devices at the last scan.
     pub(super) handles: Arc<ArcSwap<BTreeMap<Uuid, Arc<Device<D>>>>>,
     state: parking_lot::Mutex<State>,
     retired: parking_lot::Mutex<Vec<PendingFree<D>>>,
@@ -123,7 +121,7 @@ impl<D> Default for Keeper<D> {
     }
 }
 
-/// Says that the keeper runs, until it is dropped.
+/// Sets the keeper's `running` flag until it is dropped.
 struct Running<'a>(&'a AtomicBool);
 
 impl<'a> Running<'a> {
@@ -143,15 +141,15 @@ impl Drop for Running<'_> {
 pub(super) struct DeviceView<D> {
     pub(super) devices: BTreeMap<Uuid, Arc<Device<D>>>,
     pub(super) records: BTreeMap<Uuid, DeviceRecord>,
-    /// The witness that stays, if it works.
+    /// The tiebreaker that stays, if it works.
     pub(super) witness: Option<Uuid>,
-    /// Heads share the pool.
+    /// Several servers share the pool.
     pub(super) is_shared: bool,
     pub(super) machines: Machines,
 }
 
 impl<D: BlockDevice> DeviceView<D> {
-    /// Not before the first device is added, nor after an export.
+    /// False before the first device is added, and after an export.
     fn has_pool(&self) -> bool {
         !self.devices.is_empty()
     }
@@ -165,7 +163,7 @@ impl<D: BlockDevice> DeviceView<D> {
         device_names(&self.records, plex)
     }
 
-    /// Why operations of a device cannot succeed, when that is so.
+    /// Why a device is unusable, if it is.
     pub(super) fn unusable(&self, device: Uuid) -> Option<String> {
         if let Some(reason) = self.records.get(&device).and_then(|r| r.failed.as_ref()) {
             return Some(format!("device {} failed: {reason}", self.name(device)));
@@ -181,7 +179,7 @@ impl<D: BlockDevice> DeviceView<D> {
         }
     }
 
-    /// Why operations of a plex cannot succeed, when that is so.
+    /// Why a plex is unusable, if it is.
     pub(super) fn plex_unusable(&self, plex: &Plex) -> Option<String> {
         plex.extents()
             .find_map(|extent| self.unusable(extent.device))
@@ -189,12 +187,12 @@ impl<D: BlockDevice> DeviceView<D> {
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// Where events go from now on, those of the opening first. To be called before [`Pool::keep`].
+    /// Sets the sink for events. It first gets those of the opening. Call this before [`Pool::keep`].
     pub fn set_events(&self, sink: impl PoolEvents + 'static) {
         self.keeper.events.set_sink(sink);
     }
 
-    /// Does what has to be done by itself, for ever: see the [module](self). One at a time may run.
+    /// Runs the keeper, and never returns: see the [module](self). Only one call may run at a time.
     pub async fn keep(&self) {
         let _running = Running::begin(&self.keeper.running);
         let mut tasks: Tasks<'_, Key> = Tasks::default();
@@ -203,7 +201,7 @@ impl<D: BlockDevice> Pool<D> {
             let reported = self.keeper.reports.listen();
             let snapshot = tasks.drive(self.device_view()).await;
             if snapshot.records.is_empty() {
-                // No pool: nothing of an earlier one counts.
+                // There is no pool, so forget the state of an earlier one.
                 *self.keeper.state.lock() = State::default();
             }
             self.keeper
@@ -220,9 +218,9 @@ impl<D: BlockDevice> Pool<D> {
             };
             tasks.run(or(tick, or(woken, reported))).await;
             if snapshot.has_pool() {
-                // However often it is woken, the keeper never takes a processor for itself.
-                let breath = (TASKS_SHARE * took).clamp(BREATH, LONGEST_BREATH);
-                tasks.drive(self.clock.sleep(breath)).await;
+                // However often it is woken, the keeper never uses a whole processor.
+                let pause = (TASKS_SHARE * took).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
+                tasks.drive(self.clock.sleep(pause)).await;
             }
         }
     }
@@ -272,11 +270,11 @@ pub(super) fn device_names(records: &BTreeMap<Uuid, DeviceRecord>, plex: &Plex) 
 /// Number of regions of a volume.
 pub(super) fn region_count(record: &VolumeRecord) -> u32 {
     let regions = record.size_bytes.div_ceil(record.region_bytes.max(1));
-    // At most 32,000 in every record that has a map.
+    // Every record that has a map has at most `MAX_REGIONS` regions.
     u32::try_from(regions).unwrap_or(u32::MAX)
 }
 
-/// Where a plex of `record` has no valid data: everywhere when that is not known.
+/// The stale regions of a plex of `record`. If they are unknown, all regions count as stale.
 pub(super) fn stale_in<D: BlockDevice>(
     volume: &Volume<D>,
     record: &VolumeRecord,

@@ -1,6 +1,7 @@
 //! Volumes that need an operator although they work.
 //!
-//! The keeper lists a volume here when it sees its record change. So a health check costs what is wrong, not what exists.
+//! The keeper lists a volume here when it sees its record change. So the cost of a health check depends on the number of
+//! problems, not of volumes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -121,7 +122,7 @@ impl<D: BlockDevice> Pool<D> {
             .collect()
     }
 
-    /// The grants that look like patterns but are literal, by LUN. A new one is listed after the keeper's next look.
+    /// The grants that look like patterns but are literal, by LUN. A new one is listed after the keeper's next scan.
     pub fn literal_grants(&self) -> Vec<LiteralGrant> {
         let mut found = Vec::new();
         for volume in self.noticed(|notices| &mut notices.literal_grants) {
@@ -139,7 +140,7 @@ impl<D: BlockDevice> Pool<D> {
         found
     }
 
-    /// The volumes that have too few copies of their keys. A new one is listed after the keeper's next look.
+    /// The volumes that have too few copies of their keys. A new one is listed after the keeper's next scan.
     pub async fn keys_shortage(&self) -> Option<KeysShortage> {
         self.keys_shortage_with(None).await
     }
@@ -175,7 +176,7 @@ impl<D: BlockDevice> Pool<D> {
         })
     }
 
-    /// There is more room: copies of keys that did not fit are tried again at once.
+    /// Notes that there is more room, so that copies of keys that did not fit are retried at once.
     pub(in crate::pool) fn room_has_grown(&self) {
         for volume in self.noticed(|notices| &mut notices.few_keys) {
             self.keeper.volume(volume.uuid()).keys.worked();

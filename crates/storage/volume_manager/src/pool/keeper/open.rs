@@ -1,4 +1,4 @@
-//! What the keeper does before a pool is served: plexes whose devices are not there take no part from the start.
+//! Detaching the plexes on missing devices before a pool is served.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use volume::Volume;
 const TOGETHER: usize = 64;
 
 impl<D: BlockDevice> Upkeep<'_, D> {
-    /// Detaches the plexes that cannot take part: their regions that may differ become stale in the logs of the others,
-    /// then one commit says `detached` for all volumes. Volumes that cannot be served because of it get a fault, also where
-    /// that commit fails.
+    /// Detaches the plexes that cannot take part. Their dirty regions are marked stale in the logs of the others, and then one
+    /// commit records `detached` for all volumes. A volume that cannot be served without them gets a fault, and so do the
+    /// affected volumes if the commit fails.
     ///
     /// # Errors
     /// [`PoolError::Inconsistent`].
@@ -38,7 +38,7 @@ impl<D: BlockDevice> Upkeep<'_, D> {
                 .map_or_else(|| device.to_string(), |d| d.name.clone())
         };
         for volume in &mut volumes {
-            // Who opened it knows devices by their identity only.
+            // The fault names devices only by UUID, so substitute their names.
             if let Some(fault) = volume.fault() {
                 let named = known.keys().fold(fault.clone(), |fault, device| {
                     fault.replace(&device.to_string(), &name(device))
@@ -131,7 +131,8 @@ impl<D: BlockDevice> Upkeep<'_, D> {
             .map(|(_, record, _)| Change::Volume(Box::new(record.clone())))
             .collect();
         if let Err(error) = config.commit(changes).await {
-            // Served with a copy that misses writes, they could show it after the next start.
+            // If they were served, a copy that misses their writes would still be attached at the next start, and could return
+            // old data.
             for (changed, ..) in ready {
                 let concerned = volumes
                     .iter_mut()
@@ -151,7 +152,7 @@ impl<D: BlockDevice> Upkeep<'_, D> {
                 };
                 let at = position(&before, plex.uuid);
                 if before.plexes.get(at).is_some_and(|p| p.is_attached()) {
-                    self.pool.keeper.tell(PoolEvent::PlexDetached {
+                    self.pool.keeper.record_event(PoolEvent::PlexDetached {
                         volume: record.name.clone(),
                         plex: at,
                         devices: names.get(&plex.uuid).cloned().unwrap_or_default(),

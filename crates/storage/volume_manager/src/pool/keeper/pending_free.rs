@@ -1,4 +1,4 @@
-//! Extents that a commit took from a volume: given to others only when nothing can reach them any more.
+//! Extents that a commit removed from a volume. They are reused only when no I/O can reach them.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
@@ -15,17 +15,17 @@ use pool_device::device::Device;
 use pool_device::fresh_uuid::fresh_uuid;
 use volume::Volume;
 
-/// Between two looks at a device with operations that nobody waits for.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// How often a device with abandoned operations is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The most bytes of one discard. A large extent is discarded in steps, so that slow progress can be told from a hang.
+/// The most bytes of one discard. A large extent is discarded in steps, so that slow progress does not look like a hang.
 const DISCARD_BYTES: u64 = 256 << 20;
 
-/// How long anybody waits for the next step of extents that are being given back, and between two looks at them.
+/// How long a caller waits for the next step of freeing extents.
 const ROOM_PATIENCE: Duration = Duration::from_secs(10);
-const ROOM_LOOK: Duration = Duration::from_millis(20);
+const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How often extents were left to the keeper, and how often it was done with them.
+/// How many sets of extents were handed to the keeper, and how many it has freed.
 #[derive(Default)]
 pub(super) struct Returns {
     begun: AtomicU64,
@@ -61,22 +61,22 @@ impl Drop for Return {
     }
 }
 
-/// Extents that no record has any more, held until they are really free.
+/// Extents that no record owns, held until it is safe to free them.
 pub(in crate::pool) struct PendingFree<D> {
-    /// Tells it from others.
+    /// The key of its task.
     pub(in crate::pool) id: Uuid,
-    /// Whose they were, when its layouts may still be in use.
+    /// Their former volume, if its layouts may still be in use.
     volume: Option<Arc<Volume<D>>>,
-    /// The outcome of the commit that takes them from the volume is not known: its record may have them still.
+    /// The outcome of the commit that removes them is unknown, so the volume's record may still have them.
     is_uncertain: bool,
     reserved: Reserved,
-    /// From when the keeper has them.
+    /// Set when they are handed to the keeper.
     counted: Option<Return>,
     release: Arc<Release>,
 }
 
 impl<D> PendingFree<D> {
-    /// What was placed for something that did not come about: nobody has it, but something may be on its way there.
+    /// Extents that were placed for a change that failed. No record owns them, but writes to them may be in flight.
     pub(in crate::pool) fn unused(reserved: Reserved) -> Self {
         PendingFree {
             id: fresh_uuid(),
@@ -88,7 +88,7 @@ impl<D> PendingFree<D> {
         }
     }
 
-    /// What a commit took from a volume.
+    /// Extents that a commit removed from a volume.
     pub(in crate::pool) fn of(volume: Arc<Volume<D>>, reserved: Reserved) -> Self {
         PendingFree {
             volume: Some(volume),
@@ -96,7 +96,7 @@ impl<D> PendingFree<D> {
         }
     }
 
-    /// What a commit was to take from a volume that failed: it may have happened all the same.
+    /// Extents that a failed commit was to remove from a volume. It may have succeeded after all.
     pub(in crate::pool) fn perhaps_of(volume: Arc<Volume<D>>, reserved: Reserved) -> Self {
         PendingFree {
             is_uncertain: true,
@@ -106,7 +106,7 @@ impl<D> PendingFree<D> {
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// To be given back by the keeper.
+    /// Hands extents to the keeper, which frees them.
     pub(in crate::pool) fn retire(&self, mut retired: PendingFree<D>) {
         retired.counted = Some(Return::begin(&self.keeper.returns));
         *retired.release.0.lock() = self.clock.now() + ROOM_PATIENCE;
@@ -117,13 +117,14 @@ impl<D: BlockDevice> Pool<D> {
         self.keeper.wake();
     }
 
-    /// A job has ended with the last commit of its volume. It stays in the list of jobs until the space that it left is free.
+    /// Notes that a job has ended with the last commit of its volume. It stays in the list of jobs until the space that it left
+    /// is free.
     pub(in crate::pool) fn list_until_free(&self, volume: Uuid, job: JobInfo) {
         let mut known = self.keeper.volume(volume);
         known.ending = Some(Box::new((job, known.release.clone())));
     }
 
-    /// The job of a volume that has ended, while the space that it left is being given back.
+    /// The ended job of a volume, while the space that it left is being freed.
     pub(in crate::pool) fn ending_job(&self, volume: Uuid) -> Option<JobInfo> {
         let mut known = self.keeper.volume(volume);
         let now = self.clock.now();
@@ -133,18 +134,19 @@ impl<D: BlockDevice> Pool<D> {
         known.ending.as_ref().map(|ending| ending.0.clone())
     }
 
-    /// Waits until what the last commit took from a volume is free, unless its devices make no progress.
+    /// Waits until the extents that the last commit removed from a volume are free, unless their devices make no progress.
     pub(in crate::pool) async fn wait_for_release(&self, volume: Uuid) {
         let release = self.keeper.volume(volume).release.clone();
         while Release::is_awaited(&release, self.clock.now()) && self.keeper.is_running() {
-            self.clock.sleep(ROOM_LOOK).await;
+            self.clock.sleep(ROOM_POLL_INTERVAL).await;
         }
     }
 
-    /// Does what takes space; once more when there was none, and extents were on their way back.
+    /// Runs `take`, which allocates space. If there was none while extents were being freed, it waits for them and retries
+    /// once.
     ///
     /// # Errors
-    /// Those of `take`.
+    /// The error of `take`.
     pub(in crate::pool) async fn with_room<T>(
         &self,
         take: impl AsyncFn() -> Result<T, PoolError>,
@@ -165,8 +167,8 @@ impl<D: BlockDevice> Pool<D> {
             && self.keeper.running.load(SeqCst)
             && self.clock.now() < deadline
         {
-            self.clock.sleep(ROOM_LOOK).await;
-            // Only for as many as there were at first: others may keep coming.
+            self.clock.sleep(ROOM_POLL_INTERVAL).await;
+            // Extend the wait only for the extents that were pending at first, because others may keep coming.
             if steps.load(SeqCst) != seen && ended.load(SeqCst) < awaited {
                 seen = steps.load(SeqCst);
                 deadline = self.clock.now() + ROOM_PATIENCE;
@@ -175,9 +177,9 @@ impl<D: BlockDevice> Pool<D> {
         take().await
     }
 
-    /// Waits until no layout with the extents is in use and no operation is left on their devices, gives the space back to
-    /// the devices, and frees them. Not if the pool was exported since: then the space may be in use elsewhere, or here again.
-    /// The devices are those of the same opening of the pool, and take nothing after an export.
+    /// Waits until no layout with the extents is in use and their devices have no abandoned operations. It then discards and
+    /// frees them. It does nothing if the pool was exported since, because the space may be in use again. The devices belong to
+    /// the same opening of the pool, and accept no I/O after an export.
     pub(super) async fn give_back(&self, retired: PendingFree<D>) {
         if let Some(volume) = &retired.volume {
             if retired.is_uncertain && !self.is_gone(volume, retired.reserved.extents()).await {
@@ -200,10 +202,10 @@ impl<D: BlockDevice> Pool<D> {
             }
             inner.on_devices(retired.reserved.extents().iter().copied())
         };
-        // One that is not there has nothing in flight from this process.
+        // A missing device has nothing in flight from this process.
         for (device, extent) in devices {
             if device.abandoned() > 0 {
-                // It hangs: nobody is to wait for it.
+                // The device hangs, so no caller should wait for it.
                 *retired.release.0.lock() = Duration::ZERO;
             }
             wait_until_quiet(&device).await;
@@ -225,8 +227,8 @@ impl<D: BlockDevice> Pool<D> {
         self.room_has_grown();
     }
 
-    /// Waits until it is known whether a volume has any of these extents. That of a volume that was deleted counts as its
-    /// own: the deletion gives it back.
+    /// Waits until the outcome of the last commit is known, and returns whether the volume has lost all these extents. A
+    /// deleted volume still counts as their owner, because the deletion frees them.
     async fn is_gone(&self, volume: &Volume<D>, extents: &[Extent]) -> bool {
         let record = self.known_record(volume).await;
         !record
@@ -235,9 +237,9 @@ impl<D: BlockDevice> Pool<D> {
     }
 }
 
-/// Waits until nothing is in flight on a device that somebody gave up.
+/// Waits until a device has no abandoned operations.
 pub(in crate::pool) async fn wait_until_quiet<D: BlockDevice>(device: &Device<D>) {
     while device.abandoned() > 0 {
-        device.clock().sleep(LOOK_AGAIN).await;
+        device.clock().sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,6 +1,6 @@
 //! Automatic repair: copies on a device that stays failed or missing are rebuilt on other devices.
 //!
-//! While a device is down or a repair job runs, one task looks at the pool every second ([`survey`]) and decides ([`decide`]).
+//! While a device is down or a repair job runs, one task surveys the pool every second ([`survey`]) and decides ([`decide`]).
 //! Each start and each cancellation is a task of its own, so that one that hangs holds up no other volume. Otherwise this costs
 //! nothing.
 
@@ -28,17 +28,17 @@ use pool_config::{DeviceRole, RepairAfter, RepairRecord};
 use survey::Survey;
 use volume::Volume;
 
-/// Between two looks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The interval between two surveys.
+const SURVEY_EVERY: Duration = Duration::from_secs(1);
 
 /// What the keeper remembers about repairs.
 #[derive(Default)]
 pub(super) struct RepairMemory {
     /// The record was read since the pool was opened.
     is_loaded: bool,
-    /// The last look found nothing to do, and nothing to take out of the record.
+    /// The last survey found nothing to do, and nothing to remove from the record.
     is_idle: bool,
-    look_at: Duration,
+    survey_at: Duration,
     /// Repair jobs at the last scan.
     jobs: usize,
     /// What is being done, by volume.
@@ -98,11 +98,11 @@ impl<D: BlockDevice> Keeper<D> {
         self.repair_holds.load(SeqCst) > 0 || self.state.lock().closing
     }
 
-    /// The record of repair has changed.
+    /// Notes that the record of repair has changed.
     pub(in crate::pool) fn repair_changed(&self) {
         let mut state = self.state.lock();
         state.repairs.is_idle = false;
-        state.repairs.look_at = Duration::ZERO;
+        state.repairs.survey_at = Duration::ZERO;
         drop(state);
         self.wake();
     }
@@ -150,8 +150,8 @@ impl<'a, D: BlockDevice> Repairs<'a, D> {
         }
         let repairs = &mut state.repairs;
         let has_ended = jobs < std::mem::replace(&mut repairs.jobs, jobs);
-        if (any_down || jobs > 0 || !repairs.is_idle) && (has_ended || now >= repairs.look_at) {
-            repairs.look_at = now.saturating_add(LOOK_EVERY);
+        if (any_down || jobs > 0 || !repairs.is_idle) && (has_ended || now >= repairs.survey_at) {
+            repairs.survey_at = now.saturating_add(SURVEY_EVERY);
             tasks.start(Key::Repairs, self.look_at_repairs());
         }
         for (volume, order) in &repairs.orders {
@@ -205,12 +205,12 @@ impl<'a, D: BlockDevice> Repairs<'a, D> {
                 verdicts.is_empty() && stored.down_s.is_empty() && stored.cancelled.is_empty();
         }
         for event in events {
-            self.pool.keeper.tell(event);
+            self.pool.keeper.record_event(event);
         }
         self.record_repairs(&survey).await;
     }
 
-    /// The first look at a pool: the delay of devices that are still down continues where it was.
+    /// On the first survey of a pool, restores the elapsed delay of devices that are still down.
     fn load_repairs(self, survey: &Survey<D>) {
         for (device, seconds) in &survey.record.down_s {
             if survey.down.contains_key(device) {
@@ -220,7 +220,9 @@ impl<'a, D: BlockDevice> Repairs<'a, D> {
         self.pool.keeper.state.lock().repairs.is_loaded = true;
         if survey.record.after == RepairAfter::Unset {
             let pool = survey.pool.to_string();
-            self.pool.keeper.tell(PoolEvent::RepairNotSet { pool });
+            self.pool
+                .keeper
+                .record_event(PoolEvent::RepairNotSet { pool });
         }
     }
 
@@ -298,7 +300,7 @@ impl<'a, D: BlockDevice> Repairs<'a, D> {
                 repairs.failures.remove(&uuid);
                 repairs.blocked.remove(&uuid);
             }
-            // The next look decides again.
+            // The next survey decides again.
             Err(PoolError::Job(
                 JobError::Changed { .. } | JobError::Busy { .. } | JobError::NoJob { .. },
             )) => {}

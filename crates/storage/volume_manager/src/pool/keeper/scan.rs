@@ -1,4 +1,4 @@
-//! Looking around: what is to be done now, as tasks.
+//! The keeper's scan, which starts a task for everything that needs doing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,37 +13,37 @@ use job_engine::Tasks;
 use pool_config::{Plex, VolumeRecord};
 use volume::Volume;
 
-/// Between two sweeps of a region log.
+/// The interval between two sweeps of a region log.
 const SWEEP_EVERY: Duration = Duration::from_secs(2);
-/// Between two tries to end atomic writes that are stuck.
+/// The interval between two attempts to finish stuck atomic writes.
 const INTENTS_EVERY: Duration = Duration::from_secs(1);
-/// Between two looks at the replicas of keys and configuration.
+/// The interval between two checks of the replicas of keys and configuration.
 const REPLICAS_EVERY: Duration = Duration::from_secs(3);
 
 /// A task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Key {
-    /// Takes plexes of a volume out.
+    /// Detaches plexes of a volume.
     Detach(Uuid),
-    /// Takes plexes of a volume in again.
+    /// Reattaches plexes of a volume.
     Attach(Uuid),
-    /// Copies what plexes of a volume miss.
+    /// Copies the data that plexes of a volume lack.
     Copy(Uuid),
     /// Ends the job of a volume.
     Finish(Uuid),
-    /// Waits until nobody uses an older layout of a volume: from then on its new plexes count.
+    /// Waits until the older layouts of a volume have drained. Its new plexes count from then on.
     Drain(Uuid),
     /// Clears idle regions of a volume's log.
     Sweep(Uuid),
-    /// Ends atomic writes of a volume that are stuck.
+    /// Finishes the stuck atomic writes of a volume.
     Intents(Uuid),
-    /// Looks at the replicas of a volume's keys.
+    /// Checks the replicas of a volume's keys.
     Keys(Uuid),
-    /// Looks at the copies of the configuration.
+    /// Checks the copies of the configuration.
     Config,
-    /// Looks after a device that is in trouble.
+    /// Handles a device that fails or hangs.
     Device(Uuid),
-    /// Gives extents back.
+    /// Frees extents.
     Retire(Uuid),
     /// Takes a replaced device out of the pool.
     RemoveReplaced(Uuid),
@@ -59,7 +59,7 @@ pub(super) enum Key {
     Store(Uuid),
     /// Reads the snapshot of a view or clone for its clients, and fills the clone.
     Fill(Uuid),
-    /// Records the checksums of dirty regions as void.
+    /// Records the checksums of dirty regions as invalid.
     Checksums(Uuid),
 }
 
@@ -124,7 +124,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
                 .is_some_and(|record| record.failed.is_some());
             let wants = known.suspect.is_some()
                 || known.check_end
-                || !device.is_online() && !failed && !known.told
+                || !device.is_online() && !failed && !known.is_failure_reported
                 || known.hung_since.is_some() && known.back.is_over(now);
             if wants {
                 tasks.start(Key::Device(*uuid), self.look_after(device.clone()));
@@ -143,7 +143,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         }
     }
 
-    /// True when nothing is to be done in it, neither now nor after some time.
+    /// Returns true when the volume needs nothing, now or later.
     fn scan_volume(
         self,
         snapshot: &DeviceView<D>,
@@ -186,7 +186,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
             && record.plexes.iter().all(takes_part)
     }
 
-    /// True when they were found well, and the volume was not marked as changed since.
+    /// Returns true when the keys were found healthy, and the volume was not marked as changed since.
     fn scan_keys(self, tasks: &mut Tasks<'a, Key>, volume: &Arc<Volume<D>>, now: Duration) -> bool {
         let uuid = volume.uuid();
         let mut known = self.pool.keeper.volume(uuid);
@@ -230,7 +230,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         }
     }
 
-    /// True when its plexes are the same, and its log says so.
+    /// Returns true when its plexes are equal, and its log says so.
     fn scan_mirror(
         self,
         snapshot: &DeviceView<D>,

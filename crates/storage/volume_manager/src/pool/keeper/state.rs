@@ -1,4 +1,4 @@
-//! What the keeper remembers between two looks; all of it can be lost by a restart.
+//! What the keeper remembers between two scans. A restart may lose all of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -18,10 +18,10 @@ use crate::pool::space::Reserved;
 use job_engine::{Settings, Stall};
 use pool_config::VolumeRecord;
 
-/// Waits that grow while something goes on failing.
+/// A delay that grows while something keeps failing.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::pool) struct Backoff {
-    /// Not before this.
+    /// The earliest time of the next attempt.
     until: Duration,
     step: Duration,
 }
@@ -30,7 +30,7 @@ impl Backoff {
     const FIRST: Duration = Duration::from_secs(1);
     const LONGEST: Duration = Duration::from_secs(300);
 
-    /// It failed once more: the wait until the next try doubles.
+    /// Notes a failure, which doubles the delay.
     pub(in crate::pool) fn failed(&mut self, now: Duration) {
         self.step = if self.step.is_zero() {
             Self::FIRST
@@ -40,30 +40,30 @@ impl Backoff {
         self.until = now.saturating_add(self.step);
     }
 
-    /// It worked: the next failure waits shortly again.
+    /// Notes a success, which resets the delay.
     pub(in crate::pool) fn worked(&mut self) {
         *self = Backoff::default();
     }
 
-    /// Whether it may be tried.
+    /// Whether the next attempt is due.
     pub(in crate::pool) fn is_over(&self, now: Duration) -> bool {
         now >= self.until
     }
 }
 
-/// What was reported of a plex.
+/// The reported failures of a plex.
 #[derive(Clone, Debug)]
 pub(in crate::pool) struct Trouble {
-    /// The whole plex gives trouble, whatever regions were reported as well.
+    /// The whole plex has failed, whichever regions were also reported.
     pub(in crate::pool) whole: bool,
-    /// The regions that gave trouble.
+    /// The regions that failed.
     pub(in crate::pool) regions: Vec<Range<u32>>,
     /// The first reason, for people.
     pub(in crate::pool) reason: String,
 }
 
 impl Trouble {
-    /// Of the whole plex.
+    /// A failure of the whole plex.
     pub(in crate::pool) fn of_all(reason: impl Into<String>) -> Trouble {
         Trouble {
             whole: true,
@@ -77,29 +77,29 @@ impl Trouble {
     }
 }
 
-/// What the keeper knows of a volume. Others speak to it through `Keeper`.
+/// The keeper's state of a volume. The rest of the pool reaches it through `Keeper`.
 #[derive(Default)]
 pub(super) struct VolumeKeeper {
-    /// Held by whoever changes which plexes there are or which of them take part.
+    /// Held while the plexes change, or are attached or detached.
     pub(super) plexes_change: Arc<Mutex<()>>,
-    /// Held by whoever changes which replicas of the keys there are, from the look at the members to the commit of the
-    /// record: a list of members that is older than the record would take new members for leftovers.
+    /// Held while the replicas of the keys change, from reading the members to committing the record. With a member list older
+    /// than the record, new members would look like leftovers.
     pub(super) keys_change: Arc<Mutex<()>>,
-    /// Held by whoever takes or deletes snapshots of the volume, or deletes their store.
+    /// Held while snapshots of the volume are taken or deleted, or their store is deleted.
     pub(super) snapshots_change: Arc<Mutex<()>>,
     /// When that store may next try to follow the volume.
     pub(super) store: Backoff,
-    /// When the store of its checksums may next be looked after.
+    /// When the store of its checksums may next be updated.
     pub(super) checksums: Backoff,
     /// Free space that is kept for the store of its snapshots, because clones depend on them, and its bytes for each copy.
     pub(super) earmark: Option<(Reserved, u64)>,
     /// The size to which that store may have to grow for clones. No quota refuses it.
     pub(super) promised_bytes: u64,
-    /// Devices on which a new replica of the keys could not be made: others come first.
+    /// Devices on which a new replica of the keys could not be created. Others are tried first.
     pub(super) keys_refused: BTreeSet<Uuid>,
     pub(super) trouble: BTreeMap<Uuid, Trouble>,
-    /// Plexes whose trouble nothing can be done about now, by plex.
-    pub(super) hopeless: BTreeMap<Uuid, Backoff>,
+    /// Failing plexes that cannot be detached now, and when to decide again.
+    pub(super) undetachable: BTreeMap<Uuid, Backoff>,
     /// The record of the layout that is known to be the only one in use.
     pub(super) drained: Option<Arc<VolumeRecord>>,
     /// Detached plexes, and when to attach them again.
@@ -115,19 +115,20 @@ pub(super) struct VolumeKeeper {
     /// What an operator has set for the resyncs of the volume.
     pub(super) resync: Settings,
     pub(super) sweep_at: Duration,
-    /// When it is tried next to end atomic writes that are stuck.
+    /// The time of the next attempt to finish stuck atomic writes.
     pub(super) intents_at: Duration,
     pub(super) keys: Backoff,
     pub(super) keys_at: Duration,
-    /// How often it was marked as changed, and how often that was when a look began that found nothing to do for its keys.
+    /// How often it was marked as changed. `keys_well_at` is that count at the start of the last check that found its keys
+    /// healthy.
     pub(super) change_marks: u64,
     pub(super) keys_well_at: Option<u64>,
-    /// Replicas of the keys that were told of as lost, and since when.
+    /// The replicas of the keys that were reported as lost, and since when.
     pub(super) keys_lost: BTreeMap<Uuid, Duration>,
 }
 
 impl VolumeKeeper {
-    /// Nothing holds up the job of the volume, or its end.
+    /// Notes that nothing holds up the volume's job or its end.
     pub(super) fn clear_stall(&mut self) {
         self.finish.worked();
         self.stall = None;
@@ -142,30 +143,30 @@ impl VolumeKeeper {
 /// What the keeper knows of a device.
 #[derive(Default)]
 pub(super) struct DeviceKeeper {
-    /// It did not answer; when it was noticed.
+    /// When it was first seen not to answer.
     pub(super) hung_since: Option<Duration>,
     /// When it began to hang, the last few times.
     pub(super) hangs: Vec<Duration>,
-    /// That was told of.
-    pub(super) hung_told: bool,
-    /// When it is asked again.
+    /// The event for this hang was recorded.
+    pub(super) is_hang_reported: bool,
+    /// When it is probed again.
     pub(super) back: Backoff,
-    /// It gave errors to writes, and the first of them.
+    /// The first error, if writes to it have failed.
     pub(super) suspect: Option<String>,
-    /// A read of it failed: whether it still has its whole length is to be looked at.
+    /// A read has failed, so the keeper must check that the device has not shrunk.
     pub(super) check_end: bool,
-    /// Its failure was told of.
-    pub(super) told: bool,
+    /// The event for its failure was recorded.
+    pub(super) is_failure_reported: bool,
     pub(super) config: Backoff,
-    /// It is failed or missing; when that was noticed.
+    /// When it was first seen to be failed or missing.
     pub(super) down_since: Option<Duration>,
-    /// How long it was so before this opening of the pool.
+    /// How long it was down before this opening of the pool.
     pub(super) down_before: Duration,
-    /// When it may be tried again to take it out of the pool.
+    /// When its removal from the pool may be retried.
     pub(super) remove_replaced_device: Backoff,
 }
 
-/// Everything.
+/// All state of the keeper.
 #[derive(Default)]
 pub(super) struct State {
     pub(super) volumes: BTreeMap<Uuid, VolumeKeeper>,
@@ -173,9 +174,9 @@ pub(super) struct State {
     pub(super) notices: Notices,
     pub(super) repairs: RepairMemory,
     pub(super) devices: BTreeMap<Uuid, DeviceKeeper>,
-    /// When the copies of the configuration are looked at next.
+    /// When the copies of the configuration are checked next.
     pub(super) config_at: Duration,
-    /// The configuration could not be changed; told of.
+    /// A commit of the configuration has failed, and the event was recorded.
     pub(super) config_lost: bool,
     pub(super) closing: bool,
 }

@@ -1,4 +1,4 @@
-//! Devices in trouble: those that give errors, and those that do not answer.
+//! Handling devices that return errors or do not answer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::pool::parts::Upkeep;
 use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
 use pool_device::device::{Device, DeviceHealth};
 
-/// How long a device that did not answer has for its label.
+/// How long a device that hung may take to return its label.
 const PROBE: Duration = Duration::from_secs(2);
 /// A device that hangs this often within [`HANGS_WITHIN`] is failed: each of its hangs holds up the writes of guests.
 const HANGS: usize = 3;
@@ -29,23 +29,28 @@ impl DeviceKeeper {
 }
 
 impl<D: BlockDevice> Upkeep<'_, D> {
-    /// Looks after one device: takes it out for good when it gives errors and nothing depends on it alone, and watches
-    /// one that hung until it answers again.
+    /// Handles one device. A device that returns errors is failed durably, unless it has the only copy of some data. One that
+    /// hung is probed until it answers again.
     pub(super) async fn look_after(self, device: Arc<Device<D>>) {
         let uuid = device.uuid();
-        let (mut suspect, hung, told, check_end) = {
+        let (mut suspect, hung, is_failure_reported, check_end) = {
             let mut known = self.pool.keeper.device(uuid);
             let suspect = known.suspect.take();
             let check_end = std::mem::take(&mut known.check_end);
-            (suspect, known.hung_since, known.told, check_end)
+            (
+                suspect,
+                known.hung_since,
+                known.is_failure_reported,
+                check_end,
+            )
         };
         if check_end && suspect.is_none() {
-            suspect = self.without_end(&device).await;
+            suspect = self.check_last_block(&device).await;
         }
         if device.is_disconnected() {
-            // It is missing, not broken: nothing is recorded, and it is taken back when its machine answers.
+            // It is missing, not broken. Nothing is recorded, and it is taken back when its server answers.
             let mut known = self.pool.keeper.device(uuid);
-            (known.told, known.hung_since) = (true, None);
+            (known.is_failure_reported, known.hung_since) = (true, None);
             return;
         }
 
@@ -57,15 +62,15 @@ impl<D: BlockDevice> Upkeep<'_, D> {
             let needing = self.needing(uuid);
             if needing.is_empty() {
                 if let Err(error) = self.device_down(uuid, &reason).await {
-                    self.config_trouble(&error);
+                    self.note_config_failed(&error);
                     self.pool.keeper.device(uuid).suspect = Some(reason);
                     self.pool.clock.sleep(Duration::from_secs(1)).await;
                     return;
                 }
-            } else if !device.is_online() && !told {
-                // Not durably: the next start may believe it again, because nobody else has the data.
-                self.pool.keeper.device(uuid).told = true;
-                self.pool.keeper.tell(PoolEvent::DeviceFailed {
+            } else if !device.is_online() && !is_failure_reported {
+                // The failure is not committed. The next start may use the device again, because no other has the data.
+                self.pool.keeper.device(uuid).is_failure_reported = true;
+                self.pool.keeper.record_event(PoolEvent::DeviceFailed {
                     device: device.name().to_owned(),
                     reason: format!("{reason}; the only copy of {}", needing.join(", ")),
                 });
@@ -77,9 +82,9 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         self.pool.keeper.wake();
     }
 
-    /// Says that the last block of a device cannot be read: a file that was cut short. A write behind its end would make it
-    /// long again, with zeroes in between that nobody wrote.
-    async fn without_end(self, device: &Device<D>) -> Option<String> {
+    /// Reports an error if the last block of a device cannot be read, as in a truncated file. A write past its end would extend
+    /// it again, and the lost data would read as zeroes.
+    async fn check_last_block(self, device: &Device<D>) -> Option<String> {
         let record = self
             .pool
             .device_view()
@@ -100,15 +105,15 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         let uuid = device.uuid();
         {
             let mut known = self.pool.keeper.device(uuid);
-            if !std::mem::replace(&mut known.hung_told, true) {
+            if !std::mem::replace(&mut known.is_hang_reported, true) {
                 drop(known);
-                self.pool.keeper.tell(PoolEvent::DeviceHung {
+                self.pool.keeper.record_event(PoolEvent::DeviceHung {
                     device: device.name().to_owned(),
                     reason: "operations on it do not end".into(),
                 });
             }
         }
-        // As long as something is in flight that nobody waits for, it does not answer: no need to ask.
+        // A device with abandoned operations in flight still hangs, so there is no need to probe it.
         let answers = device.is_online()
             && device.abandoned() == 0
             && matches!(
@@ -122,7 +127,7 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         if answers && hangs >= HANGS && self.pool.devices().can_do_without(uuid).await {
             let reason = format!("it has held up the I/O of guests {hangs} times within an hour");
             if let Err(error) = self.device_down(uuid, &reason).await {
-                self.config_trouble(&error);
+                self.note_config_failed(&error);
             }
             self.pool.keeper.device(uuid).hung_since = None;
             return;
@@ -131,9 +136,9 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         let mut known = self.pool.keeper.device(uuid);
         if answers {
             known.hung_since = None;
-            known.hung_told = false;
+            known.is_hang_reported = false;
             drop(known);
-            self.pool.keeper.tell(PoolEvent::DeviceBack {
+            self.pool.keeper.record_event(PoolEvent::DeviceBack {
                 device: device.name().to_owned(),
             });
         } else {

@@ -1,4 +1,4 @@
-//! What the rest of the pool says to the keeper, and asks it. Nobody else sees what it remembers.
+//! The keeper's interface to the rest of the pool. Its state is otherwise private.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,21 +15,21 @@ use crate::pool::space::Reserved;
 use block::BlockDevice;
 use job_engine::{Job, Settings, Stall};
 
-/// How the copying in a volume stands.
+/// The state of the copier in a volume.
 pub(in crate::pool) struct CopyStatus {
     pub(in crate::pool) stall: Option<Stall>,
     /// What an operator has set for the resyncs of the volume.
     pub(in crate::pool) resync: Settings,
-    /// Bytes that are done of regions that do not count as done yet, by region.
+    /// The bytes that are copied of regions that are not valid yet, by region.
     pub(in crate::pool) ahead: BTreeMap<u32, u64>,
 }
 
 impl<D: BlockDevice> Keeper<D> {
-    pub(in crate::pool) fn tell(&self, event: PoolEvent) {
+    pub(in crate::pool) fn record_event(&self, event: PoolEvent) {
         self.events.record(event);
     }
 
-    /// Makes the keeper look again soon.
+    /// Makes the keeper scan again soon.
     pub(in crate::pool) fn wake(&self) {
         self.wake.notify(usize::MAX);
     }
@@ -39,7 +39,7 @@ impl<D: BlockDevice> Keeper<D> {
         self.running.load(Ordering::SeqCst)
     }
 
-    /// Forgets everything about a pool that is not, or not yet, this one's. Whether the keeper is to rest stays as it is.
+    /// Forgets everything about a pool that was exported or is about to be replaced. Only the `closing` flag is kept.
     pub(in crate::pool) fn forget_pool(&self) {
         let mut state = self.state.lock();
         let closing = state.closing;
@@ -51,31 +51,31 @@ impl<D: BlockDevice> Keeper<D> {
         drop((old, retired, self.reports.take()));
     }
 
-    /// Whether the configuration could not be changed when that was tried last.
+    /// Whether the last attempt to change the configuration failed.
     pub(in crate::pool) fn config_is_lost(&self) -> bool {
         self.state.lock().config_lost
     }
 
     // ---- volumes
 
-    /// What is known of a volume. The caller asks for nothing else meanwhile.
+    /// Locks the keeper's state and returns that of a volume. The caller must not lock it again meanwhile.
     pub(super) fn volume(&self, volume: Uuid) -> MappedMutexGuard<'_, VolumeKeeper> {
         MutexGuard::map(self.state.lock(), |state| {
             state.volumes.entry(volume).or_default()
         })
     }
 
-    /// The mutex of whoever changes the replicas of a volume's keys; see [`crate::pool::change`].
+    /// The lock for changing the replicas of a volume's keys; see [`crate::pool::change`].
     pub(in crate::pool) fn keys_change(&self, volume: Uuid) -> Arc<async_lock::Mutex<()>> {
         self.volume(volume).keys_change.clone()
     }
 
-    /// The mutex of whoever changes the plexes of a volume; see [`crate::pool::change`].
+    /// The lock for changing the plexes of a volume; see [`crate::pool::change`].
     pub(in crate::pool) fn plexes_change(&self, volume: Uuid) -> Arc<async_lock::Mutex<()>> {
         self.volume(volume).plexes_change.clone()
     }
 
-    /// The mutex of whoever takes or deletes snapshots of a volume. It is taken before all others.
+    /// The lock for taking or deleting snapshots of a volume. It is taken before all others.
     pub(in crate::pool) fn snapshots_change(&self, volume: Uuid) -> Arc<async_lock::Mutex<()>> {
         self.volume(volume).snapshots_change.clone()
     }
@@ -104,7 +104,7 @@ impl<D: BlockDevice> Keeper<D> {
             bytes.next_multiple_of(crate::allocator::DATA_UNIT_BYTES);
     }
 
-    /// A job begins: what failed before is tried again at once.
+    /// Notes that a job begins, so that earlier failures are retried at once.
     pub(in crate::pool) fn job_begins(&self, volume: Uuid) {
         let mut known = self.volume(volume);
         known.copy.worked();
@@ -112,7 +112,7 @@ impl<D: BlockDevice> Keeper<D> {
         known.ending = None;
     }
 
-    /// A job was cancelled, and the plexes that it had filled are gone.
+    /// Notes that a job was cancelled, and that its fresh plexes are gone.
     pub(in crate::pool) fn job_is_cancelled(&self, volume: Uuid, fresh: &[Uuid]) {
         let mut known = self.volume(volume);
         known.stall = None;
@@ -159,21 +159,21 @@ impl<D: BlockDevice> Keeper<D> {
         self.volume(volume).trouble.keys().copied().collect()
     }
 
-    /// Plexes of a volume that nothing could be done about are decided on again.
-    pub(in crate::pool) fn not_hopeless(&self, volume: Uuid) {
-        self.volume(volume).hopeless.clear();
+    /// Makes the keeper decide again about the failing plexes of a volume that it could not detach.
+    pub(in crate::pool) fn retry_detaching(&self, volume: Uuid) {
+        self.volume(volume).undetachable.clear();
     }
 
-    /// Whether nothing could be done about some plex of a volume.
-    pub(in crate::pool) fn is_hopeless(&self, volume: Uuid) -> bool {
-        !self.volume(volume).hopeless.is_empty()
+    /// Whether some failing plex of a volume could not be detached.
+    pub(in crate::pool) fn has_undetachable_plex(&self, volume: Uuid) -> bool {
+        !self.volume(volume).undetachable.is_empty()
     }
 
-    /// Forgets what was reported of a volume that is opened anew.
+    /// Forgets the reports about a volume that is being reopened.
     pub(in crate::pool) fn forget_troubles(&self, volume: Uuid) {
         let mut known = self.volume(volume);
         known.trouble.clear();
-        known.hopeless.clear();
+        known.undetachable.clear();
         known.attach.clear();
         known.drained = None;
         known.stop_pass();
@@ -181,7 +181,7 @@ impl<D: BlockDevice> Keeper<D> {
 
     // ---- devices
 
-    /// What is known of a device. The caller asks for nothing else meanwhile.
+    /// Locks the keeper's state and returns that of a device. The caller must not lock it again meanwhile.
     pub(super) fn device(&self, device: Uuid) -> MappedMutexGuard<'_, DeviceKeeper> {
         MutexGuard::map(self.state.lock(), |state| {
             state.devices.entry(device).or_default()
@@ -193,7 +193,7 @@ impl<D: BlockDevice> Keeper<D> {
         self.device(device).hung_since.is_some()
     }
 
-    /// A device was opened anew: nothing that was known of the old one counts.
+    /// Notes that a device was reopened, and forgets its old state.
     pub(in crate::pool) fn device_is_back(&self, device: Uuid) {
         let mut state = self.state.lock();
         state.devices.remove(&device);
@@ -201,7 +201,7 @@ impl<D: BlockDevice> Keeper<D> {
         state.awake.mark_all_changed();
         for known in state.volumes.values_mut() {
             known.attach.clear();
-            known.hopeless.clear();
+            known.undetachable.clear();
             known.copy.worked();
             known.finish.worked();
             known.keys.worked();
@@ -210,7 +210,7 @@ impl<D: BlockDevice> Keeper<D> {
         }
     }
 
-    /// The voters, and the places of keys with them, are looked at again soon.
+    /// Makes the keeper check the voters and the placement of keys again soon.
     pub(in crate::pool) fn voters_may_change(&self) {
         let mut state = self.state.lock();
         state.config_at = Duration::ZERO;
@@ -223,7 +223,7 @@ impl<D: BlockDevice> Keeper<D> {
         self.wake();
     }
 
-    /// A device that was replaced cannot leave the pool yet.
+    /// Notes that a replaced device cannot leave the pool yet.
     pub(in crate::pool) fn device_stays(&self, device: Uuid, now: Duration) {
         self.device(device).remove_replaced_device.failed(now);
     }

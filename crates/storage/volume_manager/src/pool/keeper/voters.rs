@@ -15,11 +15,11 @@ use crate::pool::{Inner, PoolError};
 use pool_config::{Config, DeviceRole};
 use pool_device::device::Device;
 
-/// Longer than it takes to disconnect a machine that is silent.
+/// Longer than it takes to disconnect a silent server.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
 
 impl<D: BlockDevice> ConfigCopies<'_, D> {
-    /// Changes the voters of a pool of machines until they are right, or a step fails.
+    /// Changes the voters of a pool of local disks until they are right, or a step fails.
     pub(in crate::pool) async fn adjust_voters(self) {
         let (before, mut has_changed) = (self.voting_devices().await, false);
         loop {
@@ -41,7 +41,9 @@ impl<D: BlockDevice> ConfigCopies<'_, D> {
         }
         let devices = self.voting_devices().await;
         if has_changed && devices != before {
-            self.pool.keeper.tell(PoolEvent::VotersChanged { devices });
+            self.pool
+                .keeper
+                .record_event(PoolEvent::VotersChanged { devices });
         }
     }
 
@@ -67,10 +69,10 @@ impl<D: BlockDevice> ConfigCopies<'_, D> {
         names
     }
 
-    /// Asks the devices of other machines for an answer. Whether any of them turns out to be disconnected.
+    /// Probes the devices of other servers. Returns whether any of them turns out to be disconnected.
     ///
-    /// A silent machine is noticed only after two seconds. A step that needs it in that time would leave the configuration or the
-    /// keys without a majority until it returns.
+    /// A silent server is noticed only after two seconds. A step that needs it in that time would leave the configuration or
+    /// the keys without a majority until it returns.
     pub(super) async fn find_disconnected(self, devices: &BTreeMap<Uuid, Arc<Device<D>>>) -> bool {
         let asked = devices.values().filter(|it| {
             it.is_online()

@@ -1,4 +1,4 @@
-//! What the loss of each machine would cost, and what lets a machine leave the pool.
+//! What the loss of each server would cost, and how a server leaves the pool.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use crate::pool::parts::Servers;
 use crate::pool::{Forecast, PoolError};
 use pool_config::{Change, DeviceRecord, Plex};
 
-/// A machine that has devices in the pool.
+/// A server or witness that has devices in the pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MachineState {
     /// Its name.
@@ -20,14 +20,14 @@ pub struct MachineState {
     pub devices: Vec<String>,
     /// Whether one of them votes.
     pub votes: bool,
-    /// What the other machines could serve without it.
+    /// What the others could serve without it.
     pub without_it: Forecast,
-    /// Whether it has data that a reachable machine still has to copy.
+    /// Whether it has data that a reachable server still has to copy.
     pub is_resync_source: bool,
 }
 
 impl<D: BlockDevice> Servers<'_, D> {
-    /// The machines that have devices, by name.
+    /// The servers and witnesses that have devices, sorted by name.
     pub async fn states(self) -> Vec<MachineState> {
         let snapshot = self.pool.device_view().await;
         let mut by_machine: BTreeMap<&str, Vec<&DeviceRecord>> = BTreeMap::new();
@@ -85,7 +85,7 @@ impl<D: BlockDevice> Servers<'_, D> {
         states
     }
 
-    /// The volumes whose copies are all in one machine, by LUN. It visits every volume.
+    /// The volumes whose copies are all in one server, by LUN. It visits every volume.
     pub async fn unprotected_volumes(self) -> Vec<String> {
         let machines = self.pool.inner.lock().await.machines();
         let records = self
@@ -104,11 +104,12 @@ impl<D: BlockDevice> Servers<'_, D> {
         unprotected.map(|record| record.name.clone()).collect()
     }
 
-    /// Prepares the removal of a machine: drops the copies that it holds, and closes its devices. The keeper then moves its vote
+    /// Prepares the removal of a server: drops the copies that it holds, and closes its devices. The keeper then moves its vote
     /// and its keys. Returns the names of its devices, each of which can be removed once it is empty.
     ///
     /// # Errors
-    /// Something exists only there: nothing has changed then. Otherwise those of a commit, and it can be called again.
+    /// [`PoolError::Machines`] if something exists only there; nothing has changed then. After the error of a commit, it can be
+    /// called again.
     pub async fn release(self, name: &str) -> Result<Vec<String>, PoolError> {
         let inner = self.pool.settled().await?;
         let (machines, config) = (inner.machines(), inner.config()?);

@@ -1,5 +1,5 @@
-//! Which devices vote in a pool of machines. A device votes if its copy of the configuration counts. The lease and a takeover
-//! count the same devices.
+//! Which devices vote in a pool of local disks. A device votes if its copy of the configuration counts. The lease and a
+//! takeover count the same devices.
 //!
 //! With three or more machines, one device of each votes. With fewer, all devices of one machine vote, as in a pool on a single
 //! server. [`next`] is pure, and changes one voter at a time.
@@ -18,7 +18,7 @@ pub(in crate::pool) const SPREAD: usize = 3;
 pub(in crate::pool) struct Candidate<'a> {
     pub(in crate::pool) device: Uuid,
     pub(in crate::pool) machine: &'a str,
-    /// It is in the machine that serves.
+    /// It is in the active server.
     pub(in crate::pool) is_local: bool,
     pub(in crate::pool) is_witness: bool,
     /// It is being emptied, or is about to leave the pool.
@@ -53,7 +53,7 @@ pub(in crate::pool) fn next(devices: &[Candidate<'_>]) -> Option<Step> {
         voters.clone().filter(|it| it.works).count(),
     );
     let surplus = voters.filter(|it| !wanted.contains(&it.device));
-    // A machine that is being removed may be gone already, unnoticed. It must not be among the last two.
+    // A server that is being removed may already be gone, unnoticed. It must not be among the last two.
     let going = surplus.min_by_key(|it| (it.works, !it.is_closed, !it.is_witness))?;
     (working - usize::from(going.works) >= majority(all - 1)).then_some(Step::Remove(going.device))
 }

@@ -1,15 +1,15 @@
-//! Which devices each of several copies gets, where taking them one after the other leaves a later one without room.
+//! Dividing devices among several copies, when placing them one by one leaves a later copy without room.
 
-/// Most steps of a search, and most arrangements that are tried out: who asks holds the pool's lock.
+/// The limits on the steps of a search and on the arrangements that it tries. The caller holds the pool's lock.
 const MOST_STEPS: u32 = 100_000;
 const MOST_TRIES: u32 = 200;
 
-/// What a copy needs of its places.
+/// The space that a copy needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::pool) enum Need {
-    /// So many bytes together.
+    /// This many bytes in all.
     Together(u64),
-    /// So many places with at least so many bytes each.
+    /// This many places, with at least this many bytes each.
     Each(usize, u64),
 }
 
@@ -18,7 +18,7 @@ impl Need {
         matches!(self, Need::Together(0) | Need::Each(0, _))
     }
 
-    /// What is left to be met with one more place.
+    /// The need that remains after one more place is added.
     fn with(self, room_bytes: u64) -> Need {
         match self {
             Need::Together(bytes) => Need::Together(bytes.saturating_sub(room_bytes)),
@@ -31,7 +31,7 @@ impl Need {
 }
 
 struct Search<'a, F> {
-    /// The rooms of the places, largest first, with their positions.
+    /// The free bytes of the places, largest first, with their positions.
     places: Vec<(u64, usize)>,
     groups: Vec<Vec<usize>>,
     fits: &'a mut F,
@@ -61,7 +61,7 @@ impl<T, F: FnMut(&[Vec<usize>]) -> Option<T>> Search<'_, F> {
         if missing.fold(0, u64::saturating_add) > rest_bytes {
             return None;
         }
-        // Those that lack something first; what they have may also be too little for a reason that is not counted here.
+        // Groups with an unmet need come first. The others may still need more, for a reason that is not counted here.
         for wants_more in [true, false] {
             for group in 0..needs.len() {
                 let twin = |other: usize| {
@@ -87,8 +87,8 @@ impl<T, F: FnMut(&[Vec<usize>]) -> Option<T>> Search<'_, F> {
     }
 }
 
-/// Looks for places for each of `needs`, none for two of them, with enough of `rooms_bytes`, that `fits` takes: the first that
-/// it gives something for. It may miss one where there are very many.
+/// Searches for disjoint sets of places that meet `needs`, where `rooms_bytes` is the free space of each place. Returns the
+/// first result that `fits` gives for such an arrangement. The search is bounded, so it may miss one among very many.
 pub(in crate::pool) fn arrange<T>(
     needs: &[Need],
     rooms_bytes: &[u64],
@@ -134,7 +134,7 @@ mod tests {
         fn it_finds_one_exactly_when_there_is_one(
             needs in prop::collection::vec(need(), 1..4), rooms in prop::collection::vec(0..12_u64, 0..7),
         ) {
-            // Every place to one of the groups, or to nobody.
+            // Assign every place to one of the groups, or to none.
             let ways = (needs.len() + 1).pow(rooms.len() as u32);
             let is_possible = (0..ways).any(|way| {
                 let mut groups = vec![Vec::new(); needs.len() + 1];
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn it_goes_on_where_one_does_not_fit_and_ends() {
+    fn the_search_continues_after_a_rejected_arrangement_and_ends() {
         let needs = [Need::Together(12), Need::Together(12)];
         let mut tried = Vec::new();
         let found = arrange(&needs, &[8, 8, 4, 4], |groups| {

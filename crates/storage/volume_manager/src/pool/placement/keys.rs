@@ -1,7 +1,7 @@
 //! Where replicas of private regions go, and how many.
 //!
-//! Named devices come first, then those of the data, then any. One replica alone is preferred to two, since the second of
-//! two only adds a way to lose the majority: there is always an odd number.
+//! Named devices come first, then those of the data, then any. The number is always odd. Two replicas are worse than one,
+//! because losing either of them loses the majority.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,7 @@ use pool_config::{DeviceRole, Job, JobKind, KeysReplica, VolumeRecord};
 use pool_device::fresh_uuid::fresh_uuid;
 use private_region::MIN_REGION_BYTES;
 
-/// How many replicas of a private region there should be, where there are `available` devices for them: those that are
-/// wanted, else the largest odd number.
+/// How many replicas a private region should have on `available` devices: `wanted`, or else the largest odd number that fits.
 pub(in crate::pool) fn keys_goal(wanted: usize, available: usize) -> usize {
     if available >= wanted {
         wanted
@@ -25,8 +24,8 @@ pub(in crate::pool) fn keys_goal(wanted: usize, available: usize) -> usize {
     }
 }
 
-/// How many replicas a volume wants where an operator named `named` devices for them: one on each, and one more anywhere
-/// when that makes an even number.
+/// How many replicas a volume wants when an operator has named `named` devices: one on each, and one more anywhere if that
+/// number is even.
 ///
 /// # Errors
 /// [`PoolError::InvalidLayout`] for more than a private region can have.
@@ -44,8 +43,8 @@ pub(in crate::pool) fn keys_wanted(named: usize) -> Result<u8, PoolError> {
     }
 }
 
-/// [`VolumeRecord::keys_wanted`] when `job` is done. A migration decides anew, as if the volume were created: whoever names
-/// no devices gets as many replicas as others, or as many as there were to be.
+/// [`VolumeRecord::keys_wanted`] when `job` is done. A migration decides as for a new volume. If it names no devices, the
+/// volume gets the default number, or keeps its own if that is higher.
 pub(in crate::pool) fn keys_wanted_after(record: &VolumeRecord, job: &Job) -> u8 {
     if job.kind != JobKind::Migrate {
         return record.keys_wanted;
@@ -62,8 +61,8 @@ pub(in crate::pool) fn keys_wanted_after(record: &VolumeRecord, job: &Job) -> u8
 }
 
 impl<D: BlockDevice> Inner<D> {
-    /// Devices that replicas of a private region may go to, the preferred ones first: `placement`, `first`, the other data
-    /// devices, witnesses; none that is closed.
+    /// The devices for replicas of a private region, in order of preference: `placement`, `first`, the other data devices, and
+    /// tiebreakers. Closed devices are left out.
     ///
     /// # Errors
     /// [`PoolError::NoDevice`], [`PoolError::Inconsistent`].
@@ -75,10 +74,10 @@ impl<D: BlockDevice> Inner<D> {
         self.keys_devices_and(placement, first, &[])
     }
 
-    /// As [`Inner::keys_devices`], but that those that an operator has just named may be closed.
+    /// As [`Inner::keys_devices`], but the devices that an operator has `named` may be closed.
     ///
     /// # Errors
-    /// As of [`Inner::keys_devices`].
+    /// As for [`Inner::keys_devices`].
     pub(in crate::pool) fn keys_devices_and(
         &self,
         placement: &[Uuid],
@@ -147,11 +146,11 @@ impl Placing<'_> {
         Err(self.no_space("a private region", MIN_REGION_BYTES, &candidates))
     }
 
-    /// All replicas that a private region is to have: `wanted`, each on another device, on `named` first and then on the
-    /// first of `others` that have room. Those of `has` that are there already are taken.
+    /// Places all `wanted` replicas of a private region on different devices: first on `named`, then on those of `others` that
+    /// have room. A replica of `has` on a chosen device is reused.
     ///
     /// # Errors
-    /// [`PoolError::NoSpace`] when a named device has no room, or none at all.
+    /// [`PoolError::NoSpace`] when a named device has no room, or no device has.
     pub(in crate::pool) fn all_keys(
         &mut self,
         has: &[KeysReplica],
@@ -189,7 +188,7 @@ impl Placing<'_> {
         }
         let goal = keys_goal(wanted, keys.len());
         if goal < keys.len() {
-            // By one at most.
+            // This drops one replica at most.
             keys.truncate(goal);
             self.taking.back_to(before_last);
         }

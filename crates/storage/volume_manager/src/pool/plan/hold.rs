@@ -47,7 +47,7 @@ impl Held {
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// The free space of the devices that can be used now. Space that deleted volumes are still giving back counts as free.
+    /// The free space of the devices that can be used now. Space of deleted volumes that is still being freed counts as free.
     ///
     /// # Errors
     /// [`PoolError::NoDevice`], [`PoolError::Inconsistent`].

@@ -65,7 +65,7 @@ pub struct NewDevices {
 }
 
 impl NewDevices {
-    /// New devices with the names and sizes of the data devices of `devices`. Two of them get a new witness.
+    /// New devices with the names and sizes of the data devices of `devices`. Exactly two of them get a new tiebreaker.
     pub fn like(devices: &[DeviceInfo]) -> Self {
         let room = |name: &str, role, size_bytes| Room {
             name: name.to_owned(),
@@ -96,7 +96,7 @@ impl NewDevices {
         new
     }
 
-    /// The new name of a device; `None` for one that has left the pool, or a witness that will not be there.
+    /// The new name of a device; `None` for one that has left the pool, or for a tiebreaker that will not exist.
     pub fn name(&self, device: Uuid) -> Option<&str> {
         self.names.get(&device).map(String::as_str)
     }

@@ -46,7 +46,7 @@ fn search(wanted: Wanted<'_>, rooms: &[Room], may_share: bool) -> Option<Plan> {
     let count = wanted.volumes.len();
     let attempts = (MOST_PLACINGS / count.max(1)).clamp(FEWEST_ATTEMPTS, MOST_ATTEMPTS);
     let mut order: Vec<usize> = (0..count).collect();
-    let mut dice = Dice(0);
+    let mut random = SplitMix(0);
     let mut best: Option<(usize, Plan)> = None;
     for number in 0..attempts {
         if number == 1 {
@@ -60,13 +60,13 @@ fn search(wanted: Wanted<'_>, rooms: &[Room], may_share: bool) -> Option<Plan> {
             _ => true,
         };
         let style = Style {
-            shuffled: number > 3 && dice.below(4) > 0,
-            whole_first: number < attempts / 3 || dice.below(2) == 0,
+            shuffled: number > 3 && random.below(4) > 0,
+            whole_first: number < attempts / 3 || random.below(2) == 0,
             may_share,
         };
         let stuck = order
             .iter()
-            .position(|volume| !attempt.place(*volume, style, &mut dice));
+            .position(|volume| !attempt.place(*volume, style, &mut random));
         if let Some(stuck) = stuck {
             order[..=stuck].rotate_right(1);
         } else if attempt.fill_keys(usize::MAX) {
@@ -143,9 +143,9 @@ struct Style {
 }
 
 /// Pseudo-random numbers (SplitMix64) that are the same in every run.
-struct Dice(u64);
+struct SplitMix(u64);
 
-impl Dice {
+impl SplitMix {
     fn below(&mut self, limit: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -216,7 +216,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// Places all copies of a volume's data, or none.
-    fn place(&mut self, volume: usize, style: Style, dice: &mut Dice) -> bool {
+    fn place(&mut self, volume: usize, style: Style, random: &mut SplitMix) -> bool {
         let request = &self.volumes[volume];
         let mut devices = match request.on.as_slice() {
             [] => self.open_devices(),
@@ -236,7 +236,7 @@ impl<'a> Attempt<'a> {
         };
         for order in 0..ORDERS {
             if style.shuffled || order > 0 {
-                dice.shuffle(&mut devices);
+                random.shuffle(&mut devices);
             }
             let style = Style {
                 whole_first: style.whole_first && order < ORDERS / 2,
@@ -318,7 +318,7 @@ impl<'a> Attempt<'a> {
         fits
     }
 
-    /// Devices that can take another copy of a volume's keys: those of its data first, a witness last.
+    /// Devices that can take another copy of a volume's keys: those of its data first, a tiebreaker last.
     fn keys_devices(&self, volume: usize) -> Vec<usize> {
         let has_data = |device: usize| {
             let mut columns = self.copies[volume].iter().flat_map(|copy| &copy.columns);

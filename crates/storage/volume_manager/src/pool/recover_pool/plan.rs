@@ -1,4 +1,4 @@
-//! What becomes of a volume's record when its pool was recovered: pure functions.
+//! Pure functions that change a volume's record after its pool was recovered.
 
 use uuid::Uuid;
 
@@ -13,15 +13,22 @@ pub(in crate::pool) fn doubtful(volume: &str) -> String {
     )
 }
 
-/// Makes `believed` the only plexes in which anything is believed. The others take no part, and get an identity that no
-/// region log knows: what they have, and whatever happened to them elsewhere, counts for nothing when they come back.
-pub(in crate::pool) fn believe_only(record: &mut VolumeRecord, believed: &[Uuid], reason: &str) {
+/// Makes `trusted_plexes` the only trusted plexes. The others are detached, and get an identity that no region log knows. So
+/// their data is ignored when they return, whatever happened to them elsewhere.
+pub(in crate::pool) fn trust_only(
+    record: &mut VolumeRecord,
+    trusted_plexes: &[Uuid],
+    reason: &str,
+) {
     if record.plexes.len() < 2 {
         return;
     }
     let VolumeRecord { plexes, job, .. } = record;
     let doubted: Vec<Uuid> = plexes.iter().map(|plex| plex.uuid).collect();
-    for old in doubted.into_iter().filter(|plex| !believed.contains(plex)) {
+    for old in doubted
+        .into_iter()
+        .filter(|plex| !trusted_plexes.contains(plex))
+    {
         let new = fresh_uuid();
         for plex in plexes.iter_mut() {
             if plex.uuid == old {

@@ -1,4 +1,4 @@
-//! Recovering a pool of machines on one of its servers. One commit makes that server's copies the only ones.
+//! Recovering a pool of local disks on one of its servers. One commit makes that server's copies the only ones.
 //!
 //! | the server has | the volume |
 //! | --- | --- |
@@ -17,7 +17,7 @@ use block::join::{boxed, join_all};
 use block::{BlockDevice, Clock};
 use uuid::Uuid;
 
-use super::{LEFT_BEHIND, believe_only, devices_after};
+use super::{LEFT_BEHIND, devices_after, trust_only};
 use crate::pool::consistency::check;
 use crate::pool::history::check_one_history;
 use crate::pool::open::{Labelled, config_replica, map_of, read_label};
@@ -53,8 +53,8 @@ fn refused(problem: &str) -> PoolError {
 }
 
 impl<D: BlockDevice> Survivor<D> {
-    /// Reads what is left on `devices`, which are those of one server. The caller makes sure that no head writes to them before
-    /// it [goes on](Self::go_on). Without a majority, snapshots stay only with `keep_snapshots`.
+    /// Plans the recovery from `devices`, which belong to one server. The caller makes sure that no server writes to them
+    /// before it [commits](Self::go_on). Without a majority, snapshots stay only with `keep_snapshots`.
     ///
     /// # Errors
     /// [`PoolError::Machines`] if they are not the devices of one server, or have no configuration; [`PoolError::Diverged`].
@@ -137,12 +137,12 @@ impl<D: BlockDevice> Survivor<D> {
         })
     }
 
-    /// The configuration that it goes on from.
+    /// The configuration that it continues from.
     pub fn config(&self) -> &Config {
         self.store.config()
     }
 
-    /// Goes on. Afterwards these devices are a majority.
+    /// Commits the recovery. Afterwards these devices are a majority.
     ///
     /// # Errors
     /// [`PoolError::Config`]; it can be surveyed and tried again.
@@ -151,7 +151,7 @@ impl<D: BlockDevice> Survivor<D> {
     }
 }
 
-/// How the volumes are, and what changes in their records.
+/// Reports the state of each volume, and adds the changes of their records to `changes`.
 async fn volumes<D: BlockDevice>(
     config: &Config,
     here: &Devices<D>,
@@ -217,7 +217,7 @@ fn keep_own_copies(
         (Complete::Here(plexes), _) => (plexes, Surviving::Complete),
         (_, Some(plex)) => (vec![plex], Surviving::Older),
         (Complete::Away(plexes), None) => {
-            believe_only(record, &plexes, LEFT_BEHIND);
+            trust_only(record, &plexes, LEFT_BEHIND);
             return Surviving::Nothing;
         }
         (Complete::Scattered, None) => return Surviving::Nothing,
@@ -225,7 +225,7 @@ fn keep_own_copies(
     let is_changed = kept.len() < record.plexes.len();
     if is_changed && kept.len() > 1 && record.job.is_some() {
         // The job still needs its plexes. An operator removes the lost ones when it has ended.
-        believe_only(record, &kept, LEFT_BEHIND);
+        trust_only(record, &kept, LEFT_BEHIND);
         return data;
     }
     record.plexes.retain(|plex| kept.contains(&plex.uuid));

@@ -123,9 +123,11 @@ impl<D: BlockDevice> Snapshots<'_, D> {
                     error => error,
                 })?;
                 // The room that is kept counts, and is not checked again until the clone is filled.
-                self.pool
-                    .tenants()
-                    .check_wish(&*self.pool.settled().await?, &request.name, 0)?;
+                self.pool.tenants().check_requested_quota(
+                    &*self.pool.settled().await?,
+                    &request.name,
+                    0,
+                )?;
             }
             Ok::<_, PoolError>(())
         };

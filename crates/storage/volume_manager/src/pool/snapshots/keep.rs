@@ -18,7 +18,7 @@ pub struct KeepSnapshot {
 }
 
 impl<D: BlockDevice> Snapshots<'_, D> {
-    /// Changes the marks of the snapshot `name` of each volume, with one commit. Whoever deletes snapshots looks at them.
+    /// Changes the marks of the snapshot `name` of each volume, with one commit. Deletions of snapshots check these marks.
     ///
     /// # Errors
     /// [`PoolError`].

@@ -88,7 +88,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         allocated.map_err(|error| need.refusal(error))
     }
 
-    /// Grows a store until it has the free slots, and if possible some more for the writes that go on meanwhile.
+    /// Grows a store until it has the free slots, and if possible some more for the writes that arrive meanwhile.
     async fn make_room(self, need: &Need<D>) -> Result<(), PoolError> {
         let store = &need.store;
         let spare_bytes = self
@@ -132,7 +132,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
                     .entry(record.tenant().map(str::to_owned))
                     .or_default();
                 *wish += more_bytes * record.plexes.len() as u64;
-                self.pool.tenants().check_wish(
+                self.pool.tenants().check_requested_quota(
                     &*self.pool.settled().await?,
                     &record.name,
                     *wish,

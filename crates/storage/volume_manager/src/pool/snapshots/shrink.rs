@@ -73,7 +73,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
             *now = record;
             Ok(())
         });
-        // The commit gives back the extents that go entirely.
+        // The commit frees the extents that are removed entirely.
         let ends = inner.space.hold(ends);
         let committed = match edit {
             Ok(edit) => self.pool.commit(&mut inner, vec![edit], Vec::new()).await,

@@ -15,7 +15,7 @@ use volume::snapshots::store::Store;
 
 /// The most that a store grows by at a time, unless room is reserved.
 const LARGEST_STEP_BYTES: u64 = 1 << 30;
-/// How long to wait while somebody else grows a store.
+/// How long to wait while another task grows a store.
 const GROWING: Duration = Duration::from_millis(20);
 /// How long a store tries to grow while its own writes are in the way, and the pause in which others get the pool's lock.
 const BUSY_PATIENCE: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ pub struct SnapshotStatus {
     pub trouble: Option<String>,
     /// Why the store cannot grow. When it is full, the oldest snapshot is lost.
     pub shortage: Option<String>,
-    /// How far a rollback has come, in bytes of the volume.
+    /// The progress of a rollback, in bytes of the volume.
     pub restored_bytes: u64,
     /// Why a rollback does not continue.
     pub stall: Option<String>,
@@ -108,9 +108,9 @@ impl<D: BlockDevice> Snapshots<'_, D> {
             .map(drop)
     }
 
-    /// Keeps the free space that a store needs to grow to `size_bytes` from everybody else, in place of what was kept before. The
-    /// space is not zeroed and not recorded, so this is quick, and a store that never needs it does not grow. If not all of it is
-    /// there, most of what is there is kept, and the error says what is missing.
+    /// Sets aside the free space that a store needs to grow to `size_bytes`, replacing any earlier earmark. The space is not
+    /// zeroed and not recorded, so this is quick, and a store that never needs it does not grow. If there is too little, most
+    /// of the free space is set aside, and the error says what is missing.
     pub(in crate::pool) async fn earmark(
         self,
         owner: Uuid,

@@ -40,11 +40,11 @@ pub const TRANSFER_PATIENCE: Duration = Duration::from_secs(30);
 pub enum TransferData {
     /// These bytes.
     Data(Bytes),
-    /// So many zeroes.
+    /// This many bytes of zeroes.
     Zeroes(u64),
 }
 
-/// What the keeper finds when it looks at a volume's transfer.
+/// The state of a volume's transfer, as the keeper's scan finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::pool) enum TransferState {
     /// There is none. What an earlier one has written can be undone.
@@ -498,7 +498,7 @@ impl<D: BlockDevice> Transfers<'_, D> {
         volume.transfer().change(|slot| {
             // Read under the lock: a transfer that ends changes the record first.
             if let Some(stored) = volume.record().resume.transfer.filter(|_| slot.is_none()) {
-                // Nobody knows this ID, so every request fails until the client has resumed.
+                // No client knows this ID, so every request fails until the client has resumed.
                 *slot = Some(Transfer {
                     job: stored.uuid,
                     running: 0,
@@ -591,7 +591,7 @@ impl<D: BlockDevice> Transfers<'_, D> {
             .cloned();
         if let Some(record) = record.filter(|record| record.incomplete) {
             self.pool.delete(record.uuid, &record.name).await?;
-            self.pool.keeper.tell(PoolEvent::ImportUndone {
+            self.pool.keeper.record_event(PoolEvent::ImportUndone {
                 volume: record.name,
             });
         }

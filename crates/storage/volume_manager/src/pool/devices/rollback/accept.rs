@@ -1,8 +1,8 @@
 //! An operator accepts the older data of a volume.
 //!
-//! The volume continues with exactly one plex. Plexes that went back to different moments differ anywhere, and their region logs
-//! do not say where, so all others become wholly stale. The log of the chosen plex is formatted first, and one commit follows.
-//! After a crash between the two the volume still waits.
+//! The volume continues with exactly one plex. Plexes that were reverted to different moments may differ anywhere, and their
+//! region logs do not say where, so all others become wholly stale. The log of the chosen plex is formatted first, and one
+//! commit follows. After a crash between the two the volume still waits.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::Handles;
 use crate::pool::jobs::JobError;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::open::map_of;
-use crate::pool::recover_pool::believe_only;
+use crate::pool::recover_pool::trust_only;
 use crate::pool::{Pool, PoolError};
 use block::BlockDevice;
 use pool_config::{Change, Plex, PlexState, RolledBack, VolumeRecord};
@@ -24,9 +24,9 @@ use volume::regions::complete::Complete;
 const REASON: &str = "an operator accepted the older data of another copy";
 
 impl<D: BlockDevice> Pool<D> {
-    /// Accepts the data of a volume that is not served because a device went back to an older state. It continues with the plex
-    /// on device `believe`, or else with one that was complete. Returns the volume in the place of the old one; it still has a
-    /// fault if its keys are doubtful.
+    /// Accepts the data of a volume that is not served because a disk was reverted. It continues with the plex on device
+    /// `believe`, or else with one that was complete. Returns the reopened volume, which still has a fault if its keys are
+    /// doubtful.
     ///
     /// # Errors
     /// [`JobError::Nothing`], [`JobError::NoCopyToAccept`], [`JobError::NoSuchPlex`]; the volume still waits then.
@@ -96,12 +96,12 @@ impl<D: BlockDevice> Pool<D> {
         let map = map_of(&record)?;
         let formatting = RegionTracker::create_if_needed(&record, &map, &usable);
         formatting.await?;
-        believe_only(&mut record, &[chosen], REASON);
+        trust_only(&mut record, &[chosen], REASON);
         inner
             .commit(vec![Change::Volume(Box::new(record.clone()))])
             .await?;
         devices.sort();
-        self.keeper.tell(PoolEvent::RollbackAccepted {
+        self.keeper.record_event(PoolEvent::RollbackAccepted {
             volume: name.into(),
             devices,
         });
@@ -116,7 +116,7 @@ fn is_fresh(record: &VolumeRecord, plex: &Plex) -> bool {
     job.is_some_and(|job| job.fresh.contains(&plex.uuid))
 }
 
-/// If `chosen` went back and another plex did not: a device of each.
+/// If `chosen` was reverted and another plex was not, returns a device of each.
 fn may_be_newer(record: &VolumeRecord, hold: &RolledBack, chosen: Uuid) -> Option<(Uuid, Uuid)> {
     let went_back = |plex: &Plex| hold.devices.iter().copied().find(|at| plex.is_on(*at));
     let older = went_back(record.plexes.iter().find(|plex| plex.uuid == chosen)?)?;
@@ -125,7 +125,7 @@ fn may_be_newer(record: &VolumeRecord, hold: &RolledBack, chosen: Uuid) -> Optio
     Some((older, other.extents().next()?.device))
 }
 
-/// A plex that is there and whose own region log says that it has everything; if possible one that was not rolled back.
+/// An available plex that is complete according to its own region log. Plexes that were not reverted are preferred.
 async fn complete_plex<D: BlockDevice>(
     record: &VolumeRecord,
     hold: &RolledBack,

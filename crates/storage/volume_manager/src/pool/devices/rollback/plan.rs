@@ -1,9 +1,9 @@
-//! What is left of a majority when some copies went back to an older state: pure functions.
+//! Pure functions that decide what is left of a majority when some copies were reverted.
 
 use page_store::verdict::majority;
 use pool_config::RolledBack;
 
-/// What becomes of the replicas of keys on devices that were rolled back.
+/// What happens to the replicas of keys on reverted disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeysFate {
     /// The others can be a majority by themselves.
@@ -19,7 +19,7 @@ pub(super) fn meets_every_majority(trusted: usize, members: usize) -> bool {
     trusted + majority(members) > members
 }
 
-/// For keys with `members` replicas, of which `trusted` were not rolled back.
+/// Decides for keys with `members` replicas, of which `trusted` were not reverted.
 pub(super) fn keys_fate(trusted: usize, members: usize) -> KeysFate {
     match (trusted, members) {
         _ if trusted >= majority(members) => KeysFate::Erase,
@@ -28,7 +28,7 @@ pub(super) fn keys_fate(trusted: usize, members: usize) -> KeysFate {
     }
 }
 
-/// Why a volume is not served that waits for an operator. Devices are named by their identities.
+/// The fault of a volume that waits for an operator. Devices are named by their UUIDs.
 pub(in crate::pool) fn not_served(volume: &str, hold: &RolledBack) -> String {
     let devices: Vec<String> = hold.devices.iter().map(ToString::to_string).collect();
     if hold.diverged {

@@ -1,4 +1,4 @@
-//! Which lost copies are rebuilt now: pure, so that every case is a line of a table.
+//! A pure function that decides which lost copies are rebuilt now, so that each case can be tested as a row of a table.
 
 use std::cmp::min;
 use std::time::Duration;
@@ -41,7 +41,7 @@ impl Down {
 pub(super) struct Policy {
     pub(super) is_on: bool,
     pub(super) is_suspended: bool,
-    /// Every head understands repair.
+    /// Every server understands repair.
     pub(super) is_understood: bool,
     /// A majority of the configuration can be written.
     pub(super) has_quorum: bool,

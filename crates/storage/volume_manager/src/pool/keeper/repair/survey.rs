@@ -60,7 +60,7 @@ impl<D: BlockDevice> Survey<D> {
         plex.is_attached() && self.snapshot.plex_unusable(plex).is_none()
     }
 
-    /// Whether the replacement of a plex may fit, and the bytes that it needs. Placing it has the last word.
+    /// Whether the replacement of a plex may fit, and the bytes that it needs. Only placing it gives a definite answer.
     fn fit(&self, record: &VolumeRecord, plex: &Plex) -> (Fit, u64) {
         let moved = plex.columns.iter().map(|column| {
             let lost = column
@@ -255,7 +255,7 @@ impl<D: BlockDevice> Repairs<'_, D> {
         volume: Arc<Volume<D>>,
         record: &VolumeRecord,
     ) -> Option<Subject<D>> {
-        // An operator's job looks after the plexes that it brings and takes away.
+        // An operator's job is responsible for the plexes that it adds and removes.
         let in_job = |plex: &Plex| {
             let job = record.job.as_ref();
             job.is_some_and(|job| job.fresh.contains(&plex.uuid) || job.retire.contains(&plex.uuid))

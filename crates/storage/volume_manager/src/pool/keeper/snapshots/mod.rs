@@ -19,8 +19,8 @@ use pool_config::StoreKind;
 use volume::Volume;
 
 impl<'a, D: BlockDevice> Snapshots<'a, D> {
-    /// Starts what the stores of a volume need. `volume` may be one of them. True if they need no further look until it or they
-    /// change.
+    /// Starts the tasks that the stores of a volume need. `volume` may be one of them. Returns true if they need nothing until
+    /// it or they change.
     pub(super) fn scan(
         self,
         tasks: &mut Tasks<'a, Key>,

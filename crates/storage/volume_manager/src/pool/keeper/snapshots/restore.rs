@@ -150,7 +150,8 @@ impl<D: BlockDevice> Rollback<'_, D> {
         self.finish().await
     }
 
-    /// Restores some data from `at` on, until the time `due` at most. Returns how far it came, or `None` if nothing is left.
+    /// Restores some data from `at` on, until the time `due` at most. Returns the offset that it reached, or `None` if nothing
+    /// is left.
     async fn step(&self, at: u64, due: Duration) -> Result<Option<u64>, SnapshotReadError> {
         let mut ranges = self
             .volume
@@ -260,7 +261,7 @@ impl<D: BlockDevice> Rollback<'_, D> {
             })
             .await?;
         if has_ended {
-            self.pool.keeper.tell(PoolEvent::RollbackEnded {
+            self.pool.keeper.record_event(PoolEvent::RollbackEnded {
                 volume: self.volume.record().name.clone(),
                 snapshot: self.source.name.clone(),
             });

@@ -1,5 +1,5 @@
-//! The saver of a volume: it saves the chunks that writes ask for, resizes the store, and gives snapshots up so that writes go
-//! on.
+//! The saver of a volume saves the chunks that writes ask for, and resizes the store. It drops snapshots when writes could not
+//! continue otherwise.
 //!
 //! A snapshot is recorded as lost before any write may change what it reads.
 
@@ -330,7 +330,7 @@ impl<D: BlockDevice> Saver<'_, D> {
             .snapshots()
             .change(|state| state.pending.take_if(|pending| is_lost(pending.generation)));
         for snapshot in names {
-            self.pool.keeper.tell(PoolEvent::SnapshotLost {
+            self.pool.keeper.record_event(PoolEvent::SnapshotLost {
                 volume: self.owner.record().name.clone(),
                 snapshot,
                 reason: format!("{}: {detail}", state.loss().unwrap_or_default()),

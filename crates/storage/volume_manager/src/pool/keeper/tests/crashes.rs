@@ -30,7 +30,7 @@ const STORIES: [Story; 9] = [
     Story::RepairAbandoned,
 ];
 
-async fn tell(story: Story, pool: &TestPool, world: &SimWorld) {
+async fn run_story(story: Story, pool: &TestPool, world: &SimWorld) {
     let clock = world.clock();
     match story {
         Story::AddMirror => {
@@ -144,7 +144,7 @@ fn one_crash(story: Story, seed: u64, stop: Stop) {
         }
         let told = {
             let (pool, world) = (pool.clone(), world.clone());
-            spawn(async move { tell(story, &pool, &world).await })
+            spawn(async move { run_story(story, &pool, &world).await })
         };
         let longest = match story {
             // The keeper looks once a second.

@@ -154,7 +154,7 @@ impl Serving {
 
 fn live(pool: &TestPool) -> Task<()> {
     let pool = pool.clone();
-    spawn(async move { pool.servers().show_life().await })
+    spawn(async move { pool.servers().run_heartbeat().await })
 }
 
 /// What an initiator knows.

@@ -23,7 +23,7 @@ async fn open_as(world: &SimWorld, disks: &[usize], server: Server) -> Result<Te
 /// What a daemon runs; ends with the task.
 fn live(pool: &TestPool) -> Task<()> {
     let pool = pool.clone();
-    spawn(async move { pool.servers().show_life().await })
+    spawn(async move { pool.servers().run_heartbeat().await })
 }
 
 /// A pool on new disks, served by `stor1`.

@@ -175,7 +175,7 @@ fn the_heartbeat_and_the_states_of_devices_need_no_lock() {
         let (pool, _) = mirrored(&world, 2, 0).await;
         let _held = pool.inner.lock().await;
         let living = pool.clone();
-        spawn(async move { living.servers().show_life().await });
+        spawn(async move { living.servers().run_heartbeat().await });
         assert_eq!(pool.devices().states().await.len(), 2);
         // The heartbeat also checks that each disk is still the same one.
         world.blank(1);

@@ -16,7 +16,7 @@ pub(super) const RECORDED: Duration = Duration::from_secs(5);
 
 pub(super) fn live(pool: &TestPool) {
     let pool = pool.clone();
-    spawn(async move { pool.servers().show_life().await });
+    spawn(async move { pool.servers().run_heartbeat().await });
 }
 
 /// Starts a daemon that has `known` in its state directory.

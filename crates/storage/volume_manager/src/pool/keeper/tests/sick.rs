@@ -23,7 +23,7 @@ async fn served(
     }
     keep(&pool);
     let living = pool.clone();
-    spawn(async move { living.servers().show_life().await });
+    spawn(async move { living.servers().run_heartbeat().await });
     let volume = pool.volume_create(request("v", 8, 2, &["d0", "d1"]));
     (pool.clone(), events, volume.await.unwrap())
 }

@@ -27,7 +27,7 @@ struct Earmark {
     lack: Option<String>,
 }
 
-/// How far the saver has come with emptying the end of its store.
+/// The saver's progress in emptying the end of its store.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Compaction {
     /// The piece of the table whose chunks are moved next.

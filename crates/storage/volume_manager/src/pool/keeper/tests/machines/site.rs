@@ -274,7 +274,7 @@ impl Site {
         let pool = Arc::new(self.take_over(machine, sources, takeover, clock).await?);
         pool.withhold(BTreeSet::new());
         let living = pool.clone();
-        spawn(async move { living.servers().show_life().await });
+        spawn(async move { living.servers().run_heartbeat().await });
         Some(Head {
             machine,
             pool,
@@ -342,7 +342,10 @@ impl Site {
                 self.net.kill(machine);
             }
         };
-        let keeping = or(Box::pin(pool.keep()), Box::pin(pool.servers().show_life()));
+        let keeping = or(
+            Box::pin(pool.keep()),
+            Box::pin(pool.servers().run_heartbeat()),
+        );
         or(restart, or(keeping, Box::pin(head.take_devices_back(self)))).await;
     }
 

@@ -97,7 +97,7 @@ fn after_a_reverted_disk_the_map_counts_only_when_an_operator_says_so() {
     unzeroed(2 * MIB, &["d0"], async |case| {
         let wait_for_counters = async || case.world.clock().sleep(Duration::from_secs(30)).await;
         let pool = case.pool.clone();
-        spawn(async move { pool.servers().show_life().await });
+        spawn(async move { pool.servers().run_heartbeat().await });
         put(&case.v, 0, 1).await;
         case.v.flush().await.unwrap();
         wait_for_counters().await;
