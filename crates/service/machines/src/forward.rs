@@ -31,6 +31,17 @@ impl Carrier for Forward {
     }
 }
 
+/// Clients send these requests to find out what the daemon can do. An older server would hang up, which looks like a crash.
+fn is_for_transfer_job(request: &Request) -> bool {
+    match request.innermost() {
+        Request::SnapshotRead(read) => read.job.is_some(),
+        other => matches!(
+            other,
+            Request::TransferResume(_) | Request::TransferFlush(_)
+        ),
+    }
+}
+
 /// Has `head` carry `request` out. `is_serving` says whether that head still serves.
 pub fn send(
     links: &Links,
@@ -50,6 +61,12 @@ pub fn send(
         *named = links.me().map(|me| me.name);
     }
     let mut channel = links.call(&links.peer(head)?)?;
+    if channel.version() < Version::Three && is_for_transfer_job(&request) {
+        return Err(Failure::refused(format!(
+            "{head} runs an older version, in which a transfer is not a job"
+        ))
+        .advise("nothing was changed; upgrade that server"));
+    }
     let encoding = match request.moves_data() && channel.version() >= Version::Three {
         true => Encoding::Bytes,
         false => Encoding::Json,
