@@ -97,7 +97,7 @@ pub struct DeleteArgs {
     #[arg(value_name = "SNAPSHOT", value_parser = name::group)]
     pub snapshots: Group,
     /// Delete it even if a rollback to it has not ended. The volume is left with a mixture of old and new data.
-    /// Likewise if a clone is being filled from it: the unfilled part of the clone is zeroed
+    /// Likewise if a clone is being filled from it: the unfilled part of the clone is zeroed, and its own snapshots are lost
     #[arg(long)]
     pub force: bool,
 }

@@ -12,6 +12,7 @@ mod room;
 mod shrink;
 mod store;
 mod transfer;
+mod turns;
 
 use std::sync::Arc;
 
@@ -82,12 +83,9 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         let uuids = names
             .iter()
             .map(|name| Ok((self.pool.own_volume(name)?.uuid(), name)));
-        // In one order, so that two callers never wait for each other.
         let uuids = uuids.collect::<Result<std::collections::BTreeMap<_, _>, PoolError>>()?;
-        let mut turns = Vec::new();
-        for uuid in uuids.keys() {
-            turns.push(self.pool.keeper.snapshots_change(*uuid).lock_arc().await);
-        }
+        let turn_of = |uuid: &_| self.pool.keeper.snapshots_change(*uuid);
+        let turns = turns::lock_all(&Vec::from_iter(uuids.keys().map(turn_of))).await;
         drop(self.pool.settled().await?);
         let now = uuids.into_iter().map(|(uuid, name)| {
             self.pool
