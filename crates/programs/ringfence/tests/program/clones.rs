@@ -55,11 +55,11 @@ fn a_clone_is_used_at_once_through_a_crash_and_has_its_own_keys_and_identity() {
         .unwrap();
     for refused in [
         &["snapshot", "delete", "db@monday"][..],
-        &["snapshot", "create", "test@s"],
         &["volume", "verify", "test"],
     ] {
         assert!(daemon.fails(6, refused).contains("ringfence job wait test"));
     }
+    daemon.json(&["snapshot", "create", "test@s"]);
     assert!(
         daemon
             .fails(6, &["job", "cancel", "test"])
@@ -81,6 +81,7 @@ fn a_clone_is_used_at_once_through_a_crash_and_has_its_own_keys_and_identity() {
     daemon.json(&["job", "rate", "test", "auto"]);
     assert!(daemon.run(&["job", "wait", "test"]).status.success());
     daemon.json(&["snapshot", "delete", "db@monday"]);
+    daemon.json(&["snapshot", "delete", "test@s"]);
     assert!(is_right());
     let shown = daemon.json(&["volume", "show", "test"]);
     assert!(shown["origin"].is_null(), "{shown}");

@@ -168,7 +168,7 @@ fn the_limit_queues_jobs_and_survives_a_restart_with_the_finished_jobs() {
     daemon.fails(5, &["job", "pause", "v", "--job", "resync"]);
     daemon.json(&["job", "cancel", "v", "--job", "migrate"]);
     daemon.json(&["job", "rate", "w", "auto"]);
-    daemon.json(&["job", "wait", "w"]);
+    assert!(daemon.run(&["job", "wait", "w"]).status.success());
 
     daemon.terminate();
     daemon.restart(&[]);

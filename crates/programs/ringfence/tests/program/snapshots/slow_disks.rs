@@ -41,13 +41,16 @@ fn on_a_hard_disk_new_space_is_usable_before_it_is_zeroed() {
     daemon.json(&["job", "pause", "db"]);
     let grown = daemon.json(&["volume", "grow", "db", "32G"]);
     assert_eq!(grown["zeroing"]["total_bytes"], 32u64 << 30);
-    daemon.json(&["grant", "db", "*", "rw"]);
+    daemon.json(&["volume", "create", "log", "--size", "1M"]);
+    for name in ["db", "log"] {
+        daemon.json(&["grant", name, "*", "rw"]);
+    }
     let mut guest = log_in(&daemon, "guest");
     fill(&mut guest, 0, MIB, 1);
     log_out(&daemon, guest);
 
     daemon.terminate();
-    daemon.restart(&[]);
+    daemon.restart(&super::PORTAL);
     let jobs = daemon.json(&["job", "list"]);
     assert_eq!(
         (&jobs[0]["job"], &jobs[0]["state"]),
