@@ -12,6 +12,7 @@ mod guests;
 mod heads;
 mod hostile;
 mod installed;
+mod jobs;
 mod kill9;
 mod kubernetes;
 mod libiscsi;

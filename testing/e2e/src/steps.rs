@@ -17,7 +17,7 @@ const NONE: &[&str] = &[];
 
 /// Steps that are about the protocol, and would mostly wait for a disk to make their many small writes durable. Their twins of
 /// the long runs do. The simulated hard disks must not be slowed down by the real one.
-pub const IN_MEMORY: &[&str] = &["libiscsi", "qemu", "servers-hard-disks"];
+pub const IN_MEMORY: &[&str] = &["jobs", "libiscsi", "qemu", "servers-hard-disks"];
 
 /// The steps by name; `steps.txt` says what each of them shows, and their order.
 pub const STEPS: &[(&str, Step)] = &[
@@ -49,6 +49,7 @@ pub const STEPS: &[(&str, Step)] = &[
         Ok(words.join("; "))
     }),
     ("kill9-moves", storage::kill9::run),
+    ("jobs", crate::jobs::run),
     ("failing", storage::failing::run),
     ("devices", devices::run),
     ("devices-lio", devices::run_on_lio),

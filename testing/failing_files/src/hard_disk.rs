@@ -5,27 +5,38 @@ use std::time::{Duration, Instant};
 
 type Request = (Instant, Box<dyn FnOnce() + Send>);
 
-/// The queue of one disk. Its thread ends when this value is dropped and the queue is empty.
+/// The queue of one disk. When this value is dropped, the requests in the queue end at once.
 pub(crate) struct HardDisk {
     bytes_per_second: u64,
+    /// Shorter requests take no time, and pass the queue.
+    queued_from_bytes: u64,
     busy_until: Instant,
     queue: Sender<Request>,
+    /// Nothing is sent. Its drop wakes the thread.
+    _present: Sender<()>,
 }
 
 impl HardDisk {
-    pub(crate) fn new(bytes_per_second: u64) -> Self {
+    pub(crate) fn new(bytes_per_second: u64, queued_from_bytes: u64) -> Self {
         let (queue, requests) = channel::<Request>();
+        let (present, gone) = channel();
         std::thread::spawn(move || {
             for (ends_at, finish) in requests {
-                std::thread::sleep(ends_at.saturating_duration_since(Instant::now()));
+                let _ = gone.recv_timeout(ends_at.saturating_duration_since(Instant::now()));
                 finish();
             }
         });
         Self {
             bytes_per_second,
+            queued_from_bytes,
             busy_until: Instant::now(),
             queue,
+            _present: present,
         }
+    }
+
+    pub(crate) fn queues(&self, bytes: u64) -> bool {
+        bytes >= self.queued_from_bytes
     }
 
     /// Calls `finish` when the earlier requests and these bytes have been transferred.

@@ -144,10 +144,20 @@ impl FailingFiles {
         Ok(path)
     }
 
-    /// Makes a file a [hard disk](Self::create_hard_disk) with this rate, from the next operation on.
+    /// Makes a file a [hard disk](Self::create_hard_disk) with this rate. Requests that wait for its earlier rate end at once.
     pub fn set_rate(&self, name: &str, bytes_per_second: u64) {
+        self.set_queue(name, bytes_per_second, 0);
+    }
+
+    /// As [`Self::set_rate`], but flushes and requests below 64 KiB take no time. So a job crawls, and the commands that control
+    /// it do not wait behind its requests.
+    pub fn set_bulk_rate(&self, name: &str, bytes_per_second: u64) {
+        self.set_queue(name, bytes_per_second, 64 << 10);
+    }
+
+    fn set_queue(&self, name: &str, bytes_per_second: u64, queued_from_bytes: u64) {
         for file in lock(&self.files).iter_mut().filter(|f| f.name == name) {
-            file.hard_disk = Some(HardDisk::new(bytes_per_second));
+            file.hard_disk = Some(HardDisk::new(bytes_per_second, queued_from_bytes));
         }
     }
 

@@ -124,8 +124,8 @@ impl Tree {
                 };
                 let finish = move || work(outcome.map(|()| &*file));
                 match &mut backed.hard_disk {
-                    Some(disk) => disk.transfer(length, finish),
-                    None => {
+                    Some(disk) if disk.queues(length) => disk.transfer(length, finish),
+                    _ => {
                         drop(files);
                         finish();
                     }

@@ -170,8 +170,8 @@ fn first_write(mut pools: [Pool; 2], plan: &Plan) -> Result<[Row; 2]> {
     ])
 }
 
-/// Overwrites the whole volume with zeroes after each snapshot. A saved chunk of zeroes has an entry in the table like any other,
-/// but takes no room in the snapshot store.
+/// Overwrites the whole volume with zeroes after each snapshot. A saved chunk of zeroes has an entry in the table like any
+/// other, but takes no room in the snapshot store.
 fn fill_table(pool: &Pool, lun: Lun, size_mib: u64) -> Result<()> {
     let (head, size_blocks) = (pool.head(), size_mib << 11);
     head.cli_ok(&["snapshot", "create", "data@s0"])?;

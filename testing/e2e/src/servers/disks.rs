@@ -83,6 +83,13 @@ impl Disks {
         }
     }
 
+    /// Makes the disks of a machine hard disks whose long transfers have this rate.
+    pub fn set_bulk_rate(&self, machine: usize, bytes_per_second: u64) {
+        for name in self.names_in(machine) {
+            self.files.set_bulk_rate(&name, bytes_per_second);
+        }
+    }
+
     fn hold_flushes(&self, machine: usize) {
         for name in self.names_in(machine) {
             self.files.set(&name, Fault::FlushesHang);
