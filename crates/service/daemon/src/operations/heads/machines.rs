@@ -142,8 +142,8 @@ impl MembershipOps {
         })
     }
 
-    /// A server that has lost the majority cannot record what fails, and another may take over. It restarts as a standby. This has
-    /// a thread of its own, which waits for nothing but the lease.
+    /// A server that has lost the majority cannot record what fails, and another may take over. It restarts as a standby. This
+    /// has a thread of its own, which waits for nothing but the lease.
     fn watch_majority(&self) -> std::io::Result<()> {
         let (lease, timer) = (self.pool.servers().lease(), self.timer.clone());
         let watch = move || {
