@@ -47,4 +47,3 @@ pub(super) async fn is_unchanged<D: BlockDevice>(
     }
     Ok(true)
 }
-
