@@ -79,3 +79,16 @@ fn op() -> impl Strategy<Value = Op> {
 fn buffer(length: usize, skew: usize) -> BytesMut {
     block::aligned_buffer(length + skew).split_off(skew)
 }
+
+/// A batch of these requests. Each has its offset, whether it writes, its data, and whether it is done.
+fn batch_of(requests: &mut [(usize, bool, Vec<u8>, bool)]) -> Vec<Batched<'_>> {
+    let requests = requests.iter_mut();
+    Vec::from_iter(requests.map(|(at, writes, data, is_done)| Batched {
+        offset_bytes: *at as u64,
+        data: match writes {
+            true => Data::Write(data),
+            false => Data::Read(data),
+        },
+        is_done,
+    }))
+}

@@ -21,17 +21,7 @@ fn batches(volume: &Volume<SimDevice>, random: &mut Random, copy: &mut [u8]) -> 
                 (offset, random.below(2) == 0, random.bytes(length), false)
             })
             .collect();
-        let mut batch: Vec<_> = (asked.iter_mut())
-            .map(|(offset, writes, data, is_done)| Batched {
-                offset_bytes: *offset as u64,
-                data: if *writes {
-                    Data::Write(data)
-                } else {
-                    Data::Read(data)
-                },
-                is_done,
-            })
-            .collect();
+        let mut batch = super::batch_of(&mut asked);
         volume.batch_now(&mut batch);
         for (offset, writes, data, _) in asked.into_iter().filter(|one| one.3) {
             let place = &mut copy[offset..][..data.len()];

@@ -129,17 +129,7 @@ async fn without_waiting(layer: &impl Layer, oracle: &mut Oracle, random: &mut R
             (at, random.one_in(2), random.bytes(length), false)
         })
         .collect();
-    let mut batch: Vec<_> = (requests.iter_mut())
-        .map(|(at, writes, data, is_done)| Batched {
-            offset_bytes: *at as u64,
-            data: if *writes {
-                Data::Write(data)
-            } else {
-                Data::Read(data)
-            },
-            is_done,
-        })
-        .collect();
+    let mut batch = super::batch_of(&mut requests);
     match random.one_in(2) {
         true => layer.batch_now(&mut batch, Writer::Patient),
         false => crate::layer::one_by_one(layer, &mut batch, Writer::Patient),
