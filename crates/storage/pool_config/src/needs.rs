@@ -98,8 +98,8 @@ impl DocumentRecord {
 }
 
 impl VolumeRecord {
-    /// The feature that a reader of this record must know.
-    pub(super) fn needs(&self) -> Vec<&'static str> {
+    /// The features that a reader of this record must know.
+    pub fn needs(&self) -> Vec<&'static str> {
         let mut needs = Vec::new();
         if self.writes == Writes::Durable {
             needs.push(DURABLE_WRITES);

@@ -217,6 +217,7 @@ impl<D: BlockDevice> Pool<D> {
         if changes.is_empty() {
             return Ok(());
         }
+        self.check_first_use(inner, &changes)?;
         let mut freed = Vec::new();
         for Edit { volume, record, .. } in &edits {
             let gone = gone(&volume.record(), record);

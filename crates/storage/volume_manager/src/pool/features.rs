@@ -7,8 +7,18 @@ use std::collections::BTreeSet;
 
 use block::BlockDevice;
 
-use super::{Pool, PoolError};
-use pool_config::NEED_KIND;
+use super::{Inner, Pool, PoolError};
+use pool_config::{Change, NEED_KIND};
+
+/// The features that are checked again at the commit, and how an error names them.
+const CHECKED_AT_COMMIT: [(Feature, &str); 3] = [
+    (Feature::Zeroing, "zeroing in the background"),
+    (
+        Feature::CloneSnapshots,
+        "snapshots of a clone that is not filled yet",
+    ),
+    (Feature::ResumableTransfers, "transfers that resume"),
+];
 
 /// Something stored in a pool that an older version would refuse, ignore or leave out of date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -148,6 +158,29 @@ impl<D: BlockDevice> Pool<D> {
             true => Ok(()),
             false => Err(PoolError::HeadTooOld { feature: in_words }),
         }
+    }
+
+    /// Refuses changes with which the pool would begin to use a withheld feature. A command checks its feature when it begins,
+    /// and an older server may join before it commits.
+    pub(super) fn check_first_use(
+        &self,
+        inner: &Inner<D>,
+        changes: &[Change],
+    ) -> Result<(), PoolError> {
+        for (feature, in_words) in CHECKED_AT_COMMIT {
+            let need = feature.need();
+            let needs_it = |change: &Change| match change {
+                Change::Volume(record) => record.needs().contains(&need),
+                _ => false,
+            };
+            if !self.may_write(feature)
+                && changes.iter().any(needs_it)
+                && !inner.config()?.needs().contains(need)
+            {
+                return Err(PoolError::HeadTooOld { feature: in_words });
+            }
+        }
+        Ok(())
     }
 
     /// Sets the features that some server does not understand. The daemon calls it before the keeper starts, and whenever the

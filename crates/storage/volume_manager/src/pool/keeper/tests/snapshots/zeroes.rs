@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use super::*;
 use crate::pool::jobs::{JobControl, JobName, JobState};
-use crate::pool::{Feature, NewClone, ZeroAgain, ZeroedFirst, ZeroingSizes};
+use crate::pool::{Feature, Inner, NewClone, ZeroAgain, ZeroedFirst, ZeroingSizes};
 use pool_config::{Reader, StoreKind};
 
 /// The number that a deleted volume has left on the disks.
@@ -322,6 +322,29 @@ fn space_is_zeroed_first_where_that_is_quick_or_necessary() {
         let (whole, reason) = largest().await;
         assert_eq!(reason, Some(ZeroedFirst::NoRoom));
         assert!(whole.record().origin.is_none() && written(&whole).await.is_empty());
+    });
+}
+
+#[test]
+fn an_older_server_that_joins_during_a_creation_can_still_take_over() {
+    let world = SimWorld::seeded(7);
+    world.run(async {
+        let (pool, _events) = pool(&world, &[48]).await;
+        // The server joins after the origin was chosen, and before the commit.
+        let origin_of = |_: &Inner<SimDevice>, record: &pool_config::VolumeRecord| {
+            pool.withhold([Feature::Zeroing].into());
+            Some(pool_config::OriginRecord::zeroes(
+                record.uuid,
+                0..record.size_bytes,
+            ))
+        };
+        let purpose = crate::pool::create::Purpose::Plain;
+        let refused = pool
+            .create_with(request("v", 2, 1, &[]), purpose, &origin_of)
+            .await;
+        assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
+        assert!(!pool.features_in_use().await.contains(&Feature::Zeroing));
+        pool.volume_create(request("v", 2, 1, &[])).await.unwrap();
     });
 }
 
