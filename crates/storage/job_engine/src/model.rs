@@ -40,7 +40,7 @@ pub struct Spec {
     pub settings: Settings,
     /// Jobs with the same group and the same rate keep to that rate together.
     pub rate_group: Option<Uuid>,
-    /// It gets the highest priority whatever its kind, because it replaces a lost copy.
+    /// It gets the highest priority whatever its kind, because it replaces a lost copy or copies a map that a volume needs.
     pub restores_redundancy: bool,
 }
 

@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use crate::Volume;
 use crate::activities::{SanitizeTurn, Transfer, Watched};
+use crate::layer::{Condition, Writer};
 use crate::origin::Purpose;
 use crate::snapshots::state::State;
 use crate::snapshots::store::Store;
@@ -69,6 +70,17 @@ impl<D: BlockDevice> Volume<D> {
                 && record.restoring.is_none()
                 && !record.incomplete
         })
+    }
+
+    /// Erases a range on the devices. Unlike [`Volume::write_zeroes`], it also waits until the filler has zeroed the chunks that
+    /// only read as zeroes, and still have earlier data.
+    ///
+    /// # Errors
+    /// [`VolumeError`].
+    pub async fn erase(&self, offset_bytes: u64, length_bytes: u64) -> Result<(), VolumeError> {
+        self.write_zeroes(offset_bytes, length_bytes, true).await?;
+        let bytes = offset_bytes..offset_bytes + length_bytes;
+        self.origin().wait(bytes, Writer::Patient).await
     }
 
     /// Whether a [`SanitizeTurn`] lives.

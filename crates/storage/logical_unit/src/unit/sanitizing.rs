@@ -185,8 +185,9 @@ async fn erase<D: BlockDevice>(
             if unit.is_removed() || unit.condition.is_sanitize_stopped() {
                 return Ok(false);
             }
+            let is_zeroed = unit.volume.record().zeroing().is_none();
             let length = match unit.volume.deallocates() {
-                Some(true) => chunk.min(size - offset),
+                Some(true) if is_zeroed => chunk.min(size - offset),
                 _ => chunk.min(size - offset).min(WRITTEN_CHUNK_BYTES),
             };
             match method {
@@ -195,9 +196,7 @@ async fn erase<D: BlockDevice>(
                     unit.volume.write(offset, data).await?;
                     pace(unit, length).await;
                 }
-                SanitizeMethod::BlockErase => {
-                    unit.volume.write_zeroes(offset, length, true).await?
-                }
+                SanitizeMethod::BlockErase => unit.volume.erase(offset, length).await?,
             }
             offset += length;
             unit.condition

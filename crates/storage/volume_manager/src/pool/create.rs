@@ -451,6 +451,18 @@ fn draft<D: BlockDevice>(
     })
 }
 
+/// Takes the extents that a volume would get if it were created now.
+pub(super) fn place_ahead<D: BlockDevice>(
+    inner: &Inner<D>,
+    request: &CreateVolume,
+) -> Result<Placed, PoolError> {
+    check_request(request)?;
+    let on = inner.named(&request.on, Some(DeviceRole::Data))?;
+    let keys_on = inner.named(&request.keys_on, None)?;
+    // The LUN has no influence on the place.
+    place(inner, request, VolumeKey::volume(0), &on, &keys_on)
+}
+
 /// Takes the extents of a new volume.
 fn place<D: BlockDevice>(
     inner: &Inner<D>,

@@ -13,7 +13,7 @@
 //! Nothing changes until the first header of that commit is durable. From then on the pool opens from these devices.
 
 mod plan;
-mod server;
+pub(super) mod server;
 
 pub use pool_model::recovery::{RecoveryVersion, RecoveryVolume};
 use std::collections::{BTreeMap, BTreeSet};

@@ -10,7 +10,7 @@ use super::JobName;
 use crate::pool::Pool;
 use block::BlockDevice;
 use job_engine::{ClientLoad, Job, Settings, Spec, Subject};
-use pool_config::{JobKind, Plex, StoredJob, VolumeRecord};
+use pool_config::{JobKind, Plex, StoreKind, StoredJob, VolumeRecord};
 use pool_device::device::Device;
 use volume::Volume;
 
@@ -109,6 +109,11 @@ impl<D: BlockDevice> Pool<D> {
         let is_lost = |plex: &Plex| {
             !plex.is_attached() && moving.is_some_and(|job| job.retire.contains(&plex.uuid))
         };
+        // A map is small, and its volume is no safer than the map. So it does not queue behind the copies of other volumes.
+        let is_map = matches!(
+            record.store_kind(),
+            Some(StoreKind::Zeroing | StoreKind::Clone)
+        );
         self.engine.register(Spec {
             id,
             kind,
@@ -126,7 +131,7 @@ impl<D: BlockDevice> Pool<D> {
                 JobKind::Evacuate { device } | JobKind::Replace { old: device, .. } => Some(device),
                 _ => None,
             }),
-            restores_redundancy: record.plexes.iter().any(is_lost),
+            restores_redundancy: is_map && moving.is_some() || record.plexes.iter().any(is_lost),
         })
     }
 }

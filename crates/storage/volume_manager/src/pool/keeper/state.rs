@@ -89,6 +89,8 @@ pub(super) struct VolumeKeeper {
     pub(super) snapshots_change: Arc<Mutex<()>>,
     /// When that store may next try to follow the volume.
     pub(super) store: Backoff,
+    /// When the map of its zeroed chunks may next try to move to the volume's devices.
+    pub(super) map_move: Backoff,
     /// When the store of its checksums may next be updated.
     pub(super) checksums: Backoff,
     /// Free space that is kept for the store of its snapshots, because clones depend on them, and its bytes for each copy.

@@ -206,6 +206,7 @@ impl<D: BlockDevice> Keeper<D> {
             known.finish.worked();
             known.keys.worked();
             known.store.worked();
+            known.map_move.worked();
             known.keys_at = Duration::ZERO;
         }
     }

@@ -1,10 +1,11 @@
-//! Holding the space of a plan until its volumes are created, so that the keeper cannot take it for copies of keys.
+//! Holding the space of a plan until its volumes are created, so that no map and no copy of keys can take it.
 
 use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
 use super::{KEYS_BYTES, Plan, QUORUM_BYTES, Room, VolumePlan, Wanted};
+use crate::pool::create::place_ahead;
 use crate::pool::space::{Reserved, Space, Taking, places};
 use crate::pool::{CreateVolume, DEFAULT_STRIPE_UNIT_BYTES, LayoutRequest, Pool, PoolError};
 use block::BlockDevice;
@@ -27,15 +28,18 @@ pub(in crate::pool) struct Held {
 }
 
 impl Held {
-    /// Hands over the extents that were planned for exactly this request.
+    /// Hands over the extents that were planned for exactly this request. Those for another volume of its name are freed.
     pub(in crate::pool) fn take_volume(&mut self, request: &CreateVolume) -> Option<Placed> {
         let shape = |it: &CreateVolume| (it.size_bytes, it.layout, it.mirrors);
-        let (planned, _) = self.volumes.get(&request.name)?;
-        let is_same = shape(planned) == shape(request)
+        let (planned, placed) = self.volumes.remove(&request.name)?;
+        let is_same = shape(&planned) == shape(request)
             && planned.on == request.on
             && planned.keys_on == request.keys_on;
-        let taken = is_same.then(|| self.volumes.remove(&request.name))??;
-        Some(taken.1)
+        if !is_same {
+            placed.reserved.freed();
+            return None;
+        }
+        Some(placed)
     }
 
     /// Frees the space of one quorum region on `device`. The caller takes it before it gives up the pool's lock.
@@ -68,8 +72,8 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Holds the space of `plan` and of the quorum regions, in place of what was held before. [`Pool::volume_create`] and
     /// [`Pool::volumes_fit`] use it up for the volumes of `wanted`, and
-    /// [`QuorumRegions::reserve`](crate::pool::parts::QuorumRegions::reserve) for the regions. A volume that is not in the plan
-    /// is placed as usual.
+    /// [`QuorumRegions::reserve`](crate::pool::parts::QuorumRegions::reserve) for the regions. The volumes that are not in the
+    /// plan are placed one by one, and held too, up to the first that does not fit.
     ///
     /// # Errors
     /// [`PoolError`]; nothing is held then.
@@ -88,6 +92,16 @@ impl<D: BlockDevice> Pool<D> {
             for request in wanted.volumes {
                 if let Some(volume) = plan.get(&request.name) {
                     let placed = Taker::new(config, space).volume(request.layout, volume)?;
+                    let name = request.name.clone();
+                    held.volumes.insert(name, (request.clone(), placed));
+                }
+            }
+            for request in wanted.volumes {
+                if plan.get(&request.name).is_none() {
+                    // `volumes_fit` reports why.
+                    let Ok(placed) = place_ahead(&inner, request) else {
+                        break;
+                    };
                     let name = request.name.clone();
                     held.volumes.insert(name, (request.clone(), placed));
                 }

@@ -152,7 +152,7 @@ impl<D: BlockDevice> Survivor<D> {
 }
 
 /// Reports the state of each volume, and adds the changes of their records to `changes`.
-async fn volumes<D: BlockDevice>(
+pub(in crate::pool) async fn volumes<D: BlockDevice>(
     config: &Config,
     here: &Devices<D>,
     has_majority: bool,

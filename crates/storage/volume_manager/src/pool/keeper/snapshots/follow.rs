@@ -4,9 +4,11 @@
 use std::sync::Arc;
 
 use block::BlockDevice;
+use uuid::Uuid;
 
 use crate::pool::PoolError;
 use crate::pool::jobs::{Migrate, WhichPlex};
+use crate::pool::keeper::state::{Backoff, VolumeKeeper};
 use crate::pool::parts::Snapshots;
 use pool_config::{Plex, StoreKind, VolumeRecord};
 use volume::Volume;
@@ -26,6 +28,8 @@ pub(super) enum Step {
     TakePlacement,
     AddMirror,
     RemoveMirror,
+    /// The map of the zeroed chunks lies on a device that has none of the volume's data.
+    MoveBeside,
 }
 
 pub(super) fn next_step<D: BlockDevice>(owner: &Volume<D>, store: &Volume<D>) -> Option<Step> {
@@ -65,6 +69,34 @@ pub(super) fn next_step<D: BlockDevice>(owner: &Volume<D>, store: &Volume<D>) ->
     }
 }
 
+/// Whether the map of the zeroed chunks has to move to its volume's devices. The volume must not depend on any other.
+pub(super) fn has_strayed<D: BlockDevice>(owner: &Volume<D>, map: &Volume<D>) -> bool {
+    let is_served = owner.fault().is_none() && map.fault().is_none();
+    let (owner, map) = (owner.record(), map.record());
+    // A job or a repair may still change the devices of either.
+    let is_settled =
+        |record: &VolumeRecord| record.job.is_none() && record.plexes.iter().all(Plex::is_attached);
+    // After a revert, a map on the volume's disk counts as being as old as the data. One that moved there is not.
+    let is_trusted = owner.zeroing().is_some_and(|origin| !origin.went_back)
+        && map.store.as_ref().is_some_and(|store| !store.went_back);
+    is_served
+        && is_trusted
+        && is_settled(&owner)
+        && is_settled(&map)
+        && map.plexes.iter().any(|plex| !is_beside(plex, &owner))
+        && !own_devices(&owner).is_empty()
+}
+
+/// The devices of a volume's attached copies. Those outside its placement are left out, because a store would leave them again.
+fn own_devices(owner: &VolumeRecord) -> Vec<Uuid> {
+    let attached = owner.plexes.iter().filter(|plex| plex.is_attached());
+    let mut devices = Vec::from_iter(attached.flat_map(Plex::extents).map(|it| it.device));
+    devices.retain(|device| owner.placement.is_empty() || owner.placement.contains(device));
+    devices.sort_unstable();
+    devices.dedup();
+    devices
+}
+
 /// Whether a copy of a store lies only on devices that its volume uses now. If it is detached, it is about to return.
 fn is_beside(plex: &Plex, owner: &VolumeRecord) -> bool {
     plex.extents().all(|extent| {
@@ -84,7 +116,25 @@ fn surplus(owner: &VolumeRecord, store: &VolumeRecord) -> WhichPlex {
     })
 }
 
+impl VolumeKeeper {
+    /// When a step may be tried again. A map that finds no room must not delay the other steps.
+    pub(super) fn delay_of(&mut self, step: Step) -> &mut Backoff {
+        match step {
+            Step::MoveBeside => &mut self.map_move,
+            _ => &mut self.store,
+        }
+    }
+}
+
 impl<D: BlockDevice> Snapshots<'_, D> {
+    /// Those of a volume's own devices that take new data. A device that is being emptied does not.
+    async fn open_devices_of(self, owner: &VolumeRecord) -> Result<Vec<Uuid>, PoolError> {
+        let mut open = self.pool.inner.lock().await.data_devices(&[])?;
+        let own = own_devices(owner);
+        open.retain(|device| own.contains(device));
+        Ok(open)
+    }
+
     pub(super) async fn adjust_store(
         self,
         owner: Arc<Volume<D>>,
@@ -94,10 +144,10 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         let done = self.take_step(&owner, &store, step).await;
         let mut known = self.pool.keeper.volume(owner.uuid());
         match done {
-            Ok(()) => known.store.worked(),
+            Ok(()) => known.delay_of(step).worked(),
             Err(error) => {
-                tracing::warn!(store = store.record().name, ?step, %error, "a snapshot store cannot follow its volume yet");
-                known.store.failed(self.pool.clock.now());
+                tracing::warn!(store = store.record().name, ?step, %error, "a store cannot follow its volume yet");
+                known.delay_of(step).failed(self.pool.clock.now());
             }
         }
     }
@@ -140,12 +190,15 @@ impl<D: BlockDevice> Snapshots<'_, D> {
                     })
                     .await
             }
-            Step::Migrate => {
+            Step::Migrate | Step::MoveBeside => {
+                let to = match step {
+                    Step::MoveBeside => self.open_devices_of(&wanted).await?,
+                    _ => wanted.placement.clone(),
+                };
                 let devices = self.pool.device_view().await;
-                let names =
-                    |uuids: &[uuid::Uuid]| uuids.iter().map(|uuid| devices.name(*uuid)).collect();
+                let names = |uuids: &[Uuid]| uuids.iter().map(|uuid| devices.name(*uuid)).collect();
                 let request = Migrate {
-                    to: names(&wanted.placement),
+                    to: names(&to),
                     keys_to: names(&wanted.keys_placement),
                     mirrors: Some(wanted.plexes.len()),
                     ..Migrate::default()
@@ -164,12 +217,22 @@ impl<D: BlockDevice> Snapshots<'_, D> {
                     })
                     .await
             }
-            Step::AddMirror => self
-                .pool
-                .jobs()
-                .add_mirror(&record.name, &[], None)
-                .await
-                .map(drop),
+            Step::AddMirror => {
+                let jobs = self.pool.jobs();
+                if record.store_kind() == Some(StoreKind::Zeroing) {
+                    let own = self.open_devices_of(&wanted).await?;
+                    let devices = self.pool.device_view().await;
+                    let on = Vec::from_iter(own.iter().map(|uuid| devices.name(*uuid)));
+                    match jobs.add_mirror(&record.name, &on, None).await {
+                        Ok(_) => return Ok(()),
+                        // A copy elsewhere is better than none. It moves when there is room.
+                        Err(error) => {
+                            tracing::warn!(store = record.name, %error, "the new copy cannot lie on the volume's devices")
+                        }
+                    }
+                }
+                jobs.add_mirror(&record.name, &[], None).await.map(drop)
+            }
             Step::RemoveMirror => {
                 self.pool
                     .jobs()

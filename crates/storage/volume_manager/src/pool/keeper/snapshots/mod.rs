@@ -78,11 +78,16 @@ impl<'a, D: BlockDevice> Snapshots<'a, D> {
             .or_else(|| step_of(StoreKind::Zeroing, map_kind == Some(StoreKind::Zeroing)))
             .or_else(|| step_of(StoreKind::Snapshots, needs_store))
             .or_else(|| step_of(StoreKind::Clone, map_kind == Some(StoreKind::Clone)))
-            .or_else(|| step_of(StoreKind::Checksums, true));
+            .or_else(|| step_of(StoreKind::Checksums, true))
+            // Last, because it may wait long for room.
+            .or_else(|| {
+                let map = self.pool.store_of(&owner, StoreKind::Zeroing)?;
+                follow::has_strayed(&owner, &map).then_some((map, follow::Step::MoveBeside))
+            });
         let Some((store, step)) = step else {
             return checksums_rest && !is_receiving;
         };
-        if self.pool.keeper.volume(uuid).store.is_over(now) {
+        if self.pool.keeper.volume(uuid).delay_of(step).is_over(now) {
             tasks.start(Key::Store(uuid), self.adjust_store(owner, store, step));
         }
         false

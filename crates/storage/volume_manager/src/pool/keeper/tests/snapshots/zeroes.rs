@@ -1,6 +1,7 @@
 //! New space that is zeroed in the background, and what the filler costs.
 
 mod failures;
+mod places;
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
@@ -472,5 +473,33 @@ fn queued_clones_rest_and_still_serve_their_guests() {
             clones.iter().all(|clone| clone.record().origin.is_none())
         })
         .await;
+    });
+}
+
+#[test]
+fn an_erase_leaves_no_earlier_data_on_the_disk() {
+    unzeroed(8 * MIB, &["d0"], async |case| {
+        put(&case.v, MIB, 7).await;
+        case.v.erase(0, 8 * MIB).await.unwrap();
+        let buffer = aligned_buffer(8 * MIB as usize);
+        let (read, raw) = volume::Layer::read(case.v.mirror(), 0, buffer, Writer::Patient).await;
+        assert!(read.is_ok() && raw.iter().all(|byte| *byte == 0));
+    });
+}
+
+#[test]
+fn a_tenant_at_its_quota_gets_a_map() {
+    unzeroed(MIB, &["d0"], async |Case { pool, .. }| {
+        let tenant = pool_config::TenantRecord {
+            volumes_max: 1,
+            quota_bytes: 4 * MIB,
+            ..Default::default()
+        };
+        pool.tenants().create("acme", &tenant).await.unwrap();
+        pool.engine.set_closed(true);
+        let wanted = request("acme/v", 4, 1, &["d1"]);
+        let (v, reason) = pool.filling().create(wanted).await.unwrap();
+        assert!(reason.is_none() && pool.store_of(&v, StoreKind::Zeroing).is_some());
+        assert_eq!(pool.tenants().usage_of("acme").bytes, 4 * MIB);
     });
 }

@@ -101,15 +101,25 @@ fn after_a_reverted_disk_the_map_counts_only_when_an_operator_says_so() {
         put(&case.v, 0, 1).await;
         case.v.flush().await.unwrap();
         wait_for_counters().await;
+        let store_verification = |record: &mut pool_config::VolumeRecord| {
+            record.resume.verifications.push(Default::default());
+            Ok(())
+        };
+        case.pool
+            .change_settings(&case.v, store_verification)
+            .await
+            .unwrap();
         let image = case.world.image(0);
         put(&case.v, MIB, 2).await;
         wait_for_counters().await;
+        assert_eq!(case.v.record().resume.verifications.len(), 1);
         let world = case.world.after(Stop::Kill, 1);
         world.swap(0, image);
         world.run(async {
             let (pool, events) = open(&world, &[0, 1, 2]).await;
             keep(&pool);
             let v = pool.volume_accept_rollback("v", None).await.unwrap();
+            assert_eq!(v.record().resume.verifications, []);
             let case = Case {
                 world: world.clone(),
                 pool,
@@ -152,6 +162,30 @@ fn after_a_recovery_of_the_configuration_the_map_can_be_accepted() {
             assert_eq!(written(&case.v).await, [(MIB, 7)]);
         })
         .await;
+    });
+}
+
+#[test]
+fn a_recovery_that_keeps_an_older_copy_drops_the_map() {
+    unzeroed(2 * MIB, &["d0", "d1"], async |case| {
+        let device = case.pool.devices().record("d1").await.unwrap().uuid;
+        let mut here = case.pool.inner.lock().await.devices.clone();
+        here.retain(|uuid, _| *uuid == device);
+        case.pool.devices().fail("d1").await.unwrap();
+        put(&case.v, 0, 1).await;
+        let config = case.pool.inner.lock().await.config().unwrap().clone();
+        let mut changes = Vec::new();
+        let found =
+            crate::pool::recover_pool::server::volumes(&config, &here, true, false, &mut changes)
+                .await
+                .unwrap();
+        assert_eq!(found[0].data, crate::pool::Surviving::Older);
+        let origins = changes.iter().filter_map(|change| match change {
+            pool_config::Change::Volume(record) => record.zeroing(),
+            _ => None,
+        });
+        let states = Vec::from_iter(origins.map(|origin| (origin.has_map, origin.went_back)));
+        assert_eq!(states, [(false, true)]);
     });
 }
 
