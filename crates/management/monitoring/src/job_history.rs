@@ -15,13 +15,14 @@ use volume_manager::pool::keeper::PoolEvent;
 
 /// How many finished jobs are listed.
 const LISTED: usize = 1000;
-const KINDS: [&str; 6] = [
+const KINDS: [&str; 7] = [
     "job-started",
     "job-done",
     "job-cancelled",
     "job-failed",
     "resync",
     "tenant-deleted",
+    "volume-renamed",
 ];
 
 /// The jobs that finished last, newest first.
@@ -64,6 +65,14 @@ impl History {
                 return self
                     .finished
                     .retain(|job| tenant::of(&job.volume) != Some(&gone));
+            }
+            Event::VolumeRenamed { volume, name, .. } => {
+                let moved = Vec::from_iter(self.started.extract_if(.., |(of, _), _| *of == volume));
+                return self.started.extend(
+                    moved
+                        .into_iter()
+                        .map(|((_, kind), start)| ((name.clone(), kind), start)),
+                );
             }
             _ => return,
         };
@@ -137,7 +146,8 @@ mod tests {
             json!({"event": "resync-done", "volume": "v"}),
             json!({"event": "job-failed", "volume": "v", "job": "send", "reason": "gone"}),
             json!({"event": "job-done", "volume": "acme/w", "job": "clone"}),
-            json!({"event": "job-cancelled", "volume": "v", "job": "migrate"}),
+            json!({"event": "volume-renamed", "volume": "v", "name": "x", "by": {"uid": 0, "pid": 9}}),
+            json!({"event": "job-cancelled", "volume": "x", "job": "migrate"}),
             json!({"event": "tenant-deleted", "tenant": "acme", "by": {"uid": 0, "pid": 9}}),
         ];
         let mut history = History::default();
@@ -157,7 +167,7 @@ mod tests {
         let expected = [
             "resync done Some(1) Some(4) [] None",
             "send failed None Some(5) [] Some(\"gone\")",
-            "migrate cancelled Some(0) Some(7) [\"d1\"] None",
+            "migrate cancelled Some(0) Some(8) [\"d1\"] None",
         ];
         assert_eq!(
             history.finished.iter().map(line).collect::<Vec<_>>(),

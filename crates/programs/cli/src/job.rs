@@ -29,7 +29,8 @@ const INTERRUPTED: i32 = 130;
 rollback, verify, send or receive. Jobs run in the daemon. Four run at a time, unless 'job limit' sets another number. The \
 others are queued, and those that restore redundancy come first.
 
-A volume can have several jobs. A command means the first one that is listed, unless --job names another."
+A volume can have several jobs. Without --job, a command means the one that moves it or adds a copy, or else its resync, \
+or else the filling of the clone. Scripts should give --job for any other kind."
 )]
 pub enum JobCommand {
     /// List the current jobs
@@ -113,7 +114,7 @@ pub struct Rate(pub Option<u64>);
 
 fn rate_or_auto(text: &str) -> Result<Rate, String> {
     match text {
-        "auto" => Ok(Rate(None)),
+        "auto" | "none" => Ok(Rate(None)),
         _ => match parse_rate(text) {
             Ok(rate) => Ok(Rate(Some(rate))),
             Err(error) => Err(format!("{error}; 'auto' sets no limit")),
@@ -379,8 +380,21 @@ mod tests {
     }
 
     #[test]
+    fn an_older_daemon_is_named_as_the_cause() {
+        let said = |message: &str| crate::blame_older_daemon(Failure::usage(message)).message;
+        assert_eq!(
+            said(
+                "the request is not understood: unknown field `job`, expected `volume` or `action`"
+            ),
+            "the daemon is an older version, which does not know 'job'"
+        );
+        assert_eq!(said("unknown field `job`"), "unknown field `job`");
+    }
+
+    #[test]
     fn rates() {
         assert_eq!(rate_or_auto("auto"), Ok(Rate(None)));
+        assert_eq!(rate_or_auto("none"), Ok(Rate(None)));
         assert_eq!(rate_or_auto("2M"), Ok(Rate(Some(2 << 20))));
         assert_eq!(rate_or_auto("2M/s"), Ok(Rate(Some(2 << 20))));
         assert!(rate_or_auto("0").is_err());

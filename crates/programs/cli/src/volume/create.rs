@@ -146,18 +146,16 @@ fn naa(text: &str) -> Result<String, String> {
 
 /// The further lines about a volume that was created or has grown.
 pub(super) fn notes(volume: &Volume) -> String {
-    let zeroing = volume
-        .zeroing
-        .iter()
-        .map(|_| "\nit can be used at once, and is zeroed in the background".to_owned());
-    zeroing
-        .chain(
-            volume
-                .warnings
-                .iter()
-                .map(|text| format!("\nwarning: {text}")),
-        )
-        .collect()
+    notes_of(volume.zeroing.is_some(), &volume.warnings)
+}
+
+fn notes_of(is_zeroing: bool, warnings: &[String]) -> String {
+    // The job may be that of an earlier growth.
+    let was_zeroed = warnings.iter().any(|text| text.contains("zeroed first"));
+    let zeroing = (is_zeroing && !was_zeroed)
+        .then(|| "\nit can be used at once, and is zeroed in the background".to_owned());
+    let warnings = warnings.iter().map(|text| format!("\nwarning: {text}"));
+    zeroing.into_iter().chain(warnings).collect()
 }
 
 fn in_words(volume: &Volume) -> String {
@@ -233,6 +231,13 @@ pub(super) fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn space_that_was_zeroed_first_is_not_zeroed_in_the_background() {
+        let warning = "the new space had to be zeroed first".to_owned();
+        assert!(super::notes_of(true, &[]).contains("background"));
+        assert!(!super::notes_of(true, &[warning]).contains("background"));
+    }
+
     #[test]
     fn an_naa_is_read_as_other_programs_print_it() {
         let digits = "6001405c3a8f2b1d9e44a7b8c6d5e4f3";

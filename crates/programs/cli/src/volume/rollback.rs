@@ -5,6 +5,7 @@ use api::failure::Failure;
 use api::model::{VolumeState, ZeroAgain};
 use api::names::object_name;
 use api::names::owned_name;
+use api::size::HumanSize;
 use clap::Args;
 
 use super::super::Context;
@@ -41,6 +42,25 @@ pub struct AcceptRollbackArgs {
     pub yes: bool,
 }
 
+/// What a choice of `--zero` costs a volume with `new_bytes` of new space.
+fn loss(name: &str, zero: ZeroAgain, new_bytes: u64) -> String {
+    let size = HumanSize(new_bytes);
+    let data = match zero {
+        ZeroAgain::Unmarked => format!(
+            "Volume {name} loses what guests wrote wherever its map is damaged or out of date. That can be most of its {size} of new space."
+        ),
+        ZeroAgain::All => {
+            format!("Volume {name} loses everything that guests wrote to its {size} of new space.")
+        }
+        ZeroAgain::None => {
+            format!("The guests of volume {name} may be able to read the data of deleted volumes.")
+        }
+    };
+    format!(
+        "{data}\nIts snapshots that include the new space are lost, and so are their views and the unfilled parts of their clones."
+    )
+}
+
 pub(super) fn accept(context: &Context, args: AcceptRollbackArgs) -> Result<(), Failure> {
     let AcceptRollbackArgs {
         name,
@@ -55,11 +75,9 @@ pub(super) fn accept(context: &Context, args: AcceptRollbackArgs) -> Result<(), 
         let older = format!(
             "Volume {name} continues with older data. Everything that was written later is lost."
         );
-        let zeroed = zero.filter(|_| volume.zeroing.is_some()).map(|zero| match zero {
-            ZeroAgain::Unmarked => format!("Volume {name} loses what guests wrote to the chunks that its map does not mark."),
-            ZeroAgain::All => format!("Volume {name} loses everything that guests wrote to its new space."),
-            ZeroAgain::None => format!("The guests of volume {name} may be able to read the data of deleted volumes."),
-        });
+        let zeroed = zero
+            .zip(volume.zeroing.as_ref())
+            .map(|(zero, zeroing)| loss(&name, zero, zeroing.total_bytes));
         let losses = Vec::from_iter(
             volume
                 .rolled_back

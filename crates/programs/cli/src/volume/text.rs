@@ -233,6 +233,13 @@ fn plexes(plexes: &[Plex]) -> String {
 /// What `volume verify` found.
 pub(super) fn verified(found: &Verified) -> String {
     let mut lines = vec![match found.mismatched_bytes {
+        0 if found.skipped_bytes > 0 && found.checked_bytes == 0 => {
+            "no data was compared".to_owned()
+        }
+        0 if found.skipped_bytes > 0 => format!(
+            "only {} compared, and that part is equal",
+            HumanSize(found.checked_bytes)
+        ),
         0 if found.checked_bytes == 0 => {
             "there is one copy of the data: nothing to compare".to_owned()
         }
@@ -246,7 +253,7 @@ pub(super) fn verified(found: &Verified) -> String {
     }];
     if found.skipped_bytes > 0 {
         lines.push(format!(
-            "{} skipped: a copy is still being resynced there",
+            "{} skipped: a copy is detached or out of date there",
             HumanSize(found.skipped_bytes)
         ));
     }

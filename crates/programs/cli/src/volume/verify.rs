@@ -101,6 +101,12 @@ fn verdict(found: &Verified, repair: bool) -> Result<(), Failure> {
         return Ok(());
     }
     let name = &found.volume;
+    if found.skipped_bytes > 0 && found.mismatched_bytes == found.repaired_bytes {
+        return Err(Failure::failed(format!("a copy of volume {name} is detached or out of date")).advise(format!(
+            "bring its device back ('ringfence device list', 'ringfence device online NAME'), wait for the resync, and then run: \
+             ringfence volume verify {name} --repair"
+        )));
+    }
     let advice = if found.undecided_bytes > 0 {
         format!(
             "there is no majority or checksum to decide which copy is correct, so these blocks were not changed. Find the faulty device ('ringfence device \
@@ -112,4 +118,27 @@ fn verdict(found: &Verified, repair: bool) -> Result<(), Failure> {
         format!("repair them: ringfence volume verify {name} --repair")
     };
     Err(Failure::failed(format!("the copies of volume {name} differ")).advise(advice))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_copy_is_neither_equal_nor_different() {
+        let mut found: Verified = serde_json::from_value(json!({
+            "volume": "v", "checked_bytes": 512, "skipped_bytes": 512, "mismatched_bytes": 0, "repaired_bytes": 0,
+            "mismatches": [], "keys_stale": [], "keys_repaired": 0,
+        }))
+        .unwrap();
+        assert!(verified(&found).starts_with("only ") && verdict(&found, false).is_ok());
+        found.keys_stale.push("d2".to_owned());
+        assert!(
+            verdict(&found, false)
+                .unwrap_err()
+                .advice
+                .unwrap()
+                .contains("device online")
+        );
+    }
 }

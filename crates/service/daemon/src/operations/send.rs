@@ -4,8 +4,8 @@
 //! after a restart.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use api::data::Data;
@@ -15,8 +15,10 @@ use api::protocol::Sink;
 use futures_lite::future::or;
 use parking_lot::Mutex;
 use uuid::Uuid;
+use volume_manager::VolumeError;
 use volume_manager::job_engine::{Job, Outcome, Stopped, in_background};
 use volume_manager::pool::TRANSFER_PATIENCE;
+use volume_manager::volume::SnapshotReadError;
 
 use super::snapshot::unreadable;
 use super::transfer::uuid;
@@ -26,12 +28,16 @@ use super::{Operations, SnapshotOps, telling};
 const SENDS_MAX: usize = 64;
 /// How long a cancelled send is remembered, so that its client does not begin it again.
 const CANCELLED_FOR: Duration = Duration::from_secs(600);
+/// The same for a send that has failed.
+const FAILED_FOR: Duration = Duration::from_secs(5);
 
 /// One send. Each read in flight holds a reference.
 struct Sending {
     job: Job,
     was_used: AtomicBool,
     is_cancelled: AtomicBool,
+    /// Why the snapshot cannot be read. The other reads of the send get the same answer.
+    failed: OnceLock<Failure>,
 }
 
 /// The volume of a send, and the ID that its client has chosen.
@@ -69,6 +75,7 @@ impl Sends {
             job: register(),
             was_used: AtomicBool::new(false),
             is_cancelled: AtomicBool::new(false),
+            failed: OnceLock::new(),
         });
         all.insert(key, Arc::clone(&send));
         let (this, watched) = (self.clone(), Arc::clone(&send));
@@ -91,6 +98,9 @@ impl Sends {
             send.is_cancelled.store(true, Relaxed);
             send.job.end(Outcome::Cancelled);
             reactor::sleep(CANCELLED_FOR).await;
+        } else if send.failed.get().is_some() {
+            // A read that is still on its way must not begin the job again.
+            reactor::sleep(FAILED_FOR).await;
         }
         send.job.leave();
         self.0.lock().remove(&key);
@@ -105,7 +115,27 @@ impl Sending {
             .set_progress(listed_bytes.max(done_bytes).min(total_bytes), total_bytes);
     }
 
+    /// Ends the job if another try cannot help.
+    fn read_has_failed(&self, volume: &str, error: SnapshotReadError) -> Failure {
+        let is_final = matches!(
+            error,
+            SnapshotReadError::Deleted
+                | SnapshotReadError::Lost(_)
+                | SnapshotReadError::Damaged { .. }
+                | SnapshotReadError::FailsChecksum { .. }
+                | SnapshotReadError::Volume(VolumeError::OriginLost { .. })
+        );
+        let failure = unreadable(volume, error);
+        if is_final && self.failed.set(failure.clone()).is_ok() {
+            self.job.end(Outcome::Failed(failure.message.clone()));
+        }
+        failure
+    }
+
     fn failure(&self, stopped: Stopped) -> Failure {
+        if let Some(failure) = self.failed.get() {
+            return failure.clone();
+        }
         match stopped == Stopped::Cancelled || self.is_cancelled.load(Relaxed) {
             true => Failure::failed("the job that sends the snapshot was cancelled"),
             false => Failure::refused(stopped.to_string()).with_code(Code::TryAgain),
@@ -175,7 +205,7 @@ impl SnapshotOps {
         );
         let read = move |client_gone: telling::ClientGone| async move {
             let read = found.read_snapshot(id, offset_bytes, length_bytes as usize);
-            let read = match send {
+            match send {
                 Some((send, done_bytes, total_bytes)) => {
                     let withdrawn = async {
                         client_gone.await;
@@ -186,10 +216,10 @@ impl SnapshotOps {
                     in_background(read)
                         .await
                         .inspect(|_| send.reach(done_bytes, total_bytes))
+                        .map_err(|error| send.read_has_failed(&owned, error))
                 }
-                None => read.await,
-            };
-            read.map_err(|error| unreadable(&owned, error))
+                None => read.await.map_err(|error| unreadable(&owned, error)),
+            }
         };
         let data = telling::run_for_job(
             &self.threads.background,

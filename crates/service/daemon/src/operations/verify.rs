@@ -181,6 +181,7 @@ impl VerifyOps {
                     .advise("repeat the command when a server is active; it continues from the last stored position"));
             }
         };
+        let (gap, has_lost_copy) = (verified.gap(), verified.has_lost_copy);
         let found = Verified {
             volume: name.clone(),
             checked_bytes: verified.checked_bytes,
@@ -199,12 +200,24 @@ impl VerifyOps {
         };
         lock(&self.differences).note(run.volume.uuid(), run.volume.lun(), &found);
         self.health_may_have_changed();
-        self.audit.log().record(Event::VolumeVerified {
-            volume: name,
-            mismatched_bytes: found.mismatched_bytes,
-            repaired_bytes: found.repaired_bytes,
-            by: run.operator(),
-        });
-        Ok(found)
+        // The event would say "no difference" of the skipped part too. The job's failure is in the log instead.
+        if gap.is_none() || found.mismatched_bytes > 0 {
+            self.audit.log().record(Event::VolumeVerified {
+                volume: name.clone(),
+                mismatched_bytes: found.mismatched_bytes,
+                repaired_bytes: found.repaired_bytes,
+                by: run.operator(),
+            });
+        }
+        // A result with a remaining difference is returned, because it fails the command too and lists the difference.
+        match gap.filter(|_| has_lost_copy && found.is_clean()) {
+            Some(gap) => Err(Failure::failed(format!(
+                "the verification of volume {name} is incomplete: {gap}"
+            ))
+            .advise(format!(
+                "verify it again when 'ringfence volume show {name}' shows two complete copies"
+            ))),
+            None => Ok(found),
+        }
     }
 }

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use super::change::{Edit, extents_of};
+use super::jobs::JobName;
 use super::zeroing::discard;
 use super::{Inner, Pool, PoolError, SnapshotError};
 use block::BlockDevice;
+use job_engine::Outcome;
 use pool_config::{Change, VolumeRecord};
 use uuid::Uuid;
 use volume::Volume;
@@ -65,6 +67,12 @@ impl<D: BlockDevice> Pool<D> {
             .flat_map(|volume| extents_of(&volume.record()))
             .collect();
         let reserved = inner.space.hold(extents.clone());
+        // A resync and a transfer have no such ending, or record their own.
+        let mut jobs = self.engine.jobs_of(uuid);
+        jobs.retain(|job| {
+            job.kind().moves_data()
+                || matches!(job.kind(), JobName::Clone | JobName::Zero | JobName::Verify)
+        });
         self.commit(
             &mut inner,
             edits,
@@ -85,6 +93,9 @@ impl<D: BlockDevice> Pool<D> {
         let mut extents = inner.on_devices(usable);
         drop(inner);
         self.filling().forget(&record);
+        if !volume.is_store() {
+            jobs.iter().for_each(|job| job.end(Outcome::Cancelled));
+        }
         for volume in &doomed {
             self.drain_deleted(volume).await;
             if let Ok(region) = volume.private_region() {

@@ -271,7 +271,8 @@ impl Placing<'_> {
         let mut candidates = self.candidates(request.on, request.avoid);
         candidates.retain(|device| self.machines.allows_copy(*device, request.avoid));
         if candidates.is_empty() && self.machines.separates_copies() && !request.avoid.is_empty() {
-            let problem = "each copy of a volume requires a server of its own, and the devices that it may use are in too few servers".into();
+            let problem = "each copy of a volume requires a server of its own, and the devices that it may use are in too few servers; \
+                start any server that is down, or ask for fewer copies".into();
             return Err(PoolError::Machines { problem });
         }
         self.in_one_machine(&candidates, |this, devices| this.plex_on(request, devices))

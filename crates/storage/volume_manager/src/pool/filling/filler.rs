@@ -13,7 +13,7 @@ use block::{BlockDevice, aligned_buffer};
 use bytes::Bytes;
 use futures_lite::future::{or, yield_now, zip};
 use job_engine::{Job, Outcome, in_background};
-use pool_config::{OriginRecord, Plex};
+use pool_config::{OriginRecord, Plex, VolumeRecord};
 use uuid::Uuid;
 use volume::chunks::{ChunkSet, push_range};
 use volume::origin::Purpose;
@@ -70,6 +70,20 @@ impl Trouble {
             IDLE_RETRY
         }
     }
+}
+
+/// The copies that must have all zeroes before the job ends. A clone has none, and a copy that a job is adding does not count.
+fn copies_to_zero<'a>(
+    record: &'a VolumeRecord,
+    origin: &'a OriginRecord,
+) -> impl Iterator<Item = &'a Plex> + Clone {
+    record.plexes.iter().filter(move |plex| {
+        let is_fresh = record
+            .job
+            .as_ref()
+            .is_some_and(|job| job.fresh.contains(&plex.uuid));
+        origin.zeroes_from.is_some() && !is_fresh
+    })
 }
 
 struct Filler<'a, D> {
@@ -256,7 +270,11 @@ impl<D: BlockDevice> Filler<'_, D> {
         let stall = troubles
             .into_iter()
             .find_map(|trouble| trouble.reason.clone());
-        match &stall {
+        // The new space stays usable while the job waits for a copy, so that is a stall of the job alone.
+        let of_copy = self
+            .lacks_copy()
+            .then_some("a copy is detached, and still has earlier data");
+        match stall.as_deref().or(of_copy) {
             Some(reason) => job.stall(reason),
             None => job.unstall(),
         }
@@ -267,6 +285,20 @@ impl<D: BlockDevice> Filler<'_, D> {
         if let Some(status) = self.filling.pool.origin_status(&self.volume) {
             job.set_progress(status.filled_bytes, status.total_bytes);
         }
+    }
+
+    /// Whether all is zeroed, and only a detached copy keeps the job from ending.
+    fn lacks_copy(&self) -> bool {
+        let record = self.volume.record();
+        let is_detached = record
+            .zeroing()
+            .is_some_and(|origin| copies_to_zero(&record, origin).any(|plex| !plex.is_attached()));
+        is_detached
+            && self
+                .volume
+                .origin()
+                .filled()
+                .is_some_and(|it| it.missing_count() == 0)
     }
 
     /// Does one thing that must not wait for the job's turn. Returns whether there was one.
@@ -298,16 +330,7 @@ impl<D: BlockDevice> Filler<'_, D> {
             self.volume.origin().requests().next_work(),
             self.volume.record(),
         );
-        let is_fresh = |plex: &&Plex| {
-            record
-                .job
-                .as_ref()
-                .is_some_and(|job| job.fresh.contains(&plex.uuid))
-        };
-        let mut plexes = record
-            .plexes
-            .iter()
-            .filter(|plex| origin.zeroes_from.is_some() && !is_fresh(plex));
+        let mut plexes = copies_to_zero(&record, origin);
         let is_detached = plexes.clone().any(|plex| !plex.is_attached());
         let must_wait = is_detached || plexes.any(|plex| self.volume.missing_bytes(plex.uuid) > 0);
         job.wait_for(must_wait.then(|| "a copy that is detached or out of date".to_owned()));

@@ -130,7 +130,7 @@ impl<D: BlockDevice> Filling<'_, D> {
         origin: &OriginRecord,
     ) -> Result<Arc<Volume<D>>, Refusal> {
         let map = self.pool.store_of(volume, origin.map_kind());
-        map.ok_or_else(|| Refusal::for_good("the map of its filled chunks is gone"))
+        map.ok_or_else(|| Refusal::for_good(format!("{} is gone", origin.map_kind().content())))
     }
 
     /// Reads the map of a volume that is being filled, unless that is done. Requests to the unfilled part wait until then.
@@ -147,10 +147,11 @@ impl<D: BlockDevice> Filling<'_, D> {
         let Some(origin) = record.filling().filter(|_| layer.filled().is_none()) else {
             return Ok(());
         };
+        let what = origin.map_kind().content();
         let went_back = || {
-            Refusal::for_good(
-                "the volume or the map of its filled chunks may have gone back to an older state",
-            )
+            Refusal::for_good(format!(
+                "the volume or {what} may have gone back to an older state"
+            ))
         };
         match (origin.has_map, origin.went_back) {
             // The configuration may be from before the volume was used.
@@ -186,9 +187,7 @@ impl<D: BlockDevice> Filling<'_, D> {
             .read_bits(filled.chunks, damage, |chunk| filled.insert(chunk))
             .await;
         read.map_err(|error| match error {
-            BitsError::Damaged(_) => {
-                Refusal::for_good(format!("the map of its filled chunks is damaged: {error}"))
-            }
+            BitsError::Damaged(_) => Refusal::for_good(format!("{what} is damaged: {error}")),
             BitsError::Store(error) => Refusal::for_now(error),
         })?;
         layer.set_filled(Arc::new(filled));

@@ -52,7 +52,7 @@ impl<D: BlockDevice> Filling<'_, D> {
     /// Serves the new part of a volume again, after its map was lost. The snapshots that include that part are lost.
     ///
     /// # Errors
-    /// [`JobError::Nothing`] if no decision is needed, or if the map cannot support [`ZeroAgain::Unmarked`].
+    /// [`JobError::Nothing`] if no decision is needed, [`JobError::Undecided`] if the map cannot support [`ZeroAgain::Unmarked`].
     pub async fn zero_again(&self, name: &str, which: ZeroAgain) -> Result<(), PoolError> {
         let (pool, volume) = (self.pool, self.pool.own_volume(name)?);
         volume.check_served()?;
@@ -166,10 +166,11 @@ impl<D: BlockDevice> Filling<'_, D> {
     ) -> Result<ChunkSet, PoolError> {
         let (pool, record) = (self.pool, volume.record());
         let unusable = |problem: &dyn std::fmt::Display| {
-            refused(format!(
+            let what = format!(
                 "the map of the zeroed chunks of volume {} cannot be used: {problem}; choose 'all' or 'none'",
                 record.name
-            ))
+            );
+            PoolError::from(JobError::Undecided { what })
         };
         let mut map = self
             .map_of(volume, origin)
@@ -203,6 +204,17 @@ impl<D: BlockDevice> Filling<'_, D> {
             .read_bits(marked.chunks, Damage::Clear, |chunk| marked.insert(chunk))
             .await;
         read.map_err(|error| unusable(&error))?;
+        // The chunks that only this second reading sets are those whose part of the map is damaged.
+        let first = origin.zeroes_from.unwrap_or(0) / marked.chunk_bytes;
+        let mut unknown = 0;
+        let count = |chunk| unknown += u64::from(u64::from(chunk) >= first && !marked.has(chunk));
+        let read = map.read_bits(marked.chunks, Damage::Set, count).await;
+        read.map_err(|error| unusable(&error))?;
+        if first + unknown >= u64::from(marked.chunks) {
+            return Err(unusable(
+                &"no part of it is valid, so 'unmarked' would zero all of the new space",
+            ));
+        }
         Ok(marked)
     }
 }

@@ -11,7 +11,8 @@ use pool_config::StoreKind;
 pub enum JobError {
     /// A volume has at most one job that moves data.
     #[error(
-        "volume {volume} has a job already ({job}); wait for it or cancel it with `ringfence job cancel {volume}`"
+        "volume {volume} has a job already ({}); wait for it or cancel it with `ringfence job cancel {volume}`",
+        .job.replace("add-mirror", "add-copy")
     )]
     Busy {
         /// The volume.
@@ -129,6 +130,12 @@ pub enum JobError {
     SameDevice {
         /// The device.
         name: String,
+    },
+    /// The map of a volume's zeroed chunks needs another decision.
+    #[error("{what}")]
+    Undecided {
+        /// What was found, and what to choose.
+        what: String,
     },
     /// Nothing to do.
     #[error("{what}; nothing to do")]
@@ -290,7 +297,9 @@ impl JobError {
     pub fn kind(&self) -> PoolErrorKind {
         match self {
             JobError::NoJob { .. } | JobError::NoSuchPlex { .. } => PoolErrorKind::NotFound,
-            JobError::SameDevice { .. } | JobError::Nothing { .. } => PoolErrorKind::Usage,
+            JobError::SameDevice { .. } | JobError::Undecided { .. } | JobError::Nothing { .. } => {
+                PoolErrorKind::Usage
+            }
             JobError::Busy { .. }
             | JobError::Resync { .. }
             | JobError::Clone { .. }

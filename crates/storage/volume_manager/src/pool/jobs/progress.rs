@@ -233,7 +233,12 @@ impl<D: BlockDevice> Jobs<'_, D> {
             .engine
             .job(origin.uuid)
             .and_then(|job| job.status());
-        let stall = status.trouble.map(|reason| Stall {
+        // Only the job knows that it waits for a detached copy.
+        let of_job = running.as_ref().and_then(|it| match &it.state {
+            JobState::Stalled { reason, .. } => Some(reason.clone()),
+            _ => None,
+        });
+        let stall = status.trouble.or(of_job).map(|reason| Stall {
             reason,
             ranges: Vec::new(),
         });

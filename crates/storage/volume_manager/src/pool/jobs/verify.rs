@@ -15,6 +15,7 @@ use page_store::Finding;
 pub use pool_config::VerifyOptions;
 use pool_config::{StoredJob, VerificationRecord};
 use pool_device::fresh_uuid::fresh_uuid;
+use pool_model::HumanSize;
 pub use pool_model::Mismatch;
 use volume::Volume;
 
@@ -41,6 +42,8 @@ pub struct Verified {
     pub checked_bytes: u64,
     /// The bytes that were left out, because they are not complete in two copies yet.
     pub skipped_bytes: u64,
+    /// Whether they were left out because a copy was lost after the verification had begun.
+    pub has_lost_copy: bool,
     /// The first thousand mismatches. Of those that were found before a restart, only the first few are listed.
     pub mismatches: Vec<Mismatch>,
     /// The bytes that differed.
@@ -55,6 +58,18 @@ pub struct Verified {
     pub no_checksums: Option<String>,
     /// Why it did not reach the end, if it did not.
     pub stopped: Option<Stopped>,
+}
+
+impl Verified {
+    /// Why a part of the volume was not compared, if that is so.
+    pub fn gap(&self) -> Option<String> {
+        let skipped = HumanSize(self.skipped_bytes);
+        (self.skipped_bytes > 0).then(|| {
+            format!(
+                "{skipped} were not compared, because a copy is detached, out of date or removed"
+            )
+        })
+    }
 }
 
 /// A verification that is registered as a job. The caller must [run](Verification::run) it.
@@ -149,7 +164,7 @@ impl<D: BlockDevice> Verification<D> {
         &self.start.options
     }
 
-    /// Runs the job to its end. If the pool closes first, the stored position stays.
+    /// Runs the job to its end. If the pool closes first, the stored position stays. The job fails if it has skipped a part.
     ///
     /// # Errors
     /// [`PoolError`]. The findings so far are lost then.
@@ -169,7 +184,7 @@ impl<D: BlockDevice> Verification<D> {
                     stopped: Some(_), ..
                 }),
             ) => Outcome::Cancelled,
-            (_, Ok(_)) => Outcome::Done,
+            (_, Ok(verified)) => verified.gap().map_or(Outcome::Done, Outcome::Failed),
             (_, Err(error)) => Outcome::Failed(error.to_string()),
         };
         let is_own = |it: &VerificationRecord| it.job.uuid == self.job.id();
@@ -195,6 +210,7 @@ impl<D: BlockDevice> Verification<D> {
             let volume = volume.record().name.clone();
             return Err(SnapshotError::IsFilling { volume }.into());
         }
+        let was_whole = self.is_whole();
         let keys = volume
             .private_region()?
             .verify(self.options().repair)
@@ -238,10 +254,16 @@ impl<D: BlockDevice> Verification<D> {
             }
         };
         let (no_checksums, stopped) = zip(comparing, storing).await.0?;
-        let found = position.into_inner().findings;
+        let VerificationRecord {
+            size_bytes,
+            findings: found,
+            ..
+        } = position.into_inner();
+        let skipped_bytes = size_bytes.saturating_sub(found.checked_bytes);
         Ok(Verified {
             checked_bytes: found.checked_bytes,
-            skipped_bytes: volume.size_bytes().saturating_sub(found.checked_bytes),
+            skipped_bytes,
+            has_lost_copy: was_whole && skipped_bytes > 0,
             mismatches: found.mismatches,
             mismatched_bytes: found.mismatched_bytes,
             repaired_bytes: found.repaired_bytes,
@@ -250,6 +272,19 @@ impl<D: BlockDevice> Verification<D> {
             no_checksums,
             stopped,
         })
+    }
+
+    /// Whether the volume has two complete copies. For a resumed verification, whether it has skipped nothing so far.
+    fn is_whole(&self) -> bool {
+        if self.start.done_bytes > 0 {
+            return self.start.findings.checked_bytes == self.start.done_bytes;
+        }
+        let record = self.volume.record();
+        let plexes = record.plexes.iter().enumerate();
+        plexes
+            .filter(|(at, plex)| plex.is_attached() && self.volume.stale_bytes(*at) == 0)
+            .count()
+            >= 2
     }
 
     /// Commits a checkpoint, unless the record has it already.

@@ -110,7 +110,7 @@ pub enum SnapshotError {
     /// A clone is being filled from the snapshot.
     #[error(
         "clone {clone} is still being filled from snapshot {snapshot}; wait with `ringfence job wait {clone}`, or delete the \
-         clone, or use --force to leave its unfilled part zeroed and lose its own snapshots"
+         clone, or use --force to leave its unfilled part zeroed and lose its own snapshots, with their views and unfilled clones"
     )]
     HasClone {
         /// The snapshot, with its volume.
@@ -138,8 +138,8 @@ pub enum SnapshotError {
     },
     /// The transfer is not known.
     #[error(
-        "the transfer to volume {volume} has ended, because it was silent for too long, or the daemon was restarted or failed \
-         over; repeat the command"
+        "the transfer to volume {volume} has ended: its job was cancelled, the volume was deleted, it was silent for too long, or \
+         the daemon was restarted or failed over; look at `ringfence job list --all` before you repeat the command"
     )]
     NoTransfer {
         /// The volume.

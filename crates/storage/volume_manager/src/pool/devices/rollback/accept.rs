@@ -44,6 +44,10 @@ impl<D: BlockDevice> Pool<D> {
         let mut record = VolumeRecord::clone(&volume.record());
         let Some(hold) = record.rolled_back.take() else {
             let what = format!("volume {name} has no older data that waits to be accepted");
+            if record.zeroing().is_some() && volume.origin().stall().is_some() {
+                let what = format!("{what}; if the map of its zeroed chunks is lost, give --zero");
+                return Err(JobError::Undecided { what }.into());
+            }
             return Err(JobError::Nothing { what }.into());
         };
         record.distrust_stores();

@@ -1,7 +1,7 @@
 //! Pure functions that decide what is left of a majority when some copies were reverted.
 
 use page_store::verdict::majority;
-use pool_config::RolledBack;
+use pool_config::{RolledBack, StoreKind};
 
 /// What happens to the replicas of keys on reverted disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +31,11 @@ pub(super) fn keys_fate(trusted: usize, members: usize) -> KeysFate {
 /// The fault of a volume that waits for an operator. Devices are named by their UUIDs.
 pub(in crate::pool) fn not_served(volume: &str, hold: &RolledBack) -> String {
     let devices: Vec<String> = hold.devices.iter().map(ToString::to_string).collect();
+    // A map is accepted together with the decision about its volume's new space.
+    let volume = match StoreKind::in_name(volume) {
+        Some((owner, StoreKind::Zeroing)) => format!("{owner} --zero unmarked"),
+        _ => volume.to_owned(),
+    };
     if hold.diverged {
         return format!(
             "{} came from a copy of the pool that was served separately, so the volume's data, grants and fences are not those \

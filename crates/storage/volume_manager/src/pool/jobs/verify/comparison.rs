@@ -224,6 +224,17 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
                 .into());
             }
         };
+        // A copy that was lost in the middle of the region was not read to its end.
+        if volume
+            .record()
+            .plexes
+            .iter()
+            .filter(|plex| plex.is_attached())
+            .count()
+            < 2
+        {
+            result.findings.checked_bytes = 0;
+        }
         let sums: Option<Vec<u32>> = std::mem::take(&mut compared.sums).into_iter().collect();
         result.sums = pin.zip(sums.filter(|sums| Some(sums) != stored.as_ref()));
         self.describe(compared, &record, &complete, &used, &mut result.findings);

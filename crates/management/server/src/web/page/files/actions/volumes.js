@@ -263,8 +263,9 @@ export const migrate = ({ name, mirrors, layout }) => ({
 /** @param {Api["Verified"]} found */
 export const verified = ({ volume, checked_bytes, mismatched_bytes, repaired_bytes, skipped_bytes, keys_stale }) => h("p", {},
   `${volume}: ${size(checked_bytes)} compared. `,
-  mismatched_bytes > 0 ? `${size(mismatched_bytes)} differ, and ${size(repaired_bytes)} of that was repaired.` : "No difference was found.",
-  skipped_bytes > 0 && ` ${size(skipped_bytes)} were skipped, because a copy is being resynchronized.`,
+  mismatched_bytes > 0 ? `${size(mismatched_bytes)} differ, and ${size(repaired_bytes)} of that was repaired.`
+    : skipped_bytes > 0 ? "The verification is incomplete." : "No difference was found.",
+  skipped_bytes > 0 && ` ${size(skipped_bytes)} were skipped, because a copy is detached or out of date.`,
   keys_stale.length > 0 && ` The keys on ${list(keys_stale)} were not current.`);
 
 /**

@@ -406,3 +406,40 @@ fn a_transfer_that_an_older_server_could_take_over_is_not_resumable() {
         });
     });
 }
+
+#[test]
+fn a_verification_that_skips_a_part_is_not_done() {
+    case(&[64, 64, 64], 8, &["d0", "d1"], async |case| {
+        let verification = Verification::begin(&case.pool, case.v.clone(), Default::default());
+        verification
+            .job
+            .configure(|settings| settings.rate = Some(MIB / 2));
+        let fail = async {
+            case.sleep_s(4).await;
+            case.pool.devices().fail("d1").await.unwrap();
+        };
+        let during = zip(verification.run(&case.pool), fail).await.0.unwrap();
+        assert!(
+            during.has_lost_copy && (1..5 * MIB).contains(&during.checked_bytes),
+            "{during:?}"
+        );
+        let after = case.pool.jobs().verify("v", false).await.unwrap();
+        assert_eq!((after.has_lost_copy, after.skipped_bytes), (false, 8 * MIB));
+        let failed = case
+            .events
+            .all()
+            .into_iter()
+            .filter_map(|event| match event {
+                PoolEvent::JobDone {
+                    job: JobName::Verify,
+                    ..
+                } => Some(false),
+                PoolEvent::JobFailed {
+                    job: JobName::Verify,
+                    ..
+                } => Some(true),
+                _ => None,
+            });
+        assert_eq!(Vec::from_iter(failed), [true, true]);
+    });
+}

@@ -25,6 +25,13 @@ fn the_map_of_a_mirror_survives_the_loss_of_a_device() {
                         case.pool.origin_status(&case.v).unwrap().filled_bytes,
                         2 * MIB
                     );
+                    let jobs = case.pool.jobs().list().await;
+                    let zero = jobs.iter().find(|job| job.kind == JobName::Zero).unwrap();
+                    assert!(
+                        matches!(zero.state, JobState::Stalled { .. }),
+                        "{:?}",
+                        zero.state
+                    );
                     case.pool
                         .devices()
                         .online("d0", source(&case.world, 0))
@@ -90,6 +97,47 @@ fn a_damaged_map_stops_only_the_new_space_until_an_operator_decides() {
             .await;
         });
     }
+}
+
+#[test]
+fn a_map_without_a_valid_part_does_not_say_what_to_zero() {
+    unzeroed(2 * MIB, &["d0"], async |case| {
+        put(&case.v, MIB, 7).await;
+        case.take("s").await;
+        case.damage_map(0..1).await;
+        case.after_restart(async |case| {
+            case.assert_undecided(MIB).await;
+            let filling = case.pool.filling();
+            let refusal = filling
+                .zero_again("v", ZeroAgain::Unmarked)
+                .await
+                .unwrap_err();
+            assert!(
+                refusal.to_string().contains("no part of it is valid"),
+                "{refusal}"
+            );
+            assert!(case.v.record().snapshots[0].is_good());
+            let refusal = case
+                .pool
+                .volume_accept_rollback("v", None)
+                .await
+                .err()
+                .unwrap();
+            assert!(refusal.to_string().ends_with("give --zero"), "{refusal}");
+            filling.zero_again("v", ZeroAgain::Nothing).await.unwrap();
+            assert!(written(&case.v).await.contains(&(MIB, 7)));
+        })
+        .await;
+    });
+}
+
+#[test]
+fn the_job_of_a_deleted_volume_is_cancelled() {
+    unzeroed(2 * MIB, &["d0"], async |case| {
+        case.pool.volume_delete("v").await.unwrap();
+        let is_cancelled = |event: &&PoolEvent| matches!(event, PoolEvent::JobCancelled { volume, job: JobName::Zero, .. } if volume == "v");
+        assert_eq!(case.events.all().iter().filter(is_cancelled).count(), 1);
+    });
 }
 
 #[test]
