@@ -60,7 +60,7 @@ fn on_a_hard_disk_new_space_is_usable_before_it_is_zeroed() {
     assert!(holds(&mut guest, 0, MIB, 1));
     log_out(&daemon, guest);
     let refusal = daemon.fails(
-        6,
+        2,
         &[
             "volume",
             "accept-older-data",
