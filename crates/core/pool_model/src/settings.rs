@@ -1,4 +1,4 @@
-//! Settings of a volume that both the configuration and the API have.
+//! Settings of a volume or of the pool that both the configuration and the API have.
 
 use std::num::NonZeroU64;
 
@@ -30,6 +30,25 @@ impl Writes {
     /// Whether writes are acknowledged before they are on the medium.
     pub fn is_cached(&self) -> bool {
         *self == Writes::Cached
+    }
+}
+
+/// The percentage in use at which a pool with thin volumes warns, unless an operator has set another.
+pub const DEFAULT_WARN_AT_PERCENT: u8 = 80;
+
+/// How much a pool may promise to its volumes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Overcommit {
+    /// At most this percentage of its capacity.
+    Percent(u32),
+    /// Any amount.
+    Unlimited,
+}
+
+impl Default for Overcommit {
+    fn default() -> Self {
+        Overcommit::Percent(100)
     }
 }
 

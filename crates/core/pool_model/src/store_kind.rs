@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What a store holds. A volume has at most one of each kind.
+/// What a store holds. A volume has at most one of each kind, and slabs belong to no single volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StoreKind {
@@ -14,10 +14,15 @@ pub enum StoreKind {
     Checksums,
     /// Which chunks of a new or grown volume are zeroed.
     Zeroing,
+    /// Chunks of thin volumes, and the table that says whose they are.
+    Slab,
 }
 
+/// What the name of a slab has before its number.
+const SLAB_PREFIX: &str = "slab:";
+
 impl StoreKind {
-    /// All kinds.
+    /// All kinds that belong to one volume.
     pub const ALL: [StoreKind; 4] = [Self::Snapshots, Self::Clone, Self::Checksums, Self::Zeroing];
 
     /// The name of this store of a volume. No volume can be given such a name.
@@ -25,7 +30,17 @@ impl StoreKind {
         format!("{owner}{}", self.suffix())
     }
 
-    /// The owner and the kind in the name of a store.
+    /// The name of the slab with this number. No volume can be given such a name.
+    pub fn slab_name(number: u16) -> String {
+        format!("{SLAB_PREFIX}{number}")
+    }
+
+    /// The number in the name of a slab.
+    pub fn slab_in_name(name: &str) -> Option<u16> {
+        name.strip_prefix(SLAB_PREFIX)?.parse().ok()
+    }
+
+    /// The owner and the kind in the name of a store that belongs to one volume.
     pub fn in_name(name: &str) -> Option<(&str, StoreKind)> {
         Self::ALL
             .into_iter()
@@ -39,6 +54,7 @@ impl StoreKind {
             Self::Clone => "the map of the filled chunks",
             Self::Checksums => "the checksums",
             Self::Zeroing => "the map of the zeroed chunks",
+            Self::Slab => "the chunks",
         }
     }
 
@@ -48,6 +64,7 @@ impl StoreKind {
             Self::Clone => ":clone",
             Self::Checksums => ":checksums",
             Self::Zeroing => ":zeroing",
+            Self::Slab => ":slab",
         }
     }
 }
@@ -57,7 +74,7 @@ impl StoreKind {
 pub struct VolumeKey {
     /// The kind of a store. `None` stands for the volume itself.
     pub kind: Option<StoreKind>,
-    /// The LUN of the volume, or of the store's owner.
+    /// The LUN of the volume, or of the store's owner. A slab has its own number here.
     pub lun: u16,
 }
 
@@ -71,6 +88,16 @@ impl VolumeKey {
     pub fn store(lun: u16, kind: StoreKind) -> Self {
         let kind = Some(kind);
         VolumeKey { kind, lun }
+    }
+
+    /// The key of the slab with this number.
+    pub fn slab(number: u16) -> Self {
+        Self::store(number, StoreKind::Slab)
+    }
+
+    /// Whether it is the key of a slab.
+    pub fn is_slab(self) -> bool {
+        self.kind == Some(StoreKind::Slab)
     }
 
     /// The keys of the volume with this LUN, and of every store that it can have.
@@ -88,6 +115,8 @@ mod tests {
     fn the_name_of_a_store_shows_its_owner_and_kind() {
         assert_eq!(StoreKind::in_name("db"), None);
         assert_eq!(StoreKind::Snapshots.name("db"), "db:snapshots");
+        assert_eq!(StoreKind::slab_in_name(&StoreKind::slab_name(7)), Some(7));
+        assert_eq!(StoreKind::slab_in_name("slab:snapshots"), None);
         for kind in StoreKind::ALL {
             assert_eq!(StoreKind::in_name(&kind.name("db")), Some(("db", kind)));
         }

@@ -40,11 +40,15 @@ impl ChangeMarks {
 
     /// Reports LUNs to all readers but the keeper.
     pub fn tell_watchers<'a>(&self, keys: impl IntoIterator<Item = &'a VolumeKey> + Copy) {
+        // The number of a slab is not a LUN.
+        let luns = || {
+            keys.into_iter()
+                .filter(|key| !key.is_slab())
+                .map(|key| key.lun)
+        };
         self.watchers.lock().retain(|watcher| {
             let watcher = watcher.upgrade();
-            watcher
-                .map(|set| set.lock().extend(keys.into_iter().map(|key| key.lun)))
-                .is_some()
+            watcher.map(|set| set.lock().extend(luns())).is_some()
         });
     }
 }

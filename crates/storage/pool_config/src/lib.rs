@@ -14,16 +14,21 @@ mod store;
 
 pub use document::DocumentKind;
 pub use needs::{NEED_KIND, TENANTS as TENANTS_NEED};
+pub use pool_model::Overcommit;
 pub use record::hidden::{StoreKind, StoreRecord, SummedShape, VerifyRecord, VolumeKey};
+pub use record::pool::PoolRecord;
 pub use record::resume::{
     Findings, Resume, RollbackRecord, StoredJob, VerificationRecord, VerifyOptions,
 };
 pub use record::snapshot::{OriginRecord, Reader, SnapshotRecord, SnapshotState, Source};
 pub use record::tenant::{Limits, TENANT_KIND, Tenancy, TenantRecord};
+pub use record::thin::{
+    BranchRecord, DEFAULT_THIN_CHUNK_BYTES, Point, THIN_CHUNK_SIZES, THIN_PLEX_BYTES, ThinRecord,
+};
 pub use record::{
     Access, BlockSize, Column, DeviceRecord, DeviceRole, DocumentRecord, Extent, Job, JobKind,
-    KeysReplica, MAX_DOCUMENT_BYTES, MAX_PLEXES, Persist, Plex, PlexLayout, PlexState, PoolRecord,
-    RolledBack, VolumeRecord, Writes,
+    KeysReplica, MAX_DOCUMENT_BYTES, MAX_PLEXES, Persist, Plex, PlexLayout, PlexState, RolledBack,
+    VolumeRecord, Writes,
 };
 pub use recover::{ConfigCopies, ConfigVersion};
 pub use repair::RepairAfter;

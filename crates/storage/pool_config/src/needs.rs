@@ -64,8 +64,12 @@ const RESUMABLE_TRANSFERS: &str = "resumable-transfers";
 /// A part of the volume is not zeroed yet, or it is the map of such a volume. A reader that ignored this would show earlier data.
 const ZEROING: &str = "zeroing";
 
+/// The volume is thin, or the record is a slab or a branch. A reader that ignored this would serve a volume without its data.
+pub(super) const THIN: &str = "thin";
+
 /// All names that are known.
-const KNOWN: [&str; 18] = [
+const KNOWN: [&str; 19] = [
+    THIN,
     ZEROING,
     TENANTS,
     LIMITS,
@@ -156,6 +160,10 @@ impl VolumeRecord {
         if self.padding_bytes > 0 {
             needs.push(EXACT_SIZES);
         }
+        let has_thin_snapshot = self.snapshots.iter().any(|it| it.branch.is_some());
+        if self.thin.is_some() || self.is_slab() || has_thin_snapshot {
+            needs.push(THIN);
+        }
         needs
     }
 }
@@ -224,6 +232,25 @@ mod tests {
         };
         assert_eq!(stored(NEED_KIND), (2, true));
         assert_eq!(stored("domain"), (1, false));
+    }
+
+    #[test]
+    fn a_branch_and_a_slab_name_the_feature_to_a_reader_that_does_not_know_them() {
+        let uuid = uuid::Uuid::from_u128(1);
+        let branch = serde_json::json!({"uuid": uuid, "number": 1, "chunk_bytes": 65536});
+        let slab = serde_json::json!({
+            "uuid": uuid, "name": "slab:0", "lun": 0, "naa": "3", "serial": "s", "size_bytes": 4096, "block_size": 512,
+            "persist": "aptpl", "region_bytes": 1 << 20, "plexes": [], "keys": [], "keys_wanted": 1, "grants": {},
+            "store": {"owner": uuid, "kind": "slab", "chunk_bytes": 65536},
+        });
+        for pages in [
+            crate::store::encode_branch(&serde_json::from_value(branch).unwrap()),
+            crate::store::encode_volume(&serde_json::from_value(slab).unwrap()),
+        ] {
+            let page = &pages.unwrap()[0];
+            assert_eq!(page[4], 2);
+            assert!(String::from_utf8_lossy(page).contains(r#"{"needs":["thin"],"#));
+        }
     }
 
     /// What a ringfence that knows only version 1 can and cannot read.

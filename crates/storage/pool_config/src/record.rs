@@ -4,9 +4,11 @@ use pool_model::JobName;
 pub use pool_model::{DeviceRole, Persist, Writes};
 pub(crate) mod hidden;
 pub(crate) mod numbered_stores;
+pub(crate) mod pool;
 pub(crate) mod resume;
 pub(crate) mod snapshot;
 pub(crate) mod tenant;
+pub(crate) mod thin;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -82,25 +84,6 @@ impl TryFrom<u32> for BlockSize {
             )),
         }
     }
-}
-
-/// The record of the pool itself. Each pool has one.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PoolRecord {
-    /// Identity of the pool; also in every label.
-    pub uuid: Uuid,
-    /// Where the search for the next volume's LUN starts, so that a LUN is not reused at once.
-    pub next_lun: u16,
-    /// The pool was exported cleanly. The next import does not count as a power cycle, so registrations made without APTPL
-    /// stay.
-    #[serde(default)]
-    pub handover: bool,
-    /// The devices that a recovery on one server left out. They may have newer writes than the pool.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub given_up: Vec<Uuid>,
-    /// How many jobs run at a time, if an operator has set that. An older version ignores it, and may drop it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub job_limit: Option<u16>,
 }
 
 /// A device of the pool.
@@ -359,7 +342,7 @@ pub struct VolumeRecord {
     /// Size of the public region in bytes; a multiple of 4096.
     pub size_bytes: u64,
     /// The bytes at the end of the public region that initiators do not see: a multiple of the block size, less than 4096.
-    #[serde(default, skip_serializing_if = "is_unpadded")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub padding_bytes: u64,
     /// Logical block size.
     pub block_size: BlockSize,
@@ -429,10 +412,13 @@ pub struct VolumeRecord {
     /// Set if it is a store of another volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<StoreRecord>,
+    /// Set if its data is in slabs, and not in its plexes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub thin: Option<thin::ThinRecord>,
 }
 
-fn is_unpadded(padding_bytes: &u64) -> bool {
-    *padding_bytes == 0
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// A record whose content the pool does not interpret. It is stored as one line of JSON with these fields, a newline, and the

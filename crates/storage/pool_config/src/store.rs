@@ -1,31 +1,26 @@
 //! The configuration of a pool, in memory and in its page store.
 
+mod codec;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bytes::Bytes;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use thiserror::Error;
 use uuid::Uuid;
 
-use super::envelope::{self, Stored};
-use super::needs::{self, WithNeeds};
-use super::record::numbered_stores;
-use super::{DeviceRecord, DocumentRecord, PoolRecord, VolumeRecord};
+use super::needs;
+use super::{BranchRecord, DeviceRecord, DocumentRecord, PoolRecord, VolumeRecord};
 use block::BlockDevice;
 use page_store::{
     Finding, Geometry, Identity, PageChange, PageStore, RECORD_BYTES, Replica, ReplicaHealth,
     ReplicaInfo, StoreError,
 };
 
+use codec::{KIND_DEVICE, KIND_POOL, encode, parse};
+pub(super) use codec::{encode_branch, encode_document, encode_volume};
+
 /// How long a change waits when a majority of the copies hangs. It is limited because a change holds the pool's lock.
 const PATIENCE: Duration = Duration::from_secs(20);
-
-const KIND_POOL: u16 = 1;
-const KIND_DEVICE: u16 = 2;
-const KIND_VOLUME: u16 = 3;
-const KIND_DOCUMENT: u16 = 4;
 
 /// Why the configuration could not be read or changed.
 #[derive(Debug, Error)]
@@ -68,15 +63,29 @@ pub struct Config {
     pub volumes: BTreeMap<Uuid, VolumeRecord>,
     /// Its documents.
     pub documents: BTreeMap<Uuid, DocumentRecord>,
+    /// The branches of its thin volumes, by their numbers.
+    pub branches: BTreeMap<u32, BranchRecord>,
 }
 
 impl Config {
+    /// A configuration that has only the pool's record.
+    pub fn new(pool: PoolRecord) -> Self {
+        Config {
+            pool,
+            devices: BTreeMap::new(),
+            volumes: BTreeMap::new(),
+            documents: BTreeMap::new(),
+            branches: BTreeMap::new(),
+        }
+    }
+
     /// The features that a reader of the whole configuration must know.
     pub fn needs(&self) -> std::collections::BTreeSet<&'static str> {
         self.volumes
             .values()
             .flat_map(VolumeRecord::needs)
             .chain(self.documents.values().filter_map(DocumentRecord::need))
+            .chain((!self.branches.is_empty()).then_some(needs::THIN))
             .collect()
     }
 }
@@ -92,7 +101,9 @@ pub enum Change {
     Volume(Box<VolumeRecord>),
     /// A new or changed document.
     Document(Box<DocumentRecord>),
-    /// A device, volume or document that is removed.
+    /// A new or changed branch.
+    Branch(BranchRecord),
+    /// A device, volume, document or branch that is removed.
     Remove(Uuid),
 }
 
@@ -128,12 +139,7 @@ impl<D: BlockDevice> ConfigStore<D> {
         replica: Replica<D>,
         document: DocumentRecord,
     ) -> Result<ConfigStore<D>, ConfigError> {
-        let config = Config {
-            pool: pool.clone(),
-            devices: BTreeMap::new(),
-            volumes: BTreeMap::new(),
-            documents: BTreeMap::new(),
-        };
+        let config = Config::new(pool.clone());
         let store =
             PageStore::format(identity(pool.uuid), vec![replica], [0; RECORD_BYTES]).await?;
         let mut store = ConfigStore {
@@ -345,6 +351,7 @@ impl<D: BlockDevice> ConfigStore<D> {
                 Change::Device(record) => (record.uuid, encode(KIND_DEVICE, record.uuid, record)?),
                 Change::Volume(record) => (record.uuid, encode_volume(record)?),
                 Change::Document(record) => (record.uuid, encode_document(record)?),
+                Change::Branch(record) => (record.uuid, encode_branch(record)?),
                 Change::Remove(uuid) => (*uuid, Vec::new()),
             };
             let mut own = places
@@ -389,7 +396,11 @@ impl<D: BlockDevice> ConfigStore<D> {
                 Change::Document(record) => {
                     self.config.documents.insert(record.uuid, *record);
                 }
+                Change::Branch(record) => {
+                    self.config.branches.insert(record.number, record);
+                }
                 Change::Remove(uuid) => {
+                    self.config.branches.retain(|_, it| it.uuid != uuid);
                     self.config.devices.remove(&uuid);
                     self.config.volumes.remove(&uuid);
                     self.config.documents.remove(&uuid);
@@ -404,163 +415,4 @@ impl<D: BlockDevice> ConfigStore<D> {
             }
         }
     }
-}
-
-/// The pages of a record.
-fn encode<T: Serialize>(kind: u16, uuid: Uuid, record: &T) -> Result<Vec<Bytes>, ConfigError> {
-    let problem = |problem| ConfigError::Record { uuid, problem };
-    let payload = serde_json::to_vec(record).map_err(|error| problem(error.to_string()))?;
-    pages(kind, uuid, payload, false)
-}
-
-/// The pages of a volume's record.
-pub(super) fn encode_volume(record: &VolumeRecord) -> Result<Vec<Bytes>, ConfigError> {
-    let needs = record.needs();
-    let record = &*numbered_stores::encode(record);
-    if needs.is_empty() {
-        return encode(KIND_VOLUME, record.uuid, record);
-    }
-    let needs = &needs;
-    let payload = serde_json::to_vec(&WithNeeds { needs, record });
-    let payload = payload.map_err(|error| ConfigError::Record {
-        uuid: record.uuid,
-        problem: error.to_string(),
-    })?;
-    pages(KIND_VOLUME, record.uuid, payload, true)
-}
-
-/// The pages of a document.
-pub(super) fn encode_document(record: &DocumentRecord) -> Result<Vec<Bytes>, ConfigError> {
-    let needs = record.need();
-    let line = match needs.as_slice() {
-        [] => serde_json::to_vec(record),
-        needs => serde_json::to_vec(&WithNeeds { needs, record }),
-    };
-    let mut payload = line.map_err(|error| ConfigError::Record {
-        uuid: record.uuid,
-        problem: error.to_string(),
-    })?;
-    payload.push(b'\n');
-    payload.extend_from_slice(&record.body);
-    pages(KIND_DOCUMENT, record.uuid, payload, needs.is_some())
-}
-
-fn pages(
-    kind: u16,
-    uuid: Uuid,
-    payload: Vec<u8>,
-    has_needs: bool,
-) -> Result<Vec<Bytes>, ConfigError> {
-    let problem = |problem| ConfigError::Record { uuid, problem };
-    if payload.len() > envelope::MAX_RECORD_BYTES {
-        return Err(problem(format!(
-            "{} bytes, more than {}",
-            payload.len(),
-            envelope::MAX_RECORD_BYTES
-        )));
-    }
-    let stored = Stored {
-        kind,
-        uuid,
-        has_needs,
-        payload,
-    };
-    Ok(stored.encode())
-}
-
-fn parse_record<T: DeserializeOwned>(stored: &Stored) -> Result<T, ConfigError> {
-    serde_json::from_slice(&stored.payload).map_err(|error| ConfigError::Record {
-        uuid: stored.uuid,
-        problem: error.to_string(),
-    })
-}
-
-/// A line of JSON, then the content.
-fn parse_document(stored: &Stored) -> Result<DocumentRecord, ConfigError> {
-    let problem = |problem| ConfigError::Record {
-        uuid: stored.uuid,
-        problem,
-    };
-    let end = stored.payload.iter().position(|byte| *byte == b'\n');
-    let end = end.ok_or_else(|| problem("its first line has no end".into()))?;
-    let (line, body) = stored.payload.split_at(end);
-    let mut record: DocumentRecord =
-        serde_json::from_slice(line).map_err(|error| problem(error.to_string()))?;
-    record.body = body[1..].to_vec();
-    Ok(record)
-}
-
-type Parsed = (Config, BTreeMap<Uuid, Vec<u32>>);
-
-/// Reads a configuration from pages.
-fn parse(pages: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Parsed, ConfigError> {
-    let records =
-        envelope::decode(pages).map_err(|(page, problem)| ConfigError::Page { page, problem })?;
-    let mut pool = None;
-    let mut devices = BTreeMap::new();
-    let mut volumes = BTreeMap::new();
-    let mut documents = BTreeMap::new();
-    let mut places = BTreeMap::new();
-    for (stored, pages) in records {
-        if stored.has_needs {
-            needs::check(&stored.payload).map_err(|problem| ConfigError::Record {
-                uuid: stored.uuid,
-                problem,
-            })?;
-        }
-        let uuid = match stored.kind {
-            KIND_POOL => {
-                let record: PoolRecord = parse_record(&stored)?;
-                let uuid = record.uuid;
-                if pool.replace(record).is_some() {
-                    return Err(ConfigError::Inconsistent {
-                        problem: "two pool records".into(),
-                    });
-                }
-                uuid
-            }
-            KIND_DEVICE => {
-                let record: DeviceRecord = parse_record(&stored)?;
-                let uuid = record.uuid;
-                devices.insert(uuid, record);
-                uuid
-            }
-            KIND_VOLUME => {
-                let record = numbered_stores::decode(parse_record(&stored)?)
-                    .map_err(|problem| ConfigError::Inconsistent { problem })?;
-                let uuid = record.uuid;
-                volumes.insert(uuid, record);
-                uuid
-            }
-            KIND_DOCUMENT => {
-                let record = parse_document(&stored)?;
-                let uuid = record.uuid;
-                documents.insert(uuid, record);
-                uuid
-            }
-            kind => {
-                return Err(ConfigError::Record {
-                    uuid: stored.uuid,
-                    problem: format!("unknown kind {kind}"),
-                });
-            }
-        };
-        if uuid != stored.uuid {
-            return Err(ConfigError::Record {
-                uuid: stored.uuid,
-                problem: format!("its content says {uuid}"),
-            });
-        }
-        places.insert(uuid, pages);
-    }
-    let pool = pool.ok_or(ConfigError::Inconsistent {
-        problem: "no pool record".into(),
-    })?;
-    let config = Config {
-        pool,
-        devices,
-        volumes,
-        documents,
-    };
-    Ok((config, places))
 }

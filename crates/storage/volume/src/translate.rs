@@ -272,7 +272,7 @@ impl Map {
         let plexes = record
             .plexes
             .iter()
-            .map(|plex| PlexMap::new(&mut devices, plex, record.size_bytes))
+            .map(|plex| PlexMap::new(&mut devices, plex, record.plex_bytes()))
             .collect::<Result<Vec<_>, _>>()?;
         // Counted before the keys, because a volume can be served without a device that holds only a replica.
         let data_devices = devices.len();
@@ -282,7 +282,7 @@ impl Map {
             .map(|replica| range(&mut devices, 0, &replica.extent))
             .collect::<Result<Vec<_>, _>>()?;
         let map = Map {
-            size_bytes: record.size_bytes,
+            size_bytes: record.plex_bytes(),
             devices,
             data_devices,
             plexes,

@@ -87,6 +87,8 @@ pub(super) fn new_volume(
         limits: limits.within(provider_limits.unwrap_or_default()),
         provider_limits,
         is_mailbox: false,
+        thin: false,
+        chunk_bytes: None,
         size_bytes: wanted.size_bytes,
         on: wanted.on,
         keys_on: wanted.keys_on,

@@ -9,7 +9,7 @@ use super::{VolumeRecord, numbered_stores};
 /// Marks a volume as a store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreRecord {
-    /// The volume that it belongs to.
+    /// The volume that it belongs to. A slab belongs to a group of thin volumes.
     pub owner: Uuid,
     /// What it holds.
     #[serde(
@@ -78,7 +78,7 @@ impl VolumeRecord {
             .filter(|_| is_mirror)
             .map(|verify| SummedShape {
                 epoch: verify.epoch,
-                size_bytes: self.size_bytes,
+                size_bytes: self.plex_bytes(),
                 region_bytes: self.region_bytes,
                 plexes: self.plexes.iter().map(|plex| plex.uuid).collect(),
             })

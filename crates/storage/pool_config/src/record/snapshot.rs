@@ -80,6 +80,9 @@ pub struct SnapshotRecord {
     /// The next increment of a backup builds on it, so no schedule deletes it. An older version ignores this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub last_sent: bool,
+    /// Set if it is a snapshot of a thin volume: the branch that it reads. After a rollback the volume writes another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub branch: Option<u32>,
 }
 
 impl SnapshotRecord {

@@ -78,7 +78,7 @@ fn place_of(record: &VolumeRecord, region: u32) -> Range<u64> {
     let at = |region: u32| {
         bytes_for(MAX_REGIONS)
             + (u64::from(region) * record.region_bytes)
-                .min(record.size_bytes)
+                .min(record.plex_bytes())
                 .div_ceil(CHUNK_BYTES)
                 * 4
     };

@@ -80,7 +80,7 @@ impl<D: BlockDevice> Mirror<D> {
 
 impl<D: BlockDevice> Layer for Mirror<D> {
     fn size_bytes(&self) -> u64 {
-        self.record.load().size_bytes
+        self.record.load().plex_bytes()
     }
 
     fn check_readable(&self) -> Result<(), VolumeError> {

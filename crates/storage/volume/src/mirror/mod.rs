@@ -157,7 +157,7 @@ impl<D: BlockDevice> Mirror<D> {
     }
 
     fn size_bytes(&self) -> u64 {
-        self.record.load().size_bytes
+        self.record.load().plex_bytes()
     }
 
     /// What writes wait for, when one copy has failed them and the other one does not answer.

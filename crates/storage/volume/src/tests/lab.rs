@@ -110,6 +110,7 @@ pub(super) fn record(plexes: Vec<Plex>, bytes: u64) -> VolumeRecord {
         placement: Vec::new(),
         keys_placement: Vec::new(),
         keys_doubtful: false,
+        thin: None,
         rolled_back: None,
         labels: Default::default(),
         snapshots: Vec::new(),

@@ -62,6 +62,7 @@ pub(super) fn snapshot(generation: u32, size_bytes: u64) -> SnapshotRecord {
         readers: Default::default(),
         held: false,
         last_sent: false,
+        branch: None,
     }
 }
 

@@ -30,6 +30,7 @@ fn record(size_bytes: u64, plexes: Vec<Plex>) -> VolumeRecord {
         placement: Vec::new(),
         keys_placement: Vec::new(),
         keys_doubtful: false,
+        thin: None,
         rolled_back: None,
         labels: Default::default(),
         snapshots: Vec::new(),

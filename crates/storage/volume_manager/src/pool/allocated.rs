@@ -39,6 +39,6 @@ impl<D: BlockDevice> Pool<D> {
                 futures_lite::future::yield_now().await;
             }
         }
-        Some(bytes.min(record.size_bytes))
+        Some(bytes.min(record.plex_bytes()))
     }
 }

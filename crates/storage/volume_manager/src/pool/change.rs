@@ -265,7 +265,7 @@ impl<D: BlockDevice> Pool<D> {
 /// Whether two records of a volume have the same layout.
 fn same_places(a: &VolumeRecord, b: &VolumeRecord) -> bool {
     let job = |record: &VolumeRecord| record.job.as_ref().map(|job| job.uuid);
-    (a.size_bytes, a.region_bytes) == (b.size_bytes, b.region_bytes)
+    (a.plex_bytes(), a.region_bytes) == (b.plex_bytes(), b.region_bytes)
         && a.plexes == b.plexes
         && a.keys == b.keys
         && job(a) == job(b)

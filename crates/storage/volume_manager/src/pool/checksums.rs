@@ -168,7 +168,7 @@ impl<D: BlockDevice> Pool<D> {
                 volume,
                 StoreKind::Checksums,
                 CHUNK_BYTES as u32,
-                &[store_bytes(volume.size_bytes())],
+                &[store_bytes(volume.record().plex_bytes())],
             )
             .await?;
         // If this fails, or a crash comes first, the store cannot be read and is deleted.

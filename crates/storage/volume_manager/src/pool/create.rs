@@ -41,6 +41,10 @@ pub(super) fn check_request(request: &CreateVolume) -> Result<(), PoolError> {
     super::check_owned_name("volume", &request.name)?;
     check_size(request.size_bytes, request.block_size)?;
     check_layout(request.layout)?;
+    if request.thin || request.chunk_bytes.is_some() {
+        let problem = "this version cannot create thin volumes".to_owned();
+        return Err(PoolError::InvalidLayout { problem });
+    }
     if let Some(identity) = &request.identity {
         identity.check()?;
     }
@@ -440,6 +444,7 @@ fn draft<D: BlockDevice>(
         resume: Default::default(),
         verify: request.verify_every_s.map(super::checksums::new_verify),
         store: None,
+        thin: None,
         job: None,
         grants: request.grants,
         labels: request.labels,

@@ -11,7 +11,8 @@ use super::{Inner, Pool, PoolError};
 use pool_config::{Change, NEED_KIND};
 
 /// The features that are checked again at the commit, and how an error names them.
-const CHECKED_AT_COMMIT: [(Feature, &str); 3] = [
+const CHECKED_AT_COMMIT: [(Feature, &str); 4] = [
+    (Feature::Thin, "thin volumes"),
     (Feature::Zeroing, "zeroing in the background"),
     (
         Feature::CloneSnapshots,
@@ -65,11 +66,13 @@ pub enum Feature {
     Zeroing,
     /// Transfers that continue after a restart or a failover.
     ResumableTransfers,
+    /// Thin volumes, their slabs and their branches.
+    Thin,
 }
 
 impl Feature {
     /// All that this version understands.
-    pub const ALL: [Feature; 21] = [
+    pub const ALL: [Feature; 22] = [
         Feature::DeviceCounters,
         Feature::PrefixGrants,
         Feature::AutomaticRepair,
@@ -91,6 +94,7 @@ impl Feature {
         Feature::AlertTemplates,
         Feature::Zeroing,
         Feature::ResumableTransfers,
+        Feature::Thin,
     ];
 
     /// The name under which servers report it to each other.
@@ -117,6 +121,7 @@ impl Feature {
             Feature::AlertTemplates => "alert-templates",
             Feature::Zeroing => "zeroing",
             Feature::ResumableTransfers => "resumable-transfers",
+            Feature::Thin => "thin",
         }
     }
 

@@ -147,4 +147,8 @@ pub struct CreateVolume {
     pub is_mailbox: bool,
     /// Its UUID, which nothing in the pool has ever had; `None` for a random one.
     pub uuid: Option<uuid::Uuid>,
+    /// It takes space only for the chunks that are written.
+    pub thin: bool,
+    /// The size of a thin volume's chunks, one of [`pool_config::THIN_CHUNK_SIZES`]; `None` for the default.
+    pub chunk_bytes: Option<u32>,
 }

@@ -419,16 +419,11 @@ mod tests {
             machine: None,
         };
         let config = Config {
-            pool: PoolRecord {
-                job_limit: None,
-                uuid: Uuid::from_u128(2),
-                next_lun: 0,
-                handover: false,
-                given_up: Vec::new(),
-            },
+            pool: PoolRecord::new(Uuid::from_u128(2)),
             devices: BTreeMap::from([(device.uuid, device.clone())]),
             volumes: BTreeMap::new(),
             documents: BTreeMap::new(),
+            branches: BTreeMap::new(),
         };
         let space = Space::default();
         let free = || space.free_bytes(&config).unwrap()[&device.uuid].all;

@@ -156,6 +156,7 @@ impl<D: BlockDevice> Pool<D> {
                 StoreKind::Snapshots => "the snapshots",
                 StoreKind::Clone | StoreKind::Zeroing => "the map",
                 StoreKind::Checksums => "the checksums",
+                StoreKind::Slab => "the chunks",
             },
             reason: refusal,
         }

@@ -45,11 +45,11 @@ fn is_there<D>(map: &Map, position: usize, devices: &Devices<D>) -> bool {
 }
 
 pub(super) fn geometry_of(record: &VolumeRecord) -> Result<Geometry, VolumeError> {
-    Geometry::new(record.size_bytes, record.region_bytes).ok_or_else(|| VolumeError::NotServed {
+    Geometry::new(record.plex_bytes(), record.region_bytes).ok_or_else(|| VolumeError::NotServed {
         volume: record.name.clone(),
         reason: format!(
             "{} bytes in regions of {} bytes: a volume has at most {} regions",
-            record.size_bytes,
+            record.plex_bytes(),
             record.region_bytes,
             super::MAX_REGIONS
         ),
@@ -294,7 +294,7 @@ impl<D: BlockDevice> RegionTracker<D> {
 
     /// Whether it has the geometry of this record.
     pub(crate) fn fits(&self, record: &VolumeRecord) -> bool {
-        Geometry::new(record.size_bytes, record.region_bytes) == Some(self.geometry)
+        Geometry::new(record.plex_bytes(), record.region_bytes) == Some(self.geometry)
     }
 
     /// Marks every page for rewriting, and returns the change.

@@ -110,7 +110,7 @@ pub(in crate::pool) fn complete(
                 closed.remove(&record.uuid);
             }
             Change::Remove(uuid) => drop(closed.remove(uuid)),
-            Change::Pool(_) | Change::Volume(_) | Change::Document(_) => {}
+            Change::Pool(_) | Change::Volume(_) | Change::Document(_) | Change::Branch(_) => {}
         }
     }
     for (device, mut record) in closed {
@@ -133,7 +133,7 @@ pub(in crate::pool) fn complete(
                     volumes.remove(uuid);
                     on.remove(uuid);
                 }
-                Change::Pool(_) | Change::Device(_) => {}
+                Change::Pool(_) | Change::Device(_) | Change::Branch(_) => {}
             }
         }
         let before = record.clone();

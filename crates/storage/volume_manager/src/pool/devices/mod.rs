@@ -218,13 +218,7 @@ impl<D: BlockDevice> Devices<'_, D> {
             return Err(PoolError::NoDevice);
         }
         prepare(&joining, claim, None).await?;
-        let pool = PoolRecord {
-            job_limit: None,
-            uuid: fresh_uuid(),
-            next_lun: 0,
-            handover: false,
-            given_up: Vec::new(),
-        };
+        let pool = PoolRecord::new(fresh_uuid());
         let label = joining.label(pool.uuid);
         let repair = RepairRecord {
             after: RepairAfter::NEW_POOL,

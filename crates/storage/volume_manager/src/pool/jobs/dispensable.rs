@@ -71,7 +71,7 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
         if held.is_empty() {
             return Ok(());
         }
-        let ranges = ranges_of(&held, record.region_bytes, record.size_bytes);
+        let ranges = ranges_of(&held, record.region_bytes, record.plex_bytes());
         Err(JobError::LastCopy {
             volume: record.name.clone(),
             what: what.into(),
@@ -137,6 +137,6 @@ impl<D: BlockDevice> Jobs<'_, D> {
                 regions.subtract(&valid);
             }
         }
-        ranges_of(&regions, record.region_bytes, record.size_bytes)
+        ranges_of(&regions, record.region_bytes, record.plex_bytes())
     }
 }

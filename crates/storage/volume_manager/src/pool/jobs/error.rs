@@ -342,6 +342,8 @@ fn how_to_delete(volume: &str) -> String {
                 "drop the checksums of volume {owner} (`ringfence volume set {owner} --verify-every never`)"
             )
         }
-        None => format!("delete the volume (`ringfence volume delete {volume}`)"),
+        Some((_, StoreKind::Slab)) | None => {
+            format!("delete the volume (`ringfence volume delete {volume}`)")
+        }
     }
 }

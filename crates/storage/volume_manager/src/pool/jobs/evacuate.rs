@@ -40,7 +40,7 @@ pub(super) fn stale_in_replacement<D: BlockDevice>(
         // Only its own log may know of the writes that were in flight on it, and that log is not read again.
         return Regions::new(stale.count(), true);
     }
-    for range in moved_ranges(old, new, record.size_bytes) {
+    for range in moved_ranges(old, new, record.plex_bytes()) {
         for region in range.start / record.region_bytes..range.end.div_ceil(record.region_bytes) {
             // A volume has at most `MAX_REGIONS` regions, so the number fits.
             stale.set(u32::try_from(region).unwrap_or(u32::MAX));

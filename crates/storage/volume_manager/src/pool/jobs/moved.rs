@@ -152,6 +152,7 @@ mod tests {
             placement: Vec::new(),
             keys_placement: Vec::new(),
             keys_doubtful: false,
+            thin: None,
             rolled_back: None,
             labels: Default::default(),
             snapshots: Vec::new(),

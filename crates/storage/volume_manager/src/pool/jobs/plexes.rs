@@ -90,7 +90,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
                 };
                 let layout = record.plexes.first().map(request_of).unwrap_or_default();
                 let request = PlexRequest {
-                    size_bytes: record.size_bytes,
+                    size_bytes: record.plex_bytes(),
                     layout,
                     on: &allowed,
                     avoid: &devices_of(&record.plexes),
@@ -141,7 +141,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
                     .or_else(|| record.plexes.first().map(request_of))
                     .unwrap_or_default();
                 let mirrors = request.mirrors.unwrap_or(record.plexes.len()).max(1);
-                let plexes = place_plexes(placing, record.size_bytes, layout, mirrors, &to)?;
+                let plexes = place_plexes(placing, record.plex_bytes(), layout, mirrors, &to)?;
                 let stale = || Regions::new(region_count(record), true);
                 let fresh = plexes.into_iter().map(|plex| (plex, stale())).collect();
                 placing.machines.check_named_keys(&request.keys_to)?;

@@ -111,7 +111,7 @@ pub(in crate::pool) fn move_stall(
 fn left_bytes(record: &VolumeRecord, regions: &Regions, copier: &CopyStatus) -> u64 {
     let ahead = copier.ahead.iter().filter(|(at, _)| regions.get(**at));
     let bytes = u64::from(regions.count_ones()).saturating_mul(record.region_bytes);
-    (bytes.min(record.size_bytes)).saturating_sub(ahead.map(|(_, bytes)| bytes).sum())
+    (bytes.min(record.plex_bytes())).saturating_sub(ahead.map(|(_, bytes)| bytes).sum())
 }
 
 /// Bytes that a job has to copy in all: what its fresh plexes do not share.
@@ -121,13 +121,13 @@ fn total_bytes(record: &VolumeRecord, job: &Job, region_bytes: u64) -> u64 {
         .iter()
         .filter_map(plex)
         .map(|fresh| match fresh.replaces.as_ref().and_then(plex) {
-            None => record.size_bytes,
+            None => record.plex_bytes(),
             Some(old) => {
                 let mut regions = BTreeSet::new();
-                for range in moved_ranges(old, fresh, record.size_bytes) {
+                for range in moved_ranges(old, fresh, record.plex_bytes()) {
                     regions.extend(range.start / region_bytes..range.end.div_ceil(region_bytes));
                 }
-                (regions.len() as u64 * region_bytes).min(record.size_bytes)
+                (regions.len() as u64 * region_bytes).min(record.plex_bytes())
             }
         })
         .sum()
@@ -395,7 +395,7 @@ fn plexes<D: BlockDevice>(
             } else {
                 0
             },
-            size_bytes: record.size_bytes,
+            size_bytes: record.plex_bytes(),
         })
         .collect()
 }

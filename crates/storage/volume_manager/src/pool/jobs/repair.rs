@@ -102,7 +102,7 @@ impl<D: BlockDevice> Repairs<'_, D> {
             if columns_share(&new, &to) {
                 return Err(placing.no_space(
                     "columns on devices of their own",
-                    record.size_bytes,
+                    record.plex_bytes(),
                     &to,
                 ));
             }

@@ -50,7 +50,7 @@ const DRAFTS: usize = 10;
 
 /// Whether two records agree in everything that must not change between the draft and the commit.
 fn same_shape(a: &VolumeRecord, b: &VolumeRecord) -> bool {
-    a.size_bytes == b.size_bytes
+    a.plex_bytes() == b.plex_bytes()
         && a.region_bytes == b.region_bytes
         && a.plexes == b.plexes
         && a.keys == b.keys

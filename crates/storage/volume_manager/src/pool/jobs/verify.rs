@@ -155,7 +155,7 @@ impl<D: BlockDevice> Verification<D> {
             settings_of(&start.job),
             &[],
         );
-        job.set_progress(start.done_bytes, volume.size_bytes());
+        job.set_progress(start.done_bytes, volume.record().plex_bytes());
         Self { volume, job, start }
     }
 

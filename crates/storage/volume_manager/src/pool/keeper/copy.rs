@@ -238,7 +238,7 @@ impl<D: BlockDevice> Copier<'_, D> {
             let job = pool.jobs().resync_job(volume);
             if job.status().is_some_and(|status| status.total_bytes == 0) {
                 let bytes = u64::from(regions.count_ones()) * record.region_bytes;
-                job.set_progress(0, bytes.min(record.size_bytes));
+                job.set_progress(0, bytes.min(record.plex_bytes()));
             }
             job.announce();
             let moving = pool.jobs().move_job(volume);
@@ -437,7 +437,7 @@ async fn step_of<D: BlockDevice>(volume: &Volume<D>, step: Step, pace: PassPace<
             Err(SyncError::NoCopy(_)) => {
                 let record = volume.record();
                 let start = u64::from(region) * record.region_bytes;
-                let end = (start + record.region_bytes).min(record.size_bytes);
+                let end = (start + record.region_bytes).min(record.plex_bytes());
                 Ended::Lost(region, std::iter::once(start..end).collect())
             }
             Err(error) => Ended::Failed(region, error),

@@ -269,7 +269,7 @@ pub(super) fn device_names(records: &BTreeMap<Uuid, DeviceRecord>, plex: &Plex) 
 
 /// Number of regions of a volume.
 pub(super) fn region_count(record: &VolumeRecord) -> u32 {
-    let regions = record.size_bytes.div_ceil(record.region_bytes.max(1));
+    let regions = record.plex_bytes().div_ceil(record.region_bytes.max(1));
     // Every record that has a map has at most `MAX_REGIONS` regions.
     u32::try_from(regions).unwrap_or(u32::MAX)
 }

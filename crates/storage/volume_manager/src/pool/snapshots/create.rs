@@ -139,6 +139,7 @@ impl<D: BlockDevice> Subject<D> {
             readers: Default::default(),
             held: false,
             last_sent: false,
+            branch: None,
         })
     }
 }

@@ -69,16 +69,11 @@ fn config(text: &str) -> Config {
         })
         .collect();
     Config {
-        pool: PoolRecord {
-            job_limit: None,
-            uuid: Uuid::from_u128(P),
-            next_lun: 0,
-            handover: false,
-            given_up: Vec::new(),
-        },
+        pool: PoolRecord::new(Uuid::from_u128(P)),
         devices,
         volumes: BTreeMap::new(),
         documents: BTreeMap::new(),
+        branches: BTreeMap::new(),
     }
 }
 

@@ -32,15 +32,13 @@ fn config() -> Config {
     };
     Config {
         pool: PoolRecord {
-            job_limit: None,
-            uuid: OURS,
-            next_lun: 0,
-            handover: false,
             given_up: vec![GIVEN_UP],
+            ..PoolRecord::new(OURS)
         },
         devices: BTreeMap::from([(MEMBER, record)]),
         volumes: BTreeMap::new(),
         documents: BTreeMap::new(),
+        branches: BTreeMap::new(),
     }
 }
 

@@ -88,12 +88,12 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
         };
         let stopped = loop {
             let record = self.volume.record();
-            if position.borrow().size_bytes != record.size_bytes {
-                start_again(record.size_bytes);
+            if position.borrow().size_bytes != record.plex_bytes() {
+                start_again(record.plex_bytes());
             }
             let done_bytes = position.borrow().done_bytes;
-            self.job.set_progress(done_bytes, record.size_bytes);
-            if done_bytes >= record.size_bytes || record.plexes.len() == 1 {
+            self.job.set_progress(done_bytes, record.plex_bytes());
+            if done_bytes >= record.plex_bytes() || record.plexes.len() == 1 {
                 break None;
             }
             if let Err(stopped) = self.job.ready().await {
@@ -106,7 +106,7 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
             match self.job.check() {
                 Err(stopped) => break Some(stopped),
                 // The region log was replaced, so the regions may have other numbers now.
-                Ok(()) if !is_whole => start_again(record.size_bytes),
+                Ok(()) if !is_whole => start_again(record.plex_bytes()),
                 Ok(()) => {}
             }
         };
@@ -122,14 +122,14 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
     ) -> Result<(Vec<Sums<'a>>, bool), PoolError> {
         let (clock, has_ended) = (&self.pool.clock, &Cell::new(false));
         let (from_bytes, until) = (position.borrow().done_bytes, clock.now() + BATCH_TIME);
-        let starts = (from_bytes..record.size_bytes.min(from_bytes + BATCH_BYTES))
+        let starts = (from_bytes..record.plex_bytes().min(from_bytes + BATCH_BYTES))
             .step_by(record.region_bytes as usize);
         let mut regions = stream::iter(starts)
             .take_while(|start| {
                 ready(*start == from_bytes || !has_ended.get() && clock.now() < until)
             })
             .map(|start| async move {
-                let bytes = start..record.size_bytes.min(start + record.region_bytes);
+                let bytes = start..record.plex_bytes().min(start + record.region_bytes);
                 // A hole needs no I/O, and must not keep the thread from its other work.
                 yield_now().await;
                 (
@@ -148,7 +148,7 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
                     position.done_bytes = end;
                     merge(&mut position.findings, region.findings);
                     sums.extend(region.sums);
-                    self.job.set_progress(end, record.size_bytes);
+                    self.job.set_progress(end, record.plex_bytes());
                     continue;
                 }
                 Ok(None) => ending = Ok(false),
