@@ -166,6 +166,9 @@ pub enum PoolEvent {
         /// Identity of the job; nil when it is read from a log.
         #[serde(skip)]
         id: Uuid,
+        /// The job ended because its volume was deleted; false when it is read from a log.
+        #[serde(skip)]
+        is_volume_deleted: bool,
         /// As in `job-started`.
         job: JobName,
     },

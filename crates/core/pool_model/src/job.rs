@@ -53,6 +53,15 @@ pub struct ByteRange {
     pub length_bytes: u64,
 }
 
+impl From<std::ops::Range<u64>> for ByteRange {
+    fn from(range: std::ops::Range<u64>) -> Self {
+        ByteRange {
+            offset_bytes: range.start,
+            length_bytes: range.end.saturating_sub(range.start),
+        }
+    }
+}
+
 impl ByteRange {
     /// The first few of `ranges`, for people.
     pub fn list(ranges: &[ByteRange]) -> String {

@@ -17,6 +17,8 @@ pub enum Ending {
     Done,
     /// It was given up.
     Cancelled,
+    /// Its volume was deleted.
+    VolumeDeleted,
     /// It failed for this reason.
     Failed(String),
 }
@@ -84,6 +86,10 @@ impl From<Ended> for JobEnd {
         let (outcome, reason) = match ended.ending {
             Ending::Done => (JobOutcome::Done, None),
             Ending::Cancelled => (JobOutcome::Cancelled, None),
+            Ending::VolumeDeleted => (
+                JobOutcome::Unknown,
+                Some("the volume was deleted".to_owned()),
+            ),
             Ending::Failed(reason) => (JobOutcome::Failed, Some(reason)),
         };
         Self {

@@ -2,6 +2,7 @@
 
 mod job;
 mod permit;
+mod retry;
 mod run;
 
 use std::sync::Arc;

@@ -94,6 +94,8 @@ pub enum Outcome {
     Done,
     /// An operator or its client cancelled it.
     Cancelled,
+    /// Its volume was deleted.
+    VolumeDeleted,
     /// It failed for this reason, and is not tried again.
     Failed(String),
 }

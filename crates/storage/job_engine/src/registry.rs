@@ -44,6 +44,13 @@ impl Identity {
     }
 }
 
+/// How far a stalled job is with an attempt that it was asked for. Its stall is listed only without one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retry {
+    Asked,
+    Running,
+}
+
 /// A registered job.
 pub(crate) struct Entry {
     pub(crate) identity: Arc<Identity>,
@@ -55,6 +62,7 @@ pub(crate) struct Entry {
     pub(crate) stall: Option<Stall>,
     /// The event of the stall was recorded.
     pub(crate) is_stall_reported: bool,
+    pub(crate) retry: Option<Retry>,
     pub(crate) waits_for: Option<String>,
     pub(crate) is_cancelled: bool,
     /// Flushes and commits in progress.
@@ -185,6 +193,7 @@ impl Registry {
             total_bytes: 0,
             stall: None,
             is_stall_reported: false,
+            retry: None,
             waits_for: None,
             is_cancelled: false,
             holds: 0,
@@ -353,7 +362,9 @@ impl Registry {
             && (places.wants(ticket) || !entry.has_run && places.is_outranked(ticket));
         let state = if entry.settings.paused {
             JobState::Paused
-        } else if let Some(Stall { reason, ranges }) = entry.stall.clone() {
+        } else if let Some(Stall { reason, ranges }) =
+            entry.stall.clone().filter(|_| entry.retry.is_none())
+        {
             JobState::Stalled { reason, ranges }
         } else if let Some(waits_for) = entry.waits_for.clone() {
             JobState::Queued { waits_for }

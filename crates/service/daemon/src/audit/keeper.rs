@@ -21,9 +21,15 @@ impl PoolEvents for KeeperEvents {
     fn record(&self, event: PoolEvent) {
         let ended = match &event {
             PoolEvent::JobDone { id, volume, job } => Some((id, volume, job, Ending::Done)),
-            PoolEvent::JobCancelled { id, volume, job } => {
-                Some((id, volume, job, Ending::Cancelled))
-            }
+            PoolEvent::JobCancelled {
+                id,
+                volume,
+                job,
+                is_volume_deleted,
+            } => match is_volume_deleted {
+                true => Some((id, volume, job, Ending::VolumeDeleted)),
+                false => Some((id, volume, job, Ending::Cancelled)),
+            },
             PoolEvent::JobFailed {
                 id,
                 volume,
@@ -152,6 +158,7 @@ mod tests {
             PoolEvent::JobCancelled {
                 volume: volume(),
                 id,
+                is_volume_deleted: false,
                 job: JobName::Migrate,
             },
             PoolEvent::KeysReplicaLost {

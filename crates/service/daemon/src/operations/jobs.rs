@@ -10,7 +10,6 @@ use api::model::{Job, JobEnd, JobKind, JobOutcome, JobStatus, Progress, Volume};
 use api::protocol::{Frame, JobAction, JobName, Sink};
 use api::protocol::{JobChoice, JobLimit, JobScope};
 use futures_lite::future::block_on;
-use monitoring::job_endings::{Ended, Ending};
 use monitoring::job_history::finished_jobs;
 use monitoring::job_rates::Rates;
 use monitoring::job_rates::eta_s;
@@ -28,8 +27,6 @@ const LOOK: Duration = Duration::from_millis(100);
 const TELL: Duration = Duration::from_millis(500);
 /// The end of a job is durable before its event. After this time, no event will come.
 const TOLD: Duration = Duration::from_secs(2);
-/// A stalled `zero` job tries again within this time. So a wait that has just begun does not trust its stall.
-const RETRIED: Duration = Duration::from_secs(3);
 
 api::handles! { Operations (self, operator, sink):
     JobList { show } => self.jobs.job_list(show),
@@ -193,10 +190,7 @@ impl JobOps {
                     continue;
                 }
                 match jobs.iter().find(|job| is(job, name)) {
-                    Some(job)
-                        if job.state == JobStatus::Stalled
-                            && (job.job != JobKind::Zero || began.elapsed() >= RETRIED) =>
-                    {
+                    Some(job) if job.state == JobStatus::Stalled => {
                         *end = Some(ended(job, JobOutcome::Stalled, job.reason.clone()));
                     }
                     Some(job) => {
@@ -248,19 +242,14 @@ impl JobOps {
     /// What became of a job that has not been in the list for as long as `since`; `None` while that is not known.
     fn gone(&self, name: &JobName, last: Option<&Job>, since: Duration) -> Option<JobEnd> {
         let id: Option<Uuid> = name.id.parse().ok();
-        // The deletion of a volume cancels its jobs, and says more than that.
-        let is_deleted = |it: &Ended| {
-            it.ending == Ending::Cancelled
-                && it.job != JobKind::Receive
-                && self.volume_or_store(&it.volume).is_err()
-        };
-        if let Some(ended) = id
-            .and_then(|id| self.endings.of(id))
-            .filter(|it| !is_deleted(it))
-        {
+        let volume = last.map_or(&name.volume, |last| &last.volume);
+        if let Some(mut ended) = id.and_then(|id| self.endings.of(id)) {
+            // The endings do not keep the name of a deleted volume.
+            if ended.volume.is_empty() {
+                ended.volume.clone_from(volume);
+            }
             return Some(JobEnd::from(ended));
         }
-        let volume = last.map_or(&name.volume, |last| &last.volume);
         let end = |outcome: JobOutcome, reason: Option<String>| {
             Some(JobEnd {
                 volume: volume.clone(),

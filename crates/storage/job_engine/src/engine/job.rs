@@ -160,6 +160,7 @@ impl Job {
                 return;
             };
             let begins = entry.stall.is_none() && stall.is_some();
+            entry.retry = entry.retry.filter(|_| stall.is_some());
             entry.stall = stall;
             if !entry.settings.paused && entry.is_stall_reported != entry.stall.is_some() {
                 entry.is_stall_reported = entry.stall.is_some();
@@ -239,7 +240,14 @@ impl Job {
                 }
             }
             Outcome::Done => self.record(PoolEvent::JobDone { volume, id, job }),
-            Outcome::Cancelled => self.record(PoolEvent::JobCancelled { volume, id, job }),
+            // A resync has no event for an early end.
+            Outcome::VolumeDeleted if job == JobName::Resync => {}
+            Outcome::Cancelled | Outcome::VolumeDeleted => self.record(PoolEvent::JobCancelled {
+                volume,
+                id,
+                job,
+                is_volume_deleted: outcome == Outcome::VolumeDeleted,
+            }),
             Outcome::Failed(reason) => self.record(PoolEvent::JobFailed {
                 volume,
                 id,

@@ -539,7 +539,6 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
                 Trouble::Hung { seconds } => format!("no answer in {seconds} s"),
                 Trouble::WriteFailed(detail)
                 | Trouble::FlushFailed(detail)
-                | Trouble::ReadFailed(detail)
                 | Trouble::Awaited(detail)
                 | Trouble::LogFailed(detail) => detail.clone(),
             };

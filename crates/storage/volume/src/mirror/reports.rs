@@ -17,8 +17,6 @@ pub enum Trouble {
     WriteFailed(String),
     /// A flush failed, and why.
     FlushFailed(String),
-    /// Only another plex could read the data, and rewriting the bad range failed.
-    ReadFailed(String),
     /// The region log or an intent could not be written, and why.
     LogFailed(String),
     /// An operation is waiting for this plex, after it failed on another with this error and no plex has completed it. The

@@ -29,7 +29,7 @@ impl<D: BlockDevice> Pool<D> {
     /// Reports every volume once, and then each one that is created, changed, reopened or deleted. The keeper adds all volumes
     /// when a device changes, and each volume once in five minutes.
     pub fn watch_volumes(&self) -> ChangedVolumes {
-        let luns = self.keeper.reports.change_marks.watch();
+        let luns = self.keeper.change_marks().watch();
         let volumes = self.volumes.load();
         luns.lock().extend(volumes.values().map(|v| v.lun()));
         ChangedVolumes(luns)

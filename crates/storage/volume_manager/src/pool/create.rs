@@ -206,7 +206,7 @@ impl<D: BlockDevice> Pool<D> {
         reserved.committed();
         let volume = Arc::new(
             Volume::new(record, layout, private_region, self.clock.clone())
-                .with_reports(self.keeper.reports.clone()),
+                .with_reports(self.keeper.reports()),
         );
         volume
             .origin()

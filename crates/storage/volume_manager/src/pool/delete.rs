@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use super::change::{Edit, extents_of};
-use super::jobs::JobName;
 use super::zeroing::discard;
 use super::{Inner, Pool, PoolError, SnapshotError};
 use block::BlockDevice;
@@ -67,12 +66,7 @@ impl<D: BlockDevice> Pool<D> {
             .flat_map(|volume| extents_of(&volume.record()))
             .collect();
         let reserved = inner.space.hold(extents.clone());
-        // A resync and a transfer have no such ending, or record their own.
-        let mut jobs = self.engine.jobs_of(uuid);
-        jobs.retain(|job| {
-            job.kind().moves_data()
-                || matches!(job.kind(), JobName::Clone | JobName::Zero | JobName::Verify)
-        });
+        let jobs = self.engine.jobs_of(uuid);
         self.commit(
             &mut inner,
             edits,
@@ -94,7 +88,7 @@ impl<D: BlockDevice> Pool<D> {
         drop(inner);
         self.filling().forget(&record);
         if !volume.is_store() {
-            jobs.iter().for_each(|job| job.end(Outcome::Cancelled));
+            jobs.iter().for_each(|job| job.end(Outcome::VolumeDeleted));
         }
         for volume in &doomed {
             self.drain_deleted(volume).await;

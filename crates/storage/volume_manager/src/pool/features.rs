@@ -8,18 +8,7 @@ use std::collections::BTreeSet;
 use block::BlockDevice;
 
 use super::{Inner, Pool, PoolError};
-use pool_config::{Change, NEED_KIND};
-
-/// The features that are checked again at the commit, and how an error names them.
-const CHECKED_AT_COMMIT: [(Feature, &str); 4] = [
-    (Feature::Thin, "thin volumes"),
-    (Feature::Zeroing, "zeroing in the background"),
-    (
-        Feature::CloneSnapshots,
-        "snapshots of a clone that is not filled yet",
-    ),
-    (Feature::ResumableTransfers, "transfers that resume"),
-];
+use pool_config::{Change, NEED_KIND, VolumeRecord};
 
 /// Something stored in a pool that an older version would refuse, ignore or leave out of date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -125,6 +114,34 @@ impl Feature {
         }
     }
 
+    /// How an error names it.
+    fn in_words(self) -> &'static str {
+        match self {
+            Feature::DeviceCounters => "the detection of reverted disks",
+            Feature::PrefixGrants => "grants to a prefix",
+            Feature::AutomaticRepair => "automatic repair",
+            Feature::PoolCredentials => "credentials in the pool",
+            Feature::Machines => "pools of local disks",
+            Feature::Snapshots => "snapshots",
+            Feature::Clones => "clones and views",
+            Feature::CloneSnapshots => "snapshots of a clone that is not filled yet",
+            Feature::Imports => "images and identities from other storage",
+            Feature::Checksums => "scheduled verification",
+            Feature::Nvme => "NVMe",
+            Feature::Labels => "labels",
+            Feature::Receipts => "idempotency keys",
+            Feature::Tenants => "tenants",
+            Feature::Limits => "rate limits",
+            Feature::ExactSizes => "sizes that are not a multiple of 4096",
+            Feature::Holds => "holds on snapshots",
+            Feature::Eui64 => "volumes with an EUI-64",
+            Feature::AlertTemplates => "templates of webhooks",
+            Feature::Zeroing => "zeroing in the background",
+            Feature::Thin => "thin volumes",
+            Feature::ResumableTransfers => "transfers that resume",
+        }
+    }
+
     /// The name under which a record demands it of its reader. An older version can ignore the counters themselves, but not
     /// that a volume is held because its disk was reverted.
     fn need(self) -> &'static str {
@@ -165,24 +182,40 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    /// Refuses changes with which the pool would begin to use a withheld feature. A command checks its feature when it begins,
-    /// and an older server may join before it commits.
+    /// Refuses changes of volumes with which the pool would begin to use a withheld feature. A command checks its feature when it
+    /// begins, and an older server may join before it commits. A feature that any record needs already is never refused.
     pub(super) fn check_first_use(
         &self,
         inner: &Inner<D>,
         changes: &[Change],
     ) -> Result<(), PoolError> {
-        for (feature, in_words) in CHECKED_AT_COMMIT {
-            let need = feature.need();
-            let needs_it = |change: &Change| match change {
-                Change::Volume(record) => record.needs().contains(&need),
-                _ => false,
-            };
-            if !self.may_write(feature)
-                && changes.iter().any(needs_it)
-                && !inner.config()?.needs().contains(need)
+        let config = inner.config()?;
+        let mut added = BTreeSet::new();
+        for change in changes {
+            if let Change::Volume(record) = change {
+                let before = config
+                    .volumes
+                    .get(&record.uuid)
+                    .map(VolumeRecord::needs)
+                    .unwrap_or_default();
+                added.extend(
+                    record
+                        .needs()
+                        .into_iter()
+                        .filter(|need| !before.contains(need)),
+                );
+            }
+        }
+        // A volume on a reverted disk must be held, whatever the other servers understand.
+        added.remove(Feature::DeviceCounters.need());
+        for feature in Feature::ALL {
+            if added.contains(feature.need())
+                && !self.may_write(feature)
+                && !config.needs().contains(feature.need())
             {
-                return Err(PoolError::HeadTooOld { feature: in_words });
+                return Err(PoolError::HeadTooOld {
+                    feature: feature.in_words(),
+                });
             }
         }
         Ok(())

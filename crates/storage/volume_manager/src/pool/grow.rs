@@ -33,23 +33,31 @@ pub(super) struct Grown {
     zero: Vec<Extent>,
 }
 
-/// The exclusive right to change the size of a volume.
-pub(super) struct Alone<'a> {
-    growing: &'a Mutex<BTreeSet<Uuid>>,
-    volume: Uuid,
-}
+/// The volumes and stores whose size is being changed.
+#[derive(Default)]
+pub(super) struct Resizes(Mutex<BTreeSet<Uuid>>);
 
-impl<'a> Alone<'a> {
+impl Resizes {
     /// `None` while the volume is already being resized.
-    pub(super) fn of(growing: &'a Mutex<BTreeSet<Uuid>>, volume: Uuid) -> Option<Alone<'a>> {
-        let is_first = growing.lock().insert(volume);
-        is_first.then(|| Alone { growing, volume })
+    pub(super) fn begin(&self, volume: Uuid) -> Option<Resize<'_>> {
+        let is_first = self.0.lock().insert(volume);
+        is_first.then(|| Resize { all: self, volume })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
     }
 }
 
-impl Drop for Alone<'_> {
+/// The exclusive right to change the size of a volume.
+pub(super) struct Resize<'a> {
+    all: &'a Resizes,
+    volume: Uuid,
+}
+
+impl Drop for Resize<'_> {
     fn drop(&mut self) {
-        self.growing.lock().remove(&self.volume);
+        self.all.0.lock().remove(&self.volume);
     }
 }
 
@@ -97,7 +105,9 @@ impl<D: BlockDevice> Pool<D> {
         self.check_padding(size_bytes)?;
         // With two concurrent grows, the zeroes of the slower one could land on space that is already in use.
         let uuid = self.volume(name)?.uuid();
-        let _alone = Alone::of(&self.growing, uuid)
+        let _alone = self
+            .resizes
+            .begin(uuid)
             .ok_or_else(|| PoolError::Growing { name: name.into() })?;
         self.with_room(async || self.grow_alone(name, size_bytes, may_defer).await)
             .await

@@ -100,15 +100,14 @@ pub struct Pool<D> {
     name_hints: names::NameHints,
     keeper: keeper::Keeper<D>,
     engine: job_engine::Engine,
-    /// Volumes that are growing.
-    growing: parking_lot::Mutex<BTreeSet<Uuid>>,
+    resizes: grow::Resizes,
     quorum: quorum::Turn,
-    secured: parking_lot::Mutex<places::Secured>,
+    secured: places::Secured,
     features: features::Features,
     forecasts: forecast::Latest<D>,
     recorded: Arc<pool_device::counter::Recorded>,
-    store_sizes: parking_lot::Mutex<snapshots::StoreSizes>,
-    zeroing_sizes: parking_lot::Mutex<ZeroingSizes>,
+    store_sizes: snapshots::StoreSizing,
+    zeroing_sizes: filling::ZeroingSizing,
 }
 
 impl<D> Default for Inner<D> {
@@ -370,8 +369,7 @@ impl<D: BlockDevice> Pool<D> {
                 jobs.iter().for_each(job_engine::Job::leave);
             }
         }
-        let change_marks = &self.keeper.reports.change_marks;
-        change_marks.add(new.into_iter().chain(gone));
+        self.keeper.change_marks().add(new.into_iter().chain(gone));
     }
 }
 

@@ -110,9 +110,9 @@ impl<D: BlockDevice> Pool<D> {
         clock: Clock,
     ) -> Result<Pool<D>, PoolError> {
         let keeper = super::keeper::Keeper::default();
-        let events = keeper.events.clone();
+
         let pool = Pool {
-            engine: job_engine::Engine::new(clock.clone(), move |event| events.record(event)),
+            engine: job_engine::Engine::new(clock.clone(), keeper.event_sink()),
             boot_id,
             life: Life::new(server, head, clock.clone()),
             clock,
@@ -121,9 +121,9 @@ impl<D: BlockDevice> Pool<D> {
             volumes: ArcSwap::default(),
             keys_by_uuid: Default::default(),
             keeper,
-            growing: parking_lot::Mutex::default(),
+            resizes: Default::default(),
             quorum: Default::default(),
-            secured: parking_lot::Mutex::default(),
+            secured: Default::default(),
             features: Default::default(),
             forecasts: Default::default(),
             recorded: Default::default(),
@@ -540,7 +540,7 @@ pub(super) async fn open_volume<D: BlockDevice>(
         Err(error) => return Volume::faulted(record, map, error.to_string(), clock.clone()),
     };
     let volume = Volume::new(record, layout, private_region, clock.clone())
-        .with_reports(pool.keeper.reports.clone());
+        .with_reports(pool.keeper.reports());
     match volume.replay_intents().await {
         Ok(0) => volume,
         Ok(replayed) => {

@@ -1,7 +1,8 @@
 //! The parts of a pool. Each has the methods of one subject, and is reached as in `pool.tenants().create(..)`.
 //!
 //! The [`Pool`] itself keeps the configuration, its lock and commits, and the volumes. A part is a handle that borrows the pool,
-//! so it is copied freely and its methods take it by value.
+//! so it is copied freely and its methods take it by value. The pool stores the state of a part in a type whose fields are
+//! private to that part.
 
 use super::Pool;
 

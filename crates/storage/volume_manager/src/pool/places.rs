@@ -37,7 +37,10 @@ struct Run {
 
 /// The places that are known to be allocated.
 #[derive(Default)]
-pub(super) struct Secured {
+pub(super) struct Secured(parking_lot::Mutex<Allocated>);
+
+#[derive(Default)]
+struct Allocated {
     /// The sequence of the last configuration whose places were all allocated, and the incarnations of the devices then.
     complete: Option<(u64, Vec<(Uuid, u64)>)>,
     runs: BTreeSet<Run>,
@@ -124,7 +127,7 @@ impl<D: BlockDevice> Devices<'_, D> {
                 return Vec::new();
             };
             let state = (store.sequence(), inner.openings());
-            if self.pool.secured.lock().complete.as_ref() == Some(&state) {
+            if self.pool.secured.0.lock().complete.as_ref() == Some(&state) {
                 return Vec::new();
             }
             (
@@ -133,7 +136,7 @@ impl<D: BlockDevice> Devices<'_, D> {
                 places(store.config(), store.used_pages(), whole),
             )
         };
-        let known = std::mem::take(&mut self.pool.secured.lock().runs);
+        let known = std::mem::take(&mut self.pool.secured.0.lock().runs);
         let (mut runs, mut without_room) = (BTreeSet::new(), BTreeSet::new());
         // A device that fails is tried once, not for each place.
         let mut failing = BTreeSet::new();
@@ -180,7 +183,7 @@ impl<D: BlockDevice> Devices<'_, D> {
                 tracing::debug!(device = device.name(), %error, "not flushed");
             }
         }
-        let mut secured = self.pool.secured.lock();
+        let mut secured = self.pool.secured.0.lock();
         secured.runs = runs;
         secured.complete = complete.then_some(state);
         without_room.into_iter().collect()

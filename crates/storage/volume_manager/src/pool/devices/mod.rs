@@ -144,7 +144,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         let found = look(&joining.device).await?;
         let pool = self.pool.uuid().await;
         self.pool.life.check(pool, &joining.device).await?;
-        let _sharing = self.pool.life.sharing.read().await;
+        let _sharing = self.pool.life.hold_sharing().await;
         let mut inner = self.pool.settled().await?;
         let config = inner.config.as_ref().map(ConfigStore::config);
         let taken = config.is_some_and(|config| config.devices.values().any(|d| d.name == name));

@@ -158,7 +158,7 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
         offered.report_to(&self.pool.servers().lease());
         let offered = Arc::new(offered);
         self.pool.life.check(pool, &offered).await?;
-        let _sharing = self.pool.life.sharing.read().await;
+        let _sharing = self.pool.life.hold_sharing().await;
         self.pool.life.own(&offered).await?;
         let offered = Replica {
             uuid,
@@ -191,6 +191,7 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
         let served = taken?;
         opened?;
         self.pool.keeper.device_is_back(uuid);
+        self.pool.filling().retry_stalled();
         self.pool.keeper.record_event(PoolEvent::DeviceBack {
             device: name.into(),
         });

@@ -190,7 +190,7 @@ impl<D: BlockDevice> Devices<'_, D> {
                 return Err(JobError::StillBusy { name: name.into() }.into());
             }
             // Anything prepared there is lost, and no record names its owner yet.
-            let is_preparing = !inner.making.is_empty() || !self.pool.growing.lock().is_empty();
+            let is_preparing = !inner.making.is_empty() || !self.pool.resizes.is_empty();
             if is_preparing && inner.space.is_held_on(uuid) {
                 let what = format!("a volume is being created or grown on device {name}");
                 return Err(PoolError::UnderWay { what });

@@ -3,6 +3,8 @@
 //!
 //! Only the job is paced, paused and queued. One task does both, so the job cannot overwrite a chunk that a guest has changed.
 
+mod pieces;
+
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,6 +24,7 @@ use volume::{Layer, SnapshotReadError, Volume, Writer};
 
 use super::Filling;
 use super::map::MAX_CHUNK_BYTES;
+use pieces::{split, unless};
 
 /// How many reads of guests, or pieces that their writes wait for, are in flight.
 const TOGETHER: usize = 8;
@@ -96,6 +99,8 @@ struct Filler<'a, D> {
     /// Where the runs ended that the last writes waited for.
     asked_ends: RefCell<Vec<u64>>,
     hole_bytes: Cell<u64>,
+    /// Until when the job waits for a detached copy after a device has returned, before it is stalled again.
+    retry_until: Cell<Duration>,
 }
 
 impl<D: BlockDevice> Filling<'_, D> {
@@ -111,6 +116,7 @@ impl<D: BlockDevice> Filling<'_, D> {
             written: RefCell::default(),
             asked_ends: RefCell::default(),
             hole_bytes: Cell::new(HOLE_BYTES.start),
+            retry_until: Cell::default(),
         };
         // The origin layer answers the reads of zeroes itself.
         let readers = if origin.zeroes_from.is_some() {
@@ -229,6 +235,9 @@ impl<D: BlockDevice> Filler<'_, D> {
                 or(work, clock.sleep(IDLE_RETRY)).await;
                 continue;
             }
+            if job.begin_retry() {
+                self.retry_until.set(clock.now() + PATIENCE);
+            }
             if std::mem::replace(&mut source, origin.source) != origin.source {
                 (of_guests, of_job) = Default::default();
             }
@@ -241,13 +250,14 @@ impl<D: BlockDevice> Filler<'_, D> {
                 }
                 Err(refusal) => {
                     let delay = of_guests.add(&refusal, clock.now());
+                    job.retry_failed();
                     self.show(&job, [&of_guests, &of_job]);
                     if of_guests.reason.is_some() {
                         layer.requests().refuse_waiters(refusal);
                     }
                     clock.sleep(RETRY).await;
                     if !layer.requests().has_waiters() {
-                        or(work, clock.sleep(delay)).await;
+                        or(work, job.wait_to_retry(delay)).await;
                     }
                     continue;
                 }
@@ -258,8 +268,9 @@ impl<D: BlockDevice> Filler<'_, D> {
                 Ok(true) => (of_guests, of_job) = Default::default(),
                 Err(refusal) => {
                     let delay = of_job.add(&refusal, clock.now());
+                    job.retry_failed();
                     self.show(&job, [&of_guests, &of_job]);
-                    or(self.interrupted(&origin), clock.sleep(delay)).await;
+                    or(self.interrupted(&origin), job.wait_to_retry(delay)).await;
                 }
             }
         }
@@ -335,7 +346,16 @@ impl<D: BlockDevice> Filler<'_, D> {
         let must_wait = is_detached || plexes.any(|plex| self.volume.missing_bytes(plex.uuid) > 0);
         job.wait_for(must_wait.then(|| "a copy that is detached or out of date".to_owned()));
         if is_detached {
-            work.await;
+            let left = self
+                .retry_until
+                .get()
+                .saturating_sub(self.filling.pool.clock.now());
+            if left.is_zero() {
+                job.retry_failed();
+                or(work, job.retry_asked()).await;
+            } else {
+                or(work, job.wait_to_retry(left)).await;
+            }
         } else if must_wait {
             or(work, self.filling.pool.clock.sleep(IDLE_RETRY)).await;
         }
@@ -566,30 +586,4 @@ impl<D: BlockDevice> Filler<'_, D> {
         }
         Ok((data, known_until.map_or(window.end, |at| end_of(at + 1))))
     }
-}
-
-/// The value of `wanted`. `None` if it fails, or `stop` ends first.
-async fn unless<T, E>(
-    stop: impl Future<Output = ()>,
-    wanted: impl Future<Output = Result<T, E>>,
-) -> Option<T> {
-    let stopped = async {
-        stop.await;
-        None
-    };
-    or(stopped, async { wanted.await.ok() }).await
-}
-
-/// Cuts a range into the parts inside and outside the sorted ranges `data`. A part inside is paired with `true`.
-fn split(range: Range<u64>, data: &[Range<u64>]) -> Vec<(Range<u64>, bool)> {
-    let (mut parts, mut at) = (Vec::new(), range.start);
-    let after = &data[data.partition_point(|run| run.end <= range.start)..];
-    for run in after.iter().take_while(|run| run.start < range.end) {
-        let inside = run.start.max(at)..run.end.min(range.end);
-        parts.extend([(at..inside.start, false), (inside.clone(), true)]);
-        at = inside.end;
-    }
-    parts.push((at..range.end, false));
-    parts.retain(|(part, _)| !part.is_empty());
-    parts
 }

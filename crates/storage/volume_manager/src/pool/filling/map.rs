@@ -92,7 +92,7 @@ impl<D: BlockDevice> Filling<'_, D> {
         };
         let chunk_bytes = match origin.map_kind() {
             StoreKind::Zeroing => self.sizes().chunk_bytes,
-            _ => pool.store_sizes.lock().chunk_bytes,
+            _ => pool.snapshots().sizes().chunk_bytes,
         };
         self.new_map(volume, &record, origin, chunk_bytes).await?;
         pool.change_settings(volume, |record| {

@@ -19,7 +19,7 @@ use super::Pool;
 use super::jobs::JobName;
 
 pub use undecided::ZeroAgain;
-pub(super) use zeroes::Growth;
+pub(super) use zeroes::{Growth, ZeroingSizing};
 pub use zeroes::{ZeroedFirst, ZeroingSizes};
 
 /// The part of a pool that fills clones and zeroes new space.
@@ -125,6 +125,13 @@ impl<D: BlockDevice> Filling<'_, D> {
         volume.origin().set_creating(false);
         volume.mark_changed();
         self.pool.keeper.wake();
+    }
+
+    /// Makes the fillers that are stalled try again at once, because a device has returned.
+    pub(super) fn retry_stalled(&self) {
+        let jobs = self.pool.engine.jobs().into_iter();
+        jobs.filter(|job| matches!(job.kind(), JobName::Zero | JobName::Clone))
+            .for_each(|job| job.ask_to_retry());
     }
 
     /// Deletes a volume whose creation has failed after its first commit.

@@ -28,6 +28,10 @@ pub struct ZeroingSizes {
     pub chunk_bytes: u32,
 }
 
+/// The [`ZeroingSizes`] of a pool.
+#[derive(Default)]
+pub(in crate::pool) struct ZeroingSizing(parking_lot::Mutex<ZeroingSizes>);
+
 impl Default for ZeroingSizes {
     fn default() -> Self {
         ZeroingSizes {
@@ -133,12 +137,12 @@ fn note(volume: &str, reason: ZeroedFirst) -> ZeroedFirst {
 impl<D: BlockDevice> Filling<'_, D> {
     /// How new space is zeroed.
     pub fn sizes(&self) -> ZeroingSizes {
-        *self.pool.zeroing_sizes.lock()
+        *self.pool.zeroing_sizes.0.lock()
     }
 
     /// Changes how new space is zeroed.
     pub fn set_sizes(&self, sizes: ZeroingSizes) {
-        *self.pool.zeroing_sizes.lock() = sizes;
+        *self.pool.zeroing_sizes.0.lock() = sizes;
     }
 
     /// Creates a volume that reads as zeroes. If the command had to wait long for them, it also returns why.

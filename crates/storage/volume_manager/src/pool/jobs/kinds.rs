@@ -1,17 +1,15 @@
 //! What connects the pool to the job engine: how a job is registered, and what each kind stores and shows.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use arc_swap::ArcSwap;
 use uuid::Uuid;
 
 use super::JobName;
 use crate::pool::Pool;
+use crate::pool::keeper::Handles;
 use block::BlockDevice;
 use job_engine::{ClientLoad, Job, Settings, Spec, Subject};
 use pool_config::{JobKind, Plex, StoreKind, StoredJob, VolumeRecord};
-use pool_device::device::Device;
 use volume::Volume;
 
 /// Where a volume's record keeps the pause and the rate of a job. `None` if they last only until a restart.
@@ -67,7 +65,7 @@ struct JobVolume<D> {
     volume: Weak<Volume<D>>,
     /// Other volumes whose disks the job uses.
     others: Vec<Weak<Volume<D>>>,
-    devices: Arc<ArcSwap<BTreeMap<Uuid, Arc<Device<D>>>>>,
+    devices: Handles<D>,
     /// The job copies between plexes, so all requests that the volume counts are those of others.
     is_below_mirror: bool,
 }
@@ -122,7 +120,7 @@ impl<D: BlockDevice> Pool<D> {
                 name: record.name.clone(),
                 volume: Arc::downgrade(volume),
                 others: others.iter().copied().map(Arc::downgrade).collect(),
-                devices: self.keeper.handles.clone(),
+                devices: self.keeper.handles(),
                 is_below_mirror: kind.moves_data() || kind == JobName::Resync,
             }),
             settings,

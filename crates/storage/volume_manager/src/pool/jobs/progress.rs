@@ -16,6 +16,7 @@ use block::BlockDevice;
 use job_engine::{Settings, Stall};
 use pool_config::{DeviceRecord, Job, Plex, PlexLayout, PlexState, VolumeRecord};
 use volume::Volume;
+use volume::chunks::push_range;
 use volume::regions::Regions;
 
 /// The current state of a job.
@@ -70,21 +71,12 @@ pub struct PlexInfo {
 
 /// Converts a set of regions to ranges of bytes.
 pub(super) fn ranges_of(regions: &Regions, region_bytes: u64, size_bytes: u64) -> Vec<ByteRange> {
-    let mut ranges: Vec<ByteRange> = Vec::new();
+    let mut ranges = Vec::new();
     for region in regions.iter() {
         let start = u64::from(region) * region_bytes;
-        let length_bytes = region_bytes.min(size_bytes.saturating_sub(start));
-        match ranges.last_mut() {
-            Some(last) if last.offset_bytes + last.length_bytes == start => {
-                last.length_bytes += length_bytes;
-            }
-            _ => ranges.push(ByteRange {
-                offset_bytes: start,
-                length_bytes,
-            }),
-        }
+        push_range(&mut ranges, start..size_bytes.min(start + region_bytes));
     }
-    ranges
+    ranges.into_iter().map(ByteRange::from).collect()
 }
 
 /// Why the job of a record cannot continue: the copier's reason, or a new copy that is detached.
@@ -228,17 +220,21 @@ impl<D: BlockDevice> Jobs<'_, D> {
         let source = origin
             .source
             .and_then(|source| Some(self.pool.volume_with(source.volume)?.record()));
-        let running = self
-            .pool
-            .engine
-            .job(origin.uuid)
-            .and_then(|job| job.status());
+        let job = self.pool.engine.job(origin.uuid);
+        let running = job.as_ref().and_then(|job| job.status());
+        // The filler's last failure says nothing while it tries again.
+        let outdated = job
+            .filter(|job| job.is_retrying())
+            .and_then(|_| volume.origin().stall());
+        let trouble = status
+            .trouble
+            .filter(|reason| Some(reason) != outdated.as_ref());
         // Only the job knows that it waits for a detached copy.
         let of_job = running.as_ref().and_then(|it| match &it.state {
             JobState::Stalled { reason, .. } => Some(reason.clone()),
             _ => None,
         });
-        let stall = status.trouble.or(of_job).map(|reason| Stall {
+        let stall = trouble.or(of_job).map(|reason| Stall {
             reason,
             ranges: Vec::new(),
         });

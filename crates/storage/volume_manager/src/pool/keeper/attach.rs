@@ -24,11 +24,6 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         })
     }
 
-    fn forget_trouble(self, volume: Uuid, plexes: &[Uuid]) {
-        let mut known = self.pool.keeper.volume(volume);
-        known.trouble.retain(|plex, _| !plexes.contains(plex));
-    }
-
     /// Attaches the detached plexes of a volume that are ready. It erases their intents and writes their logs with the current
     /// stale regions, and only then commits them as `attached`. The copier does the rest.
     pub(super) async fn attach_ready(self, volume: &Arc<Volume<D>>) {
@@ -71,7 +66,11 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         if done.is_ok() {
             // No earlier operation is left, so all reports about these plexes are obsolete.
             self.note_reports(self.pool.clock.now());
-            self.forget_trouble(volume.uuid(), &coming);
+            self.pool
+                .keeper
+                .volume(volume.uuid())
+                .plexes
+                .forget_reports(&coming);
             done = plexes
                 .commit_shared(attach)
                 .await
@@ -91,18 +90,12 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         }
         let mut known = self.pool.keeper.volume(volume.uuid());
         for plex in &coming {
-            // The delay grows even after a success, so that a flapping device is reattached more and more slowly.
-            known
-                .attach
-                .entry(*plex)
-                .or_default()
-                .failed(self.pool.clock.now());
-            known.undetachable.remove(plex);
+            known.plexes.note_attach(*plex, self.pool.clock.now());
         }
-        known.copy.worked();
+        known.copying.retry_pass();
         if done.is_ok() && record.job.as_ref().is_some_and(|job| job.repair) {
             // One pass copies each region once. The next pass begins with what the old copy missed, which is far less.
-            known.stop_pass();
+            known.copying.stop_pass();
         }
         drop(known);
         match done {

@@ -82,9 +82,7 @@ impl<D: BlockDevice> Pool<D> {
         let mut marked = self.keeper.reports.change_marks.take();
         let devices = DevicesSeen::of(snapshot);
         let volumes = self.volumes.load();
-        let mut state = self.keeper.state.lock();
-        let state = &mut *state;
-        let awake = &mut state.awake;
+        let mut awake = self.keeper.state.awake();
         let since = std::mem::replace(&mut awake.scanned_at, now);
         if awake.devices.as_ref() == Some(&devices) {
             let due = by_the_clock(since..now).flat_map(VolumeKey::all_of);
@@ -95,7 +93,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         self.keeper.reports.change_marks.tell_watchers(&marked);
         for volume in marked.into_iter().filter_map(|key| volumes.get(key)) {
-            state.volumes.entry(volume.uuid()).or_default().change_marks += 1;
+            self.keeper.volume(volume.uuid()).keys.mark_changed();
             awake.keys.insert(volume.key());
         }
         awake.keys.retain(|key| volumes.get(*key).is_some());
@@ -103,14 +101,14 @@ impl<D: BlockDevice> Pool<D> {
 
     /// The volumes that did not rest at the keeper's last scan. They include all that had a job or differing copies then.
     pub fn awake_volumes(&self) -> Vec<Arc<Volume<D>>> {
-        let state = self.keeper.state.lock();
-        let keys = state.awake.keys.iter();
+        let awake = self.keeper.state.awake();
+        let keys = awake.keys.iter();
         keys.filter_map(|key| self.volume_by_key(*key)).collect()
     }
 
     /// Lets a volume rest, because there is nothing to do for it.
     pub(super) fn let_rest(&self, key: VolumeKey) {
-        self.keeper.state.lock().awake.keys.remove(&key);
+        self.keeper.state.awake().keys.remove(&key);
     }
 }
 

@@ -25,11 +25,10 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// None at present. The next start finds what could not be flushed.
     pub async fn close(&self) -> Result<(), PoolError> {
-        {
-            let mut state = self.keeper.state.lock();
-            state.closing = true;
-            state.volumes.values().for_each(|known| known.stop_pass());
-        }
+        self.keeper.state.set_closing(true);
+        self.keeper
+            .state
+            .for_each_volume(|known| known.copying.stop_pass());
         self.engine.set_closed(true);
         // Wait for a commit in progress.
         drop(self.inner.lock().await);
@@ -73,7 +72,7 @@ impl<D: BlockDevice> Pool<D> {
     /// Restarts the keeper after [`Pool::close`], when the pool stays in use after all or another one was opened.
     pub fn resume(&self) {
         self.life.resume();
-        self.keeper.state.lock().closing = false;
+        self.keeper.state.set_closing(false);
         self.engine.set_closed(false);
         self.keeper.wake();
     }

@@ -78,7 +78,7 @@ impl<D: BlockDevice> ConfigCopies<'_, D> {
         (record.failed.is_none()
             && device.is_online()
             && device.abandoned() == 0
-            && known.hung_since.is_none()
+            && !known.trouble.hangs()
             && known.config.is_over(self.pool.clock.now()))
         .then(|| device.clone())
     }

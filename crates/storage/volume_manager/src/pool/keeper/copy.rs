@@ -4,6 +4,7 @@
 //! same time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use block::BlockDevice;
 use job_engine::{Job, Outcome, Settings, Stall};
 use pool_config::{DeviceRecord, VolumeRecord};
 use volume::Volume;
+use volume::chunks::push_range;
 use volume::regions::Regions;
 use volume::regions::copy::{SyncError, Synced};
 
@@ -97,7 +99,7 @@ enum Ended {
     /// The pass was stopped, or the volume has grown and has other regions now.
     Stopped(u32),
     /// These bytes have no valid copy.
-    Lost(u32, Vec<std::ops::Range<u64>>),
+    Lost(u32, Vec<Range<u64>>),
     Failed(u32, SyncError),
 }
 
@@ -109,7 +111,7 @@ struct Copier<'a, D> {
     /// The regions that were copied or given up. What is stale again waits for the next pass.
     tried: BTreeSet<u32>,
     settled: BTreeSet<u32>,
-    lost: Vec<ByteRange>,
+    lost: Vec<Range<u64>>,
     failure: Option<String>,
 }
 
@@ -212,10 +214,7 @@ impl<D: BlockDevice> Copier<'_, D> {
             }
             Ended::Stopped(region) => region,
             Ended::Lost(region, ranges) => {
-                self.lost.extend(ranges.into_iter().map(|range| ByteRange {
-                    offset_bytes: range.start,
-                    length_bytes: range.end - range.start,
-                }));
+                self.lost.extend(ranges);
                 region
             }
             Ended::Failed(region, error) => {
@@ -264,26 +263,19 @@ impl<D: BlockDevice> Copier<'_, D> {
         let record = self.volume.record();
         let (job_paused, resync_paused) = self.pool.jobs().paused(&record);
         let is_open = Work::of(self.volume, &record).is_open(job_paused, resync_paused);
-        let mut known = keeper.volume(record.uuid);
-        known.pass = None;
-        if !self.lost.is_empty() || self.failure.is_some() {
-            self.lost.sort_by_key(|range| range.offset_bytes);
-            known.copy.failed(now);
-            known.stall = Some(Stall {
-                reason: (self.failure).unwrap_or_else(|| "there is no valid copy of a part".into()),
-                ranges: merged(self.lost),
-            });
-        } else if self.pass.is_stopped() {
-            known.copy.worked();
-        } else {
-            known.stall = None;
-            match is_open {
-                // A region became stale or unsettled again during the pass.
-                true => known.copy.failed(now),
-                false => known.copy.worked(),
-            }
+        self.lost.sort_by_key(|range| range.start);
+        let mut lost = Vec::new();
+        for range in self.lost {
+            push_range(&mut lost, range);
         }
-        drop(known);
+        let stall = (!lost.is_empty() || self.failure.is_some()).then(|| Stall {
+            reason: (self.failure).unwrap_or_else(|| "there is no valid copy of a part".into()),
+            ranges: lost.into_iter().map(ByteRange::from).collect(),
+        });
+        keeper
+            .volume(record.uuid)
+            .copying
+            .end_pass(stall, is_open, now);
         keeper.wake();
     }
 }
@@ -294,8 +286,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
         if self.pool.volume_with(volume.uuid()).is_none() {
             return;
         }
-        let pass = Arc::new(Pass::default());
-        self.pool.keeper.volume(volume.uuid()).pass = Some(pass.clone());
+        let pass = self.pool.keeper.volume(volume.uuid()).copying.begin_pass();
         let mut copier = Copier {
             pool: self.pool,
             volume,
@@ -317,12 +308,25 @@ impl<D: BlockDevice> Jobs<'_, D> {
     /// Whether an operator paused the job, and the resync.
     pub(super) fn paused(self, record: &VolumeRecord) -> (bool, bool) {
         let job = record.job.as_ref().is_some_and(|job| job.paused);
-        (job, self.pool.keeper.volume(record.uuid).resync.paused)
+        (
+            job,
+            self.pool
+                .keeper
+                .volume(record.uuid)
+                .copying
+                .resync_settings()
+                .paused,
+        )
     }
 
     /// The volume's resync in the engine. It has the volume's ID.
     pub(in crate::pool) fn resync_job(self, volume: &Arc<Volume<D>>) -> Job {
-        let settings = self.pool.keeper.volume(volume.uuid()).resync;
+        let settings = self
+            .pool
+            .keeper
+            .volume(volume.uuid())
+            .copying
+            .resync_settings();
         self.pool
             .register_job(volume, volume.uuid(), JobName::Resync, settings, &[])
     }
@@ -362,8 +366,8 @@ impl<D: BlockDevice> Jobs<'_, D> {
             return;
         }
         let (stall, pass, resync) = {
-            let known = self.pool.keeper.volume(record.uuid);
-            (known.stall.clone(), known.pass.clone(), known.resync)
+            let copying = &self.pool.keeper.volume(record.uuid).copying;
+            (copying.stall(), copying.pass(), copying.resync_settings())
         };
         let work = Work::of(volume, &record);
         if pass.as_ref().is_none_or(|pass| !pass.is_resyncing()) {
@@ -391,15 +395,16 @@ impl<D: BlockDevice> Jobs<'_, D> {
         let outcome = self.finish_job(volume).await;
         let mut known = self.pool.keeper.volume(volume.uuid());
         match outcome {
-            Ok(true) => known.clear_stall(),
+            Ok(true) => {
+                known.copying.retry_finish();
+                known.copying.clear_stall();
+            }
             Ok(false) => {}
             Err(error) => {
                 tracing::warn!(volume = volume.record().name, %error, "a job cannot end yet");
-                known.finish.failed(self.pool.clock.now());
-                known.stall = Some(Stall {
-                    reason: error.to_string(),
-                    ranges: Vec::new(),
-                });
+                known
+                    .copying
+                    .finish_failed(error.to_string(), self.pool.clock.now());
             }
         }
         drop(known);
@@ -443,20 +448,4 @@ async fn step_of<D: BlockDevice>(volume: &Volume<D>, step: Step, pace: PassPace<
             Err(error) => Ended::Failed(region, error),
         },
     }
-}
-
-/// Joins the neighbours among sorted ranges.
-fn merged(ranges: Vec<ByteRange>) -> Vec<ByteRange> {
-    let mut all: Vec<ByteRange> = Vec::new();
-    for range in ranges {
-        match all.last_mut() {
-            Some(last) if last.offset_bytes + last.length_bytes >= range.offset_bytes => {
-                let end = (range.offset_bytes + range.length_bytes)
-                    .max(last.offset_bytes + last.length_bytes);
-                last.length_bytes = end - last.offset_bytes;
-            }
-            _ => all.push(range),
-        }
-    }
-    all
 }

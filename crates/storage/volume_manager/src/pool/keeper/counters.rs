@@ -34,7 +34,7 @@ impl<D: BlockDevice> Servers<'_, D> {
 
     /// One round of a device's counter.
     pub(super) async fn count(self, device: &Device<D>, last: bool) {
-        let is_closing = self.pool.keeper.state.lock().closing;
+        let is_closing = self.pool.keeper.state.is_closing();
         if is_closing == last {
             self.round(device, last).await;
         }

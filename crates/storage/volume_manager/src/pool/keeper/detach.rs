@@ -69,14 +69,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
             Reported::Awaited(_) => return,
             Reported::WriteFailed(error) | Reported::LogFailed(error) => (error.clone(), false),
             Reported::FlushFailed(error) => (error.clone(), false),
-            // Another plex serves the read. The copier and `verify` report what is damaged.
-            Reported::ReadFailed(error) => {
-                tracing::warn!(volume = %report.volume, copy = %report.plex, error, "a read failed");
-                if let Some(device) = report.device {
-                    self.pool.keeper.device(device).check_end = true;
-                }
-                return;
-            }
+
             Reported::Hung { seconds } => (format!("no answer for {seconds} seconds"), true),
         };
         // The report of an abandoned read names only the plex.
@@ -91,28 +84,22 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
             })
         });
         if let Some(device) = device {
-            let mut device = self.pool.keeper.device(device);
-            if hung {
-                device.begins_to_hang(now);
-            } else if device.suspect.is_none() {
-                device.suspect = Some(reason.clone());
+            let trouble = &mut self.pool.keeper.device(device).trouble;
+            match hung {
+                true => trouble.begins_to_hang(now),
+                false => trouble.note_error(&reason),
             }
         }
         let whole = matches!(
             report.what,
             Reported::FlushFailed(_) | Reported::LogFailed(_)
         );
-        let mut known = self.pool.keeper.volume(report.volume);
-        let trouble = known.trouble.entry(report.plex);
-        let trouble = trouble.or_insert_with(|| Trouble {
-            whole: false,
-            regions: Vec::new(),
-            reason,
-        });
-        trouble.whole |= whole;
-        if !whole {
-            trouble.regions.push(report.regions);
-        }
+        let regions = (!whole).then_some(report.regions);
+        self.pool
+            .keeper
+            .volume(report.volume)
+            .plexes
+            .report(report.plex, regions, reason);
     }
 
     /// The plexes that need a decision: those that were reported, those on unusable devices, and those with an unfinished
@@ -127,9 +114,9 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
     ) -> BTreeMap<Uuid, Trouble> {
         let mut known = self.pool.keeper.volume(record.uuid);
         let mut all = if take {
-            std::mem::take(&mut known.trouble)
+            known.plexes.take_reports()
         } else {
-            known.trouble.clone()
+            known.plexes.reports().clone()
         };
         all.retain(|uuid, _| {
             record
@@ -138,11 +125,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
                 .any(|plex| plex.uuid == *uuid && plex.is_attached())
         });
         for plex in record.plexes.iter().filter(|plex| plex.is_attached()) {
-            let undetachable = known
-                .undetachable
-                .get(&plex.uuid)
-                .is_some_and(|backoff| !backoff.is_over(now));
-            if undetachable {
+            if !known.plexes.is_decision_due(plex.uuid, now) {
                 continue;
             }
             if let Some(reason) = snapshot.plex_unusable(plex) {
@@ -211,10 +194,8 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
                     Decision::Nothing | Decision::Detach => {}
                     Decision::MarkRegionsStale => {
                         let mut regions = Regions::new(region_count(&record), false);
-                        for range in &trouble.regions {
-                            for region in range.clone() {
-                                regions.set(region);
-                            }
+                        for region in trouble.regions() {
+                            regions.set(region);
                         }
                         if volume.mark_stale(plex, &regions).await.is_err() {
                             self.no_other_copy(volume, plex, &trouble, self.pool.clock.now());
@@ -284,7 +265,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         let reason_of = |plex: &Uuid| {
             trouble
                 .get(plex)
-                .map_or_else(String::new, |trouble| trouble.reason.clone())
+                .map_or_else(String::new, |trouble| trouble.reason().to_owned())
         };
         let before = volume.record();
         let mut patient_until = None;
@@ -335,11 +316,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         }
         volume.allow_writes();
         self.note_config_committed();
-        let mut known = self.pool.keeper.volume(volume.uuid());
-        for plex in going {
-            known.attach.entry(*plex).or_default();
-        }
-        drop(known);
+
         for plex in before.plexes.iter().filter(|p| going.contains(&p.uuid)) {
             self.pool.keeper.record_event(PoolEvent::PlexDetached {
                 volume: before.name.clone(),
@@ -353,17 +330,18 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
     /// Gives the operations that wait for the plex its error.
     fn no_other_copy(self, volume: &Volume<D>, plex: Uuid, trouble: &Trouble, now: Duration) {
         volume.last_copy(plex);
-        self.report_last_copy(volume, plex, trouble.reason.clone(), now);
+        self.report_last_copy(volume, plex, trouble.reason().to_owned(), now);
     }
 
     /// Records an event for a last copy that fails or hangs, at growing intervals.
     fn report_last_copy(self, volume: &Volume<D>, plex: Uuid, reason: String, now: Duration) {
         let record = volume.record();
-        let mut known = self.pool.keeper.volume(volume.uuid());
-        let backoff = known.undetachable.entry(plex).or_default();
-        let is_due = backoff.is_over(now);
-        backoff.failed(now);
-        drop(known);
+        let is_due = self
+            .pool
+            .keeper
+            .volume(volume.uuid())
+            .plexes
+            .note_undetachable(plex, now);
         if is_due {
             self.pool.keeper.record_event(PoolEvent::LastCopyFails {
                 volume: record.name.clone(),
@@ -375,8 +353,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
 
     /// Notes that a commit has failed.
     pub(super) fn note_config_failed(self, error: &PoolError) {
-        let first = !std::mem::replace(&mut self.pool.keeper.state.lock().config_lost, true);
-        if first {
+        if self.pool.keeper.state.set_config_lost(true) {
             self.pool.keeper.record_event(PoolEvent::QuorumLost {
                 volume: None,
                 reason: error.to_string(),
@@ -386,7 +363,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
 
     /// Notes that a commit has succeeded.
     pub(super) fn note_config_committed(self) {
-        if std::mem::take(&mut self.pool.keeper.state.lock().config_lost) {
+        if self.pool.keeper.state.set_config_lost(false) {
             self.pool
                 .keeper
                 .record_event(PoolEvent::QuorumBack { volume: None });

@@ -141,7 +141,7 @@ impl<D: BlockDevice> Upkeep<'_, D> {
                 known.keys.failed(self.pool.clock.now());
                 return Some(false);
             }
-            known.finish.worked();
+            known.copying.retry_finish();
         }
         let busy = async {
             self.pool.clock.sleep(BUSY).await;
@@ -193,10 +193,10 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         let mut known = self.pool.keeper.volume(record.uuid);
         match done {
             Ok(true) => {
-                known.keys.worked();
+                known.keys.forget_failures();
                 if snapshot.machines.exist() {
                     // Between two steps the keys may depend on two servers.
-                    known.keys_at = Duration::ZERO;
+                    known.keys.check_now();
                 }
             }
             // There is no device for more of them.
@@ -216,33 +216,18 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         health: &[ReplicaInfo],
         now: Duration,
     ) -> BTreeMap<Uuid, Duration> {
-        let mut events = Vec::new();
         let mut known = self.pool.keeper.volume(record.uuid);
-        known.keys_lost.retain(|uuid, _| {
-            health
-                .iter()
-                .any(|info| info.uuid == *uuid && info.health != ReplicaHealth::Current)
-        });
-        for info in health {
-            if let ReplicaHealth::Stale(reason) = &info.health {
-                known.keys_lost.entry(info.uuid).or_insert_with(|| {
-                    events.push(PoolEvent::KeysReplicaLost {
-                        volume: record.name.clone(),
-                        device: info.device_name.clone(),
-                        reason: reason.clone(),
-                    });
-                    now
-                });
-            }
-        }
-        let lost = known
-            .keys_lost
-            .iter()
-            .map(|(uuid, since)| (*uuid, now.saturating_sub(*since)))
-            .collect();
+        let (new, lost) = (
+            known.keys.note_health(health, now),
+            known.keys.stale_for(now),
+        );
         drop(known);
-        for event in events {
-            self.pool.keeper.record_event(event);
+        for (info, reason) in new {
+            self.pool.keeper.record_event(PoolEvent::KeysReplicaLost {
+                volume: record.name.clone(),
+                device: info.device_name.clone(),
+                reason: reason.to_owned(),
+            });
         }
         lost
     }
@@ -396,13 +381,11 @@ impl<D: BlockDevice> KeysChange<'_, D> {
             return Ok(false);
         };
         let added = self.add_member(&self.record(), new.uuid).await;
-        {
-            let mut known = self.pool.keeper.volume(record.uuid);
-            match &added {
-                Ok(()) => known.keys_refused.clear(),
-                Err(_) => drop(known.keys_refused.insert(new.extent.device)),
-            }
-        }
+        self.pool
+            .keeper
+            .volume(record.uuid)
+            .keys
+            .note_added(new.extent.device, added.is_ok());
         added?;
         self.pool
             .keeper
@@ -467,20 +450,14 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         if free.is_empty() || (good >= goal || dead.is_empty() && good + 1 > goal) {
             return Ok(None);
         }
-        let refused = {
-            let mut known = self.pool.keeper.volume(record.uuid);
-            if free
-                .iter()
-                .all(|device| known.keys_refused.contains(device))
-            {
-                known.keys_refused.clear();
-            }
-            known.keys_refused.clone()
-        };
+
         // Try other devices first. An idle device may have died unnoticed, and would fail every attempt.
-        let (others, tried): (Vec<Uuid>, Vec<Uuid>) = free
-            .into_iter()
-            .partition(|device| !refused.contains(device));
+        let (others, tried) = self
+            .pool
+            .keeper
+            .volume(record.uuid)
+            .keys
+            .split_by_refusal(free);
         let mut placing = inner.placing()?;
         let replica = match placing.keys(&others, &taken) {
             Err(_) if !tried.is_empty() => placing.keys(&tried, &taken)?,

@@ -12,7 +12,9 @@
 //! separate tasks because they may wait for a flush.
 //!
 //! **Shared pools.** When several servers share the devices, another takes over when this one dies: see
-//! [`heads`](super::heads). The mark is no lock for them, so a device is [taken](BlockDevice::take) before it is read.
+//! [`heads`]. The mark is no lock for them, so a device is [taken](BlockDevice::take) before it is read.
+
+mod heads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +24,6 @@ use std::time::Duration;
 use futures_lite::future::{or, zip};
 use uuid::Uuid;
 
-use super::heads::{Head, Unreserved};
 use crate::pool::PoolError;
 use crate::pool::parts::Servers;
 use crate::standby;
@@ -33,6 +34,9 @@ use pool_device::device::Device;
 use pool_device::lease::Lease;
 use pool_device::mark::{MARK_BYTES, MARK_OFFSET_BYTES, Mark, Server, is_marked};
 use pool_device::notice::{NOTICE_OFFSET_BYTES, Notice};
+
+use heads::Unreserved;
+pub use heads::{Head, TooLong};
 
 /// The interval between two writes of a mark.
 const RENEW_EVERY: Duration = Duration::from_secs(1);
@@ -65,28 +69,28 @@ enum Work {
 pub(in crate::pool) struct Life {
     /// `None` if no marks are written, because no other server reaches the devices.
     me: Option<Server>,
-    pub(super) clock: Clock,
+    clock: Clock,
     /// The key with which it takes devices; 0 when the pool is not shared.
-    pub(super) key: AtomicU64,
+    key: AtomicU64,
     /// The key of the successor; 0 for any server.
-    pub(super) heir: AtomicU64,
+    heir: AtomicU64,
     /// The unchanged marks of other servers on which the takeover was decided.
-    pub(super) still: Vec<Mark>,
-    pub(super) unreserved: Unreserved,
+    still: Vec<Mark>,
+    unreserved: Unreserved,
     /// Locked for writing while sharing begins or ends, and for reading while a device is added or returns, so that no device
     /// is missed. It is taken before all other locks.
-    pub(in crate::pool) sharing: async_lock::RwLock<()>,
+    sharing: async_lock::RwLock<()>,
     /// A device that shows the mark of a later opening, which ends this one.
-    pub(super) overtaken: parking_lot::Mutex<Option<String>>,
-    pub(super) lease: Arc<Lease>,
-    pub(super) opening: AtomicU64,
-    pub(super) counter: AtomicU64,
+    overtaken: parking_lot::Mutex<Option<String>>,
+    lease: Arc<Lease>,
+    opening: AtomicU64,
+    counter: AtomicU64,
     /// This process has stopped serving.
     ended: AtomicBool,
     /// [`Servers::run_heartbeat`] has begun.
     has_started: AtomicBool,
     /// The notice for the standbys, with its number.
-    pub(super) notice: parking_lot::Mutex<(u64, Vec<u8>)>,
+    notice: parking_lot::Mutex<(u64, Vec<u8>)>,
     /// For each device, the lock for writing its mark, which holds the number of the notice on it.
     writing: parking_lot::Mutex<BTreeMap<Uuid, Arc<async_lock::Mutex<u64>>>>,
 }
@@ -113,6 +117,11 @@ impl Life {
             has_started: AtomicBool::new(false),
             writing: parking_lot::Mutex::default(),
         }
+    }
+
+    /// Keeps the sharing of the pool from beginning or ending, while a device is added or returns. Call it before taking any lock.
+    pub(in crate::pool) async fn hold_sharing(&self) -> async_lock::RwLockReadGuard<'_, ()> {
+        self.sharing.read().await
     }
 
     /// Resumes serving, when the pool stays in use after all or a new one was created.
@@ -209,12 +218,7 @@ impl Life {
     }
 
     /// Writes the mark of a working device. A failed write is no reason to stop serving.
-    pub(super) async fn write<D: BlockDevice>(
-        &self,
-        pool: Uuid,
-        device: &Device<D>,
-        serving: bool,
-    ) {
+    async fn write<D: BlockDevice>(&self, pool: Uuid, device: &Device<D>, serving: bool) {
         let writing = self.writing(device.uuid());
         let mut notice = writing.lock().await;
         let Some(disk) = device.bare() else { return };
@@ -264,7 +268,7 @@ impl Life {
     }
 
     /// Writes the marks of devices, and waits for those that answer in time.
-    pub(super) async fn write_all<D: BlockDevice>(
+    async fn write_all<D: BlockDevice>(
         &self,
         pool: Uuid,
         devices: &[Arc<Device<D>>],
@@ -479,7 +483,7 @@ async fn read_mark_sector<D: BlockDevice>(device: &Device<D>) -> Option<Vec<u8>>
 }
 
 /// The mark of a device. `None` when there is none, or the read fails.
-pub(super) async fn mark_of<D: BlockDevice>(device: &Device<D>) -> Option<Mark> {
+async fn mark_of<D: BlockDevice>(device: &Device<D>) -> Option<Mark> {
     Mark::decode(&read_mark_sector(device).await?)
 }
 
@@ -553,7 +557,7 @@ fn name_of(mark: &Mark) -> String {
     mark.server.machine.escape_debug().to_string()
 }
 
-pub(super) fn served<D: BlockDevice>(device: &Device<D>, mark: &Mark) -> PoolError {
+fn served<D: BlockDevice>(device: &Device<D>, mark: &Mark) -> PoolError {
     PoolError::Served {
         path: device.path(),
         machine: name_of(mark),

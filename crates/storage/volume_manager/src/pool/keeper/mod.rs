@@ -26,7 +26,6 @@ mod decide;
 mod detach;
 mod drop_region_log;
 mod events;
-mod heads;
 mod keys;
 mod life;
 mod notices;
@@ -63,16 +62,16 @@ use volume::reports::Reports;
 
 pub(super) use decide::{Decision, View, decide};
 pub use events::{EventList, PoolEvent, PoolEvents};
-pub use heads::{Head, TooLong};
+
 use job_engine::Tasks;
+pub use life::{Head, TooLong};
 pub(super) use life::{Life, check_no_other_server};
 pub use notices::{FullDevice, KEYS_COPY_BYTES, KeysShortage, LiteralGrant};
 use pending_free::Returns;
 pub(super) use pending_free::{PendingFree, wait_until_quiet};
 use scan::Key;
 use state::State;
-pub(super) use state::Trouble;
-pub(super) use verbs::CopyStatus;
+pub(super) use state::{CopyStatus, Trouble};
 
 /// The interval between two scans when nothing wakes the keeper.
 const TICK: Duration = Duration::from_millis(500);
@@ -85,15 +84,15 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
 /// The keeper's own part of a pool.
 pub(super) struct Keeper<D> {
-    pub(super) events: Arc<events::Recorder>,
+    events: Arc<events::Recorder>,
     /// Notified when there may be something to do.
     wake: Event,
     /// [`Pool::keep`] runs.
     running: AtomicBool,
-    pub(super) reports: Arc<Reports>,
+    reports: Arc<Reports>,
     /// The devices at the last scan.
-    pub(super) handles: Arc<ArcSwap<BTreeMap<Uuid, Arc<Device<D>>>>>,
-    state: parking_lot::Mutex<State>,
+    handles: Arc<ArcSwap<BTreeMap<Uuid, Arc<Device<D>>>>>,
+    state: State,
     retired: parking_lot::Mutex<Vec<PendingFree<D>>>,
     returns: Arc<Returns>,
     /// How many commands of operators keep repairs from starting.
@@ -111,13 +110,22 @@ impl<D> Default for Keeper<D> {
             running: AtomicBool::new(false),
             reports: Arc::default(),
             handles: Arc::default(),
-            state: parking_lot::Mutex::default(),
+            state: State::default(),
             retired: parking_lot::Mutex::default(),
             returns: Arc::default(),
             repair_holds: AtomicUsize::new(0),
             commits: Default::default(),
             key_repairs: async_lock::Semaphore::new(keys::REPAIRS_AT_ONCE),
         }
+    }
+}
+
+/// The devices at the keeper's last scan, for reading without the pool's lock.
+pub(super) struct Handles<D>(Arc<ArcSwap<BTreeMap<Uuid, Arc<Device<D>>>>>);
+
+impl<D> Handles<D> {
+    pub(super) fn load(&self) -> arc_swap::Guard<Arc<BTreeMap<Uuid, Arc<Device<D>>>>> {
+        self.0.load()
     }
 }
 
@@ -202,7 +210,8 @@ impl<D: BlockDevice> Pool<D> {
             let snapshot = tasks.drive(self.device_view()).await;
             if snapshot.records.is_empty() {
                 // There is no pool, so forget the state of an earlier one.
-                *self.keeper.state.lock() = State::default();
+                self.keeper.state.clear();
+                self.keeper.state.set_closing(false);
             }
             self.keeper
                 .handles

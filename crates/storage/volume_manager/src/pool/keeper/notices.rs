@@ -100,7 +100,7 @@ impl<D: BlockDevice> Pool<D> {
         let open = snapshot.records.values().filter(|device| !device.closed);
         let open = open.filter(|device| snapshot.unusable(device.uuid).is_none());
         let open: Vec<Uuid> = open.map(|device| device.uuid).collect();
-        let notices = &mut self.keeper.state.lock().notices;
+        let mut notices = self.keeper.state.notices();
         for volume in volumes {
             let record = volume.record();
             let is_literal = record.literal_patterns().next().is_some();
@@ -114,8 +114,8 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     fn noticed(&self, list: fn(&mut Notices) -> &mut BTreeSet<VolumeKey>) -> Vec<Arc<Volume<D>>> {
-        let mut state = self.keeper.state.lock();
-        let keys = list(&mut state.notices);
+        let mut notices = self.keeper.state.notices();
+        let keys = list(&mut notices);
         keys.retain(|key| self.volume_by_key(*key).is_some());
         keys.iter()
             .filter_map(|key| self.volume_by_key(*key))
@@ -158,8 +158,7 @@ impl<D: BlockDevice> Pool<D> {
             if !lacks_keys(&volume.record(), &open, &machines) {
                 return None;
             }
-            let mut state = self.keeper.state.lock();
-            state.notices.few_keys.insert(volume.key());
+            self.keeper.state.notices().few_keys.insert(volume.key());
         }
         let volumes = self.noticed(|notices| &mut notices.few_keys);
         let served = volumes.iter().filter(|volume| volume.fault().is_none());
@@ -179,7 +178,7 @@ impl<D: BlockDevice> Pool<D> {
     /// Notes that there is more room, so that copies of keys that did not fit are retried at once.
     pub(in crate::pool) fn room_has_grown(&self) {
         for volume in self.noticed(|notices| &mut notices.few_keys) {
-            self.keeper.volume(volume.uuid()).keys.worked();
+            self.keeper.volume(volume.uuid()).keys.forget_failures();
         }
     }
 }

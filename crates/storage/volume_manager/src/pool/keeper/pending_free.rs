@@ -35,13 +35,28 @@ pub(super) struct Returns {
 }
 
 /// Until when it is worth waiting for one [`PendingFree`]. It is dropped when the extents are free.
-pub(super) struct Release(parking_lot::Mutex<Duration>);
+struct Release(parking_lot::Mutex<Duration>);
 
 impl Release {
     fn is_awaited(release: &Weak<Release>, now: Duration) -> bool {
         release
             .upgrade()
             .is_some_and(|release| now < *release.0.lock())
+    }
+}
+
+/// The extents that the last commit took from a volume, and the job that waits for them.
+#[derive(Default)]
+pub(super) struct Releasing {
+    release: Weak<Release>,
+    /// A job that has ended, and the return of the extents that it left.
+    ending: Option<Box<(JobInfo, Weak<Release>)>>,
+}
+
+impl Releasing {
+    /// Stops listing the job that has ended, because another one begins.
+    pub(super) fn forget_job(&mut self) {
+        self.ending = None;
     }
 }
 
@@ -111,7 +126,7 @@ impl<D: BlockDevice> Pool<D> {
         retired.counted = Some(Return::begin(&self.keeper.returns));
         *retired.release.0.lock() = self.clock.now() + ROOM_PATIENCE;
         if let Some(volume) = &retired.volume {
-            self.keeper.volume(volume.uuid()).release = Arc::downgrade(&retired.release);
+            self.keeper.volume(volume.uuid()).releasing.release = Arc::downgrade(&retired.release);
         }
         self.keeper.retired.lock().push(retired);
         self.keeper.wake();
@@ -120,13 +135,13 @@ impl<D: BlockDevice> Pool<D> {
     /// Notes that a job has ended with the last commit of its volume. It stays in the list of jobs until the space that it left
     /// is free.
     pub(in crate::pool) fn list_until_free(&self, volume: Uuid, job: JobInfo) {
-        let mut known = self.keeper.volume(volume);
+        let known = &mut self.keeper.volume(volume).releasing;
         known.ending = Some(Box::new((job, known.release.clone())));
     }
 
     /// The ended job of a volume, while the space that it left is being freed.
     pub(in crate::pool) fn ending_job(&self, volume: Uuid) -> Option<JobInfo> {
-        let mut known = self.keeper.volume(volume);
+        let known = &mut self.keeper.volume(volume).releasing;
         let now = self.clock.now();
         known
             .ending
@@ -136,7 +151,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Waits until the extents that the last commit removed from a volume are free, unless their devices make no progress.
     pub(in crate::pool) async fn wait_for_release(&self, volume: Uuid) {
-        let release = self.keeper.volume(volume).release.clone();
+        let release = self.keeper.volume(volume).releasing.release.clone();
         while Release::is_awaited(&release, self.clock.now()) && self.keeper.is_running() {
             self.clock.sleep(ROOM_POLL_INTERVAL).await;
         }
@@ -164,7 +179,7 @@ impl<D: BlockDevice> Pool<D> {
         let (awaited, mut seen) = (begun.load(SeqCst), steps.load(SeqCst));
         let mut deadline = self.clock.now() + ROOM_PATIENCE;
         while ended.load(SeqCst) < begun.load(SeqCst)
-            && self.keeper.running.load(SeqCst)
+            && self.keeper.is_running()
             && self.clock.now() < deadline
         {
             self.clock.sleep(ROOM_POLL_INTERVAL).await;

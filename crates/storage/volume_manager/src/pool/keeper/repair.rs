@@ -48,6 +48,15 @@ pub(super) struct RepairMemory {
     blocked: BTreeMap<Uuid, RepairState>,
 }
 
+/// How long a device has been failed or missing.
+#[derive(Default)]
+pub(super) struct Downtime {
+    /// When it was first seen to be down.
+    since: Option<Duration>,
+    /// How long it was down before this opening of the pool.
+    before: Duration,
+}
+
 /// A verdict that is being carried out.
 #[derive(Clone, Copy)]
 struct Order {
@@ -95,15 +104,15 @@ impl<D: BlockDevice> Keeper<D> {
 
     /// Whether an operator's command, or the closing of the pool, keeps repairs from starting.
     pub(in crate::pool) fn repairs_are_held(&self) -> bool {
-        self.repair_holds.load(SeqCst) > 0 || self.state.lock().closing
+        self.repair_holds.load(SeqCst) > 0 || self.state.is_closing()
     }
 
     /// Notes that the record of repair has changed.
     pub(in crate::pool) fn repair_changed(&self) {
-        let mut state = self.state.lock();
-        state.repairs.is_idle = false;
-        state.repairs.survey_at = Duration::ZERO;
-        drop(state);
+        let mut repairs = self.state.repairs();
+        repairs.is_idle = false;
+        repairs.survey_at = Duration::ZERO;
+        drop(repairs);
         self.wake();
     }
 }
@@ -133,22 +142,22 @@ impl<'a, D: BlockDevice> Repairs<'a, D> {
         let is_repair =
             |volume: &&Arc<Volume<D>>| volume.record().job.as_ref().is_some_and(|job| job.repair);
         let jobs = awake.iter().filter(is_repair).count();
-        let mut state = self.pool.keeper.state.lock();
+
         let mut any_down = false;
         for device in snapshot
             .records
             .values()
             .filter(|d| d.role == DeviceRole::Data)
         {
-            let known = state.devices.entry(device.uuid).or_default();
+            let known = &mut self.pool.keeper.device(device.uuid).downtime;
             if snapshot.unusable(device.uuid).is_some() {
-                known.down_since.get_or_insert(now);
+                known.since.get_or_insert(now);
                 any_down = true;
             } else {
-                (known.down_since, known.down_before) = (None, Duration::ZERO);
+                *known = Downtime::default();
             }
         }
-        let repairs = &mut state.repairs;
+        let mut repairs = self.pool.keeper.state.repairs();
         let has_ended = jobs < std::mem::replace(&mut repairs.jobs, jobs);
         if (any_down || jobs > 0 || !repairs.is_idle) && (has_ended || now >= repairs.survey_at) {
             repairs.survey_at = now.saturating_add(SURVEY_EVERY);
@@ -163,14 +172,14 @@ impl<'a, D: BlockDevice> Repairs<'a, D> {
         let Some(survey) = self.survey().await else {
             return;
         };
-        if !self.pool.keeper.state.lock().repairs.is_loaded {
+        if !self.pool.keeper.state.repairs().is_loaded {
             return self.load_repairs(&survey);
         }
         let verdicts = self.verdicts(&survey);
         let (now, is_held) = (self.pool.clock.now(), self.pool.keeper.repairs_are_held());
         let mut events = Vec::new();
         {
-            let repairs = &mut self.pool.keeper.state.lock().repairs;
+            let repairs = &mut *self.pool.keeper.state.repairs();
             let concerned: BTreeSet<Uuid> = verdicts.iter().map(|(s, _)| s.volume.uuid()).collect();
             repairs.failures.retain(|uuid, _| concerned.contains(uuid));
             repairs.blocked.retain(|uuid, _| concerned.contains(uuid));
@@ -214,10 +223,10 @@ impl<'a, D: BlockDevice> Repairs<'a, D> {
     fn load_repairs(self, survey: &Survey<D>) {
         for (device, seconds) in &survey.record.down_s {
             if survey.down.contains_key(device) {
-                self.pool.keeper.device(*device).down_before = Duration::from_secs(*seconds);
+                self.pool.keeper.device(*device).downtime.before = Duration::from_secs(*seconds);
             }
         }
-        self.pool.keeper.state.lock().repairs.is_loaded = true;
+        self.pool.keeper.state.repairs().is_loaded = true;
         if survey.record.after == RepairAfter::Unset {
             let pool = survey.pool.to_string();
             self.pool
@@ -265,14 +274,14 @@ impl<'a, D: BlockDevice> Repairs<'a, D> {
     }
 
     async fn carry_out(self, uuid: Uuid, order: Order) {
-        let attempts = {
-            let state = self.pool.keeper.state.lock();
-            state
-                .repairs
-                .failures
-                .get(&uuid)
-                .map_or(0, |failure| failure.attempts)
-        };
+        let attempts = self
+            .pool
+            .keeper
+            .state
+            .repairs()
+            .failures
+            .get(&uuid)
+            .map_or(0, |failure| failure.attempts);
         let mut done = Ok(());
         if let Some(volume) = self.pool.volume_with(uuid) {
             let record = volume.record();
@@ -293,7 +302,7 @@ impl<'a, D: BlockDevice> Repairs<'a, D> {
                 _ => Ok(()),
             };
         }
-        let repairs = &mut self.pool.keeper.state.lock().repairs;
+        let repairs = &mut *self.pool.keeper.state.repairs();
         repairs.orders.remove(&uuid);
         match done {
             Ok(()) => {

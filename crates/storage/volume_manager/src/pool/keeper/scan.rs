@@ -70,7 +70,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         }
         let now = self.pool.clock.now();
         self.note_reports(now);
-        if self.pool.keeper.state.lock().closing {
+        if self.pool.keeper.state.is_closing() {
             return;
         }
         let retired: Vec<PendingFree<D>> = self.pool.keeper.retired.lock().drain(..).collect();
@@ -79,11 +79,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         }
         self.scan_devices(snapshot, tasks, now);
         let leaving: Vec<(Uuid, Uuid)> = {
-            let state = self.pool.keeper.state.lock();
-            let due = |old: &Uuid| {
-                let known = state.devices.get(old);
-                known.is_none_or(|known| known.remove_replaced_device.is_over(now))
-            };
+            let due = |old: &Uuid| self.pool.keeper.device(*old).removal.is_over(now);
             let devices = snapshot.records.values();
             let replaced = devices.filter_map(|record| Some((record.uuid, record.replaced_by?)));
             replaced.filter(|(old, _)| due(old)).collect()
@@ -115,27 +111,29 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
     }
 
     fn scan_devices(self, snapshot: &DeviceView<D>, tasks: &mut Tasks<'a, Key>, now: Duration) {
-        let mut state = self.pool.keeper.state.lock();
         for (uuid, device) in &snapshot.devices {
-            let known = state.devices.entry(*uuid).or_default();
             let failed = snapshot
                 .records
                 .get(uuid)
                 .is_some_and(|record| record.failed.is_some());
-            let wants = known.suspect.is_some()
-                || known.check_end
-                || !device.is_online() && !failed && !known.is_failure_reported
-                || known.hung_since.is_some() && known.back.is_over(now);
-            if wants {
+            let has_new_failure = !device.is_online() && !failed;
+            if self
+                .pool
+                .keeper
+                .device(*uuid)
+                .trouble
+                .needs_care(has_new_failure, now)
+            {
                 tasks.start(Key::Device(*uuid), self.look_after(device.clone()));
             }
         }
-        let config_due = now >= state.config_at;
-        if config_due {
-            state.config_at = now.saturating_add(REPLICAS_EVERY);
-        }
-        drop(state);
-        if config_due {
+        if self
+            .pool
+            .keeper
+            .state
+            .config_check()
+            .fires(now, REPLICAS_EVERY)
+        {
             tasks.start(Key::Config, async {
                 self.pool.config_copies().repair().await;
                 self.pool.config_copies().spread().await;
@@ -190,16 +188,19 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
     fn scan_keys(self, tasks: &mut Tasks<'a, Key>, volume: &Arc<Volume<D>>, now: Duration) -> bool {
         let uuid = volume.uuid();
         let mut known = self.pool.keeper.volume(uuid);
-        let change_marks = known.change_marks;
-        if known.keys_well_at == Some(change_marks) {
+        let change_marks = known.keys.change_marks();
+        if known.keys.are_well() {
             return true;
         }
-        if now >= known.keys_at && known.keys.is_over(now) {
-            known.keys_at = now.saturating_add(REPLICAS_EVERY);
+        if known.keys.begin_check(now, REPLICAS_EVERY) {
             let volume = volume.clone();
             tasks.start(Key::Keys(uuid), async move {
                 let are_well = self.look_after_keys(volume).await;
-                self.pool.keeper.volume(uuid).keys_well_at = are_well.then_some(change_marks);
+                self.pool
+                    .keeper
+                    .volume(uuid)
+                    .keys
+                    .end_check(change_marks, are_well);
             });
         }
         false
@@ -207,15 +208,13 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
 
     fn scan_intents(self, tasks: &mut Tasks<'a, Key>, volume: &Arc<Volume<D>>, now: Duration) {
         let uuid = volume.uuid();
-        let due = {
-            let mut known = self.pool.keeper.volume(uuid);
-            let due = now >= known.intents_at;
-            if due {
-                known.intents_at = now.saturating_add(INTENTS_EVERY);
-            }
-            due
-        };
-        if due {
+        if self
+            .pool
+            .keeper
+            .volume(uuid)
+            .intents
+            .fires(now, INTENTS_EVERY)
+        {
             let volume = volume.clone();
             tasks.start(Key::Intents(uuid), async move {
                 let name = volume.record().name.clone();
@@ -242,24 +241,20 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         let uuid = volume.uuid();
         let (attach_due, sweep_due, copy_due, finish_due, is_drained) = {
             let mut known = self.pool.keeper.volume(uuid);
-            let sweep_due = now >= known.sweep_at;
-            if sweep_due {
-                known.sweep_at = now.saturating_add(SWEEP_EVERY);
-            }
+            let sweep_due = known.sweep.fires(now, SWEEP_EVERY);
             let attach_due: Vec<Uuid> = record
                 .plexes
                 .iter()
                 .filter(|plex| !plex.is_attached())
                 .map(|plex| plex.uuid)
-                .filter(|plex| known.attach.get(plex).is_none_or(|due| due.is_over(now)))
+                .filter(|plex| known.plexes.is_attach_due(*plex, now))
                 .collect();
-            let drained = known.drained.as_ref();
             (
                 attach_due,
                 sweep_due,
-                known.copy.is_over(now),
-                known.finish.is_over(now),
-                drained.is_some_and(|drained| std::ptr::eq(&raw const **drained, record)),
+                known.copying.is_pass_due(now),
+                known.copying.is_finish_due(now),
+                known.copying.is_drained(record),
             )
         };
         if !is_drained {
@@ -267,7 +262,11 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
             tasks.start(Key::Drain(uuid), async move {
                 let record = volume.record();
                 volume.drained().await;
-                self.pool.keeper.volume(uuid).drained = Some(record);
+                self.pool
+                    .keeper
+                    .volume(uuid)
+                    .copying
+                    .set_drained(Some(record));
             });
         }
         let attach = record

@@ -3,10 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::MappedMutexGuard;
+use uuid::Uuid;
+
 use super::PoolEvent;
-use super::state::DeviceKeeper;
+use super::state::Backoff;
 use crate::pool::parts::Upkeep;
-use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
+use block::BlockDevice;
 use pool_device::device::{Device, DeviceHealth};
 
 /// How long a device that hung may take to return its label.
@@ -15,7 +18,41 @@ const PROBE: Duration = Duration::from_secs(2);
 const HANGS: usize = 3;
 const HANGS_WITHIN: Duration = Duration::from_secs(3600);
 
-impl DeviceKeeper {
+/// The errors and the hangs of a device.
+#[derive(Default)]
+pub(super) struct DeviceTrouble {
+    /// When it was first seen not to answer.
+    hung_since: Option<Duration>,
+    /// When it began to hang, the last few times.
+    hangs: Vec<Duration>,
+    /// The event for this hang was recorded.
+    is_hang_reported: bool,
+    /// When it is probed again.
+    back: Backoff,
+    /// The first error, if writes to it have failed.
+    suspect: Option<String>,
+    /// The event for its failure was recorded.
+    is_failure_reported: bool,
+}
+
+impl DeviceTrouble {
+    /// Whether the device was last seen not to answer.
+    pub(super) fn hangs(&self) -> bool {
+        self.hung_since.is_some()
+    }
+
+    /// Notes a failed write.
+    pub(super) fn note_error(&mut self, reason: &str) {
+        self.suspect.get_or_insert_with(|| reason.to_owned());
+    }
+
+    /// Whether [`Upkeep::look_after`] has work. `has_new_failure` is true if the device has failed and its record does not say so.
+    pub(super) fn needs_care(&self, has_new_failure: bool, now: Duration) -> bool {
+        self.suspect.is_some()
+            || has_new_failure && !self.is_failure_reported
+            || self.hangs() && self.back.is_over(now)
+    }
+
     /// Notes a hang, unless the device is known to hang already.
     pub(super) fn begins_to_hang(&mut self, now: Duration) {
         if self.hung_since.is_none() {
@@ -28,28 +65,26 @@ impl DeviceKeeper {
     }
 }
 
-impl<D: BlockDevice> Upkeep<'_, D> {
+impl<'a, D: BlockDevice> Upkeep<'a, D> {
+    fn trouble_of(self, device: Uuid) -> MappedMutexGuard<'a, DeviceTrouble> {
+        MappedMutexGuard::map(self.pool.keeper.device(device), |known| &mut known.trouble)
+    }
+
     /// Handles one device. A device that returns errors is failed durably, unless it has the only copy of some data. One that
     /// hung is probed until it answers again.
     pub(super) async fn look_after(self, device: Arc<Device<D>>) {
         let uuid = device.uuid();
-        let (mut suspect, hung, is_failure_reported, check_end) = {
-            let mut known = self.pool.keeper.device(uuid);
-            let suspect = known.suspect.take();
-            let check_end = std::mem::take(&mut known.check_end);
+        let (suspect, hung, is_failure_reported) = {
+            let mut known = self.trouble_of(uuid);
             (
-                suspect,
+                known.suspect.take(),
                 known.hung_since,
                 known.is_failure_reported,
-                check_end,
             )
         };
-        if check_end && suspect.is_none() {
-            suspect = self.check_last_block(&device).await;
-        }
         if device.is_disconnected() {
             // It is missing, not broken. Nothing is recorded, and it is taken back when its server answers.
-            let mut known = self.pool.keeper.device(uuid);
+            let mut known = self.trouble_of(uuid);
             (known.is_failure_reported, known.hung_since) = (true, None);
             return;
         }
@@ -63,13 +98,13 @@ impl<D: BlockDevice> Upkeep<'_, D> {
             if needing.is_empty() {
                 if let Err(error) = self.device_down(uuid, &reason).await {
                     self.note_config_failed(&error);
-                    self.pool.keeper.device(uuid).suspect = Some(reason);
+                    self.trouble_of(uuid).suspect = Some(reason);
                     self.pool.clock.sleep(Duration::from_secs(1)).await;
                     return;
                 }
             } else if !device.is_online() && !is_failure_reported {
                 // The failure is not committed. The next start may use the device again, because no other has the data.
-                self.pool.keeper.device(uuid).is_failure_reported = true;
+                self.trouble_of(uuid).is_failure_reported = true;
                 self.pool.keeper.record_event(PoolEvent::DeviceFailed {
                     device: device.name().to_owned(),
                     reason: format!("{reason}; the only copy of {}", needing.join(", ")),
@@ -82,29 +117,10 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         self.pool.keeper.wake();
     }
 
-    /// Reports an error if the last block of a device cannot be read, as in a truncated file. A write past its end would extend
-    /// it again, and the lost data would read as zeroes.
-    async fn check_last_block(self, device: &Device<D>) -> Option<String> {
-        let record = self
-            .pool
-            .device_view()
-            .await
-            .records
-            .get(&device.uuid())
-            .cloned()?;
-        let block = IO_ALIGNMENT_BYTES as u64;
-        let last = (record.data_offset_bytes + record.data_length_bytes).checked_sub(block)?;
-        let reading = device.read(last, aligned_buffer(IO_ALIGNMENT_BYTES));
-        match device.within(PROBE, reading).await {
-            Some((Err(error), _)) => Some(format!("its end cannot be read: {error}")),
-            _ => None,
-        }
-    }
-
     async fn probe(self, device: &Device<D>) {
         let uuid = device.uuid();
         {
-            let mut known = self.pool.keeper.device(uuid);
+            let mut known = self.trouble_of(uuid);
             if !std::mem::replace(&mut known.is_hang_reported, true) {
                 drop(known);
                 self.pool.keeper.record_event(PoolEvent::DeviceHung {
@@ -123,21 +139,22 @@ impl<D: BlockDevice> Upkeep<'_, D> {
                 Some(Ok(_))
             )
             && matches!(device.within(PROBE, device.verify()).await, Some(Ok(_)));
-        let hangs = self.pool.keeper.device(uuid).hangs.len();
+        let hangs = self.trouble_of(uuid).hangs.len();
         if answers && hangs >= HANGS && self.pool.devices().can_do_without(uuid).await {
             let reason = format!("it has held up the I/O of guests {hangs} times within an hour");
             if let Err(error) = self.device_down(uuid, &reason).await {
                 self.note_config_failed(&error);
             }
-            self.pool.keeper.device(uuid).hung_since = None;
+            self.trouble_of(uuid).hung_since = None;
             return;
         }
         let now = self.pool.clock.now();
-        let mut known = self.pool.keeper.device(uuid);
+        let mut known = self.trouble_of(uuid);
         if answers {
             known.hung_since = None;
             known.is_hang_reported = false;
             drop(known);
+            self.pool.filling().retry_stalled();
             self.pool.keeper.record_event(PoolEvent::DeviceBack {
                 device: device.name().to_owned(),
             });

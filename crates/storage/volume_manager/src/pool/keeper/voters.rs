@@ -36,8 +36,11 @@ impl<D: BlockDevice> ConfigCopies<'_, D> {
             }
         }
         if self.awaits_heartbeat().await {
-            let mut state = self.pool.keeper.state.lock();
-            state.config_at = state.config_at.min(self.pool.clock.now() + TICK);
+            self.pool
+                .keeper
+                .state
+                .config_check()
+                .advance_to(self.pool.clock.now() + TICK);
         }
         let devices = self.voting_devices().await;
         if has_changed && devices != before {

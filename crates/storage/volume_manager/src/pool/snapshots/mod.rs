@@ -29,7 +29,9 @@ pub use create::{MAX_SNAPSHOTS, NewSnapshot};
 pub use error::SnapshotError;
 pub use keep::KeepSnapshot;
 pub use store::SnapshotStatus;
+#[cfg(test)]
 pub(super) use store::StoreSizes;
+pub(super) use store::StoreSizing;
 pub(super) use transfer::TransferState;
 pub use transfer::{TRANSFER_PATIENCE, TransferData};
 

@@ -91,12 +91,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
     /// Grows a store until it has the free slots, and if possible some more for the writes that arrive meanwhile.
     async fn make_room(self, need: &Need<D>) -> Result<(), PoolError> {
         let store = &need.store;
-        let spare_bytes = self
-            .pool
-            .store_sizes
-            .lock()
-            .step_bytes
-            .min(need.owner.size_bytes());
+        let spare_bytes = self.sizes().step_bytes.min(need.owner.size_bytes());
         let spare = store.slots_for(store.chunks_in(spare_bytes).into());
         let least_bytes = need.lacking_bytes();
         let wanted_bytes =

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use block::BlockDevice;
 
 use crate::pool::PoolError;
-use crate::pool::grow::Alone;
 use crate::pool::jobs::JobError;
 use crate::pool::keeper::PendingFree;
 use crate::pool::parts::Snapshots;
@@ -55,7 +54,10 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         size_bytes: u64,
     ) -> Result<(), PoolError> {
         let name = store.record().name.clone();
-        let _alone = Alone::of(&self.pool.growing, store.uuid())
+        let _alone = self
+            .pool
+            .resizes
+            .begin(store.uuid())
             .ok_or_else(|| PoolError::Growing { name: name.clone() })?;
         let plexes = self.pool.change_plexes(store).await;
         let mut inner = self.pool.settled().await?;

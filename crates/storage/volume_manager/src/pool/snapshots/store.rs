@@ -29,6 +29,17 @@ pub(in crate::pool) struct StoreSizes {
     pub(in crate::pool) step_bytes: u64,
 }
 
+/// The [`StoreSizes`] of a pool. Only tests change them.
+#[derive(Default)]
+pub(in crate::pool) struct StoreSizing(parking_lot::Mutex<StoreSizes>);
+
+#[cfg(test)]
+impl StoreSizing {
+    pub(in crate::pool) fn lock(&self) -> parking_lot::MutexGuard<'_, StoreSizes> {
+        self.0.lock()
+    }
+}
+
 impl Default for StoreSizes {
     fn default() -> Self {
         StoreSizes {
@@ -58,6 +69,11 @@ pub struct SnapshotStatus {
 }
 
 impl<D: BlockDevice> Snapshots<'_, D> {
+    /// The sizes of new stores.
+    pub(in crate::pool) fn sizes(self) -> StoreSizes {
+        *self.pool.store_sizes.0.lock()
+    }
+
     /// How the snapshots of a volume are doing. It waits for nothing.
     pub fn status(self, volume: &Volume<D>) -> SnapshotStatus {
         let stored = volume.record().rollback();
@@ -99,7 +115,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
 
     /// Creates the store for a volume's first snapshot.
     pub(super) async fn create_snapshot_store(self, owner: &Volume<D>) -> Result<(), PoolError> {
-        let sizes = *self.pool.store_sizes.lock();
+        let sizes = self.sizes();
         let whole_bytes = (owner.size_bytes() + 1).next_multiple_of(DATA_UNIT_BYTES);
         let sizes_bytes = [sizes.step_bytes.min(whole_bytes), DATA_UNIT_BYTES];
         self.pool
@@ -159,7 +175,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
 
     /// By how much a store of this size grows at a time.
     fn step_bytes(self, size_bytes: u64) -> u64 {
-        let least_bytes = self.pool.store_sizes.lock().step_bytes;
+        let least_bytes = self.sizes().step_bytes;
         (size_bytes / 4).min(LARGEST_STEP_BYTES).max(least_bytes)
     }
 

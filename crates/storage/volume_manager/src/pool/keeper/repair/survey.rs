@@ -162,8 +162,8 @@ impl<D: BlockDevice> Repairs<'_, D> {
         let down: BTreeMap<Uuid, Down> = down
             .map(|device| {
                 let known = self.pool.keeper.device(device.uuid);
-                let seen = now.saturating_sub(known.down_since.unwrap_or(now));
-                let before = known.down_before;
+                let seen = now.saturating_sub(known.downtime.since.unwrap_or(now));
+                let before = known.downtime.before;
                 (device.uuid, Down { before, seen })
             })
             .collect();
@@ -280,8 +280,8 @@ impl<D: BlockDevice> Repairs<'_, D> {
                 matches!(info.state, JobState::Running | JobState::Queued { .. })
             })
         });
-        let state = self.pool.keeper.state.lock();
-        let failure = state.repairs.failures.get(&record.uuid);
+        let repairs = self.pool.keeper.state.repairs();
+        let failure = repairs.failures.get(&record.uuid);
         let failure =
             failure.filter(|failure| failure.holds(self.pool.clock.now(), survey.free_bytes));
         if failure.is_some_and(|failure| failure.was_room) {
@@ -295,7 +295,7 @@ impl<D: BlockDevice> Repairs<'_, D> {
             job_runs,
             is_cancelled: survey.record.cancelled.contains(&record.uuid),
             has_failed: failure.is_some(),
-            is_starting: state.repairs.orders.contains_key(&record.uuid),
+            is_starting: repairs.orders.contains_key(&record.uuid),
         });
         Some(Subject {
             plex: plex.uuid,

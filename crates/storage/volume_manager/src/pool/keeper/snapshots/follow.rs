@@ -8,7 +8,6 @@ use uuid::Uuid;
 
 use crate::pool::PoolError;
 use crate::pool::jobs::{Migrate, WhichPlex};
-use crate::pool::keeper::state::{Backoff, VolumeKeeper};
 use crate::pool::parts::Snapshots;
 use pool_config::{Plex, StoreKind, VolumeRecord};
 use volume::Volume;
@@ -116,16 +115,6 @@ fn surplus(owner: &VolumeRecord, store: &VolumeRecord) -> WhichPlex {
     })
 }
 
-impl VolumeKeeper {
-    /// When a step may be tried again. A map that finds no room must not delay the other steps.
-    pub(super) fn delay_of(&mut self, step: Step) -> &mut Backoff {
-        match step {
-            Step::MoveBeside => &mut self.map_move,
-            _ => &mut self.store,
-        }
-    }
-}
-
 impl<D: BlockDevice> Snapshots<'_, D> {
     /// Those of a volume's own devices that take new data. A device that is being emptied does not.
     async fn open_devices_of(self, owner: &VolumeRecord) -> Result<Vec<Uuid>, PoolError> {
@@ -143,11 +132,12 @@ impl<D: BlockDevice> Snapshots<'_, D> {
     ) {
         let done = self.take_step(&owner, &store, step).await;
         let mut known = self.pool.keeper.volume(owner.uuid());
+        let delay = known.stores.of_step(step == Step::MoveBeside);
         match done {
-            Ok(()) => known.delay_of(step).worked(),
+            Ok(()) => delay.worked(),
             Err(error) => {
                 tracing::warn!(store = store.record().name, ?step, %error, "a store cannot follow its volume yet");
-                known.delay_of(step).failed(self.pool.clock.now());
+                delay.failed(self.pool.clock.now());
             }
         }
     }

@@ -55,7 +55,7 @@ impl<'a, D: BlockDevice> Snapshots<'a, D> {
             tasks.start(Key::Restore(uuid), self.restore(owner.clone()));
         }
         let checksums_rest = !is_open || !self.pool.do_checksums_need_care(&owner);
-        if !checksums_rest && self.pool.keeper.volume(uuid).checksums.is_over(now) {
+        if !checksums_rest && self.pool.keeper.volume(uuid).stores.are_checksums_due(now) {
             tasks.start(Key::Checksums(uuid), self.care_for_checksums(owner.clone()));
         }
         let step_of = |kind, is_needed| {
@@ -87,7 +87,14 @@ impl<'a, D: BlockDevice> Snapshots<'a, D> {
         let Some((store, step)) = step else {
             return checksums_rest && !is_receiving;
         };
-        if self.pool.keeper.volume(uuid).delay_of(step).is_over(now) {
+        if self
+            .pool
+            .keeper
+            .volume(uuid)
+            .stores
+            .of_step(step == follow::Step::MoveBeside)
+            .is_over(now)
+        {
             tasks.start(Key::Store(uuid), self.adjust_store(owner, store, step));
         }
         false
@@ -96,10 +103,8 @@ impl<'a, D: BlockDevice> Snapshots<'a, D> {
     async fn care_for_checksums(self, volume: Arc<Volume<D>>) {
         let done = self.pool.look_after_checksums(&volume).await;
         let mut known = self.pool.keeper.volume(volume.uuid());
-        // Also after a success, so that the regions of many writes share one update.
-        if done.is_ok() {
-            known.checksums.worked();
-        }
-        known.checksums.failed(self.pool.clock.now());
+        known
+            .stores
+            .note_checksums(done.is_ok(), self.pool.clock.now());
     }
 }

@@ -88,3 +88,39 @@ fn one_copy_of_the_keys_is_all_that_a_small_pool_can_have() {
         assert_eq!(pool.keys_shortage().await, None);
     });
 }
+
+#[test]
+fn a_commit_may_keep_a_withheld_feature_and_may_not_begin_one() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (pool, _) = pool(&world, &[32]).await;
+        let v = pool.volume_create(request("v", 1, 1, &[])).await.unwrap();
+        let w = pool.volume_create(request("w", 1, 1, &[])).await.unwrap();
+        pool.grant("v", "iqn.x:vm*", Access::Ro).await.unwrap();
+        pool.withhold(Feature::ALL.into());
+
+        let copy_grants = |record: &mut pool_config::VolumeRecord| {
+            record.prefix_grants = v.record().prefix_grants.clone();
+            Ok(())
+        };
+        pool.change_settings(&w, copy_grants).await.unwrap();
+        pool.grant("v", "iqn.x:other", Access::Rw).await.unwrap();
+
+        let label = |record: &mut pool_config::VolumeRecord| {
+            record.labels.insert("owner".into(), "db".into());
+            Ok(())
+        };
+        let refused = pool.change_settings(&v, label).await;
+        assert!(matches!(
+            refused,
+            Err(PoolError::HeadTooOld { feature: "labels" })
+        ));
+        assert!(v.record().labels.is_empty());
+
+        let hold = |record: &mut pool_config::VolumeRecord| {
+            record.rolled_back = Some(Default::default());
+            Ok(())
+        };
+        pool.change_settings(&v, hold).await.unwrap();
+    });
+}

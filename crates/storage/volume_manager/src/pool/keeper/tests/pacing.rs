@@ -148,7 +148,10 @@ fn a_resync_takes_the_place_of_a_new_copy_and_each_job_of_a_volume_is_controlled
 
         pool.devices().fail("d1").await.unwrap();
         without_holes(&volume).await;
-        pool.keeper.volume(volume.uuid()).resync.rate = slow;
+        pool.keeper
+            .volume(volume.uuid())
+            .copying
+            .control(JobControl::Rate(slow), true);
         pool.devices()
             .online("d1", source(&world, 1))
             .await

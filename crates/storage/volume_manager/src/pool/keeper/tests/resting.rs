@@ -134,7 +134,7 @@ fn the_clock_marks_each_once_in_a_round() {
         let (pool, _, volumes) = resting(&world).await;
         let change_marks = || {
             let each = volumes.each_ref();
-            each.map(|volume| pool.keeper.volume(volume.uuid()).change_marks)
+            each.map(|volume| pool.keeper.volume(volume.uuid()).keys.change_marks())
         };
         let before = change_marks();
         world.clock().sleep(ROUND).await;

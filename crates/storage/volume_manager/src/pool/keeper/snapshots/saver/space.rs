@@ -114,7 +114,7 @@ impl<D: BlockDevice> Saver<'_, D> {
             if has_ended.get() {
                 return;
             }
-            let Some(store) = self.loaded().filter(|_| !pool.keeper.state.lock().closing) else {
+            let Some(store) = self.loaded().filter(|_| !pool.keeper.state.is_closing()) else {
                 self.is_resizing.set(false);
                 progress.await;
                 continue;

@@ -2,6 +2,51 @@
 
 use super::*;
 
+async fn is_stalled(pool: &Pool<SimDevice>) -> bool {
+    let jobs = pool.jobs().list().await;
+    jobs.iter()
+        .any(|job| job.kind == JobName::Zero && matches!(job.state, JobState::Stalled { .. }))
+}
+
+#[test]
+fn a_stalled_job_tries_again_when_a_device_returns() {
+    for devices in [&["d0"][..], &["d0", "d1"]] {
+        unzeroed(2 * MIB, devices, async |case| {
+            let (pool, clock) = (&case.pool, case.world.clock());
+            put(&case.v, MIB, 7).await;
+            pool.devices().fail_forced("d0").await.unwrap();
+            pool.jobs().control("v", JobControl::Resume).await.unwrap();
+            clock.sleep(Duration::from_secs(10)).await;
+            assert!(is_stalled(pool).await);
+
+            pool.filling().retry_stalled();
+            assert!(!is_stalled(pool).await);
+            clock.sleep(Duration::from_secs(5)).await;
+            assert!(is_stalled(pool).await, "the cause is still there");
+            let is_stall = |event: &&PoolEvent| {
+                matches!(
+                    event,
+                    PoolEvent::JobStalled {
+                        job: JobName::Zero,
+                        ..
+                    }
+                )
+            };
+            assert_eq!(case.events.all().iter().filter(is_stall).count(), 1);
+
+            pool.devices()
+                .online("d0", source(&case.world, 0))
+                .await
+                .unwrap();
+            for _ in 0..1000 {
+                assert!(!is_stalled(pool).await);
+                clock.sleep(Duration::from_millis(10)).await;
+            }
+            assert!(pool.volume("v").unwrap().record().origin.is_none());
+        });
+    }
+}
+
 #[test]
 fn the_map_of_a_mirror_survives_the_loss_of_a_device() {
     for is_damaged in [false, true] {
@@ -37,6 +82,7 @@ fn the_map_of_a_mirror_survives_the_loss_of_a_device() {
                         .online("d0", source(&case.world, 0))
                         .await
                         .unwrap();
+                    assert!(!is_stalled(&case.pool).await);
                 }
                 case.finish_zeroing().await;
                 assert_eq!(written(&case.v).await, [(0, 8), (MIB, 7)]);
@@ -135,7 +181,7 @@ fn a_map_without_a_valid_part_does_not_say_what_to_zero() {
 fn the_job_of_a_deleted_volume_is_cancelled() {
     unzeroed(2 * MIB, &["d0"], async |case| {
         case.pool.volume_delete("v").await.unwrap();
-        let is_cancelled = |event: &&PoolEvent| matches!(event, PoolEvent::JobCancelled { volume, job: JobName::Zero, .. } if volume == "v");
+        let is_cancelled = |event: &&PoolEvent| matches!(event, PoolEvent::JobCancelled { volume, job: JobName::Zero, is_volume_deleted: true, .. } if volume == "v");
         assert_eq!(case.events.all().iter().filter(is_cancelled).count(), 1);
     });
 }

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::life::{Life, mark_of, served};
+use super::{Life, mark_of, served};
 use crate::pool::lock::PoolGuard;
 use crate::pool::parts::Servers;
 use crate::pool::{PoolError, devices};

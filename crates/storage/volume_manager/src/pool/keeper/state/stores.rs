@@ -1,0 +1,71 @@
+//! What the keeper remembers about the stores of a volume.
+
+use std::time::Duration;
+
+use super::Backoff;
+use crate::allocator::DATA_UNIT_BYTES;
+use crate::pool::space::Reserved;
+
+/// When the stores of a volume may be changed again.
+#[derive(Default)]
+pub(in crate::pool) struct StoreDelays {
+    step: Backoff,
+    map_move: Backoff,
+    checksums: Backoff,
+}
+
+impl StoreDelays {
+    /// The delay of the next step of a store. The move of a map has its own, so that a lack of room delays no other step.
+    pub fn of_step(&mut self, moves_map: bool) -> &mut Backoff {
+        match moves_map {
+            true => &mut self.map_move,
+            false => &mut self.step,
+        }
+    }
+
+    /// Makes all steps due at once.
+    pub fn retry_steps(&mut self) {
+        self.step.worked();
+        self.map_move.worked();
+    }
+
+    pub fn are_checksums_due(&self, now: Duration) -> bool {
+        self.checksums.is_over(now)
+    }
+
+    /// Notes an update of the checksums. A delay also follows a success, so that the regions of many writes share one update.
+    pub fn note_checksums(&mut self, has_worked: bool, now: Duration) {
+        if has_worked {
+            self.checksums.worked();
+        }
+        self.checksums.failed(now);
+    }
+}
+
+/// The room that a snapshot store needs because clones depend on its snapshots.
+#[derive(Default)]
+pub(in crate::pool) struct KeptRoom {
+    /// Free space that is kept for the store, and its bytes for each copy.
+    earmark: Option<(Reserved, u64)>,
+    promised_bytes: u64,
+}
+
+impl KeptRoom {
+    /// Returns the space that was kept before.
+    pub fn replace_earmark(&mut self, earmark: Option<(Reserved, u64)>) -> Option<Reserved> {
+        std::mem::replace(&mut self.earmark, earmark).map(|(before, _)| before)
+    }
+
+    pub fn earmarked_bytes(&self) -> Option<u64> {
+        self.earmark.as_ref().map(|(_, bytes)| *bytes)
+    }
+
+    /// The size to which the store may have to grow. No quota refuses it.
+    pub fn promised_bytes(&self) -> u64 {
+        self.promised_bytes
+    }
+
+    pub fn promise(&mut self, bytes: u64) {
+        self.promised_bytes = bytes.next_multiple_of(DATA_UNIT_BYTES);
+    }
+}
