@@ -61,12 +61,44 @@ fn stripe_unit(text: &str) -> Result<u64, String> {
     }
 }
 
+/// Whether a volume is thin.
+#[derive(Clone, Debug, Default, Args)]
+pub struct ThinArgs {
+    /// Take space only for the chunks that are written. Writes can fail when the pool is full
+    #[arg(long)]
+    pub thin: bool,
+    /// Take all space at once. This is the default for a new volume, except for a clone of a thin one
+    #[arg(long, conflicts_with_all = ["thin", "chunk_size"])]
+    pub thick: bool,
+    /// The chunk size of a thin volume: 64K, or 256K for pools above 16 TiB [default: 64K]
+    #[arg(long, value_name = "SIZE", value_parser = chunk_size, requires = "thin")]
+    pub chunk_size: Option<u32>,
+}
+
+impl ThinArgs {
+    /// The choice, if one was made.
+    pub fn thin(&self) -> Option<bool> {
+        (self.thin || self.thick).then_some(self.thin)
+    }
+}
+
+fn chunk_size(text: &str) -> Result<u32, String> {
+    match parse_size_not_zero(text)? {
+        0x1_0000 => Ok(64 << 10),
+        0x4_0000 => Ok(256 << 10),
+        _ => Err("the chunk size must be 64K or 256K".to_owned()),
+    }
+}
+
 /// The settings that any new volume can be given.
 #[derive(Debug, Args)]
 pub struct NewVolumeArgs {
     /// How it is laid out.
     #[command(flatten)]
     pub shape: ShapeArgs,
+    /// Whether it is thin.
+    #[command(flatten)]
+    pub provisioning: ThinArgs,
     /// The devices to store it on, in this order [default: any with free space]
     #[arg(long, value_name = "DEV,...", value_delimiter = ',', value_parser = object_name)]
     pub on: Vec<String>,
@@ -107,6 +139,8 @@ impl NewVolumeArgs {
             persist_always: self.persist.is_some(),
             writes: self.writes,
             shape: self.shape.shape(),
+            thin: self.provisioning.thin(),
+            chunk_bytes: self.provisioning.chunk_size,
             lun: self.lun,
             identity: None,
             registrants: None,

@@ -20,6 +20,7 @@ mod schedule;
 mod server;
 mod setting;
 mod snapshot;
+pub mod space;
 mod tenant;
 mod token;
 mod transfer;
@@ -59,6 +60,7 @@ pub use snapshot::{
     ChangedRange, Origin, Rollback, SNAPSHOT_READ_BYTES, Snapshot, SnapshotChanges, SnapshotData,
     SnapshotState, VolumeSnapshots,
 };
+pub use space::{PoolSpace, Room, SlabTrouble, SpaceLevel, ThinGroup};
 pub use tenant::Tenant;
 pub use token::{Token, TokenRole};
 pub use transfer::{

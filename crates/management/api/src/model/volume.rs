@@ -39,6 +39,18 @@ pub struct Volume {
     /// measured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allocated_bytes: Option<u64>,
+    /// It takes space only for the chunks that are written. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub thin: bool,
+    /// The size of its chunks. Omitted unless it is thin.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chunk_bytes: Option<u32>,
+    /// The size of the chunks that hold its data, for one copy. Omitted unless it is thin and its tables have been read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub used_bytes: Option<u64>,
+    /// The part of `used_bytes` that snapshots or other volumes read too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared_bytes: Option<u64>,
     /// Logical block size, 512 or 4096.
     pub block_size_bytes: u32,
     /// The layout of its data.

@@ -147,6 +147,8 @@ fn requests_survive_the_wire() {
                 stripe_unit_bytes: Some(65536),
                 mirrors: Some(2),
             },
+            thin: Some(true),
+            chunk_bytes: Some(262_144),
             lun: Some(7),
             identity: Some(VolumeIdentity {
                 naa: name(),

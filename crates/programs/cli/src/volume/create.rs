@@ -25,6 +25,7 @@ use crate::snapshot::name::{self, One};
 )]
 #[command(after_help = "Examples:
   ringfence volume create shared --size 20G
+  ringfence volume create vm1 --size 200G --thin
   ringfence volume create db --size 1T --copies 2 --layout striped --columns 4
   ringfence volume create log --size 10G --on disk1,disk2 --keys-on disk1,disk2,disk3 \\
       --block-size 4096
@@ -52,11 +53,11 @@ pub struct CreateArgs {
     /// Logical block size in bytes [default: 512, or that of the source]
     #[arg(long, value_name = "BYTES", value_parser = block_size, conflicts_with = "from")]
     pub block_size: Option<u32>,
-    /// Clone this snapshot. The clone can be used at once, and a job fills it
+    /// Clone this snapshot. The clone can be used at once. It shares the chunks of a thin snapshot; otherwise a job fills it
     #[arg(long, value_name = "VOLUME@NAME", value_parser = name::one, conflicts_with = "from_file", help_heading = SNAPSHOT)]
     pub from: Option<One>,
     /// Create a read-only view of the snapshot instead of a clone. It takes no space
-    #[arg(long, requires = "from", conflicts_with_all = ["size", "capacity", "verify_every", "from_file"], help_heading = SNAPSHOT)]
+    #[arg(long, requires = "from", conflicts_with_all = ["size", "capacity", "verify_every", "from_file", "thin", "thick"], help_heading = SNAPSHOT)]
     pub view: bool,
     /// Keep no room for the snapshot while the clone is filled. If the pool fills up meanwhile, the clone may be lost
     #[arg(long, requires = "from", conflicts_with_all = ["view", "from_file"], help_heading = SNAPSHOT)]
@@ -172,9 +173,10 @@ fn in_words(volume: &Volume) -> String {
     let notes = notes(volume);
     let access = if is_view { "ro" } else { "rw" };
     format!(
-        "volume {name} created: LUN {}, {}; grant access with: ringfence grant {name} INITIATOR {access}{filling}{notes}",
+        "volume {name} created: LUN {}, {}{}; grant access with: ringfence grant {name} INITIATOR {access}{filling}{notes}",
         volume.lun,
-        made(volume.size_bytes)
+        made(volume.size_bytes),
+        if volume.thin { ", thin" } else { "" }
     )
 }
 

@@ -76,7 +76,18 @@ pub(super) fn describe(volume: &Volume) -> String {
     rows.extend(
         volume
             .allocated_bytes
+            .filter(|_| !volume.thin)
             .map(|bytes| ("Allocated", HumanSize(bytes).to_string())),
+    );
+    let of_thin = [
+        ("Chunk size", volume.chunk_bytes.map(u64::from)),
+        ("Used", volume.used_bytes),
+        ("Shared", volume.shared_bytes),
+    ];
+    rows.extend(
+        of_thin
+            .into_iter()
+            .filter_map(|(name, bytes)| Some((name, HumanSize(bytes?).to_string()))),
     );
     if let Some(origin) = &volume.origin {
         let snapshot = origin
@@ -195,9 +206,14 @@ fn state(volume: &Volume) -> String {
     }
 }
 
-/// `linear`, `striped 4x64 KiB`, `2 copies, linear`.
+/// `linear`, `striped 4x64 KiB`, `2 copies, linear`, `thin`.
 fn layout(volume: &Volume) -> String {
     let shape = shape(volume.layout, volume.columns, volume.stripe_unit_bytes);
+    let shape = match (volume.thin, volume.layout) {
+        (false, _) => shape,
+        (true, LayoutName::Linear) => "thin".to_owned(),
+        (true, LayoutName::Striped) => format!("thin, {shape}"),
+    };
     match volume.mirrors {
         0 | 1 => shape,
         mirrors => format!("{mirrors} copies, {shape}"),

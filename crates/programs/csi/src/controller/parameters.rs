@@ -39,6 +39,8 @@ pub fn new_volume(name: String, parameters: &Map) -> Result<VolumeCreate> {
         persist_always: false,
         writes: Writes::Durable,
         shape: Shape::default(),
+        thin: None,
+        chunk_bytes: None,
         lun: None,
         identity: None,
         registrants: None,

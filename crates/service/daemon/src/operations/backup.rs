@@ -11,7 +11,7 @@ use api::protocol::{
 use api::time::seconds_text;
 use fencing::mailbox::MAILBOX_BYTES;
 use fencing::{Domain, Method, QuorumPlace};
-use volume_manager::config::DeviceRole;
+use volume_manager::config::{DEFAULT_THIN_CHUNK_BYTES, DeviceRole};
 use volume_manager::pool::plan::{self, NewDevices, Plan, Wanted};
 use volume_manager::{CreateVolume, DeviceInfo, LayoutRequest, Persist, VolumeRecord};
 
@@ -150,6 +150,12 @@ impl BackupOps {
             persist_always: record.persist == Persist::Always,
             writes: record.writes.into(),
             shape,
+            thin: record.thin.is_some().then_some(true),
+            chunk_bytes: record
+                .thin
+                .as_ref()
+                .map(|thin| thin.chunk_bytes)
+                .filter(|bytes| *bytes != DEFAULT_THIN_CHUNK_BYTES),
             lun: Some(record.public_lun()),
             iops: record.limits.iops.map(Into::into),
             provider_limits: record

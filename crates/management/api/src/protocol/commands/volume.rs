@@ -33,6 +33,13 @@ commands! { $
         /// Its layout.
         #[serde(default)]
         shape: Shape,
+        /// Whether it takes space only for the chunks that are written. By default a volume is thick, and a clone is like its
+        /// source.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        thin: Option<bool>,
+        /// The size of a thin volume's chunks: 65536, the default, or 262144.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        chunk_bytes: Option<u32>,
         /// Its LUN. By default the pool chooses.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         lun: Option<u16>,
