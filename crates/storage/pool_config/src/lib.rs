@@ -16,6 +16,7 @@ pub use document::DocumentKind;
 pub use needs::{NEED_KIND, TENANTS as TENANTS_NEED};
 pub use pool_model::Overcommit;
 pub use record::hidden::{StoreKind, StoreRecord, SummedShape, VerifyRecord, VolumeKey};
+pub use record::moves::{ConversionRecord, ConversionStep, RelocationGoal, RelocationRecord};
 pub use record::pool::PoolRecord;
 pub use record::resume::{
     Findings, Resume, RollbackRecord, StoredJob, VerificationRecord, VerifyOptions,

@@ -161,7 +161,7 @@ impl VolumeRecord {
             needs.push(EXACT_SIZES);
         }
         let has_thin_snapshot = self.snapshots.iter().any(|it| it.branch.is_some());
-        if self.thin.is_some() || self.is_slab() || has_thin_snapshot {
+        if self.written_branch().is_some() || self.is_slab() || has_thin_snapshot {
             needs.push(THIN);
         }
         needs

@@ -3,6 +3,7 @@
 use pool_model::JobName;
 pub use pool_model::{DeviceRole, Persist, Writes};
 pub(crate) mod hidden;
+pub(crate) mod moves;
 pub(crate) mod numbered_stores;
 pub(crate) mod pool;
 pub(crate) mod resume;
@@ -403,7 +404,7 @@ pub struct VolumeRecord {
     /// early.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub incomplete: bool,
-    /// Where its rollback, transfer and verifications continue after a restart.
+    /// Its jobs other than [`VolumeRecord::job`] that continue after a restart.
     #[serde(default, skip_serializing_if = "resume::Resume::is_empty")]
     pub resume: resume::Resume,
     /// Set if its copies are compared regularly.

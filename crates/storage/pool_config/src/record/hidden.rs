@@ -70,9 +70,10 @@ impl VolumeRecord {
         }
     }
 
-    /// The shape for which it may keep checksums now: it is a mirror that is verified regularly.
+    /// The shape for which it may keep checksums now: it is a thick mirror that is verified regularly.
     pub fn summed_shape(&self) -> Option<SummedShape> {
-        let is_mirror = self.plexes.len() > 1 && self.origin.is_none();
+        let is_mirror =
+            self.plexes.len() > 1 && self.origin.is_none() && self.written_branch().is_none();
         self.verify
             .as_ref()
             .filter(|_| is_mirror)

@@ -1,4 +1,4 @@
-//! What a rollback, a transfer and a verification store in a volume's record, so that they continue after a restart.
+//! What the jobs that copy no plexes store in a volume's record, so that they continue after a restart.
 
 use pool_device::fresh_uuid::fresh_uuid;
 use pool_model::Mismatch;
@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::VolumeRecord;
+use super::moves::{ConversionRecord, RelocationRecord};
 
-/// The jobs of a volume that resume. An older version ignores or drops all of this but [`Resume::transfer`].
+/// The jobs of a volume that resume. An older version ignores or drops a rollback and the verifications.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resume {
     /// The rollback to the snapshot [`VolumeRecord::restoring`]. During a transfer, it is the rollback that would undo it.
@@ -19,6 +20,12 @@ pub struct Resume {
     /// The verifications that have run long enough to store their position.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub verifications: Vec<VerificationRecord>,
+    /// The job that makes the volume thin or thick.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub conversion: Option<ConversionRecord>,
+    /// The job that moves the chunks of a thin volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub relocation: Option<RelocationRecord>,
 }
 
 /// The identity of a job, and what an operator has set for it.
@@ -83,6 +90,9 @@ pub struct VerificationRecord {
     pub done_bytes: u64,
     /// What was found there.
     pub findings: Findings,
+    /// For a thin volume, the slab that the size and the offset refer to. The slabs with lower UUIDs are done.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slab: Option<Uuid>,
 }
 
 impl StoredJob {
@@ -98,7 +108,7 @@ impl StoredJob {
 impl Resume {
     /// Whether no job has stored anything.
     pub fn is_empty(&self) -> bool {
-        self.rollback.is_none() && self.transfer.is_none() && self.verifications.is_empty()
+        *self == Self::default()
     }
 }
 
@@ -129,13 +139,17 @@ impl VolumeRecord {
             rollback,
             transfer,
             verifications,
+            conversion,
+            relocation,
         } = &mut self.resume;
         let verifications = verifications.iter_mut().map(|it| &mut it.job);
         let mut all = rollback
             .iter_mut()
             .map(|it| &mut it.job)
             .chain(transfer)
-            .chain(verifications);
+            .chain(verifications)
+            .chain(conversion.iter_mut().map(|it| &mut it.job))
+            .chain(relocation.iter_mut().map(|it| &mut it.job));
         all.find(|job| job.uuid == uuid)
     }
 }

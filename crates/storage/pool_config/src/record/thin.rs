@@ -70,9 +70,9 @@ impl SnapshotRecord {
 impl VolumeRecord {
     /// The size of each of its copies. Whatever allocates, copies, logs or verifies plexes uses this, and not `size_bytes`.
     pub fn plex_bytes(&self) -> u64 {
-        match self.thin {
-            Some(_) => THIN_PLEX_BYTES,
-            None => self.size_bytes,
+        match self.thin.is_some() && self.resume.conversion.is_none() {
+            true => THIN_PLEX_BYTES,
+            false => self.size_bytes,
         }
     }
 
@@ -81,10 +81,10 @@ impl VolumeRecord {
         self.store_kind() == Some(StoreKind::Slab)
     }
 
-    /// The branches that the volume and its readable snapshots read first. A number may appear more than once.
+    /// The branches that the volume, its conversion and its readable snapshots read first. A number may appear more than once.
     pub fn branches(&self) -> impl Iterator<Item = u32> {
         let of_snapshots = self.good_snapshots().filter_map(|it| it.branch);
-        let own = self.thin.as_ref().map(|thin| thin.branch);
+        let own = self.written_branch().map(|thin| thin.branch);
         own.into_iter().chain(of_snapshots)
     }
 }

@@ -1,0 +1,92 @@
+//! The jobs that make a volume thin or thick, and that give thin volumes other devices or copies.
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::resume::StoredJob;
+use super::thin::ThinRecord;
+use super::{PlexLayout, VolumeRecord};
+
+/// A job that makes a volume thin or thick. While it exists, the volume's own copies have its full size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConversionRecord {
+    /// The job.
+    pub job: StoredJob,
+    /// What it does now.
+    pub step: ConversionStep,
+}
+
+/// A step of a conversion. [`VolumeRecord::thin`] says in each of them where the guests' data is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ConversionStep {
+    /// The data of a thick volume is copied to this branch.
+    ToThin(ThinRecord),
+    /// The data of a thin volume is copied to its own copies.
+    ToThick,
+    /// The volume has become thin, and its own copies have to shrink.
+    Shrink,
+    /// [`ConversionStep::ToThick`] was cancelled, and the own copies have to shrink.
+    Undo,
+}
+
+/// A job that moves the chunks of a thin volume to the slabs of its group. All volumes that may share chunks have the same one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelocationRecord {
+    /// The job.
+    pub job: StoredJob,
+    /// The volume that the operator has named. The job is listed under its name while it exists.
+    pub named: Uuid,
+    /// What the volumes get. `None` if the chunks return after a cancellation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub goal: Option<RelocationGoal>,
+    /// The group that a cancellation returns to. `None` if it is too late for that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_group: Option<Uuid>,
+}
+
+/// The copies that thin volumes get. New slabs of their group have them at once, and their own copies follow at the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelocationGoal {
+    /// The number of copies.
+    pub copies: usize,
+    /// The layout of each copy.
+    #[serde(flatten)]
+    pub layout: PlexLayout,
+    /// The columns of each copy.
+    pub columns: usize,
+    /// The new [`VolumeRecord::placement`].
+    pub placement: Vec<Uuid>,
+    /// The new [`VolumeRecord::keys_placement`]. `None` if the keys do not move.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys_placement: Option<Vec<Uuid>>,
+    /// The operator has asked for one more copy, and not for a migration.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub adds_copy: bool,
+}
+
+impl VolumeRecord {
+    /// The branch that a conversion fills, and that guests do not use yet.
+    pub fn conversion_target(&self) -> Option<&ThinRecord> {
+        match &self.resume.conversion.as_ref()?.step {
+            ConversionStep::ToThin(target) => Some(target),
+            _ => None,
+        }
+    }
+
+    /// The branch that is written for the volume, by guests or by a conversion.
+    pub fn written_branch(&self) -> Option<&ThinRecord> {
+        self.thin.as_ref().or_else(|| self.conversion_target())
+    }
+
+    /// The copies that a thin volume is moving to.
+    pub fn relocation_goal(&self) -> Option<&RelocationGoal> {
+        self.resume.relocation.as_ref()?.goal.as_ref()
+    }
+
+    /// Its conversion or its relocation. It never has both.
+    pub fn thin_job(&self) -> Option<&StoredJob> {
+        let conversion = self.resume.conversion.as_ref().map(|it| &it.job);
+        conversion.or_else(|| self.resume.relocation.as_ref().map(|it| &it.job))
+    }
+}
