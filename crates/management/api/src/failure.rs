@@ -158,6 +158,12 @@ impl Failure {
         Self::new(FailureKind::Usage, message)
     }
 
+    /// The server stopped, or the connection to it was lost, while it had the command.
+    pub fn outcome_unknown(message: impl Into<String>) -> Self {
+        Self::new(FailureKind::Unreachable, message)
+            .advise("the command may or may not have been carried out: list the object when a server is active again")
+    }
+
     /// The race was lost.
     pub fn lost(message: impl Into<String>) -> Self {
         Self::new(FailureKind::Lost, message)

@@ -90,7 +90,7 @@ impl RemoteClient {
             reader.get_ref().sock.set_read_timeout(Some(left()?))?;
             let answer = match read_line::<Frame>(&mut reader).map_err(io::Error::other)? {
                 Some(Frame::Answer(answer)) => Ok(answer),
-                Some(Frame::Error(failure)) => Err(failure),
+                Some(Frame::Error(failure)) => Err(crate::older_daemon::reword(failure)),
                 Some(_) => continue,
                 None => return Err(io::ErrorKind::UnexpectedEof.into()),
             };

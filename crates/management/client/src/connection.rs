@@ -152,7 +152,9 @@ impl Socket {
             written => written.map_err(|error| self.lost(&error.into()))?,
         }
         let answer = receive(&mut self.reader, on_frame);
-        answer.unwrap_or_else(|why| Err(self.lost(&why.unwrap_or(LineError::Unfinished))))
+        answer
+            .unwrap_or_else(|why| Err(self.lost(&why.unwrap_or(LineError::Unfinished))))
+            .map_err(crate::older_daemon::reword)
     }
 
     fn lost(&self, error: &LineError) -> Failure {

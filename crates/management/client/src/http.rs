@@ -117,6 +117,7 @@ impl HttpClient {
             .write(&mut body, &Envelope::new(request))
             .map_err(|error| Failure::failed(format!("the request cannot be written: {error}")))?;
         self.post(encoding, &body, on_frame)
+            .map_err(crate::older_daemon::reword)
     }
 
     pub(crate) fn greet(&self) -> Result<Answer, Failure> {

@@ -4,3 +4,4 @@ pub mod agent_port;
 pub mod connection;
 pub mod health;
 pub mod http;
+pub mod older_daemon;

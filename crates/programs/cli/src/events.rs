@@ -80,7 +80,7 @@ pub fn run(context: &Context, args: EventsArgs) -> Result<(), Failure> {
         };
     }
     match stream(context, query.clone(), args.follow, each) {
-        Err(failure) if failure.message.contains("unknown field `selection`") => {
+        Err(failure) if client::older_daemon::unknown_word(&failure) == Some("selection") => {
             select_here(context, &query, args.follow)
         }
         shown => shown,
@@ -109,7 +109,9 @@ fn stream(
     };
     match ask(true) {
         // An older daemon has no such events.
-        Err(failure) if failure.message.contains("unknown field `all_jobs`") => ask(false),
+        Err(failure) if client::older_daemon::unknown_word(&failure) == Some("all_jobs") => {
+            ask(false)
+        }
         shown => shown,
     }
 }

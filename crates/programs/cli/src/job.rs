@@ -89,9 +89,7 @@ impl VolumeArgs {
 
 /// Whether the daemon does not know an argument. It then has only the kinds of job that need no such argument.
 fn is_older_daemon(failure: &Failure, argument: &str) -> bool {
-    failure
-        .message
-        .contains(&format!("unknown field `{argument}`"))
+    client::older_daemon::unknown_word(failure) == Some(argument)
 }
 
 /// `job rate`.
@@ -377,18 +375,6 @@ mod tests {
             let failure = not_done(&end(outcome)).unwrap();
             assert_eq!(failure.kind, FailureKind::Failed);
         }
-    }
-
-    #[test]
-    fn an_older_daemon_is_named_as_the_cause() {
-        let said = |message: &str| crate::blame_older_daemon(Failure::usage(message)).message;
-        assert_eq!(
-            said(
-                "the request is not understood: unknown field `job`, expected `volume` or `action`"
-            ),
-            "the daemon is an older version, which does not know 'job'"
-        );
-        assert_eq!(said("unknown field `job`"), "unknown field `job`");
     }
 
     #[test]

@@ -374,21 +374,7 @@ pub fn run(cli: Cli, program: &'static dyn Program) -> Result<ExitCode, Failure>
     if let Command::Health = cli.command {
         return Ok(health::run(&context));
     }
-    carry_out(&context, cli.command)
-        .map(|()| ExitCode::SUCCESS)
-        .map_err(blame_older_daemon)
-}
-
-/// Rewords the refusal of a daemon that does not know a request. Its own message lists all that it knows.
-fn blame_older_daemon(mut failure: Failure) -> Failure {
-    let unknown = failure
-        .message
-        .strip_prefix("the request is not understood: unknown ");
-    let Some(word) = unknown.and_then(|rest| rest.split('`').nth(1)) else {
-        return failure;
-    };
-    failure.message = format!("the daemon is an older version, which does not know '{word}'");
-    failure.advise("upgrade the daemon, or use the command line of its version")
+    carry_out(&context, cli.command).map(|()| ExitCode::SUCCESS)
 }
 
 /// The daemon of another server, where one is named and the command asks a daemon.

@@ -307,7 +307,7 @@ fn ask_one(head: &mut dyn Head, request: &Request, limit: Duration) -> Result<An
                 member,
                 boot: Some(_),
             }),
-        ) if failure.message.contains("unknown field `boot`") => {
+        ) if client::older_daemon::unknown_word(&failure) == Some("boot") => {
             eprintln!(
                 "fence_ringfence: {} runs an older version: it restores the access of {member} whether or not the guest was restarted",
                 head.name()

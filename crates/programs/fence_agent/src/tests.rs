@@ -114,9 +114,9 @@ impl Head for Fake {
                 }))
             }
             Request::Unfence(commands::Unfence { boot: Some(_), .. }) if self.old => {
-                Err(Failure::usage(
+                Err(client::older_daemon::reword(Failure::usage(
                     "the request is not understood: unknown field `boot`, expected `domain` or `member`",
-                ))
+                )))
             }
             Request::Unfence(commands::Unfence { member, boot, .. }) => {
                 self.boots.lock().unwrap().push(boot);

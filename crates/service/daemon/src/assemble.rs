@@ -55,7 +55,16 @@ pub fn all(
         on_reactor(control, move || async move {
             let given = target_name::without_comment(&pool, given, is_shared).await?;
             let name = target_name::choose(&pool, given, &log).await;
-            Ok::<_, Failure>((name, Record::load(&pool).await))
+            let record = match Record::load(&pool).await {
+                Ok(record) => record,
+                Err(error) if is_shared => return Err(error.into()),
+                // A single server serves the volumes at its own portals. The record is never overwritten, and health reports it.
+                Err(error) => {
+                    tracing::error!(%error, "the pool is served without its addresses");
+                    Record::default()
+                }
+            };
+            Ok::<_, Failure>((name, record))
         })??
     };
     let listening = Arc::new(Listening::new(control.clone(), machine.data.reactors()));

@@ -1,6 +1,6 @@
 //! Waiting for a reactor from an ordinary thread.
 
-use api::failure::{Failure, FailureKind};
+use api::failure::Failure;
 use reactor::{Handle, JoinError};
 
 /// Runs `make`'s future on a reactor and waits for its result. Not to be called on a reactor.
@@ -13,8 +13,7 @@ where
     reactor.spawn(make).wait().map_err(|error| match error {
         // Only a shutdown cancels the task. To a client that is the same as a lost connection.
         JoinError::Cancelled => {
-            Failure::new(FailureKind::Unreachable, "the server stopped before the operation finished")
-                .advise("the command may or may not have been carried out: list the object when a server is active again")
+            Failure::outcome_unknown("the server stopped before the operation finished")
         }
         JoinError::Panicked(_) => Failure::failed(format!("the operation did not finish: {error}")),
     })
@@ -23,6 +22,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
+    use api::failure::FailureKind;
 
     #[test]
     fn a_server_that_has_stopped_its_reactors_is_unreachable() {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use api::failure::Failure;
 use api::model::PoolAddress;
 use disks::disk::Disk;
 use jiff::Timestamp;
@@ -51,21 +52,51 @@ pub struct LocalGuest {
     pub missed_since: Option<Timestamp>,
 }
 
+/// The document exists, and this version cannot read it.
+#[derive(Debug)]
+pub struct Unreadable(serde_json::Error);
+
+impl Unreadable {
+    /// What an operator can do.
+    pub const ADVICE: &str =
+        "run the version of ringfence that has written it, or restore a backup into a new pool";
+}
+
+impl std::fmt::Display for Unreadable {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        // The parser's own message may quote the document, which has the settings of fencing methods.
+        write!(
+            f,
+            "the pool's record of its servers and addresses is damaged at column {}, or a newer version has written it",
+            self.0.column()
+        )
+    }
+}
+
+impl From<Unreadable> for Failure {
+    fn from(error: Unreadable) -> Self {
+        Failure::failed(error.to_string()).advise(Unreadable::ADVICE)
+    }
+}
+
 impl Record {
-    /// The pool's record. It is empty if the document is missing or cannot be read.
-    pub async fn load(pool: &Pool<Disk>) -> Record {
-        pool.documents_of(KIND)
-            .load(NAME)
-            .await
-            .unwrap_or_default()
-            .unwrap_or_default()
+    /// The pool's record. It is empty if the pool has no such document.
+    ///
+    /// # Errors
+    /// [`Unreadable`].
+    pub async fn load(pool: &Pool<Disk>) -> Result<Record, Unreadable> {
+        let stored = pool.documents_of(KIND).load(NAME).await;
+        stored.map(Option::unwrap_or_default).map_err(Unreadable)
     }
 
     /// As [`Record::load`], for a pool that is not open.
-    pub fn of(config: &Config) -> Record {
+    ///
+    /// # Errors
+    /// [`Unreadable`].
+    pub fn of(config: &Config) -> Result<Record, Unreadable> {
         KIND.read(config, NAME)
-            .unwrap_or_default()
-            .unwrap_or_default()
+            .map(Option::unwrap_or_default)
+            .map_err(Unreadable)
     }
 
     /// Adds a head, or replaces the one with its name or key.
@@ -87,8 +118,11 @@ impl Record {
     /// Has the pool keep it; durable at `Ok`.
     ///
     /// # Errors
-    /// In words; what was kept before stays.
+    /// In words; what was kept before stays. A document that cannot be read is never replaced.
     pub async fn keep(&self, pool: &Pool<Disk>) -> Result<(), String> {
+        Record::load(pool)
+            .await
+            .map_err(|error| format!("{error}; {}", Unreadable::ADVICE))?;
         let kept = pool.documents_of(KIND).store(NAME, self).await;
         kept.map_err(|error| error.to_string())
     }

@@ -19,6 +19,15 @@ const NAMES: [(Version, &[u8]); 3] = [
 ];
 
 impl Version {
+    /// Its number, as [`Command::link_version`](api::protocol::Command::link_version) gives it.
+    pub fn number(self) -> u8 {
+        match self {
+            Self::One => 1,
+            Self::Two => 2,
+            Self::Three => 3,
+        }
+    }
+
     /// What this machine offers and accepts.
     pub(crate) fn offered() -> Vec<Vec<u8>> {
         NAMES.iter().map(|(_, name)| name.to_vec()).collect()

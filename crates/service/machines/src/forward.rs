@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api::data::Data;
 use api::events::Operator;
-use api::failure::{Failure, FailureKind};
+use api::failure::Failure;
 use api::protocol::{Answer, Carrier, Encoding, Frame, Handler, Pieces, Request, Sink};
 use heads::call::Call;
 use links::{Channel, Links, Version};
@@ -31,17 +31,6 @@ impl Carrier for Forward {
     }
 }
 
-/// Clients send these requests to find out what the daemon can do. An older server would hang up, which looks like a crash.
-fn is_for_transfer_job(request: &Request) -> bool {
-    match request.innermost() {
-        Request::SnapshotRead(read) => read.job.is_some(),
-        other => matches!(
-            other,
-            Request::TransferResume(_) | Request::TransferFlush(_)
-        ),
-    }
-}
-
 /// Has `head` carry `request` out. `is_serving` says whether that head still serves.
 pub fn send(
     links: &Links,
@@ -61,9 +50,10 @@ pub fn send(
         *named = links.me().map(|me| me.name);
     }
     let mut channel = links.call(&links.peer(head)?)?;
-    if channel.version() < Version::Three && is_for_transfer_job(&request) {
+    // An older server would hang up, which looks like a crash.
+    if channel.version().number() < request.innermost().link_version() {
         return Err(Failure::refused(format!(
-            "{head} runs an older version, in which a transfer is not a job"
+            "{head} runs an older version, which does not know this request"
         ))
         .advise("nothing was changed; upgrade that server"));
     }
@@ -94,9 +84,7 @@ pub fn send(
     };
     relay().unwrap_or_else(|error: io::Error| {
         let message = format!("the connection to {head} was lost before it answered ({error})");
-        let failure = Failure::new(FailureKind::Unreachable, message)
-            .advise("the command may or may not have been carried out: list the object when a server is active again");
-        Err(channel.unanswered(head, failure))
+        Err(channel.unanswered(head, Failure::outcome_unknown(message)))
     })
 }
 

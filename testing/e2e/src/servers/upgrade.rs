@@ -1,9 +1,10 @@
 //! A pool of two servers and a witness is upgraded from a released version, one machine at a time, while a guest writes.
 
 use anyhow::{Context as _, Result, ensure};
+use tools::daemon::Daemon;
 
 use super::faults::{Fault, How};
-use super::lab::{Lab, NAMES, Role};
+use super::lab::{Lab, NAMES, Role, Roles};
 use super::round::Trial;
 use super::with_qemu;
 use crate::context::Context;
@@ -33,6 +34,7 @@ pub fn run(context: &Context) -> Result<String> {
 
 fn upgrade(context: &Context, trial: &mut Trial, order: [usize; 3]) -> Result<()> {
     let (binary, mut upgraded_servers) = (context.ringfence()?, 0);
+    let mut has_transferred = false;
     for machine in order {
         let roles = trial.lab.wait_until_well()?;
         let role = Role::ALL
@@ -53,6 +55,16 @@ fn upgrade(context: &Context, trial: &mut Trial, order: [usize; 3]) -> Result<()
             let measured = trial.round(fault).context(about.clone())?;
             with_qemu(&trial.lab, "read", POOL_ADDRESS)?;
             println!("{about}: {measured}");
+            let roles = trial.lab.wait_until_well()?;
+            if upgraded_servers == 1
+                && role != Role::Witness
+                && roles.standby == machine
+                && !has_transferred
+            {
+                transfer_through_standby(&trial.lab, roles)
+                    .context("a transfer through the upgraded standby")?;
+                has_transferred = true;
+            }
         }
         trial.lab.has_mixed_versions = upgraded_servers == 1;
         let pid = trial.lab.machines[machine]
@@ -66,5 +78,49 @@ fn upgrade(context: &Context, trial: &mut Trial, order: [usize; 3]) -> Result<()
             runs.display()
         );
     }
+    ensure!(
+        has_transferred,
+        "the upgraded server was never the standby of the released one"
+    );
     trial.lab.verify(trial.lab.wait_until_well()?.head)
+}
+
+/// Sends a snapshot and receives it as a new volume, with commands that the new standby passes to the released server.
+fn transfer_through_standby(lab: &Lab, roles: Roles) -> Result<()> {
+    let (active, standby) = (&lab.machines[roles.head], &lab.machines[roles.standby]);
+    let image = standby.path("sent.qcow2").to_string_lossy().into_owned();
+    let raw = |on: &Daemon, snapshot: &str| -> Result<Vec<u8>> {
+        let file = on.path("sent.raw");
+        on.cli_ok(&[
+            "snapshot",
+            "send",
+            snapshot,
+            "--format",
+            "raw",
+            &file.to_string_lossy(),
+        ])?;
+        let data = std::fs::read(&file)?;
+        std::fs::remove_file(file)?;
+        Ok(data)
+    };
+    standby.cli_ok(&["snapshot", "create", "fenced@sent"])?;
+    standby.cli_ok(&["snapshot", "send", "fenced@sent", &image])?;
+    standby.cli_ok(&["snapshot", "receive", "received", &image])?;
+    let original = raw(active, "fenced@sent")?;
+    ensure!(
+        original.contains(&0x5a),
+        "the snapshot lacks the data of the guest"
+    );
+    ensure!(
+        raw(standby, "fenced@sent")? == original,
+        "the standby sends other data"
+    );
+    ensure!(
+        raw(active, "received@sent")? == original,
+        "the received volume has other data"
+    );
+    standby.cli_ok(&["snapshot", "delete", "fenced,received@sent"])?;
+    standby
+        .cli_ok(&["volume", "delete", "received", "--yes"])
+        .map(drop)
 }

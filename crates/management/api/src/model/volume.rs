@@ -117,6 +117,9 @@ pub struct Volume {
     /// How far its new space is zeroed. Omitted once all of it is. The volume can be used meanwhile.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zeroing: Option<Zeroing>,
+    /// The request that created or grew it had to zero the new space first. `warnings` says why. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub zeroed_first: bool,
     /// Its data is not served, because an image is being written to it. Omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub receiving: bool,

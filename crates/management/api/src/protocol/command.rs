@@ -38,6 +38,12 @@ pub trait Command: Into<Request> {
         None
     }
 
+    /// The oldest version of the link between servers over which a standby passes this on. It refuses the command if the active
+    /// server has an older one.
+    fn link_version(&self) -> u8 {
+        1
+    }
+
     /// The paths in the arguments. With a token, each must be an unused disk of the server.
     fn disks(&self) -> &[PathBuf] {
         &[]
@@ -296,6 +302,11 @@ macro_rules! requests {
             /// See [`Command::for_certificates`].
             pub fn for_certificates(&self) -> Option<(CertificateRole, Option<&str>)> {
                 match self { $(Self::$name(command) => command.for_certificates(),)* }
+            }
+
+            /// See [`Command::link_version`].
+            pub fn link_version(&self) -> u8 {
+                match self { $(Self::$name(command) => command.link_version(),)* }
             }
 
             /// See [`Command::disks`].

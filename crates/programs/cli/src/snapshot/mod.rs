@@ -201,18 +201,19 @@ pub fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
                 domain,
                 force,
             })?;
-            for (clone, snapshot, left_bytes) in clones
-                .into_iter()
-                .filter(|(_, snapshot, _)| is_gone(context, snapshot))
-            {
-                eprintln!(
-                    "warning: up to {} of clone {clone} were not filled from {snapshot} yet, and are zeroed",
-                    api::size::HumanSize(left_bytes)
-                );
+            let clones = Vec::from_iter(
+                clones
+                    .into_iter()
+                    .filter(|clone| is_gone(context, &clone.source)),
+            );
+            clones.iter().for_each(UnfilledClone::warn);
+            let mut deleted = json!({ "deleted": name });
+            if !clones.is_empty() {
+                deleted["broken_clones"] = clones.iter().map(|clone| clone.name.as_str()).collect();
             }
-            context.output.show(&json!({ "deleted": name }), |_| {
-                format!("snapshot {name} deleted")
-            })
+            context
+                .output
+                .show(&deleted, |_| format!("snapshot {name} deleted"))
         }
         SnapshotCommand::Rollback(args) => roll_back(context, args),
         SnapshotCommand::Changes(ChangesArgs { snapshot, since }) => {
@@ -233,8 +234,33 @@ pub fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
     }
 }
 
-/// The clones that are being filled from a snapshot with this name: each with its snapshot, and with what it lacks.
-fn unfilled_clones(context: &Context, name: &str) -> Result<Vec<(String, String, u64)>, Failure> {
+/// A clone that loses data if its snapshot is deleted by force.
+struct UnfilledClone {
+    name: String,
+    source: String,
+    left_bytes: u64,
+    /// How many snapshots of its own it has.
+    snapshots: usize,
+}
+
+impl UnfilledClone {
+    fn warn(&self) {
+        let (name, source, left) = (
+            &self.name,
+            &self.source,
+            api::size::HumanSize(self.left_bytes),
+        );
+        eprintln!(
+            "warning: up to {left} of clone {name} were not filled from {source} yet, and are zeroed"
+        );
+        if self.snapshots > 0 {
+            eprintln!("warning: the snapshots of clone {name} are lost");
+        }
+    }
+}
+
+/// The clones that are being filled from a snapshot with this name.
+fn unfilled_clones(context: &Context, name: &str) -> Result<Vec<UnfilledClone>, Failure> {
     let volumes = context.ask(commands::VolumeList::default())?;
     let clones = volumes.into_iter().filter_map(|volume| {
         let snapshot = volume
@@ -244,13 +270,14 @@ fn unfilled_clones(context: &Context, name: &str) -> Result<Vec<(String, String,
         let job = volume
             .job
             .filter(|job| job.job == api::model::JobKind::Clone);
-        Some((
-            volume.name,
-            snapshot,
-            job.map_or(volume.size_bytes, |job| {
+        Some(UnfilledClone {
+            name: volume.name,
+            source: snapshot,
+            left_bytes: job.map_or(volume.size_bytes, |job| {
                 job.total_bytes.saturating_sub(job.done_bytes)
             }),
-        ))
+            snapshots: volume.snapshots.map_or(0, |all| all.count),
+        })
     });
     Ok(clones.collect())
 }

@@ -147,12 +147,15 @@ fn naa(text: &str) -> Result<String, String> {
 
 /// The further lines about a volume that was created or has grown.
 pub(super) fn notes(volume: &Volume) -> String {
-    notes_of(volume.zeroing.is_some(), &volume.warnings)
+    notes_of(
+        volume.zeroing.is_some(),
+        volume.zeroed_first,
+        &volume.warnings,
+    )
 }
 
-fn notes_of(is_zeroing: bool, warnings: &[String]) -> String {
+fn notes_of(is_zeroing: bool, was_zeroed: bool, warnings: &[String]) -> String {
     // The job may be that of an earlier growth.
-    let was_zeroed = warnings.iter().any(|text| text.contains("zeroed first"));
     let zeroing = (is_zeroing && !was_zeroed)
         .then(|| "\nit can be used at once, and is zeroed in the background".to_owned());
     let warnings = warnings.iter().map(|text| format!("\nwarning: {text}"));
@@ -235,9 +238,12 @@ pub(super) fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
 mod tests {
     #[test]
     fn space_that_was_zeroed_first_is_not_zeroed_in_the_background() {
-        let warning = "the new space had to be zeroed first".to_owned();
-        assert!(super::notes_of(true, &[]).contains("background"));
-        assert!(!super::notes_of(true, &[warning]).contains("background"));
+        let warning = "a reason".to_owned();
+        assert!(super::notes_of(true, false, &[]).contains("background"));
+        assert_eq!(
+            super::notes_of(true, true, &[warning]),
+            "\nwarning: a reason"
+        );
     }
 
     #[test]

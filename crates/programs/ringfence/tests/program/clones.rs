@@ -236,3 +236,35 @@ fn a_size_in_sectors_is_exact_for_the_volume_its_clones_and_its_backup() {
     let backup = daemon.json(&["pool", "backup", "-"]);
     assert_eq!(backup["volumes"][0]["size_bytes"], BLOCKS * 512);
 }
+
+#[test]
+fn a_forced_deletion_names_the_clones_that_it_breaks() {
+    let daemon = daemon("8G", "1G");
+    fill(&mut log_in(&daemon, "guest"), 0, 64 * MIB, 1);
+    daemon.json(&["snapshot", "create", "db,log@monday"]);
+    for name in ["first", "second"] {
+        daemon.json(&["volume", "create", name, "--from", "db@monday"]);
+        daemon.json(&["job", "pause", name]);
+    }
+    daemon.json(&["snapshot", "create", "second@own"]);
+    assert_eq!(
+        daemon.json(&["snapshot", "delete", "log@monday", "--force"]),
+        json!({ "deleted": "monday" })
+    );
+    let output = daemon.run(&["snapshot", "delete", "db@monday", "--force", "--json"]);
+    let deleted: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(deleted["broken_clones"], json!(["first", "second"]));
+    let warnings = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        warnings.contains("of clone first were not filled from db@monday"),
+        "{warnings}"
+    );
+    assert!(
+        warnings.contains("the snapshots of clone second are lost"),
+        "{warnings}"
+    );
+    assert!(
+        !warnings.contains("the snapshots of clone first"),
+        "{warnings}"
+    );
+}

@@ -18,7 +18,7 @@ use volume_manager::{CreateVolume, DeviceInfo, LayoutRequest, Persist, VolumeRec
 use super::describe::DeviceNames;
 use super::grant::right;
 use super::restore::quorum_devices;
-use super::{BackupOps, Operations, lock};
+use super::{BackupOps, Operations};
 
 api::handles! { Operations (self, operator, sink):
     PoolBackup { secrets } => self.backups.pool_backup(secrets),
@@ -28,7 +28,7 @@ impl BackupOps {
     pub(super) fn pool_backup(&self, secrets: bool) -> Result<Backup, Failure> {
         // Neither the pool nor its domains come or go meanwhile.
         let shared = self.shared()?;
-        let changing_domains = lock(&self.fence_domains.turn);
+        let changing_domains = self.fence_domains.hold_changes();
         let volumes = self.pool.volumes();
         let mut records: Vec<_> = volumes.iter().map(|volume| volume.record()).collect();
         // A view is nothing without its snapshot, and an import may never be completed.

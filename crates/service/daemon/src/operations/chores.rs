@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, TryLockError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::events::Event;
@@ -16,7 +16,7 @@ use fencing::Domain;
 use volume_manager::pool::{ChangedVolumes, WITNESS_BYTES};
 use volume_manager::{DeviceInfo, DeviceSource};
 
-use super::{DeviceOps, Operations, lock};
+use super::{DeviceOps, Operations};
 use crate::explain::explain;
 use crate::timer::{Next, Task};
 use crate::witness;
@@ -115,8 +115,8 @@ impl Operations {
     /// Has every logical unit be what the pool says. What somebody is changing now is left to him, and looked at the next time.
     fn follow_the_pool(&self, unfollowed: &mut Unfollowed) {
         // Whoever brings a pool or lets it go serves it, or does not; the mailbox of a new domain is not served at once.
-        let (shared, domains) = (self.shared(), self.fence_domains.turn.try_lock());
-        if shared.is_ok() && !matches!(domains, Err(TryLockError::WouldBlock)) {
+        let (shared, domains) = (self.shared(), self.fence_domains.try_hold_changes());
+        if shared.is_ok() && domains.is_some() {
             unfollowed.luns.extend(unfollowed.changed.take());
             if unfollowed.domains_changed(self.domains.documents()) {
                 let volumes = self.pool.volumes();
@@ -154,7 +154,7 @@ impl DeviceOps {
             (needed, done_with, pool.devices().states().await)
         })?;
         // One that only this machine reaches is of no use to another head.
-        if needed && !self.servers.heads.are_there() {
+        if needed && !self.servers.is_shared() {
             self.witness_add()?;
         }
         // The keys that are on it are moved by the keeper first.
@@ -170,14 +170,14 @@ impl DeviceOps {
                     .iter()
                     .all(|state| entry.path != Path::new(&state.path))
         };
-        if !devices.is_empty() && lock(&self.list).entries().iter().any(gone) {
+        if !devices.is_empty() && self.lock_list().entries().iter().any(gone) {
             self.forget_gone()?;
         }
         Ok(())
     }
 
     fn witness_add(&self) -> Result<(), Failure> {
-        let mut list = lock(&self.list);
+        let mut list = self.lock_list();
         let pool = Arc::clone(&self.pool);
         if !self.run(move || async move { pool.devices().witness_needed().await })? {
             return Ok(());
@@ -224,7 +224,7 @@ impl DeviceOps {
     }
 
     fn witness_remove(&self, name: &str, path: &PathBuf) -> Result<(), Failure> {
-        let mut list = lock(&self.list);
+        let mut list = self.lock_list();
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         self.run(move || async move { pool.devices().remove(&owned).await })?
             .map_err(|error| explain(&error))?;
@@ -249,7 +249,7 @@ impl DeviceOps {
     }
 
     fn forget_gone(&self) -> Result<(), Failure> {
-        let mut list = lock(&self.list);
+        let mut list = self.lock_list();
         let devices = self.device_infos()?;
         forget_gone(&mut list, &devices)
     }

@@ -9,7 +9,7 @@ use api::model::SessionAuth;
 use credentials::{Document, Sharing, exchange};
 use volume_manager::Feature;
 
-use super::{Operations, ServerOps, lock};
+use super::{Operations, ServerOps};
 use crate::credentials::{
     Commands, KIND, NAME, Role, handles_credentials, older_head, record_changes,
 };
@@ -93,7 +93,7 @@ impl ServerOps {
     /// Shares a change, and has the standbys notice it at once.
     fn share_and_tell(&self) -> Result<Sharing, Failure> {
         let shared = self.share_credentials();
-        if self.heads.are_there() {
+        if self.is_shared() {
             self.tell_heads()?;
         }
         shared
@@ -107,7 +107,7 @@ impl ServerOps {
 
     /// Answers a standby that exchanges credentials.
     pub(super) fn answer_credentials(&self, offer: &exchange::Offer) -> exchange::Reply {
-        let heads = lock(&self.heads.record).heads.clone();
+        let heads = self.known_heads();
         let Some(head) = heads.into_iter().find(|head| head.key == offer.key) else {
             return Err(Failure::refused("the pool does not know this server"));
         };
@@ -155,7 +155,7 @@ impl Operations {
         let commands = Commands {
             credentials: &self.credentials,
             share: &|| self.servers.share_and_tell(),
-            role: if self.servers.heads.are_there() {
+            role: if self.servers.is_shared() {
                 Role::Serving {
                     knows_templates: self.pool.may_write(volume_manager::Feature::AlertTemplates),
                 }

@@ -266,6 +266,7 @@ impl VolumeOps {
             labels: record.labels.clone(),
             origin,
             zeroing,
+            zeroed_first: false,
             receiving: record.incomplete || volume.is_receiving(),
             verify: record.verify.as_ref().map(|verify| VerifySchedule {
                 every_s: verify.every_s,

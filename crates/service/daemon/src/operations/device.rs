@@ -19,7 +19,7 @@ use volume_manager::pool::jobs::{JobError, Loss};
 use volume_manager::{DeviceInfo, DeviceSource, PoolError};
 
 use super::chores::forget_gone;
-use super::{Base, DeviceOps, Operations, lock};
+use super::{Base, DeviceOps, Operations};
 use crate::audit::Audit;
 use crate::explain::explain;
 use crate::target_name;
@@ -76,7 +76,7 @@ api::handles! { Operations (self, operator, sink):
         self.devices.device_add(&name, path, new, how, operator, sink)
     },
     DeviceAvailable { head } => {
-        let head = head.filter(|head| self.links.is_in_pool() || head != self.servers.heads.name());
+        let head = head.filter(|head| self.links.is_in_pool() || head != self.servers.name());
         machines::files::available(&self.links, head.as_deref())
     },
     DeviceList {} => self.devices.device_list(),
@@ -109,7 +109,7 @@ impl DeviceOps {
             ));
         }
         let _shared = self.shared()?;
-        let mut list = lock(&self.list);
+        let mut list = self.lock_list();
         let devices = self.device_infos()?;
         // One that was replaced a moment ago may be added again.
         forget_gone(&mut list, &devices)?;
@@ -193,7 +193,7 @@ impl DeviceOps {
         let device = Arc::new(opened?);
         // It may be gigabytes: nobody else waits for them.
         self.write_back(name, &device, sink)?;
-        let mut list = lock(&self.list);
+        let mut list = self.lock_list();
         refuse_twice(&list, &self.device_infos()?, path)?;
         // A dead device may have been there.
         let before = list.get(path).cloned();
@@ -273,7 +273,7 @@ impl DeviceOps {
 
     pub(super) fn device_remove(&self, name: &str, operator: &Operator) -> Result<(), Failure> {
         let _shared = self.shared()?;
-        let mut list = lock(&self.list);
+        let mut list = self.lock_list();
         let info = self.device_info(name)?;
         let path = PathBuf::from(&info.path);
         let has_successor =
@@ -401,7 +401,7 @@ impl DeviceOps {
         secret_file: Option<PathBuf>,
     ) -> Result<Device, Failure> {
         let _shared = self.shared()?;
-        let mut list = lock(&self.list);
+        let mut list = self.lock_list();
         let info = self.device_info(name)?;
         let before = PathBuf::from(&info.path);
         // A new path is one of the machine that the device is in.

@@ -12,12 +12,12 @@ use disks::opener::Opener;
 use heads::call::Search;
 use volume_manager::DeviceInfo;
 
-use super::{DeviceOps, lock};
+use super::DeviceOps;
 
 impl DeviceOps {
     /// Records the identities of the pool and its devices, by which the next start finds its disks.
     pub(super) fn record_devices(&self) -> Result<(), Failure> {
-        let mut list = lock(&self.list);
+        let mut list = self.lock_list();
         let pool = Arc::clone(&self.pool);
         let (pool, states) =
             self.run(move || async move { (pool.uuid().await, pool.devices().states().await) })?;
@@ -46,7 +46,7 @@ impl DeviceOps {
                 ..Entry::default()
             };
             let is_left_out =
-                was_left_out && !is_in_use && listed.is_none() && !self.servers.heads.are_there();
+                was_left_out && !is_in_use && listed.is_none() && !self.servers.is_shared();
             known.devices.push(KnownDevice {
                 is_left_out,
                 ..KnownDevice::at(state.uuid, &entry)
@@ -92,11 +92,11 @@ impl DeviceOps {
     /// and the label of any other device lead to the original.
     fn is_named(&self, info: &DeviceInfo) -> bool {
         let path = Path::new(&info.path);
-        let list = lock(&self.list);
+        let list = self.lock_list();
         // A disk loses its entry when another one gets its name, and is still known by its label.
         let known = list.known().and_then(|known| known.get(info.uuid));
         let is_known = known.is_some_and(|known| !known.is_left_out);
-        let is_named = self.servers.heads.are_there() || is_known || list.get(path).is_some();
+        let is_named = self.servers.is_shared() || is_known || list.get(path).is_some();
         if !is_named {
             let failure = Failure::refused(format!(
                 "it was not named in 'pool import', so it is used only after 'ringfence device online {} PATH'",

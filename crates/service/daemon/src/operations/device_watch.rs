@@ -94,7 +94,7 @@ pub(crate) struct DeviceOps {
     pub(super) servers: Arc<ServerOps>,
     pub(super) volumes: Arc<VolumeOps>,
     /// Which devices to open at startup.
-    pub(super) list: Mutex<DeviceList>,
+    list: Mutex<DeviceList>,
     /// The target name of an imported pool, once it has been logged.
     pub(super) renamed_from: Mutex<Option<String>>,
     /// What the event log knows of the devices.
@@ -122,6 +122,11 @@ impl DeviceOps {
             told: Default::default(),
             rollbacks: Default::default(),
         })
+    }
+
+    /// The list of the devices to open at startup. No device is added or removed until the result is dropped.
+    pub(super) fn lock_list(&self) -> std::sync::MutexGuard<'_, DeviceList> {
+        lock(&self.list)
     }
 
     /// Looks at all devices: tells what is new, uses what has grown, takes back what was missing and is there now.

@@ -56,7 +56,7 @@ api::handles! { Operations (self, operator, sink):
 pub(crate) struct AccessOps {
     base: Arc<Base>,
     /// The target name of a restored pool, which the next start uses.
-    pub(super) restored_name: Mutex<Option<String>>,
+    restored_name: Mutex<Option<String>>,
 }
 
 derefs_to_base!(AccessOps);

@@ -207,12 +207,10 @@ impl HealthOps {
         };
         let facts = self.facts(infos.into_iter().map(describe).collect(), volumes)?;
         let mut findings = judge(&facts, Timestamp::now());
-        findings.extend(
-            lock(&self.verification.differences)
-                .findings(|uuid, _| Some(self.pool.volume_with(uuid)?.record().name.clone())),
-        );
+        findings.extend(self.verification.difference_findings());
         findings.extend(self.verification.verification_findings(Timestamp::now()));
         findings.extend(self.servers.address_findings());
+        findings.extend(self.servers.record_finding());
         findings.extend(
             facts
                 .pool

@@ -13,7 +13,7 @@ use disks::disk::{Address, Disk, address, kept_form};
 use disks::place;
 use volume_manager::DeviceSource;
 
-use super::{Base, DeviceOps, Operations, ServerOps, VolumeOps, lock};
+use super::{Base, DeviceOps, Operations, ServerOps, VolumeOps};
 use crate::explain::explain;
 use crate::serving::Held;
 use crate::witness;
@@ -140,7 +140,7 @@ impl PoolOps {
                 "export it first ('ringfence pool export'), or start a second daemon with another --state",
             ));
         }
-        let mut list = lock(&self.devices.list);
+        let mut list = self.devices.lock_list();
         let mut opened = Vec::new();
         let deadline = Instant::now() + patience::PATIENCE;
         for path in &paths {
@@ -251,7 +251,7 @@ impl PoolOps {
             return Err(Failure::refused("the pool is made of the disks of several servers")
                 .advise("remove the other servers and the witness ('ringfence server remove NAME'), and run 'ringfence server leave' first"));
         }
-        if self.servers.heads.are_there() {
+        if self.servers.is_shared() {
             return Err(Failure::refused("the pool is shared with other servers").advise(
                 "switch to another server ('ringfence server switch NAME'), or stop sharing the pool ('ringfence server leave')",
             ));
@@ -279,7 +279,7 @@ impl PoolOps {
         }
         };
         let mut users = check_sessions()?;
-        let mut list = lock(&self.devices.list);
+        let mut list = self.devices.lock_list();
         self.stop_domains(force)?;
         let mut held = Vec::new();
         for volume in self.pool.volumes() {

@@ -309,7 +309,7 @@ impl BackupOps {
                     ))
                     .advise(format!("start the daemon with --target-name {known}"))
                 })?;
-            *lock(&self.access.restored_name) = Some(known.to_owned());
+            self.access.note_restored_name(known);
             self.health_may_have_changed();
         }
         let how = if self.is_named {

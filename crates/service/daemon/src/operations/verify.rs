@@ -13,7 +13,7 @@ use volume_manager::job_engine::{Job, Stopped};
 use volume_manager::pool::PoolError;
 use volume_manager::pool::jobs::{self, Verification, VerifyOptions};
 
-use super::{Operations, VerifyOps, lock, telling};
+use super::{Operations, VerifyOps, telling};
 use crate::explain::explain;
 
 /// How many differences of each volume are listed when all volumes are verified.
@@ -198,7 +198,7 @@ impl VerifyOps {
                 .map(|difference| format!("{} ({})", difference.device_name, difference.problem))
                 .collect(),
         };
-        lock(&self.differences).note(run.volume.uuid(), run.volume.lun(), &found);
+        self.note_differences(&run.volume, &found);
         self.health_may_have_changed();
         // The event would say "no difference" of the skipped part too. The job's failure is in the log instead.
         if gap.is_none() || found.mismatched_bytes > 0 {

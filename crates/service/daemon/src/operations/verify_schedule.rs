@@ -89,7 +89,7 @@ impl Verifier {
 pub(crate) struct VerifyOps {
     base: Arc<Base>,
     /// The volumes whose copies were found to differ.
-    pub(super) differences: Mutex<Differences>,
+    differences: Mutex<Differences>,
     pub(super) verifier: Verifier,
 }
 
@@ -102,6 +102,17 @@ impl VerifyOps {
             differences: Differences::load(&base.state).into(),
             verifier: Default::default(),
         })
+    }
+
+    /// The volumes whose copies differed in their last verification.
+    pub(super) fn difference_findings(&self) -> Vec<Finding> {
+        lock(&self.differences)
+            .findings(|uuid, _| Some(self.pool.volume_with(uuid)?.record().name.clone()))
+    }
+
+    /// Notes what a verification of a volume has found.
+    pub(super) fn note_differences(&self, volume: &Volume<Disk>, found: &api::model::Verified) {
+        lock(&self.differences).note(volume.uuid(), volume.lun(), found);
     }
 
     pub(super) fn start_verifying(self: &Arc<Self>) -> io::Result<()> {

@@ -41,6 +41,7 @@ pub(super) fn with_prefixes(mut wanted: VolumeCreate) -> VolumeCreate {
 
 /// Adds why the command had to wait for the zeroing.
 fn with_reason(mut volume: Volume, zeroed_first: Option<ZeroedFirst>) -> Volume {
+    volume.zeroed_first = zeroed_first.is_some();
     volume.warnings.extend(
         zeroed_first
             .map(|reason| format!("the new space had to be zeroed first, because {reason}")),

@@ -91,7 +91,7 @@ impl Server<'_> {
         let sources = self.open(&request.paths)?;
         let survivor = survey(self.control, sources, request.keep_snapshots)?;
         let (config, name) = (survivor.config(), survivor.machine.clone());
-        let record = Record::of(config);
+        let record = Record::of(config)?;
         let rosters = [self.links.roster(), record.roster].into_iter().flatten();
         let roster = rosters.max_by_key(|roster| roster.revision);
         let roster = roster

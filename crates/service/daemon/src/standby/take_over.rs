@@ -11,7 +11,7 @@ use disks::disk::Disk;
 use disks::on_reactor::on_reactor;
 use heads::fences::Progress;
 use heads::notice::KnownHead;
-use heads::record::Record;
+use heads::record::{Record, Unreadable};
 use volume_manager::mark::Mark;
 use volume_manager::standby::Takeover;
 use volume_manager::{DeviceSource, Head as PoolHead, Pool};
@@ -159,10 +159,18 @@ impl Standby {
             let key = head.key;
             let opened =
                 Pool::open_knowing(sources, server, Some(head), counters, reactor::clock()).await;
-            if let Ok(pool) = &opened {
-                pool.withhold(Record::load(pool).await.withheld(key));
+            let pool = opened.map_err(|error| error.to_string())?;
+            match Record::load(&pool).await {
+                Ok(record) => {
+                    pool.withhold(record.withheld(key));
+                    Ok(pool)
+                }
+                // Without the record, this server would not know which servers were removed, or what the others understand.
+                Err(error) => {
+                    pool.servers().leave().await;
+                    Err(format!("{error}; {}", Unreadable::ADVICE))
+                }
             }
-            opened
         })?;
         match opened {
             Ok(pool) => Ok(Some(Arc::new(pool))),

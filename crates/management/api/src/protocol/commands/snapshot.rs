@@ -136,7 +136,12 @@ commands! { $
         #[serde(default, skip_serializing_if = "Option::is_none")]
         job: Option<model::SendProgress>,
     } -> model::SnapshotData,
-    route: POST "/volumes/{volume}/snapshots/{name}/read", role: Volumes, runs_on: Serving;
+    route: POST "/volumes/{volume}/snapshots/{name}/read", role: Volumes, runs_on: Serving,
+    rules: {
+        fn link_version(&self) -> u8 {
+            if self.job.is_some() { 3 } else { 1 }
+        }
+    };
 
     /// Creates a clone or a read-only view of a snapshot. It can be used at once, and a job fills the clone.
     SnapshotClone {
@@ -199,7 +204,12 @@ commands! { $
         /// The first ID of the transfer.
         id: String,
     } -> model::Transfer,
-    route: POST "/volumes/{volume}/transfers/{id}/resume", role: Volumes, runs_on: Serving;
+    route: POST "/volumes/{volume}/transfers/{id}/resume", role: Volumes, runs_on: Serving,
+    rules: {
+        fn link_version(&self) -> u8 {
+            3
+        }
+    };
 
     /// Makes the writes durable that were sent with this ID, and were answered before this request was sent.
     TransferFlush {
@@ -208,7 +218,12 @@ commands! { $
         /// The transfer.
         id: String,
     } -> (),
-    route: POST "/volumes/{volume}/transfers/{id}/flush", role: Volumes, runs_on: Serving;
+    route: POST "/volumes/{volume}/transfers/{id}/flush", role: Volumes, runs_on: Serving,
+    rules: {
+        fn link_version(&self) -> u8 {
+            3
+        }
+    };
 
     /// Makes the data of a transfer durable, and serves it.
     TransferFinish {

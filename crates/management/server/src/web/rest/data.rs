@@ -53,8 +53,7 @@ fn arguments<Q: DeserializeOwned>(
         .may_change(command.role)
         .map_err(|failure| refusal(caller, failure))?;
     let Path((volume, name)) = names.map_err(|wrong| Failure::usage(wrong.body_text()))?;
-    let query = serde_urlencoded::from_str(&query.unwrap_or_default())
-        .map_err(|error| Failure::usage(format!("the query is not understood: {error}")))?;
+    let query = super::request::query(&query.unwrap_or_default())?;
     Ok((volume, name, query))
 }
 

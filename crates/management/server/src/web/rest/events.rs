@@ -15,7 +15,7 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::frames::lines;
-use super::request::pairs;
+
 use crate::web::answer::Refusal;
 use crate::web::ask::Daemon;
 
@@ -60,7 +60,7 @@ struct Wanted {
 impl Wanted {
     fn read(query: &str) -> Result<Self, Failure> {
         let mut wanted = Self::default();
-        for (name, value) in pairs(query)? {
+        for (name, value) in super::request::query::<Vec<(String, String)>>(query)? {
             let wrong = |why: &str| Failure::usage(format!("{name}={value}: {why}"));
             let list = || value.split(',').map(str::to_owned).collect();
             match name.as_str() {

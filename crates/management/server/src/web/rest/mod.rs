@@ -119,8 +119,7 @@ struct Typed {
 
 /// Reads a text as the command line does. It needs no pool, so it works on every head.
 async fn parse(RawQuery(query): RawQuery) -> Result<Response, Refusal> {
-    let Typed { kind, text } = serde_urlencoded::from_str(&query.unwrap_or_default())
-        .map_err(|error| Failure::usage(format!("the query is not understood: {error}")))?;
+    let Typed { kind, text } = request::query(&query.unwrap_or_default())?;
     Ok(object(
         &api::typed::parse(kind, &text).map_err(Failure::usage)?,
     ))

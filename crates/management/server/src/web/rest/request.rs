@@ -21,7 +21,7 @@ pub fn read<'a>(
     let mut fields = Map::new();
     fields.insert("op".to_owned(), operation.op.clone().into());
     let path = path.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    for (name, value) in path.chain(pairs(query)?) {
+    for (name, value) in path.chain(self::query::<Vec<(String, String)>>(query)?) {
         let value = typed(value, known.get(&name));
         put(&mut fields, &known, name, value)?;
     }
@@ -38,11 +38,11 @@ pub fn read<'a>(
     })
 }
 
-/// The pairs of a query.
+/// The fields of a query.
 ///
 /// # Errors
-/// It is not encoded as one.
-pub fn pairs(query: &str) -> Result<Vec<(String, String)>, Failure> {
+/// It is not encoded as a query, or its fields are not those of `T`.
+pub fn query<T: serde::de::DeserializeOwned>(query: &str) -> Result<T, Failure> {
     serde_urlencoded::from_str(query)
         .map_err(|error| Failure::usage(format!("the query is not understood: {error}")))
 }

@@ -73,14 +73,9 @@ pub(in crate::snapshot) fn keep_for_next_increment(
         base,
     });
     if let Err(failure) = kept {
-        // That daemon's own message lists every request that it knows.
-        let why = match failure.message.contains("unknown variant") {
-            true => "it is an older version",
-            false => &failure.message,
-        };
         eprintln!(
             "warning: a schedule may delete {volume}@{name} before the next increment, because the daemon has not marked it: {}",
-            api::plain::plain(why)
+            api::plain::plain(&failure.message)
         );
     }
 }

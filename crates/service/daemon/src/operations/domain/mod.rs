@@ -8,7 +8,7 @@ mod race;
 mod volumes;
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 use std::time::{Duration, Instant};
 
 use api::failure::{Code, Failure, FailureKind};
@@ -33,7 +33,7 @@ pub(crate) struct DomainOps {
     access: Arc<AccessOps>,
     volumes: Arc<VolumeOps>,
     /// Domains and their members and volumes are changed one at a time.
-    pub(in crate::operations) turn: Mutex<()>,
+    turn: Mutex<()>,
 }
 
 derefs_to_base!(DomainOps);
@@ -50,6 +50,20 @@ impl DomainOps {
             volumes: Arc::clone(volumes),
             turn: Default::default(),
         })
+    }
+
+    /// Waits for a change of a domain to end. No other begins until the result is dropped.
+    pub(super) fn hold_changes(&self) -> MutexGuard<'_, ()> {
+        super::lock(&self.turn)
+    }
+
+    /// As [`DomainOps::hold_changes`], but `None` while a domain is being changed.
+    pub(super) fn try_hold_changes(&self) -> Option<MutexGuard<'_, ()>> {
+        match self.turn.try_lock() {
+            Ok(held) => Some(held),
+            Err(TryLockError::Poisoned(held)) => Some(held.into_inner()),
+            Err(TryLockError::WouldBlock) => None,
+        }
     }
 
     /// The volumes that the members of a domain have access to by being its members.

@@ -141,6 +141,11 @@ impl AccessOps {
         found
     }
 
+    /// Notes the target name of a restored pool. It is a problem until the daemon is started with it.
+    pub(in crate::operations) fn note_restored_name(&self, name: &str) {
+        *lock(&self.restored_name) = Some(name.to_owned());
+    }
+
     fn restored_target(&self) -> Option<Finding> {
         let known = lock(&self.restored_name).clone()?;
         let what = format!(

@@ -24,7 +24,6 @@ use heads::addresses;
 use heads::proof::Checked;
 use heads::responder::Connection;
 
-use super::lock;
 use crate::operations::MembershipOps;
 use crate::timer::{Next, Task};
 
@@ -67,7 +66,7 @@ impl MembershipOps {
                     tracing::warn!(%failure, "cannot check the links of the pool addresses");
                 }
             }
-            match this.servers.heads.are_there() || !lock(&this.servers.heads.detours).is_empty() {
+            match this.servers.is_shared() || !this.servers.detours().is_empty() {
                 true => again,
                 false => Next::WhenWoken,
             }
@@ -79,11 +78,11 @@ impl MembershipOps {
 
     /// One check. True when the pool is being handed over.
     fn check_carrier(&self, outage: &mut Outage) -> Result<bool, Failure> {
-        let problems = match self.servers.heads.are_there() {
+        let problems = match self.servers.is_shared() {
             true => addresses::link_problems(&self.servers.address_list()),
             false => Vec::new(),
         };
-        let has_detours = !lock(&self.servers.heads.detours).is_empty();
+        let has_detours = !self.servers.detours().is_empty();
         if !problems.is_empty() {
             self.listen_elsewhere(outage, addresses::connected(&self.servers.address_list()))?;
         } else if self.may_miss_reports(has_detours) {
@@ -98,7 +97,7 @@ impl MembershipOps {
                 .is_none_or(|at| at.elapsed() > KEEP_LISTENING)
         {
             outage.listeners.clear();
-            lock(&self.servers.heads.detours).clear();
+            self.servers.set_detours(Vec::new());
             self.servers.tell_heads()?;
         }
         for listener in &outage.listeners {
@@ -124,7 +123,7 @@ impl MembershipOps {
             Duration::ZERO
         };
         let serving = self.servers.serving_facts()?;
-        let heard = lock(&self.servers.heads.heard).clone();
+        let heard = self.servers.reports();
         for (name, heard) in &heard {
             let age = heard.at.elapsed().saturating_sub(excused);
             // An older version does not check its links.
@@ -145,7 +144,7 @@ impl MembershipOps {
     /// Hands the pool to the head with this name and key, and logs why.
     fn give_up_pool(&self, to: &str, heir: u64, reason: String) {
         let event = HeadEvent::HeadHandsOver {
-            head: self.servers.heads.name.clone(),
+            head: self.servers.name().to_owned(),
             to: to.to_owned(),
             reason,
         };
@@ -159,7 +158,7 @@ impl MembershipOps {
         let port = portals
             .first()
             .map_or(DEFAULT_PORT, |portal| portal.address.port());
-        let mut detours = lock(&self.servers.heads.detours);
+        let mut detours = self.servers.detours();
         let known = detours.len();
         for ip in own {
             if detours.iter().any(|detour| detour.ip() == ip) {
@@ -174,7 +173,7 @@ impl MembershipOps {
             }
         }
         let is_new = detours.len() > known;
-        drop(detours);
+        self.servers.set_detours(detours);
         if is_new {
             self.servers.tell_heads()
         } else {
@@ -195,7 +194,7 @@ impl MembershipOps {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 read => &buf[..read?],
             };
-            match connection.receive(received, &self.servers.heads.responder, self) {
+            match connection.receive(received, self.servers.responder(), self) {
                 ControlFlow::Continue(reply) => stream.write_all(&reply)?,
                 ControlFlow::Break(reply) => return stream.write_all(&reply),
             }

@@ -95,7 +95,7 @@ impl MembershipOps {
                 "a witness cannot take the place of a server",
             ));
         }
-        if name == self.servers.heads.name || self.links.call(&old).is_ok() {
+        if name == self.servers.name() || self.links.call(&old).is_ok() {
             return Err(Failure::refused(format!("{name} is running, and is still a member of the pool"))
                 .advise("--replace is for a server that has lost its state directory; for another server, omit it"));
         }
@@ -108,7 +108,7 @@ impl MembershipOps {
     pub(super) fn own_peer(&self) -> Result<Peer, Failure> {
         member::describe(
             &self.links,
-            &self.servers.heads.name,
+            self.servers.name(),
             false,
             &self.servers.address_list(),
         )
@@ -134,18 +134,19 @@ impl MembershipOps {
             return Err(Failure::refused(format!("device {} is left over from a server that is gone", device.name))
                 .advise("remove its copies ('ringfence volume remove-copy'), and then the device ('ringfence device remove')"));
         }
-        if self.servers.heads.are_there() || network.is_some() {
+        if self.servers.is_shared() || network.is_some() {
             return Err(Failure::refused("an invitation is for a pool of local disks, and this pool is on shared disks")
                 .advise("run 'ringfence server join DISK...' on the other server, or move the pool to local disks first"));
         }
-        object_name(&self.servers.heads.name).map_err(|why| {
+        object_name(self.servers.name()).map_err(|why| {
             Failure::refused(format!("the name of this computer cannot be used: {why}"))
                 .advise("give it one: ringfence serve --server NAME")
         })?;
         self.links.start()?;
         // A first join that was interrupted may have left one in the pool.
-        let revision = lock(&self.servers.heads.record)
-            .roster
+        let revision = self
+            .servers
+            .stored_roster()
             .as_ref()
             .map_or(0, |old| old.revision);
         Ok(Roster {
@@ -172,9 +173,9 @@ impl MembershipOps {
         reply(self.admit_now(join));
         if was_single && self.links.is_in_pool() {
             let reason = "its disks are lent to other servers from now on".to_owned();
-            self.servers.heads.order(Order::StartAgain {
+            self.servers.order(Order::StartAgain {
                 reason,
-                heir: self.servers.heads.key(),
+                heir: self.servers.key(),
             });
         }
     }
@@ -248,14 +249,14 @@ impl MembershipOps {
         if !self.links.is_in_pool() {
             self.make_durable_for(&peer.name)?;
             // The head's key must be the same after the restart.
-            lock(&self.servers.heads.membership).set(None)?;
+            self.servers.set_shared_pool(None)?;
             self.servers.change_record(|record| record.heads.clear())?;
         }
         let is_predecessor = |old: &KnownHead| old.name == peer.name && old.key != head.key;
         if let Some(old) = self.servers.known_heads().into_iter().find(is_predecessor) {
             self.forget_head(old.key)?;
         }
-        let me = self.servers.heads.me();
+        let me = self.servers.me();
         let Sender {
             key,
             addresses,
@@ -288,7 +289,7 @@ impl MembershipOps {
         let lent = |path: String| match address(path.as_ref()) {
             Ok(Some(Address::Lent(_))) => PathBuf::from(path),
             _ => links::Address {
-                machine: self.servers.heads.name.clone(),
+                machine: self.servers.name().to_owned(),
                 path: path.into(),
             }
             .into(),
@@ -327,18 +328,18 @@ impl MembershipOps {
             ));
         }
         // The key must be the same if it has to ask again.
-        lock(&self.servers.heads.membership).set(None)?;
+        self.servers.set_shared_pool(None)?;
         let head = Sender {
-            name: self.servers.heads.name.clone(),
-            key: self.servers.heads.key(),
+            name: self.servers.name().to_owned(),
+            key: self.servers.key(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             addresses: addresses::of_this_machine(&[]),
             features: own_features(),
-            initiator: Some(self.servers.heads.initiator.clone()),
+            initiator: Some(self.servers.initiator()),
             ..Sender::default()
         };
-        let machines = member::join(&self.links, invitation, head, &mut lock(&self.devices.list))?;
-        self.servers.heads.order(Order::StartAgain {
+        let machines = member::join(&self.links, invitation, head, &mut self.devices.lock_list())?;
+        self.servers.order(Order::StartAgain {
             reason: "it has joined a pool".to_owned(),
             heir: 0,
         });

@@ -18,10 +18,8 @@ use heads::{Notice, addresses, talk};
 use uuid::Uuid;
 use volume_manager::{VolumeSettings, standby};
 
-use super::lock;
 use crate::explain::explain;
 use crate::operations::{MembershipOps, Operations};
-use crate::witness;
 
 /// Longer than a head that serves leaves its mark alone.
 const A_SIGN: Duration = Duration::from_millis(1200);
@@ -44,7 +42,7 @@ impl MembershipOps {
                 "export it first ('ringfence pool export'), or start a second daemon with another --state",
             ));
         }
-        let mut list = lock(&self.devices.list);
+        let mut list = self.devices.lock_list();
         let mut members = Vec::new();
         for path in paths {
             let path = kept_form(path)?;
@@ -74,8 +72,8 @@ impl MembershipOps {
             disk.close();
             list.put(entry).map_err(|error| unwritten(&error))?;
         }
-        lock(&self.servers.heads.membership).set(Some(pool))?;
-        self.servers.heads.order(Order::StartAgain {
+        self.servers.set_shared_pool(Some(pool))?;
+        self.servers.order(Order::StartAgain {
             reason: "it is now a standby for a pool".to_owned(),
             heir: 0,
         });
@@ -143,8 +141,8 @@ impl MembershipOps {
                     opening: mark.opening,
                     counter: mark.counter,
                     from: Sender {
-                        name: self.servers.heads.name.clone(),
-                        key: self.servers.heads.key(),
+                        name: self.servers.name().to_owned(),
+                        key: self.servers.key(),
                         version: env!("CARGO_PKG_VERSION").to_owned(),
                         devices,
                         problems: Vec::new(),
@@ -152,7 +150,7 @@ impl MembershipOps {
                         addresses: addresses::of_this_machine(&[]),
                         tried_seconds: None,
                         features: own_features(),
-                        initiator: Some(self.servers.heads.initiator.clone()),
+                        initiator: Some(self.servers.initiator()),
                         has_foreign_luns: disks.iter().any(|disk| disk.is_foreign_lun()),
                         proof: None,
                     },
@@ -174,7 +172,7 @@ impl MembershipOps {
     /// Shares the pool from now on: other machines are kept from its devices, and nothing that was answered dies with this one.
     /// Returns true if the daemon must restart to stop using the page cache.
     pub(super) fn share(&self, with: &Sender) -> Result<bool, Failure> {
-        if self.servers.heads.are_there() {
+        if self.servers.is_shared() {
             return self
                 .servers
                 .admit(with)
@@ -185,7 +183,7 @@ impl MembershipOps {
         let Some(uuid) = self.run(move || async move { pool.uuid().await })? else {
             return Err(Failure::refused("there is no pool here"));
         };
-        let (pool, key) = (Arc::clone(&self.pool), self.servers.heads.key());
+        let (pool, key) = (Arc::clone(&self.pool), self.servers.key());
         self.run(move || async move { pool.servers().share(key).await })?
             .map_err(|error| {
                 explain(&error).advise(
@@ -199,9 +197,9 @@ impl MembershipOps {
             return Err(failure);
         }
         self.opener.shared_pool().set(true);
-        lock(&self.servers.heads.membership).set(Some(uuid))?;
+        self.servers.set_shared_pool(Some(uuid))?;
         self.make_durable_for(&with.name)?;
-        self.bypass_the_cache()
+        self.devices.bypass_the_cache()
     }
 
     /// Makes the writes of all volumes durable, because `head` joins.
@@ -224,34 +222,12 @@ impl MembershipOps {
         }
         Ok(())
     }
-
-    /// The page cache is lost with this machine, so the next start opens all disks without it. Returns true if a disk uses it
-    /// now.
-    fn bypass_the_cache(&self) -> Result<bool, Failure> {
-        let mut list = lock(&self.devices.list);
-        // The witness leaves the pool.
-        let witnesses = witness::files(&self.state);
-        let cached: Vec<Entry> = list
-            .entries()
-            .iter()
-            .filter(|entry| !entry.direct && matches!(address(&entry.path), Ok(None)))
-            .filter(|entry| !witnesses.contains(&entry.path))
-            .cloned()
-            .collect();
-        let needs_restart = !cached.is_empty();
-        for entry in cached {
-            let direct = true;
-            list.put(Entry { direct, ..entry })
-                .map_err(|error| unwritten(&error))?;
-        }
-        Ok(needs_restart)
-    }
 }
 
 impl Operations {
     /// This head alone has the pool again.
     pub(in crate::operations) fn pool_leave(&self) -> Result<(), Failure> {
-        if !self.servers.heads.are_there() {
+        if !self.servers.is_shared() {
             return Err(Failure::refused(
                 "the pool is not shared with another server",
             ));
@@ -259,7 +235,7 @@ impl Operations {
         if self.links.is_in_pool() {
             return self.become_single();
         }
-        let key = self.servers.heads.key();
+        let key = self.servers.key();
         let known = self.servers.known_heads();
         let others: Vec<&str> = known
             .iter()
@@ -280,6 +256,6 @@ impl Operations {
         let pool = Arc::clone(&self.pool);
         self.opener.shared_pool().set(false);
         self.run(move || async move { pool.servers().share_no_more().await })?;
-        lock(&self.servers.heads.membership).set(None)
+        self.servers.set_shared_pool(None)
     }
 }

@@ -51,7 +51,7 @@ impl ServingHead for Operations {
 
     fn is_restarting(&self) -> bool {
         // The first join has stored the roster, and only the next start makes it a head.
-        self.links.is_in_pool() && !self.servers.heads.are_there()
+        self.links.is_in_pool() && !self.servers.is_shared()
     }
 
     fn announced(&self, peer: Peer) -> Result<(), Failure> {
@@ -59,16 +59,12 @@ impl ServingHead for Operations {
     }
 
     fn standby_request(&self, envelope: Envelope) -> Option<Result<serde_json::Value, Failure>> {
-        self.servers
-            .heads
-            .responder
-            .answer(envelope, &*self.membership)
+        self.servers.responder().answer(envelope, &*self.membership)
     }
 
     fn head_line(&self, line: &[u8]) -> Option<Vec<u8>> {
         self.servers
-            .heads
-            .responder
+            .responder()
             .answer_released(line, &*self.membership)
     }
 }
@@ -81,7 +77,7 @@ pub(crate) struct MembershipOps {
     pub(in crate::operations) volumes: Arc<VolumeOps>,
     pub(in crate::operations) devices: Arc<DeviceOps>,
     /// Servers are invited, admitted and removed one at a time.
-    pub(in crate::operations) turn: Mutex<()>,
+    pub(super) turn: Mutex<()>,
 }
 
 derefs_to_base!(MembershipOps);
@@ -131,7 +127,7 @@ impl MembershipOps {
         if !self.links.is_in_pool() {
             return Ok(());
         }
-        if let Some(roster) = lock(&self.servers.heads.record).roster.clone() {
+        if let Some(roster) = self.servers.stored_roster() {
             self.links.adopt(roster)?;
         }
         let started = self.watch_majority().and_then(|()| self.watch_servers());
@@ -259,7 +255,7 @@ impl MembershipOps {
                     .is_none_or(|rest| rest.since.elapsed() >= rest.length)
             });
             if wanted.is_empty()
-                || peer.name != self.servers.heads.name && self.links.call(&peer).is_err()
+                || peer.name != self.servers.name() && self.links.call(&peer).is_err()
             {
                 continue;
             }
@@ -302,16 +298,13 @@ impl MembershipOps {
         self.audit
             .log()
             .record(Event::WitnessAdded { device, path });
-        self.list_devices()?;
+        self.devices.list_shared_devices()?;
         self.servers.tell_heads()
     }
 
     /// Stores a changed roster in the pool and here, and sends it to the machines that answer.
     pub(super) fn change_roster(&self, mut roster: Roster) -> Result<Roster, Failure> {
-        let stored = lock(&self.servers.heads.record)
-            .roster
-            .as_ref()
-            .map(|it| it.revision);
+        let stored = self.servers.stored_roster().as_ref().map(|it| it.revision);
         roster.revision = roster.revision.max(stored.unwrap_or_default()) + 1;
         self.servers
             .change_record(|record| record.roster = Some(roster.clone()))?;
@@ -326,7 +319,7 @@ impl MembershipOps {
             // One that was removed learns of it too. The others get it with the next check of their links.
             for peer in before
                 .iter()
-                .filter(|peer| peer.name != self.servers.heads.name)
+                .filter(|peer| peer.name != self.servers.name())
             {
                 scope.spawn(|| self.links.send_roster(peer, &peer.links, &roster));
             }
@@ -381,8 +374,8 @@ impl DeviceOps {
         head: Option<&str>,
         path: PathBuf,
     ) -> Result<PathBuf, Failure> {
-        let machine = head.unwrap_or(&self.servers.heads.name).to_owned();
-        if !self.links.is_in_pool() && machine == self.servers.heads.name {
+        let machine = head.unwrap_or(self.servers.name()).to_owned();
+        if !self.links.is_in_pool() && machine == self.servers.name() {
             return Ok(path);
         }
         let address = match address(&path)? {
@@ -424,7 +417,7 @@ impl ServerOps {
             .head_list()?
             .iter()
             .any(|head| !head.serving && head.automatic);
-        let (me, probes) = (&self.heads.name, &self.probes);
+        let (me, probes) = (self.name(), &self.probes);
         let mut all = machines::describe::machines(&roster, me, &states, probes, has_standby);
         if let Some(serving) = all.iter_mut().find(|it| it.serving && it.survives_loss) {
             serving.at_risk = self.risk_to_local_guests();

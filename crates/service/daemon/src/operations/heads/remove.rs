@@ -11,8 +11,7 @@ use api::model::Head;
 use heads::fences::{Fences, Progress};
 use heads::notice::KnownHead;
 
-use super::list::unknown;
-use super::lock;
+use crate::operations::servers::unknown;
 use crate::operations::{MembershipOps, Operations};
 
 /// How many keys of removed heads the pool remembers.
@@ -41,9 +40,9 @@ impl MembershipOps {
             .into_iter()
             .find(|head| head.name == name);
         let head = head
-            .filter(|_| self.servers.heads.are_there())
+            .filter(|_| self.servers.is_shared())
             .ok_or_else(|| unknown(name))?;
-        if head.key == self.servers.heads.key() {
+        if head.key == self.servers.key() {
             return Err(Failure::refused(format!("{name} serves the pool")).advise(format!(
                 "switch to another server ('ringfence server switch'), then run 'ringfence server leave' on {name}"
             )));
@@ -77,10 +76,7 @@ impl MembershipOps {
             let surplus = record.removed.len().saturating_sub(REMEMBERED);
             record.removed.drain(..surplus);
         })?;
-        self.servers.heads.responder.set_secret(secret);
-        // The digests in the reports of the others were made with the old secret. They report again within a second.
-        lock(&self.servers.heads.heard).clear();
-        *lock(&self.servers.heads.since) = Instant::now();
+        self.servers.set_secret(secret);
         self.servers.tell_heads()
     }
 
@@ -88,10 +84,8 @@ impl MembershipOps {
     fn still_reports(&self, name: &str) -> bool {
         let asked = Instant::now();
         loop {
-            let heard = lock(&self.servers.heads.heard)
-                .get(name)
-                .map(|heard| heard.at);
-            match heard.unwrap_or(*lock(&self.servers.heads.since)) {
+            let heard = self.servers.reported_at(name);
+            match heard.unwrap_or(self.servers.reports_since()) {
                 at if heard.is_some() && at > asked => return true,
                 at if at.elapsed() >= VALID => return false,
                 _ => std::thread::sleep(LOOK_AGAIN),

@@ -29,7 +29,7 @@ impl MembershipOps {
     ) -> Result<Vec<Head>, Failure> {
         let _turn = lock(&self.turn);
         let peer = self.links.peer(name)?;
-        if name == self.servers.heads.name {
+        if name == self.servers.name() {
             return Err(Failure::refused(format!("{name} serves the pool"))
                 .advise("switch to another server first: 'ringfence server switch NAME'"));
         }
@@ -96,7 +96,7 @@ impl Operations {
             .flat_map(|roster| roster.machines);
         let others: Vec<String> = machines
             .map(|peer| peer.name)
-            .filter(|name| *name != self.servers.heads.name)
+            .filter(|name| *name != self.servers.name())
             .collect();
         if !others.is_empty() {
             return Err(Failure::refused(format!(
@@ -112,12 +112,8 @@ impl Operations {
             .change_record(|record| (record.heads, record.roster) = Default::default())?;
         // The chores would list the devices by their addresses again.
         self.stop_chores();
-        machines::member::become_single(
-            &self.links,
-            &mut lock(&self.devices.list),
-            &mut lock(&self.servers.heads.membership),
-        )?;
-        self.servers.heads.order(Order::StartAgain {
+        self.servers.become_single(&mut self.devices.lock_list())?;
+        self.servers.order(Order::StartAgain {
             reason: "it is a single server again".to_owned(),
             heir: 0,
         });

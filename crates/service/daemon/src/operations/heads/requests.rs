@@ -1,12 +1,10 @@
 //! What other heads ask of this one.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use api::events::{Event, HeadEvent, Operator};
 use api::failure::{Failure, FailureKind};
 use daemon_process::signals::Order;
-use event_log::copies::{Copies, Message};
 use heads::notice::KnownHead;
 use heads::request::{Handler, Topic, typed};
 use heads::responder::Connection;
@@ -15,8 +13,8 @@ use heads::talk::{Ask, Now, Reply, Request};
 use portals::{HeadConnection, HeadRequests};
 use serde_json::Value;
 
-use super::{Heard, SILENT, lock, methods_of};
 use crate::operations::MembershipOps;
+use crate::operations::servers::{SILENT, methods_of};
 
 /// How many signs of life on a device a request may be old: half a minute.
 const SIGNS: u64 = 60;
@@ -35,14 +33,7 @@ impl MembershipOps {
             features: from.features.clone(),
             initiator: from.initiator.clone(),
         };
-        let hear = || {
-            let heard = Heard {
-                says: from.clone(),
-                at: Instant::now(),
-                counter: request.counter,
-            };
-            lock(&self.servers.heads.heard).insert(from.name.clone(), heard);
-        };
+        let hear = || self.servers.note_report(from.clone(), request.counter);
         match request.ask {
             Ask::Join | Ask::Leave if self.links.is_in_pool() => {
                 return Err(Failure::refused("the pool is made of the local disks of its servers")
@@ -50,11 +41,12 @@ impl MembershipOps {
             }
             Ask::Join => {
                 let taken = |other: &KnownHead| other.name == head.name && other.key != head.key;
-                let is_mine = head.name == self.servers.heads.name;
+                let is_mine = head.name == self.servers.name();
                 let is_used = self.servers.known_heads().iter().any(taken);
-                let is_heard = lock(&self.servers.heads.heard)
-                    .get(&head.name)
-                    .is_some_and(|heard| heard.at.elapsed() < SILENT);
+                let is_heard = self
+                    .servers
+                    .reported_at(&head.name)
+                    .is_some_and(|at| at.elapsed() < SILENT);
                 if is_mine || is_used && is_heard {
                     return Err(Failure::exists(format!(
                         "there is a server named {} already",
@@ -63,7 +55,7 @@ impl MembershipOps {
                     .advise("give it another name: ringfence serve --server NAME"));
                 }
                 let needs_restart = self.share(&from)?;
-                let me = self.servers.heads.me();
+                let me = self.servers.me();
                 let recorded = self.servers.change_record(|record| {
                     record.removed.retain(|key| *key != head.key);
                     record.put(&me);
@@ -78,9 +70,9 @@ impl MembershipOps {
                 });
                 // Last, because the restart waits only briefly for the reply to be sent.
                 if needs_restart {
-                    self.servers.heads.order(Order::StartAgain {
+                    self.servers.order(Order::StartAgain {
                         reason: "its disks bypass the page cache from now on".to_owned(),
-                        heir: self.servers.heads.key(),
+                        heir: self.servers.key(),
                     });
                 }
                 return reply;
@@ -104,7 +96,7 @@ impl MembershipOps {
             Ask::Leave => {
                 self.servers
                     .change_record(|record| record.heads.retain(|other| other.key != head.key))?;
-                lock(&self.servers.heads.heard).remove(&head.name);
+                self.servers.forget_report(&head.name);
                 self.audit.log().record(Event::Head(HeadEvent::HeadLeft {
                     head: head.name.clone(),
                 }));
@@ -116,18 +108,6 @@ impl MembershipOps {
             }
         }
         self.servers.head_list()
-    }
-
-    /// Copies the new events of a standby, and answers with those that it lacks.
-    fn exchange_events(&self, theirs: &Message) -> Result<Message, Failure> {
-        let heads = &self.servers.heads;
-        let copies = heads
-            .event_copies
-            .get_or_init(|| Copies::new(self.audit.log(), &heads.name, heads.key()));
-        let answer = copies
-            .receive(theirs)
-            .and_then(|()| copies.message(Some(theirs)));
-        answer.map_err(|error| Failure::failed(format!("the events cannot be copied: {error}")))
     }
 
     /// The heartbeats that a request may name; `None` without a pool.
@@ -148,7 +128,7 @@ impl MembershipOps {
 impl Handler for MembershipOps {
     fn handle(&self, topic: Topic, request: Value) -> Option<serde_json::Result<Value>> {
         Some(match topic {
-            Topic::Events => typed(request, |theirs| self.exchange_events(&theirs)),
+            Topic::Events => typed(request, |theirs| self.servers.exchange_events(&theirs)),
             Topic::Credentials => typed(request, |offer| self.servers.answer_credentials(&offer)),
             Topic::Servers => {
                 let now = self.recent_heartbeats()?;
@@ -163,6 +143,6 @@ impl Handler for MembershipOps {
 impl HeadRequests for MembershipOps {
     fn accept(self: Arc<Self>) -> HeadConnection {
         let mut connection = Connection::default();
-        Box::new(move |bytes| connection.receive(bytes, &self.servers.heads.responder, &*self))
+        Box::new(move |bytes| connection.receive(bytes, self.servers.responder(), &*self))
     }
 }

@@ -11,7 +11,7 @@ use api::head_line::VALID;
 use heads::attempt::Attempt;
 use heads::proof::{Checked, Sender};
 
-use super::{HAND_OVER_AFTER, lock};
+use super::HAND_OVER_AFTER;
 use crate::operations::MembershipOps;
 
 fn attempts(says: &Sender) -> &[Attempt] {
@@ -23,18 +23,15 @@ fn attempts(says: &Sender) -> &[Attempt] {
 impl MembershipOps {
     /// Whether the reports of a standby may be lost with the guests' network. On shared disks they arrive at the portals.
     pub(super) fn may_miss_reports(&self, has_detours: bool) -> bool {
-        if !self.servers.heads.are_there()
+        if !self.servers.is_shared()
             || self.links.is_in_pool()
             || self.servers.address_list().is_empty()
         {
             return false;
         }
-        let (since, heard) = (
-            *lock(&self.servers.heads.since),
-            lock(&self.servers.heads.heard).clone(),
-        );
+        let (since, heard) = (self.servers.reports_since(), self.servers.reports());
         let others = self.servers.known_heads().into_iter();
-        let mut others = others.filter(|head| head.name != self.servers.heads.name);
+        let mut others = others.filter(|head| head.name != self.servers.name());
         let is_cut_off = others.any(|head| match heard.get(&head.name) {
             Some(heard) => {
                 heard.at.elapsed() >= VALID || attempts(&heard.says).iter().any(|it| !it.answers)
@@ -47,12 +44,12 @@ impl MembershipOps {
     /// One check. `since` is when all conditions began to hold. True when the pool is being handed over.
     pub(super) fn check_reach(&self, since: &mut Option<Instant>) -> Result<bool, Failure> {
         let begun = since.take().unwrap_or_else(Instant::now);
-        let mut heard = lock(&self.servers.heads.heard).clone();
+        let mut heard = self.servers.reports();
         heard.retain(|_, heard| heard.at.elapsed() < VALID);
         // One standby that gets all answers proves that this head's network works.
         let mut reports = heard.values().map(|heard| attempts(&heard.says));
         let is_reached = reports.any(|all| !all.is_empty() && all.iter().all(|it| it.answers));
-        let has_moved = lock(&self.servers.heads.record).moved_for_network;
+        let has_moved = self.servers.has_moved_for_network();
         if has_moved && is_reached {
             self.servers
                 .change_record(|record| record.moved_for_network = false)?;

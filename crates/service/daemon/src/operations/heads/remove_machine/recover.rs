@@ -44,7 +44,7 @@ impl MembershipOps {
         };
         let plan = server.decide(request, operator)?;
         if plan.recovered {
-            self.servers.heads.order(Order::StartAgain {
+            self.servers.order(Order::StartAgain {
                 reason: "it recovers its pool".to_owned(),
                 heir: 0,
             });

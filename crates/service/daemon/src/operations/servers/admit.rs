@@ -26,7 +26,7 @@ const SHARED_FILE_SYSTEMS: [u32; 8] = [
 
 impl ServerOps {
     /// Refuses a head that could never take over. The devices have been taken, so it is known which of them have reservations.
-    pub(super) fn admit(&self, joining: &Sender) -> Result<(), Failure> {
+    pub(in crate::operations) fn admit(&self, joining: &Sender) -> Result<(), Failure> {
         let name = &joining.name;
         if let Some(collision) = self.collision(joining)? {
             return Err(Failure::refused(format!("{name} cannot join: {collision}")).advise(format!(
@@ -50,7 +50,7 @@ impl ServerOps {
     }
 
     /// The features that a head must understand to serve the pool as it is now.
-    pub(super) fn features_in_use(&self) -> Result<BTreeSet<Feature>, Failure> {
+    pub(in crate::operations) fn features_in_use(&self) -> Result<BTreeSet<Feature>, Failure> {
         let pool = Arc::clone(&self.pool);
         let mut features = self.run(move || async move { pool.features_in_use().await })?;
         features.extend(self.access.uses_nvme().then_some(Feature::Nvme));
@@ -58,7 +58,10 @@ impl ServerOps {
     }
 
     /// Says so if a target could mistake this head for another one, on a LUN whose reservations are to keep them apart.
-    pub(super) fn collision(&self, says: &Sender) -> Result<Option<String>, Failure> {
+    pub(in crate::operations) fn collision(
+        &self,
+        says: &Sender,
+    ) -> Result<Option<String>, Failure> {
         let Some(theirs) = &says.initiator else {
             return Ok(None);
         };

@@ -23,7 +23,7 @@ use crate::operations::{Operations, ServerOps};
 const CUT_OFF: &str = "it does not reach a majority of the devices, and serves no initiator until it does: another server may have taken \
      over";
 
-pub(super) fn unknown(head: &str) -> Failure {
+pub(in crate::operations) fn unknown(head: &str) -> Failure {
     Failure::not_found(format!("there is no server named {head}"))
         .advise("'ringfence server list' shows them")
 }
@@ -40,7 +40,7 @@ impl ServerOps {
     }
 
     /// What the proofs of standbys are judged against.
-    pub(super) fn serving_facts(&self) -> Result<Serving, Failure> {
+    pub(in crate::operations) fn serving_facts(&self) -> Result<Serving, Failure> {
         let (devices, secret) = (self.device_states()?, self.heads.secret());
         let (lease, now) = (self.pool.servers().lease(), reactor::now());
         let signed = devices.iter().map(|device| device.uuid);
@@ -62,7 +62,7 @@ impl ServerOps {
     }
 
     /// Whether a standby that said this `age` ago would serve every volume.
-    pub(super) fn verdict(
+    pub(in crate::operations) fn verdict(
         &self,
         says: &Sender,
         age: Duration,

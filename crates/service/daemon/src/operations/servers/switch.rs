@@ -59,7 +59,7 @@ impl ServerOps {
     }
 
     /// Leaves the pool to the head with this name and key, and stands by.
-    pub(super) fn hand_over(&self, to: &str, heir: u64) {
+    pub(in crate::operations) fn hand_over(&self, to: &str, heir: u64) {
         let reason = format!("{to} is to serve");
         self.heads.order(Order::StartAgain { reason, heir });
     }

@@ -4,8 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use api::failure::Failure;
-use heads::record::Record;
+use api::health::Level;
+use heads::record::{Record, Unreadable};
 use heads::target_ports::{Numbered, TargetPorts};
+use monitoring::health::Finding;
 
 use crate::listen::{self, RENAMED_BY_IMPORT};
 use crate::operations::{ServerOps, lock};
@@ -53,6 +55,7 @@ impl ServerOps {
             self.close_address(address);
         }
         doubted.clear();
+        *lock(&self.heads.record_problem) = None;
         lock(&self.heads.without_address).clear();
     }
 
@@ -97,6 +100,22 @@ impl ServerOps {
 
     fn stored_record(&self) -> Result<Record, Failure> {
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { Record::load(&pool).await })
+        let record = self.run(move || async move { Record::load(&pool).await })?;
+        // An unreadable record is never overwritten, and health reports it.
+        *lock(&self.heads.record_problem) = record.as_ref().err().map(Unreadable::to_string);
+        Ok(record.unwrap_or_default())
+    }
+
+    /// Reads the pool's record at the start, for [`ServerOps::record_finding`].
+    pub(in crate::operations) fn check_record(&self) -> Result<(), Failure> {
+        self.stored_record().map(drop)
+    }
+
+    /// The problem of a pool whose record of servers and addresses cannot be read.
+    pub(in crate::operations) fn record_finding(&self) -> Option<Finding> {
+        let problem = lock(&self.heads.record_problem).clone()?;
+        Some(
+            Finding::new("servers-record", "", Level::Critical, problem).advise(Unreadable::ADVICE),
+        )
     }
 }

@@ -15,20 +15,20 @@ use heads::notice::Connection;
 use monitoring::health::Finding;
 use portals::PortalInfo;
 
-use super::{Operations, ServerOps, lock};
+use crate::operations::{Operations, ServerOps, lock};
 
 /// The first target port of addresses that were no portal before. Portals are numbered from 1.
 const FIRST_TARGET_PORT: u16 = 101;
 
 /// What is wanted of a new address.
 #[derive(Clone, Debug)]
-pub(super) struct Wanted {
-    pub(super) address: IpAddr,
-    pub(super) prefix: Option<u8>,
-    pub(super) interface: Option<String>,
-    pub(super) tcp_port: u16,
-    pub(super) target_port: Option<u16>,
-    pub(super) nvme_port: Option<u16>,
+struct Wanted {
+    address: IpAddr,
+    prefix: Option<u8>,
+    interface: Option<String>,
+    tcp_port: u16,
+    target_port: Option<u16>,
+    nvme_port: Option<u16>,
 }
 
 api::handles! { Operations (self, operator, sink):
@@ -49,16 +49,12 @@ api::handles! { Operations (self, operator, sink):
 
 impl ServerOps {
     /// All addresses of the pool.
-    pub(super) fn address_list(&self) -> Vec<PoolAddress> {
+    pub(in crate::operations) fn address_list(&self) -> Vec<PoolAddress> {
         lock(&self.heads.record).addresses.clone()
     }
 
     /// Adds an address that nobody uses. With `force`, an answer on the network is ignored.
-    pub(super) fn address_add(
-        &self,
-        wanted: Wanted,
-        force: bool,
-    ) -> Result<Vec<PoolAddress>, Failure> {
+    fn address_add(&self, wanted: Wanted, force: bool) -> Result<Vec<PoolAddress>, Failure> {
         let _shared = self.shared()?;
         if self.device_infos()?.is_empty() {
             return Err(Failure::refused("there is no pool to add the address to")
@@ -234,7 +230,10 @@ impl ServerOps {
         }
     }
 
-    pub(super) fn address_remove(&self, ip: IpAddr) -> Result<Vec<PoolAddress>, Failure> {
+    pub(in crate::operations) fn address_remove(
+        &self,
+        ip: IpAddr,
+    ) -> Result<Vec<PoolAddress>, Failure> {
         let _shared = self.shared()?;
         let mut doubted = self.heads.listening.changing();
         let mut record = lock(&self.heads.record).clone();
@@ -304,7 +303,7 @@ impl ServerOps {
     }
 
     /// Has all addresses of the pool. One that cannot be had is tried again with the chores, and is a problem until then.
-    pub(super) fn open_addresses(&self) {
+    pub(in crate::operations) fn open_addresses(&self) {
         let mut doubted = self.heads.listening.changing();
         let portals = self.service.portals();
         let mut problems = Vec::new();
@@ -339,7 +338,7 @@ impl ServerOps {
     }
 
     /// The connections of initiators to them.
-    pub(super) fn connections_to_pool(&self) -> Vec<Connection> {
+    pub(in crate::operations) fn connections_to_pool(&self) -> Vec<Connection> {
         let addresses = self.address_list();
         let sessions = self
             .service
@@ -361,7 +360,7 @@ impl ServerOps {
     }
 
     /// Why initiators cannot reach this head at all of them.
-    pub(super) fn without_address(&self) -> Vec<String> {
+    pub(in crate::operations) fn without_address(&self) -> Vec<String> {
         let links = addresses::link_problems(&self.address_list());
         match links.is_empty() {
             true => lock(&self.heads.without_address).clone(),
@@ -370,7 +369,7 @@ impl ServerOps {
     }
 
     /// What keeps guests from their disks, now or after a failover.
-    pub(super) fn address_findings(&self) -> Vec<Finding> {
+    pub(in crate::operations) fn address_findings(&self) -> Vec<Finding> {
         let mut found = self.local_guest_findings();
         // An older version has accepted these.
         for address in self.address_list() {
