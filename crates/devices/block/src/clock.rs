@@ -20,6 +20,9 @@ pub trait TimeSource: Send + Sync + 'static {
     fn pause(&self) -> Wait<'_> {
         self.sleep(Duration::from_secs(1))
     }
+
+    /// See [`Clock::detach`].
+    fn detach(&self, task: Wait<'static>);
 }
 
 /// The clock of the runtime that drives devices. Clones show the same time.
@@ -45,6 +48,11 @@ impl Clock {
     /// Waits for a second or two. For those who will hardly ever wait to the end: it costs less to begin and to give up.
     pub fn pause(&self) -> Wait<'_> {
         self.0.pause()
+    }
+
+    /// Runs a future to its end as a task of this thread. Nobody waits for it.
+    pub fn detach(&self, task: Wait<'static>) {
+        self.0.detach(task);
     }
 
     /// Waits for anything for at most `limit`; `None` when it was given up. What is ready at once sets no timer.

@@ -37,6 +37,10 @@ impl TimeSource for ReactorTime {
     fn pause(&self) -> Wait<'_> {
         Box::pin(Pause::default())
     }
+
+    fn detach(&self, task: Wait<'static>) {
+        crate::executor::spawn_detached(task);
+    }
 }
 
 /// A future that is ready after one to two seconds. Costs less than [`Sleep`], for those who will hardly ever wait to the

@@ -88,6 +88,12 @@ pub enum VolumeError {
     /// The caller withdrew an operation that was waiting for a snapshot. It has changed nothing since it last waited.
     #[error("the operation was withdrawn")]
     Withdrawn,
+    /// A guest's change of a thin volume needs a slot, and none is free now. It can be repeated.
+    #[error("volume {volume} has no free space to write to")]
+    NoSlot {
+        /// Name of the volume.
+        volume: String,
+    },
     /// A failed atomic write may still be replayed in the range, so data read now could change.
     #[error("volume {volume}: an atomic write that failed at {offset_bytes} is not resolved yet")]
     Undecided {

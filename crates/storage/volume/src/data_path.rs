@@ -1,5 +1,7 @@
 //! The reads and writes of guests. They enter the stack at its top, and are flushed if the volume is durable.
 
+use std::ops::Range;
+
 use block::{Allocation, Batched, BlockDevice};
 use bytes::{Bytes, BytesMut};
 use pool_device::error::VolumeError;
@@ -112,8 +114,9 @@ impl<D: BlockDevice> Volume<D> {
         self.stack.write_atomic(offset_bytes, data, writer).await
     }
 
-    /// Takes a guest's advice that it does not need a range. If the volume [deallocates](crate::Mirror::deallocates), the range
-    /// reads as zeroes afterwards, as durably as after [`Volume::write`]. Otherwise nothing changes.
+    /// Takes a guest's advice that it does not need a range. If the volume [deallocates](Volume::deallocates), the range
+    /// reads as zeroes afterwards, as durably as after [`Volume::write`]. Otherwise nothing changes. In a full pool, a thin volume
+    /// keeps the data of shared chunks that the range covers only in part.
     ///
     /// # Errors
     /// [`VolumeError`].
@@ -126,6 +129,9 @@ impl<D: BlockDevice> Volume<D> {
         let deallocates = || self.deallocates().ok_or_else(|| self.not_served());
         deallocates()?;
         let range = bounds(offset_bytes, length_bytes, self.size_bytes())?;
+        if let Some(whole) = self.thin().whole_chunks(&range) {
+            return block::join::boxed(self.unmap_thin(range, whole, writer)).await;
+        }
         let mut at = range.start;
         while at < range.end && deallocates()? {
             let length_bytes = UNMAP_PIECE_BYTES.min(range.end - at);
@@ -136,6 +142,33 @@ impl<D: BlockDevice> Volume<D> {
             true => self.flush_if_durable().await,
             false => Ok(()),
         }
+    }
+
+    /// A part of a shared chunk needs a slot to be zeroed. Without one it keeps its data, so that a full pool neither fails nor
+    /// delays the advice that frees space.
+    async fn unmap_thin(
+        &self,
+        range: Range<u64>,
+        whole: Range<u64>,
+        writer: Writer<'_>,
+    ) -> Result<(), VolumeError> {
+        self.stack
+            .deallocate(whole.start, whole.end - whole.start, writer)
+            .await?;
+        let is_withdrawn = || writer.check().is_err();
+        for Range { start, end } in [range.start..whole.start, whole.end..range.end] {
+            if start < end {
+                match self
+                    .stack
+                    .deallocate(start, end - start, Writer::Guest(&is_withdrawn))
+                    .await
+                {
+                    Err(VolumeError::NoSlot { .. }) => {}
+                    other => other?,
+                }
+            }
+        }
+        self.flush_if_durable().await
     }
 
     /// Makes a range read as zeroes, as durably as [`Volume::write`]. With `deallocate`, devices that can do so free its space.

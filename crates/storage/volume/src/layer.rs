@@ -176,6 +176,9 @@ pub trait Admission: Copy {
     /// Waits until each condition has been met once. The conditions of lower layers come first.
     async fn wait(self, bytes: Range<u64>) -> Result<(), VolumeError>;
 
+    /// Whether the request waits inside the stack if a thin volume has no slot for it.
+    fn waits_for_space(self) -> bool;
+
     /// Adds the condition of a layer.
     fn and<C: Condition>(self, condition: &C) -> impl Admission {
         Both {
@@ -230,6 +233,10 @@ impl<A: Admission, C: Condition> Admission for Both<'_, A, C> {
         self.condition.wait(bytes.clone(), self.above).await?;
         self.above.wait(bytes).await
     }
+
+    fn waits_for_space(self) -> bool {
+        self.above.waits_for_space()
+    }
 }
 
 /// The sender of a read or write. It is the [`Admission`] with which a request enters a stack.
@@ -239,12 +246,17 @@ pub enum Writer<'a> {
     Patient,
     /// Its request fails with [`VolumeError::Withdrawn`] if it has to wait for a layer while this returns true.
     Unless(&'a dyn Fn() -> bool),
+    /// Like [`Writer::Unless`], but it does not wait for a slot of a thin volume. Its request fails at once with
+    /// [`VolumeError::NoSlot`]. A write has then changed nothing, and zeroing can be repeated.
+    Guest(&'a dyn Fn() -> bool),
 }
 
 impl Admission for Writer<'_> {
     fn check(self) -> Result<(), VolumeError> {
         match self {
-            Writer::Unless(is_withdrawn) if is_withdrawn() => Err(VolumeError::Withdrawn),
+            Writer::Unless(is_withdrawn) | Writer::Guest(is_withdrawn) if is_withdrawn() => {
+                Err(VolumeError::Withdrawn)
+            }
             _ => Ok(()),
         }
     }
@@ -256,6 +268,10 @@ impl Admission for Writer<'_> {
 
     async fn wait(self, _: Range<u64>) -> Result<(), VolumeError> {
         Ok(())
+    }
+
+    fn waits_for_space(self) -> bool {
+        !matches!(self, Writer::Guest(_))
     }
 }
 

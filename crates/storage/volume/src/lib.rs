@@ -5,6 +5,7 @@
 //! | [`shutter`] | refuses guests during a rollback or a transfer |
 //! | [`snapshots`] | has old data saved before it is overwritten |
 //! | [`origin`] | supplies the data that a view or a clone does not have itself |
+//! | [`thin`] | keeps the data of a thin volume in slabs |
 //! | [`Mirror`] | keeps the data in one copy or in several, on the devices |
 //!
 //! Futures of the data path may be dropped only at the end of the process.
@@ -12,6 +13,7 @@
 
 pub mod activities;
 pub mod bit_sectors;
+mod both_kinds;
 pub mod chunks;
 mod data_path;
 #[cfg(test)]
@@ -23,6 +25,7 @@ pub mod origin;
 pub mod requests;
 pub mod shutter;
 pub mod snapshots;
+pub mod thin;
 pub mod translate;
 
 use std::sync::Arc;
@@ -40,6 +43,7 @@ use origin::Origin;
 use reports::Reports;
 use shutter::Shutter;
 use snapshots::Snapshots;
+use thin::{Thin, ThinPool};
 use translate::Map;
 
 pub use activities::SanitizeTurn;
@@ -76,25 +80,30 @@ pub struct Volume<D> {
     block_size: BlockSize,
     context: Context,
     private_region: Option<PrivateRegion<D>>,
-    stack: Shutter<Snapshots<Origin<Mirror<D>>, D>>,
+    stack: Shutter<Snapshots<Origin<Thin<D>>, D>>,
     transfer: Watched<Option<Transfer>>,
     sanitizers: Sanitizers,
 }
 
 impl<D> Volume<D> {
     /// The snapshot layer. A rollback or a transfer writes to it, because the data is closed above it.
-    pub fn snapshots(&self) -> &Snapshots<Origin<Mirror<D>>, D> {
+    pub fn snapshots(&self) -> &Snapshots<Origin<Thin<D>>, D> {
         &self.stack.below
     }
 
     /// The origin layer.
-    pub fn origin(&self) -> &Origin<Mirror<D>> {
+    pub fn origin(&self) -> &Origin<Thin<D>> {
         &self.snapshots().below
     }
 
-    /// The bottom layer. The filler writes to it.
-    pub fn mirror(&self) -> &Mirror<D> {
+    /// The layer that has the volume's own data, whether the volume is thick or thin. The filler writes to it.
+    pub fn thin(&self) -> &Thin<D> {
         &self.origin().below
+    }
+
+    /// The bottom layer. It has none of a thin volume's data.
+    pub fn mirror(&self) -> &Mirror<D> {
+        &self.thin().below
     }
 }
 
@@ -131,7 +140,7 @@ impl<D: BlockDevice> Volume<D> {
         private_region: Option<PrivateRegion<D>>,
     ) -> Volume<D> {
         let record = context.record();
-        let origin = Origin::new(mirror, context.clone());
+        let origin = Origin::new(Thin::new(mirror, context.clone()), context.clone());
         let snapshots = Snapshots::new(origin, context.clone());
         Volume {
             uuid: record.uuid,
@@ -151,7 +160,21 @@ impl<D: BlockDevice> Volume<D> {
         self.private_region = self
             .private_region
             .map(|keys| keys.with_change_mark(change_mark.clone()));
-        self.stack.below.below.below.report_to(reports, change_mark);
+        self.stack
+            .below
+            .below
+            .below
+            .below
+            .report_to(reports, change_mark);
+        self
+    }
+
+    /// Gives it the slabs of its pool. Every volume needs them, because a thick one can become thin.
+    pub fn with_thin(mut self, pool: &Arc<ThinPool<D>>) -> Volume<D> {
+        // A slab belongs to that pool, and must not keep it alive.
+        if !self.is_store() {
+            self.stack.below.below.below.join(pool);
+        }
         self
     }
 
@@ -238,6 +261,7 @@ impl<D: BlockDevice> Volume<D> {
 
     /// From the bottom up, so that the data is opened only when the layers below are ready for guests.
     fn follow(&self, record: &VolumeRecord) {
+        self.thin().follow(record);
         self.origin().follow(record);
         self.snapshots().follow(record);
         if record.has_lost_source() {

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use block::BlockDevice;
+use block::join::boxed;
 use bytes::BytesMut;
 use pool_device::error::VolumeError;
 use uuid::Uuid;
@@ -110,12 +111,39 @@ impl<D: BlockDevice> Volume<D> {
         offset_bytes: u64,
         length_bytes: usize,
     ) -> Result<BytesMut, SnapshotReadError> {
-        self.snapshots()
-            .read_snapshot_for(Purpose::Copy, snapshot, offset_bytes, length_bytes)
+        self.read_snapshot_for(Purpose::Copy, snapshot, offset_bytes, length_bytes)
             .await
     }
 
-    /// See [`Snapshots::snapshot_changes`](crate::snapshots::Snapshots::snapshot_changes).
+    /// Reads from a snapshot. The range may have any alignment.
+    ///
+    /// # Errors
+    /// [`SnapshotReadError`]. It never returns other data than the volume had at the snapshot's instant.
+    pub async fn read_snapshot_for(
+        &self,
+        purpose: Purpose,
+        snapshot: Uuid,
+        offset_bytes: u64,
+        length_bytes: usize,
+    ) -> Result<BytesMut, SnapshotReadError> {
+        match self.thin().is_on() {
+            true => {
+                boxed(
+                    self.thin()
+                        .read_snapshot(purpose, snapshot, offset_bytes, length_bytes),
+                )
+                .await
+            }
+            false => {
+                self.snapshots()
+                    .read_snapshot_for(purpose, snapshot, offset_bytes, length_bytes)
+                    .await
+            }
+        }
+    }
+
+    /// See [`Snapshots::snapshot_changes`](crate::snapshots::Snapshots::snapshot_changes). For a thin volume, the two snapshots
+    /// may be in any order, and on different sides of a rollback.
     pub async fn snapshot_changes(
         &self,
         since: Uuid,
@@ -123,26 +151,51 @@ impl<D: BlockDevice> Volume<D> {
         from_bytes: u64,
         most: usize,
     ) -> Result<Vec<Range<u64>>, SnapshotReadError> {
-        self.snapshots()
-            .snapshot_changes(since, until, from_bytes, most)
-            .await
+        match self.thin().is_on() {
+            true => boxed(self.thin().snapshot_changes(since, until, from_bytes, most)).await,
+            false => {
+                self.snapshots()
+                    .snapshot_changes(since, until, from_bytes, most)
+                    .await
+            }
+        }
     }
 
-    /// [`Snapshots::snapshot_allocation_within`](crate::snapshots::Snapshots::snapshot_allocation_within) from `from_bytes` on.
+    /// [`Volume::snapshot_allocation_within`] from `from_bytes` on.
     pub async fn snapshot_allocation(
         &self,
         snapshot: Uuid,
         from_bytes: u64,
         most: usize,
     ) -> Result<(Vec<Range<u64>>, Option<u64>), SnapshotReadError> {
-        self.snapshots()
-            .snapshot_allocation_within(snapshot, from_bytes..u64::MAX, most)
+        self.snapshot_allocation_within(snapshot, from_bytes..u64::MAX, most)
             .await
     }
 
-    /// See [`Snapshots::snapshot_usage`](crate::snapshots::Snapshots::snapshot_usage).
+    /// See [`Snapshots::snapshot_allocation_within`](crate::snapshots::Snapshots::snapshot_allocation_within).
+    pub async fn snapshot_allocation_within(
+        &self,
+        snapshot: Uuid,
+        bytes: Range<u64>,
+        most: usize,
+    ) -> Result<(Vec<Range<u64>>, Option<u64>), SnapshotReadError> {
+        match self.thin().is_on() {
+            true => boxed(self.thin().snapshot_allocation(snapshot, bytes, most)).await,
+            false => {
+                self.snapshots()
+                    .snapshot_allocation_within(snapshot, bytes, most)
+                    .await
+            }
+        }
+    }
+
+    /// See [`Snapshots::snapshot_usage`](crate::snapshots::Snapshots::snapshot_usage). A thin snapshot's saved data is all that
+    /// it reads.
     pub async fn snapshot_usage(&self) -> Result<SnapshotUsage, SnapshotReadError> {
-        self.snapshots().snapshot_usage().await
+        match self.thin().is_on() {
+            true => boxed(self.thin().snapshot_usage()).await,
+            false => self.snapshots().snapshot_usage().await,
+        }
     }
 
     /// See [`Snapshots::loaded_store`](crate::snapshots::Snapshots::loaded_store).

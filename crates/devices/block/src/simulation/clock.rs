@@ -65,6 +65,10 @@ impl TimeSource for SimWorld {
             .await;
         })
     }
+
+    fn detach(&self, task: Wait<'static>) {
+        super::spawn(task);
+    }
 }
 
 /// Wakes up at a moment of the world's clock.

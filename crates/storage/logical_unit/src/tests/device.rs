@@ -347,6 +347,10 @@ impl block::TimeSource for TestTime {
         Duration::from_millis(self.0.load(SeqCst))
     }
 
+    fn detach(&self, _: block::Wait<'static>) {
+        panic!("these tests have no executor for a task of its own");
+    }
+
     fn sleep(&self, duration: Duration) -> block::Wait<'_> {
         Box::pin(async move {
             let until = self.now() + duration;

@@ -141,22 +141,7 @@ impl<D: BlockDevice> Mirror<D> {
         let mut replayed = 0;
         for slot in 0..INTENT_SLOTS {
             let slot_offset = slot * INTENT_SLOT_BYTES;
-            let mut intents: Vec<Intent> = Vec::new();
-            for plex in &layout.plexes {
-                if !tracker.is_logged(plex.uuid) {
-                    continue;
-                }
-                let log = Area::Log {
-                    plex: plex.position,
-                };
-                let reading = read_intent(&layout, log, slot_offset, self.uuid);
-                match layout.on_log(plex.position, READ_PATIENCE, reading).await {
-                    Ok(Some(intent)) if !intents.contains(&intent) => intents.push(intent),
-                    Ok(_) => {}
-                    Err(error) => tracker.fail_at_open(plex.uuid, error.to_string()),
-                }
-            }
-            for intent in intents {
+            for intent in layout.intents_in(tracker, slot_offset, self.uuid).await {
                 self.replay_everywhere(&layout, tracker, intent).await?;
                 replayed += 1;
             }
@@ -179,7 +164,7 @@ impl<D: BlockDevice> Mirror<D> {
         Ok(replayed)
     }
 
-    fn has_no_plex_left(&self, layout: &Layout<D>, tracker: &RegionTracker<D>) -> bool {
+    pub(super) fn has_no_plex_left(&self, layout: &Layout<D>, tracker: &RegionTracker<D>) -> bool {
         layout
             .plexes
             .iter()
@@ -262,8 +247,35 @@ impl<D: BlockDevice> Mirror<D> {
     }
 }
 
+impl<D: BlockDevice> Layout<D> {
+    /// The different intents that the logs have in a slot. A plex whose log cannot be read is marked for detaching.
+    pub(super) async fn intents_in(
+        &self,
+        tracker: &RegionTracker<D>,
+        slot_offset: u64,
+        owner: Uuid,
+    ) -> Vec<Intent> {
+        let mut intents: Vec<Intent> = Vec::new();
+        for plex in &self.plexes {
+            if !tracker.is_logged(plex.uuid) {
+                continue;
+            }
+            let log = Area::Log {
+                plex: plex.position,
+            };
+            let reading = read_intent(self, log, slot_offset, owner);
+            match self.on_log(plex.position, READ_PATIENCE, reading).await {
+                Ok(Some(intent)) if !intents.contains(&intent) => intents.push(intent),
+                Ok(_) => {}
+                Err(error) => tracker.fail_at_open(plex.uuid, error.to_string()),
+            }
+        }
+        intents
+    }
+}
+
 /// The intent in a slot, if it is intact.
-async fn read_intent<D: BlockDevice>(
+pub(super) async fn read_intent<D: BlockDevice>(
     layout: &Layout<D>,
     log: Area,
     slot_offset: u64,

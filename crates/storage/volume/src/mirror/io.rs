@@ -73,6 +73,18 @@ impl<D: BlockDevice> Layout<D> {
         }
     }
 
+    /// The device and offset of a write to the only plex, if one device accepts it as it is.
+    pub(super) fn place_past_cache(
+        &self,
+        offset_bytes: u64,
+        data: &[u8],
+    ) -> Option<(&Device<D>, u64)> {
+        let is_plain = self.tracker.is_none() && !self.read_modify_write;
+        let place =
+            is_plain.then(|| self.at_one_place(self.only(), offset_bytes, data.len() as u64))?;
+        place.filter(|(device, at)| is_aligned(device.alignment_bytes(), *at, data))
+    }
+
     /// Fills `buf` from the area. Parts on different device ranges are read in parallel.
     pub(super) async fn read(
         &self,

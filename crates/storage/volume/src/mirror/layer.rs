@@ -36,7 +36,7 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    fn may_write_now(&self) -> bool {
+    pub(super) fn may_write_now(&self) -> bool {
         !self.is_durable() && self.writes_refused().is_none()
     }
 

@@ -11,6 +11,7 @@ mod awaited;
 pub mod checksums;
 mod control;
 mod durability;
+mod for_thin;
 mod io;
 mod layer;
 mod layout;
@@ -24,7 +25,6 @@ mod write_table;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use block::{BlockDevice, Clock};
@@ -34,7 +34,7 @@ use pool_device::error::VolumeError;
 use uuid::Uuid;
 
 use crate::Volume;
-use crate::layer::{Context, Layer};
+use crate::layer::Context;
 use crate::translate::Map;
 use atomic_write::IntentSlots;
 use awaited::AllAwaited;
@@ -57,7 +57,7 @@ pub(crate) struct LayoutGuard<D>(arc_swap::Guard<Option<Arc<Layout<D>>>>);
 impl<D> LayoutGuard<D> {
     /// Takes a reference count, for a request that will wait. A thread has only a few uncounted guards, and loading is slow when
     /// all are in use.
-    fn counted(self) -> Self {
+    pub(crate) fn counted(self) -> Self {
         LayoutGuard(arc_swap::Guard::from_inner(arc_swap::Guard::into_inner(
             self.0,
         )))
@@ -201,7 +201,7 @@ impl<D: BlockDevice> Mirror<D> {
         Ok(LayoutGuard(guard))
     }
 
-    fn writable(&self) -> Result<LayoutGuard<D>, VolumeError> {
+    pub(crate) fn writable(&self) -> Result<LayoutGuard<D>, VolumeError> {
         if let Some(reason) = self.writes_refused() {
             return Err(VolumeError::WritesRefused {
                 volume: self.record.load().name.clone(),
@@ -232,21 +232,13 @@ impl<D: BlockDevice> Mirror<D> {
         self.layout.compare_and_swap(&old, Some(Arc::new(renewed)));
     }
 
-    /// Flushes, and waits for at most `limit`.
-    ///
-    /// # Errors
-    /// [`VolumeError`]. If the time is up, it names the devices that have not answered.
-    pub async fn flush_in_time(&self, limit: Duration) -> Result<(), VolumeError> {
-        if let Some(flushed) = self.clock.at_most(limit, self.flush()).await {
-            return flushed;
-        }
-        let layout = self.layout()?;
-        let hung = layout.count_hangs(0..layout.map.data_devices().len());
-        let device = match hung.is_empty() {
-            true => format!("of volume {}", self.record.load().name),
-            false => hung.join(", "),
+    /// Counts a hang for each of its devices on which an abandoned operation still runs, and returns their names.
+    pub(crate) fn count_hangs(&self) -> Vec<String> {
+        let Ok(layout) = self.layout() else {
+            return Vec::new();
         };
-        Err(VolumeError::hang(device, "flush", limit))
+        let hung = layout.count_hangs(0..layout.map.data_devices().len());
+        hung.into_iter().map(str::to_owned).collect()
     }
 }
 

@@ -62,7 +62,9 @@ impl<L, D> Snapshots<L, D> {
 
     /// Takes over what a committed record says.
     pub(crate) fn follow(&self, record: &VolumeRecord) {
-        self.change(|state| state.recorded = record.good_snapshots().map(Point::from).collect());
+        // The snapshots of a thin volume are in its map, and nothing is saved for them.
+        let saved_for = record.good_snapshots().filter(|it| it.branch.is_none());
+        self.change(|state| state.recorded = saved_for.map(Point::from).collect());
     }
 
     /// What writes have asked the saver for.

@@ -19,7 +19,7 @@ use crate::chunks::push_range;
 use crate::layer::{Layer, Writer};
 use crate::origin::Purpose;
 use crate::requests::Refusal;
-use pool_config::SnapshotRecord;
+use pool_config::{SnapshotRecord, VolumeRecord};
 use pool_device::error::VolumeError;
 
 /// How long a reader waits for the table of the store to be read.
@@ -82,16 +82,23 @@ pub struct SnapshotUsage {
     pub saved_bytes: BTreeMap<Uuid, u64>,
 }
 
+/// A snapshot of a volume, unless it is deleted or lost.
+pub(crate) fn good_snapshot(
+    record: &VolumeRecord,
+    uuid: Uuid,
+) -> Result<SnapshotRecord, SnapshotReadError> {
+    let snapshot = record
+        .snapshot_with(uuid)
+        .ok_or(SnapshotReadError::Deleted)?;
+    snapshot.state.loss().map_or_else(
+        || Ok(snapshot.clone()),
+        |why| Err(SnapshotReadError::Lost(why)),
+    )
+}
+
 impl<L: Layer, D: BlockDevice> Snapshots<L, D> {
     fn good_snapshot(&self, uuid: Uuid) -> Result<SnapshotRecord, SnapshotReadError> {
-        let record = self.context.record();
-        let snapshot = record
-            .snapshot_with(uuid)
-            .ok_or(SnapshotReadError::Deleted)?;
-        snapshot.state.loss().map_or_else(
-            || Ok(snapshot.clone()),
-            |why| Err(SnapshotReadError::Lost(why)),
-        )
+        good_snapshot(&self.context.record(), uuid)
     }
 
     /// The store, as soon as the saver has read its table.

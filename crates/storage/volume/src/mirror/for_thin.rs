@@ -1,0 +1,161 @@
+//! What the thin layer needs of a mirror beside its data path.
+//!
+//! A thin volume keeps the intents of its atomic writes in the logs of its own copies. They have another identity than the
+//! volume's, so the mirror never replays them itself.
+
+use block::{BlockDevice, aligned_buffer};
+use bytes::{Bytes, BytesMut};
+use page_store::QUORUM_PATIENCE;
+use pool_device::error::VolumeError;
+use uuid::Uuid;
+
+use super::atomic_io::read_intent;
+use super::atomic_write::{HEADER_BYTES, INTENT_SLOT_BYTES, INTENT_SLOTS, Intent};
+use super::refusal::PendingIntent;
+use super::{HANG_LIMIT, Layout, LayoutGuard, Mirror};
+use crate::layer::{Layer, Writer};
+use crate::translate::Area;
+
+impl<D: BlockDevice> Mirror<D> {
+    /// The layout that a write which does not wait has to hold. `None` if writes have to wait, or are refused.
+    #[inline]
+    pub(crate) fn writable_now(&self) -> Option<LayoutGuard<D>> {
+        self.may_write_now().then(|| self.layout().ok())?
+    }
+
+    /// Fails if the volume is not served, or if a stuck atomic write may still change the range.
+    pub(crate) fn check_read(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+    ) -> Result<(), VolumeError> {
+        if self.has_stuck_intents() {
+            self.check_decided(offset_bytes, length_bytes)?;
+        }
+        self.check_readable()
+    }
+
+    /// [`Layer::write`] for data that is flushed at once. A single copy gets it past the cache, as that of a durable volume does.
+    pub(crate) async fn write_before_flush(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+    ) -> Result<(), VolumeError> {
+        let layout = self.writable()?.counted();
+        match layout.place_past_cache(offset_bytes, &data) {
+            Some((device, at)) => device.write_past_cache(at, data).await,
+            None => self.write(offset_bytes, data, Writer::Patient).await,
+        }
+    }
+
+    /// Reads a range from each copy that has valid data there.
+    pub(crate) async fn read_each_copy(
+        &self,
+        offset_bytes: u64,
+        length_bytes: usize,
+    ) -> Result<Vec<Result<BytesMut, VolumeError>>, VolumeError> {
+        // This makes the copies equal where a crash has left them different.
+        let (read, data) = self
+            .read_range(offset_bytes, aligned_buffer(length_bytes))
+            .await;
+        let layout = self.layout()?.counted();
+        let (Some(tracker), Ok(())) = (&layout.tracker, &read) else {
+            return Ok(vec![read.map(|()| data)]);
+        };
+        let regions = tracker.regions_of(&(offset_bytes..offset_bytes + length_bytes as u64));
+        let valid = regions.fold(u8::MAX, |valid, region| valid & layout.readable(region));
+        let mut copies = vec![Ok(data)];
+        for (_, plex) in layout
+            .plexes
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| valid >> index & 1 == 1)
+        {
+            let area = Area::Public {
+                plex: plex.position,
+            };
+            let reading = layout.read(area, offset_bytes, aligned_buffer(length_bytes));
+            copies.push(match self.ask_plex(&layout, plex.position, reading).await {
+                Some((read, data)) => read.map(|()| data),
+                None => Err(VolumeError::hang(
+                    format!("of volume {}", self.record().name),
+                    "read",
+                    HANG_LIMIT,
+                )),
+            });
+        }
+        Ok(copies)
+    }
+
+    /// Writes to a slot for intents in every log, durably.
+    async fn put_in_logs(
+        &self,
+        layout: &Layout<D>,
+        slot_offset: u64,
+        bytes: Bytes,
+    ) -> Result<(), VolumeError> {
+        match &layout.tracker {
+            Some(tracker) => self.put_in_slot(layout, tracker, slot_offset, bytes).await,
+            None => {
+                layout
+                    .write(layout.log_of_only(), slot_offset, bytes)
+                    .await?;
+                layout.flush(layout.log_of_only()).await
+            }
+        }
+    }
+
+    /// Runs `in_place` while the logs have a durable intent of `owner`. If the intent cannot be erased afterwards, the write is
+    /// stuck like an atomic write of the mirror itself.
+    pub(crate) async fn with_intent(
+        &self,
+        layout: &Layout<D>,
+        owner: Uuid,
+        intent: Intent,
+        in_place: impl Future<Output = Result<(), VolumeError>>,
+    ) -> Result<(), VolumeError> {
+        let slot = self.slot().await?;
+        let (slot_offset, record) = (slot.offset_bytes(), intent.encode(owner));
+        // It is never marked as durable, so the keeper only erases it, and writes nothing to these copies.
+        let pending = PendingIntent::new(self, slot, intent.offset_bytes, intent.data);
+        let written = async {
+            self.put_in_logs(layout, slot_offset, record).await?;
+            in_place.await
+        }
+        .await;
+        self.put_in_logs(layout, slot_offset, aligned_buffer(HEADER_BYTES).freeze())
+            .await?;
+        pending.done();
+        written
+    }
+
+    /// The intact intents of `owner`. A copy whose log cannot be read is marked for detaching.
+    pub(crate) async fn find_intents(&self, owner: Uuid) -> Result<Vec<Intent>, VolumeError> {
+        let (layout, mut intents) = (self.layout()?.counted(), Vec::new());
+        for slot_offset in (0..INTENT_SLOTS).map(|slot| slot * INTENT_SLOT_BYTES) {
+            let Some(tracker) = &layout.tracker else {
+                let position = layout.plexes.first().map_or(0, |plex| plex.position);
+                let reading = read_intent(&layout, layout.log_of_only(), slot_offset, owner);
+                intents.extend(layout.on_log(position, QUORUM_PATIENCE, reading).await?);
+                continue;
+            };
+            intents.extend(layout.intents_in(tracker, slot_offset, owner).await);
+        }
+        match &layout.tracker {
+            Some(tracker) if self.has_no_plex_left(&layout, tracker) => Err(self.no_copy()),
+            _ => Ok(intents),
+        }
+    }
+
+    /// Erases all intents, durably. No atomic write is in flight.
+    pub(crate) async fn erase_intents(&self) -> Result<(), VolumeError> {
+        for slot_offset in (0..INTENT_SLOTS).map(|slot| slot * INTENT_SLOT_BYTES) {
+            let (layout, zeroes) = (
+                self.layout()?.counted(),
+                aligned_buffer(HEADER_BYTES).freeze(),
+            );
+            self.put_in_logs(&layout, slot_offset, zeroes).await?;
+        }
+        Ok(())
+    }
+}

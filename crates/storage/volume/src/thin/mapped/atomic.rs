@@ -1,0 +1,68 @@
+//! Atomic writes. Their chunks first become the volume's own, durably. The intent then goes to the logs of the volume's own
+//! copies, with the address that the guest gave. So the slots may lie anywhere.
+
+use block::BlockDevice;
+use bytes::Bytes;
+use pool_device::error::VolumeError;
+use uuid::Uuid;
+
+use super::write::{Change, Content};
+use super::{Mapped, Patience};
+use crate::MAX_ATOMIC_BYTES;
+use crate::atomic_write::Intent;
+use crate::layer::{Admission, Layer};
+
+/// The identity in the intents of a branch. Neither the mirror nor another branch of the volume replays them.
+pub(in crate::thin) fn intent_owner(volume: Uuid, branch: u32) -> Uuid {
+    Uuid::from_u128(volume.as_u128() ^ (1 << 32 | u128::from(branch)))
+}
+
+impl<D: BlockDevice> Mapped<'_, D> {
+    pub(super) async fn change_atomically(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+        admission: impl Admission,
+    ) -> Result<(), VolumeError> {
+        let length_bytes = data.len() as u64;
+        if length_bytes > MAX_ATOMIC_BYTES {
+            return Err(VolumeError::AtomicTooLong {
+                length_bytes,
+                max_bytes: MAX_ATOMIC_BYTES,
+            });
+        }
+        let (bytes, mut patience) = (
+            self.bounds(offset_bytes, length_bytes)?,
+            Patience::default(),
+        );
+        let (layout, mut plan) = loop {
+            let layout = self.admit(&bytes, admission).await?;
+            match self.plan_write(&bytes) {
+                _ if bytes.is_empty() => return Ok(()),
+                Ok(plan) => break (layout, plan),
+                Err(obstacle) => {
+                    drop(layout);
+                    self.overcome(obstacle, &mut patience, admission).await?;
+                }
+            }
+        };
+        let mut change = Change {
+            bytes,
+            content: Content::Unchanged,
+            is_durable: true,
+        };
+        self.carry_out(&change, &mut plan, admission).await?;
+        // The replay then finds the chunks owned, and needs no space.
+        self.flush().await?;
+        change.content = Content::Data(data.clone());
+        let runs = self.runs_at(&plan.routes, &change.bytes, &mut plan.owned)?;
+        let in_place = async {
+            change.put_runs(&runs).await?;
+            self.flush().await
+        };
+        let owner = intent_owner(self.context.record().uuid, self.view.head.branch);
+        self.own
+            .with_intent(&layout, owner, Intent { offset_bytes, data }, in_place)
+            .await
+    }
+}

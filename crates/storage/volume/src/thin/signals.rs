@@ -1,0 +1,75 @@
+//! What the slabs and families of a pool share with its keeper.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
+use block::Clock;
+use event_listener::Event;
+use parking_lot::Mutex;
+
+/// The rules of order. The tests break each of them, to show that they would notice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rule {
+    /// A slot is flushed, whole or zeroed, before its entry is written.
+    SlotBeforeEntry,
+    /// After an opening, no free slot counts as zeroed.
+    NoSlotIsZeroedAtFirst,
+    /// An entry is erased or overwritten only after the entries that hide it are flushed.
+    HiderBeforeErasure,
+    /// A slot is reused only after its erasure is flushed.
+    ErasureBeforeReuse,
+    /// A slot is reused only after all I/O to it has ended.
+    IdleBeforeReuse,
+    /// UNMAP flushes its zero entry before it erases.
+    ZeroesBeforeErasure,
+}
+
+pub(super) struct Signals {
+    pub(super) clock: Clock,
+    /// Wakes the keeper.
+    pub(super) work: Event,
+    /// Wakes the requests that wait for a table or for a slot.
+    pub(super) progress: Event,
+    /// The branches that have few free slots left, or none.
+    pub(super) wanting: Mutex<BTreeSet<u32>>,
+    /// The configuration may have been reverted, so entries may have readers that it does not know.
+    pub(super) is_reclaim_held: AtomicBool,
+    #[cfg(test)]
+    pub(super) broken: Mutex<Option<Rule>>,
+}
+
+impl Signals {
+    pub(super) fn new(clock: Clock) -> Signals {
+        Signals {
+            clock,
+            work: Event::new(),
+            progress: Event::new(),
+            wanting: Mutex::default(),
+            is_reclaim_held: AtomicBool::new(false),
+            #[cfg(test)]
+            broken: Mutex::default(),
+        }
+    }
+
+    pub(super) fn wake_keeper(&self) {
+        self.work.notify(usize::MAX);
+    }
+
+    pub(super) fn wake_requests(&self) {
+        self.progress.notify(usize::MAX);
+    }
+
+    pub(super) fn may_reclaim(&self) -> bool {
+        !self.is_reclaim_held.load(SeqCst)
+    }
+
+    #[cfg(not(test))]
+    pub(super) fn keeps(&self, _: Rule) -> bool {
+        true
+    }
+
+    #[cfg(test)]
+    pub(super) fn keeps(&self, rule: Rule) -> bool {
+        *self.broken.lock() != Some(rule)
+    }
+}

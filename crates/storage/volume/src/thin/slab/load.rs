@@ -1,0 +1,221 @@
+//! Formatting a slab, and reading its table.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use arc_swap::ArcSwap;
+use block::join::{boxed, join_all};
+use block::{BlockDevice, aligned_buffer};
+use bytes::BytesMut;
+use event_listener::Event;
+use futures_lite::future::{yield_now, zip};
+use parking_lot::Mutex;
+use pool_device::error::VolumeError;
+use thin_table::{BLOCK_BYTES, BLOCK_SECTORS, Geometry, Header, SECTOR_BYTES, Table, TableReader};
+use thiserror::Error;
+
+use super::slots::Slots;
+use super::{Block, Flushes, Slab, State, write_tables, write_to};
+use crate::thin::signals::{Rule, Signals};
+use crate::{Layer, Volume, Writer};
+
+/// A table is read and formatted in pieces of this many blocks.
+const PIECE_BLOCKS: u32 = 256;
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// Why the table of a slab cannot be read.
+#[derive(Debug, Error)]
+pub enum SlabError {
+    /// It was never formatted, or all copies of its header are damaged.
+    #[error("it has no intact header")]
+    NoHeader,
+    /// Some sectors of its table have no intact copy.
+    #[error("its table has sectors without an intact copy: {} in all", .sectors.len())]
+    Damaged {
+        /// Their numbers in the table.
+        sectors: Vec<u32>,
+    },
+    /// It is not served, or its devices have failed.
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+}
+
+fn chunk_bytes_of<D: BlockDevice>(volume: &Volume<D>) -> u32 {
+    let record = volume.record();
+    record.store.as_ref().map_or(0, |store| store.chunk_bytes)
+}
+
+async fn write_headers<D: BlockDevice>(
+    volume: &Volume<D>,
+    header: &Header,
+) -> Result<(), VolumeError> {
+    let mut block = aligned_buffer(BLOCK_BYTES);
+    block[..SECTOR_BYTES].copy_from_slice(&header.encode());
+    let block = block.freeze();
+    for offset_bytes in Header::offsets(volume.size_bytes()) {
+        write_to(volume, offset_bytes, block.clone()).await?;
+    }
+    volume.mirror().flush().await
+}
+
+/// The header, and whether all its copies are intact.
+async fn read_header<D: BlockDevice>(volume: &Volume<D>) -> Result<(Header, bool), SlabError> {
+    let (mut found, mut failure) = (Vec::new(), None);
+    for offset_bytes in Header::offsets(volume.size_bytes()) {
+        for copy in volume.read_each_copy(offset_bytes, BLOCK_BYTES).await? {
+            let copy = copy.map_err(|error| failure = Some(error)).ok();
+            let header =
+                copy.and_then(|it| Header::decode(&it, volume.uuid(), volume.size_bytes()));
+            found.push(
+                header.filter(|it| it.geometry.chunk_bytes() == u64::from(chunk_bytes_of(volume))),
+            );
+        }
+    }
+    match found.iter().flatten().next() {
+        Some(header) => Ok((*header, !found.contains(&None))),
+        None => Err(failure.map_or(SlabError::NoHeader, SlabError::Volume)),
+    }
+}
+
+/// Some blocks of each table. A piece that cannot be read is empty.
+async fn read_piece<D: BlockDevice>(
+    volume: &Volume<D>,
+    geometry: &Geometry,
+    first: u32,
+) -> Vec<BytesMut> {
+    let blocks = PIECE_BLOCKS.min(geometry.blocks().saturating_sub(first));
+    let tables = geometry.table_offsets().filter(|_| blocks > 0);
+    let reads = tables.map(|table| {
+        boxed(async move {
+            let (at, buf) = (
+                table + u64::from(first) * BLOCK,
+                buffers::to_fill(blocks as usize * BLOCK_BYTES),
+            );
+            let (read, buf) = volume.mirror().read(at, buf, Writer::Patient).await;
+            read.map_or_else(|_| BytesMut::new(), |()| buf)
+        })
+    });
+    join_all(reads).await
+}
+
+async fn read_table<D: BlockDevice>(
+    volume: &Volume<D>,
+    header: Header,
+) -> Result<(Table, Vec<u32>), SlabError> {
+    let (geometry, mut reader) = (header.geometry, TableReader::new(header));
+    let mut piece = read_piece(volume, &geometry, 0).await;
+    for first in (0..geometry.blocks()).step_by(PIECE_BLOCKS as usize) {
+        let decoding = async {
+            yield_now().await;
+            reader.add(
+                first * BLOCK_SECTORS,
+                &Vec::from_iter(piece.iter().map(|it| &it[..])),
+            );
+        };
+        piece = zip(
+            read_piece(volume, &geometry, first + PIECE_BLOCKS),
+            decoding,
+        )
+        .await
+        .0;
+    }
+    // A mirror has answered from one copy. Another copy may have the sectors that were damaged there.
+    let mut failure = None;
+    for block in blocks_of(reader.doubtful()) {
+        for table in geometry.table_offsets() {
+            let at = table + u64::from(block) * BLOCK;
+            for copy in volume.read_each_copy(at, BLOCK_BYTES).await? {
+                match copy {
+                    Ok(copy) => reader.add(block * BLOCK_SECTORS, &[&copy]),
+                    Err(error) if error.is_outage() || error.is_hang() => return Err(error.into()),
+                    Err(error) => failure = Some(error),
+                }
+            }
+        }
+    }
+    let lost = |sectors| failure.map_or(SlabError::Damaged { sectors }, SlabError::Volume);
+    reader.finish().map_err(lost)
+}
+
+fn blocks_of(sectors: Vec<u32>) -> BTreeSet<u32> {
+    sectors.into_iter().map(|it| it / BLOCK_SECTORS).collect()
+}
+
+impl<D: BlockDevice> Slab<D> {
+    fn new(volume: Arc<Volume<D>>, table: Table, signals: Arc<Signals>) -> Slab<D> {
+        let (record, geometry) = (volume.record(), table.header().geometry);
+        Slab {
+            number: record.lun,
+            group: record.store.as_ref().map(|it| it.owner).unwrap_or_default(),
+            geometry,
+            volume: ArcSwap::new(volume),
+            flushes: Flushes::default(),
+            is_unsettled: AtomicBool::new(false),
+            state: Mutex::new(State {
+                slots: Slots::of(&table, !signals.keeps(Rule::NoSlotIsZeroedAtFirst)),
+                table,
+                blocks: vec![Block::default(); geometry.blocks() as usize],
+                failed: BTreeSet::new(),
+            }),
+            signals,
+            block_written: Event::new(),
+        }
+    }
+
+    /// Writes empty tables, and then the header. The slots keep what they have.
+    pub(in crate::thin) async fn format(
+        volume: Arc<Volume<D>>,
+        has_second_table: bool,
+        signals: Arc<Signals>,
+    ) -> Result<Slab<D>, VolumeError> {
+        let (size_bytes, chunk_bytes) = (volume.size_bytes(), chunk_bytes_of(&volume));
+        let geometry = Geometry::new(size_bytes, chunk_bytes, has_second_table);
+        let geometry = geometry.ok_or_else(|| VolumeError::NotServed {
+            volume: volume.record().name.clone(),
+            reason: format!(
+                "a slab of {size_bytes} bytes cannot have slots of {chunk_bytes} bytes"
+            ),
+        })?;
+        let slab = volume.uuid();
+        let mut table = Table::new(Header { slab, geometry });
+        for first in (0..geometry.blocks()).step_by(PIECE_BLOCKS as usize) {
+            let blocks = PIECE_BLOCKS.min(geometry.blocks() - first);
+            let mut bytes = aligned_buffer(blocks as usize * BLOCK_BYTES);
+            table.encode(first, &mut bytes);
+            write_tables(&volume, &geometry, first, bytes.freeze()).await?;
+            yield_now().await;
+        }
+        volume.mirror().flush().await?;
+        write_headers(&volume, table.header()).await?;
+        Ok(Slab::new(volume, table, signals))
+    }
+
+    /// Reads the table. All of it is durable on return, and its copies are equal.
+    pub(in crate::thin) async fn load(
+        volume: Arc<Volume<D>>,
+        signals: Arc<Signals>,
+    ) -> Result<Slab<D>, SlabError> {
+        // After kill -9, what is read here may be only in a cache.
+        volume.mirror().flush().await?;
+        let (header, is_intact) = read_header(&volume).await?;
+        let (mut table, repairs) = read_table(&volume, header).await?;
+        let repairs = blocks_of(repairs);
+        for block in &repairs {
+            let mut bytes = aligned_buffer(BLOCK_BYTES);
+            table.encode(*block, &mut bytes);
+            write_tables(&volume, &header.geometry, *block, bytes.freeze()).await?;
+        }
+        if !is_intact || !repairs.is_empty() {
+            write_headers(&volume, &header).await?;
+            tracing::info!(
+                slab = volume.lun(),
+                blocks = repairs.len(),
+                header = !is_intact,
+                "copies of a slab's table that were older or damaged have been rewritten"
+            );
+        }
+        Ok(Slab::new(volume, table, signals))
+    }
+}
