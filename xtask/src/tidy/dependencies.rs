@@ -25,6 +25,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("pool_model", ""),
     ("reservation", ""),
     ("scsi", "iscsi_name"),
+    ("thin_table", ""),
     // devices
     ("block", "buffers random"),
     ("initiator", "iscsi nvme reservation scsi"),
@@ -39,7 +40,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("pool_config", "block iscsi_name page_store pool_device pool_model"),
     ("pool_device", "block figures pool_model"),
     ("private_region", "block page_store pool_config pool_device reservation"),
-    ("volume", "block buffers job_engine page_store pool_config pool_device private_region"),
+    ("volume", "block buffers job_engine page_store pool_config pool_device private_region thin_table"),
     ("volume_manager", "block figures iscsi_name job_engine page_store pool_config pool_device pool_model private_region \
         reservation volume"),
     // management

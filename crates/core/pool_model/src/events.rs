@@ -302,6 +302,22 @@ pub enum PoolEvent {
         /// The volume.
         volume: String,
     },
+    /// The table of a slab cannot be read, so the data of the thin volumes that read the slab is not served.
+    #[display("{slab} is DAMAGED: {reason}; thin volumes that are stopped: {stopped}")]
+    SlabDamaged {
+        /// The slab.
+        slab: String,
+        /// How many volumes read it.
+        stopped: usize,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// An operator gave up a slab that was lost or damaged. Its chunks are gone.
+    #[display("{slab} was GIVEN UP with its chunks")]
+    SlabGivenUp {
+        /// The slab.
+        slab: String,
+    },
     /// A device left the pool because another one has taken its place.
     #[display("device {device} replaced by {with}")]
     DeviceReplaced {

@@ -324,6 +324,9 @@ pub struct RolledBack {
     /// The devices were not reverted. They came from a copy of the pool that was served separately.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub diverged: bool,
+    /// It is a thin volume, and an operator has given up one of its slabs, or has accepted the older state of one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub slabs: bool,
 }
 
 /// A volume.

@@ -7,7 +7,7 @@ use super::service::ServiceEvent;
 use super::{Event, FencingEvent};
 
 impl Event {
-    /// Whether it is an event of jobs that older clients cannot read. A stream has it only if the request asks for it.
+    /// Whether it is an event of jobs or slabs that older clients cannot read. A stream has it only if the request asks for it.
     pub fn needs_all_jobs(&self) -> bool {
         let Self::Pool(told) = self else {
             return matches!(self, Self::Service(ServiceEvent::JobLimitSet { .. }));
@@ -19,7 +19,9 @@ impl Event {
             | PoolEvent::JobPaused { job, .. }
             | PoolEvent::JobResumed { job, .. }
             | PoolEvent::JobCancelled { job, .. } => !crate::model::JobKind::from(job).is_basic(),
-            PoolEvent::JobFailed { .. } => true,
+            PoolEvent::JobFailed { .. }
+            | PoolEvent::SlabDamaged { .. }
+            | PoolEvent::SlabGivenUp { .. } => true,
             _ => false,
         }
     }

@@ -225,8 +225,12 @@ impl<D: BlockDevice> Pool<D> {
                 freed.push((volume.clone(), inner.space.hold(gone)));
             }
         }
+        let affects_thin = super::thin::is_affected(inner.config()?, &changes);
         let committed = inner.commit(changes).await;
         if committed.is_ok() {
+            if affects_thin {
+                self.thin().follow(inner.config()?);
+            }
             for edit in edits {
                 edit.volume.adopt(edit.record, edit.layout);
             }

@@ -63,6 +63,7 @@ pub(super) fn check(config: &Config) -> Result<(), PoolError> {
             return Err(problem(format!("{what} is on a device that is not there")));
         }
     }
+    super::thin::check(config).map_err(problem)?;
     super::space::free_maps(config)?;
     Ok(())
 }

@@ -23,8 +23,8 @@ use super::zeroing::zero;
 use super::{CreateVolume, Feature, Inner, Pool, PoolError, VolumeIdentity};
 use block::BlockDevice;
 use pool_config::{
-    Change, DeviceRole, MAX_PLEXES, OriginRecord, Plex, Reader, StoreKind, StoreRecord, VolumeKey,
-    VolumeRecord,
+    Change, DeviceRole, MAX_PLEXES, OriginRecord, Plex, Reader, Source, StoreKind, StoreRecord,
+    VolumeKey, VolumeRecord,
 };
 use pool_device::fresh_uuid::fresh_uuid;
 use private_region::PrivateRegion;
@@ -41,10 +41,7 @@ pub(super) fn check_request(request: &CreateVolume) -> Result<(), PoolError> {
     super::check_owned_name("volume", &request.name)?;
     check_size(request.size_bytes, request.block_size)?;
     check_layout(request.layout)?;
-    if request.thin || request.chunk_bytes.is_some() {
-        let problem = "this version cannot create thin volumes".to_owned();
-        return Err(PoolError::InvalidLayout { problem });
-    }
+    super::thin::check_request(request)?;
     if let Some(identity) = &request.identity {
         identity.check()?;
     }
@@ -71,6 +68,8 @@ pub(super) enum Purpose {
     Reader(Reader, OriginRecord),
     /// It is incomplete until this transfer has filled it.
     Import(Transfer),
+    /// A thin clone, which shares the chunks of this snapshot of a thin volume.
+    Fork(Source),
 }
 
 type OriginOf<'a, D> = &'a dyn Fn(&Inner<D>, &VolumeRecord) -> Option<OriginRecord>;
@@ -102,12 +101,20 @@ impl<D: BlockDevice> Pool<D> {
     /// As [`Pool::create`], but the data is not zeroed if `origin_of` returns an origin for the volume as it was placed.
     pub(super) async fn create_with(
         &self,
-        request: CreateVolume,
+        mut request: CreateVolume,
         purpose: Purpose,
         origin_of: OriginOf<'_, D>,
     ) -> Result<Arc<Volume<D>>, PoolError> {
         let name = request.name.clone();
         let mut inner = self.settled().await?;
+        let source = match purpose {
+            Purpose::Fork(source) => Some(source),
+            _ => None,
+        };
+        if let Some(source) = source {
+            self.thin()
+                .shape_like(inner.config()?, source, &mut request);
+        }
         let (wanted, given) = (request.lun, request.identity.clone());
         let luns_held = request.luns_held.clone();
         let Draft {
@@ -124,6 +131,10 @@ impl<D: BlockDevice> Pool<D> {
                         name,
                     });
                 }
+                let _spare = key
+                    .is_slab()
+                    .then(|| self.thin().hold_spare(&inner))
+                    .transpose()?;
                 draft(&mut inner, request, key)?
             }
             _ => {
@@ -138,20 +149,24 @@ impl<D: BlockDevice> Pool<D> {
             }
         };
         match &purpose {
-            Purpose::Plain => {}
+            Purpose::Plain | Purpose::Fork(_) => {}
             Purpose::Store(store) => record.store = Some(store.clone()),
             Purpose::Reader(_, origin) => record.origin = Some(origin.clone()),
             Purpose::Import(_) => record.incomplete = true,
         }
         // Check before any time is spent on zeroing.
         self.tenants().check_quota(&inner, &record)?;
-        record.origin = record.origin.clone().or_else(|| origin_of(&inner, &record));
+        let is_thick = record.thin.is_none();
+        if is_thick && record.origin.is_none() {
+            record.origin = origin_of(&inner, &record);
+        }
         let key = record.key();
         let map = map_of(&record)?;
         let replicas = keys_replicas(&inner.devices, &record, &map);
         let devices = inner.devices.clone();
-        // A volume with an origin is filled before it is read, and so is each slot of a store of snapshots.
-        let is_filled = record.origin.is_some() || key.kind == Some(StoreKind::Snapshots);
+        // A volume with an origin is filled before it is read, and so is each slot of a snapshot store or a slab.
+        let is_filled = is_thick && record.origin.is_some()
+            || matches!(key.kind, Some(StoreKind::Snapshots | StoreKind::Slab));
         let columns = record
             .plexes
             .iter()
@@ -200,13 +215,18 @@ impl<D: BlockDevice> Pool<D> {
             pool.next_lun = (key.lun + 1) % LUNS;
         }
         let of_tenant = super::tenants::give_lun(inner.config()?, &mut record, wanted, &luns_held)?;
+        let branch = self
+            .thin()
+            .give_branch(inner.config()?, &mut pool, &mut record, source)?;
         let mut changes = vec![Change::Pool(pool), Change::Volume(Box::new(record.clone()))];
+        changes.extend(branch.map(Change::Branch));
         changes.extend(of_tenant);
         self.commit(&mut inner, edits, changes).await?;
         reserved.committed();
         let volume = Arc::new(
             Volume::new(record, layout, private_region, self.clock.clone())
-                .with_reports(self.keeper.reports()),
+                .with_reports(self.keeper.reports())
+                .with_thin(&self.thin().map()),
         );
         volume
             .origin()
@@ -232,6 +252,10 @@ impl<D: BlockDevice> Pool<D> {
                 })
         };
         match purpose {
+            Purpose::Store(store) if store.kind == StoreKind::Slab => {
+                record.placement = self.thin().placement_of(inner.config()?, store.owner);
+                Ok(Vec::new())
+            }
             Purpose::Store(store) => {
                 let edit = self.edit(inner, &find(store.owner)?, |owner| {
                     // The owner may have been renamed meanwhile.
@@ -320,6 +344,9 @@ impl<D: BlockDevice> Pool<D> {
         if !request.limits.is_empty() {
             self.require(Feature::Limits, "rate limits")?;
         }
+        if request.thin {
+            self.require(Feature::Thin, "thin volumes")?;
+        }
         let lun = match request.lun {
             wanted if iscsi_name::tenant::of(&request.name).is_some() => {
                 self.number_for_tenant(inner, wanted)?
@@ -327,7 +354,11 @@ impl<D: BlockDevice> Pool<D> {
             Some(lun) => self.named_lun(inner, lun)?,
             None => self.free_lun(inner, &request.luns_held)?,
         };
-        let draft = draft(inner, request, VolumeKey::volume(lun))?;
+        let thin = request.thin.then_some(request.chunk_bytes);
+        let mut draft = draft(inner, request, VolumeKey::volume(lun))?;
+        if let Some(chunk_bytes) = thin {
+            self.thin().mark(&mut draft.record, chunk_bytes);
+        }
         if draft.record.has_foreign_identity() {
             self.require(Feature::Imports, "identities from other storage")?;
         }
@@ -484,7 +515,7 @@ fn place<D: BlockDevice>(
     let plexes = placing.together(|placing| {
         place_plexes(
             placing,
-            request.size_bytes,
+            request.plex_bytes(),
             request.layout,
             request.mirrors,
             &on,

@@ -63,6 +63,14 @@ struct Judged<D> {
     /// The volumes that did not rest at the last forecast.
     awake: BTreeSet<VolumeKey>,
     lacks: BTreeMap<VolumeKey, Lack>,
+    stopped: Stopped,
+}
+
+/// The slabs that would be missing, and the thin volumes that read them.
+#[derive(Default)]
+struct Stopped {
+    slabs: BTreeSet<u16>,
+    volumes: Vec<VolumeKey>,
 }
 
 /// The results of the latest forecasts, the newest last.
@@ -91,23 +99,51 @@ impl<D: BlockDevice> Forecasts<'_, D> {
             self.pool.awake_volumes().iter().map(|v| v.key()).collect();
         kept.retain(|old| old.sequence == sequence && old.table.as_ptr() == Arc::as_ptr(&table));
         let known = kept.iter().position(|old| old.devices == devices);
-        let (mut lacks, keys): (_, Vec<VolumeKey>) = match known.map(|at| kept.remove(at)) {
-            Some(old) => (old.lacks, old.awake.union(&awake).copied().collect()),
-            None => (BTreeMap::new(), table.values().map(|v| v.key()).collect()),
-        };
+        let (mut lacks, mut stopped, keys): (_, Stopped, Vec<VolumeKey>) =
+            match known.map(|at| kept.remove(at)) {
+                Some(old) => (
+                    old.lacks,
+                    old.stopped,
+                    old.awake.union(&awake).copied().collect(),
+                ),
+                None => (
+                    BTreeMap::new(),
+                    Stopped::default(),
+                    table.values().map(|v| v.key()).collect(),
+                ),
+            };
         for volume in keys.iter().filter_map(|key| table.get(*key)) {
             match lack(volume, &devices).await {
                 Some(lack) => lacks.insert(volume.key(), lack),
                 None => lacks.remove(&volume.key()),
             };
         }
+        // The keys of a slab are made again when it is opened.
+        let slabs = lacks
+            .iter()
+            .filter(|(key, lack)| key.is_slab() && **lack == Lack::Data);
+        let slabs: BTreeSet<u16> = slabs.map(|(key, _)| key.lun).collect();
+        if slabs != stopped.slabs {
+            let volumes = self.pool.thin().volumes_stopped_by(&slabs).await;
+            stopped = Stopped { slabs, volumes };
+        }
+        let is_served = |key: &&VolumeKey| table.get(**key).is_some_and(|it| it.fault().is_none());
+        let mut unserved = lacks.clone();
+        unserved.retain(|key, _| !key.is_slab());
+        unserved.extend(
+            stopped
+                .volumes
+                .iter()
+                .filter(is_served)
+                .map(|key| (*key, Lack::Data)),
+        );
         let named = |(key, lack): (&VolumeKey, &Lack)| {
             Some((table.get(*key)?.record().name.clone(), *lack))
         };
         let forecast = Forecast {
             opens: true,
-            unserved: lacks.len(),
-            examples: lacks.iter().filter_map(named).take(NAMED).collect(),
+            unserved: unserved.len(),
+            examples: unserved.iter().filter_map(named).take(NAMED).collect(),
         };
         if kept.len() >= KEPT {
             kept.remove(0);
@@ -118,6 +154,7 @@ impl<D: BlockDevice> Forecasts<'_, D> {
             table: Arc::downgrade(&table),
             awake,
             lacks,
+            stopped,
         });
         (forecast, keys.len())
     }

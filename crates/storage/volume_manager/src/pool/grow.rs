@@ -138,6 +138,10 @@ impl<D: BlockDevice> Pool<D> {
                     size_bytes: before.capacity_bytes(),
                 });
             }
+            if before.thin.is_some() {
+                let grown = self.thin().grow(&mut inner, &volume, capacity_bytes).await;
+                return grown.map(|()| None);
+            }
             if size_bytes == before.size_bytes {
                 // It grows into its padding, which no initiator has written.
                 let edit = self.edit(&inner, &volume, |now| {

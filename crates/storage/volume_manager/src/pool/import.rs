@@ -111,6 +111,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         self.update_volumes(|volumes| *volumes = Default::default());
         self.keeper.forget_pool();
+        self.thin().forget_pool();
         let devices = std::mem::take(&mut *inner).devices;
         for device in devices.values() {
             // A task of the keeper or a grow may still hold the device, and must start nothing more on it.

@@ -43,6 +43,7 @@ mod space;
 mod stores;
 mod table;
 mod tenants;
+pub mod thin;
 mod verdict;
 mod volumes;
 mod zeroing;
@@ -101,6 +102,7 @@ pub struct Pool<D> {
     keeper: keeper::Keeper<D>,
     engine: job_engine::Engine,
     resizes: grow::Resizes,
+    thin: thin::ThinState<D>,
     quorum: quorum::Turn,
     secured: places::Secured,
     features: features::Features,
@@ -362,6 +364,10 @@ impl<D: BlockDevice> Pool<D> {
                     .filter_map(|key| Some((volumes.get(*key)?.uuid(), *key))),
             );
             self.volumes.store(volumes);
+        }
+        let slabs = new.iter().chain(&gone).filter(|key| key.is_slab());
+        for number in BTreeSet::from_iter(slabs.map(|key| key.lun)) {
+            self.thin().slab_has_changed(number);
         }
         for old in gone.iter().filter_map(|key| before.get(*key)) {
             if self.volume_with(old.uuid()).is_none() {

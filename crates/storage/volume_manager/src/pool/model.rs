@@ -152,3 +152,13 @@ pub struct CreateVolume {
     /// The size of a thin volume's chunks, one of [`pool_config::THIN_CHUNK_SIZES`]; `None` for the default.
     pub chunk_bytes: Option<u32>,
 }
+
+impl CreateVolume {
+    /// The size of each copy that it takes at once. See [`VolumeRecord::plex_bytes`](crate::VolumeRecord::plex_bytes).
+    pub fn plex_bytes(&self) -> u64 {
+        match self.thin {
+            true => pool_config::THIN_PLEX_BYTES,
+            false => self.size_bytes,
+        }
+    }
+}

@@ -115,6 +115,7 @@ impl<D: BlockDevice> Pool<D> {
             engine: job_engine::Engine::new(clock.clone(), keeper.event_sink()),
             boot_id,
             life: Life::new(server, head, clock.clone()),
+            thin: super::thin::ThinState::new(clock.clone()),
             clock,
             inner: Default::default(),
             name_hints: Default::default(),
@@ -165,6 +166,7 @@ impl<D: BlockDevice> Pool<D> {
         let brought = self.life.during(pool, &handles, bringing).await;
         if brought.is_err() {
             self.recorded.begin(remembered);
+            self.thin().forget_pool();
             self.life.give_up(pool, &handles).await;
         }
         brought
@@ -239,6 +241,7 @@ impl<D: BlockDevice> Pool<D> {
         } else {
             self.restart()
         };
+        self.thin().follow(config.config());
         let mut volumes = open_volumes(self, &handles, config.config(), restart).await?;
         if handover {
             // Every private region now has this boot's id, so the next reboot counts as a power cycle again.
@@ -303,6 +306,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         inner.space.forget();
         inner.names = None;
+        self.thin().follow(config.config());
         let mut known = VolumeTable::default();
         let mut deleted = Vec::new();
         for volume in self.volumes_and_stores() {
@@ -540,7 +544,8 @@ pub(super) async fn open_volume<D: BlockDevice>(
         Err(error) => return Volume::faulted(record, map, error.to_string(), clock.clone()),
     };
     let volume = Volume::new(record, layout, private_region, clock.clone())
-        .with_reports(pool.keeper.reports());
+        .with_reports(pool.keeper.reports())
+        .with_thin(&pool.thin().map());
     match volume.replay_intents().await {
         Ok(0) => volume,
         Ok(replayed) => {

@@ -57,4 +57,6 @@ parts! {
     pub transfers: Transfers;
     /// Snapshots, their snapshot stores, rollbacks, clones and views.
     pub snapshots: Snapshots;
+    /// Thin volumes, their branches and their slabs.
+    pub thin: ThinVolumes;
 }

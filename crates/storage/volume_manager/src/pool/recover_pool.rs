@@ -9,6 +9,7 @@
 //! - No volume is served until an operator has also chosen its keys
 //!   ([`KeysRecovery::recover`](crate::pool::parts::KeysRecovery::recover)). Their copies may have moved, and the old ones
 //!   still look intact.
+//! - Nothing in the slabs of thin volumes is erased until an operator agrees.
 //!
 //! Nothing changes until the first header of that commit is durable. From then on the pool opens from these devices.
 
@@ -26,12 +27,12 @@ use super::history::check_one_history;
 use super::keeper::check_no_other_server;
 use super::open::{Labelled, config_replica, map_of, read_label};
 use super::verdict::{OfferedDevice, pool_of, unusable};
-use super::{DeviceSource, Pool, PoolError};
+use super::{DeviceSource, Pool, PoolError, thin};
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Clock};
 use page_store::StoreError;
 use pool_config::{
-    Change, Config, ConfigCopies, ConfigError, ConfigStore, ConfigVersion, DeviceRecord,
+    Change, Config, ConfigCopies, ConfigError, ConfigStore, ConfigVersion, DeviceRecord, VolumeKey,
     VolumeRecord,
 };
 use pool_device::device::Device;
@@ -142,7 +143,9 @@ impl<D: BlockDevice> Recovery<D> {
             Some(format!("{path}: {why}"))
         }));
         let (mut changes, missing) = devices_after(store.config(), &paths, &back);
-        let volumes = volumes(store.config(), &here, &mut changes).await?;
+        let mut config = store.config().clone();
+        changes.extend(thin::distrust(&mut config));
+        let volumes = volumes(&config, &here, &mut changes).await?;
         let version = |known: &ConfigVersion| RecoveryVersion {
             sequence: known.sequence,
             paths: known
@@ -223,6 +226,12 @@ fn missing<D>(
     names
 }
 
+/// A volume, and the slabs that hold its data if it is thin.
+fn parts_of(config: &Config, record: &VolumeRecord) -> impl Iterator<Item = VolumeKey> + use<> {
+    let slabs = thin::slabs_of(config, record.thin.map(|thin| thin.branch));
+    slabs.into_iter().map(VolumeKey::slab).chain([record.key()])
+}
+
 /// The changes of the devices' records, and the missing devices sorted by name. Those in `back` are used again.
 fn devices_after(
     config: &Config,
@@ -277,24 +286,32 @@ async fn volumes<D: BlockDevice>(
     here: &BTreeMap<Uuid, Arc<Device<D>>>,
     changes: &mut Vec<Change>,
 ) -> Result<Vec<RecoveryVolume>, PoolError> {
-    let mut volumes = Vec::new();
+    let mut parts = BTreeMap::new();
     for record in config.volumes.values() {
         let complete = RegionTracker::complete(record, &map_of(record)?, here).await?;
-        if record.store.is_none() {
-            volumes.push(RecoveryVolume {
-                name: record.name.clone(),
-                complete: matches!(complete, Complete::Here(_)),
-                missing: missing(config, record, here),
-            });
-        }
+        let is_complete = matches!(complete, Complete::Here(_));
+        parts.insert(record.key(), (is_complete, missing(config, record, here)));
         let mut record = record.clone();
-        record.keys_doubtful = true;
+        // The keys of a slab are empty, and no command chooses them.
+        record.keys_doubtful = !record.is_slab();
         // The configuration may list snapshots that were deleted, and whose slots were used again.
         record.distrust_stores();
         if let Complete::Here(plexes) | Complete::Away(plexes) = complete {
             trust_only(&mut record, &plexes, LEFT_BEHIND);
         }
         changes.push(Change::Volume(Box::new(record)));
+    }
+    let mut volumes = Vec::new();
+    for record in config.volumes.values().filter(|it| it.store.is_none()) {
+        let own: Vec<_> = parts_of(config, record)
+            .filter_map(|key| parts.get(&key))
+            .collect();
+        let missing = BTreeSet::from_iter(own.iter().flat_map(|(_, missing)| missing));
+        volumes.push(RecoveryVolume {
+            name: record.name.clone(),
+            complete: own.iter().all(|(is_complete, _)| *is_complete),
+            missing: missing.into_iter().cloned().collect(),
+        });
     }
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(volumes)

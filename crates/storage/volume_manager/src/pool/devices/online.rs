@@ -59,11 +59,13 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
             leaving: Vec::new(),
         };
         for volume in self.pool.volumes_and_stores() {
-            // With one plex and no region log, there is no other copy that could differ.
-            if volume.fault().is_some()
-                || volume.regions() == 0
-                || attached_on(&volume, device).is_empty()
-            {
+            if volume.fault().is_some() || attached_on(&volume, device).is_empty() {
+                continue;
+            }
+            // With one plex and no region log, there is no other copy that could differ. But a slab's table in memory may have
+            // entries that the device has lost, and reopening the slab writes them again.
+            if volume.regions() == 0 {
+                found.only.extend(volume.key().is_slab().then_some(volume));
                 continue;
             }
             if !self.pool.keeper.config_is_lost() {

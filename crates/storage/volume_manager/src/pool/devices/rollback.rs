@@ -101,15 +101,13 @@ impl<D: BlockDevice> Devices<'_, D> {
         for hold in records.iter_mut().filter_map(|r| r.rolled_back.as_mut()) {
             hold.diverged |= diverged;
         }
-        if !records.is_empty() {
-            store
-                .commit(
-                    records
-                        .into_iter()
-                        .map(|r| Change::Volume(Box::new(r)))
-                        .collect(),
-                )
-                .await?;
+        let records = records.into_iter().map(|r| Change::Volume(Box::new(r)));
+        let mut changes: Vec<Change> = records.collect();
+        if is_config_old {
+            changes.extend(crate::pool::thin::distrust(&mut store.config().clone()));
+        }
+        if !changes.is_empty() {
+            store.commit(changes).await?;
         }
         for (uuid, device) in devices {
             if older.contains(uuid) {
@@ -282,6 +280,7 @@ impl<D: BlockDevice> Devices<'_, D> {
             .iter()
             .map(|r| Change::Volume(Box::new(r.clone())));
         inner.commit(changes.collect()).await?;
+        self.pool.thin().follow(inner.config()?);
         for record in found.records {
             if let Some(volume) = volumes.get(&record.uuid) {
                 volume.adopt(record, None);
@@ -393,7 +392,7 @@ async fn consequences<D: BlockDevice>(
                     let hold = record.rolled_back.get_or_insert_default();
                     hold.devices.extend(old_config);
                     hold.configuration = true;
-                    record.keys_doubtful = true;
+                    record.keys_doubtful = !record.is_slab();
                 }
                 distrust_plexes(&mut record, devices, older).await?;
                 let (fate, replicas) = keys_fate(&record, devices, older).await?;
@@ -437,7 +436,8 @@ async fn distrust_plexes<D: BlockDevice>(
     let mut hold: RolledBack = record.rolled_back.take().unwrap_or_default();
     let is_used = |device: &&Uuid| record.plexes.iter().any(|plex| plex.is_on(**device));
     hold.devices.extend(older.iter().filter(is_used));
-    if hold.devices.is_empty() {
+    if hold.devices.is_empty() || hold.slabs {
+        record.rolled_back = hold.slabs.then_some(hold);
         return Ok(());
     }
     let plexes = record.plexes.iter();

@@ -17,7 +17,7 @@ use pool_device::fresh_uuid::fresh_uuid;
 use volume::regions::Regions;
 
 /// The layout of a plex as a request.
-pub(super) fn request_of(plex: &Plex) -> LayoutRequest {
+pub(in crate::pool) fn request_of(plex: &Plex) -> LayoutRequest {
     match plex.layout {
         PlexLayout::Linear => LayoutRequest::Linear,
         PlexLayout::Striped { stripe_unit_bytes } => LayoutRequest::Striped {

@@ -85,7 +85,8 @@ impl<D: BlockDevice> Pool<D> {
         let mut awake = self.keeper.state.awake();
         let since = std::mem::replace(&mut awake.scanned_at, now);
         if awake.devices.as_ref() == Some(&devices) {
-            let due = by_the_clock(since..now).flat_map(VolumeKey::all_of);
+            let due = by_the_clock(since..now)
+                .flat_map(|lun| VolumeKey::all_of(lun).chain([VolumeKey::slab(lun)]));
             marked.extend(due.filter(|key| key.kind.is_none() || volumes.get(*key).is_some()));
         } else {
             marked.extend(volumes.values().map(|volume| volume.key()));

@@ -157,8 +157,8 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
-    /// Runs `take`, which allocates space. If there was none while extents were being freed, it waits for them and retries
-    /// once.
+    /// Runs `take`, which allocates space. If there is none, empty slabs are deleted. If extents were being freed meanwhile, it
+    /// waits for them and retries once.
     ///
     /// # Errors
     /// The error of `take`.
@@ -172,7 +172,11 @@ impl<D: BlockDevice> Pool<D> {
             steps,
         } = &*self.keeper.returns;
         let ended_before = ended.load(SeqCst);
-        match take().await {
+        let taken = take().await;
+        if matches!(taken, Err(PoolError::NoSpace { .. })) {
+            block::join::boxed(self.thin().release_room()).await;
+        }
+        match taken {
             Err(PoolError::NoSpace { .. }) if begun.load(SeqCst) > ended_before => {}
             taken => return taken,
         }

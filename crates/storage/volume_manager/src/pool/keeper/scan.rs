@@ -61,6 +61,8 @@ pub(super) enum Key {
     Fill(Uuid),
     /// Records the checksums of dirty regions as invalid.
     Checksums(Uuid),
+    /// Looks after the slabs and branches of thin volumes.
+    Thin,
 }
 
 impl<'a, D: BlockDevice> Upkeep<'a, D> {
@@ -78,6 +80,9 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
             tasks.start(Key::Retire(retired.id), self.pool.give_back(retired));
         }
         self.scan_devices(snapshot, tasks, now);
+        if self.pool.thin().is_in_use() && !tasks.has(&Key::Thin) {
+            tasks.start(Key::Thin, self.pool.thin().keep());
+        }
         let leaving: Vec<(Uuid, Uuid)> = {
             let due = |old: &Uuid| self.pool.keeper.device(*old).removal.is_over(now);
             let devices = snapshot.records.values();

@@ -48,6 +48,7 @@ mod source;
 mod starting;
 mod stuck;
 mod switched_off;
+mod thin;
 mod without_quorum;
 
 pub(super) const MIB: u64 = 1 << 20;

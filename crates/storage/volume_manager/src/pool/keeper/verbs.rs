@@ -60,6 +60,11 @@ impl<D: BlockDevice> Keeper<D> {
         drop((retired, self.reports.take()));
     }
 
+    /// Whether the pool is being closed, so that no work may start.
+    pub(in crate::pool) fn is_closing(&self) -> bool {
+        self.state.is_closing()
+    }
+
     /// Whether the last attempt to change the configuration failed.
     pub(in crate::pool) fn config_is_lost(&self) -> bool {
         self.state.is_config_lost()

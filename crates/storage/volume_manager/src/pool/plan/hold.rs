@@ -30,7 +30,7 @@ pub(in crate::pool) struct Held {
 impl Held {
     /// Hands over the extents that were planned for exactly this request. Those for another volume of its name are freed.
     pub(in crate::pool) fn take_volume(&mut self, request: &CreateVolume) -> Option<Placed> {
-        let shape = |it: &CreateVolume| (it.size_bytes, it.layout, it.mirrors);
+        let shape = |it: &CreateVolume| (it.plex_bytes(), it.layout, it.mirrors);
         let (planned, placed) = self.volumes.remove(&request.name)?;
         let is_same = shape(&planned) == shape(request)
             && planned.on == request.on

@@ -115,6 +115,8 @@ impl NewDevices {
         CreateVolume {
             name: record.name.clone(),
             size_bytes: record.size_bytes,
+            thin: record.thin.is_some(),
+            chunk_bytes: record.thin.map(|thin| thin.chunk_bytes),
             // All lasting plexes have the same layout.
             layout: match first.map(|plex| (plex.layout, plex.columns.len())) {
                 Some((PlexLayout::Striped { stripe_unit_bytes }, columns)) => {
@@ -240,12 +242,14 @@ fn keys_of(request: &CreateVolume) -> usize {
 /// Bytes of each of the `columns` columns of a copy.
 fn bytes_of_column(request: &CreateVolume, columns: usize) -> Option<u64> {
     match request.layout {
-        LayoutRequest::Linear => request.size_bytes.checked_next_multiple_of(DATA_UNIT_BYTES),
+        LayoutRequest::Linear => request
+            .plex_bytes()
+            .checked_next_multiple_of(DATA_UNIT_BYTES),
         LayoutRequest::Striped {
             stripe_unit_bytes, ..
         } => {
             let unit_bytes = stripe_unit_bytes.unwrap_or(DEFAULT_STRIPE_UNIT_BYTES);
-            column_bytes(request.size_bytes, columns, unit_bytes)
+            column_bytes(request.plex_bytes(), columns, unit_bytes)
         }
     }
 }

@@ -128,7 +128,7 @@ fn difficulty(request: &CreateVolume) -> (usize, Reverse<u64>) {
         0 => usize::MAX - parts,
         named => named.saturating_sub(parts),
     };
-    (spare_devices, Reverse(request.size_bytes))
+    (spare_devices, Reverse(request.plex_bytes()))
 }
 
 /// How an attempt chooses devices.

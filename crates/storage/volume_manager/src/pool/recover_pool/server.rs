@@ -17,13 +17,13 @@ use block::join::{boxed, join_all};
 use block::{BlockDevice, Clock};
 use uuid::Uuid;
 
-use super::{LEFT_BEHIND, devices_after, trust_only};
+use super::{LEFT_BEHIND, devices_after, parts_of, trust_only};
 use crate::pool::consistency::check;
 use crate::pool::history::check_one_history;
 use crate::pool::open::{Labelled, config_replica, map_of, read_label};
 use crate::pool::verdict::{OfferedDevice, pool_of};
-use crate::pool::{DeviceSource, PoolError};
-use pool_config::{Change, Config, ConfigStore, Plex, PlexState, VolumeRecord};
+use crate::pool::{DeviceSource, PoolError, thin};
+use pool_config::{Change, Config, ConfigStore, Plex, PlexState, VolumeKey, VolumeRecord};
 use pool_device::device::Device;
 use volume::regions::RegionTracker;
 use volume::regions::complete::Complete;
@@ -119,13 +119,17 @@ impl<D: BlockDevice> Survivor<D> {
         let paths: BTreeMap<Uuid, String> =
             here.iter().map(|(uuid, it)| (*uuid, it.path())).collect();
         let (mut changes, missing) = devices_after(config, &paths, &back);
-        let mut pool = config.pool.clone();
+        let mut config = config.clone();
+        let pool = &mut config.pool;
         pool.given_up.extend(missing.iter().map(|it| it.uuid));
         pool.given_up.sort_unstable();
         pool.given_up.dedup();
-        changes.push(Change::Pool(pool));
+        changes.push(Change::Pool(pool.clone()));
         let has_majority = copies.refusal.is_none();
-        let volumes = volumes(config, &here, has_majority, keep_snapshots, &mut changes).await?;
+        if !has_majority {
+            changes.extend(thin::distrust(&mut config));
+        }
+        let volumes = volumes(&config, &here, has_majority, keep_snapshots, &mut changes).await?;
         Ok(Self {
             sequence: newest.sequence,
             store,
@@ -175,8 +179,18 @@ pub(in crate::pool) async fn volumes<D: BlockDevice>(
         }
         records.push((record, data));
     }
+    let parts: BTreeMap<_, _> = records.iter().map(|(it, data)| (it.key(), *data)).collect();
     let mut volumes = Vec::new();
-    for (mut record, data) in records {
+    for (mut record, own) in records {
+        let found: Vec<_> = parts_of(config, &record)
+            .filter_map(|key| parts.get(&key))
+            .collect();
+        let mut worst = [Surviving::Nothing, Surviving::Older].into_iter();
+        let data = worst.find(|it| found.contains(&it)).unwrap_or(own);
+        let mut slabs = thin::slabs_of(config, record.branches()).into_iter();
+        if slabs.any(|slab| parts.get(&VolumeKey::slab(slab)) != Some(&Surviving::Complete)) {
+            incomplete.insert(record.uuid);
+        }
         let good =
             |record: &VolumeRecord| record.snapshots.iter().filter(|it| it.is_good()).count();
         let before = good(&record);

@@ -13,7 +13,7 @@ use crate::pool::jobs::JobError;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::open::map_of;
 use crate::pool::recover_pool::trust_only;
-use crate::pool::{Pool, PoolError};
+use crate::pool::{Inner, Pool, PoolError, SnapshotError};
 use block::BlockDevice;
 use pool_config::{Change, Plex, PlexState, RolledBack, VolumeRecord};
 use volume::Volume;
@@ -26,7 +26,7 @@ const REASON: &str = "an operator accepted the older data of another copy";
 impl<D: BlockDevice> Pool<D> {
     /// Accepts the data of a volume that is not served because a disk was reverted. It continues with the plex on device
     /// `believe`, or else with one that was complete. Returns the reopened volume, which still has a fault if its keys are
-    /// doubtful.
+    /// doubtful. The reverted slabs of a thin volume are accepted with it, and the other volumes that read them wait afterwards.
     ///
     /// # Errors
     /// [`JobError::Nothing`], [`JobError::NoCopyToAccept`], [`JobError::NoSuchPlex`]; the volume still waits then.
@@ -35,10 +35,46 @@ impl<D: BlockDevice> Pool<D> {
         name: &str,
         believe: Option<&str>,
     ) -> Result<Arc<Volume<D>>, PoolError> {
-        let believe = match believe {
-            Some(device) => Some(self.devices().record(device).await?),
-            None => None,
-        };
+        let volume = self.volume(name)?;
+        if volume.key().is_slab() {
+            return Err(SnapshotError::IsStore { name: name.into() }.into());
+        }
+        let has_accepted = self.thin().accept_reverted_slabs(&volume, believe).await?;
+        let volume = self.volume(name)?;
+        match (
+            volume.record().rolled_back.is_some(),
+            self.thin().trouble(&volume),
+        ) {
+            // Only its snapshots have read those slabs.
+            (false, _) if has_accepted => Ok(volume),
+            (false, Some(trouble)) => {
+                let what = format!("{}; {}", trouble.reason, trouble.advice);
+                Err(JobError::Undecided { what }.into())
+            }
+            _ => self.accept_copy(name, believe).await,
+        }
+    }
+
+    /// Fails as [`Pool::accept_copy`] would for a slab, and changes nothing. Errors speak of the thin volume `name`.
+    pub(in crate::pool) async fn check_acceptable(
+        &self,
+        slab: &Volume<D>,
+        name: &str,
+        believe: Option<&str>,
+    ) -> Result<(), PoolError> {
+        let (inner, record) = (self.settled().await?, slab.record());
+        let hold = record.rolled_back.clone().unwrap_or_default();
+        choose_plex(&inner, &record, &hold, name, believe)
+            .await
+            .map(drop)
+    }
+
+    /// Accepts the older data in the own copies of a volume or a store.
+    pub(in crate::pool) async fn accept_copy(
+        &self,
+        name: &str,
+        believe: Option<&str>,
+    ) -> Result<Arc<Volume<D>>, PoolError> {
         let mut inner = self.settled().await?;
         let volume = self.volume(name)?;
         let mut record = VolumeRecord::clone(&volume.record());
@@ -54,38 +90,7 @@ impl<D: BlockDevice> Pool<D> {
         if record.plexes.len() > 1 {
             record.forget_zeroed_chunks();
         }
-        let mut usable = inner.devices.clone();
-        usable.retain(|device, _| inner.is_usable(*device));
-        let chosen = match believe {
-            Some(device) => {
-                let on_it = record.plexes.iter().filter(|plex| plex.is_on(device.uuid));
-                let plex = on_it.min_by_key(|plex| is_fresh(&record, plex));
-                let plex = plex.ok_or_else(|| JobError::NoSuchPlex {
-                    volume: name.into(),
-                    which: format!("on device {}", device.name),
-                })?;
-                plex.extents()
-                    .try_for_each(|extent| inner.check_usable(extent.device))?;
-                plex.uuid
-            }
-            None => {
-                let complete = complete_plex(&record, &hold, &usable).await?;
-                let complete = complete.ok_or_else(|| JobError::NoCopyToAccept {
-                    volume: name.into(),
-                })?;
-                if let Some((older, other)) = may_be_newer(&record, &hold, complete) {
-                    let devices = &inner.config()?.devices;
-                    let name_of = |device| devices.get(&device).ok_or(PoolError::NoDevice);
-                    return Err(JobError::CopyMayBeNewer {
-                        volume: name.into(),
-                        older: name_of(older)?.name.clone(),
-                        other: name_of(other)?.name.clone(),
-                    }
-                    .into());
-                }
-                complete
-            }
-        };
+        let chosen = choose_plex(&inner, &record, &hold, name, believe).await?;
         let mut devices = Vec::new();
         for plex in &mut record.plexes {
             if plex.uuid == chosen {
@@ -98,12 +103,12 @@ impl<D: BlockDevice> Pool<D> {
             }
         }
         let map = map_of(&record)?;
-        let formatting = RegionTracker::create_if_needed(&record, &map, &usable);
-        formatting.await?;
+        RegionTracker::create_if_needed(&record, &map, &usable_devices(&inner)).await?;
         trust_only(&mut record, &[chosen], REASON);
         inner
             .commit(vec![Change::Volume(Box::new(record.clone()))])
             .await?;
+        self.thin().follow(inner.config()?);
         devices.sort();
         self.keeper.record_event(PoolEvent::RollbackAccepted {
             volume: name.into(),
@@ -112,6 +117,57 @@ impl<D: BlockDevice> Pool<D> {
         self.keeper.forget_troubles(record.uuid);
         self.open_in_place(&mut inner, record).await
     }
+}
+
+fn usable_devices<D: BlockDevice>(inner: &Inner<D>) -> Handles<D> {
+    let mut usable = inner.devices.clone();
+    usable.retain(|device, _| inner.is_usable(*device));
+    usable
+}
+
+/// The plex that a volume continues with. Errors call the volume `name`.
+async fn choose_plex<D: BlockDevice>(
+    inner: &Inner<D>,
+    record: &VolumeRecord,
+    hold: &RolledBack,
+    name: &str,
+    believe: Option<&str>,
+) -> Result<Uuid, PoolError> {
+    let devices = &inner.config()?.devices;
+    if let Some(believe) = believe {
+        let device = devices.values().find(|device| device.name == believe);
+        let device = device.ok_or_else(|| PoolError::NoSuchDevice {
+            name: believe.into(),
+        })?;
+        let on_it = record.plexes.iter().filter(|plex| plex.is_on(device.uuid));
+        match on_it.min_by_key(|plex| is_fresh(record, plex)) {
+            Some(plex) => {
+                plex.extents()
+                    .try_for_each(|extent| inner.check_usable(extent.device))?;
+                return Ok(plex.uuid);
+            }
+            // The parts of a thin volume need not all be on the same devices.
+            None if record.thin.is_some() || record.is_slab() => {}
+            None => {
+                let (volume, which) = (name.into(), format!("on device {believe}"));
+                return Err(JobError::NoSuchPlex { volume, which }.into());
+            }
+        }
+    }
+    let complete = complete_plex(record, hold, &usable_devices(inner)).await?;
+    let complete = complete.ok_or_else(|| JobError::NoCopyToAccept {
+        volume: name.into(),
+    })?;
+    let Some((older, other)) = may_be_newer(record, hold, complete) else {
+        return Ok(complete);
+    };
+    let name_of = |device| devices.get(&device).ok_or(PoolError::NoDevice);
+    Err(JobError::CopyMayBeNewer {
+        volume: name.into(),
+        older: name_of(older)?.name.clone(),
+        other: name_of(other)?.name.clone(),
+    }
+    .into())
 }
 
 /// Whether a job is still filling the plex.

@@ -34,8 +34,16 @@ pub(in crate::pool) fn not_served(volume: &str, hold: &RolledBack) -> String {
     // A map is accepted together with the decision about its volume's new space.
     let volume = match StoreKind::in_name(volume) {
         Some((owner, StoreKind::Zeroing)) => format!("{owner} --zero unmarked"),
+        // A slab is accepted together with a thin volume that reads it.
+        _ if StoreKind::slab_in_name(volume).is_some() => "VOLUME".to_owned(),
         _ => volume.to_owned(),
     };
+    if hold.slabs && devices.is_empty() {
+        return format!(
+            "a slab with some of its chunks was given up, or went back to an older state; `ringfence volume accept-older-data \
+             {volume}` serves the older data"
+        );
+    }
     if hold.diverged {
         return format!(
             "{} came from a copy of the pool that was served separately, so the volume's data, grants and fences are not those \

@@ -13,6 +13,7 @@ mod net;
 mod placement;
 mod site;
 mod stalls;
+mod thin;
 mod votes;
 mod witness_down;
 

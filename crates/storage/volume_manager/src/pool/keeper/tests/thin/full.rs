@@ -1,0 +1,154 @@
+//! A pool that has no room for another slab.
+
+use pool_config::SnapshotState;
+
+use super::*;
+use crate::pool::KeepSnapshot;
+
+/// Writes new chunks from `first` on until one is refused, and returns that chunk.
+async fn fill_pool(volume: &Volume<SimDevice>, first: u64) -> u64 {
+    let mut chunk = first;
+    loop {
+        match volume.write(chunk * CHUNK, chunk_of(9)).await {
+            Ok(()) => chunk += 1,
+            Err(error) if error.is_full() => return chunk,
+            Err(error) => panic!("{error}"),
+        }
+    }
+}
+
+#[test]
+fn a_full_pool_refuses_only_new_chunks_and_takes_them_once_a_disk_is_added() {
+    let world = SimWorld::seeded(5200);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[48]).await;
+        let other = pool.volume_create(thin("other", 64, 1, &[])).await.unwrap();
+        put(&other, 0..3, 1).await;
+        let v = pool.volume_create(thin("v", 1024, 1, &[])).await.unwrap();
+        let end = fill_pool(&v, 0).await;
+        let free_bytes = pool.info().await.unwrap().free_bytes;
+        assert!((4 * MIB..7 * MIB).contains(&free_bytes), "{free_bytes}");
+        let shortage = pool.thin().shortages()[&v.record().thin.unwrap().group];
+        assert!(shortage.lasted > Duration::from_secs(18), "{shortage:?}");
+
+        assert_holds(&v, 0..end, 9).await;
+        put(&v, 0..4, 2).await;
+        v.private_region().unwrap().commit(&keys(1)).await.unwrap();
+        pool.volume_create(thin("new", 64, 1, &[])).await.unwrap();
+        pool.volume_delete("other").await.unwrap();
+        assert_eq!(fill_pool(&v, end).await, end + 3);
+
+        let waiting = v.clone();
+        let waiting = spawn(async move { put(&waiting, end + 3..end + 50, 3).await });
+        world.clock().sleep(Duration::from_secs(5)).await;
+        assert!(!waiting.is_done());
+        world.add(48 * MIB, 512);
+        add(&pool, &world, 1).await;
+        until(&world, 5, "the write continues", || waiting.is_done()).await;
+        assert_holds(&v, end + 3..end + 50, 3).await;
+        assert!(pool.thin().shortages().is_empty());
+    });
+}
+
+#[test]
+fn a_mirrored_group_gets_no_slab_with_one_copy_for_lack_of_room() {
+    let world = SimWorld::seeded(5201);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[128, 32]).await;
+        fill_pool(
+            &pool.volume_create(thin("v", 1024, 2, &[])).await.unwrap(),
+            0,
+        )
+        .await;
+        let slabs = config(&pool).await.volumes.into_values();
+        assert!(
+            slabs
+                .filter(|it| it.is_slab())
+                .all(|it| it.plexes.len() == 2)
+        );
+    });
+}
+
+#[test]
+fn a_thick_volume_gets_the_room_of_slabs_that_are_being_emptied() {
+    let world = SimWorld::seeded(5202);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[48]).await;
+        let stays = pool
+            .volume_create(thin("stays", 1024, 1, &[]))
+            .await
+            .unwrap();
+        let mib = pool.info().await.unwrap().free_bytes / MIB - 2;
+        fill_pool(
+            &pool.volume_create(thin("v", 1024, 1, &[])).await.unwrap(),
+            0,
+        )
+        .await;
+        pool.volume_delete("v").await.unwrap();
+        pool.volume_create(request("thick", mib, 1, &[]))
+            .await
+            .unwrap();
+        assert!(pool.thin().slabs().is_empty());
+        pool.volume_delete("thick").await.unwrap();
+        put(&stays, 0..1, 1).await;
+    });
+}
+
+#[test]
+fn snapshots_are_lost_in_order_and_only_if_they_may_be_and_free_something() {
+    let world = SimWorld::seeded(5203);
+    world.run(async {
+        let (pool, events) = thin_pool(&world, &[64]).await;
+        let mut volumes = BTreeMap::new();
+        for (name, on) in [("v", &[][..]), ("other", &[]), ("apart", &["d0"])] {
+            volumes.insert(
+                name,
+                pool.volume_create(thin(name, 1024, 1, on)).await.unwrap(),
+            );
+        }
+        let order = [
+            ("apart", "s"),
+            ("other", "held"),
+            ("other", "s"),
+            ("v", "old"),
+            ("v", "new"),
+            ("v", "same"),
+        ];
+        for ((volume, name), time) in order.into_iter().zip(1..) {
+            put(&volumes[volume], 0..2, time).await;
+            take_snapshot(&pool, volume, name, time as i64).await;
+        }
+        put(&volumes["apart"], 0..2, 7).await;
+        put(&volumes["other"], 0..2, 7).await;
+        let hold = KeepSnapshot {
+            held: Some(true),
+            ..Default::default()
+        };
+        pool.snapshots()
+            .keep(&names(&["other"]), "held", &hold)
+            .await
+            .unwrap();
+
+        let end = fill_pool(&volumes["v"], 2).await;
+        let lost = events.all().into_iter().filter_map(|event| match event {
+            PoolEvent::SnapshotLost {
+                volume, snapshot, ..
+            } => Some(format!("{volume}@{snapshot}")),
+            _ => None,
+        });
+        assert_eq!(Vec::from_iter(lost), ["v@old", "v@new", "other@s"]);
+        assert_eq!(
+            pool.snapshots().get("v", "old").unwrap().1.state,
+            SnapshotState::NoRoom
+        );
+        assert_holds(&volumes["v"], 2..end, 9).await;
+        let (other, held) = pool.snapshots().get("other", "held").unwrap();
+        assert!(
+            other
+                .read_snapshot(held.uuid, 0, CHUNK as usize)
+                .await
+                .unwrap()
+                == chunk_of(2)
+        );
+    });
+}

@@ -1,0 +1,246 @@
+//! From the creation of a thin volume to its deletion.
+
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+use super::*;
+use crate::pool::Feature;
+use block::simulation::Stop;
+
+#[test]
+fn a_thin_volume_is_written_grown_reopened_and_leaves_nothing() {
+    for copies in [1, 2] {
+        let world = SimWorld::seeded(5000);
+        let world = world.run(async {
+            let (pool, _) = thin_pool(&world, &[64; 3]).await;
+            let v = pool
+                .volume_create(thin("v", 1 << 20, copies, &[]))
+                .await
+                .unwrap();
+            assert!(pool.thin().slabs().is_empty());
+            assert_holds(&v, 0..2, 0).await;
+            put(&v, 0..70, 1).await;
+            let end = v.size_bytes() / CHUNK;
+            pool.volume_grow("v", 2 << 40).await.unwrap();
+            put(&v, end..end + 1, 2).await;
+            assert_eq!(used_slots(&pool), 71);
+            for slab in pool.thin().slabs() {
+                assert_eq!(
+                    pool.thin().slab(slab.number).unwrap().record().plexes.len(),
+                    copies
+                );
+            }
+            world.after(Stop::PowerCut, 1)
+        });
+        world.run(async {
+            let (pool, _) = restart(&world, &[0, 1, 2]).await;
+            let v = pool.volume("v").unwrap();
+            v.private_region().unwrap().commit(&keys(1)).await.unwrap();
+            let end = v.size_bytes() / CHUNK / 2;
+            assert_holds(&v, 0..70, 1).await;
+            assert_holds(&v, end..end + 1, 2).await;
+            assert_holds(&v, end + 1..end + 3, 0).await;
+            delete_all(&world, &pool).await;
+        });
+    }
+}
+
+#[test]
+fn bad_requests_and_older_servers_are_refused() {
+    let world = SimWorld::seeded(5001);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[64]).await;
+        let chunked = |bytes, request| CreateVolume {
+            chunk_bytes: Some(bytes),
+            ..request
+        };
+        for (request, reason) in [
+            (
+                chunked(65_536, request("v", 1, 1, &[])),
+                "only a thin volume",
+            ),
+            (chunked(1000, thin("v", 1, 1, &[])), "64K or 256K"),
+            (thin("v", 256 << 20, 1, &[]), "at most 255 TiB"),
+        ] {
+            let refusal = pool.volume_create(request).await.map(drop).unwrap_err();
+            assert!(refusal.to_string().contains(reason), "{refusal}");
+        }
+        pool.withhold([Feature::Thin].into());
+        let refusal = pool.volume_create(thin("v", 1, 1, &[])).await.map(drop);
+        assert!(matches!(refusal, Err(PoolError::HeadTooOld { .. })));
+        pool.withhold(BTreeSet::new());
+        let v = pool
+            .volume_create(chunked(256 << 10, thin("v", 256 << 20, 1, &[])))
+            .await;
+        put(&v.unwrap(), 0..4, 1).await;
+        assert_eq!(used_slots(&pool), 1);
+        let refusal = pool.volume_grow("v", 1 << 50).await;
+        assert!(matches!(refusal, Err(PoolError::InvalidSize { .. })));
+        delete_all(&world, &pool).await;
+    });
+}
+
+#[test]
+fn volumes_share_slabs_only_with_those_of_the_same_shape() {
+    let world = SimWorld::seeded(5002);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[64; 3]).await;
+        let mut groups = Vec::new();
+        for request in [
+            thin("a", 8, 1, &[]),
+            thin("b", 16, 1, &[]),
+            thin("c", 8, 2, &[]),
+            thin("d", 8, 1, &["d2"]),
+        ] {
+            let volume = pool.volume_create(request).await.unwrap();
+            put(&volume, 0..1, 1).await;
+            groups.push(volume.record().thin.unwrap().group);
+        }
+        assert_eq!(groups[0], groups[1]);
+        assert_eq!(BTreeSet::from_iter(&groups).len(), 3);
+        let slabs = pool.thin().slabs();
+        assert_eq!(slabs.len(), 3);
+        let confined = slabs.iter().find(|slab| slab.group == groups[3]).unwrap();
+        let record = pool.thin().slab(confined.number).unwrap().record();
+        let d2 = pool.devices().get("d2").await.unwrap().uuid;
+        assert_eq!(record.placement, [d2]);
+        assert!(record.plexes[0].extents().all(|extent| extent.device == d2));
+    });
+}
+
+#[test]
+fn the_next_slab_is_there_before_a_write_needs_it_and_empty_ones_go() {
+    let world = SimWorld::seeded(5003);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[64]).await;
+        let v = pool.volume_create(thin("v", 64, 1, &[])).await.unwrap();
+        put(&v, 0..27, 1).await;
+        world.clock().sleep(Duration::from_secs(3)).await;
+        let branch = v.record().thin.unwrap().branch;
+        assert_eq!(config(&pool).await.branches[&branch].slabs.len(), 2);
+        put(&v, 27..200, 1).await;
+        assert!(pool.thin().slabs().len() >= 7);
+        v.write_zeroes(0, 200 * CHUNK, true).await.unwrap();
+        until(&world, 30, "one slab is left", || {
+            pool.thin().slabs().len() == 1
+        })
+        .await;
+        assert_holds(&v, 0..200, 0).await;
+    });
+}
+
+#[test]
+fn a_hard_disk_zeroes_no_slab_and_shows_no_old_data() {
+    let world = SimWorld::seeded(5004);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[512]).await;
+        world.hard_disk(0, 40 * MIB);
+        pool.thin().set_sizes(ThinSizes::default());
+        let zeroed = Arc::new(AtomicU64::new(0));
+        let counter = zeroed.clone();
+        world.observe(move |landing| {
+            counter.fetch_add(landing.data.map_or(landing.length_bytes, |_| 0), SeqCst);
+        });
+        let old = pool.volume_create(thin("old", 4096, 1, &[])).await.unwrap();
+        let new = pool.volume_create(thin("new", 4096, 1, &[])).await.unwrap();
+        put(&old, 0..64, 7).await;
+        assert!(pool.thin().slab(0).unwrap().size_bytes() > 100 * MIB);
+        pool.volume_delete("old").await.unwrap();
+        until(&world, 30, "the slots are free", || used_slots(&pool) == 0).await;
+        for chunk in 0..64 {
+            new.write(chunk * CHUNK, filled(0)).await.unwrap();
+        }
+        assert_holds(&new, 0..64, 0).await;
+        assert!(zeroed.load(SeqCst) < 16 * MIB, "{zeroed:?}");
+    });
+}
+
+#[test]
+fn a_branch_that_nothing_names_is_merged_into_its_only_child() {
+    let world = SimWorld::seeded(5005);
+    let world = world.run(async {
+        let (pool, _) = thin_pool(&world, &[64]).await;
+        put(
+            &pool.volume_create(thin("v0", 8, 1, &[])).await.unwrap(),
+            0..40,
+            100,
+        )
+        .await;
+        for step in 1..4 {
+            let old = format!("v{}", step - 1);
+            take_snapshot(&pool, &old, "s", 0).await;
+            put(
+                &*clone_of(&pool, &old, "s", &format!("v{step}")).await,
+                step..step + 1,
+                step,
+            )
+            .await;
+            pool.snapshots()
+                .delete(&names(&[&old]), "s", false)
+                .await
+                .unwrap();
+            pool.volume_delete(&old).await.unwrap();
+        }
+        world.clock().sleep(Duration::from_secs(20)).await;
+        assert_eq!(
+            (config(&pool).await.branches.len(), used_slots(&pool)),
+            (1, 40)
+        );
+        world.after(Stop::PowerCut, 1)
+    });
+    world.run(async {
+        let v = restart(&world, &[0]).await.0.volume("v3").unwrap();
+        for chunk in 0..40 {
+            let number = if (1..4).contains(&chunk) { chunk } else { 100 };
+            assert_holds(&v, chunk..chunk + 1, number).await;
+        }
+    });
+}
+
+#[test]
+fn two_thousand_volumes_cost_one_commit_each_and_nothing_at_rest() {
+    const VOLUMES: u64 = 2000;
+    let world = SimWorld::seeded(5006);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[64 << 10]).await;
+        pool.thin().set_sizes(ThinSizes {
+            chunk_bytes: 4096,
+            ..ThinSizes::default()
+        });
+        let commits = async || pool.info().await.unwrap().config_sequence;
+        let before = commits().await;
+        for number in 0..VOLUMES {
+            pool.volume_create(thin(&format!("v{number}"), 1024, 1, &[]))
+                .await
+                .unwrap();
+        }
+        assert_eq!(commits().await - before, VOLUMES);
+        let (before, volumes) = (commits().await, pool.volumes());
+        let writes = volumes
+            .iter()
+            .map(|it| block::join::boxed(it.write(0, filled(1))));
+        assert!(
+            block::join::join_all(writes)
+                .await
+                .iter()
+                .all(Result::is_ok)
+        );
+        assert!(
+            commits().await - before < 10,
+            "{}",
+            commits().await - before
+        );
+        assert_eq!(pool.thin().slabs().len(), 1);
+
+        world.clock().sleep(Duration::from_secs(20)).await;
+        let before = (commits().await, pool.thin().surveys());
+        world.record();
+        world.clock().sleep(Duration::from_secs(20)).await;
+        assert_eq!((commits().await, pool.thin().surveys()), before);
+        assert_eq!(world.history(), (0, 0));
+        pool.grant("v7", "iqn.2026-11.test:a", pool_config::Access::Rw)
+            .await
+            .unwrap();
+        world.clock().sleep(Duration::from_secs(2)).await;
+        assert_eq!(pool.thin().surveys(), before.1);
+    });
+}

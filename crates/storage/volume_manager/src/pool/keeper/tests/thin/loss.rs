@@ -1,0 +1,304 @@
+//! Slabs that are missing, damaged or reverted, and a configuration that is older than the slabs.
+
+use pool_device::counter::Counters;
+use reservation::LostUntil;
+
+use super::super::rolled_back::{RECORDED, start};
+use super::*;
+use crate::pool::{Lack, Recovery};
+use block::simulation::Stop;
+
+/// Volumes `a` and `b` share a slab on d0, and `c` has one on d1. The own copies of `a` and `b` are on other disks.
+async fn three_volumes(world: &SimWorld, pool: &TestPool) {
+    for (disk, mib) in [(0, 64), (1, 64), (2, 64), (3, 128)] {
+        world.add(mib * MIB, 512);
+        if disk > 0 {
+            add(pool, world, disk).await;
+        }
+    }
+    prepare(pool).await;
+    for request in [
+        thin("a", 8, 1, &[]),
+        thin("b", 8, 1, &[]),
+        thin("c", 8, 1, &["d1"]),
+    ] {
+        pool.volume_create(request).await.unwrap();
+    }
+    pool.volume_create(request("filler", 80, 1, &["d3"]))
+        .await
+        .unwrap();
+    add(pool, world, 0).await;
+    for (name, number) in [("a", 1), ("b", 2), ("c", 3)] {
+        put(&pool.volume(name).unwrap(), 0..2, number).await;
+    }
+    let d0 = pool.devices().get("d0").await.unwrap().uuid;
+    assert!(pool.thin().slab(0).unwrap().record().plexes[0].is_on(d0));
+}
+
+async fn with_three_volumes(world: &SimWorld) -> TestPool {
+    let (pool, _) = start(world, &[], Counters::new()).await;
+    three_volumes(world, &pool).await;
+    pool
+}
+
+/// Checks that `a` and `b` have their keys and no data, and that `c` works. Returns the advice for `a`.
+async fn only_readers_stop(pool: &TestPool) -> String {
+    for name in ["a", "b"] {
+        let volume = pool.volume(name).unwrap();
+        assert!(get(&volume, 0).await.is_err());
+        volume
+            .private_region()
+            .unwrap()
+            .commit(&keys(5))
+            .await
+            .unwrap();
+    }
+    let c = pool.volume("c").unwrap();
+    assert_holds(&c, 0..2, 3).await;
+    assert_eq!(pool.thin().trouble(&c), None);
+    let trouble = pool.thin().trouble(&pool.volume("a").unwrap()).unwrap();
+    assert!(trouble.reason.contains("slab:0"), "{trouble:?}");
+    trouble.advice
+}
+
+/// Checks that `b` waits for an operator after `a` was accepted, and accepts it.
+async fn accept_b(pool: &TestPool) -> Arc<Volume<SimDevice>> {
+    let fault = pool.volume_reopen("b").await.unwrap().fault().unwrap();
+    assert!(fault.contains("accept-older-data b"), "{fault}");
+    pool.volume_accept_rollback("b", None).await.unwrap()
+}
+
+#[test]
+fn a_missing_slab_stops_its_readers_as_forecast_until_its_device_returns() {
+    let world = SimWorld::seeded(5300);
+    let world = world.run(async {
+        let pool = with_three_volumes(&world).await;
+        let devices = pool.devices().list().await;
+        let others = devices
+            .iter()
+            .filter(|it| it.name != "d0")
+            .map(|it| it.uuid);
+        let forecast = pool.forecasts().with(&others.collect()).await;
+        assert_eq!(
+            forecast.examples,
+            [("a".into(), Lack::Data), ("b".into(), Lack::Data)]
+        );
+        world.after(Stop::Kill, 1)
+    });
+    world.run(async {
+        let (pool, _) = start(&world, &[1, 2, 3], Counters::new()).await;
+        assert!(
+            only_readers_stop(&pool)
+                .await
+                .contains("bring its devices back")
+        );
+        world.clock().sleep(Duration::from_secs(10)).await;
+        pool.devices()
+            .online("d0", source(&world, 0))
+            .await
+            .unwrap();
+        assert_holds(&pool.volume("a").unwrap(), 0..2, 1).await;
+    });
+}
+
+#[test]
+fn an_entry_that_a_failed_disk_has_lost_is_written_again_when_the_disk_returns() {
+    (5304..5310).for_each(lose_an_entry);
+}
+
+fn lose_an_entry(seed: u64) {
+    let world = SimWorld::seeded(seed);
+    let world = world.run(async {
+        let pool = with_three_volumes(&world).await;
+        let a = pool.volume("a").unwrap();
+        a.write(5 * CHUNK, chunk_of(4)).await.unwrap();
+        let published = pool.inner.published();
+        published
+            .devices
+            .values()
+            .find(|it| it.name() == "d0")
+            .unwrap()
+            .fail("it has lost power");
+        world.power_cycle(0);
+        pool.devices()
+            .online("d0", source(&world, 0))
+            .await
+            .unwrap();
+        put(&a, 5..6, 6).await;
+        world.after(Stop::PowerCut, 1)
+    });
+    world.run(async {
+        let (pool, _) = start(&world, &[0, 1, 2, 3], Counters::new()).await;
+        assert_holds(&pool.volume("a").unwrap(), 5..6, 6).await;
+    });
+}
+
+#[test]
+fn a_slab_that_is_lost_or_damaged_can_be_given_up_or_deleted_with_its_volumes() {
+    for (is_damaged, is_given_up) in [(false, true), (true, true), (false, false)] {
+        let world = SimWorld::seeded(5301);
+        let world = world.run(async {
+            let pool = with_three_volumes(&world).await;
+            let refusal = pool.thin().give_up_lost_slabs("a").await;
+            assert!(matches!(
+                refusal,
+                Err(PoolError::Job(JobError::Nothing { .. }))
+            ));
+            let extent = pool.thin().slab(0).unwrap().record().plexes[0].columns[0].extents[0];
+            let after = world.after(Stop::Kill, 1);
+            let geometry = volume::thin::Geometry::new(2 * MIB, CHUNK as u32, true).unwrap();
+            for table in geometry.table_offsets().filter(|_| is_damaged) {
+                after.overwrite(0, extent.offset_bytes + table, &filled(666));
+            }
+            after
+        });
+        world.run(async {
+            let disks = if is_damaged {
+                &[0, 1, 2, 3][..]
+            } else {
+                &[1, 2, 3]
+            };
+            let (pool, events) = start(&world, disks, Counters::new()).await;
+            pool.thin().set_sizes(small_sizes());
+            assert!(
+                only_readers_stop(&pool)
+                    .await
+                    .contains("a --without-lost-slabs")
+            );
+            world.clock().sleep(Duration::from_secs(20)).await;
+            let damage = events
+                .all()
+                .into_iter()
+                .filter(|it| matches!(it, PoolEvent::SlabDamaged { stopped: 2, .. }));
+            assert_eq!(damage.count(), usize::from(is_damaged));
+            let refusal = pool
+                .volume_accept_rollback("a", None)
+                .await
+                .map(drop)
+                .unwrap_err();
+            assert!(
+                refusal.to_string().contains("--without-lost-slabs"),
+                "{refusal}"
+            );
+            if is_given_up {
+                pool.thin().give_up_lost_slabs("a").await.unwrap();
+                let a = pool.volume_accept_rollback("a", None).await.unwrap();
+                assert_holds(&a, 0..2, 0).await;
+                put(&a, 0..1, 4).await;
+                assert_holds(&*accept_b(&pool).await, 0..2, 0).await;
+            } else {
+                pool.volume_delete("a").await.unwrap();
+                pool.volume_delete("b").await.unwrap();
+            }
+            until(&world, 30, "the slab is gone", || {
+                pool.thin().slab(0).is_none()
+            })
+            .await;
+            assert_holds(&pool.volume("c").unwrap(), 0..2, 3).await;
+        });
+    }
+}
+
+#[test]
+fn a_reverted_slab_stops_its_readers_until_each_is_accepted() {
+    for is_running in [true, false] {
+        let world = SimWorld::seeded(5302);
+        world.run(async {
+            let mut pool = with_three_volumes(&world).await;
+            world.clock().sleep(2 * RECORDED).await;
+            let old = world.image(0);
+            put(&pool.volume("a").unwrap(), 0..4, 5).await;
+            take_snapshot(&pool, "a", "s", 0).await;
+            world.clock().sleep(2 * RECORDED).await;
+            let check = async |pool: &TestPool| {
+                assert!(
+                    only_readers_stop(pool)
+                        .await
+                        .ends_with("accept-older-data a'")
+                );
+                let a = pool.volume_accept_rollback("a", None).await.unwrap();
+                assert_holds(&a, 0..2, 1).await;
+                assert_holds(&a, 2..4, 0).await;
+                assert!(!a.record().snapshots[0].is_good());
+                assert_holds(&*accept_b(pool).await, 0..2, 2).await;
+            };
+            if is_running {
+                world.swap(0, old);
+                world.reconnect(0);
+                assert!(get(&pool.volume("a").unwrap(), 0).await.is_err());
+                pool.devices()
+                    .online("d0", source(&world, 0))
+                    .await
+                    .unwrap();
+            } else {
+                let next = world.after(Stop::Kill, 1);
+                next.swap(0, old);
+                pool = start(&next, &[0, 1, 2, 3], Counters::new()).await.0;
+            }
+            check(&pool).await;
+        });
+    }
+}
+
+#[test]
+fn after_a_recovery_nothing_is_erased_until_the_operator_agrees() {
+    let world = SimWorld::seeded(5303);
+    let (world, next_branch) = world.run(async {
+        let (pool, _) = thin_pool(&world, &[64; 3]).await;
+        put(
+            &pool.volume_create(thin("a", 8, 1, &["d0"])).await.unwrap(),
+            0..2,
+            1,
+        )
+        .await;
+        let b = pool.volume_create(thin("b", 8, 1, &["d0"])).await.unwrap();
+        world.clock().sleep(Duration::from_secs(3)).await;
+        // The configuration on d0 misses what follows: the slab that `b` lists, and the branch of `c`.
+        let mut devices = config(&pool).await.devices.into_values();
+        let start = pool_device::label::CONFIG_OFFSET_BYTES;
+        let mut old = vec![
+            0;
+            devices
+                .find(|it| it.name == "d0")
+                .unwrap()
+                .config_length_bytes() as usize
+        ];
+        world.image(0).read(start, &mut old);
+        put(&b, 0..2, 2).await;
+        put(
+            &pool.volume_create(thin("c", 8, 1, &["d0"])).await.unwrap(),
+            0..3,
+            3,
+        )
+        .await;
+        let after = world.after(Stop::Kill, 1);
+        after.overwrite(0, start, &old);
+        (after, config(&pool).await.pool.next_branch)
+    });
+    world.run(async {
+        let recovery = Recovery::survey(vec![source(&world, 0)], None, world.clock())
+            .await
+            .unwrap();
+        assert!(recovery.info().volumes.iter().all(|volume| volume.complete));
+        recovery.go_on().await.unwrap();
+        let (pool, _) = restart(&world, &[0]).await;
+        assert!(config(&pool).await.pool.next_branch > next_branch + 1000);
+        for (name, number) in [("a", 1), ("b", 2)] {
+            let token = pool.keys_recovery().inspect(name).await.unwrap().versions[0].token;
+            let volume = pool
+                .keys_recovery()
+                .recover(name, "d0", token, LostUntil::Registered)
+                .await;
+            assert_holds(&volume.unwrap(), 0..2, number).await;
+        }
+        pool.volume_delete("a").await.unwrap();
+        world.clock().sleep(Duration::from_secs(20)).await;
+        assert!(pool.thin().is_reclaim_held());
+        assert_eq!(used_slots(&pool), 7);
+        pool.thin().reclaim().await.unwrap();
+        until(&world, 30, "the rest is erased", || used_slots(&pool) == 2).await;
+        assert!(pool.thin().reclaim().await.is_err());
+        assert_holds(&pool.volume("b").unwrap(), 0..2, 2).await;
+        delete_all(&world, &pool).await;
+    });
+}

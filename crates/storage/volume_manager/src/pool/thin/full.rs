@@ -1,0 +1,238 @@
+//! A full pool. Empty slabs are deleted first. If a guest's write still has no slot, snapshots are given up one at a time.
+//!
+//! The commit that records the loss is also what tells the map, so no slot of a snapshot is reused before its loss is durable.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::BlockDevice;
+use pool_config::{Reader, SnapshotRecord, SnapshotState, VolumeRecord};
+use uuid::Uuid;
+use volume::Volume;
+use volume::thin::{Demand, SlabState};
+
+use super::groups::group_of;
+use super::survey::{Removal, is_empty};
+use crate::pool::PoolError;
+use crate::pool::keeper::PoolEvent;
+use crate::pool::parts::ThinVolumes;
+
+/// How long a write waits for room before the first snapshot is given up, and then before each further one.
+const FIRST_PATIENCE: Duration = Duration::from_secs(2);
+const NEXT_PATIENCE: Duration = Duration::from_millis(500);
+/// How long it waits instead while slots are being freed. A command that needs room waits as long.
+const FREEING_PATIENCE: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Writes that found no slot count as waiting for this long after the last attempt to find them one.
+const STILL_WAITING: Duration = Duration::from_secs(1);
+/// How long the room of deleted slabs is left to whatever needed it.
+const YIELDING: Duration = Duration::from_secs(5);
+
+/// The writes of a group that found no slot.
+#[derive(Clone, Copy)]
+pub(super) struct Waiting {
+    since: Duration,
+    last_seen: Duration,
+    last_loss: Option<Duration>,
+}
+
+/// The last time that writes to a group's volumes waited because the pool was full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shortage {
+    /// For how long writes waited without a pause. A write fails after 20 s.
+    pub lasted: Duration,
+    /// How long ago that ended. `None` while they wait.
+    pub ended_ago: Option<Duration>,
+}
+
+/// Whether a full pool may take a snapshot of this volume.
+fn is_expendable(record: &VolumeRecord, snapshot: &SnapshotRecord) -> bool {
+    let is_kept = snapshot.reserved || snapshot.held || snapshot.last_sent;
+    let is_needed = record.restoring == Some(snapshot.uuid)
+        || snapshot.readers.values().any(|it| *it == Reader::Clone);
+    snapshot.is_good() && snapshot.branch.is_some() && !is_kept && !is_needed
+}
+
+impl<D: BlockDevice> ThinVolumes<'_, D> {
+    /// The groups whose writes have waited for room, since the pool was opened.
+    pub fn shortages(self) -> BTreeMap<Uuid, Shortage> {
+        let now = self.pool.clock.now();
+        let shortage = |waiting: &Waiting| Shortage {
+            lasted: waiting.last_seen.saturating_sub(waiting.since),
+            ended_ago: Some(now.saturating_sub(waiting.last_seen)).filter(|it| *it > STILL_WAITING),
+        };
+        let memory = self.memory();
+        memory
+            .shortages
+            .iter()
+            .map(|(group, it)| (*group, shortage(it)))
+            .collect()
+    }
+
+    /// Whether slots may soon become free without any help.
+    fn is_freeing(self) -> bool {
+        let mut slabs = self.slabs().into_iter();
+        slabs.any(|it| it.freeing_slots > 0 || matches!(it.state, SlabState::Loading))
+            || !self.map().families_with_work().is_empty()
+    }
+
+    /// Deletes all empty slabs, because something else needs their room. It first waits for those that are being emptied.
+    pub(in crate::pool) async fn release_room(self) {
+        if !self.is_in_use() || self.is_reclaim_held() {
+            return;
+        }
+        let (clock, began) = (&self.pool.clock, self.pool.clock.now());
+        while self.is_freeing()
+            && self.pool.keeper.is_running()
+            && clock.now() < began + FREEING_PATIENCE
+        {
+            clock.sleep(POLL_INTERVAL).await;
+        }
+        if let Err(error) = self.delete_empty_slabs(None).await {
+            tracing::warn!(%error, "the empty slabs could not be deleted");
+        }
+    }
+
+    /// Deletes the empty slabs of all groups but one. Returns whether there were any.
+    async fn delete_empty_slabs(self, except: Option<Uuid>) -> Result<bool, PoolError> {
+        let inner = self.pool.settled().await?;
+        let mut slabs = self.finished_slabs();
+        slabs.retain(|_, slab| is_empty(slab) && Some(slab.group) != except);
+        if !slabs.is_empty() {
+            self.memory().no_spares_until = self.pool.clock.now() + YIELDING;
+        }
+        self.remove_unused(inner, Removal::of_slabs(slabs.into_keys().collect()))
+            .await
+    }
+
+    /// Makes room for the waiting writes of a group that cannot get another slab.
+    pub(super) async fn relieve(self, group: Uuid) -> Result<(), PoolError> {
+        if self.delete_empty_slabs(Some(group)).await? {
+            return Ok(());
+        }
+        let mut demands = self.map().demand();
+        demands.retain(|demand| demand.group == group && demand.is_waiting);
+        if demands.is_empty() {
+            return Ok(());
+        }
+        let (now, waiting) = (self.pool.clock.now(), self.note_waiting(group));
+        let patience = match waiting.last_loss {
+            _ if self.is_freeing() => FREEING_PATIENCE,
+            Some(_) => NEXT_PATIENCE,
+            None => FIRST_PATIENCE,
+        };
+        if now < waiting.last_loss.unwrap_or(waiting.since) + patience || self.is_reclaim_held() {
+            return Ok(());
+        }
+        let Some((volume, snapshot)) = self.choose_snapshot(group, &demands).await else {
+            return Ok(());
+        };
+        self.give_up(&volume, snapshot).await?;
+        if let Some(waiting) = self.memory().shortages.get_mut(&group) {
+            waiting.last_seen = self.pool.clock.now();
+            waiting.last_loss = Some(waiting.last_seen);
+        }
+        Ok(())
+    }
+
+    /// Notes that writes of a group wait now.
+    fn note_waiting(self, group: Uuid) -> Waiting {
+        let now = self.pool.clock.now();
+        let fresh = Waiting {
+            since: now,
+            last_seen: now,
+            last_loss: None,
+        };
+        let mut memory = self.memory();
+        let waiting = memory.shortages.entry(group).or_insert(fresh);
+        if now > waiting.last_seen + STILL_WAITING {
+            *waiting = fresh;
+        }
+        waiting.last_seen = now;
+        *waiting
+    }
+
+    /// Notes that the waiting writes of a group got a slab, so that the next ones begin to wait from the start.
+    pub(super) fn end_shortage(self, group: Uuid) {
+        self.memory().shortages.remove(&group);
+    }
+
+    /// The oldest snapshot whose loss frees a slot of the group. Those of the waiting volumes come first. A group has one tenant.
+    async fn choose_snapshot(
+        self,
+        group: Uuid,
+        demands: &[Demand],
+    ) -> Option<(Arc<Volume<D>>, Uuid)> {
+        // A transfer or the filling of a clone can wait for an operator.
+        let has_guests = |it: &Arc<Volume<D>>| !it.is_restoring() && it.record().origin.is_none();
+        let waiting = demands
+            .iter()
+            .filter_map(|it| self.pool.volume_with(it.volume));
+        let waiting: Vec<Uuid> = waiting.filter(has_guests).map(|it| it.uuid()).collect();
+        if waiting.is_empty() {
+            return None;
+        }
+        let mut candidates = Vec::new();
+        for volume in self.pool.volumes() {
+            let record = volume.record();
+            if group_of(&record) != Some(group) || volume.is_restoring() {
+                continue;
+            }
+            for snapshot in record
+                .snapshots
+                .iter()
+                .filter(|it| is_expendable(&record, it))
+            {
+                let order = (
+                    !waiting.contains(&record.uuid),
+                    snapshot.time_ms,
+                    snapshot.generation,
+                );
+                candidates.extend(
+                    snapshot
+                        .branch
+                        .map(|it| (order, it, snapshot.uuid, volume.clone())),
+                );
+            }
+        }
+        candidates.sort_by_key(|(order, ..)| *order);
+        for (_, branch, snapshot, volume) in candidates {
+            // A family whose tables cannot be read frees nothing.
+            let Ok(usage) = self.map().usage(branch).await else {
+                continue;
+            };
+            if usage
+                .readers
+                .get(&snapshot)
+                .is_some_and(|it| it.own_bytes > 0)
+            {
+                return Some((volume, snapshot));
+            }
+        }
+        None
+    }
+
+    /// Records a snapshot as lost, unless it was held or deleted meanwhile.
+    async fn give_up(self, volume: &Arc<Volume<D>>, snapshot: Uuid) -> Result<(), PoolError> {
+        let mut inner = self.pool.settled().await?;
+        let mut lost = None;
+        let edit = self.pool.edit(&inner, volume, |record| {
+            let is_it = |it: &SnapshotRecord| it.uuid == snapshot && is_expendable(record, it);
+            if let Some(at) = record.snapshots.iter().position(is_it) {
+                record.snapshots[at].state = SnapshotState::NoRoom;
+                lost = Some(PoolEvent::SnapshotLost {
+                    volume: record.name.clone(),
+                    snapshot: record.snapshots[at].name.clone(),
+                    reason: "the pool was full, and a write to a thin volume needed its room"
+                        .into(),
+                });
+            }
+            Ok(())
+        })?;
+        self.pool.commit(&mut inner, vec![edit], Vec::new()).await?;
+        lost.into_iter()
+            .for_each(|event| self.pool.keeper.record_event(event));
+        Ok(())
+    }
+}

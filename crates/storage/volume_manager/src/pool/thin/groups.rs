@@ -1,0 +1,92 @@
+//! Groups: the thin volumes that put their new chunks into the same slabs.
+
+use pool_config::{Config, PlexLayout, RelocationGoal, VolumeRecord};
+use pool_device::fresh_uuid::fresh_uuid;
+use uuid::Uuid;
+
+use crate::pool::LayoutRequest;
+use crate::pool::jobs::request_of;
+use crate::pool::stores::lasting_plexes;
+
+/// What the volumes of a group have in common, and what its slabs are made like.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Shape {
+    tenant: Option<String>,
+    pub(super) copies: usize,
+    pub(super) layout: LayoutRequest,
+    /// The devices that it is restricted to, sorted; empty for any.
+    pub(super) placement: Vec<Uuid>,
+    pub(super) chunk_bytes: u32,
+}
+
+impl Shape {
+    /// The shape that a volume has when its job is done.
+    fn of(record: &VolumeRecord, chunk_bytes: u32) -> Self {
+        let (copies, layout, placement) = match record.relocation_goal() {
+            Some(goal) => (goal.copies, layout_of(goal), &goal.placement),
+            None => (
+                lasting_plexes(record).count(),
+                lasting_plexes(record)
+                    .next()
+                    .map(request_of)
+                    .unwrap_or_default(),
+                record
+                    .job
+                    .as_ref()
+                    .map_or(&record.placement, |job| &job.placement),
+            ),
+        };
+        let mut placement = placement.clone();
+        placement.sort_unstable();
+        Shape {
+            tenant: record.tenant().map(str::to_owned),
+            copies,
+            layout,
+            placement,
+            chunk_bytes,
+        }
+    }
+
+    /// The shape of a volume's chunks, if it has any.
+    pub(super) fn of_member(record: &VolumeRecord) -> Option<Self> {
+        Some(Shape::of(record, record.written_branch()?.chunk_bytes))
+    }
+
+    /// The shape of a group's new slabs. If its volumes differ, one that is moving there decides, or else the one with the most
+    /// copies.
+    pub(super) fn of_group(config: &Config, group: Uuid) -> Option<Self> {
+        let members = config
+            .volumes
+            .values()
+            .filter(|it| group_of(it) == Some(group));
+        Shape::of_member(
+            members
+                .max_by_key(|it| (it.relocation_goal().is_some(), lasting_plexes(it).count()))?,
+        )
+    }
+}
+
+fn layout_of(goal: &RelocationGoal) -> LayoutRequest {
+    match goal.layout {
+        PlexLayout::Linear => LayoutRequest::Linear,
+        PlexLayout::Striped { stripe_unit_bytes } => LayoutRequest::Striped {
+            columns: Some(goal.columns),
+            stripe_unit_bytes: Some(stripe_unit_bytes),
+        },
+    }
+}
+
+/// The group whose slabs take the new chunks of a volume.
+pub(super) fn group_of(record: &VolumeRecord) -> Option<Uuid> {
+    record.written_branch().map(|thin| thin.group)
+}
+
+/// The group of the other thin volumes with the tenant, copies, layout and placement of `record`, or else a new one.
+pub(in crate::pool) fn group_for(config: &Config, record: &VolumeRecord, chunk_bytes: u32) -> Uuid {
+    let shape = Some(Shape::of(record, chunk_bytes));
+    let mut others = config.volumes.values().filter(|it| it.uuid != record.uuid);
+    others
+        .find(|other| other.tenant() == record.tenant() && Shape::of_member(other) == shape)
+        .and_then(group_of)
+        .unwrap_or_else(fresh_uuid)
+}

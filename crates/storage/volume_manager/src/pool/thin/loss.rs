@@ -1,0 +1,280 @@
+//! Slabs that are missing, damaged or reverted. The map stops the data of the volumes that read one, and of no others.
+//!
+//! An operator can continue without the slab, or with its older state. That changes the data of every volume that reads it, so
+//! each of them must be accepted by itself:
+//!
+//! 1. One commit marks those volumes as [`RolledBack`](pool_config::RolledBack), and their snapshots as lost.
+//! 2. The volumes are closed, and get a fault.
+//! 3. The slab is deleted, or its older state is accepted.
+//!
+//! After a crash before the last step the slab still stops its volumes, and the command can be repeated.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::BlockDevice;
+use pool_config::{Config, SnapshotState, StoreKind, VolumeKey, VolumeRecord};
+use volume::Volume;
+use volume::thin::SlabError;
+
+use super::branches::{reading, slabs_of};
+use super::survey::{Removal, is_broken};
+use crate::pool::devices::not_served;
+use crate::pool::jobs::JobError;
+use crate::pool::keeper::PoolEvent;
+use crate::pool::open::with_fault;
+use crate::pool::parts::ThinVolumes;
+use crate::pool::{Inner, PoolError};
+
+/// How long the I/O of a volume may take to end.
+const CLOSE_PATIENCE: Duration = Duration::from_secs(20);
+
+/// Why the data of a thin volume is not served.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SlabTrouble {
+    /// The name of the slab.
+    pub slab: String,
+    /// The slab is there, but its disk went back to an older state.
+    pub is_reverted: bool,
+    /// What is wrong, with the name of the slab.
+    pub reason: String,
+    /// What to do.
+    pub advice: String,
+}
+
+/// Why a slab that was opened cannot be used.
+pub(super) fn why_unusable<D: BlockDevice>(slab: &Volume<D>) -> Option<String> {
+    let (fault, record) = (slab.fault()?, slab.record());
+    Some(match record.rolled_back {
+        Some(_) => format!(
+            "{} is on a disk that went back to an older state",
+            record.name
+        ),
+        None => format!("{} is not available: {fault}", record.name),
+    })
+}
+
+/// The thin volumes whose present data is in any of these slabs.
+fn stopped_by<'a>(
+    config: &'a Config,
+    slabs: &BTreeSet<u16>,
+) -> impl Iterator<Item = &'a VolumeRecord> + use<'a> {
+    let branches = reading(config, slabs);
+    let volumes = config.volumes.values();
+    volumes.filter(move |it| it.thin.is_some_and(|thin| branches.contains(&thin.branch)))
+}
+
+impl<D: BlockDevice> ThinVolumes<'_, D> {
+    /// Reads the table of a slab, and reports damage once.
+    pub(super) async fn load(self, number: u16) -> Result<(), PoolError> {
+        let (slab, loaded) = (
+            StoreKind::slab_name(number),
+            self.map().load_slab(number).await,
+        );
+        let problem = match loaded {
+            Ok(()) => {
+                self.memory().damaged.remove(&number);
+                return Ok(());
+            }
+            Err(SlabError::Volume(error)) => return Err(error.into()),
+            Err(damage) => damage.to_string(),
+        };
+        let inner = self.pool.inner.lock().await;
+        let stopped = stopped_by(inner.config()?, &BTreeSet::from([number])).count();
+        if stopped > 0 && self.memory().damaged.insert(number) {
+            self.pool.keeper.record_event(PoolEvent::SlabDamaged {
+                slab: slab.clone(),
+                stopped,
+                reason: problem.clone(),
+            });
+        }
+        Err(JobError::Copies {
+            volume: slab,
+            problem,
+        }
+        .into())
+    }
+
+    /// Why a slab stops the data of a volume, and what to do. It waits for nothing.
+    pub fn trouble(self, volume: &Volume<D>) -> Option<SlabTrouble> {
+        let (number, reason) = volume.thin().fault()?;
+        let (slab, name) = (StoreKind::slab_name(number), &volume.record().name);
+        let is_reverted = self
+            .slab(number)
+            .is_some_and(|it| it.record().rolled_back.is_some());
+        let advice = match is_reverted {
+            true => format!(
+                "put the right disk back, or serve the older data with 'ringfence volume accept-older-data {name}'"
+            ),
+            false => format!(
+                "bring its devices back; if the slab is lost for good, delete the volume, or continue without the slab's chunks \
+                 with 'ringfence volume accept-older-data {name} --without-lost-slabs'"
+            ),
+        };
+        Some(SlabTrouble {
+            reason: match reason.contains(&slab) {
+                true => reason,
+                false => format!("{slab} cannot be read: {reason}"),
+            },
+            slab,
+            is_reverted,
+            advice,
+        })
+    }
+
+    /// The thin volumes whose data would stop without these slabs.
+    pub(in crate::pool) async fn volumes_stopped_by(self, slabs: &BTreeSet<u16>) -> Vec<VolumeKey> {
+        let inner = self.pool.inner.lock().await;
+        let configs = inner.config().into_iter();
+        configs
+            .flat_map(|it| stopped_by(it, slabs))
+            .map(VolumeRecord::key)
+            .collect()
+    }
+
+    /// The slabs that a volume and its snapshots read.
+    fn read_by(
+        self,
+        inner: &Inner<D>,
+        volume: &Volume<D>,
+    ) -> Result<Vec<Arc<Volume<D>>>, PoolError> {
+        let numbers = slabs_of(inner.config()?, volume.record().branches());
+        Ok(numbers.into_iter().filter_map(|it| self.slab(it)).collect())
+    }
+
+    /// Deletes the slabs of a volume that are damaged, or have no copy on devices that are in use. Each volume that reads one of
+    /// them waits for [`Pool::volume_accept_rollback`](crate::Pool::volume_accept_rollback) afterwards.
+    ///
+    /// # Errors
+    /// [`JobError::Nothing`] if the volume has no such slab; the error of a commit.
+    pub async fn give_up_lost_slabs(self, name: &str) -> Result<(), PoolError> {
+        let (volume, map) = (self.pool.own_volume(name)?, self.map());
+        let inner = self.pool.settled().await?;
+        let mut lost = self.read_by(&inner, &volume)?;
+        lost.retain(|slab| {
+            let (record, usage) = (slab.record(), map.slab(slab.lun()));
+            !inner.reaches(&record)
+                || record.rolled_back.is_none() && usage.is_some_and(|it| is_broken(&it))
+        });
+        drop(inner);
+        if lost.is_empty() {
+            let what = format!("volume {name} has no slab that is lost or damaged");
+            return Err(JobError::Nothing { what }.into());
+        }
+        let numbers: BTreeSet<u16> = lost.iter().map(|slab| slab.lun()).collect();
+        self.hold_readers(&numbers, SnapshotState::Damaged).await?;
+        let mut inner = self.pool.settled().await?;
+        let is_served = |record: &VolumeRecord| record.rolled_back.is_none();
+        if stopped_by(inner.config()?, &numbers).any(is_served)
+            || !lost.iter().all(|it| self.pool.is_current(it))
+        {
+            return Err(JobError::Changed {
+                volume: name.into(),
+            }
+            .into());
+        }
+        self.remove(&mut inner, &Removal::of_slabs(numbers)).await?;
+        for slab in lost {
+            let slab = slab.record().name.clone();
+            self.pool
+                .keeper
+                .record_event(PoolEvent::SlabGivenUp { slab });
+        }
+        Ok(())
+    }
+
+    /// Accepts the older state of the reverted slabs of a volume. Returns whether it had any.
+    pub(in crate::pool) async fn accept_reverted_slabs(
+        self,
+        volume: &Volume<D>,
+        believe: Option<&str>,
+    ) -> Result<bool, PoolError> {
+        let name = volume.record().name.clone();
+        let mut reverted = self.read_by(&*self.pool.settled().await?, volume)?;
+        reverted.retain(|slab| slab.record().rolled_back.is_some());
+        if reverted.is_empty() {
+            return Ok(false);
+        }
+        // Nothing is given up for a command that is refused.
+        for slab in &reverted {
+            self.pool.check_acceptable(slab, &name, believe).await?;
+        }
+        let numbers = reverted.iter().map(|slab| slab.lun()).collect();
+        self.hold_readers(&numbers, SnapshotState::WentBack).await?;
+        for slab in &reverted {
+            self.pool.accept_copy(&slab.record().name, believe).await?;
+        }
+        Ok(true)
+    }
+
+    /// The first two steps of the [module](self).
+    async fn hold_readers(
+        self,
+        slabs: &BTreeSet<u16>,
+        loss: SnapshotState,
+    ) -> Result<(), PoolError> {
+        let mut inner = self.pool.settled().await?;
+        let branches = reading(inner.config()?, slabs);
+        let is_affected = |branch: Option<u32>| branch.is_some_and(|it| branches.contains(&it));
+        let (mut edits, mut held, mut events) = (Vec::new(), Vec::new(), Vec::new());
+        for volume in self.pool.volumes() {
+            if !volume.record().branches().any(|it| branches.contains(&it)) {
+                continue;
+            }
+            edits.push(self.pool.edit(&inner, &volume, |record| {
+                if is_affected(record.thin.map(|thin| thin.branch)) {
+                    record.rolled_back.get_or_insert_default().slabs = true;
+                    held.push(volume.clone());
+                }
+                let snapshots = record.snapshots.iter_mut();
+                for snapshot in snapshots.filter(|it| it.is_good() && is_affected(it.branch)) {
+                    snapshot.state = loss;
+                    events.push(PoolEvent::SnapshotLost {
+                        volume: record.name.clone(),
+                        snapshot: snapshot.name.clone(),
+                        reason: "a slab with its data was lost, or went back to an older state"
+                            .into(),
+                    });
+                }
+                Ok(())
+            })?);
+        }
+        self.pool.commit(&mut inner, edits, Vec::new()).await?;
+        drop(inner);
+        events
+            .into_iter()
+            .for_each(|event| self.pool.keeper.record_event(event));
+        for volume in &held {
+            self.stop_serving(volume).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the I/O of a volume that waits for an operator, and gives it the fault that says so.
+    async fn stop_serving(self, volume: &Arc<Volume<D>>) -> Result<(), PoolError> {
+        let (pool, record) = (self.pool, volume.record());
+        let (Some(hold), None) = (&record.rolled_back, volume.fault()) else {
+            return Ok(());
+        };
+        let closing = async {
+            let locks = pool.change(volume).await;
+            pool.drain_deleted(volume).await;
+            if let Ok(region) = volume.private_region() {
+                region.close().await;
+            }
+            locks
+        };
+        let Some(_locks) = pool.clock.at_most(CLOSE_PATIENCE, closing).await else {
+            let what = format!("I/O to volume {} has not ended", record.name);
+            return Err(PoolError::UnderWay { what });
+        };
+        let _inner = pool.inner.lock().await;
+        if pool.is_current(volume) {
+            let stopped = with_fault(volume, not_served(&record.name, hold));
+            pool.update_volumes(|volumes| volumes.insert(volume.key(), stopped));
+            pool.keeper.forget_troubles(volume.uuid());
+        }
+        Ok(())
+    }
+}

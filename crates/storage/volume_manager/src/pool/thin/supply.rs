@@ -1,0 +1,302 @@
+//! Adding slabs to a group, and listing them in the branches that need slots.
+//!
+//! A slab is committed first, then formatted, and listed last. One that a crash leaves without a table is listed nowhere, and
+//! the [survey](super::survey) deletes it.
+
+use std::collections::BTreeMap;
+
+use block::BlockDevice;
+use block::join::boxed;
+use pool_config::{BranchRecord, Change, Config, DeviceRole, StoreKind, StoreRecord, VolumeRecord};
+use uuid::Uuid;
+use volume::thin::Geometry;
+use volume::thin::{SlabState, SlabUsage};
+
+use super::groups::Shape;
+use super::sizes::room_for_each;
+use crate::allocator::DATA_UNIT_BYTES;
+use crate::pool::create::Purpose;
+use crate::pool::parts::ThinVolumes;
+use crate::pool::space::Taking;
+use crate::pool::volumes::LUNS;
+use crate::pool::{CreateVolume, Inner, LayoutRequest, PoolError};
+
+/// A branch that has few free slots in the slabs that it lists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Want {
+    pub(super) branch: u32,
+    pub(super) free_slots: u64,
+    /// It cannot continue without another slab.
+    pub(super) is_urgent: bool,
+}
+
+/// Where the next slab of a group can go.
+struct Room {
+    shape: Shape,
+    /// Fewer than those of the shape, if devices are out of use.
+    copies: usize,
+    /// The names of the devices, the emptiest first.
+    devices: Vec<String>,
+    /// For each copy.
+    bytes: u64,
+}
+
+pub(super) fn free_bytes(slab: &SlabUsage) -> u64 {
+    u64::from(slab.free_slots) * slab.chunk_bytes
+}
+
+pub(super) fn capacity_bytes(slab: &SlabUsage) -> u64 {
+    u64::from(slab.slots) * slab.chunk_bytes
+}
+
+/// Whether the map may put new entries into a slab.
+pub(super) fn is_open(slab: &SlabUsage) -> bool {
+    matches!(slab.state, SlabState::Loaded) && !slab.is_sealed
+}
+
+impl<D: BlockDevice> Inner<D> {
+    /// Whether a volume or a store has an attached copy whose devices are all in use.
+    pub(super) fn reaches(&self, record: &VolumeRecord) -> bool {
+        let is_online = |device| self.devices.get(&device).is_some_and(|it| it.is_online());
+        let mut attached = record.plexes.iter().filter(|plex| plex.is_attached());
+        attached.any(|plex| plex.extents().all(|extent| is_online(extent.device)))
+    }
+}
+
+impl<D: BlockDevice> ThinVolumes<'_, D> {
+    /// Lists one more slab of `group` in a branch, and adds a slab if none has room. It gives up no snapshot.
+    ///
+    /// # Errors
+    /// [`PoolError::NoSpace`], or the error of a commit or of a device.
+    pub async fn provide(self, branch: u32, group: Uuid) -> Result<(), PoolError> {
+        let want = Want {
+            branch,
+            free_slots: 0,
+            is_urgent: true,
+        };
+        let attempt = async || {
+            if self.supply(group, vec![want]).await? {
+                return Ok(());
+            }
+            let inner = self.pool.inner.lock().await;
+            let devices = inner.data_devices(&self.placement_of(inner.config()?, group))?;
+            Err(inner
+                .placing()?
+                .no_space("a slab", DATA_UNIT_BYTES, &devices))
+        };
+        self.pool.with_room(attempt).await
+    }
+
+    /// Lists slabs for `wants`, and adds one if they need it or the group soon will. Returns false if an urgent one gets none.
+    pub(super) async fn supply(self, group: Uuid, wants: Vec<Want>) -> Result<bool, PoolError> {
+        let turn = self.memory().turns.entry(group).or_default().clone();
+        let _turn = turn.lock_arc().await;
+        let mut left = self.list_slabs(group, wants).await?;
+        let is_urgent = |wants: &[Want]| wants.iter().any(|want| want.is_urgent);
+        if self.add_slab(group, is_urgent(&left)).await? {
+            left = self.list_slabs(group, left).await?;
+        }
+        Ok(!is_urgent(&left))
+    }
+
+    /// The slabs of a group that can take new chunks.
+    fn open_slabs(self, inner: &Inner<D>, group: Uuid) -> Vec<SlabUsage> {
+        let mut slabs = self.slabs();
+        let is_reached = |number| {
+            self.slab(number)
+                .is_some_and(|it| inner.reaches(&it.record()))
+        };
+        slabs.retain(|slab| slab.group == group && is_open(slab) && is_reached(slab.number));
+        slabs
+    }
+
+    /// Lists the emptiest slab that it lacks in each branch, with one commit. Returns the wants that got none.
+    async fn list_slabs(self, group: Uuid, wants: Vec<Want>) -> Result<Vec<Want>, PoolError> {
+        if wants.is_empty() {
+            return Ok(wants);
+        }
+        let mut inner = self.pool.settled().await?;
+        let (map, mut slabs) = (self.map(), self.open_slabs(&inner, group));
+        slabs.sort_by_key(|slab| std::cmp::Reverse(slab.free_slots));
+        let (mut changes, mut left) = (Vec::new(), Vec::new());
+        for want in wants {
+            let Some(branch) = inner.config()?.branches.get(&want.branch) else {
+                continue;
+            };
+            let least_slots = if want.is_urgent { 0 } else { want.free_slots };
+            let helps = |slab: &&SlabUsage| {
+                u64::from(slab.free_slots) > least_slots
+                    && !branch.slabs.contains(&slab.number)
+                    // Entries that the branch has left there would count again.
+                    && !map.orphans(slab.number).contains(&want.branch)
+            };
+            match slabs.iter().find(helps) {
+                Some(slab) => changes.push(listing(branch, [slab.number])),
+                None => left.push(want),
+            }
+        }
+        self.pool.commit(&mut inner, Vec::new(), changes).await?;
+        Ok(left)
+    }
+
+    /// Adds a slab if that `is_urgent`, or if little is free in the group. Returns whether it did.
+    async fn add_slab(self, group: Uuid, is_urgent: bool) -> Result<bool, PoolError> {
+        let mut all = self.slabs();
+        all.retain(|slab| slab.group == group);
+        // A slab whose table is not read yet may have room.
+        let is_loading = all.iter().any(|it| matches!(it.state, SlabState::Loading));
+        let is_paused = self.pool.clock.now() < self.memory().no_spares_until;
+        if !is_urgent && (is_loading || is_paused) {
+            return Ok(false);
+        }
+        let (sizes, group_bytes) = (self.sizes(), all.iter().map(capacity_bytes).sum());
+        let inner = self.pool.settled().await?;
+        let free: u64 = self.open_slabs(&inner, group).iter().map(free_bytes).sum();
+        let is_due = |room_bytes| is_urgent || free < sizes.low_bytes(group_bytes, room_bytes);
+        if !is_due(u64::MAX) {
+            return Ok(false);
+        }
+        let Some(room) = self.room(&inner, group)?.filter(|room| is_due(room.bytes)) else {
+            return Ok(false);
+        };
+        drop(inner);
+        // A linear slab can use room that a stripe cannot, and that is better than a write that fails.
+        let mut layouts = vec![room.shape.layout, LayoutRequest::Linear];
+        layouts.dedup();
+        for layout in layouts {
+            let fits = |size: &u64| Geometry::new(*size, room.shape.chunk_bytes, true).is_some();
+            for size_bytes in sizes.next_slab(group_bytes, room.bytes).filter(fits) {
+                match boxed(self.create_slab(group, &room, layout, size_bytes)).await {
+                    Err(PoolError::NoSpace { .. }) => {}
+                    Err(PoolError::TooFewDevices { .. }) => break,
+                    created => return created.map(|()| true),
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Where a group's next slab can go. `None` if the group has no volume.
+    fn room(self, inner: &Inner<D>, group: Uuid) -> Result<Option<Room>, PoolError> {
+        let config = inner.config()?;
+        let Some(shape) = Shape::of_group(config, group) else {
+            return Ok(None);
+        };
+        let is_allowed = |uuid: &Uuid| shape.placement.is_empty() || shape.placement.contains(uuid);
+        let mut usable = inner.data_devices(&[])?;
+        usable.retain(is_allowed);
+        let (machines, free) = (inner.machines(), inner.space.free_bytes(config)?);
+        let (sizes, mut devices) = (self.sizes(), Vec::new());
+        // The places that can each hold one copy.
+        let mut places: BTreeMap<&str, u64> = BTreeMap::new();
+        for record in usable.iter().filter_map(|uuid| config.devices.get(uuid)) {
+            let server = machines
+                .of(record.uuid)
+                .filter(|_| machines.separates_copies());
+            let free_bytes = free.get(&record.uuid).map_or(0, |it| it.for_data);
+            let spare_bytes = sizes.spare_bytes(record.data_length_bytes);
+            *places.entry(server.unwrap_or(&record.name)).or_default() +=
+                free_bytes.saturating_sub(spare_bytes);
+            devices.push(record.name.clone());
+        }
+        let is_any_out = config.devices.values().any(|record| {
+            record.role == DeviceRole::Data
+                && is_allowed(&record.uuid)
+                && !inner.is_usable(record.uuid)
+        });
+        // A slab gets fewer copies while a server or a disk is down, but never for lack of room.
+        let copies = match is_any_out {
+            true => shape.copies.min(places.len()),
+            false => shape.copies,
+        };
+        if copies == 0 {
+            return Err(PoolError::TooFewDevices {
+                what: "a slab".into(),
+                needed: 1,
+                available: 0,
+            });
+        }
+        Ok(Some(Room {
+            bytes: room_for_each(places.into_values().collect(), copies),
+            shape,
+            copies,
+            devices,
+        }))
+    }
+
+    async fn create_slab(
+        self,
+        group: Uuid,
+        room: &Room,
+        layout: LayoutRequest,
+        size_bytes: u64,
+    ) -> Result<(), PoolError> {
+        let number = self.take_number()?;
+        let request = CreateVolume {
+            name: StoreKind::slab_name(number),
+            lun: Some(number),
+            size_bytes,
+            layout,
+            mirrors: room.copies,
+            on: room.devices.clone(),
+            ..CreateVolume::default()
+        };
+        let store = StoreRecord {
+            owner: group,
+            kind: StoreKind::Slab,
+            chunk_bytes: room.shape.chunk_bytes,
+            went_back: false,
+            summed: None,
+        };
+        let created = async {
+            self.pool.create(request, Purpose::Store(store)).await?;
+            Ok(self.map().format_slab(number, room.copies == 1).await?)
+        }
+        .await;
+        self.memory().making.remove(&number);
+        self.ask_for_survey();
+        created
+    }
+
+    /// Takes the number of a new slab. The search starts behind the highest one, so that a name is not soon used again.
+    fn take_number(self) -> Result<u16, PoolError> {
+        let highest = self.slabs().iter().map(|slab| slab.number).max();
+        let first = highest.map_or(0, |number| number + 1).min(LUNS);
+        let mut memory = self.memory();
+        (first..LUNS)
+            .chain(0..first)
+            .find(|number| self.slab(*number).is_none() && memory.making.insert(*number))
+            .ok_or_else(|| PoolError::InvalidLayout {
+                problem: format!("the pool has {LUNS} slabs, and cannot have more"),
+            })
+    }
+
+    /// Holds the space that slabs leave free on each device, while a slab is placed.
+    pub(in crate::pool) fn hold_spare(self, inner: &Inner<D>) -> Result<Taking, PoolError> {
+        let (config, sizes, mut spare) = (inner.config()?, self.sizes(), inner.space.take());
+        for device in config
+            .devices
+            .values()
+            .filter(|it| it.role == DeviceRole::Data)
+        {
+            spare.data(
+                config,
+                device.uuid,
+                sizes.spare_bytes(device.data_length_bytes),
+            )?;
+        }
+        Ok(spare)
+    }
+
+    /// The devices that the slabs of a group are restricted to.
+    pub(in crate::pool) fn placement_of(self, config: &Config, group: Uuid) -> Vec<Uuid> {
+        Shape::of_group(config, group).map_or_else(Vec::new, |shape| shape.placement)
+    }
+}
+
+/// The change that makes a branch list more slabs.
+pub(super) fn listing(branch: &BranchRecord, slabs: impl IntoIterator<Item = u16>) -> Change {
+    let mut branch = branch.clone();
+    branch.slabs.extend(slabs);
+    Change::Branch(branch)
+}

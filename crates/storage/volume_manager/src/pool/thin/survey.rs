@@ -1,0 +1,291 @@
+//! The survey compares the records with what is in the slabs. It removes what is no longer needed with one commit, and finds
+//! the work for other tasks. It visits all volumes, so it runs only after a change.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use block::BlockDevice;
+use pool_config::{Change, Config};
+use uuid::Uuid;
+use volume::thin::{SlabState, SlabUsage};
+
+use super::branches::Readers;
+use super::groups::group_of;
+use super::supply::{capacity_bytes, free_bytes, is_open};
+use crate::pool::change::extents_of;
+use crate::pool::keeper::PendingFree;
+use crate::pool::lock::PoolGuard;
+use crate::pool::parts::ThinVolumes;
+use crate::pool::{Inner, PoolError};
+
+type Slabs = BTreeMap<u16, SlabUsage>;
+
+/// The work that a survey leaves to other tasks.
+#[derive(Default)]
+pub(super) struct Found {
+    /// Slabs with entries of branches that are gone, or that do not list them.
+    pub(super) with_orphans: BTreeSet<u16>,
+    /// Slabs that have fewer copies than the volumes of their group.
+    pub(super) lacking_copies: BTreeSet<u16>,
+    /// Branches that their only child can take over.
+    pub(super) to_merge: BTreeSet<u32>,
+}
+
+/// What one commit removes.
+#[derive(Default)]
+pub(super) struct Removal {
+    branches: BTreeSet<u32>,
+    /// A branch, and a slab that it no longer lists.
+    listings: BTreeSet<(u32, u16)>,
+    slabs: BTreeSet<u16>,
+}
+
+impl Removal {
+    pub(super) fn of_slabs(slabs: BTreeSet<u16>) -> Self {
+        Removal {
+            slabs,
+            ..Removal::default()
+        }
+    }
+
+    /// The changes of the branches.
+    fn changes(&self, config: &Config) -> Vec<Change> {
+        let changes = config.branches.values().filter_map(|branch| {
+            let goes = |slab: &u16| {
+                self.slabs.contains(slab) || self.listings.contains(&(branch.number, *slab))
+            };
+            if self.branches.contains(&branch.number) {
+                return Some(Change::Remove(branch.uuid));
+            }
+            let mut branch = branch.slabs.iter().any(goes).then(|| branch.clone())?;
+            branch.slabs.retain(|slab| !goes(slab));
+            Some(Change::Branch(branch))
+        });
+        changes.collect()
+    }
+}
+
+pub(super) fn is_broken(slab: &SlabUsage) -> bool {
+    matches!(slab.state, SlabState::Failed(_) | SlabState::Stopped(_))
+}
+
+pub(super) fn is_empty(slab: &SlabUsage) -> bool {
+    matches!(slab.state, SlabState::Loaded) && slab.branches.is_empty()
+}
+
+/// For each group that has a volume: the most copies that one of them has in use. A volume whose own copies are
+/// changing does not count.
+fn copies_of_groups(config: &Config) -> BTreeMap<Uuid, usize> {
+    let mut groups = BTreeMap::new();
+    for record in config.volumes.values() {
+        if let Some(group) = group_of(record) {
+            let attached = record.plexes.iter().filter(|plex| plex.is_attached());
+            let copies = match record.relocation_goal() {
+                Some(goal) => goal.copies,
+                None => attached.filter(|_| record.job.is_none()).count(),
+            };
+            let most: &mut usize = groups.entry(group).or_default();
+            *most = copies.max(*most);
+        }
+    }
+    groups
+}
+
+/// The empty slabs that their groups can do without. One stays unless the others have half its size free.
+fn surplus(slabs: &Slabs, groups: &BTreeMap<Uuid, usize>) -> BTreeSet<u16> {
+    let mut free: BTreeMap<Uuid, u64> = BTreeMap::new();
+    for slab in slabs.values().filter(|slab| is_open(slab)) {
+        *free.entry(slab.group).or_default() += free_bytes(slab);
+    }
+    let surplus = slabs.values().rev().filter(|slab| {
+        if !is_empty(slab) {
+            return false;
+        }
+        if slab.is_sealed || !groups.contains_key(&slab.group) {
+            return true;
+        }
+        let free = free.entry(slab.group).or_default();
+        let rest = free.saturating_sub(free_bytes(slab));
+        let is_surplus = rest >= capacity_bytes(slab) / 2;
+        if is_surplus {
+            *free = rest;
+        }
+        is_surplus
+    });
+    surplus.map(|slab| slab.number).collect()
+}
+
+/// The slabs that branches list in vain: they have no entry there, and no volume that reads them writes to that group.
+fn idle_listings(config: &Config, readers: &Readers, slabs: &Slabs) -> BTreeSet<(u32, u16)> {
+    let mut idle = BTreeSet::new();
+    for (&number, branch) in &config.branches {
+        // An heir lists the slabs of its parent before it has entries in them.
+        let is_heir = branch
+            .parent
+            .is_some_and(|it| readers.heir(it.branch).is_some());
+        if is_heir || !readers.is_read(number) {
+            continue;
+        }
+        let listed = branch.slabs.iter().filter_map(|slab| slabs.get(slab));
+        let foreign = listed.filter(|slab| !readers.is_read_by(number, slab.group));
+        idle.extend(
+            foreign
+                .filter(|it| lacks(it, number))
+                .map(|it| (number, it.number)),
+        );
+    }
+    idle
+}
+
+/// Whether a slab is known to have no entry of a branch.
+fn lacks(slab: &SlabUsage, branch: u32) -> bool {
+    matches!(slab.state, SlabState::Loaded) && !slab.branches.contains(&branch)
+}
+
+impl<D: BlockDevice> ThinVolumes<'_, D> {
+    /// The slabs that have a table, or never will, by their numbers.
+    pub(super) fn finished_slabs(self) -> Slabs {
+        let mut slabs: Slabs = self.slabs().into_iter().map(|it| (it.number, it)).collect();
+        let memory = self.memory();
+        slabs.retain(|number, _| !memory.making.contains(number));
+        slabs
+    }
+
+    pub(super) async fn survey(self) -> Result<(), PoolError> {
+        let mut inner = self.pool.settled().await?;
+        #[cfg(test)]
+        {
+            self.memory().surveys += 1;
+        }
+        let (map, slabs) = (self.map(), self.finished_slabs());
+        let orphans: BTreeMap<u16, u32> = slabs
+            .keys()
+            .filter_map(|slab| Some((*slab, map.orphans(*slab).into_iter().max()?)))
+            .collect();
+        if let Some(newest) = orphans.values().max() {
+            self.check_is_known(&mut inner, *newest).await?;
+        }
+        let config = inner.config()?;
+        let (readers, groups) = (Readers::of(config), copies_of_groups(config));
+        let lacks_copies = |slab: &&SlabUsage| {
+            let record = self.slab(slab.number).map(|it| it.record());
+            let wanted = groups.get(&slab.group).copied().unwrap_or(0);
+            is_open(slab) && record.is_some_and(|it| it.job.is_none() && it.plexes.len() < wanted)
+        };
+        let mut found = Found {
+            lacking_copies: slabs
+                .values()
+                .filter(lacks_copies)
+                .map(|it| it.number)
+                .collect(),
+            ..Found::default()
+        };
+        let mut removal = Removal::default();
+        if !config.pool.reclaim_held {
+            let branches = config.branches.keys().copied();
+            found.to_merge = branches.filter(|it| readers.heir(*it).is_some()).collect();
+            found.with_orphans = orphans.into_keys().collect();
+            removal.branches = self.unread_branches(config, &readers, &slabs);
+            removal.listings = idle_listings(config, &readers, &slabs);
+            removal.slabs = surplus(&slabs, &groups);
+        }
+        {
+            let mut memory = self.memory();
+            memory.found = found;
+            memory.turns.retain(|group, _| groups.contains_key(group));
+            memory
+                .shortages
+                .retain(|group, _| groups.contains_key(group));
+        }
+        self.remove_unused(inner, removal).await.map(drop)
+    }
+
+    /// The branches that nobody reads, and whose entries are erased or cannot be.
+    fn unread_branches(self, config: &Config, readers: &Readers, slabs: &Slabs) -> BTreeSet<u32> {
+        let (map, mut unread) = (self.map(), BTreeSet::new());
+        for (&number, branch) in config.branches.iter().rev() {
+            let mut listed = branch.slabs.iter().filter_map(|slab| slabs.get(slab));
+            if !readers.is_read(number)
+                && readers
+                    .children(number)
+                    .iter()
+                    .all(|it| unread.contains(it))
+                && (listed.any(is_broken) || map.is_branch_empty(number))
+            {
+                unread.insert(number);
+            }
+        }
+        unread
+    }
+
+    /// Commits the part of `removal` that no entry needs, and deletes the broken slabs that no branch lists. The slabs concerned
+    /// are sealed meanwhile, so that they get no entry. Returns whether a slab was deleted.
+    pub(super) async fn remove_unused(
+        self,
+        mut inner: PoolGuard<'_, D>,
+        mut removal: Removal,
+    ) -> Result<bool, PoolError> {
+        if inner.config()?.pool.reclaim_held {
+            return Ok(false);
+        }
+        let (map, before) = (self.map(), self.finished_slabs());
+        let mut sealed: BTreeSet<u16> = removal.listings.iter().map(|it| it.1).collect();
+        sealed.iter().for_each(|slab| map.seal_slab(*slab, true));
+        removal.slabs.retain(|slab| map.seal_if_empty(*slab));
+        sealed.extend(&removal.slabs);
+        sealed.retain(|slab| before.get(slab).is_some_and(|it| !it.is_sealed));
+        if !removal.listings.is_empty() {
+            let now = self.finished_slabs();
+            let is_idle = |it: &(u32, u16)| now.get(&it.1).is_some_and(|slab| lacks(slab, it.0));
+            removal.listings.retain(is_idle);
+        }
+        let branches = &inner.config()?.branches;
+        let is_listed = |slab: &u16| branches.values().any(|it| it.slabs.contains(slab));
+        let broken = before.values().filter(|slab| is_broken(slab));
+        removal
+            .slabs
+            .extend(broken.map(|it| it.number).filter(|it| !is_listed(it)));
+
+        let sealed: Vec<_> = sealed.into_iter().filter_map(|it| self.slab(it)).collect();
+        let removed = self.remove(&mut inner, &removal).await;
+        if let (Err(_), Some(slab)) = (&removed, sealed.first()) {
+            // The commit may have succeeded after all, and an entry that was written now would be lost.
+            drop(inner);
+            self.pool.known_record(slab).await;
+        }
+        for slab in sealed
+            .iter()
+            .filter_map(|it| self.pool.volume_with(it.uuid()))
+        {
+            map.seal_slab(slab.lun(), false);
+        }
+        removed.map(|()| !removal.slabs.is_empty())
+    }
+
+    /// Commits a removal. The keeper frees the extents of its slabs.
+    pub(super) async fn remove(
+        self,
+        inner: &mut Inner<D>,
+        removal: &Removal,
+    ) -> Result<(), PoolError> {
+        if removal.branches.is_empty() && removal.listings.is_empty() && removal.slabs.is_empty() {
+            return Ok(());
+        }
+        let mut changes = removal.changes(inner.config()?);
+        let mut doomed = Vec::new();
+        for slab in removal.slabs.iter().filter_map(|number| self.slab(*number)) {
+            changes.push(Change::Remove(slab.uuid()));
+            doomed.push((inner.space.hold(extents_of(&slab.record())), slab));
+        }
+        self.pool.commit(inner, Vec::new(), changes).await?;
+        self.pool.update_volumes(|volumes| {
+            doomed
+                .iter()
+                .for_each(|(_, slab)| volumes.remove(slab.key()));
+        });
+        for (reserved, slab) in doomed {
+            slab.shut();
+            self.pool.retire(PendingFree::of(slab, reserved));
+        }
+        Ok(())
+    }
+}
