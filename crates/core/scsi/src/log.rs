@@ -1,4 +1,4 @@
-//! LOG SENSE data: supported log pages, temperature, informational exceptions (SPC-4 7.3).
+//! LOG SENSE data: supported log pages, temperature, informational exceptions (SPC-4 7.3), logical block provisioning (SBC-3).
 
 use crate::cdb::LogSense;
 use crate::error::ParseError;
@@ -9,6 +9,8 @@ use crate::wire::{View, length_u16};
 pub mod page_code {
     /// Supported log pages.
     pub const SUPPORTED_PAGES: u8 = 0x00;
+    /// Logical block provisioning.
+    pub const LOGICAL_BLOCK_PROVISIONING: u8 = 0x0c;
     /// Temperature.
     pub const TEMPERATURE: u8 = 0x0d;
     /// Informational exceptions.
@@ -18,6 +20,35 @@ pub mod page_code {
 /// FORMAT AND LINKING 11b: a binary list parameter.
 const LIST_BINARY: u8 = 0x03;
 
+/// DS: the parameters of the page cannot be saved.
+const DISABLE_SAVE: u8 = 0x80;
+
+/// SCOPE of a resource count.
+const DEDICATED_TO_UNIT: u8 = 1;
+const SHARED_WITH_OTHER_UNITS: u8 = 2;
+
+/// The space of a thin logical unit, in threshold sets of 2 to the power of THRESHOLD EXPONENT blocks.
+///
+/// The page must not get a third parameter before these two: Windows reads only 28 bytes of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MappingResources {
+    /// What the pool can still give to this or another logical unit. `None` leaves the parameter out.
+    pub available_sets: Option<u32>,
+    /// What this logical unit has mapped.
+    pub used_sets: u32,
+}
+
+impl MappingResources {
+    fn parameters(self) -> Vec<(u16, Vec<u8>)> {
+        let count = |sets: u32, scope| [sets.to_be_bytes(), [scope, 0, 0, 0]].concat();
+        let available = self
+            .available_sets
+            .map(|sets| (1, count(sets, SHARED_WITH_OTHER_UNITS)));
+        let used = (2, count(self.used_sets, DEDICATED_TO_UNIT));
+        available.into_iter().chain([used]).collect()
+    }
+}
+
 /// What the log pages tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogData {
@@ -25,11 +56,16 @@ pub struct LogData {
     pub exception: AdditionalSense,
     /// Degrees Celsius; `None` where there is no sensor, and then there is no temperature page.
     pub temperature_celsius: Option<u8>,
+    /// `None` if the logical unit has no page on logical block provisioning.
+    pub resources: Option<MappingResources>,
 }
 
 impl LogData {
     fn pages(&self) -> Vec<u8> {
         let mut pages = vec![page_code::SUPPORTED_PAGES];
+        if self.resources.is_some() {
+            pages.push(page_code::LOGICAL_BLOCK_PROVISIONING);
+        }
         if self.temperature_celsius.is_some() {
             pages.push(page_code::TEMPERATURE);
         }
@@ -40,6 +76,9 @@ impl LogData {
     /// The log parameters of a page as (code, value); `None` for a page that does not exist.
     fn parameters(&self, page: u8) -> Option<Vec<(u16, Vec<u8>)>> {
         match page {
+            page_code::LOGICAL_BLOCK_PROVISIONING => {
+                self.resources.map(MappingResources::parameters)
+            }
             page_code::TEMPERATURE => self
                 .temperature_celsius
                 .map(|celsius| vec![(0, vec![0, celsius])]),
@@ -104,10 +143,14 @@ pub fn log_sense(command: &LogSense, log: &LogData) -> Result<Vec<u8>, Sense> {
             body.extend(value);
         }
     }
-    let spf = if subpages { 0x40 } else { 0x00 };
+    let flags = match command.page_code {
+        _ if subpages => 0x40, // SPF
+        page_code::LOGICAL_BLOCK_PROVISIONING => DISABLE_SAVE,
+        _ => 0,
+    };
     let [high, low] = length_u16(body.len()).to_be_bytes();
     Ok([
-        &[spf | command.page_code, command.subpage_code, high, low][..],
+        &[flags | command.page_code, command.subpage_code, high, low][..],
         &body,
     ]
     .concat())
@@ -166,9 +209,19 @@ mod tests {
             qualifier: 1,
         },
         temperature_celsius: Some(30),
+        resources: None,
     };
 
     fn sense(page_code: u8, subpage_code: u8, parameter_pointer: u16) -> Result<Vec<u8>, Sense> {
+        sense_of(&LOG, page_code, subpage_code, parameter_pointer)
+    }
+
+    fn sense_of(
+        log: &LogData,
+        page_code: u8,
+        subpage_code: u8,
+        parameter_pointer: u16,
+    ) -> Result<Vec<u8>, Sense> {
         let command = LogSense {
             save_parameters: false,
             page_control: PageControl::Changeable,
@@ -177,7 +230,7 @@ mod tests {
             parameter_pointer,
             allocation_length: 512,
         };
-        log_sense(&command, &LOG)
+        log_sense(&command, log)
     }
 
     #[test]
@@ -198,6 +251,32 @@ mod tests {
         let page = LogPage::parse(&sense(0x2f, 0, 0).expect("valid")).expect("valid");
         assert_eq!(page.parameters(), [(0, &[0x5d, 1, 30, 0][..])]);
         assert!(LogPage::parse(&[0x2f, 0, 0]).is_err());
+    }
+
+    #[test]
+    fn mapping_resources_by_hand() {
+        let thin = |available_sets| LogData {
+            resources: Some(MappingResources {
+                available_sets,
+                used_sets: 0x0506,
+            }),
+            ..LOG
+        };
+        let available = [0, 1, 3, 8, 1, 2, 3, 4, 2, 0, 0, 0];
+        let used = [0, 2, 3, 8, 0, 0, 5, 6, 1, 0, 0, 0];
+        let both = thin(Some(0x0102_0304));
+        assert_eq!(
+            sense_of(&both, 0x0c, 0, 0),
+            Ok([&[0x8c, 0, 0, 24][..], &available, &used].concat())
+        );
+        let only_used = Ok([&[0x8c, 0, 0, 12][..], &used].concat());
+        assert_eq!(sense_of(&both, 0x0c, 0, 2), only_used);
+        assert_eq!(sense_of(&thin(None), 0x0c, 0, 0), only_used);
+        assert_eq!(both.pages(), [0x00, 0x0c, 0x0d, 0x2f]);
+        assert_eq!(
+            sense(0x0c, 0, 0),
+            Err(Sense::invalid_field_in_cdb(2, Some(5)))
+        );
     }
 
     #[test]

@@ -57,7 +57,7 @@ pub use scsi_target::node::TargetNode;
 pub use scsi_target::session::{Ask, Asked, DetachReason, NexusSession};
 pub use scsi_target::task::{Request, Task};
 pub use scsi_target::{AddError, AttachError, Target};
-pub use shared::TargetConfig;
+pub use shared::{PoolSpace, TargetConfig};
 pub use stuck::Stuck;
 pub use unit::identity::IdentifyError;
 pub use unit::outline::Description;

@@ -71,6 +71,11 @@ pub enum Failure {
     Status(Status),
     /// The task was aborted while it ran.
     Aborted,
+    /// A thin volume has no space for a change now. The task waits for some, and runs again.
+    NoSpace {
+        /// The logical unit of that volume.
+        lun: u16,
+    },
 }
 
 impl Failure {
@@ -78,6 +83,7 @@ impl Failure {
     pub(crate) fn into_response(self, format: SenseFormat) -> Response {
         match self {
             Failure::Check(sense) => Response::check(sense, format),
+            Failure::NoSpace { .. } => Response::check(Sense::space_allocation_failed(), format),
             Failure::Conflict => Response::status(Status::ReservationConflict),
             Failure::Status(status) => Response::status(status),
             // Only tasks are aborted, and they end without a response or with TASK ABORTED.

@@ -1,11 +1,12 @@
 //! What all logical units of a target share.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use uuid::Uuid;
 
 use crate::hosts::HostNotices;
 use crate::runtime::{EventSink, Runtime};
@@ -21,6 +22,15 @@ pub struct TargetConfig {
     pub sanitize_bytes_per_second: Option<NonZeroU64>,
 }
 
+/// The space that the pool has for a group of thin volumes, as their guests learn it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PoolSpace {
+    /// How much more the volumes can write, counting one copy.
+    pub free_bytes: u64,
+    /// Whether the threshold is reached at which the pool warns.
+    pub is_low: bool,
+}
+
 /// What all logical units of a target share.
 pub(crate) struct Shared {
     pub(crate) config: TargetConfig,
@@ -33,5 +43,7 @@ pub(crate) struct Shared {
     pub(crate) failed: Mutex<BTreeSet<u16>>,
     /// See [`Target::watch_units`](crate::Target::watch_units).
     pub(crate) marks: Arc<crate::marks::Marks>,
+    /// See [`Target::set_pool_space`](crate::Target::set_pool_space).
+    pub(crate) pool_space: Mutex<BTreeMap<Uuid, PoolSpace>>,
     pub(crate) next_session_id: std::sync::atomic::AtomicU64,
 }

@@ -138,6 +138,6 @@ pub(crate) fn count_failure(counters: &Counters, kind: Kind, failure: &Failure) 
             | SenseKey::Miscompare => {}
             _ => counters.error(kind),
         },
-        Failure::Status(_) | Failure::Aborted => {}
+        Failure::Status(_) | Failure::Aborted | Failure::NoSpace { .. } => {}
     }
 }

@@ -119,12 +119,17 @@ fn describe_limits(data: &mut [u8]) {
 }
 
 fn describe_namespace(data: &mut [u8], namespace: &Namespace) {
-    for at in [0, 8, 16] {
-        put(data, at, namespace.blocks.to_le_bytes()); // NSZE, NCAP, NUSE
-    }
-    data[24] = 0x10; // NSFEAT: there are preferred sizes
+    // NCAP does not follow the pool's free space. Linux takes a namespace with an NCAP of 0 for gone.
+    let used = namespace
+        .used_blocks
+        .unwrap_or(u64::MAX)
+        .min(namespace.blocks);
+    let sizes = [namespace.blocks, namespace.blocks, used];
+    put(data, 0, sizes.map(u64::to_le_bytes).concat()); // NSZE, NCAP, NUSE
+    data[24] = 0x10 | u8::from(namespace.used_blocks.is_some()); // NSFEAT: there are preferred sizes; THINP
     // NPWG, NPWA, NPDG, NPDA and NOWS are what the volume's SCSI page B0h says, in blocks minus one.
-    let preferred = [4 << 10, 4 << 10, 64 << 10, 64 << 10, 1 << 20];
+    let unit_bytes = namespace.deallocation_unit_bytes;
+    let preferred = [4 << 10, 4 << 10, unit_bytes, unit_bytes, 1 << 20];
     let blocks =
         |bytes: u64| ((bytes / namespace.block_bytes).saturating_sub(1) as u16).to_le_bytes();
     put(data, 64, preferred.map(blocks).concat());
@@ -136,4 +141,36 @@ fn describe_namespace(data: &mut [u8], namespace: &Namespace) {
     data[99] = namespace.is_read_only.into(); // NSATTR
     put(data, 104, namespace.guid);
     data[130] = namespace.block_bytes.trailing_zeros() as u8; // LBADS of the only format
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_thin_namespace_reports_less_use_than_its_size() {
+        // NSZE, NCAP, NUSE, NSFEAT and NPDG.
+        let fields = |used_blocks, deallocation_unit_bytes| {
+            let namespace = Namespace {
+                blocks: 200,
+                block_bytes: 4096,
+                deallocates: true,
+                deallocation_unit_bytes,
+                used_blocks,
+                is_read_only: false,
+                guid: [0; 16],
+                uuid: [0; 16],
+            };
+            let mut data = vec![0; DATA_BYTES];
+            describe_namespace(&mut data, &namespace);
+            [0, 8, 16, 24, 68].map(|at| data[at])
+        };
+        assert_eq!(fields(None, 64 << 10), [200, 200, 200, 0x10, 15]);
+        assert_eq!(fields(Some(64), 256 << 10), [200, 200, 64, 0x11, 63]);
+        assert_eq!(
+            fields(Some(256), 256 << 10),
+            [200, 200, 200, 0x11, 63],
+            "the last chunk is not whole"
+        );
+    }
 }

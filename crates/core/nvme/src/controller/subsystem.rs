@@ -9,6 +9,10 @@ pub struct Namespace {
     pub block_bytes: u64,
     /// Whether deallocated blocks read as zeroes. Otherwise Deallocate changes nothing.
     pub deallocates: bool,
+    /// The unit in which Deallocate frees space, in bytes.
+    pub deallocation_unit_bytes: u64,
+    /// For a thin namespace, how many of its blocks have space.
+    pub used_blocks: Option<u64>,
     /// Whether the host may only read.
     pub is_read_only: bool,
     /// NGUID.

@@ -308,7 +308,7 @@ impl<D: BlockDevice> Connection<D> {
                 Box::pin(task.wait_behind(&data, predecessor.out_of_the_way(&task))).await;
             }
             let output_bytes = || this.output_bytes();
-            let _share = match is_limited || Budgets::counts(&task) {
+            let mut share = match is_limited || Budgets::counts(&task) {
                 true => {
                     Box::pin(
                         this.budgets
@@ -318,7 +318,13 @@ impl<D: BlockDevice> Connection<D> {
                 }
                 false => None,
             };
-            let mut completion = completion_of(task.execute(data, since).await);
+            // The memory of a write that waits for space is counted elsewhere, so that other transfers can start.
+            let set_aside = || {
+                drop(share.take());
+                let (first, _) = ids_of(tag);
+                this.shares.borrow_mut().retain(|(id, _)| *id != first);
+            };
+            let mut completion = completion_of(task.execute_with(data, since, set_aside).await);
             for later in then {
                 if completion.status == Status::SUCCESS {
                     completion =

@@ -52,12 +52,16 @@ impl<D: BlockDevice> Subsystem for View<'_, D> {
             blocks,
             block_bytes,
             deallocates,
+            deallocation_unit_bytes,
+            used_blocks,
             grant,
         } = session.node().describe(session.nexus(), lun)?;
         Some(Namespace {
             blocks,
             block_bytes,
             deallocates,
+            deallocation_unit_bytes,
+            used_blocks,
             is_read_only: grant == Grant::ReadOnly,
             guid: guid(record.designator_digits()),
             uuid: record.uuid.into_bytes(),

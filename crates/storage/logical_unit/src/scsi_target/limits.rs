@@ -58,11 +58,12 @@ impl<D: BlockDevice> Task<D> {
     /// Whether the transport may leave this task and its `data` out of its flow control, until the task ends. Tasks that wait
     /// for a limit then do not fill the command window, so a PREEMPT of the same session does not wait behind them.
     pub fn set_aside(&mut self, data: &BytesMut) -> bool {
+        self.is_limited() && self.cost(data).is_some() && self.take_aside_share(data.capacity())
+    }
+
+    /// Counts the task and the `bytes` of its data among those that are set aside. Returns false if there are too many.
+    pub(super) fn take_aside_share(&mut self, bytes: usize) -> bool {
         let attached = self.attached();
-        if !self.is_limited() || self.cost(data).is_none() {
-            return false;
-        }
-        let bytes = data.capacity();
         let Some(of_session) = attached.nexus.tasks.set_aside(bytes) else {
             return false;
         };

@@ -21,6 +21,7 @@ use reservation::Identity;
 use scsi::lun::Lun;
 use scsi::unit_attention::UnitAttention;
 use thiserror::Error;
+use uuid::Uuid;
 use volume_manager::pool::LunTable;
 use volume_manager::{Volume, VolumeError};
 
@@ -30,7 +31,7 @@ use crate::policy::Policies;
 use crate::runtime::{EventSink, Runtime};
 use crate::scsi_target::node::TargetNode;
 use crate::scsi_target::session::NexusSession;
-use crate::shared::{Shared, TargetConfig};
+use crate::shared::{PoolSpace, Shared, TargetConfig};
 use crate::unit::identity::IdentifyError;
 use crate::unit::{EndLostError, LogicalUnit, Removal, RemovalError, RemoveError};
 
@@ -100,6 +101,7 @@ impl<D: BlockDevice> Target<D> {
                 hosts: std::sync::OnceLock::new(),
                 failed: Mutex::default(),
                 marks: Arc::default(),
+                pool_space: Mutex::default(),
                 next_session_id: AtomicU64::new(1),
             }),
             units: ArcSwap::default(),
@@ -218,14 +220,38 @@ impl<D: BlockDevice> Target<D> {
         }
     }
 
-    /// Takes over the size of a volume that has grown.
+    /// Takes over the size of a volume that has grown, and whether it is thin.
     pub fn capacity_changed(&self, lun: u16) {
-        if let Some(unit) = self.logical_unit(lun)
-            && unit.refresh_capacity()
-        {
+        let Some(unit) = self.logical_unit(lun) else {
+            return;
+        };
+        let (is_resized, is_converted) = (unit.refresh_capacity(), unit.refresh_provisioning());
+        if is_resized {
             unit.attention_all(UnitAttention::CapacityDataChanged, None);
+        }
+        if is_converted {
+            unit.attention_all(UnitAttention::InquiryDataChanged, None);
+        }
+        if is_resized || is_converted {
             self.node_of(&unit)
                 .tell_hosts(unit.lun, |nexus| unit.grant(nexus) != Grant::None);
+        }
+    }
+
+    /// Takes over the space of each group of thin volumes. When it becomes low, each nexus of these volumes gets THIN
+    /// PROVISIONING SOFT THRESHOLD REACHED once. So does each nexus that comes up while it is low. Only such a change visits the
+    /// logical units.
+    pub fn set_pool_space(&self, groups: BTreeMap<Uuid, PoolSpace>) {
+        let low = |groups: &BTreeMap<Uuid, PoolSpace>| -> Vec<Uuid> {
+            let low = groups.iter().filter(|(_, space)| space.is_low);
+            low.map(|(group, _)| *group).collect()
+        };
+        let low_now = low(&groups);
+        let before = std::mem::replace(&mut *self.shared.pool_space.lock(), groups);
+        if low(&before) != low_now {
+            for unit in self.logical_units() {
+                unit.refresh_threshold();
+            }
         }
     }
 

@@ -1,37 +1,34 @@
 //! A task: one command of one nexus, from its arrival to its end.
 
+mod admitted;
+mod full_pool;
+
 use std::cell::Cell;
 use std::future::Future;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use block::BlockDevice;
 use bytes::{Bytes, BytesMut};
 use figures::Kind;
 use futures_lite::future::{or, poll_once};
-use pin_project_lite::pin_project;
 use scsi::cdb::{Cdb, CommandId};
 use scsi::sam::TaskAttribute;
 use scsi::sense::AdditionalSense;
+use scsi::unit_attention::UnitAttention;
 use scsi::{Sense, Status};
-use volume_manager::{Persist, VolumeError};
+use volume_manager::Persist;
 
 use crate::access::{self, Row};
 use crate::gate::{GateWord, Grant};
-use crate::range_lock::LockedBlocks;
 use crate::response::{Failure, Outcome, Response};
 use crate::scsi_target::commands::plan::Plan;
 use crate::scsi_target::commands::{self, Reply, window};
 use crate::scsi_target::session::Attached;
 use crate::task_set::{AbortedBy, TaskSlot};
-use crate::unit::LogicalUnit;
-use crate::unit::reserve::InFlight;
 use crate::usage;
-
-/// How often a task that waits for blocks looks whether it is still allowed.
-const RECHECK: Duration = Duration::from_millis(20);
+pub(crate) use admitted::Admitted;
 
 /// A command as it arrives at a session.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +65,8 @@ pub struct Task<D: BlockDevice> {
     write_losses: u64,
     /// See [`Task::set_aside`].
     pub(super) aside: Option<Box<super::limits::Aside<D>>>,
+    /// How many bytes an EXTENDED COPY had written when it found no space. `None` during its first try.
+    pub(crate) copied_bytes: Cell<Option<u32>>,
 }
 
 /// The place in the task set, given back when dropped.
@@ -102,6 +101,9 @@ impl<D: BlockDevice> Task<D> {
         if word.has(GateWord::ATTENTION)
             && !named.is_ok_and(|(id, _)| commands::ignores_unit_attention(id))
             && let Some(first) = nexus.pending_attentions().first()
+            // The warning waits for the next command, so that a pool that is filling up fails no fence.
+            && !(first == UnitAttention::ThinProvisioningSoftThreshold
+                && named.is_ok_and(|(id, _)| commands::is_persistent_reserve(id)))
         {
             // SAM-5 5.3.3: a conflict goes before every unit attention condition but resets and the loss of the nexus. What
             // the conflict is about stays pending.
@@ -139,6 +141,7 @@ impl<D: BlockDevice> Task<D> {
             is_charged: false,
             write_losses,
             aside: None,
+            copied_bytes: Cell::new(None),
         })
     }
 
@@ -267,12 +270,27 @@ impl<D: BlockDevice> Task<D> {
 
     /// Executes the command with its data, which was all here at the time `since`. Must be driven to its end, see the crate's
     /// contract.
-    pub async fn execute(mut self, data: BytesMut, since: Instant) -> Outcome {
+    pub fn execute(self, data: BytesMut, since: Instant) -> impl Future<Output = Outcome> {
+        self.execute_with(data, since, || {})
+    }
+
+    /// [`Task::execute`] for a transport with flow control. It calls `on_aside` if the task begins to wait for space, and has
+    /// been [set aside](Task::set_aside) for that.
+    pub async fn execute_with(
+        mut self,
+        data: BytesMut,
+        since: Instant,
+        on_aside: impl FnOnce(),
+    ) -> Outcome {
         if self.is_limited() {
             // Boxed, so that a task without limits has no room for it.
             Box::pin(self.wait_for_limits(&data)).await;
         }
-        let result = self.run(data).await;
+        let (memory_bytes, data) = (data.capacity(), data.freeze());
+        let mut result = self.run(data.clone()).await;
+        if let Err(Failure::NoSpace { lun }) = result {
+            result = Box::pin(self.repeat_with_space(lun, data, memory_bytes, on_aside)).await;
+        }
         self.conclude(result, self.time_since(since))
     }
 
@@ -339,7 +357,7 @@ impl<D: BlockDevice> Task<D> {
         counters.done(kind, bytes, time);
     }
 
-    async fn run(&self, data: BytesMut) -> Result<Reply, Failure> {
+    async fn run(&self, data: Bytes) -> Result<Reply, Failure> {
         self.turn().await;
         if self.is_aborted() {
             return Err(Failure::Aborted);
@@ -422,159 +440,4 @@ fn judge<D: BlockDevice>(
         return Err(Sense::software_write_protected().into());
     }
     Ok(())
-}
-
-/// A task that has entered the gate of its nexus on a logical unit, for a command: its own, or one that stands for a
-/// part of it.
-pub(crate) struct Admitted<'a, D: BlockDevice> {
-    task: &'a Task<D>,
-    attached: &'a Attached<D>,
-    id: CommandId,
-    row: &'static Row,
-    epoch: u8,
-    /// An I/O has been started and not completed.
-    busy: Cell<bool>,
-}
-
-impl<'a, D: BlockDevice> Admitted<'a, D> {
-    /// Enters the gate of `attached`, a logical unit of the same nexus, as if `id` had been sent there.
-    pub(crate) fn enter(
-        task: &'a Task<D>,
-        attached: &'a Attached<D>,
-        id: CommandId,
-    ) -> Result<Self, Failure> {
-        Self::new(task, attached, id, access::row(id, &[]))
-    }
-
-    fn new(
-        task: &'a Task<D>,
-        attached: &'a Attached<D>,
-        id: CommandId,
-        row: &'static Row,
-    ) -> Result<Self, Failure> {
-        let (epoch, word) = attached.nexus.gate.enter();
-        let admitted = Self {
-            task,
-            attached,
-            id,
-            row,
-            epoch,
-            busy: Cell::new(false),
-        };
-        admitted.judge(word)?;
-        Ok(admitted)
-    }
-
-    fn judge(&self, word: GateWord) -> Result<(), Failure> {
-        if self.task.is_aborted() {
-            return Err(Failure::Aborted);
-        }
-        judge(self.attached, self.id, self.row, word)?;
-        // What stands for a part of another command has no CDB of its own: nothing is copied into a mailbox.
-        let own = self.id == self.task.id && std::ptr::eq(self.attached, &**self.task.attached());
-        let cdb = own.then_some(&self.task.cdb);
-        window::contains(self.attached, word, self.row, cdb)
-    }
-
-    /// The logical unit.
-    pub(crate) fn unit(&self) -> &Arc<LogicalUnit<D>> {
-        &self.attached.unit
-    }
-
-    /// Shares the blocks with other ordinary transfers, against COMPARE AND WRITE and the like.
-    pub(crate) async fn share(&self, lba: u64, blocks: u64) -> Result<LockedBlocks<'_>, Failure> {
-        let Attached { unit, nexus, .. } = self.attached;
-        match unit.ranges.try_shared(&nexus.transfers, lba, blocks) {
-            Some(range) => Ok(range),
-            // Boxed, so that ordinary I/O has no room for it.
-            None => Box::pin(self.while_allowed(unit.ranges.shared(lba, blocks))).await,
-        }
-    }
-
-    /// Waits for blocks that another task has, unless this one is refused meanwhile. The other task may be waiting for a
-    /// snapshot, and a fence must not wait for that.
-    pub(crate) async fn while_allowed<T>(
-        &self,
-        waiting: impl Future<Output = T>,
-    ) -> Result<T, Failure> {
-        let refused = async {
-            loop {
-                self.unit().shared.runtime.sleep(RECHECK).await;
-                self.recheck()?;
-            }
-        };
-        or(async { Ok(waiting.await) }, refused).await
-    }
-
-    /// Says whether the task is refused by now. A write that waits for a snapshot is withdrawn then.
-    pub(crate) fn is_refused(&self) -> impl Fn() -> bool {
-        || self.recheck().is_err()
-    }
-
-    /// What the initiator is told of a change of the medium that has failed at `lba`.
-    pub(crate) fn write_failure(&self, error: &VolumeError, lba: u64) -> Failure {
-        match (error, self.recheck()) {
-            (VolumeError::Withdrawn, Err(failure)) => failure,
-            _ => commands::medium_failure(error, lba, true),
-        }
-    }
-
-    /// What the initiator is told of a read that has failed at `lba`.
-    pub(crate) fn read_failure(&self, error: &VolumeError, lba: u64) -> Failure {
-        match (error, self.recheck()) {
-            (VolumeError::Withdrawn, Err(failure)) => failure,
-            _ => commands::medium_failure(error, lba, false),
-        }
-    }
-
-    /// Looks again, between the parts of a long command.
-    pub(crate) fn recheck(&self) -> Result<(), Failure> {
-        self.judge(self.attached.nexus.gate.word())
-    }
-
-    /// Runs one device operation.
-    pub(crate) fn io<F: Future>(&self, operation: F) -> Io<'_, F> {
-        Io {
-            operation,
-            busy: &self.busy,
-        }
-    }
-}
-
-impl<D: BlockDevice> InFlight for Admitted<'_, D> {
-    fn io<F: Future>(&self, operation: F) -> impl Future<Output = F::Output> {
-        Admitted::io(self, operation)
-    }
-}
-
-pin_project! {
-    /// See [`Admitted::io`]. (Not an async block, which would have room for the operation twice.)
-    pub(crate) struct Io<'a, F> {
-        #[pin]
-        operation: F,
-        busy: &'a Cell<bool>,
-    }
-}
-
-impl<F: Future> Future for Io<'_, F> {
-    type Output = F::Output;
-
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        let this = self.project();
-        let polled = this.operation.poll(context);
-        this.busy.set(polled.is_pending());
-        polled
-    }
-}
-
-impl<D: BlockDevice> Drop for Admitted<'_, D> {
-    fn drop(&mut self) {
-        if self.busy.get() {
-            // The operation may still be running in the device. To leave the gate now would let a fence be
-            // answered before it lands, so the fence has to wait for ever.
-            tracing::error!("a task was dropped while its I/O was in flight");
-            return;
-        }
-        self.attached.nexus.gate.leave(self.epoch);
-    }
 }

@@ -10,6 +10,7 @@ pub(crate) mod nexus_unit;
 pub(crate) mod outline;
 mod patience;
 mod policy;
+mod provisioning;
 mod removal;
 pub(crate) mod reserve;
 pub(crate) mod sanitizing;
@@ -17,7 +18,7 @@ pub(crate) mod snapshot;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 
 use block::BlockDevice;
 use parking_lot::Mutex;
@@ -67,6 +68,8 @@ pub struct LogicalUnit<D> {
     capacity_blocks: AtomicU64,
     /// Initiators are told that unmapped blocks read as zeroes.
     deallocates: AtomicBool,
+    /// The size of the chunks as initiators know it, or 0 for a thick volume.
+    chunk_bytes: AtomicU32,
     pub(crate) access: Mutex<Access>,
     /// See [`changing::Changing`].
     change: async_lock::Mutex<()>,
@@ -121,6 +124,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
             block_shift: block_bytes.trailing_zeros(),
             capacity_blocks: AtomicU64::new(volume.capacity_bytes() / block_bytes),
             deallocates: AtomicBool::new(volume.deallocates().unwrap_or(false)),
+            chunk_bytes: AtomicU32::new(provisioning::chunk_bytes_of(&snapshot.record)),
             access: Mutex::new(Access::new(snapshot, shared.marks.clone())),
             change: async_lock::Mutex::new(()),
             undecided: Mutex::default(),
@@ -196,6 +200,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
                 .volume
                 .deallocates()
                 .is_none_or(|now| now == self.deallocates())
+            && self.chunk_bytes.load(SeqCst) == provisioning::chunk_bytes_of(&now)
             && self.follows_writes()
             && self.limiter.limits() == now.limits
     }
@@ -227,6 +232,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
         if self.removed.load(SeqCst) || word.grant() == Grant::None {
             return None;
         }
+        access.set_at_threshold(self.is_at_threshold());
         // Power on and I_T nexus loss alike, by the code that says the least: initiators in the field know no other.
         let attentions = access
             .returning(nexus)

@@ -19,6 +19,10 @@ pub struct Description {
     pub block_bytes: u64,
     /// Whether deallocated blocks read as zeroes.
     pub deallocates: bool,
+    /// The unit in which deallocation frees space, in bytes.
+    pub deallocation_unit_bytes: u64,
+    /// For a thin volume, how many of its blocks have space.
+    pub used_blocks: Option<u64>,
     /// What the host may do.
     pub grant: Grant,
 }
@@ -30,6 +34,8 @@ pub(crate) struct Outline {
     pub(crate) blocks: u64,
     pub(crate) block_bytes: u64,
     pub(crate) deallocates: bool,
+    deallocation_unit_bytes: u64,
+    used_blocks: Option<u64>,
 }
 
 impl Outline {
@@ -39,6 +45,8 @@ impl Outline {
             blocks: self.blocks,
             block_bytes: self.block_bytes,
             deallocates: self.deallocates,
+            deallocation_unit_bytes: self.deallocation_unit_bytes,
+            used_blocks: self.used_blocks,
             grant,
         }
     }
@@ -52,6 +60,8 @@ impl<D: BlockDevice> LogicalUnit<D> {
             blocks: self.capacity_blocks(),
             block_bytes: self.block_bytes(),
             deallocates: self.deallocates(),
+            deallocation_unit_bytes: self.unmap_granularity_bytes(),
+            used_blocks: self.mapped_bytes().map(|bytes| bytes >> self.block_shift),
         }
     }
 }

@@ -18,6 +18,8 @@ use crate::policy::UnitPolicy;
 /// Most absent nexuses for which pending unit attentions are kept, by logical unit; beyond, the oldest is forgotten.
 pub(crate) const AWAY_MAX: usize = 4096;
 
+const THRESHOLD: UnitAttention = UnitAttention::ThinProvisioningSoftThreshold;
+
 /// To whom something was granted that an initiator may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Grantee {
@@ -143,6 +145,8 @@ pub(crate) struct Access {
     next: Option<Arc<Snapshot>>,
     pub(crate) nexuses: BTreeMap<Nexus, Arc<NexusUnit>>,
     away: Bounded<AttentionSet>,
+    /// The pool of this thin volume is at its threshold, and each nexus that is up has got the warning.
+    is_at_threshold: bool,
     marks: Arc<crate::marks::Marks>,
 }
 
@@ -154,6 +158,7 @@ impl Access {
             next: None,
             nexuses: BTreeMap::new(),
             away: Bounded::new(AWAY_MAX),
+            is_at_threshold: false,
         }
     }
 
@@ -239,8 +244,24 @@ impl Access {
         }
     }
 
+    /// Warns each nexus once when the threshold is reached. Below the threshold, a warning that is still pending is dropped.
+    pub(crate) fn set_at_threshold(&mut self, is_at_threshold: bool) {
+        if std::mem::replace(&mut self.is_at_threshold, is_at_threshold) == is_at_threshold {
+            return;
+        }
+        for unit in self.nexuses.values() {
+            match is_at_threshold {
+                true => unit.attention(THRESHOLD),
+                false => unit.clear_attention(THRESHOLD),
+            }
+        }
+    }
+
     /// Adds a nexus that came up.
     pub(crate) fn insert(&mut self, unit: Arc<NexusUnit>) {
+        if self.is_at_threshold {
+            unit.attention(THRESHOLD);
+        }
         self.nexuses.insert(unit.nexus.clone(), unit);
         self.mark();
     }
@@ -254,8 +275,8 @@ impl Access {
         told.or_else(|| self.away.remove(nexus)).unwrap_or_default()
     }
 
-    /// Removes a nexus; what it should have been told and was not is kept for its return, or told to the other sessions of the
-    /// registrant, but for resets, which its return as such tells it.
+    /// Removes a nexus. Its pending conditions are kept for its return, or go to the registrant's other sessions. Resets and the
+    /// threshold warning are dropped, because each new nexus gets its own.
     pub(crate) fn remove(&mut self, unit: &Arc<NexusUnit>) {
         if self
             .nexuses
@@ -266,7 +287,10 @@ impl Access {
             self.mark();
         }
         for attention in UnitAttention::ALL {
-            if !attention.is_reset() && unit.pending_attentions().contains(attention) {
+            if !attention.is_reset()
+                && attention != THRESHOLD
+                && unit.pending_attentions().contains(attention)
+            {
                 self.attention(&unit.nexus, attention);
             }
         }

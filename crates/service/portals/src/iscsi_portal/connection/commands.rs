@@ -118,7 +118,7 @@ impl<D: BlockDevice> Connection<D> {
                 Box::pin(task.wait_behind(&data, predecessor.out_of_the_way(&task))).await;
             }
             let output_bytes = || this.machine.borrow().transmit_pending_bytes();
-            let _share = match is_limited || Budgets::counts(&task) {
+            let mut share = match is_limited || Budgets::counts(&task) {
                 true => {
                     Box::pin(
                         this.budgets
@@ -128,7 +128,11 @@ impl<D: BlockDevice> Connection<D> {
                 }
                 false => None,
             };
-            let outcome = task.execute(data, received).await;
+            let set_aside = || {
+                drop(share.take());
+                this.set_aside(itt, serial);
+            };
+            let outcome = task.execute_with(data, received, set_aside).await;
             let current = {
                 let mut running = this.running.borrow_mut();
                 let current = running.get(&itt) == Some(&serial);
@@ -145,6 +149,15 @@ impl<D: BlockDevice> Connection<D> {
             }
         });
         self.starting.set(false);
+    }
+
+    /// Takes a running command that waits for space out of the command window, unless its tag has a new command by now.
+    fn set_aside(&self, itt: u32, serial: u64) {
+        let is_current = self.running.borrow().get(&itt) == Some(&serial);
+        if is_current && self.machine.borrow().may_set_aside(itt) {
+            self.machine.borrow_mut().set_aside(itt);
+            self.output.call();
+        }
     }
 
     fn finish(&self, itt: u32, outcome: Outcome) {

@@ -72,6 +72,10 @@ pub(crate) async fn extended_copy<D: BlockDevice>(
     }
     let mut progress = Progress::default();
     let result = copy_segments(task, &admitted, &list, &mut progress).await;
+    if matches!(result, Err(Failure::NoSpace { .. })) {
+        // A list copies at most 64 MiB.
+        task.copied_bytes.set(Some(progress.bytes as u32));
+    }
     if list.list_id_usage == ListIdUsage::Hold {
         let status = CopyStatus {
             held_data_discarded: false,
@@ -121,8 +125,8 @@ fn length_bytes<D: BlockDevice>(task: &Task<D>, list: &[u8]) -> u64 {
     list.segments.iter().filter_map(of_segment).sum()
 }
 
-/// Waits for the rate limits at both ends of each segment, before any gate is entered. What is wrong with the list is reported
-/// later. It fails if a destination has fenced the nexus since the command arrived, even if its access is back.
+/// Waits once for the rate limits at both ends of each segment, before any gate is entered. What is wrong with the list is
+/// reported later. It fails if a destination has fenced the nexus since the command arrived, even if its access is back.
 async fn pay<D: BlockDevice>(task: &Task<D>, list: &[u8]) -> Result<(), Failure> {
     let Ok(list) = CopyList::parse(list, &LIMITS) else {
         return Ok(());
@@ -149,7 +153,7 @@ async fn pay<D: BlockDevice>(task: &Task<D>, list: &[u8]) -> Result<(), Failure>
             );
             for end in [&source, &destination]
                 .into_iter()
-                .filter(|end| end.is_limited())
+                .filter(|end| end.is_limited() && task.copied_bytes.get().is_none())
             {
                 task.pay(end, cost).await;
             }
@@ -175,7 +179,8 @@ async fn copy_segments<D: BlockDevice>(
     for segment in &list.segments {
         let source = find(task, list.cscds.get(usize::from(segment.source)))?;
         let destination = find(task, list.cscds.get(usize::from(segment.destination)))?;
-        progress.bytes += copy_segment(task, admitted, segment, &source, &destination).await?;
+        let ends = (&source, &destination);
+        copy_segment(task, admitted, segment, ends, &mut progress.bytes).await?;
         progress.segments += 1;
     }
     Ok(())
@@ -226,14 +231,15 @@ fn names<D: BlockDevice>(cscd: &Cscd, unit: &LogicalUnit<D>) -> bool {
     }
 }
 
-/// Copies one segment; returns the bytes written.
+/// Copies one segment, and adds each part to `copied_bytes`. It skips what an earlier try has copied, because that may have
+/// overwritten its source.
 async fn copy_segment<D: BlockDevice>(
     task: &Task<D>,
     admitted: &Admitted<'_, D>,
     segment: &Segment,
-    source: &Arc<Attached<D>>,
-    destination: &Arc<Attached<D>>,
-) -> Result<u64, Failure> {
+    (source, destination): (&Arc<Attached<D>>, &Arc<Attached<D>>),
+    copied_bytes: &mut u64,
+) -> Result<(), Failure> {
     let SegmentBody::Blocks {
         destination_count,
         length_blocks,
@@ -256,7 +262,9 @@ async fn copy_segment<D: BlockDevice>(
     let writer = Admitted::enter(task, destination, CommandId::Write16).map_err(third_party)?;
     // Where the destination overlaps the end of the source, the copy goes backwards.
     let backwards = Arc::ptr_eq(&source.unit, &destination.unit) && to_lba > from_lba;
-    let mut done = 0;
+    let earlier_bytes = u64::from(task.copied_bytes.get().unwrap_or(0));
+    let mut done = earlier_bytes.saturating_sub(*copied_bytes).min(bytes);
+    *copied_bytes += done;
     while done < bytes {
         admitted.recheck()?;
         if done > 0 {
@@ -291,8 +299,9 @@ async fn copy_segment<D: BlockDevice>(
             .await
             .map_err(third_party)?;
         done += length;
+        *copied_bytes += length;
     }
-    Ok(bytes)
+    Ok(())
 }
 
 /// Checks one end of a segment: whole blocks, and all of them there.
@@ -311,7 +320,7 @@ fn check_end<D: BlockDevice>(unit: &LogicalUnit<D>, lba: u64, bytes: u64) -> Res
 /// What went wrong at one end, as the end of the copy.
 fn third_party(failure: Failure) -> Failure {
     match failure {
-        Failure::Aborted => Failure::Aborted,
+        Failure::Aborted | Failure::NoSpace { .. } => failure,
         Failure::Check(_) | Failure::Conflict | Failure::Status(_) => {
             Sense::copy_aborted(THIRD_PARTY_DEVICE_FAILURE).into()
         }

@@ -121,7 +121,7 @@ pub(crate) async fn write_atomic<D: BlockDevice>(
     let write = unit.volume.write_atomic_as(
         command.lba << unit.block_shift,
         data,
-        Writer::Unless(&is_refused),
+        Writer::Guest(&is_refused),
     );
     let result = admitted.io(write).await;
     result.map_err(|error| admitted.write_failure(&error, command.lba))?;

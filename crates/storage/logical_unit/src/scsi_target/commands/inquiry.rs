@@ -16,13 +16,14 @@ use scsi::{Sense, truncated};
 
 use super::Reply;
 use super::plan::{
-    COMPARE_AND_WRITE_MAX_BLOCKS, TRANSFER_MAX_BYTES, UNMAP_GRANULARITY_BYTES, UNMAP_MAX_BYTES,
-    UNMAP_MAX_DESCRIPTORS, WRITE_SAME_MAX_BYTES,
+    COMPARE_AND_WRITE_MAX_BLOCKS, TRANSFER_MAX_BYTES, UNMAP_MAX_BYTES, UNMAP_MAX_DESCRIPTORS,
+    WRITE_SAME_MAX_BYTES,
 };
 use crate::response::Failure;
 use crate::scsi_target::session::Attached;
 use crate::scsi_target::task::Task;
 use crate::shared::Shared;
+use crate::unit::LogicalUnit;
 
 pub(crate) const VENDOR: &str = "RINGFNCE";
 const PRODUCT: &str = "Shared volume";
@@ -140,7 +141,7 @@ fn vital_product_data<D: BlockDevice>(attached: &Attached<D>, page: u8) -> Optio
                 service_actions: vec![0x00, 0x01, 0x03, 0x04],
             },
         ]),
-        page_code::BLOCK_LIMITS => block_limits(unit.block_bytes()).encode(),
+        page_code::BLOCK_LIMITS => block_limits(unit).encode(),
         page_code::BLOCK_DEVICE_CHARACTERISTICS => {
             BlockDeviceCharacteristics {
                 // Unmapping and erasing are what a solid state device does; nothing here turns.
@@ -155,7 +156,7 @@ fn vital_product_data<D: BlockDevice>(attached: &Attached<D>, page: u8) -> Optio
             .encode()
         }
         page_code::LOGICAL_BLOCK_PROVISIONING => LogicalBlockProvisioning {
-            threshold_exponent: 0,
+            threshold_exponent: unit.threshold_exponent(),
             unmap: true,
             write_same_16: true,
             write_same_10: true,
@@ -168,10 +169,9 @@ fn vital_product_data<D: BlockDevice>(attached: &Attached<D>, page: u8) -> Optio
     })
 }
 
-/// Block Limits in blocks of `block` bytes.
-fn block_limits(block: u64) -> BlockLimits {
-    // All are small constants divided by 512 or 4096.
-    let blocks = |bytes: u64| (bytes / block) as u32;
+fn block_limits<D: BlockDevice>(unit: &LogicalUnit<D>) -> BlockLimits {
+    // No limit is above 128 MiB.
+    let blocks = |bytes: u64| (bytes >> unit.block_shift) as u32;
     BlockLimits {
         write_same_non_zero: true,
         maximum_compare_and_write_blocks: COMPARE_AND_WRITE_MAX_BLOCKS,
@@ -181,7 +181,7 @@ fn block_limits(block: u64) -> BlockLimits {
         maximum_prefetch_blocks: 0,
         maximum_unmap_blocks: blocks(UNMAP_MAX_BYTES),
         maximum_unmap_descriptors: UNMAP_MAX_DESCRIPTORS,
-        optimal_unmap_granularity_blocks: blocks(UNMAP_GRANULARITY_BYTES),
+        optimal_unmap_granularity_blocks: blocks(unit.unmap_granularity_bytes()),
         unmap_granularity_alignment_lba: Some(0),
         maximum_write_same_blocks: blocks(WRITE_SAME_MAX_BYTES).into(),
         maximum_atomic_transfer_blocks: blocks(volume_manager::volume::MAX_ATOMIC_BYTES),

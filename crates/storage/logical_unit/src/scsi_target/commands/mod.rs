@@ -20,7 +20,7 @@ pub(crate) mod window;
 use std::pin::Pin;
 
 use block::BlockDevice;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use reservation::Command;
 use scsi::cdb::{Cdb, CommandId};
 use volume_manager::VolumeError;
@@ -62,16 +62,16 @@ impl Reply {
 /// Carries out a command.
 pub(crate) async fn dispatch<D: BlockDevice>(
     task: &Task<D>,
-    data: BytesMut,
+    data: Bytes,
 ) -> Result<Reply, Failure> {
     // Boxed: every task would carry the room that the largest of them needs.
     let command: Pin<Box<dyn Future<Output = Result<Reply, Failure>> + '_>> = match &task.cdb {
         Cdb::Read(command) => return read_write::read(task, command).await,
-        Cdb::Write(command) => return read_write::write(task, command, data.freeze()).await,
+        Cdb::Write(command) => return read_write::write(task, command, data).await,
         Cdb::TestUnitReady => return inquiry::test_unit_ready(task),
         Cdb::RequestSense(command) => return inquiry::request_sense(task, command),
         Cdb::Inquiry(command) => return inquiry::inquiry(task, command),
-        Cdb::ModeSelect(command) => Box::pin(mode::select(task, command, data.freeze())),
+        Cdb::ModeSelect(command) => Box::pin(mode::select(task, command, data)),
         Cdb::ModeSense(command) => return mode::sense(task, command),
         Cdb::StartStopUnit(command) => Box::pin(medium::start_stop(task, command)),
         Cdb::PreventAllowMediumRemoval(command) => return medium::prevent_allow(task, command),
@@ -79,28 +79,24 @@ pub(crate) async fn dispatch<D: BlockDevice>(
         Cdb::Release(_) => Box::pin(reservations::change(task, &Command::Release)),
         Cdb::PersistentReserveIn(command) => return reservations::reserve_in(task, command),
         Cdb::PersistentReserveOut(command) => {
-            Box::pin(reservations::reserve_out(task, command, data.freeze()))
+            Box::pin(reservations::reserve_out(task, command, data))
         }
         Cdb::ReadCapacity10(_) => return medium::read_capacity_10(task),
         Cdb::ReadCapacity16(command) => return medium::read_capacity_16(task, command),
-        Cdb::WriteAndVerify(command) => {
-            Box::pin(verify::write_and_verify(task, command, data.freeze()))
-        }
-        Cdb::Verify(command) => Box::pin(verify::verify(task, command, data.freeze())),
-        Cdb::OrWrite16(command) => Box::pin(exclusive::or_write(task, command, data.freeze())),
+        Cdb::WriteAndVerify(command) => Box::pin(verify::write_and_verify(task, command, data)),
+        Cdb::Verify(command) => Box::pin(verify::verify(task, command, data)),
+        Cdb::OrWrite16(command) => Box::pin(exclusive::or_write(task, command, data)),
         Cdb::CompareAndWrite(command) => {
-            Box::pin(exclusive::compare_and_write(task, command, data.freeze()))
+            Box::pin(exclusive::compare_and_write(task, command, data))
         }
-        Cdb::WriteAtomic16(command) => {
-            Box::pin(exclusive::write_atomic(task, command, data.freeze()))
-        }
+        Cdb::WriteAtomic16(command) => Box::pin(exclusive::write_atomic(task, command, data)),
         Cdb::PreFetch(_) => return medium::pre_fetch(task),
         Cdb::SynchronizeCache(command) => Box::pin(medium::synchronize_cache(task, command)),
         Cdb::ReadDefectData(command) => return medium::read_defect_data(task, command),
-        Cdb::WriteSame(command) => Box::pin(provisioning::write_same(task, command, data.freeze())),
-        Cdb::Unmap(_) => Box::pin(provisioning::unmap(task, data.freeze())),
+        Cdb::WriteSame(command) => Box::pin(provisioning::write_same(task, command, data)),
+        Cdb::Unmap(_) => Box::pin(provisioning::unmap(task, data)),
         Cdb::GetLbaStatus(command) => Box::pin(provisioning::get_lba_status(task, command)),
-        Cdb::Sanitize(command) => Box::pin(sanitize::sanitize(task, command, data.freeze())),
+        Cdb::Sanitize(command) => Box::pin(sanitize::sanitize(task, command, data)),
         Cdb::LogSense(command) => return report::log(task, command),
         Cdb::ReportLuns(command) => return report::report_luns(task, command),
         Cdb::ReportTargetPortGroups(command) => return report::port_groups(task, command),
@@ -110,7 +106,7 @@ pub(crate) async fn dispatch<D: BlockDevice>(
         Cdb::ReportSupportedTaskManagementFunctions(command) => {
             return report::task_management_functions(task, command);
         }
-        Cdb::ExtendedCopy(_) => Box::pin(copy::extended_copy(task, data.freeze())),
+        Cdb::ExtendedCopy(_) => Box::pin(copy::extended_copy(task, data)),
         Cdb::ReceiveCopyResults(command) => return copy::receive_results(task, command),
     };
     command.await
@@ -150,4 +146,9 @@ pub(crate) fn medium_failure(error: &VolumeError, lba: u64, write: bool) -> Fail
 /// Is this the command, in any of its lengths or service actions?
 pub(crate) fn is_persistent_reserve_out(id: CommandId) -> bool {
     id.descriptor().operation_code == 0x5f
+}
+
+/// Whether a command is PERSISTENT RESERVE IN or OUT.
+pub(crate) fn is_persistent_reserve(id: CommandId) -> bool {
+    id.descriptor().operation_code == 0x5e || is_persistent_reserve_out(id)
 }

@@ -22,8 +22,6 @@ pub(crate) const COMPARE_AND_WRITE_MAX_BLOCKS: u8 = 255;
 /// MAXIMUM UNMAP LBA COUNT in bytes: a snapshot may have to save that much first. Earlier versions announced no limit, so longer
 /// commands are accepted.
 pub(crate) const UNMAP_MAX_BYTES: u64 = 128 << 20;
-/// OPTIMAL UNMAP GRANULARITY in bytes, and the unit of GET LBA STATUS. With a smaller one, Windows optimizes a volume for hours.
-pub(crate) const UNMAP_GRANULARITY_BYTES: u64 = 64 << 10;
 /// MAXIMUM UNMAP BLOCK DESCRIPTOR COUNT.
 pub(crate) const UNMAP_MAX_DESCRIPTORS: u32 = 256;
 /// Parameter lists longer than this are refused.

@@ -8,7 +8,7 @@ use scsi::unit_attention::UnitAttention;
 use scsi::{Sense, truncated, unmap};
 use volume_manager::Writer;
 
-use super::plan::{UNMAP_GRANULARITY_BYTES, UNMAP_MAX_DESCRIPTORS};
+use super::plan::UNMAP_MAX_DESCRIPTORS;
 use super::read_write::{change_failure, write_from};
 use super::{Reply, medium_failure};
 use crate::chunk::{CHUNK_BYTES, repeated};
@@ -57,7 +57,7 @@ pub(crate) async fn zero<D: BlockDevice>(
         let is_refused = admitted.is_refused();
         let zero =
             unit.volume
-                .write_zeroes_as(offset, length, deallocate, Writer::Unless(&is_refused));
+                .write_zeroes_as(offset, length, deallocate, Writer::Guest(&is_refused));
         let result = admitted.io(zero).await;
         result.map_err(|error| change_failure(admitted, &error, offset >> unit.block_shift))?;
         offset += length;
@@ -138,7 +138,7 @@ async fn unmap_range<D: BlockDevice>(
         let length = UNMAP_CHUNK_BYTES.min(end - offset);
         let unmap = unit
             .volume
-            .unmap_as(offset, length, Writer::Unless(&is_refused));
+            .unmap_as(offset, length, Writer::Guest(&is_refused));
         let result = admitted.io(unmap).await;
         result.map_err(|error| change_failure(admitted, &error, offset >> unit.block_shift))?;
     }
@@ -189,12 +189,12 @@ async fn block_run<D: BlockDevice>(
     lba: u64,
     capacity: u64,
 ) -> Result<LbaStatus, Failure> {
-    const UNIT: u64 = UNMAP_GRANULARITY_BYTES;
     let unit = admitted.unit();
-    let start = (lba << unit.block_shift) / UNIT * UNIT;
+    let granule = unit.unmap_granularity_bytes();
+    let start = (lba << unit.block_shift) / granule * granule;
     // The length of a descriptor has 32 bits.
     let limit = (capacity << unit.block_shift).min(start + (1 << 31 << unit.block_shift));
-    let first_end = (start + UNIT).min(limit);
+    let first_end = (start + granule).min(limit);
     let mut at = start;
     let (status, end) = loop {
         if unit.volume.deallocates() == Some(false) {
@@ -206,11 +206,15 @@ async fn block_run<D: BlockDevice>(
         if run.allocated {
             break (
                 ProvisioningStatus::Mapped,
-                at.next_multiple_of(UNIT).min(limit),
+                at.next_multiple_of(granule).min(limit),
             );
         }
         if at >= first_end {
-            let end = if at >= limit { limit } else { at / UNIT * UNIT };
+            let end = if at >= limit {
+                limit
+            } else {
+                at / granule * granule
+            };
             break (ProvisioningStatus::Deallocated, end);
         }
     };

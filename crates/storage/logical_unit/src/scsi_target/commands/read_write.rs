@@ -149,7 +149,7 @@ pub(crate) async fn write_from<D: BlockDevice>(
         let result = admitted
             .io(unit
                 .volume
-                .write_waiting(offset, part, Writer::Unless(&is_refused)))
+                .write_waiting(offset, part, Writer::Guest(&is_refused)))
             .await;
         result.map_err(|error| change_failure(admitted, &error, offset >> unit.block_shift))?;
         offset += length;

@@ -126,6 +126,7 @@ pub(crate) fn log<D: BlockDevice>(task: &Task<D>, command: &LogSense) -> Result<
         &LogData {
             exception: AdditionalSense::NONE,
             temperature_celsius: None,
+            resources: task.attached().unit.mapping_resources(),
         },
     )?;
     Ok(Reply::data(truncated(

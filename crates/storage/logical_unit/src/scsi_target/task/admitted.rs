@@ -1,0 +1,184 @@
+//! A task inside the gate. A drain waits for it.
+
+use std::cell::Cell;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use block::BlockDevice;
+use futures_lite::future::or;
+use pin_project_lite::pin_project;
+use scsi::cdb::CommandId;
+use volume_manager::VolumeError;
+
+use super::{Task, judge};
+use crate::access::{self, Row};
+use crate::gate::GateWord;
+use crate::range_lock::LockedBlocks;
+use crate::response::Failure;
+use crate::scsi_target::commands::{self, window};
+use crate::scsi_target::session::Attached;
+use crate::unit::LogicalUnit;
+use crate::unit::reserve::InFlight;
+
+/// How often a task that waits for blocks checks whether it is still allowed.
+const RECHECK: Duration = Duration::from_millis(20);
+
+/// A task that has entered the gate of its nexus on a logical unit, for a command: its own, or one that stands for a
+/// part of it.
+pub(crate) struct Admitted<'a, D: BlockDevice> {
+    task: &'a Task<D>,
+    attached: &'a Attached<D>,
+    id: CommandId,
+    row: &'static Row,
+    epoch: u8,
+    /// An I/O has been started and not completed.
+    busy: Cell<bool>,
+}
+
+impl<'a, D: BlockDevice> Admitted<'a, D> {
+    /// Enters the gate of `attached`, a logical unit of the same nexus, as if `id` had been sent there.
+    pub(crate) fn enter(
+        task: &'a Task<D>,
+        attached: &'a Attached<D>,
+        id: CommandId,
+    ) -> Result<Self, Failure> {
+        Self::new(task, attached, id, access::row(id, &[]))
+    }
+
+    pub(super) fn new(
+        task: &'a Task<D>,
+        attached: &'a Attached<D>,
+        id: CommandId,
+        row: &'static Row,
+    ) -> Result<Self, Failure> {
+        let (epoch, word) = attached.nexus.gate.enter();
+        let admitted = Self {
+            task,
+            attached,
+            id,
+            row,
+            epoch,
+            busy: Cell::new(false),
+        };
+        admitted.judge(word)?;
+        Ok(admitted)
+    }
+
+    fn judge(&self, word: GateWord) -> Result<(), Failure> {
+        if self.task.is_aborted() {
+            return Err(Failure::Aborted);
+        }
+        judge(self.attached, self.id, self.row, word)?;
+        // What stands for a part of another command has no CDB of its own: nothing is copied into a mailbox.
+        let own = self.id == self.task.id && std::ptr::eq(self.attached, &**self.task.attached());
+        let cdb = own.then_some(&self.task.cdb);
+        window::contains(self.attached, word, self.row, cdb)
+    }
+
+    /// The logical unit.
+    pub(crate) fn unit(&self) -> &Arc<LogicalUnit<D>> {
+        &self.attached.unit
+    }
+
+    /// Shares the blocks with other ordinary transfers, against COMPARE AND WRITE and the like.
+    pub(crate) async fn share(&self, lba: u64, blocks: u64) -> Result<LockedBlocks<'_>, Failure> {
+        let Attached { unit, nexus, .. } = self.attached;
+        match unit.ranges.try_shared(&nexus.transfers, lba, blocks) {
+            Some(range) => Ok(range),
+            // Boxed, so that ordinary I/O has no room for it.
+            None => Box::pin(self.while_allowed(unit.ranges.shared(lba, blocks))).await,
+        }
+    }
+
+    /// Waits for blocks that another task has, unless this one is refused meanwhile. The other task may be waiting for a
+    /// snapshot, and a fence must not wait for that.
+    pub(crate) async fn while_allowed<T>(
+        &self,
+        waiting: impl Future<Output = T>,
+    ) -> Result<T, Failure> {
+        let refused = async {
+            loop {
+                self.unit().shared.runtime.sleep(RECHECK).await;
+                self.recheck()?;
+            }
+        };
+        or(async { Ok(waiting.await) }, refused).await
+    }
+
+    /// Says whether the task is refused by now. A write that waits for a snapshot is withdrawn then.
+    pub(crate) fn is_refused(&self) -> impl Fn() -> bool {
+        || self.recheck().is_err()
+    }
+
+    /// What the initiator is told of a change of the medium that has failed at `lba`.
+    pub(crate) fn write_failure(&self, error: &VolumeError, lba: u64) -> Failure {
+        match (error, self.recheck()) {
+            (VolumeError::Withdrawn, Err(failure)) => failure,
+            (VolumeError::NoSlot { .. }, _) => Failure::NoSpace {
+                lun: self.unit().lun,
+            },
+            _ => commands::medium_failure(error, lba, true),
+        }
+    }
+
+    /// What the initiator is told of a read that has failed at `lba`.
+    pub(crate) fn read_failure(&self, error: &VolumeError, lba: u64) -> Failure {
+        match (error, self.recheck()) {
+            (VolumeError::Withdrawn, Err(failure)) => failure,
+            _ => commands::medium_failure(error, lba, false),
+        }
+    }
+
+    /// Looks again, between the parts of a long command.
+    pub(crate) fn recheck(&self) -> Result<(), Failure> {
+        self.judge(self.attached.nexus.gate.word())
+    }
+
+    /// Runs one device operation.
+    pub(crate) fn io<F: Future>(&self, operation: F) -> Io<'_, F> {
+        Io {
+            operation,
+            busy: &self.busy,
+        }
+    }
+}
+
+impl<D: BlockDevice> InFlight for Admitted<'_, D> {
+    fn io<F: Future>(&self, operation: F) -> impl Future<Output = F::Output> {
+        Admitted::io(self, operation)
+    }
+}
+
+pin_project! {
+    /// See [`Admitted::io`]. (Not an async block, which would have room for the operation twice.)
+    pub(crate) struct Io<'a, F> {
+        #[pin]
+        operation: F,
+        busy: &'a Cell<bool>,
+    }
+}
+
+impl<F: Future> Future for Io<'_, F> {
+    type Output = F::Output;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let this = self.project();
+        let polled = this.operation.poll(context);
+        this.busy.set(polled.is_pending());
+        polled
+    }
+}
+
+impl<D: BlockDevice> Drop for Admitted<'_, D> {
+    fn drop(&mut self) {
+        if self.busy.get() {
+            // The operation may still be running in the device. To leave the gate now would let a fence be
+            // answered before it lands, so the fence has to wait forever.
+            tracing::error!("a task was dropped while its I/O was in flight");
+            return;
+        }
+        self.attached.nexus.gate.leave(self.epoch);
+    }
+}
