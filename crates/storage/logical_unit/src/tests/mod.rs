@@ -30,6 +30,7 @@ mod sanitize_crashes;
 mod sanitizing;
 mod snapshots;
 mod stress;
+mod thin;
 mod threads;
 mod undecided;
 mod usage;
