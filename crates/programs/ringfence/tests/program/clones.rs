@@ -239,9 +239,16 @@ fn a_size_in_sectors_is_exact_for_the_volume_its_clones_and_its_backup() {
 
 #[test]
 fn a_forced_deletion_names_the_clones_that_it_breaks() {
-    let daemon = daemon("8G", "1G");
-    fill(&mut log_in(&daemon, "guest"), 0, 64 * MIB, 1);
+    let daemon = daemon("512M", "16M");
+    fill(&mut log_in(&daemon, "guest"), 0, MIB, 1);
     daemon.json(&["snapshot", "create", "db,log@monday"]);
+    // A slow migration keeps the only place, so that the clones stay unfilled.
+    daemon.add_device("d2", "256M");
+    daemon.json(&["job", "limit", "1"]);
+    daemon.json(&["volume", "create", "slow", "--size", "128M", "--on", "d1"]);
+    daemon.json(&[
+        "volume", "migrate", "slow", "--to", "d2", "--rate", "200K", "--detach",
+    ]);
     for name in ["first", "second"] {
         daemon.json(&["volume", "create", name, "--from", "db@monday"]);
         daemon.json(&["job", "pause", name]);

@@ -139,9 +139,11 @@ fn a_refused_replacement_says_that_the_new_disk_stays() {
         ],
     );
     assert!(
-        refusal.ends_with("'ringfence device remove d1.2'"),
+        refusal.ends_with("'ringfence device evacuate d1.2' and 'ringfence device remove d1.2'"),
         "{refusal}"
     );
+    // The new device may have got a copy of the keys.
+    assert!(daemon.run(&["device", "evacuate", "d1.2"]).status.success());
     daemon.json(&["device", "remove", "d1.2"]);
 }
 

@@ -53,7 +53,8 @@ fn round(daemon: &Daemon, byte: u8) {
     daemon.json(&["snapshot", "create", "v@s"]);
     write(daemon, "v", byte + 100);
     daemon.json(&["volume", "create", "clone", "--from", "v@s", "--on", "d2"]);
-    daemon.json(&["volume", "migrate", "v", "--to", "d2"]);
+    let migrated = daemon.run(&["volume", "migrate", "v", "--to", "d2"]);
+    assert!(migrated.status.success(), "{migrated:?}");
     wait_until("the clone is filled", || {
         daemon.json(&["volume", "show", "clone"])["origin"].is_null()
     });
@@ -85,7 +86,8 @@ fn can_write(daemon: &Daemon, name: &str) -> bool {
 #[test]
 fn access_is_changed_correctly_while_volumes_change_and_a_disk_fails() {
     let mut daemon = Daemon::start();
-    for name in ["d1", "d2", "d3"] {
+    // The fourth device takes the keys that leave d1, so that they keep a majority without d3.
+    for name in ["d1", "d2", "d3", "d4"] {
         daemon.add_device(name, "512M");
     }
     daemon.json(&[
@@ -101,6 +103,7 @@ fn access_is_changed_correctly_while_volumes_change_and_a_disk_fails() {
         "--initiator",
         "iqn.x:vm1",
     ]);
+    daemon.json(&["grant", "shared", "domain:web", "rw"]);
     write(&daemon, "shared", 7);
     let before = daemon.json(&["volume", "list"]);
 

@@ -60,6 +60,9 @@ impl ServerOps {
             return Err(Failure::refused("there is no pool to add the address to")
                 .advise("add a device first: 'ringfence device add'"));
         }
+        if let Some(problem) = lock(&self.heads.record_problem).clone() {
+            return Err(Failure::failed(problem).advise(heads::record::Unreadable::ADVICE));
+        }
         let ip = wanted.address;
         if ip.is_unspecified() || ip.is_multicast() || wanted.tcp_port == 0 {
             return Err(Failure::usage(format!(
