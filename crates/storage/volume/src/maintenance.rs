@@ -13,7 +13,6 @@ use crate::Volume;
 use crate::activities::{SanitizeTurn, Transfer, Watched};
 use crate::layer::{Condition, Writer};
 use crate::origin::Purpose;
-use crate::snapshots::state::State;
 use crate::snapshots::store::Store;
 use crate::snapshots::{SnapshotReadError, SnapshotUsage};
 
@@ -57,13 +56,16 @@ impl<D: BlockDevice> Volume<D> {
         self.transfer.get().is_some() || self.record().resume.transfer.is_some()
     }
 
-    /// Keeps snapshots from being taken until a SANITIZE is recorded in the private region. `None` if a snapshot keeps data of
-    /// the volume, which SANITIZE would not erase.
+    /// Keeps snapshots from being taken until a SANITIZE is recorded in the private region. `None` if a snapshot or another
+    /// volume keeps data of the volume, which SANITIZE would not erase.
     pub fn sanitize_turn(&self) -> Option<SanitizeTurn<'_>> {
         self.sanitizers.turn(|| {
-            let has_snapshots = self.snapshots().look(State::needs_store);
+            let has_snapshots = self
+                .snapshots()
+                .look(|state| state.is_creating || state.needs_store());
             let record = self.record();
             !has_snapshots
+                && !self.thin().keeps_old_data()
                 && record
                     .origin
                     .as_ref()
@@ -74,14 +76,35 @@ impl<D: BlockDevice> Volume<D> {
     }
 
     /// Erases a range on the devices. Unlike [`Volume::write_zeroes`], it also waits until the filler has zeroed the chunks that
-    /// only read as zeroes, and still have earlier data.
+    /// only read as zeroes, and still have earlier data. A thin volume overwrites its slots before it gives them back.
     ///
     /// # Errors
     /// [`VolumeError`].
-    pub async fn erase(&self, offset_bytes: u64, length_bytes: u64) -> Result<(), VolumeError> {
-        self.write_zeroes(offset_bytes, length_bytes, true).await?;
+    pub async fn erase(
+        &self,
+        offset_bytes: u64,
+        length_bytes: u64,
+        writer: Writer<'_>,
+    ) -> Result<(), VolumeError> {
         let bytes = offset_bytes..offset_bytes + length_bytes;
-        self.origin().wait(bytes, Writer::Patient).await
+        if self.thin().is_on() {
+            boxed(self.thin().erase_in_place(bytes.clone(), writer)).await?;
+        }
+        self.write_zeroes_as(offset_bytes, length_bytes, true, writer)
+            .await?;
+        self.origin().wait(bytes, writer).await
+    }
+
+    /// Erases what a thin volume has unmapped, and what its deleted snapshots and clones have left in its slabs. A thick volume
+    /// has no such data.
+    ///
+    /// # Errors
+    /// [`VolumeError`].
+    pub async fn erase_unread(&self, writer: Writer<'_>) -> Result<(), VolumeError> {
+        match self.thin().is_on() {
+            true => boxed(self.thin().erase_unread(writer)).await,
+            false => Ok(()),
+        }
     }
 
     /// Whether a [`SanitizeTurn`] lives.

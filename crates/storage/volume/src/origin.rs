@@ -15,6 +15,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use async_lock::OnceCell;
 use block::join::boxed;
@@ -33,6 +34,9 @@ use crate::layer::{
     Admission, Checked, Condition, Context, Layer, Read, Writer, bounds, one_by_one,
 };
 use crate::requests::{Refusal, Requests, pause};
+
+/// How long a write that waits for space asks the filler again, while a thin volume has no slot for its chunks.
+const FULL_PATIENCE: Duration = Duration::from_secs(20);
 
 /// Why a snapshot is read.
 #[derive(Clone, Copy)]
@@ -393,7 +397,18 @@ impl<L: Layer> Condition for Origin<L> {
 
     async fn wait(&self, bytes: Range<u64>, above: impl Admission) -> Result<(), VolumeError> {
         let check = || self.check_writable().and_then(|()| above.check());
-        self.requests.wait(&self.context, bytes, check).await
+        let deadline = self.context.clock.now() + FULL_PATIENCE;
+        loop {
+            match self
+                .requests
+                .wait(&self.context, bytes.clone(), check)
+                .await
+            {
+                Err(VolumeError::NoSlot { .. })
+                    if above.waits_for_space() && self.context.clock.now() < deadline => {}
+                waited => return waited,
+            }
+        }
     }
 }
 

@@ -32,6 +32,8 @@ pub struct Refusal {
     pub reason: String,
     /// Asking again will not help.
     pub is_final: bool,
+    /// A thin volume has no slot for the chunks now.
+    pub lacks_slot: bool,
 }
 
 impl Refusal {
@@ -39,7 +41,7 @@ impl Refusal {
     pub fn for_now(reason: impl ToString) -> Self {
         Refusal {
             reason: reason.to_string(),
-            is_final: false,
+            ..Refusal::default()
         }
     }
 
@@ -48,6 +50,15 @@ impl Refusal {
         Refusal {
             reason: reason.to_string(),
             is_final: true,
+            lacks_slot: false,
+        }
+    }
+
+    /// The refusal after the task's own write has failed.
+    pub fn of_write(error: VolumeError) -> Self {
+        Refusal {
+            lacks_slot: matches!(error, VolumeError::NoSlot { .. }),
+            ..Refusal::for_now(error)
         }
     }
 
@@ -55,6 +66,7 @@ impl Refusal {
         let (volume, reason) = (context.name(), self.reason);
         match self.is_final {
             true => VolumeError::OriginLost { volume, reason },
+            false if self.lacks_slot => VolumeError::NoSlot { volume },
             false => VolumeError::NotServed { volume, reason },
         }
     }

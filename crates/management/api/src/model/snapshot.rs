@@ -39,15 +39,22 @@ pub struct Snapshot {
     pub size_bytes: u64,
     /// A UUID that the snapshots of several volumes share if they were taken at one instant. Null if it was taken alone.
     pub group: Option<String>,
-    /// Whether room is kept for all of its data.
+    /// Whether it is never lost for lack of room.
     pub reserved: bool,
-    /// How much of its data is in the snapshot store, because the volume has changed there. Null unless it is good.
+    /// How much of its data is in the snapshot store, because the volume has changed there. For a thin volume it is all of its
+    /// data, including what it shares. Null unless it is good.
     pub saved_bytes: Option<u64>,
-    /// The part of that which no other snapshot reads. Deleting the snapshot frees it. Null unless it is good.
+    /// The part of that which nothing else reads. Deleting the snapshot frees it. Null unless it is good.
     pub own_bytes: Option<u64>,
     /// The views that read from it, and the clones that are being filled from it. Omitted if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub used_by: Vec<String>,
+    /// Its volume is thin. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub thin: bool,
+    /// The thin clones that were made from it, and share chunks with it. They do not need it. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub clones: Vec<String>,
     /// It is held, and cannot be deleted until it is released. Omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub held: bool,
@@ -64,7 +71,7 @@ pub struct VolumeSnapshots {
     pub count: usize,
     /// The names of the lost ones.
     pub lost: Vec<String>,
-    /// The size of one copy of the snapshot store.
+    /// The size of one copy of the snapshot store. It is 0 for a thin volume, which has none.
     pub store_bytes: u64,
     /// The free part of the snapshot store. Null while that is not known.
     pub free_bytes: Option<u64>,

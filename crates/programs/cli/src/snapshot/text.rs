@@ -81,6 +81,9 @@ pub(super) fn describe(snapshot: &Snapshot) -> String {
     if !snapshot.used_by.is_empty() {
         rows.push(("Used by", snapshot.used_by.join(", ")));
     }
+    if !snapshot.clones.is_empty() {
+        rows.push(("Clones", snapshot.clones.join(", ")));
+    }
     rows.extend(snapshot.group.iter().map(|group| ("Group", group.clone())));
     fields(&rows)
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use api::events::{Event, Operator};
+use api::events::{Attributed, Event, Operator};
 use api::failure::{Code, Failure};
 use api::health::Level;
 use api::model::{
@@ -16,6 +16,7 @@ use jiff::Timestamp;
 use monitoring::health::Finding;
 use volume_manager::Volume;
 use volume_manager::config::{Reader, SnapshotRecord};
+use volume_manager::pool::keeper::PoolEvent;
 use volume_manager::pool::{NewClone, NewSnapshot, SnapshotError};
 use volume_manager::volume::{SnapshotReadError, SnapshotUsage};
 
@@ -60,12 +61,16 @@ api::handles! { Operations (self, operator, sink):
     },
     SnapshotClone { volume, name, new, view, no_reserve } => {
         super::grant::names::check_new(new.grants.keys().chain(new.prefix_grants.keys()))?;
+        let mut new = with_prefixes(*new);
+        if let Some(copies) = self.pool.snapshots().thin_copies(&volume).filter(|_| !view && new.thin != Some(false)) {
+            (new.thin, new.shape.mirrors) = (Some(true), new.shape.mirrors.or(Some(copies)));
+        }
         let reader = match (view, no_reserve) {
             (true, _) => Reader::View,
             (false, true) => Reader::UnreservedClone,
             (false, false) => Reader::Clone,
         };
-        self.volumes.create_volume(with_prefixes(*new), Content::Clone(NewClone { volume, snapshot: name, reader }), operator).map(|(volume, _)| volume)
+        self.volumes.create_volume(new, Content::Clone(NewClone { volume, snapshot: name, reader }), operator).map(|(volume, _)| volume)
     },
     SnapshotChanges { volume, name, since, from_bytes } => self.snapshots.snapshot_changes(volume, name, since, from_bytes),
 }
@@ -241,7 +246,7 @@ impl SnapshotOps {
         })?
         .map_err(|error| explain(&error))?;
         drop(closed);
-        for volume in &volumes {
+        for (volume, found) in volumes.iter().zip(&found) {
             self.audit.log().record(Event::RollbackStarted {
                 volume: volume.clone(),
                 snapshot: name.clone(),
@@ -252,6 +257,16 @@ impl SnapshotOps {
                 },
                 by: operator.clone(),
             });
+            // No job reports the end of a thin volume's rollback.
+            if found.record().thin.is_some() {
+                let event = PoolEvent::RollbackEnded {
+                    volume: volume.clone(),
+                    snapshot: name.clone(),
+                };
+                self.audit
+                    .log()
+                    .record(Event::Pool(Attributed { event, by: None }));
+            }
         }
         match with_undo {
             true => self.named_snapshots(&volumes, &undo),
@@ -370,7 +385,8 @@ impl SnapshotOps {
             .map(|it| (it.volume.uuid(), it.volume.clone()))
             .collect();
         let pool = Arc::clone(&self.pool);
-        let usages = self.run(move || async move {
+        let has_thin = listed.iter().any(|it| it.snapshot.branch.is_some());
+        let (usages, clones) = self.run(move || async move {
             let mut usages = BTreeMap::new();
             for (uuid, volume) in volumes {
                 // The snapshots of an unfilled clone cannot be read while its source cannot.
@@ -386,8 +402,12 @@ impl SnapshotOps {
                 };
                 usages.insert(uuid, usage);
             }
-            usages
+            match has_thin {
+                true => (usages, pool.snapshots().sharing_clones().await),
+                false => (usages, Ok(BTreeMap::new())),
+            }
         })?;
+        let clones = clones.map_err(|error| explain(&error))?;
         let all = listed.iter().map(|it| Snapshot {
             used_by: it
                 .snapshot
@@ -395,6 +415,7 @@ impl SnapshotOps {
                 .keys()
                 .map(|uuid| self.volume_name(*uuid))
                 .collect(),
+            clones: clones.get(&it.snapshot.uuid).cloned().unwrap_or_default(),
             ..describe(&it.volume_name, &it.snapshot, &usages[&it.volume.uuid()])
         });
         Ok(all.collect())
@@ -504,6 +525,8 @@ fn describe(
         group: snapshot.group.map(|group| group.to_string()),
         reserved: snapshot.reserved,
         used_by: Vec::new(),
+        thin: snapshot.branch.is_some(),
+        clones: Vec::new(),
         held: snapshot.held,
         last_sent: snapshot.last_sent,
         saved_bytes: usage.and_then(|usage| usage.saved_bytes.get(&snapshot.uuid).copied()),

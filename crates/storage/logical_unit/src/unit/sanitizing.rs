@@ -6,8 +6,8 @@ use std::time::Duration;
 use block::BlockDevice;
 use bytes::Bytes;
 use scsi::Sense;
-use volume_manager::VolumeError;
 use volume_manager::private_region::{MediumState, SanitizeMethod, Sanitizing};
+use volume_manager::{VolumeError, Writer};
 
 use super::LogicalUnit;
 use super::changing::Changing;
@@ -109,6 +109,7 @@ pub(crate) fn spawn<D: BlockDevice>(unit: &Arc<LogicalUnit<D>>, sanitizing: Sani
 async fn run<D: BlockDevice>(unit: &Arc<LogicalUnit<D>>, sanitizing: Sanitizing) {
     let mut complete = match erase(unit, &sanitizing.method).await {
         Ok(complete) => complete,
+        Err(VolumeError::Withdrawn) => false,
         Err(error) => {
             tracing::error!(lun = unit.lun, %error, "SANITIZE failed");
             false
@@ -175,6 +176,10 @@ async fn erase<D: BlockDevice>(
         }
         SanitizeMethod::BlockErase => (1, ERASE_CHUNK_BYTES, Bytes::new(), false),
     };
+    let is_stopped = || unit.is_removed() || unit.condition.is_sanitize_stopped();
+    // A fence must not wait for a slot or a table of a thin volume.
+    let writer = Writer::Unless(&is_stopped);
+    unit.volume.erase_unread(writer).await?;
     for pass in 0..passes {
         let pattern = match invert && pass % 2 == 1 {
             true => inverted(&pattern),
@@ -182,7 +187,7 @@ async fn erase<D: BlockDevice>(
         };
         let mut offset = 0;
         while offset < size {
-            if unit.is_removed() || unit.condition.is_sanitize_stopped() {
+            if is_stopped() {
                 return Ok(false);
             }
             let is_zeroed = unit.volume.record().zeroing().is_none();
@@ -193,10 +198,10 @@ async fn erase<D: BlockDevice>(
             match method {
                 SanitizeMethod::Overwrite { .. } => {
                     let data = pattern.slice(..length as usize);
-                    unit.volume.write(offset, data).await?;
+                    unit.volume.write_waiting(offset, data, writer).await?;
                     pace(unit, length).await;
                 }
-                SanitizeMethod::BlockErase => unit.volume.erase(offset, length).await?,
+                SanitizeMethod::BlockErase => unit.volume.erase(offset, length, writer).await?,
             }
             offset += length;
             unit.condition

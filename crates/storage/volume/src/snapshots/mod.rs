@@ -64,7 +64,10 @@ impl<L, D> Snapshots<L, D> {
     pub(crate) fn follow(&self, record: &VolumeRecord) {
         // The snapshots of a thin volume are in its map, and nothing is saved for them.
         let saved_for = record.good_snapshots().filter(|it| it.branch.is_none());
-        self.change(|state| state.recorded = saved_for.map(Point::from).collect());
+        self.change(|state| {
+            state.recorded = saved_for.map(Point::from).collect();
+            state.is_thin = record.thin.is_some();
+        });
     }
 
     /// What writes have asked the saver for.

@@ -18,7 +18,9 @@ pub(super) struct Saved {
 pub struct State<D> {
     /// The good snapshots of the record.
     pub(super) recorded: Vec<Point>,
-    /// A snapshot is being taken, so the snapshot store is needed even without any.
+    /// The volume is thin, and never has a snapshot store.
+    pub(super) is_thin: bool,
+    /// A snapshot is being taken, so a thick volume needs the snapshot store even without any.
     pub is_creating: bool,
     /// All writes wait for the instant of a snapshot.
     pub is_held: bool,
@@ -39,6 +41,7 @@ impl<D> State<D> {
     pub(super) fn new() -> Self {
         State {
             recorded: Vec::new(),
+            is_thin: false,
             is_creating: false,
             is_held: false,
             pending: None,
@@ -64,7 +67,7 @@ impl<D> State<D> {
 
     /// Whether the volume needs its snapshot store.
     pub fn needs_store(&self) -> bool {
-        self.is_creating || self.newest().is_some()
+        (self.is_creating && !self.is_thin) || self.newest().is_some()
     }
 
     /// How many chunks the newest snapshot may still have to save.

@@ -1,4 +1,4 @@
-//! The snapshots of a thin volume: taking one, reading it, and what has changed between two.
+//! The snapshots of a thin volume: taking one, reading it, what has changed between two, and erasing a volume without any.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::flat::HOLE;
 use super::mapped::Patience;
 use super::view::{Runs, read_runs};
 use crate::chunks::push_range;
-use crate::layer::{Layer, bounds};
+use crate::layer::{Layer, Writer, bounds};
 use crate::origin::Purpose;
 use crate::snapshots::{SnapshotReadError, SnapshotUsage};
 
@@ -57,6 +57,29 @@ impl<D: BlockDevice> Thin<D> {
         if let Ok(mapped) = self.own_branch() {
             mapped.view.family.abort_snapshot(snapshot);
         }
+    }
+
+    /// See [`Volume::erase_unread`](crate::Volume::erase_unread).
+    pub(crate) async fn erase_unread(&self, writer: Writer<'_>) -> Result<(), VolumeError> {
+        self.served(writer).await?.erase_unread(writer).await
+    }
+
+    /// Overwrites the slots of a range with zeroes, durably. No snapshot or other volume may be in its family.
+    pub(crate) async fn erase_in_place(
+        &self,
+        bytes: Range<u64>,
+        writer: Writer<'_>,
+    ) -> Result<(), VolumeError> {
+        self.served(writer)
+            .await?
+            .erase_in_place(bytes, writer)
+            .await
+    }
+
+    /// Whether it is thin, and its old data would stay in the slabs when it is overwritten.
+    pub(crate) fn keeps_old_data(&self) -> bool {
+        self.shares_chunks()
+            || self.with_view(|it| Some(it.family.signals.may_reclaim())) == Some(false)
     }
 
     fn good_snapshot(

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::change::{Edit, extents_of};
 use super::zeroing::discard;
-use super::{Inner, Pool, PoolError, SnapshotError};
+use super::{Inner, Pool, PoolError};
 use block::BlockDevice;
 use job_engine::Outcome;
 use pool_config::{Change, VolumeRecord};
@@ -18,9 +18,17 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError`]. A failed discard is no error, because space is zeroed before it is reused.
     pub async fn volume_delete(&self, name: &str) -> Result<(), PoolError> {
+        self.volume_delete_with(name, false).await
+    }
+
+    /// [`Pool::volume_delete`]. With `snapshots`, the same commit deletes the volume's snapshots.
+    ///
+    /// # Errors
+    /// [`PoolError`], also if a snapshot is held, or a view or an unfilled clone reads it.
+    pub async fn volume_delete_with(&self, name: &str, snapshots: bool) -> Result<(), PoolError> {
         let uuid = self.own_volume(name)?.uuid();
         let _snapshots = self.keeper.snapshots_change(uuid).lock_arc().await;
-        self.delete(uuid, name).await
+        self.delete_with(uuid, name, snapshots).await
     }
 
     /// The change that frees the snapshot which a clone or a view reads from.
@@ -47,18 +55,16 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Deletes a store, or a volume with its stores, with one commit.
     pub(super) async fn delete(&self, uuid: Uuid, name: &str) -> Result<(), PoolError> {
+        self.delete_with(uuid, name, false).await
+    }
+
+    async fn delete_with(&self, uuid: Uuid, name: &str, snapshots: bool) -> Result<(), PoolError> {
         let mut inner = self.settled().await?;
         let volume = self
             .volume_with(uuid)
             .ok_or_else(|| PoolError::NoSuchVolume { name: name.into() })?;
         let record = volume.record();
-        if let count @ 1.. = record.snapshots.len() {
-            return Err(SnapshotError::VolumeHasSnapshots {
-                volume: name.into(),
-                count,
-            }
-            .into());
-        }
+        self.snapshots().check_deletion(&record, snapshots)?;
         let edits = Vec::from_iter(self.release_source(&inner, &record)?);
         let doomed: Vec<Arc<Volume<D>>> = [vec![volume.clone()], self.stores_of(&volume)].concat();
         let extents: Vec<_> = doomed

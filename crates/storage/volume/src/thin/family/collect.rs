@@ -16,8 +16,14 @@ const STEP_ENTRIES: usize = 8192;
 pub(super) const STEP_PAGES: usize = 64;
 
 impl<D> State<D> {
-    fn slabs(&self) -> Vec<Arc<Slab<D>>> {
+    pub(in crate::thin) fn slabs(&self) -> Vec<Arc<Slab<D>>> {
         self.links.values().map(|it| it.slab.clone()).collect()
+    }
+
+    /// The branches of the family that list a slab.
+    pub(in crate::thin) fn branches_in(&self, slab: u16) -> Vec<u32> {
+        let link = self.links.get(&slab).into_iter();
+        link.flat_map(|it| it.branches.iter().copied()).collect()
     }
 
     fn next_unexamined(&mut self) -> Option<u32> {

@@ -5,6 +5,7 @@
 //! holds nothing.
 
 mod atomic;
+mod erase;
 mod unmap;
 mod wait;
 mod write;

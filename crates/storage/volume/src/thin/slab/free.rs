@@ -43,7 +43,7 @@ impl FreeSet {
         self.unused_windows += u32::from(self.word(position) == u64::MAX);
     }
 
-    fn remove(&mut self, position: u32) {
+    pub(super) fn remove(&mut self, position: u32) {
         self.unused_windows -= u32::from(self.word(position) == u64::MAX);
         self.count -= 1;
         self.words[(position / WINDOW) as usize] &= !(1 << (position % WINDOW));

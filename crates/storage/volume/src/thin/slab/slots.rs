@@ -1,5 +1,7 @@
 //! The life of a position in a slab: free, reserved for a write, in use, erased, and free again.
 
+mod scrub;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,7 +17,7 @@ use super::free::FreeSet;
 use crate::chunks::push_range;
 use crate::thin::grace::Grace;
 use crate::thin::signals::Rule;
-use crate::{Layer, Writer};
+use crate::{Layer, Volume, Writer};
 
 /// One step deallocates at most this much, in at most so many runs.
 const ZEROED_BYTES: u64 = 256 << 20;
@@ -363,6 +365,15 @@ impl<D: BlockDevice> Slab<D> {
         if runs.is_empty() {
             return Ok(false);
         }
+        self.zero_taken(&volume, runs).await.map(|()| true)
+    }
+
+    /// Zeroes slots that were taken from the free ones and count as `freeing`, and gives them back.
+    async fn zero_taken(
+        &self,
+        volume: &Arc<Volume<D>>,
+        runs: Vec<Range<u32>>,
+    ) -> Result<(), VolumeError> {
         let zeroing = async {
             for bytes in runs.iter().map(|run| self.bytes_of(run.clone())) {
                 let length_bytes = bytes.end - bytes.start;
@@ -372,7 +383,7 @@ impl<D: BlockDevice> Slab<D> {
                     .await;
                 zeroed.inspect_err(|error| self.note_failure(bytes, error))?;
             }
-            self.flush_writes_to(&volume).await
+            self.flush_writes_to(volume).await
         };
         let result = zeroing.await;
         let mut state = self.state.lock();
@@ -384,6 +395,6 @@ impl<D: BlockDevice> Slab<D> {
         }
         drop(state);
         self.signals.wake_requests();
-        result.map(|()| true)
+        result
     }
 }

@@ -200,7 +200,6 @@ impl<D: BlockDevice> Filler<'_, D> {
             Some((owner, snapshot, size_bytes)) => {
                 let within = (bytes.end.min(size_bytes) - bytes.start) as usize;
                 owner
-                    .snapshots()
                     .read_snapshot_for(purpose, snapshot, bytes.start, within)
                     .await?
             }
@@ -252,7 +251,8 @@ impl<D: BlockDevice> Filler<'_, D> {
                     let delay = of_guests.add(&refusal, clock.now());
                     job.retry_failed();
                     self.show(&job, [&of_guests, &of_job]);
-                    if of_guests.reason.is_some() {
+                    // A guest waits for a slot outside the gate, and then asks again.
+                    if of_guests.reason.is_some() || refusal.lacks_slot {
                         layer.requests().refuse_waiters(refusal);
                     }
                     clock.sleep(RETRY).await;
@@ -426,21 +426,20 @@ impl<D: BlockDevice> Filler<'_, D> {
         bytes: Range<u64>,
         has_data: bool,
     ) -> Result<(), Refusal> {
-        let mirror = self.volume.mirror();
+        // It does not wait for a slot, so a full pool stalls the job and gives up no snapshot for it.
+        let (below, writer) = (self.volume.thin(), Writer::Guest(&|| false));
         let written = match has_data {
             true => {
                 let data = self.read(Purpose::Copy, origin, bytes.clone()).await?;
-                mirror
-                    .write_sparse(bytes.start, data, Writer::Patient)
-                    .await
+                below.write_sparse(bytes.start, data, writer).await
             }
             false => {
-                mirror
-                    .deallocate(bytes.start, bytes.end - bytes.start, Writer::Patient)
+                below
+                    .deallocate(bytes.start, bytes.end - bytes.start, writer)
                     .await
             }
         };
-        written.map_err(Refusal::for_now)?;
+        written.map_err(Refusal::of_write)?;
         self.written.borrow_mut().push(bytes);
         Ok(())
     }
@@ -570,10 +569,7 @@ impl<D: BlockDevice> Filler<'_, D> {
         let Some((owner, snapshot, _)) = self.source(origin)? else {
             return Ok((Vec::new(), window.end));
         };
-        let found =
-            owner
-                .snapshots()
-                .snapshot_allocation_within(snapshot, window.clone(), WINDOW_RANGES);
+        let found = owner.snapshot_allocation_within(snapshot, window.clone(), WINDOW_RANGES);
         let (ranges, known_until) = found.await?;
         let end_of = |end: u64| end.next_multiple_of(chunk_bytes).min(window.end);
         let mut data = Vec::new();

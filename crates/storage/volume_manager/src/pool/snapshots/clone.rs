@@ -1,15 +1,20 @@
-//! Creating clones and views. The keeper reads their snapshot for them, and fills the clones.
+//! Creating clones and views. A thin clone of a thin snapshot shares its chunks, and is complete with one commit. For any other,
+//! the keeper reads the snapshot, and fills the clone.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use block::BlockDevice;
 
+use super::subject::ready;
 use super::{SnapshotError, named};
 use crate::pool::create::{Purpose, check_request};
+use crate::pool::jobs::request_of;
 use crate::pool::parts::Snapshots;
+use crate::pool::stores::lasting_plexes;
 use crate::pool::volumes::{SIZE_UNIT_BYTES, check_size, padding_of};
 use crate::pool::{CreateVolume, Feature, LayoutRequest, PoolError};
-use pool_config::{OriginRecord, Reader, Source};
+use pool_config::{OriginRecord, Reader, Source, VolumeRecord};
 use pool_device::fresh_uuid::fresh_uuid;
 use pool_model::HumanSize;
 use volume::{SnapshotReadError, Volume};
@@ -43,18 +48,14 @@ impl<D: BlockDevice> Snapshots<'_, D> {
             .await?;
         let (owner, is_view) = (&change.volumes[0], new.reader == Reader::View);
         let snapshot = named(&owner.record(), &new.snapshot)?.clone();
-        let unreadable = |source| SnapshotError::Unreadable {
-            volume: new.volume.clone(),
-            source,
-        };
         if let Some(why) = snapshot.state.loss() {
-            return Err(unreadable(SnapshotReadError::Lost(why)).into());
+            return Err(SnapshotError::Unreadable {
+                volume: new.volume.clone(),
+                source: SnapshotReadError::Lost(why),
+            }
+            .into());
         }
-        let store = owner
-            .snapshots()
-            .working_store()
-            .await
-            .map_err(unreadable)?;
+        let store = ready(owner).await?;
         // A snapshot records the padded size. A volume never shrinks, so no initiator has ever seen its present padding.
         let least_bytes = match owner.record() {
             now if now.size_bytes == snapshot.size_bytes => now.capacity_bytes(),
@@ -75,24 +76,36 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         check_size(capacity_bytes, owner.block_size())?;
         let padding_bytes = padding_of(capacity_bytes);
         let size_bytes = capacity_bytes + padding_bytes;
-        if store.chunks_in(size_bytes) == u32::MAX {
-            return Err(SnapshotError::TooLarge {
-                volume: request.name,
-                limit_bytes: store.chunk_bytes << 32,
-            }
-            .into());
-        }
         (request.size_bytes, request.block_size) = (capacity_bytes, owner.block_size());
         if is_view {
             (request.size_bytes, request.layout) =
                 (SIZE_UNIT_BYTES - padding_bytes, LayoutRequest::Linear);
+            (request.thin, request.chunk_bytes) = (false, None);
         }
         check_request(&request)?;
+        let source = Source {
+            volume: owner.uuid(),
+            snapshot: snapshot.uuid,
+        };
+        if let Some(request) = self.like_source(&owner.record(), &request).await? {
+            let create = async || {
+                self.pool
+                    .create(request.clone(), Purpose::Fork(source))
+                    .await
+            };
+            return self.pool.with_room(create).await;
+        }
+        // The map of the filled chunks has the chunk size of a snapshot store.
+        let chunk_bytes = u64::from(self.sizes().chunk_bytes);
+        if size_bytes.div_ceil(chunk_bytes) >= u64::from(u32::MAX) {
+            return Err(SnapshotError::TooLarge {
+                volume: request.name,
+                limit_bytes: chunk_bytes << 32,
+            }
+            .into());
+        }
         let origin = OriginRecord {
-            source: Some(Source {
-                volume: owner.uuid(),
-                snapshot: snapshot.uuid,
-            }),
+            source: Some(source),
             zeroes_from: None,
             is_view,
             ..OriginRecord::zeroes(fresh_uuid(), 0..size_bytes)
@@ -104,7 +117,8 @@ impl<D: BlockDevice> Snapshots<'_, D> {
             .await?;
         let rest = async {
             self.pool.filling().create_map(&volume).await?;
-            if new.reader == Reader::Clone {
+            // A thin snapshot needs no room. A full pool spares it while it has such a reader.
+            if let (Some(store), Reader::Clone) = (&store, new.reader) {
                 let needed_bytes = store
                     .size_for_clones(&owner.snapshots().look(|state| state.points()))
                     .await;
@@ -141,5 +155,68 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         }
         self.pool.filling().start(&volume).await;
         Ok(volume)
+    }
+
+    /// Whether a volume is thin and, if so, how many copies it has. A clone that is to share its chunks must have as many.
+    pub fn thin_copies(self, volume: &str) -> Option<usize> {
+        let record = self.pool.own_volume(volume).ok()?.record();
+        record.thin.map(|_| lasting_plexes(&record).count())
+    }
+
+    /// The request for a clone that shares the chunks of `source`. `None` if they are not stored as `request` asks. What that leaves
+    /// open is taken from the source.
+    async fn like_source(
+        self,
+        source: &VolumeRecord,
+        request: &CreateVolume,
+    ) -> Result<Option<CreateVolume>, PoolError> {
+        let Some(thin) = source.thin.filter(|_| request.thin) else {
+            return Ok(None);
+        };
+        let inner = self.pool.settled().await?;
+        let devices = &inner.config()?.devices;
+        let placement = source
+            .job
+            .as_ref()
+            .map_or(&source.placement, |job| &job.placement);
+        let on = Vec::from_iter(
+            placement
+                .iter()
+                .filter_map(|uuid| Some(devices.get(uuid)?.name.clone())),
+        );
+        let layout = lasting_plexes(source)
+            .next()
+            .map(request_of)
+            .unwrap_or_default();
+        let fits = request.mirrors.max(1) == lasting_plexes(source).count()
+            && request
+                .chunk_bytes
+                .is_none_or(|bytes| bytes == thin.chunk_bytes)
+            && (request.on.is_empty()
+                || BTreeSet::from_iter(&request.on) == BTreeSet::from_iter(&on))
+            && layout_fits(request.layout, layout);
+        Ok(fits.then(|| CreateVolume {
+            on,
+            layout,
+            ..request.clone()
+        }))
+    }
+}
+
+/// Whether a layout has all that is asked for. The default asks for nothing.
+fn layout_fits(wanted: LayoutRequest, present: LayoutRequest) -> bool {
+    match (wanted, present) {
+        (LayoutRequest::Linear, _) => true,
+        (LayoutRequest::Striped { .. }, LayoutRequest::Linear) => false,
+        (
+            LayoutRequest::Striped {
+                columns,
+                stripe_unit_bytes,
+            },
+            LayoutRequest::Striped {
+                columns: has_columns,
+                stripe_unit_bytes: has_unit,
+            },
+        ) => columns.or(has_columns) == has_columns && stripe_unit_bytes.or(has_unit) == has_unit,
     }
 }

@@ -2,27 +2,26 @@
 //!
 //! | step | a crash after it leaves |
 //! | --- | --- |
-//! | 1. each volume gets its store, and the room that is asked for | stores without snapshots, which the keeper deletes |
-//! | 2. the writes of all volumes are held until those in flight have ended; from then on old data is saved | entries of a generation that no snapshot has; they serve older snapshots, or are free |
+//! | 1. each thick volume gets its store, and the room that is asked for | stores without snapshots, which the keeper deletes |
+//! | 2. the writes of all volumes are held until those in flight have ended; from then on old data is kept | entries of a generation that no snapshot has; they serve older snapshots or the thin volume, or are free |
 //! | 3. all volumes are flushed | the same |
 //! | 4. one commit | the snapshots of all volumes |
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use block::BlockDevice;
 use block::join::{boxed, join_all};
 use uuid::Uuid;
 
+use super::branches::NewBranches;
 use super::room::Need;
+use super::subject::{Draft, Subject, ready};
 use super::{SnapshotError, SnapshotsChange};
 use crate::pool::parts::Snapshots;
 use crate::pool::{Feature, PoolError, check_name};
-use pool_config::{SnapshotRecord, SnapshotState};
+use pool_config::SnapshotRecord;
 use pool_device::fresh_uuid::fresh_uuid;
 use volume::Volume;
-use volume::snapshots::index::Point;
-use volume::snapshots::store::Store;
 
 /// How many snapshots a volume can have. A rollback may add to them.
 pub const MAX_SNAPSHOTS: usize = 256;
@@ -36,112 +35,12 @@ const HOLDS: usize = 3;
 pub struct NewSnapshot {
     /// The name, with the rules of a volume's name.
     pub name: String,
-    /// Keep room for all data of each volume, so that the snapshot is never lost for lack of room.
+    /// The snapshot is never lost for lack of room. A thick volume keeps room for all its data, and a thin one is promised it.
     pub reserve: bool,
     /// The time now, in milliseconds since 1970.
     pub time_ms: i64,
     /// The UUID of a snapshot that is received from another volume. Otherwise each gets a new one.
     pub uuid: Option<Uuid>,
-}
-
-/// A volume of which a snapshot is being taken. When it is dropped, the volume goes by its record alone.
-pub(super) struct Subject<D> {
-    pub(super) volume: Arc<Volume<D>>,
-    /// The snapshot that the same commit begins to roll it back to. The caller has closed its data.
-    pub(super) rollback_to: Option<Uuid>,
-}
-
-impl<D> Drop for Subject<D> {
-    fn drop(&mut self) {
-        self.volume.snapshots().change(|state| {
-            (state.is_creating, state.is_held) = (false, false);
-            state.pending = None;
-        });
-        // The keeper deletes a store that has stayed unused.
-        self.volume.mark_changed();
-    }
-}
-
-impl<D: BlockDevice> Subject<D> {
-    pub(super) fn of(volume: &Arc<Volume<D>>) -> Self {
-        Subject {
-            volume: volume.clone(),
-            rollback_to: None,
-        }
-    }
-
-    /// An atomic write that has failed may still change the data.
-    pub(super) fn check_takes_writes(&self) -> Result<(), PoolError> {
-        match self.volume.writes_refused() {
-            Some(reason) => Err(self.not_now(format!("refuses writes: {reason}"))),
-            None => Ok(()),
-        }
-    }
-
-    pub(super) fn not_now(&self, why: impl Into<String>) -> PoolError {
-        SnapshotError::NotNow {
-            volume: self.volume.record().name.clone(),
-            why: why.into(),
-        }
-        .into()
-    }
-
-    pub(super) async fn store(&self) -> Result<Arc<Store<D>>, SnapshotError> {
-        let loaded = self.volume.snapshots().working_store().await;
-        loaded.map_err(|source| SnapshotError::Unreadable {
-            volume: self.volume.record().name.clone(),
-            source,
-        })
-    }
-
-    /// The snapshot as it would be now. Writes are held.
-    fn snapshot(
-        &self,
-        store: &Store<D>,
-        new: &NewSnapshot,
-        group: Option<Uuid>,
-    ) -> Result<SnapshotRecord, PoolError> {
-        self.check_takes_writes()?;
-        let record = self.volume.record();
-        if record.has_lost_source() {
-            return Err(self.not_now("has lost the snapshot that it was cloned from"));
-        }
-        if store.chunks_in(record.size_bytes) == u32::MAX {
-            return Err(SnapshotError::TooLarge {
-                volume: record.name.clone(),
-                limit_bytes: store.chunk_bytes << 32,
-            }
-            .into());
-        }
-        if new.reserve
-            && store.free_and_owed().0 < store.slots_for(store.chunks_in(record.size_bytes).into())
-        {
-            return Err(self.not_now("has used the room that was meant for the reservation"));
-        }
-        let highest = store.highest_generation().max(
-            record
-                .snapshots
-                .last()
-                .map_or(0, |newest| newest.generation),
-        );
-        let generation = highest.checked_add(1).filter(|next| *next < u32::MAX);
-        Ok(SnapshotRecord {
-            uuid: new.uuid.unwrap_or_else(fresh_uuid),
-            name: new.name.clone(),
-            generation: generation.ok_or_else(|| SnapshotError::TooMany {
-                volume: record.name.clone(),
-            })?,
-            time_ms: new.time_ms,
-            size_bytes: record.size_bytes,
-            group,
-            reserved: new.reserve,
-            state: SnapshotState::Good,
-            readers: Default::default(),
-            held: false,
-            last_sent: false,
-            branch: None,
-        })
-    }
 }
 
 impl<D: BlockDevice> Snapshots<'_, D> {
@@ -167,7 +66,9 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         }
         let subjects = self.prepare(&change, new).await?;
         for subject in subjects.iter().filter(|_| new.reserve) {
-            let store = subject.store().await?;
+            let Some(store) = ready(&subject.volume).await? else {
+                continue;
+            };
             let slots = store.slots_for(store.chunks_in(subject.volume.size_bytes()).into());
             self.secure_room(&Need {
                 owner: subject.volume.clone(),
@@ -182,7 +83,8 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         self.take_snapshots(&subjects, new).await
     }
 
-    /// A snapshot of a clone reads its unfilled part from the clone's source. So that source must be readable.
+    /// A snapshot of a thick clone reads its unfilled part from the clone's source. So that source must be readable. A thin
+    /// snapshot would lack the chunks that are filled after it.
     fn check_origin(self, volume: &Volume<D>) -> Result<(), PoolError> {
         let record = volume.record();
         let Some(origin) = &record.origin else {
@@ -192,7 +94,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         if origin.is_view {
             return Err(SnapshotError::IsView { volume: name }.into());
         }
-        if record.has_lost_source() {
+        if record.has_lost_source() || record.thin.is_some() {
             return Err(SnapshotError::IsFilling { volume: name }.into());
         }
         self.pool.require(
@@ -213,7 +115,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         Err(SnapshotError::NotNow { volume: name, why }.into())
     }
 
-    /// Checks the request, and gives each volume a store.
+    /// Checks the request, and gives each thick volume a store.
     pub(super) async fn prepare(
         self,
         change: &SnapshotsChange<D>,
@@ -239,9 +141,11 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         let mut subjects = Vec::new();
         for volume in &change.volumes {
             let subject = Subject::of(volume);
-            self.delete_unused_store(volume).await?;
-            if volume.record().good_snapshots().next().is_none() {
-                self.create_snapshot_store(volume).await?;
+            if !subject.is_thin() {
+                self.delete_unused_store(volume).await?;
+                if volume.record().good_snapshots().next().is_none() {
+                    self.create_snapshot_store(volume).await?;
+                }
             }
             volume.snapshots().change(|state| state.is_creating = true);
             let is_about_to_sanitize = volume.is_about_to_sanitize();
@@ -262,50 +166,49 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         subjects: &[Subject<D>],
         new: &NewSnapshot,
     ) -> Result<(), PoolError> {
-        let mut stores = Vec::new();
-        for subject in subjects {
-            stores.push(subject.store().await?);
-        }
-        self.hold_writes(subjects).await?;
         let group = (subjects.len() > 1).then(fresh_uuid);
-        let snapshots = subjects
-            .iter()
-            .zip(&stores)
-            .map(|(subject, store)| subject.snapshot(store, new, group));
-        let snapshots = snapshots.collect::<Result<Vec<_>, _>>()?;
-        for ((subject, store), snapshot) in subjects.iter().zip(&stores).zip(&snapshots) {
-            store.begin(subject.volume.snapshots(), snapshot.into());
+        let mut drafts = Vec::new();
+        for subject in subjects {
+            drafts.push(Draft::new(subject, new, group).await?);
         }
-        let flushes = subjects.iter().map(|subject| boxed(subject.volume.flush()));
-        join_all(flushes)
+        let taken = async {
+            self.hold_writes(subjects).await?;
+            let snapshots = drafts.iter().map(Draft::begin);
+            let snapshots = snapshots.collect::<Result<Vec<_>, _>>()?;
+            let flushes = subjects.iter().map(|subject| boxed(subject.volume.flush()));
+            join_all(flushes)
+                .await
+                .into_iter()
+                .collect::<Result<(), _>>()?;
+            self.commit_snapshots(subjects, &snapshots).await
+        };
+        taken
             .await
-            .into_iter()
-            .collect::<Result<(), _>>()?;
+            .inspect_err(|_| drafts.iter().for_each(Draft::abort))
+    }
+
+    /// Step 4. After an error it is certain that nothing was committed.
+    async fn commit_snapshots(
+        self,
+        subjects: &[Subject<D>],
+        snapshots: &[SnapshotRecord],
+    ) -> Result<(), PoolError> {
         let mut inner = self.pool.settled().await?;
-        let edits = subjects.iter().zip(&snapshots).map(|(subject, snapshot)| {
+        let mut branches = NewBranches::new(inner.config()?);
+        let edits = subjects.iter().zip(snapshots).map(|(subject, snapshot)| {
             self.pool.edit(&inner, &subject.volume, |record| {
-                // The saver gives snapshots up under the pool's lock.
-                let is_kept = subject
-                    .volume
-                    .snapshots()
-                    .look(|state| state.pending == Some(Point::from(snapshot)));
-                let has_source = subject
-                    .rollback_to
-                    .is_none_or(|source| record.good_snapshots().any(|it| it.uuid == source));
-                if !is_kept || !has_source || subject.volume.is_closed() {
-                    return Err(subject.not_now("has lost snapshots meanwhile"));
-                }
-                record.snapshots.push(snapshot.clone());
-                record.incomplete = false;
-                record.set_restoring(subject.rollback_to);
-                Ok(())
+                subject.add(record, snapshot)?;
+                subject.finish(record, &mut branches)
             })
         });
         let edits = edits.collect::<Result<_, _>>()?;
-        let committed = self.pool.commit(&mut inner, edits, Vec::new()).await;
+        let committed = self
+            .pool
+            .commit(&mut inner, edits, branches.changes())
+            .await;
         drop(inner);
         match (committed, subjects.first().zip(snapshots.first())) {
-            // The commit may have happened all the same. Old data is saved until that is known.
+            // The commit may have happened all the same. Old data is kept until that is known.
             (Err(error), Some((subject, snapshot))) => {
                 self.pool.known_record(&subject.volume).await;
                 let record = self

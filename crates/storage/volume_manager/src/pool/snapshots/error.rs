@@ -57,13 +57,22 @@ pub enum SnapshotError {
     },
     /// A volume with snapshots is not deleted.
     #[error(
-        "volume {volume} has snapshots ({count}); delete them first, see `ringfence snapshot list {volume}`"
+        "volume {volume} has snapshots ({count}); delete them first, see `ringfence snapshot list {volume}`, or delete them with \
+         the volume: `ringfence volume delete {volume} --snapshots`"
     )]
     VolumeHasSnapshots {
         /// The volume.
         volume: String,
         /// How many.
         count: usize,
+    },
+    /// A volume is not deleted together with a snapshot that something needs.
+    #[error("volume {volume} cannot be deleted with its snapshots, because {why}")]
+    StillNeeded {
+        /// The volume.
+        volume: String,
+        /// What needs a snapshot, and what to do about it.
+        why: String,
     },
     /// The volume is being rolled back.
     #[error(
@@ -89,7 +98,7 @@ pub enum SnapshotError {
         /// The volume.
         volume: String,
     },
-    /// A clone has no checksums until it is filled. After its source was deleted by force, it has no snapshots until then.
+    /// A clone has no checksums until it is filled. If it is thin, or its source was deleted by force, it has no snapshots either.
     #[error(
         "volume {volume} is a clone that is not filled yet; wait for that with `ringfence job wait {volume}`"
     )]
@@ -209,6 +218,7 @@ impl SnapshotError {
             | Self::TooLarge { .. }
             | Self::IsStore { .. }
             | Self::VolumeHasSnapshots { .. }
+            | Self::StillNeeded { .. }
             | Self::RollingBack { .. }
             | Self::IsSource { .. }
             | Self::IsView { .. }

@@ -1,8 +1,9 @@
-//! Marks that keep a snapshot from being deleted.
+//! What keeps a snapshot from being deleted.
 
 use block::BlockDevice;
+use pool_config::VolumeRecord;
 
-use super::named;
+use super::{SnapshotError, named};
 use crate::pool::parts::Snapshots;
 use crate::pool::{Feature, PoolError};
 
@@ -18,6 +19,48 @@ pub struct KeepSnapshot {
 }
 
 impl<D: BlockDevice> Snapshots<'_, D> {
+    /// Checks that a volume's snapshots do not keep it from being deleted. `with_snapshots` allows deleting them too.
+    ///
+    /// # Errors
+    /// [`SnapshotError`], which says what to do first.
+    pub fn check_deletion(
+        self,
+        record: &VolumeRecord,
+        with_snapshots: bool,
+    ) -> Result<(), SnapshotError> {
+        let volume = record.name.clone();
+        if let (count @ 1.., false) = (record.snapshots.len(), with_snapshots) {
+            return Err(SnapshotError::VolumeHasSnapshots { volume, count });
+        }
+        for snapshot in &record.snapshots {
+            let name = format!("{volume}@{}", snapshot.name);
+            let reader = snapshot
+                .readers
+                .keys()
+                .find_map(|uuid| self.pool.volume_with(*uuid));
+            let why = match reader.map(|reader| reader.record()) {
+                Some(view) if view.is_view() => format!(
+                    "volume {} is a view of {name}; delete the view first",
+                    view.name
+                ),
+                Some(clone) => format!(
+                    "clone {0} is still being filled from {name}; wait with `ringfence job wait {0}`",
+                    clone.name
+                ),
+                None if snapshot.held => {
+                    format!("{name} is held; release it first: `ringfence snapshot release {name}`")
+                }
+                None if record.restoring == Some(snapshot.uuid) => {
+                    "it is being rolled back or receives an image; wait until that has ended"
+                        .to_owned()
+                }
+                None => continue,
+            };
+            return Err(SnapshotError::StillNeeded { volume, why });
+        }
+        Ok(())
+    }
+
     /// Changes the marks of the snapshot `name` of each volume, with one commit. Deletions of snapshots check these marks.
     ///
     /// # Errors

@@ -1,8 +1,10 @@
 //! Taking and deleting snapshots, rolling volumes back, creating clones and views, and receiving images.
 //!
 //! These changes of a volume take turns. The keeper does the rest: it saves old data, grows the stores, gives up snapshots that
-//! cannot be kept, and writes old data back ([`super::keeper`]).
+//! cannot be kept, and writes old data back ([`super::keeper`]). A thin volume needs none of that, because its snapshots, clones
+//! and rollbacks are only records.
 
+mod branches;
 mod clone;
 mod create;
 mod error;
@@ -11,6 +13,7 @@ mod rollback;
 mod room;
 mod shrink;
 mod store;
+mod subject;
 mod transfer;
 mod turns;
 
@@ -24,6 +27,7 @@ use crate::pool::parts::Snapshots;
 use pool_config::{SnapshotRecord, VolumeRecord};
 use volume::Volume;
 
+pub(super) use branches::NewBranches;
 pub use clone::NewClone;
 pub use create::{MAX_SNAPSHOTS, NewSnapshot};
 pub use error::SnapshotError;

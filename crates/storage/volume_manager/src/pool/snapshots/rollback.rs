@@ -1,5 +1,5 @@
 //! Beginning a rollback. One commit marks the volumes, and usually takes a snapshot that undoes the rollback. The keeper writes
-//! the old data back.
+//! the old data of thick volumes back. Thin volumes are [complete](super::branches) with that commit.
 
 use std::sync::Arc;
 
@@ -7,12 +7,13 @@ use block::BlockDevice;
 use futures_lite::future::yield_now;
 use uuid::Uuid;
 
-use super::create::Subject;
+use super::branches::NewBranches;
 use super::room::Need;
+use super::subject::{Subject, ready};
 use super::{NewSnapshot, SnapshotError, SnapshotsChange, named};
 use crate::pool::PoolError;
 use crate::pool::parts::Snapshots;
-use pool_config::SnapshotRecord;
+use pool_config::{SnapshotRecord, VolumeRecord};
 use volume::snapshots::store::Store;
 use volume::{SnapshotReadError, Volume};
 
@@ -22,9 +23,9 @@ const RANGES: usize = 4096;
 const CHUNKS_PER_STEP: u32 = 4096;
 
 impl<D: BlockDevice> Snapshots<'_, D> {
-    /// Begins to roll each volume back to its snapshot `name`, after taking the snapshot `undo` if there is one. Their data is
-    /// not served until that has ended, also after a crash. Their keys, grants, identity, size and newer snapshots stay. A
-    /// rollback that is under way is replaced.
+    /// Begins to roll each volume back to its snapshot `name`, after taking the snapshot `undo` if there is one. Thin volumes
+    /// are done when this returns. The data of thick ones is not served until their rollback has ended, also after a crash. Keys,
+    /// grants, identity, size and newer snapshots stay. A rollback that is under way is replaced.
     ///
     /// # Errors
     /// [`PoolError`]. No volume has changed then.
@@ -93,31 +94,40 @@ impl<D: BlockDevice> Snapshots<'_, D> {
             subject.check_takes_writes()?;
         }
         let mut inner = self.pool.settled().await?;
+        let mut branches = NewBranches::new(inner.config()?);
         let edits = subjects.iter().map(|subject| {
             self.pool.edit(&inner, &subject.volume, |record| {
-                if !record
-                    .good_snapshots()
-                    .any(|it| Some(it.uuid) == subject.rollback_to)
-                {
-                    return Err(subject.not_now("has lost snapshots meanwhile"));
-                }
-                record.set_restoring(subject.rollback_to);
-                Ok(())
+                subject.finish(record, &mut branches)
             })
         });
-        let edits = edits.collect::<Result<_, _>>()?;
-        let committed = self.pool.commit(&mut inner, edits, Vec::new()).await;
+        let edits = edits.collect::<Result<Vec<_>, _>>()?;
+        let wanted = Vec::from_iter(
+            edits
+                .iter()
+                .map(|edit| (edit.record.uuid, mark(&edit.record))),
+        );
+        let committed = self
+            .pool
+            .commit(&mut inner, edits, branches.changes())
+            .await;
         drop(inner);
         if committed.is_err() {
             // The commit may have happened all the same. The data stays closed until that is known.
-            for subject in subjects {
-                if self.pool.known_record(&subject.volume).await.restoring != subject.rollback_to {
+            for (subject, (uuid, wanted)) in subjects.iter().zip(wanted) {
+                self.pool.known_record(&subject.volume).await;
+                let now = self.pool.volume_with(uuid).map(|now| mark(&now.record()));
+                if now != Some(wanted) {
                     return committed;
                 }
             }
         }
         Ok(())
     }
+}
+
+/// What the commit of a rollback changes in the record of a thick volume, and in that of a thin one.
+fn mark(record: &VolumeRecord) -> (Option<Uuid>, Option<u32>) {
+    (record.restoring, record.thin.map(|thin| thin.branch))
 }
 
 /// The snapshot that each volume goes back to, and the room that the stores need. A store that needs none is left out.
@@ -137,15 +147,13 @@ async fn plan<D: BlockDevice>(
         if let Some(why) = source.state.loss() {
             return Err(unreadable(SnapshotReadError::Lost(why)).into());
         }
-        let store = volume
-            .snapshots()
-            .working_store()
-            .await
-            .map_err(unreadable)?;
+        sources.push(source.uuid);
+        let Some(store) = ready(volume).await? else {
+            continue;
+        };
         let newest = record.good_snapshots().last().filter(|_| !with_undo);
         let slots = slots_needed(volume, &store, source, newest).await;
         let slots = slots.map_err(unreadable)?;
-        sources.push(source.uuid);
         if slots > 0 {
             needs.push(Need {
                 owner: Arc::clone(volume),

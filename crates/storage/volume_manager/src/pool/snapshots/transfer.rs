@@ -10,154 +10,31 @@
 //! | an increment | `restoring`, with the snapshot that it builds on | the ordinary rollback |
 
 mod base;
+mod ending;
+mod request;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use block::BlockDevice;
 use block::join::{boxed, join_all};
-use bytes::Bytes;
 use futures_lite::future::or;
-use job_engine::{Job, Outcome, Permit, Settings, Stopped, in_background};
+use job_engine::{Job, Outcome, Settings, in_background};
 use uuid::Uuid;
 
 use self::base::is_unchanged;
+use self::request::Request;
 use super::{MAX_SNAPSHOTS, NewSnapshot, SnapshotError};
-use crate::VolumeError;
 use crate::pool::create::{Purpose, check_request};
-use crate::pool::jobs::{JobName, settings_of, stored_job};
-use crate::pool::keeper::PoolEvent;
+use crate::pool::jobs::{JobName, stored_job};
 use crate::pool::parts::Transfers;
-use crate::pool::{CreateVolume, Feature, Pool, PoolError, check_name};
+use crate::pool::{CreateVolume, Feature, PoolError, check_name};
 use pool_device::fresh_uuid::fresh_uuid;
+use volume::Volume;
 use volume::activities::Transfer;
-use volume::{Layer, Volume, Writer};
 
-/// A transfer whose client is silent for this long is undone.
-pub const TRANSFER_PATIENCE: Duration = Duration::from_secs(30);
-
-/// What a transfer writes.
-pub enum TransferData {
-    /// These bytes.
-    Data(Bytes),
-    /// This many bytes of zeroes.
-    Zeroes(u64),
-}
-
-/// The state of a volume's transfer, as the keeper's scan finds it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::pool) enum TransferState {
-    /// There is none. What an earlier one has written can be undone.
-    None,
-    /// It runs, or waits for its client.
-    Running,
-    /// It has ended, but the record still says that it can be resumed.
-    Abandoned,
-}
-
-/// A request of a transfer. The transfer is not undone while one runs.
-struct Request<'a, D: BlockDevice> {
-    pool: &'a Pool<D>,
-    volume: Arc<Volume<D>>,
-}
-
-impl<D: BlockDevice> Drop for Request<'_, D> {
-    fn drop(&mut self) {
-        let now = self.pool.clock.now();
-        self.volume.transfer().change(|slot| {
-            slot.iter_mut()
-                .for_each(|it| (it.running, it.seen_at) = (it.running - 1, now))
-        });
-    }
-}
-
-impl<'a, D: BlockDevice> Request<'a, D> {
-    /// Counts a request as running, if the transfer takes requests and `admits` this one.
-    fn begin(
-        pool: &'a Pool<D>,
-        name: &str,
-        admits: impl FnOnce(&mut Transfer) -> bool,
-    ) -> Result<Self, SnapshotError> {
-        let ended = || SnapshotError::NoTransfer {
-            volume: name.into(),
-        };
-        let volume = pool.own_volume(name).map_err(|_| ended())?;
-        pool.transfers().adopt_transfer(&volume);
-        volume.transfer().change(|slot| {
-            let transfer = slot.as_mut().filter(|it| !it.is_ending).ok_or_else(ended)?;
-            admits(transfer)
-                .then(|| transfer.running += 1)
-                .ok_or_else(ended)
-        })?;
-        Ok(Self { pool, volume })
-    }
-
-    fn ended(&self) -> PoolError {
-        let volume = self.volume.record().name.clone();
-        SnapshotError::NoTransfer { volume }.into()
-    }
-
-    /// Lists a transfer that has begun as a job.
-    fn announce(&self, id: Uuid) {
-        let job =
-            self.pool
-                .register_job(&self.volume, id, JobName::Receive, Settings::default(), &[]);
-        job.set_progress(0, self.volume.size_bytes());
-        job.announce();
-    }
-
-    /// Has the transfer undone if `result` is an error.
-    fn check<T>(&self, result: Result<T, VolumeError>) -> Result<T, PoolError> {
-        if let Err(error) = &result {
-            self.pool
-                .transfers()
-                .give_up_transfer(&self.volume, Outcome::Failed(error.to_string()));
-        }
-        Ok(result?)
-    }
-
-    /// Waits until the job may write `parts`. A transfer that cannot be resumed never waits in the queue, because its client may
-    /// be an older one that gives up after some time.
-    async fn permit(&self, job: &Job, parts: &[(u64, TransferData)]) -> Result<Permit, PoolError> {
-        let deallocates = self.volume.deallocates() == Some(true);
-        let cost = |(_, data): &(u64, TransferData)| match data {
-            TransferData::Zeroes(_) if deallocates => 0,
-            data => data.length_bytes().min(self.volume.size_bytes()),
-        };
-        let bytes = parts.iter().map(cost).fold(0, u64::saturating_add);
-        let permit = match self.volume.record().resume.transfer.is_some() || job.settings().paused {
-            true => job.permit(bytes).await,
-            false => job.permit_unqueued(bytes).await,
-        };
-        permit.map_err(|_| self.ended())
-    }
-
-    async fn write(&self, offset_bytes: u64, data: TransferData) -> Result<(), VolumeError> {
-        let layer = self.volume.snapshots();
-        match data {
-            TransferData::Data(data) => {
-                layer
-                    .write_sparse(offset_bytes, data, Writer::Patient)
-                    .await
-            }
-            TransferData::Zeroes(0) => Ok(()),
-            TransferData::Zeroes(length_bytes) => {
-                layer
-                    .deallocate(offset_bytes, length_bytes, Writer::Patient)
-                    .await
-            }
-        }
-    }
-}
-
-impl TransferData {
-    fn length_bytes(&self) -> u64 {
-        match self {
-            Self::Data(data) => data.len() as u64,
-            Self::Zeroes(length_bytes) => *length_bytes,
-        }
-    }
-}
+pub use ending::TRANSFER_PATIENCE;
+pub(in crate::pool) use ending::TransferState;
+pub use request::TransferData;
 
 impl<D: BlockDevice> Transfers<'_, D> {
     /// Its first request, which begins it, is running.
@@ -235,7 +112,7 @@ impl<D: BlockDevice> Transfers<'_, D> {
         let base = refusal?;
         // Clients are refused from here on, so that none writes between the comparison and the commit.
         let _closed = found.close_data()?;
-        let subject = super::create::Subject::of(found);
+        let subject = super::subject::Subject::of(found);
         self.pool
             .snapshots()
             .hold_writes(std::slice::from_ref(&subject))
@@ -450,114 +327,6 @@ impl<D: BlockDevice> Transfers<'_, D> {
         Ok(())
     }
 
-    /// Has the keeper undo a transfer. `id` is its first ID or its present one.
-    ///
-    /// # Errors
-    /// [`SnapshotError::NoTransfer`].
-    pub fn abort(self, volume: &str, id: Uuid) -> Result<(), PoolError> {
-        let found = self.pool.own_volume(volume)?;
-        self.adopt_transfer(&found);
-        // It may be ending already, after a request that has failed.
-        if found
-            .transfer()
-            .get()
-            .is_some_and(|it| [it.id, it.job].contains(&id))
-        {
-            self.give_up_transfer(&found, Outcome::Cancelled);
-        } else if found.is_receiving() || !found.is_restoring() {
-            return Err(SnapshotError::NoTransfer {
-                volume: volume.into(),
-            }
-            .into());
-        }
-        Ok(())
-    }
-
-    /// The transfer takes no more requests, and those that wait for a permit fail. The keeper undoes it.
-    fn give_up_transfer(self, volume: &Volume<D>, outcome: Outcome) {
-        volume.transfer().change(|slot| {
-            slot.iter_mut()
-                .for_each(|it| (it.is_ending, it.has_failed) = (true, true))
-        });
-        // When the pool closes, the job has not ended: it may be resumed.
-        if let Some(job) = self
-            .transfer_job(volume)
-            .filter(|job| job.check() != Err(Stopped::Ended))
-        {
-            job.end(outcome);
-        }
-        volume.mark_changed();
-        self.pool.keeper.wake();
-    }
-
-    /// Begins to wait for the client of a transfer that the record has from before this opening of the volume.
-    fn adopt_transfer(self, volume: &Arc<Volume<D>>) {
-        if volume.transfer().get().is_some() {
-            return;
-        }
-        volume.transfer().change(|slot| {
-            // Read under the lock: a transfer that ends changes the record first.
-            if let Some(stored) = volume.record().resume.transfer.filter(|_| slot.is_none()) {
-                // No client knows this ID, so every request fails until the client has resumed.
-                *slot = Some(Transfer {
-                    job: stored.uuid,
-                    running: 0,
-                    ..self.new_transfer()
-                });
-                let job = self.pool.register_job(
-                    volume,
-                    stored.uuid,
-                    JobName::Receive,
-                    settings_of(&stored),
-                    &[],
-                );
-                job.set_progress(0, volume.size_bytes());
-            }
-        });
-    }
-
-    /// Ends a volume's transfer if it was cancelled, has failed, or has a silent client.
-    pub(in crate::pool) fn watch(self, volume: &Arc<Volume<D>>, now: Duration) -> TransferState {
-        self.adopt_transfer(volume);
-        let end_jobs = |reason: &str| {
-            let jobs = self.pool.engine.jobs_of(volume.uuid()).into_iter();
-            jobs.filter(|job| job.kind() == JobName::Receive)
-                .for_each(|job| match job.check() {
-                    Err(Stopped::Cancelled) => job.end(Outcome::Cancelled),
-                    _ => job.end(Outcome::Failed(reason.to_owned())),
-                });
-        };
-        let is_cancelled = self
-            .transfer_job(volume)
-            .is_some_and(|job| job.check() == Err(Stopped::Cancelled));
-        let (state, reason) = volume.transfer().change(|slot| {
-            let Some(transfer) = slot else {
-                return (TransferState::None, "the volume was opened again");
-            };
-            let is_silent = now >= transfer.seen_at + TRANSFER_PATIENCE;
-            if transfer.running > 0 || !(transfer.is_ending || is_silent || is_cancelled) {
-                transfer.has_failed |= is_cancelled && !transfer.is_ending;
-                transfer.is_ending |= is_cancelled;
-                return (TransferState::Running, "");
-            }
-            let reason = if transfer.is_ending {
-                "the transfer could not be finished"
-            } else {
-                "its client has fallen silent"
-            };
-            (transfer.is_ending, transfer.has_failed) = (true, true);
-            if volume.record().resume.transfer.is_some() {
-                return (TransferState::Abandoned, reason);
-            }
-            *slot = None;
-            (TransferState::None, reason)
-        });
-        if state != TransferState::Running {
-            end_jobs(reason);
-        }
-        state
-    }
-
     /// Registers the job of a client that reads a snapshot of `volume`.
     pub fn register_send(self, volume: &Arc<Volume<D>>) -> Job {
         self.pool.register_job(
@@ -567,34 +336,5 @@ impl<D: BlockDevice> Transfers<'_, D> {
             Settings::default(),
             &[],
         )
-    }
-
-    /// Deletes a volume whose transfer has ended early.
-    pub(in crate::pool) async fn delete_incomplete(
-        self,
-        volume: &Volume<D>,
-    ) -> Result<(), PoolError> {
-        let _turn = self
-            .pool
-            .keeper
-            .snapshots_change(volume.uuid())
-            .lock_arc()
-            .await;
-        // The commit that completes it may have happened although it failed.
-        let record = self
-            .pool
-            .settled()
-            .await?
-            .config()?
-            .volumes
-            .get(&volume.uuid())
-            .cloned();
-        if let Some(record) = record.filter(|record| record.incomplete) {
-            self.pool.delete(record.uuid, &record.name).await?;
-            self.pool.keeper.record_event(PoolEvent::ImportUndone {
-                volume: record.name,
-            });
-        }
-        Ok(())
     }
 }

@@ -1,4 +1,6 @@
 //! The job that writes old data back for a rollback. It stores its position now and then, and continues there after a restart.
+//!
+//! A thin volume has this job only to undo a transfer, and needs one commit for that.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,6 +14,7 @@ use volume::{Layer, SnapshotReadError, Volume, Writer};
 use crate::pool::jobs::{JobName, settings_of};
 use crate::pool::keeper::PoolEvent;
 use crate::pool::parts::Snapshots;
+use crate::pool::snapshots::NewBranches;
 use crate::pool::{Pool, PoolError, SnapshotError};
 
 /// Pieces are cut at multiples of this, which is the usual size of a snapshot's chunk.
@@ -114,6 +117,9 @@ impl<D: BlockDevice> Rollback<'_, D> {
 
     /// Begins at the last checkpoint, because a failure may have lost the writes since. Returns early if it is no longer current.
     async fn run(&self) -> Result<(), PoolError> {
+        if self.volume.record().thin.is_some() {
+            return self.finish().await;
+        }
         let clock = &self.pool.clock;
         let mut stored_bytes = self
             .volume
@@ -246,20 +252,30 @@ impl<D: BlockDevice> Rollback<'_, D> {
 
     async fn finish(&self) -> Result<(), PoolError> {
         let _busy = self.job.hold();
-        self.volume.flush().await?;
+        // A thin volume leaves its branch. No snapshot of that branch may be waiting for its commit then.
+        let turn = self.pool.keeper.snapshots_change(self.volume.uuid());
+        let _turn = match self.volume.record().thin {
+            Some(_) => Some(turn.lock_arc().await),
+            None => self.volume.flush().await.map(|()| None)?,
+        };
         let (mut has_ended, size_bytes) = (false, self.volume.size_bytes());
         self.job.set_progress(size_bytes, size_bytes);
+        let mut inner = self.pool.settled().await?;
+        let mut branches = NewBranches::new(inner.config()?);
+        let edit = self.pool.edit(&inner, self.volume, |record| {
+            has_ended = record
+                .rollback()
+                .is_some_and(|it| it.job.uuid == self.job.id());
+            if has_ended {
+                branches.end_rollback(record)?;
+                record.set_restoring(None);
+            }
+            Ok(())
+        })?;
         self.pool
-            .change_settings(self.volume, |record| {
-                has_ended = record
-                    .rollback()
-                    .is_some_and(|it| it.job.uuid == self.job.id());
-                if has_ended {
-                    record.set_restoring(None);
-                }
-                Ok(())
-            })
+            .commit(&mut inner, vec![edit], branches.changes())
             .await?;
+        drop(inner);
         if has_ended {
             self.pool.keeper.record_event(PoolEvent::RollbackEnded {
                 volume: self.volume.record().name.clone(),

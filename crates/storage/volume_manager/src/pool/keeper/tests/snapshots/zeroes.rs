@@ -480,7 +480,7 @@ fn queued_clones_rest_and_still_serve_their_guests() {
 fn an_erase_leaves_no_earlier_data_on_the_disk() {
     unzeroed(8 * MIB, &["d0"], async |case| {
         put(&case.v, MIB, 7).await;
-        case.v.erase(0, 8 * MIB).await.unwrap();
+        case.v.erase(0, 8 * MIB, Writer::Patient).await.unwrap();
         let buffer = aligned_buffer(8 * MIB as usize);
         let (read, raw) = volume::Layer::read(case.v.mirror(), 0, buffer, Writer::Patient).await;
         assert!(read.is_ok() && raw.iter().all(|byte| *byte == 0));
