@@ -29,6 +29,16 @@ groups:
           summary: "The alert {{ $labels.alert }} of {{ $labels.instance }} cannot be delivered"
           description: "'ringfence alert list' on that server shows the receiver's answer."
 
+      # RingfenceProblem reports the threshold and a full pool. This reports fast growth, also below the threshold.
+      - alert: RingfenceFillingFast
+        expr: min by (instance) (ringfence_thin_group_full_in_seconds) < 4 * 3600
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Thin volumes on {{ $labels.instance }} will run out of space in {{ $value | humanizeDuration }}"
+          description: "Add a device, or stop the writer. On that server: ringfence pool space; ringfence top"
+
       - alert: RingfenceFenced
         expr: increase(ringfence_fences_total[10m]) > 0
         labels:

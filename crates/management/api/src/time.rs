@@ -201,6 +201,17 @@ pub fn seconds_text(seconds: u64) -> String {
     parts.concat()
 }
 
+/// An estimated time, rounded down to one unit, like `3 days`.
+pub fn rough_seconds_text(seconds: u64) -> String {
+    match seconds {
+        0..60 => "less than a minute".to_owned(),
+        60..120 => "a minute".to_owned(),
+        120..7200 => format!("{} minutes", seconds / 60),
+        7200..172_800 => format!("{} hours", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

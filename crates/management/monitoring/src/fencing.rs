@@ -85,6 +85,7 @@ pub fn summarize<D: BlockDevice>(volume: Volume, unit: Option<&LogicalUnit<D>>) 
         name: volume.name,
         lun: volume.lun,
         size_bytes: volume.size_bytes,
+        thin: volume.thin,
         health: volume.health,
         mirrors: volume.mirrors,
         devices: volume.devices,

@@ -1,4 +1,4 @@
-//! Health, alerts and metrics.
+//! Health, alerts, metrics, and the space of thin volumes.
 
 pub mod alert;
 pub mod feed;
@@ -9,4 +9,5 @@ pub mod job_endings;
 pub mod job_history;
 pub mod job_rates;
 pub mod metrics;
+pub mod space;
 pub mod usage;

@@ -4,6 +4,8 @@ mod address;
 mod backup;
 mod recover;
 mod repair;
+mod set;
+mod space;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -28,8 +30,11 @@ const JOIN_PATIENCE: Duration = Duration::from_secs(60);
 pub enum PoolCommand {
     /// Show the pool's devices, space and health
     Show,
-    /// Choose when the pool rebuilds the copies of a failed or missing device
-    Set(repair::SetArgs),
+    /// Show what is used, shared, promised and free, and how large a new volume can be
+    #[command(after_help = space::HELP)]
+    Space,
+    /// Choose when lost copies are rebuilt, the overcommit of thin volumes, and when space is low
+    Set(set::SetArgs),
     /// Suspend automatic repair for maintenance, and resume it
     #[command(subcommand)]
     Repair(repair::RepairCommand),
@@ -119,7 +124,8 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
             let pool = context.ask(commands::PoolShow {})?;
             context.output.show(&pool, describe)
         }
-        PoolCommand::Set(args) => repair::set(context, args),
+        PoolCommand::Space => space::run(context),
+        PoolCommand::Set(args) => set::run(context, args),
         PoolCommand::Repair(command) => repair::run(context, &command),
         PoolCommand::Protect(start) => {
             let jobs = context.ask(commands::PoolProtect {
@@ -279,6 +285,14 @@ fn describe(pool: &Pool) -> String {
             ),
         ),
     ]);
+    let space = pool.space.as_ref().filter(|space| space.thin_volumes > 0);
+    rows.extend(space.map(|space| {
+        let text = format!(
+            "{}; 'ringfence pool space' shows what they use and are promised",
+            space.thin_volumes
+        );
+        ("Thin volumes", text)
+    }));
     rows.extend(pool.repair.iter().flat_map(repair::rows));
     fields(&rows)
 }
@@ -310,6 +324,7 @@ mod tests {
                 needed: 2,
             },
             repair: None,
+            space: None,
         };
         insta::assert_snapshot!(describe(&pool), @r"
         Pool                       7d2c

@@ -25,6 +25,8 @@ pub enum Task {
     Chores,
     /// Judges health for the alerts.
     Health,
+    /// Follows the space of thin volumes.
+    Space,
     /// Takes scheduled snapshots.
     Schedules,
     /// Starts and resumes verifications, and records their results.

@@ -17,6 +17,12 @@ pub fn explain(error: &PoolError) -> Failure {
     };
     let mut failure = Failure::new(kind, error.to_string());
     failure.code = code(error).unwrap_or(failure.code);
+    if let PoolError::Overcommitted(refusal) = error {
+        return failure.advise(format!(
+            "add a device, or allow it with 'ringfence pool set --overcommit {}'; writes can then fail when the pool is full",
+            api::model::space::overcommit_allowing(refusal.needed_percent)
+        ));
+    }
     match way_out(error) {
         Some(advice) => failure.advise(advice),
         None => failure,
@@ -48,7 +54,7 @@ fn code(error: &PoolError) -> Option<Code> {
         | E::LunTaken { .. }
         | E::IdentityTaken { .. }
         | E::NotEmpty { .. } => Code::Exists,
-        E::NoSpace { .. } | E::NoLun | E::ConfigFull { .. } => Code::NoSpace,
+        E::NoSpace { .. } | E::Overcommitted(_) | E::NoLun | E::ConfigFull { .. } => Code::NoSpace,
         E::TooFewDevices { .. } | E::NoDevice => Code::TooFewDevices,
         E::OverQuota { .. } => Code::OverQuota,
         E::TenantInUse { .. } => Code::InUse,

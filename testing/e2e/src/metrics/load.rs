@@ -24,6 +24,7 @@ pub(super) fn prepare(daemon: &mut Ringfence) -> Result<()> {
     }
     daemon.cli_ok(&["volume", "create", "shared", "--size", "64M", "--on", "d1"])?;
     daemon.cli_ok(&["grant", "shared", "*", "rw"])?;
+    daemon.cli_ok(&["volume", "create", "thin", "--size", "16M", "--thin"])?;
     let mirror = ["volume", "add-mirror", "shared", "--on", "d2"];
     daemon.cli_ok(&[&mirror[..], &["--rate", "64K", "--detach"]].concat())?;
     daemon.kill()?;

@@ -48,7 +48,9 @@ pub fn run(context: &Context) -> Result<String> {
     std::fs::write(&file, &text)?;
     let check = format!("promtool check metrics <{}", file.display());
     run_command(&mut command("sh", ["-c", &check])).context("promtool check metrics")?;
-    let given = names(&text);
+    let mut given = names(&text);
+    // It exists only while thin volumes grow.
+    given.insert("ringfence_thin_group_full_in_seconds");
     for (what, queries) in [("rules", RULES), ("dashboard", DASHBOARD)] {
         let unknown: Vec<&str> = names(queries).difference(&given).copied().collect();
         ensure!(unknown.is_empty(), "the {what} ask for {unknown:?}");

@@ -87,6 +87,24 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'ringfence_thin_group_full_in_seconds{instance="a", group="1"}'
+        values: "7200x30"
+      - series: 'ringfence_thin_group_full_in_seconds{instance="b", group="2"}'
+        values: "600x5 90000x25"
+    alert_rule_test:
+      - alertname: RingfenceFillingFast
+        eval_time: 5m
+        exp_alerts: []
+      - alertname: RingfenceFillingFast
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { instance: a, severity: warning }
+            exp_annotations:
+              summary: "Thin volumes on a will run out of space in 2h 0m 0s"
+              description: "Add a device, or stop the writer. On that server: ringfence pool space; ringfence top"
+
+  - interval: 1m
+    input_series:
       - series: 'ringfence_alert_up{instance="a", alert="chat"}'
         values: "1 0x10"
       - series: 'ringfence_alert_up{instance="a", alert="mail"}'

@@ -4,6 +4,7 @@ pub mod browser;
 mod checks;
 mod heads;
 pub mod proxy;
+mod space;
 mod tour;
 mod typed;
 
@@ -28,7 +29,7 @@ const KEY: u64 = 0xace0;
 const HOSTILE: &str = "iqn.2026-11.com.example:<img src=x onerror=document.title='bitten'>";
 const MAIN: &str = "//main";
 
-const VIEWS: [&str; 20] = [
+const VIEWS: [&str; 21] = [
     "",
     "volumes",
     "volumes/sql-data",
@@ -37,6 +38,7 @@ const VIEWS: [&str; 20] = [
     "volumes/sql-data/copies",
     "volumes/sql-data/settings",
     "snapshots",
+    "space",
     "domains",
     "domains/sql",
     "sessions",
@@ -90,6 +92,7 @@ fn operate(context: &Context, tour: &Tour) -> Result<String> {
     fences(&daemon, browser, &mut sessions).context("fences")?;
     volumes(&daemon, tour).context("volumes")?;
     let commands = every_view(&daemon, tour)?;
+    space::thin_volumes(&daemon, tour).context("thin volumes")?;
     failures(&daemon, tour).context("failures")?;
     names_are_text(&daemon, browser)?;
     typed::fields_take_what_the_command_line_takes(&daemon, browser).context("typed values")?;

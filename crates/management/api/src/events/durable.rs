@@ -10,7 +10,10 @@ impl Event {
     /// Whether it is an event of jobs or slabs that older clients cannot read. A stream has it only if the request asks for it.
     pub fn needs_all_jobs(&self) -> bool {
         let Self::Pool(told) = self else {
-            return matches!(self, Self::Service(ServiceEvent::JobLimitSet { .. }));
+            return matches!(
+                self,
+                Self::Service(ServiceEvent::JobLimitSet { .. }) | Self::Space(_)
+            );
         };
         match told.event {
             PoolEvent::JobStarted { job, .. }
@@ -64,6 +67,7 @@ impl Event {
             | Self::VolumeGrown { .. }
             | Self::SnapshotCreated { .. }
             | Self::Schedule(super::schedule::ScheduleEvent::ScheduleMissed { .. })
+            | Self::Space(_)
             | Self::VolumeVerified { .. }
             | Self::VerifyScheduled { .. }
             | Self::VolumeRenamed { .. }

@@ -67,7 +67,7 @@ pub enum Event {
         reason: String,
     },
     /// A volume was created.
-    #[display("{volume}: created as LUN {lun}, {},{} by {by}", HumanSize(*size_bytes), after(" from ", from))]
+    #[display("{volume}: created as LUN {lun}, {},{}{} by {by}", HumanSize(*size_bytes), when(*thin, " thin,"), after(" from ", from))]
     VolumeCreated {
         /// The volume.
         volume: String,
@@ -75,6 +75,9 @@ pub enum Event {
         lun: u16,
         /// Capacity.
         size_bytes: u64,
+        /// It is thin; missing for a thick volume.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        thin: bool,
         /// The snapshot that it is a clone or view of; missing for other volumes.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         from: Option<String>,
@@ -465,26 +468,6 @@ pub enum Event {
         /// Who requested it.
         by: Operator,
     },
-    /// An operator chose when lost copies are rebuilt.
-    #[display("repair-after set to {after} by {by}")]
-    RepairSet {
-        /// A time like `10m`, or `never`.
-        after: String,
-        /// Who requested it.
-        by: Operator,
-    },
-    /// No automatic repair starts until it is resumed.
-    #[display("automatic repair suspended by {by}")]
-    RepairSuspended {
-        /// Who requested it.
-        by: Operator,
-    },
-    /// Automatic repair may start again, also where it was cancelled.
-    #[display("automatic repair resumed by {by}")]
-    RepairResumed {
-        /// Who requested it.
-        by: Operator,
-    },
     /// The daemon released its pool and marked it as cleanly exported.
     #[display("pool {pool} exported{} by {by}", when(*forced, " although in use"))]
     PoolExported {
@@ -594,6 +577,12 @@ pub enum Event {
     /// Events of schedules of snapshots.
     #[serde(untagged)]
     Schedule(super::schedule::ScheduleEvent),
+    /// Events of the settings of automatic repair.
+    #[serde(untagged)]
+    Repair(super::repair::RepairEvent),
+    /// Events of the pool's space.
+    #[serde(untagged)]
+    Space(super::space::SpaceEvent),
     /// Events of servers that share the pool.
     #[serde(untagged)]
     Head(HeadEvent),

@@ -11,8 +11,10 @@ mod event;
 mod every_kind;
 pub mod filter;
 pub mod head;
+pub mod repair;
 pub mod schedule;
 pub mod service;
+pub mod space;
 pub mod tenant;
 pub mod text;
 

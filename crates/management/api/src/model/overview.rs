@@ -58,6 +58,9 @@ pub struct VolumeSummary {
     pub lun: u16,
     /// Its capacity.
     pub size_bytes: u64,
+    /// Whether it is thin.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub thin: bool,
     /// Its health.
     pub health: VolumeHealth,
     /// How many copies of its data it has.

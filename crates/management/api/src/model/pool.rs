@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::words::words;
-use super::{Quorum, Repair};
+use super::{PoolSpace, Quorum, Repair};
 
 /// The pool that the daemon serves.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -30,7 +30,7 @@ pub struct Pool {
     pub volumes_resync: Vec<String>,
     /// Space of all data devices.
     pub size_bytes: u64,
-    /// Space allocated to volumes.
+    /// Space allocated to volumes and to the slabs of thin volumes.
     pub used_bytes: u64,
     /// Space left.
     pub free_bytes: u64,
@@ -39,6 +39,9 @@ pub struct Pool {
     /// The state of automatic repair. Null if the pool has no device.
     #[serde(default)]
     pub repair: Option<Repair>,
+    /// What is used, shared, promised and free. Omitted if the pool has no device, and by older versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub space: Option<PoolSpace>,
 }
 
 /// What `pool recover` would continue with, and what would be missing.

@@ -110,8 +110,10 @@ pub struct ThinGroup {
 pub struct SlabTrouble {
     /// Its name, like `slab:3`.
     pub slab: String,
-    /// Whether its table is damaged. Otherwise its devices are missing, have failed or were reverted.
+    /// Whether its devices work, and its table is damaged or cannot be read.
     pub damaged: bool,
+    /// Whether it is on a disk that went back to an older state. If neither is true, its devices are missing or have failed.
+    pub reverted: bool,
     /// What is wrong.
     pub reason: String,
     /// Its devices.

@@ -114,6 +114,8 @@ answers! {
     Sessions(Vec<Session>),
     /// The pool.
     Pool(Pool),
+    /// The space of the pool.
+    PoolSpace(crate::model::PoolSpace),
     /// What a pool is made of.
     Backup(Backup),
     /// What was made of a backup.

@@ -19,7 +19,7 @@ pub const BACKUP_FORMAT: &str = "ringfence-pool-backup";
 
 /// The last version of [`Backup`] that this program reads. A backup is written with the lowest version that can hold it: see
 /// [`Backup::lowest_version`].
-pub const BACKUP_VERSION: u32 = 2;
+pub const BACKUP_VERSION: u32 = 3;
 
 /// The fields of version 1: of a backup, of a device, and of a volume. A program of that version refuses any other, so every
 /// newer field is left out while it has its default value.
@@ -66,6 +66,12 @@ pub struct Backup {
     /// The value of `job limit`, unless it is the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job_limit: Option<u16>,
+    /// The value of `pool set --overcommit`, unless it is 100%.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overcommit: Option<String>,
+    /// The value of `pool set --warn-at`, unless it is 80%.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warn_at: Option<String>,
     /// The tenants, by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tenants: Vec<BackupTenant>,
@@ -114,7 +120,14 @@ impl Backup {
             && self
                 .all_volumes()
                 .all(|volume| has_only(volume, &FIRST_VOLUME_FIELDS));
-        if is_first { 1 } else { BACKUP_VERSION }
+        let has_thin = self.all_volumes().any(|volume| volume.thin.is_some());
+        if has_thin || self.overcommit.is_some() || self.warn_at.is_some() {
+            3
+        } else if is_first {
+            1
+        } else {
+            2
+        }
     }
 
     /// Refuses what has another format, or a version that this program does not read.
@@ -234,7 +247,7 @@ mod tests {
         for (changed, why) in [
             (text.replace('}', ""), "not JSON"),
             ("{\"storage_objects\": []}".to_owned(), "not a pool backup"),
-            (text.replace("\"version\": 1", "\"version\": 3"), "newer"),
+            (text.replace("\"version\": 1", "\"version\": 4"), "newer"),
             (
                 text.replace("[]", "[{\"a\": 1, \"a\": 2}]"),
                 "\"a\" appears twice",

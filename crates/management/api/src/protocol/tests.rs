@@ -50,8 +50,11 @@ fn requests_survive_the_wire() {
             secret_file: None,
         }),
         Request::PoolShow(commands::PoolShow {}),
+        Request::PoolSpace(commands::PoolSpace {}),
         Request::PoolSet(commands::PoolSet {
-            repair_after: name(),
+            repair_after: Some(name()),
+            overcommit: Some(name()),
+            warn_at: Some(name()),
         }),
         Request::PoolRepairSuspend(commands::PoolRepairSuspend {}),
         Request::PoolRepairResume(commands::PoolRepairResume {}),

@@ -11,7 +11,7 @@ use jiff::SignedDuration;
 const NOTICED_EARLIER: SignedDuration = SignedDuration::from_secs(15);
 
 /// Problems of the whole pool that the loss of any machine or device can cause.
-const POOL_EFFECTS: [&str; 11] = [
+const POOL_EFFECTS: [&str; 12] = [
     "configuration",
     "domain-draining",
     "keys-copies",
@@ -23,6 +23,7 @@ const POOL_EFFECTS: [&str; 11] = [
     "repair-no-room",
     "repair-off",
     "repair-stalled",
+    "slab-missing",
 ];
 
 /// A problem that causes others, and the devices that it takes away.

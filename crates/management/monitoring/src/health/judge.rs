@@ -10,6 +10,7 @@ mod keys_room;
 mod machines;
 mod repair;
 mod snapshots;
+mod thin;
 
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ pub use heads::Sharing;
 use jiff::{SignedDuration, Timestamp};
 pub use keys_room::keys_shortage;
 use tls::validity::WARN_DAYS;
+use volume_manager::config::StoreKind;
 use volume_manager::pool::keeper::{KeysShortage, LiteralGrant};
 
 use super::Step;
@@ -162,6 +164,8 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
     );
     found.extend(grants::literal(&facts.literal_grants));
     found.extend(facts.keys_shortage.iter().map(keys_shortage));
+    let space = facts.pool.as_ref().and_then(|pool| pool.space.as_ref());
+    found.extend(space.into_iter().flat_map(thin::findings));
     found.extend(repair::repair(facts.pool.as_ref(), now));
     found.extend(facts.more_jobs.iter().filter_map(jobs::held_up));
     found.extend(facts.domains.iter().flat_map(domain));
@@ -212,6 +216,8 @@ pub fn is_well(volume: &Volume) -> bool {
 
 fn of_volume(one: &Volume) -> impl Iterator<Item = Finding> {
     let found = match &one.store_of {
+        // The thin volumes of a slab show the state of its copies.
+        _ if StoreKind::slab_in_name(&one.name).is_some() => Default::default(),
         Some(owner) => [
             snapshots::of_store(one, owner).or_else(|| volume(one)),
             None,

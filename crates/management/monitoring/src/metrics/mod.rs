@@ -3,6 +3,7 @@
 mod families;
 mod machines;
 mod repair;
+mod space;
 mod tenants;
 
 use std::collections::BTreeMap;
@@ -65,6 +66,7 @@ impl Collector for Metrics {
         self.daemon(&mut families)?;
         self.alerts(&mut families)?;
         self.pool(&mut families)?;
+        self.space(&mut families)?;
         self.repair(&mut families)?;
         self.machines(&mut families)?;
         self.volumes(&mut families)?;
@@ -191,7 +193,7 @@ impl Metrics {
             name_in(
                 Unit::Bytes,
                 "pool_free",
-                "Space that is not allocated to a volume.",
+                "Space that is not allocated to a volume or a slab.",
             ),
             space(free),
         )?;

@@ -1,33 +1,15 @@
-//! `ringfence pool set` and `ringfence pool repair ...`.
+//! `ringfence pool repair ...`.
 
 use api::commands;
 use api::failure::Failure;
-use api::model::{Repair, RepairMode, repair_after};
+use api::model::{Repair, RepairMode};
 use api::names::first_few;
 use api::protocol::Command;
 use api::time::seconds_text;
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 
 use crate::Context;
 use crate::output::fields;
-
-/// `pool set`.
-#[derive(Debug, Args)]
-#[command(after_help = "Examples:
-  ringfence pool set --repair-after 10m      the default for a new pool
-  ringfence pool set --repair-after never
-
-When a device has been failed or missing for that long, its copies are rebuilt on other devices with free space. \
-'ringfence pool show' shows the setting and the volumes that need repair.")]
-pub struct SetArgs {
-    /// How long a device may be failed or missing before its copies are rebuilt: 1s to 30d, such as 10m or 1h30m, or never
-    #[arg(long, value_name = "TIME|never", value_parser = checked)]
-    pub repair_after: String,
-}
-
-fn checked(text: &str) -> Result<String, String> {
-    repair_after(text).map(|_| text.to_owned())
-}
 
 /// The commands on automatic repair.
 #[derive(Debug, Subcommand)]
@@ -40,11 +22,6 @@ hours."
     Suspend,
     /// End the suspension, and allow the repairs that were cancelled with 'job cancel'
     Resume,
-}
-
-/// Carries `pool set` out.
-pub fn set(context: &Context, SetArgs { repair_after }: SetArgs) -> Result<(), Failure> {
-    ask(context, commands::PoolSet { repair_after })
 }
 
 /// Carries `pool repair ...` out.

@@ -51,6 +51,7 @@ mod served_elsewhere;
 mod servers_record;
 mod snapshot_schedules;
 mod snapshots;
+mod space;
 mod storage;
 mod stress;
 mod systemd;

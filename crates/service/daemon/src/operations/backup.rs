@@ -69,6 +69,7 @@ impl BackupOps {
             }
         });
         let domains = domains.collect();
+        let (overcommit, warn_at) = self.whole_pool.space.to_back_up()?;
         let mut backup = Backup {
             format: BACKUP_FORMAT.to_owned(),
             version: BACKUP_VERSION,
@@ -77,6 +78,8 @@ impl BackupOps {
             tenants: self.tenants.saved(secrets),
             repair_after: self.whole_pool.repair_after_to_back_up()?,
             job_limit: super::jobs::chosen_limit(super::jobs::limit_of(&self.pool).limit),
+            overcommit,
+            warn_at,
             devices: self.backup_devices(infos)?,
             volumes,
             domains,

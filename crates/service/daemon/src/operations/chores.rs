@@ -59,6 +59,7 @@ impl Operations {
     /// Starts the periodic work.
     pub(crate) fn start_chores(self: &Arc<Self>) -> std::io::Result<()> {
         self.health.start_watching_health()?;
+        self.whole_pool.space.start()?;
         self.schedules.start_schedules()?;
         self.verification.start_verifying()?;
         self.health.start_history()?;

@@ -190,6 +190,7 @@ impl VolumeOps {
 
         let domain = self.domains.of_volume(volume.uuid());
         let sessions = view.sessions.iter();
+        let usage = volume.thin_usage();
         Volume {
             name: record.name.clone(),
             lun: record.public_lun(),
@@ -234,11 +235,16 @@ impl VolumeOps {
                 .as_ref()
                 .is_some_and(|unit| unit.has_lost_information()),
             size_bytes: volume.capacity_bytes(),
-            allocated_bytes: self.allocation.of(record.uuid),
+            allocated_bytes: match &usage {
+                Some(usage) => usage.mapped_bytes,
+                None => self.allocation.of(record.uuid),
+            },
             thin: record.thin.is_some(),
             chunk_bytes: record.thin.as_ref().map(|thin| thin.chunk_bytes),
-            used_bytes: None,
-            shared_bytes: None,
+            used_bytes: usage.as_ref().and_then(|it| it.mapped_bytes),
+            shared_bytes: usage
+                .as_ref()
+                .and_then(|it| Some(it.shared_bytes?.min(it.mapped_bytes?))),
             block_size_bytes: record.block_size.bytes(),
             layout: main.map_or(LayoutName::Linear, |plex| plex.layout),
             columns: main.map_or(1, |plex| plex.columns),

@@ -58,6 +58,7 @@ mod servers;
 mod session;
 mod set;
 mod snapshot;
+mod space;
 mod stream;
 mod target_name;
 mod telling;

@@ -13,6 +13,7 @@ use disks::disk::{Address, Disk, address, kept_form};
 use disks::place;
 use volume_manager::DeviceSource;
 
+use super::space::SpaceOps;
 use super::{Base, DeviceOps, Operations, ServerOps, VolumeOps};
 use crate::explain::explain;
 use crate::serving::Held;
@@ -30,6 +31,7 @@ pub(crate) struct PoolOps {
     pub(super) servers: Arc<ServerOps>,
     pub(super) volumes: Arc<VolumeOps>,
     pub(super) devices: Arc<DeviceOps>,
+    pub(super) space: Arc<SpaceOps>,
 }
 
 derefs_to_base!(PoolOps);
@@ -46,6 +48,7 @@ impl PoolOps {
             servers: Arc::clone(servers),
             volumes: Arc::clone(volumes),
             devices: Arc::clone(devices),
+            space: SpaceOps::new(base),
         })
     }
 
@@ -76,6 +79,7 @@ impl PoolOps {
                 free_bytes: 0,
                 config: Quorum::default(),
                 repair: None,
+                space: None,
             });
         };
         let bad: Vec<String> = devices
@@ -117,6 +121,7 @@ impl PoolOps {
             free_bytes: info.free_bytes,
             config: Quorum::new(info.config_current, info.config_members),
             repair: self.repair()?,
+            space: self.space.look()?,
         })
     }
 

@@ -1,7 +1,8 @@
-//! The settings of automatic repair.
+//! `pool set`, and the settings of automatic repair.
 
 use std::sync::Arc;
 
+use api::events::repair::RepairEvent;
 use api::events::{Event, Operator};
 use api::failure::Failure;
 use api::model::{Pool, Repair, repair_after};
@@ -9,6 +10,7 @@ use api::time::seconds_text;
 use jiff::Timestamp;
 use volume_manager::pool::repair::RepairAfter;
 
+use super::space::SpaceSettings;
 use super::{Operations, PoolOps};
 use crate::explain::explain;
 
@@ -19,7 +21,10 @@ fn text_of(after: RepairAfter) -> String {
 }
 
 api::handles! { Operations (self, operator, sink):
-    PoolSet { repair_after } => self.whole_pool.set_repair_after(&repair_after, operator),
+    PoolSet { repair_after, overcommit, warn_at } => {
+        let space = SpaceSettings::read(overcommit.as_deref(), warn_at.as_deref())?;
+        self.whole_pool.set(repair_after.as_deref(), space, operator)
+    },
     PoolRepairSuspend {} => self.whole_pool.repair_suspend(operator),
     PoolRepairResume {} => self.whole_pool.repair_resume(operator),
 }
@@ -43,21 +48,37 @@ impl PoolOps {
         Ok(chosen.map(text_of))
     }
 
-    pub(super) fn set_repair_after(
+    fn set(
         &self,
-        text: &str,
+        repair_after: Option<&str>,
+        space: SpaceSettings,
         operator: &Operator,
     ) -> Result<Pool, Failure> {
+        match repair_after {
+            Some(text) => self.set_repair_after(text, operator)?,
+            None if space.is_empty() => {
+                return Err(Failure::usage("no setting is given")
+                    .advise("give repair_after, overcommit or warn_at"));
+            }
+            None => {}
+        }
+        self.space.set(space, operator)?;
+        self.pool_show()
+    }
+
+    pub(super) fn set_repair_after(&self, text: &str, operator: &Operator) -> Result<(), Failure> {
         let after = repair_after(text).map_err(Failure::usage)?;
         let _shared = self.shared()?;
         let pool = Arc::clone(&self.pool);
         self.run(move || async move { pool.repairs().set_after(after).await })?
             .map_err(|error| explain(&error))?;
-        self.audit.log().record(Event::RepairSet {
-            after: text_of(after),
-            by: operator.clone(),
-        });
-        self.pool_show()
+        self.audit
+            .log()
+            .record(Event::Repair(RepairEvent::RepairSet {
+                after: text_of(after),
+                by: operator.clone(),
+            }));
+        Ok(())
     }
 
     pub(super) fn repair_suspend(&self, operator: &Operator) -> Result<Pool, Failure> {
@@ -66,7 +87,9 @@ impl PoolOps {
         self.run(move || async move { pool.repairs().suspend(now_s).await })?
             .map_err(|error| explain(&error))?;
         let by = operator.clone();
-        self.audit.log().record(Event::RepairSuspended { by });
+        self.audit
+            .log()
+            .record(Event::Repair(RepairEvent::RepairSuspended { by }));
         self.pool_show()
     }
 
@@ -76,7 +99,9 @@ impl PoolOps {
         self.run(move || async move { pool.repairs().resume().await })?
             .map_err(|error| explain(&error))?;
         let by = operator.clone();
-        self.audit.log().record(Event::RepairResumed { by });
+        self.audit
+            .log()
+            .record(Event::Repair(RepairEvent::RepairResumed { by }));
         self.pool_show()
     }
 }

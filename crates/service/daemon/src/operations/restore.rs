@@ -15,6 +15,7 @@ use api::model::{PoolAddress, Restore};
 use api::protocol::{Backup, BackupDevice, QuorumLocation};
 use disks::disk::{address, lent};
 
+use super::space::SpaceSettings;
 use super::{
     AccessOps, Base, DeviceOps, DomainOps, JobOps, KeyOps, Operations, PoolOps, ScheduleOps,
     ServerOps, VolumeOps, lock,
@@ -28,6 +29,11 @@ pub(super) fn quorum_devices(backup: &Backup) -> Vec<String> {
         _ => None,
     });
     devices.collect()
+}
+
+fn space_settings(backup: &Backup) -> Result<SpaceSettings, Failure> {
+    SpaceSettings::read(backup.overcommit.as_deref(), backup.warn_at.as_deref())
+        .map_err(|failure| failure.advise("correct it in the backup"))
 }
 
 /// Older versions wrote the identity of a device that had left the pool into `on` and `keys_on`. Nothing was on such a device.
@@ -131,6 +137,9 @@ impl BackupOps {
         self.fence_domains
             .domains_fit(&backup.domains, &backup.volumes)?;
         let planned = self.plan_restore(backup)?;
+        self.whole_pool
+            .space
+            .check_restore(&planned.volumes, space_settings(backup)?)?;
         // Before the volumes, so that none is served without CHAP.
         let mut warnings =
             self.servers
@@ -226,6 +235,12 @@ impl BackupOps {
         let refused_before = self.certificates.refused().map_err(Failure::failed)?;
         let (mut certificates, mut volumes, mut domains) = (Vec::new(), Vec::new(), Vec::new());
         let mut tenants = Vec::new();
+        let (space, settings) = (&self.whole_pool.space, space_settings(backup)?);
+        let settings_before = space.look()?.filter(|_| !settings.is_empty());
+        let settings_before = settings_before
+            .as_ref()
+            .map(SpaceSettings::of)
+            .unwrap_or_default();
         let mut make = || -> Result<(), Failure> {
             // First, so that a stolen certificate never reaches a restored volume.
             for certificate in backup.refused_certificates.difference(&refused_before) {
@@ -237,6 +252,7 @@ impl BackupOps {
                 self.tenants.begin_restore(saved, backup, operator)?;
                 tenants.push(&saved.tenant.name);
             }
+            space.set(settings, operator)?;
             for volume in &backup.volumes {
                 self.volumes.volume_create(volume.clone(), operator)?;
                 volumes.push(&volume.name);
@@ -284,6 +300,7 @@ impl BackupOps {
         let mut accepted =
             accepted.map(|entry| self.access.certificate_change(entry, false, operator));
         let gone = gone.and_then(|_| accepted.try_for_each(|changed| changed.map(drop)));
+        let gone = gone.and_then(|()| space.set(settings_before, operator));
         Err(match gone {
             Ok(()) => failure.about("nothing is restored"),
             Err(left) => Failure::failed(format!(

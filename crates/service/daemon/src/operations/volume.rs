@@ -243,6 +243,7 @@ impl VolumeOps {
             volume: name.clone(),
             lun: volume.record().public_lun(),
             size_bytes: volume.capacity_bytes(),
+            thin: volume.record().thin.is_some(),
             from,
             by: operator.clone(),
         });

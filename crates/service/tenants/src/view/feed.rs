@@ -87,7 +87,7 @@ impl View<'_> {
         Ok(Summary {
             more_jobs,
             health: self.health(&own, &volumes)?,
-            pool: super::overview::pool(own, &volumes),
+            pool: self.pool(own, &volumes)?,
             jobs: volumes
                 .into_iter()
                 .filter_map(|volume| volume.job)

@@ -9,6 +9,7 @@ mod feed;
 mod limits;
 mod overview;
 mod requests;
+mod space;
 
 use api::commands::{self, Request};
 use api::events::Operator;
@@ -110,9 +111,12 @@ impl View<'_> {
             Request::Health(_) => self
                 .health(&tenants.show(name)?, &self.volumes()?)?
                 .into_answer(),
-            Request::PoolShow(_) => {
-                overview::pool(tenants.show(name)?, &self.volumes()?).into_answer()
-            }
+            Request::PoolShow(_) => self
+                .pool(tenants.show(name)?, &self.volumes()?)?
+                .into_answer(),
+            Request::PoolSpace(_) => self
+                .space(&tenants.show(name)?, &self.volumes()?)?
+                .into_answer(),
             Request::Overview(it) => self.overview(it.cursor.as_deref())?.into_answer(),
             Request::History(it) => self.history(it)?.into_answer(),
             Request::Load(_) => self.load().into_answer(),

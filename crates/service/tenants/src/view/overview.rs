@@ -6,7 +6,8 @@ use api::commands;
 use api::failure::Failure;
 use api::health::{Health, Level, Problem};
 use api::model::{
-    Load, Pool, PoolState, Quorum, Status, StatusWrites, Tenant, Volume, VolumeHealth, Writes,
+    Load, Pool, PoolState, Quorum, SpaceLevel, Status, StatusWrites, Tenant, Volume, VolumeHealth,
+    Writes,
 };
 use api::names::tenant;
 use api::protocol::{MetricsFormat, Sink};
@@ -208,6 +209,14 @@ impl View<'_> {
                 );
             }
         }
+        if volumes.iter().any(|it| it.thin) && self.space(own, volumes)?.level == SpaceLevel::Full {
+            add(
+                "thin-full".to_owned(),
+                Level::Critical,
+                "the storage is full, so writes to new space of thin volumes fail".to_owned(),
+                "ask your provider, or delete volumes or snapshots",
+            );
+        }
         if own.used_bytes > own.quota_bytes {
             add(
                 "over-quota".to_owned(),
@@ -307,39 +316,41 @@ impl View<'_> {
         );
         event_log::stream::send(log, reader, events.follow, sink)
     }
-}
 
-/// To a tenant, its quota is the pool.
-pub(super) fn pool(own: Tenant, volumes: &[Volume]) -> Pool {
-    let with = |health| {
-        volumes
-            .iter()
-            .filter(|it| it.health == health)
-            .map(|it| it.name.clone())
-            .collect()
-    };
-    let is_all = |healths: &[VolumeHealth]| volumes.iter().all(|it| healths.contains(&it.health));
-    Pool {
-        uuid: Some(own.uuid),
-        state: match (
-            is_all(&[VolumeHealth::Good]),
-            is_all(&[VolumeHealth::Good, VolumeHealth::Resync]),
-        ) {
-            (true, _) => PoolState::Online,
-            (_, true) => PoolState::Resync,
-            _ => PoolState::Degraded,
-        },
-        devices: Vec::new(),
-        devices_missing: Vec::new(),
-        volumes: volumes.len(),
-        volumes_not_served: with(VolumeHealth::NotServed),
-        volumes_failed: with(VolumeHealth::Failed),
-        volumes_degraded: with(VolumeHealth::Degraded),
-        volumes_resync: with(VolumeHealth::Resync),
-        size_bytes: own.quota_bytes,
-        used_bytes: own.used_bytes,
-        free_bytes: own.quota_bytes.saturating_sub(own.used_bytes),
-        config: Quorum::default(),
-        repair: None,
+    /// To a tenant, its quota is the pool.
+    pub(super) fn pool(&self, own: Tenant, volumes: &[Volume]) -> Result<Pool, Failure> {
+        let with = |health| {
+            volumes
+                .iter()
+                .filter(|it| it.health == health)
+                .map(|it| it.name.clone())
+                .collect()
+        };
+        let is_all =
+            |healths: &[VolumeHealth]| volumes.iter().all(|it| healths.contains(&it.health));
+        Ok(Pool {
+            space: Some(self.space(&own, volumes)?),
+            uuid: Some(own.uuid),
+            state: match (
+                is_all(&[VolumeHealth::Good]),
+                is_all(&[VolumeHealth::Good, VolumeHealth::Resync]),
+            ) {
+                (true, _) => PoolState::Online,
+                (_, true) => PoolState::Resync,
+                _ => PoolState::Degraded,
+            },
+            devices: Vec::new(),
+            devices_missing: Vec::new(),
+            volumes: volumes.len(),
+            volumes_not_served: with(VolumeHealth::NotServed),
+            volumes_failed: with(VolumeHealth::Failed),
+            volumes_degraded: with(VolumeHealth::Degraded),
+            volumes_resync: with(VolumeHealth::Resync),
+            size_bytes: own.quota_bytes,
+            used_bytes: own.used_bytes,
+            free_bytes: own.quota_bytes.saturating_sub(own.used_bytes),
+            config: Quorum::default(),
+            repair: None,
+        })
     }
 }

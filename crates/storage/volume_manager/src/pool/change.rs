@@ -218,6 +218,7 @@ impl<D: BlockDevice> Pool<D> {
             return Ok(());
         }
         self.check_first_use(inner, &changes)?;
+        self.capacity().check_commit(inner, &changes)?;
         let mut freed = Vec::new();
         for Edit { volume, record, .. } in &edits {
             let gone = gone(&volume.record(), record);

@@ -35,7 +35,7 @@ use volume::{Layout, Volume, region_bytes_for};
 pub(super) use plexes::place_plexes;
 
 /// Most plexes that a volume is created with, so that there is room for those of a job.
-const MAX_MIRRORS: usize = MAX_PLEXES / 2;
+pub(super) const MAX_MIRRORS: usize = MAX_PLEXES / 2;
 
 pub(super) fn check_request(request: &CreateVolume) -> Result<(), PoolError> {
     super::check_owned_name("volume", &request.name)?;
@@ -156,6 +156,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         // Check before any time is spent on zeroing.
         self.tenants().check_quota(&inner, &record)?;
+        self.capacity().check(&inner, &[&record])?;
         let is_thick = record.thin.is_none();
         if is_thick && record.origin.is_none() {
             record.origin = origin_of(&inner, &record);

@@ -394,6 +394,9 @@ pub enum PoolError {
         /// How much is free where, and who uses the rest.
         places: String,
     },
+    /// The overcommit does not allow it.
+    #[error(transparent)]
+    Overcommitted(#[from] super::Overcommitted),
     /// No tenant of that name.
     #[error("no tenant named {name}; `ringfence tenant list` shows them")]
     NoSuchTenant {
@@ -531,6 +534,7 @@ impl PoolError {
             | PoolError::Growing { .. }
             | PoolError::NoDevice
             | PoolError::NoSpace { .. }
+            | PoolError::Overcommitted(_)
             | PoolError::NoLun
             | PoolError::TenantInUse { .. }
             | PoolError::OverQuota { .. }

@@ -154,6 +154,7 @@ impl<D: BlockDevice> Pool<D> {
                     .map(|()| None);
             }
             self.tenants().check_growth(&inner, &before, size_bytes)?;
+            self.capacity().check_growth(&inner, &before, size_bytes)?;
             let grown = grow(&inner, &before, size_bytes)?;
             // A detached plex may grow on a missing device, because its new part is stale.
             for extent in &grown.zero {

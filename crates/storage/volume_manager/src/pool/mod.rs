@@ -5,6 +5,7 @@
 //! space or erasing a label, and a crash may lose them without harm.
 
 mod allocated;
+mod capacity;
 mod change;
 mod changed_volumes;
 mod checksums;
@@ -59,6 +60,7 @@ use pool_config::{Change, Config, ConfigStore, DeviceRole, VolumeKey};
 use pool_device::device::{Device, DeviceHealth};
 use volume::Volume;
 
+pub use capacity::{CopiesRoom, GroupSpace, Overcommitted, SlabUsers, SpaceReport, UnusableSlab};
 pub use changed_volumes::ChangedVolumes;
 pub use devices::{
     DeviceClosed, DeviceState, DeviceUsage, Ends, PROBE_BYTES, WITNESS_BYTES, recognise,
@@ -123,6 +125,7 @@ impl<D> Default for Inner<D> {
             joining: BTreeSet::new(),
             quorum_regions: BTreeMap::new(),
             held: plan::Held::default(),
+            tally: capacity::LastTally::default(),
         }
     }
 }
@@ -144,6 +147,8 @@ struct Inner<D> {
     quorum_regions: BTreeMap<Uuid, Reserved>,
     /// Space that is held for the volumes of a restore.
     held: plan::Held,
+    /// The sums for the report of space.
+    tally: capacity::LastTally,
 }
 
 impl<D: BlockDevice> Inner<D> {

@@ -37,6 +37,8 @@ parts! {
     pub documents: DocumentRecords;
     /// What another server would serve if it took the pool over.
     pub forecasts: Forecasts;
+    /// What is used, shared, promised and free, and the limit on promises.
+    pub capacity: Capacity;
     /// The tenants, with their usage and their quotas.
     pub tenants: Tenants;
     /// Inspecting and recovering the keys of a volume that is not served.

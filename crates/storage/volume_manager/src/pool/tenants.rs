@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use block::BlockDevice;
 use uuid::Uuid;
 
+use super::capacity::reserved_bytes;
 use super::stores::lasting_plexes;
 use super::volumes::LUNS;
 use super::{Feature, Inner, PoolError};
@@ -21,7 +22,8 @@ const TENANTS: DocumentKind<TenantRecord> = DocumentKind::new(TENANT_KIND);
 /// What a tenant has taken.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TenantUsage {
-    /// All copies of its volumes and of their snapshots, with the room that is kept for clones.
+    /// All copies of its volumes and of their snapshot stores, with the room that is kept for clones. A thin volume and each of its
+    /// reserved snapshots count with their whole size.
     pub bytes: u64,
     /// Its volumes, without mailboxes.
     pub volumes: u32,
@@ -295,7 +297,7 @@ impl<D: BlockDevice> Tenants<'_, D> {
             }
             (None, Some(tenancy)) if record.store.is_none() && !tenancy.is_mailbox => {
                 usage.volumes += 1;
-                0
+                reserved_bytes(record, true)
             }
             _ => return,
         };
@@ -334,6 +336,32 @@ impl<D: BlockDevice> Tenants<'_, D> {
             }),
             false => Ok(()),
         }
+    }
+
+    /// Refuses changed records whose new reserved thin snapshots are beyond their tenant's quota.
+    pub(super) fn check_reservations(
+        self,
+        inner: &Inner<D>,
+        records: &[&VolumeRecord],
+    ) -> Result<(), PoolError> {
+        let mut wanted: BTreeMap<&str, u64> = BTreeMap::new();
+        for record in records {
+            let (Some(tenant), Some(before)) =
+                (record.tenant(), inner.config()?.volumes.get(&record.uuid))
+            else {
+                continue;
+            };
+            let more_bytes =
+                reserved_bytes(record, true).saturating_sub(reserved_bytes(before, true));
+            if more_bytes > 0 {
+                let sum = wanted.entry(tenant).or_default();
+                *sum = sum.saturating_add(
+                    more_bytes.saturating_mul(lasting_plexes(record).count() as u64),
+                );
+                self.check_requested_quota(inner, &record.name, *sum)?;
+            }
+        }
+        Ok(())
     }
 
     fn is_promised(self, record: &VolumeRecord, size_bytes: u64) -> bool {

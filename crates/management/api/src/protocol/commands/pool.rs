@@ -12,10 +12,21 @@ commands! { $
     PoolShow {} -> model::Pool,
     route: GET "/pool", role: Read, runs_on: Serving;
 
-    /// Changes the settings of the pool.
+    /// Shows what is used, shared, promised and free, and the room for new volumes.
+    PoolSpace {} -> model::PoolSpace,
+    route: GET "/pool/space", role: Read, runs_on: Serving;
+
+    /// Changes the settings of the pool. At least one must be given, and the others do not change.
     PoolSet {
         /// How long a device must be failed or missing before its copies are rebuilt, such as `10m` (1s to 30d), or `never`.
-        repair_after: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        repair_after: Option<String>,
+        /// How much a pool with thin volumes may promise, in percent of its size, such as `300%`, or `unlimited`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        overcommit: Option<String>,
+        /// The part of the space in use at which a pool with thin volumes warns, such as `80%`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        warn_at: Option<String>,
     } -> model::Pool,
     route: POST "/pool/set", role: Operate, runs_on: Serving;
 

@@ -20,7 +20,16 @@ fn complete() -> Metrics {
     facts.schedules.push(model(json!({
         "name": "hourly", "volumes": [], "every_s": 1, "keep": 1, "last": time, "next": time,
     })));
+    facts.pool.as_mut().unwrap().space = Some(api::model::PoolSpace {
+        promise_limit_bytes: Some(1),
+        groups: vec![api::model::ThinGroup {
+            full_in_s: Some(1),
+            ..Default::default()
+        }],
+        ..Default::default()
+    });
     let volume = &mut facts.volumes[0];
+    (volume.used_bytes, volume.shared_bytes) = (Some(1), Some(1));
     volume.allocated_bytes = Some(1);
     volume.iops = Some(1);
     volume.rate_bytes_per_second = Some(1);

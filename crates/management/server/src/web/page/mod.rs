@@ -36,7 +36,8 @@ const FILES: &[(&str, &str, &str)] = files! {
         "actions/servers.js" "actions/snapshots.js" "actions/upload.js" "actions/volumes.js";
     SCRIPT: "views/administration.js" "views/connect.js" "views/devices.js" "views/domains.js" "views/events.js"
         "views/fencing.js" "views/jobs.js" "views/overview.js" "views/picture.js" "views/servers.js"
-        "views/sessions.js" "views/snapshots.js" "views/unserved.js" "views/volume.js" "views/volumes.js";
+        "views/sessions.js" "views/snapshots.js" "views/space.js" "views/unserved.js" "views/volume.js"
+        "views/volumes.js";
 };
 
 /// The page and its files.

@@ -112,6 +112,8 @@ fn check_mailbox(domain: &DomainCreate) -> Result<(), String> {
         Err(format!(
             "the \"size_bytes\" of its mailbox must be {MAILBOX_BYTES}"
         ))
+    } else if mailbox.thin == Some(true) {
+        Err("its mailbox cannot be thin".to_owned())
     } else if !domain.mailbox_on.is_empty() {
         Err("\"mailbox_on\" has no effect beside \"mailbox\": name the devices in the mailbox's \"on\"".to_owned())
     } else {

@@ -17,7 +17,7 @@ use crate::operations::BackupOps;
 /// The volumes and mailboxes of a backup, and their places.
 #[derive(Default)]
 pub(super) struct Planned {
-    volumes: Vec<CreateVolume>,
+    pub(super) volumes: Vec<CreateVolume>,
     quorum: Vec<String>,
     plan: Plan,
     /// In what the restored pool will be worse than the backup asks for.

@@ -10,13 +10,13 @@ use crate::pool::stores::lasting_plexes;
 
 /// What the volumes of a group have in common, and what its slabs are made like.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Shape {
-    tenant: Option<String>,
-    pub(super) copies: usize,
+pub(in crate::pool) struct Shape {
+    pub(in crate::pool) tenant: Option<String>,
+    pub(in crate::pool) copies: usize,
     pub(super) layout: LayoutRequest,
     /// The devices that it is restricted to, sorted; empty for any.
-    pub(super) placement: Vec<Uuid>,
-    pub(super) chunk_bytes: u32,
+    pub(in crate::pool) placement: Vec<Uuid>,
+    pub(in crate::pool) chunk_bytes: u32,
 }
 
 impl Shape {
@@ -48,7 +48,7 @@ impl Shape {
     }
 
     /// The shape of a volume's chunks, if it has any.
-    pub(super) fn of_member(record: &VolumeRecord) -> Option<Self> {
+    pub(in crate::pool) fn of_member(record: &VolumeRecord) -> Option<Self> {
         Some(Shape::of(record, record.written_branch()?.chunk_bytes))
     }
 

@@ -41,10 +41,11 @@ use super::parts::ThinVolumes;
 
 pub(super) use branches::{check, new_branch, slabs_of};
 pub use full::Shortage;
-pub(super) use groups::group_for;
+pub(super) use groups::{Shape, group_for};
 pub use loss::SlabTrouble;
 pub(super) use recovery::distrust;
 pub use sizes::ThinSizes;
+pub(super) use sizes::room_for_each;
 pub(super) use volumes::check_request;
 
 /// The state of [`ThinVolumes`].

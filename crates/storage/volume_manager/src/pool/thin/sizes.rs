@@ -63,7 +63,7 @@ impl ThinSizes {
 }
 
 /// How much each of `copies` copies can take, if no two of them share one of these places.
-pub(super) fn room_for_each(mut places_bytes: Vec<u64>, copies: usize) -> u64 {
+pub(in crate::pool) fn room_for_each(mut places_bytes: Vec<u64>, copies: usize) -> u64 {
     places_bytes.sort_unstable_by(|a, b| b.cmp(a));
     // Each of the largest places serves one copy at most, so the other copies must fit into the rest.
     let shares = (0..copies).map(|large| {

@@ -56,7 +56,7 @@ pub(super) fn is_open(slab: &SlabUsage) -> bool {
 
 impl<D: BlockDevice> Inner<D> {
     /// Whether a volume or a store has an attached copy whose devices are all in use.
-    pub(super) fn reaches(&self, record: &VolumeRecord) -> bool {
+    pub(in crate::pool) fn reaches(&self, record: &VolumeRecord) -> bool {
         let is_online = |device| self.devices.get(&device).is_some_and(|it| it.is_online());
         let mut attached = record.plexes.iter().filter(|plex| plex.is_attached());
         attached.any(|plex| plex.extents().all(|extent| is_online(extent.device)))

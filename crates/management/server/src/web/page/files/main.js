@@ -15,6 +15,7 @@ import { overviewView, problemsView, verdict } from "./views/overview.js";
 import { serversView } from "./views/servers.js";
 import { sessionsView } from "./views/sessions.js";
 import { snapshotsView } from "./views/snapshots.js";
+import { spaceView } from "./views/space.js";
 import { unservedBadge, unservedView } from "./views/unserved.js";
 import { volumeView } from "./views/volume.js";
 import { volumesView } from "./views/volumes.js";
@@ -38,6 +39,7 @@ const VIEWS = [
     draw: (_, name, tab) => (name ? volumeView(name, tab) : volumesView()),
   },
   { part: "snapshots", title: "Snapshots", icon: "M4 8h4l2-3h4l2 3h4v11H4zM9 13a3 3 0 1 0 6 0a3 3 0 1 0-6 0", draw: snapshotsView },
+  { part: "space", title: "Space", icon: "M12 4a8 8 0 1 0 8 8h-8zM15 3.5a7 7 0 0 1 5.5 5.5H15z", draw: spaceView },
   { part: "domains", title: "Fence domains", icon: "M12 3l8 3v6c0 5-4 8-8 9c-4-1-8-4-8-9V6z", draw: (_, name) => (name ? domainView(name) : domainsView()) },
   { part: "sessions", title: "Sessions", icon: "M4 8h15l-4-4M20 16H5l4 4", draw: sessionsView },
   {

@@ -69,6 +69,8 @@ const REMEDIES = [
   [/^zeroing-stalled$/, (name) => [toDevices(), button("Serve the new space", () => zeroAgain(name), "risky")]],
   [/^volume-differs$/, (name) => button("Verify and repair", () => verify(name))],
   [/^(volume-|verify$|origin-|io-stuck$|keys-(lost|majority)$)/, toVolume("copies")],
+  [/^thin-/, () => [!isAt("space") && linkButton("Show space", "space"), addDisks()]],
+  [/^slab-/, toDevices],
   [/^pool-space$/, () => [linkButton("Show snapshots", "snapshots"), addDisks()]],
   [/^snapshot-space$/, (name) => [toVolume("snapshots")(name), addDisks()]],
   [/^(snapshot-)?schedule$/, () => linkButton("Show schedules", "snapshots")],

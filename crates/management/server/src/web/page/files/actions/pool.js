@@ -1,4 +1,4 @@
-// The pool as a whole: repair, verification, backup, export and import.
+// The pool as a whole: repair, space, verification, backup, export and import.
 
 import { call, send } from "../api.js";
 import { button, done } from "../dialog.js";
@@ -20,6 +20,19 @@ export const setRepair = () => ({
   submit: "Save",
   commands: (form) => [["pool", "set", "--repair-after", form.text("after")]],
   run: (form) => done(call("POST /pool/set", { repair_after: form.text("after") })),
+});
+
+/** @type {(space: Api["PoolSpace"]) => Action} */
+export const setSpace = ({ overcommit_percent, warn_at_percent }) => ({
+  title: "Limits of thin volumes",
+  says: ["Above 100%, the pool may promise more than it has. Writes to thin volumes fail when it is full, so set up an alert and add disks in time."],
+  fields: [
+    text("overcommit", "Overcommit", { value: overcommit_percent ? `${overcommit_percent}%` : "unlimited", help: "In percent of the pool's size, like 300%, or unlimited." }),
+    text("warn", "Warn at", { value: `${warn_at_percent}%`, help: "The part of the space that is in use." }),
+  ],
+  submit: "Save",
+  commands: (form) => [["pool", "set", "--overcommit", form.text("overcommit"), "--warn-at", form.text("warn")]],
+  run: (form) => done(call("POST /pool/set", { overcommit: form.text("overcommit"), warn_at: form.text("warn") })),
 });
 
 /** @type {() => Action} */

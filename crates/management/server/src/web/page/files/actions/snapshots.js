@@ -107,7 +107,7 @@ export const clone = ({ volume, name }) => ({
   title: `Clone ${volume}@${name}`,
   role: "volumes",
   says: ["The new volume can be used at once. It has no keys and no grants."],
-  fields: [fresh.name(), flag("view", "Only a read-only view", "A view takes no space, and ignores the settings below."), fresh.fields()],
+  fields: [fresh.name(), flag("view", "Only a read-only view", "A view takes no space, and ignores the settings below."), fresh.fields(state.volumes.get(volume))],
   submit: "Clone",
   commands: (form) => (form.flag("view")
     ? [["volume", "create", form.text("name"), "--from", `${volume}@${name}`, "--view"]]

@@ -17,6 +17,8 @@ const WRITES = [["durable", "When they are on the disk"], ["cached", "From the c
 /** @type {Choice[]} */
 const REGISTRANTS = [["session", "Each session, as the standard says"], ["initiator", "Each initiator; QEMU's initiator needs this"]];
 
+const SPACE = { thick: "Thick: takes its full size; best for clusters", thin: "Thin: takes space as it is written" };
+
 /** @returns {Choice[]} */
 const deviceChoices = () => usableDevices().map((it) => [it.name, it.name, [`${size(it.free_bytes)} free`, it.head].filter(Boolean).join(", in ")]);
 
@@ -60,8 +62,10 @@ export function limitsOf(form, { name, iops, rate_bytes_per_second: rate }) {
 /** The fields of any new volume, and how they go into a request and a command line. */
 export const fresh = {
   name: () => text("name", "Name", { example: "db-data", help: "Letters, digits, '-', '_' and '.'" }),
-  fields: () => [
-    copies(),
+  /** @param {Api["VolumeSummary"]} [source] of a clone. That of a thin volume shares its chunks while it is like it. */
+  fields: (source) => [
+    select("space", "Space", source?.thin ? [["", "Thin: shares the snapshot's data"], ["thick", SPACE.thick]] : [["", SPACE.thick], ["thin", SPACE.thin]]),
+    copies(source?.thin ? source.mirrors : undefined),
     advanced(
       !tenant() && several("on", "Devices", deviceChoices(), { optional: true, help: "By default, the pool chooses." }),
       !tenant() && flag("striped", "Stripe each copy over several devices"),
@@ -74,7 +78,7 @@ export const fresh = {
   /** @type {(form: Form, source: Words) => Words[]} */
   commands: (form, source) => [
     [
-      "volume", "create", form.text("name"), source,
+      "volume", "create", form.text("name"), source, form.text("space") && `--${form.text("space")}`,
       option("--copies", form.text("mirrors")), option("--on", form.list("on")), form.flag("striped") && ["--layout", "striped"],
       form.text("writes") === "cached" && ["--writes", "cached"], form.flag("persist") && ["--persist", "always"],
       option("--lun", form.text("lun")), option("--iops", form.text("iops")), option("--rate", form.sizeWord("rate")),
@@ -87,6 +91,7 @@ export const fresh = {
     size_bytes,
     block_size_bytes: form.number("block") ?? 512,
     shape: { mirrors: form.number("mirrors"), layout: form.flag("striped") ? "striped" : undefined },
+    thin: form.text("space") ? form.text("space") === "thin" : undefined,
     on: form.list("on"),
     keys_on: [],
     writes: /** @type {Api["Writes"]} */ (form.text("writes")),
@@ -102,7 +107,7 @@ export const fresh = {
 export const create = () => ({
   title: "Create a volume",
   role: "volumes",
-  says: [`${size(state.summary?.pool.free_bytes ?? 0)} are free. Each copy takes the volume's full size.`],
+  says: [`${size(state.summary?.pool.free_bytes ?? 0)} are free. Each copy of a thick volume takes its full size.`],
   fields: [
     fresh.name(),
     h("div", { class: "pair" }, text("size", "Size", { kind: "size", example: "100G" }), select("block", "Block size", [["512", "512 bytes"], ["4096", "4096 bytes"]])),
@@ -206,9 +211,9 @@ export const remove = ({ name, uuid, size_bytes, snapshots, in_use_by = [] }) =>
 });
 
 /** @type {(volume: Volume) => Action} */
-export const addCopy = ({ name, size_bytes, devices }) => ({
+export const addCopy = ({ name, size_bytes, used_bytes, devices }) => ({
   title: `Add a copy of ${name}`,
-  says: [`The copy takes ${size(size_bytes)} on other devices, and is filled while guests keep running.`],
+  says: [`The copy takes ${size(used_bytes ?? size_bytes)} on other devices, and is filled while guests keep running.`],
   fields: [
     several("on", "Devices", deviceChoices().filter((choice) => !devices.includes(choice[0])), { optional: true, help: "By default, the pool chooses." }),
     rateField(),

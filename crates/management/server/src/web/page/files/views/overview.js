@@ -71,14 +71,18 @@ function failoverTile(heads) {
 
 /** @param {Api["Summary"]} summary */
 function tiles(summary) {
-  const { total, used, free, out } = spaceNow(summary);
+  const { total, out, ...allocated } = spaceNow(summary);
+  const { space } = summary.pool;
+  const inSlabs = out === 0 ? space?.free_in_slabs_bytes ?? 0 : 0;
+  const [used, free] = [allocated.used - inSlabs, allocated.free + inSlabs];
   const disks = summary.devices.filter((it) => it.role === "data").length;
   const all = volumes();
   const unwell = all.filter((it) => it.health !== "good").length;
   const initiators = new Set([...state.sessions.values()].filter((it) => it.kind === "normal").map((it) => it.initiator));
   return h("div", { class: "tiles" },
-    tile(tenant() ? "volumes" : "devices", tenant() ? "Quota" : `Space on ${out > 0 ? `${disks - out} of ` : ""}${count(disks, "device")}`,
-      `${size(free)} free`, meter(used, total, "Used"), quiet(`${size(used)} of ${size(total)} used`)),
+    tile(out > 0 ? "devices" : "space", tenant() ? "Quota" : `Space on ${out > 0 ? `${disks - out} of ` : ""}${count(disks, "device")}`,
+      `${size(free)} free`, meter(used, total, "Used"), quiet(`${size(used)} of ${size(total)} used`),
+      space && space.promised_bytes > total && space.thin_volumes > 0 && quiet(`${size(space.promised_bytes)} promised`)),
     tile("volumes", "Volumes", number(all.length),
       unwell > 0 ? badge(`${number(unwell)} not healthy`, all.some(isDead) ? "bad" : "warn") : quiet(all.length > 0 && isCurrent() && "all healthy")),
     tile("sessions", "Initiators logged in", number(initiators.size), quiet(count(state.sessions.size, "session"))),

@@ -16,6 +16,7 @@ import { eventTable } from "./events.js";
 import { fencingTab } from "./fencing.js";
 import { allJobs, jobTable } from "./jobs.js";
 import { scheduleTable, snapshotTable } from "./snapshots.js";
+import { bar } from "./space.js";
 import { copiesOf } from "./volumes.js";
 
 /** @typedef {Api["Volume"]} Volume */
@@ -90,7 +91,15 @@ const settingsTab = (volume) => card("Settings", [
   button("Rename", () => actions.rename(volume.name)), button("Delete", () => actions.remove(volume), "risky"),
 ], facts({
   "Size": `${size(volume.size_bytes)}, in blocks of ${volume.block_size_bytes} bytes`,
-  "Allocated": typeof volume.allocated_bytes === "number" && size(volume.allocated_bytes),
+  "Thin": volume.thin && [
+    `In chunks of ${size(volume.chunk_bytes ?? 0)}`,
+    typeof volume.used_bytes === "number" && bar([
+      ["thin", "Its own", volume.used_bytes - (volume.shared_bytes ?? 0)],
+      ["shared", "Shared", volume.shared_bytes ?? 0],
+      ["free", "Not written", volume.size_bytes - volume.used_bytes],
+    ], volume.size_bytes),
+  ],
+  "Allocated": !volume.thin && typeof volume.allocated_bytes === "number" && size(volume.allocated_bytes),
   "Writes are acknowledged": volume.writes === "durable" ? "When they are on the disk" : "From the cache",
   "One registrant is": `Each ${volume.registrants}`,
   "Keys survive a reboot": volume.persist === "always" ? "Always" : "If they were registered with APTPL",
@@ -117,7 +126,7 @@ export function volumeView(name, tab) {
   if (!brief) return [heading(name, link("All volumes", "volumes")), error ? failure(error) : quiet("Loading…")];
   return [
     heading(name, [
-      stateOf(brief.health), ` ${size(brief.size_bytes)} · ${copiesOf(brief)} · LUN ${brief.lun}`,
+      stateOf(brief.health), ` ${size(brief.size_bytes)}${brief.thin ? " thin" : ""} · ${copiesOf(brief)} · LUN ${brief.lun}`,
       brief.domain && [" · fence domain ", link(brief.domain, "domains", brief.domain)],
     ], button("Grant access", () => grant(name), "primary")),
     problemsOf(/^(volume|keys|snapshots?-(?!schedule)|rollback|verify|origin|io-stuck|writes|qemu)/, name),

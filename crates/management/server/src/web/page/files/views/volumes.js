@@ -50,6 +50,7 @@ export const volumeTable = (rows, empty, actions) => table({
     "Not healthy": (it) => it.health !== "good",
     Reserved: (it) => Boolean(it.holders),
     Refusing: (it) => Boolean(it.refused),
+    Thin: (it) => Boolean(it.thin),
     Unused: (it) => it.users === 0,
   },
   empty,
@@ -57,7 +58,7 @@ export const volumeTable = (rows, empty, actions) => table({
   columns: [
     { title: "Name", cell: (it) => link(it.name, "volumes", it.name), by: (it) => it.name },
     { title: "Health", cell: (it) => stateOf(it.health), by: (it) => HEALTH.indexOf(it.health) },
-    { title: "Size", cell: (it) => size(it.size_bytes), by: (it) => it.size_bytes, numeric: true },
+    { title: "Size", cell: (it) => [it.thin && quiet("thin "), size(it.size_bytes)], by: (it) => it.size_bytes, numeric: true },
     { title: "Copies", cell: (it) => (goodCopies(it) < it.mirrors ? `${goodCopies(it)} of ${it.mirrors}` : it.mirrors), by: goodCopies, numeric: true },
     { title: "LUN", cell: (it) => it.lun, by: (it) => it.lun, numeric: true },
     { title: "Users", cell: (it) => it.users, by: (it) => it.users, numeric: true },

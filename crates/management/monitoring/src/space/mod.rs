@@ -1,0 +1,256 @@
+//! Follows the space of thin volumes: which groups are low or full, and when they will be full. It reads no clock.
+
+mod growth;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use api::events::space::SpaceEvent;
+use api::model::space::percent_of;
+use api::model::{PoolSpace, Room, SlabTrouble, SpaceLevel, ThinGroup};
+use uuid::Uuid;
+use volume_manager::config::Overcommit;
+use volume_manager::pool::{GroupSpace, SpaceReport};
+
+use growth::Growth;
+
+/// A group stays low until it is this many percent below the threshold.
+const HYSTERESIS_PERCENT: u8 = 2;
+
+#[derive(Debug, Default)]
+struct Known {
+    level: SpaceLevel,
+    growth: Growth,
+}
+
+/// What is known from earlier reports.
+#[derive(Debug, Default)]
+pub struct SpaceWatch {
+    groups: BTreeMap<Uuid, Known>,
+    warn_at_percent: u8,
+}
+
+/// How much of a group's space the thin data takes that cannot go elsewhere: its own, and that of the groups that may use only
+/// its devices. Unlike the free space, this figure does not jump when a device, a slab or a thick volume is added.
+fn competing_bytes(group: &GroupSpace, all: &[GroupSpace]) -> u64 {
+    let competes = |other: &&GroupSpace| {
+        group.on.is_empty()
+            || !other.on.is_empty() && other.on.iter().all(|it| group.on.contains(it))
+    };
+    let taken = all
+        .iter()
+        .filter(competes)
+        .map(|it| it.used_bytes * it.copies as u64);
+    taken.sum::<u64>() / group.copies.max(1) as u64
+}
+
+fn event(group: &ThinGroup) -> SpaceEvent {
+    let (volumes, used_percent) = (group.volumes_in_words(), group.used_percent);
+    let (free_bytes, group_level, group) = (group.free_bytes, group.level, group.uuid.clone());
+    match group_level {
+        SpaceLevel::Good => SpaceEvent::SpaceRecovered {
+            group,
+            volumes,
+            used_percent,
+        },
+        SpaceLevel::Low => SpaceEvent::SpaceLow {
+            group,
+            volumes,
+            used_percent,
+            free_bytes,
+        },
+        SpaceLevel::Full => SpaceEvent::SpaceFull { group, volumes },
+    }
+}
+
+impl SpaceWatch {
+    /// Describes a report that was made at `now`. Also returns an event for each group whose level has changed.
+    pub fn note(&mut self, report: &SpaceReport, now: Duration) -> (PoolSpace, Vec<SpaceEvent>) {
+        let mut before = std::mem::take(&mut self.groups);
+        let is_same_threshold =
+            std::mem::replace(&mut self.warn_at_percent, report.warn_at_percent)
+                == report.warn_at_percent;
+        let is_loading = report.groups.iter().any(|group| group.is_loading);
+        let (mut groups, mut events) = (Vec::new(), Vec::new());
+        for group in &report.groups {
+            let mut known = before.remove(&group.uuid).unwrap_or_default();
+            let mut described = describe_group(group);
+            let was_low = known.level != SpaceLevel::Good && is_same_threshold;
+            let margin = if was_low { HYSTERESIS_PERCENT } else { 0 };
+            described.level = if group.is_loading && !group.is_blocked {
+                // A slab counts as full until its table is read.
+                known.level
+            } else if group.free_bytes == 0 || group.is_blocked {
+                SpaceLevel::Full
+            } else if described.used_percent >= report.warn_at_percent.saturating_sub(margin).max(1)
+            {
+                SpaceLevel::Low
+            } else {
+                SpaceLevel::Good
+            };
+            if !is_loading {
+                let used_bytes = competing_bytes(group, &report.groups);
+                known.growth.note(now, used_bytes);
+                described.full_in_s = known.growth.full_in_s(now, used_bytes, group.free_bytes);
+            }
+            if std::mem::replace(&mut known.level, described.level) != described.level {
+                events.push(event(&described));
+            }
+            self.groups.insert(group.uuid, known);
+            groups.push(described);
+        }
+        (describe(report, groups), events)
+    }
+}
+
+fn describe_group(group: &GroupSpace) -> ThinGroup {
+    let taken_bytes = group.size_bytes.saturating_sub(group.free_bytes);
+    ThinGroup {
+        uuid: group.uuid.to_string(),
+        tenant: group.tenant.clone(),
+        copies: group.copies,
+        on: group.on.clone(),
+        chunk_bytes: group.chunk_bytes,
+        volumes: group.volumes,
+        first_volume: group.first_volume.clone(),
+        slabs: group.slabs,
+        used_bytes: group.used_bytes,
+        free_bytes: group.free_bytes,
+        used_percent: match group.free_bytes {
+            0 => 100,
+            _ => percent_of(taken_bytes, group.size_bytes) as u8,
+        },
+        level: SpaceLevel::Good,
+        full_in_s: None,
+        writes_blocked: group.is_blocked,
+    }
+}
+
+fn describe(report: &SpaceReport, groups: Vec<ThinGroup>) -> PoolSpace {
+    let free_bytes = report.unallocated_bytes + report.free_in_slabs_bytes;
+    let used_bytes = report.size_bytes.saturating_sub(free_bytes);
+    let data_bytes = report.thick_bytes + report.snapshot_store_bytes + report.thin_bytes;
+    let rooms = report.rooms.iter().map(|room| Room {
+        copies: room.copies,
+        size_bytes: room.size_bytes,
+        free_bytes: room.free_bytes,
+        thick_bytes: room.thick_bytes,
+        thin_bytes: room.thin_bytes,
+    });
+    let troubles = report.unusable_slabs.iter().map(|slab| SlabTrouble {
+        slab: slab.name.clone(),
+        damaged: slab.is_damaged,
+        reverted: slab.is_reverted,
+        reason: slab.reason.clone(),
+        devices: slab.devices.clone(),
+        volume_count: slab.users.count,
+        volumes: slab.users.names.clone(),
+    });
+    PoolSpace {
+        size_bytes: report.size_bytes,
+        used_bytes,
+        thick_bytes: report.thick_bytes,
+        snapshot_store_bytes: report.snapshot_store_bytes,
+        thin_bytes: report.thin_bytes,
+        shared_bytes: report.shared_bytes,
+        overhead_bytes: used_bytes.saturating_sub(data_bytes),
+        free_bytes,
+        free_in_slabs_bytes: report.free_in_slabs_bytes,
+        promised_bytes: report.promised_bytes,
+        promise_limit_bytes: report.promise_limit_bytes,
+        overcommit_percent: match report.overcommit {
+            Overcommit::Percent(percent) => Some(percent),
+            Overcommit::Unlimited => None,
+        },
+        warn_at_percent: report.warn_at_percent,
+        thin_volumes: groups.iter().map(|group| group.volumes).sum(),
+        level: groups
+            .iter()
+            .map(|group| group.level)
+            .max()
+            .unwrap_or_default(),
+        full_in_s: groups.iter().filter_map(|group| group.full_in_s).min(),
+        default_copies: report.default_copies,
+        room: rooms.collect(),
+        groups,
+        slab_troubles: troubles.collect(),
+        reclaim_held: report.is_reclaim_held,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A group whose devices hold 1,000 bytes.
+    fn group(number: u128, on: &[&str], copies: usize, used_bytes: u64) -> GroupSpace {
+        GroupSpace {
+            uuid: Uuid::from_u128(number),
+            on: on.iter().map(|name| (*name).to_owned()).collect(),
+            copies,
+            used_bytes,
+            free_bytes: 1000 - used_bytes,
+            size_bytes: 1000,
+            ..GroupSpace::default()
+        }
+    }
+
+    fn report(groups: Vec<GroupSpace>) -> SpaceReport {
+        SpaceReport {
+            warn_at_percent: 80,
+            groups,
+            ..SpaceReport::default()
+        }
+    }
+
+    #[test]
+    fn a_level_has_one_event_and_does_not_flap_at_the_threshold() {
+        use SpaceLevel::{Full, Good, Low};
+        let mut watch = SpaceWatch::default();
+        let mut step = |used_bytes, change: fn(&mut SpaceReport)| {
+            let mut report = report(vec![group(1, &[], 1, used_bytes), group(2, &[], 1, 0)]);
+            change(&mut report);
+            let (space, events) = watch.note(&report, Duration::ZERO);
+            (space.level, events.len())
+        };
+        assert_eq!(step(1000, |it| it.groups[0].is_loading = true), (Good, 0));
+        let steps = [799, 800, 790, 801, 779, 790, 1000, 999].map(|used| step(used, |_| ()));
+        assert_eq!(
+            steps,
+            [
+                (Good, 0),
+                (Low, 1),
+                (Low, 0),
+                (Low, 0),
+                (Good, 1),
+                (Good, 0),
+                (Full, 1),
+                (Low, 1)
+            ]
+        );
+        assert_eq!(step(800, |it| it.warn_at_percent = 81), (Good, 1));
+        assert_eq!(step(100, |it| it.groups[0].is_blocked = true), (Full, 1));
+    }
+
+    #[test]
+    fn a_group_fills_with_the_data_that_must_go_to_its_devices() {
+        let mut watch = SpaceWatch::default();
+        let groups = |mirrored| {
+            vec![
+                group(1, &[], 1, 0),
+                group(2, &["a", "b"], 2, mirrored),
+                group(3, &["c"], 1, 0),
+            ]
+        };
+        watch.note(&report(groups(0)), Duration::ZERO);
+        let mut later = report(groups(100));
+        // A new thick volume takes room, but is no growth.
+        later.groups[2].free_bytes = 10;
+        let (space, _) = watch.note(&later, Duration::from_secs(100));
+        let times = Vec::from_iter(space.groups.iter().map(|it| it.full_in_s));
+        assert_eq!(
+            (times, space.full_in_s),
+            (vec![Some(500), Some(900), None], Some(500))
+        );
+    }
+}

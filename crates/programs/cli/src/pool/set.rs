@@ -1,0 +1,66 @@
+//! `ringfence pool set`.
+
+use api::commands;
+use api::failure::Failure;
+use api::model::repair_after;
+use api::model::space::{overcommit, warn_at};
+use clap::{ArgGroup, Args};
+
+use super::{repair, space};
+use crate::Context;
+use crate::output::{fields, warn};
+
+/// `pool set`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("settings").required(true).multiple(true))]
+#[command(after_help = "Examples:
+  ringfence pool set --repair-after 10m      the default for a new pool
+  ringfence pool set --repair-after never
+  ringfence pool set --overcommit 300% --warn-at 80%
+
+Settings that are left out do not change. 'ringfence pool show' shows the repair setting and the volumes that need repair, and \
+'ringfence pool space' shows the others.")]
+pub struct SetArgs {
+    /// How long a device may be failed or missing before its copies are rebuilt: 1s to 30d, such as 10m or 1h30m, or never
+    #[arg(long, value_name = "TIME|never", group = "settings", value_parser = |text: &str| checked(text, repair_after))]
+    pub repair_after: Option<String>,
+    /// How much a pool with thin volumes may promise to all volumes, in percent of its size. A new pool has 100%
+    #[arg(long, value_name = "PERCENT|unlimited", group = "settings", value_parser = |text: &str| checked(text, overcommit))]
+    pub overcommit: Option<String>,
+    /// Warn when this much of the space for thin volumes is in use. A new pool has 80%
+    #[arg(long, value_name = "PERCENT", group = "settings", value_parser = |text: &str| checked(text, warn_at))]
+    pub warn_at: Option<String>,
+}
+
+fn checked<T>(text: &str, read: fn(&str) -> Result<T, String>) -> Result<String, String> {
+    read(text).map(|_| text.to_owned())
+}
+
+/// Carries `pool set` out.
+pub fn run(context: &Context, args: SetArgs) -> Result<(), Failure> {
+    let is_of_repair = args.repair_after.is_some();
+    let is_of_space = args.overcommit.is_some() || args.warn_at.is_some();
+    let pool = context.ask(commands::PoolSet {
+        repair_after: args.repair_after,
+        overcommit: args.overcommit,
+        warn_at: args.warn_at,
+    })?;
+    let space = pool.space.as_ref().filter(|_| is_of_space);
+    if space.is_some_and(|it| {
+        it.thin_volumes > 0
+            && it
+                .promise_limit_bytes
+                .is_some_and(|limit| it.promised_bytes > limit)
+    }) {
+        warn(
+            "more than that is promised already; the volumes stay, but none can be created or grown",
+        );
+    }
+    context.output.show(&pool, |pool| {
+        let repair = pool.repair.iter().filter(|_| is_of_repair);
+        let rows = repair
+            .flat_map(repair::rows)
+            .chain(space.into_iter().flat_map(space::settings));
+        fields(&rows.collect::<Vec<_>>())
+    })
+}

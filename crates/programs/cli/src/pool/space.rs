@@ -1,0 +1,218 @@
+//! `ringfence pool space`.
+
+use api::commands;
+use api::failure::Failure;
+use api::model::space::{overcommit_text, percent_of};
+use api::model::{PoolSpace, Room, SpaceLevel, ThinGroup};
+use api::size::HumanSize;
+use api::time::rough_seconds_text;
+
+use crate::Context;
+use crate::output::{fields, table};
+
+/// The end of the command's help.
+pub const HELP: &str = "Used, shared, promised and free count all copies. Promised is what all volumes and reserved snapshots would take \
+if they were full. In a pool with thin volumes, 'ringfence pool set --overcommit' limits it.
+
+Thin volumes with the same tenant, copies, devices and chunk size form a group. A group can run out of space while the pool has \
+room elsewhere. The tables count one copy. For a tenant, the quota is the pool, and a thin volume counts with its whole size.";
+
+/// Carries `pool space` out.
+pub fn run(context: &Context) -> Result<(), Failure> {
+    context
+        .output
+        .show(&context.ask(commands::PoolSpace {})?, describe)
+}
+
+fn with_percent(bytes: u64, space: &PoolSpace) -> String {
+    format!(
+        "{} ({}%)",
+        HumanSize(bytes),
+        percent_of(bytes, space.size_bytes)
+    )
+}
+
+/// The lines about the promises and the settings.
+pub fn settings(space: &PoolSpace) -> [(&'static str, String); 3] {
+    let limit = space.promise_limit_bytes;
+    let limit = limit.map_or_else(String::new, |bytes| {
+        format!(", at most {}", HumanSize(bytes))
+    });
+    [
+        ("Promised", with_percent(space.promised_bytes, space)),
+        (
+            "Overcommit",
+            overcommit_text(space.overcommit_percent) + &limit,
+        ),
+        ("Warn at", format!("{}%", space.warn_at_percent)),
+    ]
+}
+
+fn describe(space: &PoolSpace) -> String {
+    let size = |bytes| HumanSize(bytes).to_string();
+    let parts = [
+        ("  thick volumes", space.thick_bytes),
+        ("  snapshot stores", space.snapshot_store_bytes),
+        ("  thin volumes", space.thin_bytes),
+        ("  keys and tables", space.overhead_bytes),
+    ];
+    let mut rows = vec![
+        ("Size", size(space.size_bytes)),
+        ("Used", with_percent(space.used_bytes, space)),
+    ];
+    rows.extend(
+        parts
+            .into_iter()
+            .filter(|(_, bytes)| *bytes > 0)
+            .map(|(name, bytes)| (name, size(bytes))),
+    );
+    rows.extend([
+        ("Shared", size(space.shared_bytes)),
+        ("Free", size(space.free_bytes)),
+    ]);
+    if space.free_in_slabs_bytes > 0 {
+        rows.push(("  in slabs", size(space.free_in_slabs_bytes)));
+    }
+    rows.extend(settings(space));
+    rows.extend(space.full_in_s.map(|it| {
+        (
+            "Full in",
+            format!("{} at the present rate", rough_seconds_text(it)),
+        )
+    }));
+    rows.extend(space.slab_troubles.iter().map(|it| {
+        let volumes = api::names::first_few(it.volumes.iter().map(String::as_str));
+        (
+            "Unusable",
+            format!("{} of {volumes}: {}", it.slab, it.reason),
+        )
+    }));
+    let mut parts = vec![fields(&rows)];
+    if !space.groups.is_empty() {
+        let header = [
+            "THIN VOLUMES",
+            "COPIES",
+            "DEVICES",
+            "USED",
+            "FREE",
+            "FULL",
+            "STATE",
+        ];
+        parts.push(table(
+            &header,
+            &[1, 3, 4, 5],
+            space.groups.iter().map(group),
+        ));
+    }
+    let rooms = space
+        .room
+        .iter()
+        .filter(|room| room.size_bytes > 0)
+        .map(room);
+    parts.push(table(
+        &["COPIES", "LARGEST NEW THICK", "LARGEST NEW THIN"],
+        &[0, 1, 2],
+        rooms,
+    ));
+    parts.join("\n\n")
+}
+
+fn group(group: &ThinGroup) -> Vec<String> {
+    let state = match (group.level, group.full_in_s) {
+        (SpaceLevel::Full, _) | (_, None) => group.level.to_string(),
+        (level, Some(seconds)) => format!("{level}, full in {}", rough_seconds_text(seconds)),
+    };
+    vec![
+        group.volumes_in_words(),
+        group.copies.to_string(),
+        if group.on.is_empty() {
+            "any".to_owned()
+        } else {
+            group.on.join(",")
+        },
+        HumanSize(group.used_bytes).to_string(),
+        HumanSize(group.free_bytes).to_string(),
+        format!("{}%", group.used_percent),
+        state,
+    ]
+}
+
+fn room(room: &Room) -> Vec<String> {
+    vec![
+        room.copies.to_string(),
+        HumanSize(room.thick_bytes).to_string(),
+        room.thin_bytes.map_or_else(
+            || "unlimited".to_owned(),
+            |bytes| HumanSize(bytes).to_string(),
+        ),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_space_in_words() {
+        let room = |copies: usize, size: u64, thick: u64, thin: u64| Room {
+            copies,
+            size_bytes: size << 30,
+            free_bytes: 0,
+            thick_bytes: thick << 30,
+            thin_bytes: Some(thin << 30),
+        };
+        let space = PoolSpace {
+            size_bytes: 1000 << 30,
+            used_bytes: 821 << 30,
+            thick_bytes: 200 << 30,
+            thin_bytes: 620 << 30,
+            overhead_bytes: 1 << 30,
+            shared_bytes: 24 << 30,
+            free_bytes: 179 << 30,
+            free_in_slabs_bytes: 19 << 30,
+            promised_bytes: 2600 << 30,
+            promise_limit_bytes: Some(3000 << 30),
+            overcommit_percent: Some(300),
+            warn_at_percent: 80,
+            full_in_s: Some(9 * 86_400),
+            room: vec![
+                room(1, 1000, 160, 400),
+                room(2, 500, 80, 200),
+                room(3, 0, 0, 0),
+            ],
+            groups: vec![ThinGroup {
+                first_volume: "vm1".to_owned(),
+                volumes: 12,
+                copies: 2,
+                used_bytes: 310 << 30,
+                free_bytes: 89 << 30,
+                used_percent: 82,
+                level: SpaceLevel::Low,
+                full_in_s: Some(9 * 86_400),
+                ..ThinGroup::default()
+            }],
+            ..PoolSpace::default()
+        };
+        insta::assert_snapshot!(describe(&space), @r"
+        Size               1000 GiB
+        Used               821 GiB (82%)
+          thick volumes    200 GiB
+          thin volumes     620 GiB
+          keys and tables  1 GiB
+        Shared             24 GiB
+        Free               179 GiB
+          in slabs         19 GiB
+        Promised           2.53 TiB (260%)
+        Overcommit         300%, at most 2.92 TiB
+        Warn at            80%
+        Full in            9 days at the present rate
+
+        THIN VOLUMES     COPIES  DEVICES     USED    FREE  FULL  STATE
+        vm1 and 11 more       2  any      310 GiB  89 GiB   82%  low, full in 9 days
+
+        COPIES  LARGEST NEW THICK  LARGEST NEW THIN
+             1            160 GiB           400 GiB
+             2             80 GiB           200 GiB
+        ");
+    }
+}

@@ -1,0 +1,332 @@
+//! The space of thin volumes in a real daemon: the overcommit, the figures, health, tenants and backups.
+
+use serde_json::{Value, json};
+
+use crate::common::{Daemon, await_events, events, text, wait_for, wait_until};
+use crate::snapshots::{MIB, connect, fill, lun};
+use crate::tenants::run;
+
+fn pool(sizes: &[&str]) -> Daemon {
+    let daemon = Daemon::start();
+    for (number, size) in (1..).zip(sizes) {
+        daemon.add_device(&format!("d{number}"), size);
+    }
+    daemon
+}
+
+fn space(daemon: &Daemon) -> Value {
+    let space = run(daemon, "pool space");
+    let sum = |fields: &[&str]| fields.iter().map(|it| bytes(&space, it)).sum::<u64>();
+    assert_eq!(sum(&["used", "free"]), sum(&["size"]), "{space}");
+    assert_eq!(
+        sum(&["thick", "snapshot_store", "thin", "overhead"]),
+        sum(&["used"]),
+        "{space}"
+    );
+    space
+}
+
+fn bytes(object: &Value, field: &str) -> u64 {
+    object[format!("{field}_bytes")].as_u64().unwrap()
+}
+
+/// The error of a command that is refused.
+fn refusal(daemon: &Daemon, line: &str) -> Value {
+    let output = daemon.run(&Vec::from_iter(line.split(' ').chain(["--json"])));
+    assert_eq!(output.status.code(), Some(6), "{line}: {output:?}");
+    serde_json::from_slice::<Value>(&output.stderr).unwrap()["error"].take()
+}
+
+/// The first command that an error or a problem advises, without `ringfence`.
+fn advised(error: &Value) -> &str {
+    let (_, rest) = error["advice"]
+        .as_str()
+        .unwrap()
+        .split_once("'ringfence ")
+        .unwrap();
+    rest.split_once('\'').unwrap().0
+}
+
+fn problem(daemon: &Daemon, kind: &str) -> Option<Value> {
+    let mut health: Value =
+        serde_json::from_slice(&daemon.run(&["health", "--json"]).stdout).unwrap();
+    let mut problems = std::mem::take(health["problems"].as_array_mut().unwrap()).into_iter();
+    problems.find(|it| it["id"].as_str().unwrap().starts_with(kind))
+}
+
+/// Writes the first `mib` MiB of the volume at LUN 0.
+fn write(daemon: &Daemon, volume: &str, mib: usize) {
+    run(daemon, &format!("grant {volume} * rw"));
+    let mut guest = connect(daemon, "guest");
+    for piece in 0..mib as u64 {
+        // The threshold is reported to the guest once, in place of a write.
+        wait_until("a write", || {
+            guest
+                .write(lun(0), piece << 11, vec![1; MIB].into(), 512, false)
+                .is_ok()
+        });
+    }
+    guest.logout().unwrap();
+}
+
+#[test]
+fn every_command_that_promises_too_much_is_refused_with_advice_that_works() {
+    let daemon = pool(&["256M", "256M"]);
+    run(&daemon, "volume create thick --size 16M");
+    run(&daemon, "volume create thin --size 64M --thin");
+    run(&daemon, "snapshot create thin@one");
+    let image = daemon.path("image.raw");
+    std::fs::File::create(&image)
+        .unwrap()
+        .set_len(64 << 20)
+        .unwrap();
+    let import = format!(
+        "volume create imported --thin --from-file {} --format raw",
+        text(&image)
+    );
+    for (number, (line, mib)) in [
+        ("volume create more --size 900M --thin", 900),
+        ("volume create fat --size 8M", 8),
+        ("volume grow thin +32M", 32),
+        ("volume grow thick +8M", 8),
+        ("volume create clone --from thin@one", 64),
+        ("snapshot create thin@kept --reserve", 96),
+        ("snapshot create thick@kept --reserve", 24),
+        ("volume add-copy fat", 8),
+        (&import, 64),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let left = bytes(&space(&daemon)["room"][0], "thin");
+        if left > 0 {
+            run(
+                &daemon,
+                &format!("volume create rest{number} --thin --size {left}"),
+            );
+        }
+        let before = space(&daemon);
+        assert_eq!(before["room"][0]["thick_bytes"], 0);
+        let error = refusal(&daemon, line);
+        assert_eq!(error["code"], "no-space", "{line}: {error}");
+        assert_eq!(
+            space(&daemon)["promised_bytes"],
+            before["promised_bytes"],
+            "{line}"
+        );
+        run(&daemon, advised(&error));
+        assert!(
+            daemon
+                .run(&Vec::from_iter(line.split(' ')))
+                .status
+                .success(),
+            "{line}"
+        );
+        assert_eq!(
+            bytes(&space(&daemon), "promised"),
+            bytes(&before, "promised") + (mib << 20),
+            "{line}"
+        );
+    }
+
+    // A lower limit stops only what promises more.
+    run(&daemon, "pool set --overcommit 100");
+    run(&daemon, "snapshot create thin@two");
+    run(&daemon, "volume rename more less");
+    run(&daemon, "volume delete less");
+    refusal(&daemon, "volume grow thin +1M");
+    run(&daemon, "pool set --overcommit unlimited");
+    run(&daemon, "volume grow thin 1T");
+    assert_eq!(space(&daemon)["room"][0]["thin_bytes"], json!(null));
+    assert_eq!(
+        events(&daemon, "space-set").pop().unwrap()["overcommit"],
+        "unlimited"
+    );
+}
+
+#[test]
+fn the_largest_thick_volume_that_is_reported_can_be_created() {
+    let daemon = pool(&["256M", "128M", "96M"]);
+    for copies in 1..=3 {
+        let largest = bytes(&space(&daemon)["room"][copies - 1], "thick");
+        let create = |size: u64| format!("volume create v --copies {copies} --size {size}");
+        assert_eq!(
+            refusal(&daemon, &create(largest + (8 << 20)))["code"],
+            "no-space"
+        );
+        run(&daemon, &create(largest));
+        assert_eq!(bytes(&space(&daemon), "thick"), largest * copies as u64);
+        assert_eq!(problem(&daemon, "thin"), None);
+        run(&daemon, "volume delete v");
+        wait_until("the space", || bytes(&space(&daemon), "used") == 0);
+    }
+    assert_eq!(space(&daemon)["room"][3]["size_bytes"], 0);
+}
+
+#[test]
+fn shared_data_counts_once_for_each_copy() {
+    let mut daemon = pool(&["256M", "256M"]);
+    run(&daemon, "pool set --overcommit 3x");
+    run(&daemon, "volume create base --size 100M --thin --copies 2");
+    write(&daemon, "base", 8);
+    run(&daemon, "snapshot create base@gold");
+    run(&daemon, "volume create vm --from base@gold");
+    run(&daemon, "grant vm * rw");
+    fill(
+        &mut crate::snapshots::log_in(&daemon, "guest"),
+        1,
+        2 * MIB,
+        2,
+    );
+    for _ in 0..2 {
+        wait_until("the figures", || {
+            let (pool, vm) = (space(&daemon), run(&daemon, "volume show vm"));
+            let figures = [
+                &pool["thin_bytes"],
+                &pool["shared_bytes"],
+                &vm["used_bytes"],
+                &vm["shared_bytes"],
+            ];
+            json!(figures) == json!([20 * MIB, 16 * MIB, 8 * MIB, 6 * MIB])
+        });
+        let pool = space(&daemon);
+        assert_eq!(
+            (bytes(&pool, "promised"), &pool["overcommit_percent"]),
+            (400 << 20, &json!(300))
+        );
+        assert_eq!(
+            (
+                &pool["groups"][0]["volumes"],
+                bytes(&pool["groups"][0], "used")
+            ),
+            (&json!(2), 10 << 20)
+        );
+        daemon.kill();
+        daemon.restart(&crate::snapshots::PORTAL);
+    }
+    assert!(events(&daemon, "space-low").is_empty());
+}
+
+#[test]
+fn a_mirror_that_runs_out_in_a_pool_with_room_is_reported_until_a_device_is_added() {
+    let daemon = pool(&["1G", "64M"]);
+    run(&daemon, "pool set --warn-at 40%");
+    run(&daemon, "volume create vm --size 200M --thin --copies 2");
+    write(&daemon, "vm", 8);
+    assert_eq!(problem(&daemon, "thin"), None);
+    write(&daemon, "vm", 28);
+    let low = problem(&daemon, "thin").unwrap();
+    assert_eq!(low["level"], "warning");
+    assert!(
+        low["what"]
+            .as_str()
+            .unwrap()
+            .contains("thin volume vm with 2 copies"),
+        "{low}"
+    );
+    let pool = space(&daemon);
+    assert!(bytes(&pool, "used") < bytes(&pool, "size") / 10);
+    assert_eq!(await_events(&daemon, "space-low", 1).len(), 1);
+
+    // What is reported as free can be written, and then the group is full.
+    let mib = 28 + (bytes(&pool["groups"][0], "free") >> 20) as usize;
+    write(&daemon, "vm", mib - 8);
+    let mut guest = connect(&daemon, "guest");
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for piece in mib - 8..mib + 8 {
+                wait_until("a write", || {
+                    guest
+                        .write(
+                            lun(0),
+                            (piece as u64) << 11,
+                            vec![1; MIB].into(),
+                            512,
+                            false,
+                        )
+                        .is_ok()
+                });
+            }
+        });
+        let full = wait_for("a full group", || problem(&daemon, "thin-full"));
+        assert_eq!(
+            (&full["level"], advised(&full)),
+            (&json!("critical"), "device add NAME PATH")
+        );
+        daemon.add_device("d3", "1G");
+    });
+    wait_until("room", || problem(&daemon, "thin").is_none());
+    await_events(&daemon, "space-full", 1);
+    await_events(&daemon, "space-recovered", 1);
+}
+
+#[test]
+fn a_tenant_sees_its_quota_which_counts_whole_sizes() {
+    let daemon = pool(&["256M"]);
+    run(&daemon, "pool set --overcommit unlimited");
+    run(&daemon, "volume create other --size 5G --thin");
+    run(&daemon, "tenant create acme --quota 1G");
+    run(&daemon, "--tenant acme volume create vm --size 400M --thin");
+    run(&daemon, "--tenant acme snapshot create vm@free");
+    run(&daemon, "--tenant acme snapshot create vm@kept --reserve");
+    for line in [
+        "snapshot create vm@more --reserve",
+        "volume create vm2 --from vm@free",
+        "volume grow vm 700M",
+    ] {
+        assert_eq!(
+            refusal(&daemon, &format!("--tenant acme {line}"))["code"],
+            "over-quota",
+            "{line}"
+        );
+    }
+    let own = run(&daemon, "--tenant acme pool space");
+    let figures =
+        ["size", "used", "thin", "promised", "free"].map(|field| bytes(&own, field) >> 20);
+    assert_eq!(figures, [1024, 800, 400, 800, 224]);
+    assert_eq!(
+        (&own["groups"], bytes(&own["room"][1], "thin")),
+        (&json!([]), 112 << 20)
+    );
+    assert_eq!(run(&daemon, "--tenant acme pool show")["space"], own);
+    assert_eq!(
+        refusal(&daemon, "--tenant acme pool set --warn-at 1")["code"],
+        "not-permitted"
+    );
+}
+
+#[test]
+fn a_backup_restores_thin_volumes_and_the_settings() {
+    let old = pool(&["128M", "128M"]);
+    assert_eq!(run(&old, "pool backup -")["version"], 1);
+    run(&old, "pool set --overcommit 50x --warn-at 70");
+    run(&old, "volume create thick --size 32M");
+    run(&old, "volume create vm --size 2G --thin --copies 2");
+    run(&old, "volume create big --size 4G --thin --chunk-size 256K");
+    let backup = run(&old, "pool backup -");
+    // Older versions read up to version 2, so they refuse the file.
+    assert_eq!(backup["version"], 3);
+    assert!(
+        backup["devices"][0]["needs_bytes"].is_null() && backup["placement"].is_null(),
+        "{backup}"
+    );
+
+    let new = pool(&["128M", "128M"]);
+    let (file, mut tight) = (new.path("pool.json"), backup.clone());
+    tight["overcommit"] = json!("200%");
+    std::fs::write(&file, tight.to_string()).unwrap();
+    let error = refusal(&new, &format!("pool restore {} --dry-run", text(&file)));
+    tight["overcommit"] = json!(error["advice"].as_str().unwrap().split('"').nth(3));
+    std::fs::write(&file, tight.to_string()).unwrap();
+    run(&new, &format!("pool restore {} --dry-run", text(&file)));
+    assert_eq!(space(&new)["overcommit_percent"], 100);
+
+    std::fs::write(&file, backup.to_string()).unwrap();
+    run(&new, &format!("pool restore {} --yes", text(&file)));
+    let again = run(&new, "pool backup -");
+    for part in ["volumes", "overcommit", "warn_at"] {
+        assert_eq!(again[part], backup[part], "{part}");
+    }
+    assert_eq!(run(&new, "volume show big")["chunk_bytes"], 256 << 10);
+    assert_eq!(space(&new)["thin_volumes"], 2);
+}

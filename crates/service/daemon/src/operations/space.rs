@@ -1,0 +1,187 @@
+//! The pool's space: `pool space`, its settings, and the threshold that guests are told of.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use api::events::space::SpaceEvent;
+use api::events::{Event, Operator};
+use api::failure::Failure;
+use api::model::space::{overcommit, overcommit_text, warn_at};
+use api::model::{PoolSpace, SpaceLevel};
+use monitoring::space::SpaceWatch;
+use volume_manager::config::{DEFAULT_WARN_AT_PERCENT, Overcommit};
+use volume_manager::pool::Overcommitted;
+use volume_manager::{CreateVolume, PoolError};
+
+use super::{Base, Operations, lock};
+use crate::explain::explain;
+use crate::timer::{Next, Task};
+
+/// How often the space is looked at while the pool has thin volumes.
+const PERIOD: Duration = Duration::from_secs(1);
+/// How often while it has none.
+const PERIOD_WITHOUT: Duration = Duration::from_secs(5);
+
+api::handles! { Operations (self, operator, sink):
+    PoolSpace {} => self.whole_pool.space.of_pool(),
+}
+
+/// Changes of the settings. `None` leaves one as it is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct SpaceSettings {
+    overcommit: Option<Overcommit>,
+    warn_at_percent: Option<u8>,
+}
+
+impl SpaceSettings {
+    /// Reads the texts of a request or of a backup.
+    pub(super) fn read(limit: Option<&str>, threshold: Option<&str>) -> Result<Self, Failure> {
+        Ok(Self {
+            overcommit: limit.map(overcommit).transpose().map_err(Failure::usage)?,
+            warn_at_percent: threshold.map(warn_at).transpose().map_err(Failure::usage)?,
+        })
+    }
+
+    /// The settings that a pool has.
+    pub(super) fn of(space: &PoolSpace) -> Self {
+        let overcommit = space.overcommit_percent;
+        Self {
+            overcommit: Some(overcommit.map_or(Overcommit::Unlimited, Overcommit::Percent)),
+            warn_at_percent: Some(space.warn_at_percent),
+        }
+    }
+
+    pub(super) fn is_empty(self) -> bool {
+        self == Self::default()
+    }
+}
+
+/// Reports the pool's space, and follows its level.
+pub(crate) struct SpaceOps {
+    base: Arc<Base>,
+    /// It is held while a report is made, so that reports are noted in their order.
+    watch: Mutex<SpaceWatch>,
+    started: Instant,
+}
+
+derefs_to_base!(SpaceOps);
+
+impl SpaceOps {
+    pub(super) fn new(base: &Arc<Base>) -> Arc<Self> {
+        Arc::new(Self {
+            base: Arc::clone(base),
+            watch: Mutex::default(),
+            started: Instant::now(),
+        })
+    }
+
+    /// Starts the task that follows the space.
+    pub(super) fn start(self: &Arc<Self>) -> std::io::Result<()> {
+        let this = Arc::clone(self);
+        self.timer
+            .add(Task::Space, Next::After(Duration::ZERO), move |_| {
+                let space = this.look().inspect_err(
+                    |failure| tracing::warn!(%failure, "the pool's space is not known"),
+                );
+                let has_thin = matches!(space, Ok(Some(space)) if space.thin_volumes > 0);
+                Next::After(if has_thin { PERIOD } else { PERIOD_WITHOUT })
+            })
+    }
+
+    /// The space now; `None` if there is no pool. A change of a level goes to the event log, to the alerts and to the guests.
+    pub(super) fn look(&self) -> Result<Option<PoolSpace>, Failure> {
+        let mut watch = lock(&self.watch);
+        let pool = Arc::clone(&self.pool);
+        let report = self.run(move || async move { pool.capacity().report().await })?;
+        let Some(report) = report.map_err(|error| explain(&error))? else {
+            return Ok(None);
+        };
+        let (space, events) = watch.note(&report, self.started.elapsed());
+        let groups = report
+            .groups
+            .iter()
+            .zip(&space.groups)
+            .map(|(group, described)| {
+                let of_group = logical_unit::PoolSpace {
+                    free_bytes: group.free_bytes,
+                    is_low: described.level != SpaceLevel::Good,
+                };
+                (group.uuid, of_group)
+            });
+        self.target.set_pool_space(groups.collect());
+        for event in events {
+            self.audit.log().record(Event::Space(event));
+            self.health_may_have_changed();
+        }
+        Ok(Some(space))
+    }
+
+    /// As [`SpaceOps::look`], but fails without a pool.
+    pub(super) fn of_pool(&self) -> Result<PoolSpace, Failure> {
+        self.look()?.ok_or_else(|| explain(&PoolError::NoDevice))
+    }
+
+    pub(super) fn set(&self, settings: SpaceSettings, operator: &Operator) -> Result<(), Failure> {
+        if settings.is_empty() {
+            return Ok(());
+        }
+        let _shared = self.shared()?;
+        let pool = Arc::clone(&self.pool);
+        self.run(move || async move {
+            pool.capacity()
+                .set(settings.overcommit, settings.warn_at_percent)
+                .await
+        })?
+        .map_err(|error| explain(&error))?;
+        let space = self.of_pool()?;
+        self.audit.log().record(Event::Space(SpaceEvent::SpaceSet {
+            overcommit: overcommit_text(space.overcommit_percent),
+            warn_at_percent: space.warn_at_percent,
+            by: operator.clone(),
+        }));
+        Ok(())
+    }
+
+    /// The overcommit and the threshold for a backup. A default is left out, so that older versions can read the backup.
+    pub(super) fn to_back_up(&self) -> Result<(Option<String>, Option<String>), Failure> {
+        let Some(space) = self.look()? else {
+            return Ok((None, None));
+        };
+        let is_default = SpaceSettings::of(&space).overcommit == Some(Overcommit::default());
+        let percent = space.warn_at_percent;
+        Ok((
+            (!is_default).then(|| overcommit_text(space.overcommit_percent)),
+            (percent != DEFAULT_WARN_AT_PERCENT).then(|| format!("{percent}%")),
+        ))
+    }
+
+    /// Refuses a restore of these volumes into an empty pool that would promise too much.
+    pub(super) fn check_restore(
+        &self,
+        volumes: &[CreateVolume],
+        settings: SpaceSettings,
+    ) -> Result<(), Failure> {
+        if !volumes.iter().any(|volume| volume.thin) {
+            return Ok(());
+        }
+        let space = self.of_pool()?;
+        let promised = volumes
+            .iter()
+            .map(|it| it.size_bytes.saturating_mul(it.mirrors as u64));
+        let overcommit = settings.overcommit.or(SpaceSettings::of(&space).overcommit);
+        Overcommitted::check(
+            promised.fold(0, u64::saturating_add),
+            space.size_bytes,
+            overcommit.unwrap_or_default(),
+        )
+        .map_err(|refusal| {
+            let allowing = api::model::space::overcommit_allowing(refusal.needed_percent);
+            Failure {
+                advice: Some(format!(
+                    "add devices, or set \"overcommit\": \"{allowing}\" in the backup"
+                )),
+                ..explain(&refusal.into())
+            }
+        })
+    }
+}

@@ -1,0 +1,37 @@
+//! The pool's space as operators see it: what is used, shared, promised and free.
+
+mod fit;
+mod promise;
+mod report;
+mod tally;
+
+use block::BlockDevice;
+use pool_config::Change;
+use pool_model::Overcommit;
+
+use super::PoolError;
+use super::parts::Capacity;
+
+pub use promise::Overcommitted;
+pub(super) use promise::reserved_bytes;
+pub use report::{CopiesRoom, GroupSpace, SpaceReport, UnusableSlab};
+pub(super) use tally::LastTally;
+pub use tally::SlabUsers;
+
+impl<D: BlockDevice> Capacity<'_, D> {
+    /// Changes the settings that are given. An overcommit below what is promised takes nothing away.
+    ///
+    /// # Errors
+    /// The error of the commit.
+    pub async fn set(
+        self,
+        overcommit: Option<Overcommit>,
+        warn_at: Option<u8>,
+    ) -> Result<(), PoolError> {
+        let mut inner = self.pool.settled().await?;
+        let mut pool = inner.config()?.pool.clone();
+        pool.overcommit = overcommit.unwrap_or(pool.overcommit);
+        pool.warn_at = warn_at.or(pool.warn_at);
+        inner.commit(vec![Change::Pool(pool)]).await
+    }
+}
