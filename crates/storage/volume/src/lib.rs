@@ -5,6 +5,7 @@
 //! | [`shutter`] | refuses guests during a rollback or a transfer |
 //! | [`snapshots`] | has old data saved before it is overwritten |
 //! | [`origin`] | supplies the data that a view or a clone does not have itself |
+//! | [`switch`] | notes the writes of guests while the volume is converted between thick and thin |
 //! | [`thin`] | keeps the data of a thin volume in slabs |
 //! | [`Mirror`] | keeps the data in one copy or in several, on the devices |
 //!
@@ -25,6 +26,7 @@ pub mod origin;
 pub mod requests;
 pub mod shutter;
 pub mod snapshots;
+pub mod switch;
 pub mod thin;
 pub mod translate;
 
@@ -43,6 +45,7 @@ use origin::Origin;
 use reports::Reports;
 use shutter::Shutter;
 use snapshots::Snapshots;
+use switch::{Changes, Switch};
 use thin::{Thin, ThinPool};
 use translate::Map;
 
@@ -80,25 +83,30 @@ pub struct Volume<D> {
     block_size: BlockSize,
     context: Context,
     private_region: Option<PrivateRegion<D>>,
-    stack: Shutter<Snapshots<Origin<Thin<D>>, D>>,
+    stack: Shutter<Snapshots<Origin<Switch<Thin<D>>>, D>>,
     transfer: Watched<Option<Transfer>>,
     sanitizers: Sanitizers,
 }
 
 impl<D> Volume<D> {
     /// The snapshot layer. A rollback or a transfer writes to it, because the data is closed above it.
-    pub fn snapshots(&self) -> &Snapshots<Origin<Thin<D>>, D> {
+    pub fn snapshots(&self) -> &Snapshots<Origin<Switch<Thin<D>>>, D> {
         &self.stack.below
     }
 
     /// The origin layer.
-    pub fn origin(&self) -> &Origin<Thin<D>> {
+    pub fn origin(&self) -> &Origin<Switch<Thin<D>>> {
         &self.snapshots().below
     }
 
     /// The layer that has the volume's own data, whether the volume is thick or thin. The filler writes to it.
     pub fn thin(&self) -> &Thin<D> {
-        &self.origin().below
+        &self.origin().below.below
+    }
+
+    /// What a conversion between thick and thin still has to copy.
+    pub fn changes(&self) -> &Changes {
+        self.origin().below.changes()
     }
 
     /// The bottom layer. It has none of a thin volume's data.
@@ -140,7 +148,10 @@ impl<D: BlockDevice> Volume<D> {
         private_region: Option<PrivateRegion<D>>,
     ) -> Volume<D> {
         let record = context.record();
-        let origin = Origin::new(Thin::new(mirror, context.clone()), context.clone());
+        let origin = Origin::new(
+            Switch::new(Thin::new(mirror, context.clone()), context.clone()),
+            context.clone(),
+        );
         let snapshots = Snapshots::new(origin, context.clone());
         Volume {
             uuid: record.uuid,
@@ -165,6 +176,7 @@ impl<D: BlockDevice> Volume<D> {
             .below
             .below
             .below
+            .below
             .report_to(reports, change_mark);
         self
     }
@@ -173,7 +185,7 @@ impl<D: BlockDevice> Volume<D> {
     pub fn with_thin(mut self, pool: &Arc<ThinPool<D>>) -> Volume<D> {
         // A slab belongs to that pool, and must not keep it alive.
         if !self.is_store() {
-            self.stack.below.below.below.join(pool);
+            self.stack.below.below.below.below.join(pool);
         }
         self
     }
@@ -262,6 +274,7 @@ impl<D: BlockDevice> Volume<D> {
     /// From the bottom up, so that the data is opened only when the layers below are ready for guests.
     fn follow(&self, record: &VolumeRecord) {
         self.thin().follow(record);
+        self.origin().below.follow(record);
         self.origin().follow(record);
         self.snapshots().follow(record);
         if record.has_lost_source() {
@@ -270,6 +283,12 @@ impl<D: BlockDevice> Volume<D> {
         }
         self.stack.follow(record);
         self.wake_layers();
+    }
+
+    /// Waits until the writes that are in flight now have ended. It runs on the keeper's thread, which replaces the layouts.
+    pub async fn earlier_writes_ended(&self) {
+        self.mirror().renew_layout();
+        self.mirror().drained().await;
     }
 
     /// Wakes the waiting requests, the saver and the filler.

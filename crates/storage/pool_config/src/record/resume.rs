@@ -90,7 +90,8 @@ pub struct VerificationRecord {
     pub done_bytes: u64,
     /// What was found there.
     pub findings: Findings,
-    /// For a thin volume, the slab that the size and the offset refer to. The slabs with lower UUIDs are done.
+    /// For a thin volume, the last slab that is done. Its slabs are compared in the order of their UUIDs, and the size and the
+    /// offset count only what was in use in those.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slab: Option<Uuid>,
 }

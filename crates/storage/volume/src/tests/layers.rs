@@ -1,5 +1,7 @@
 //! Each layer passes the [conformance suite](super::conformance), and so does a stack with a layer that only this test knows.
 
+mod switch;
+
 use std::rc::Rc;
 
 use block::simulation::spawn;

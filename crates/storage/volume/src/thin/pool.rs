@@ -220,6 +220,15 @@ impl<D: BlockDevice> ThinPool<D> {
             .collect()
     }
 
+    /// The slabs that these branches read: those that they list, and those that their ancestors list.
+    pub fn slabs_of(&self, branches: impl Iterator<Item = u32>) -> std::collections::BTreeSet<u16> {
+        let branches = std::collections::BTreeSet::from_iter(branches).into_iter();
+        branches
+            .filter_map(|branch| Some(self.family(branch)?.slabs_of(branch)))
+            .flatten()
+            .collect()
+    }
+
     /// One branch of each family.
     pub fn families(&self) -> Vec<u32> {
         self.families_that(|_| true)

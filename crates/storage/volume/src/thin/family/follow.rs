@@ -233,6 +233,17 @@ impl<D: BlockDevice> Family<D> {
         listing.map(|(branch, _)| *branch).collect()
     }
 
+    /// The slabs that a branch and its ancestors list.
+    pub(in crate::thin) fn slabs_of(&self, branch: u32) -> Vec<u16> {
+        let state = self.state.lock();
+        let lineage = state.committed.tree.lineage(Point::live(branch));
+        let lists = lineage
+            .points()
+            .iter()
+            .filter_map(|it| state.committed.listed.get(&it.branch));
+        lists.flatten().copied().collect()
+    }
+
     pub(in crate::thin) fn lists(&self, branch: u32, slab: u16) -> bool {
         let state = self.state.lock();
         state
