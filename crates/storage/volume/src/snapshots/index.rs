@@ -78,6 +78,15 @@ struct Packed {
 }
 
 impl Packed {
+    fn new(entry: Entry, piece: u32) -> Packed {
+        Packed {
+            chunk_and_piece: piece << 8 | entry.chunk & 0xff,
+            generation: entry.generation,
+            slot: entry.slot,
+            crc: entry.crc,
+        }
+    }
+
     fn key(&self) -> (u8, u32) {
         (self.chunk_and_piece as u8, self.generation)
     }
@@ -105,12 +114,7 @@ impl Index {
 
     /// Adds an entry. Returns false, and changes nothing, if there is one of this chunk and generation.
     pub(super) fn insert(&mut self, entry: Entry, piece: u32) -> bool {
-        let new = Packed {
-            chunk_and_piece: piece << 8 | entry.chunk & 0xff,
-            generation: entry.generation,
-            slot: entry.slot,
-            crc: entry.crc,
-        };
+        let new = Packed::new(entry, piece);
         let page = self.0.entry(entry.chunk >> 8).or_default();
         let Err(at) = page.binary_search_by_key(&new.key(), Packed::key) else {
             return false;
@@ -174,6 +178,38 @@ impl Index {
     }
 }
 
+/// The entries of a table that is being read. Keeping the pages sorted meanwhile would move most of a page for each entry.
+#[derive(Default)]
+pub(super) struct Unsorted(BTreeMap<u32, Vec<Packed>>);
+
+impl Unsorted {
+    pub(super) fn push(&mut self, entry: Entry, piece: u32) {
+        let page = self.0.entry(entry.chunk >> 8).or_default();
+        if page.len() == page.capacity() {
+            page.reserve_exact(page.len() / 4 + 1);
+        }
+        page.push(Packed::new(entry, piece));
+    }
+
+    /// Sorts whole pages with about `entries` entries in all, and moves them to `index`, which has none of them. Returns whether
+    /// any are left, or a chunk that has two entries of one generation.
+    pub(super) fn move_to(&mut self, index: &mut Index, entries: usize) -> Result<bool, u32> {
+        let mut moved = 0;
+        while moved < entries
+            && let Some((high, mut page)) = self.0.pop_first()
+        {
+            page.sort_by_key(Packed::key);
+            if let Some(pair) = page.windows(2).find(|it| it[0].key() == it[1].key()) {
+                return Err(high << 8 | u32::from(pair[0].key().0));
+            }
+            page.shrink_to_fit();
+            moved += page.len();
+            index.0.insert(high, page);
+        }
+        Ok(!self.0.is_empty())
+    }
+}
+
 /// Each entry of a chunk with the snapshots that read it. `points` are sorted by generation.
 pub(super) fn readers<'a>(
     versions: &'a Versions,
@@ -219,6 +255,27 @@ mod tests {
             let reads = generations.iter().flat_map(|generation| (0..6).map(move |chunk| (chunk, *generation)));
             let found = reads.filter_map(|(chunk, generation)| Some((generation, index.find(chunk, generation)?.slot)));
             prop_assert_eq!(listed, found.collect());
+        }
+
+        #[test]
+        fn sorting_afterwards_gives_the_same_index_and_finds_an_entry_that_is_there_twice(
+            keys in prop::collection::vec((250..520u32, 1..4u32), 0..40),
+            step in 1..8usize,
+        ) {
+            let (mut inserted, mut unsorted, mut twice) = (Index::default(), Unsorted::default(), BTreeSet::new());
+            for (&(chunk, generation), slot) in keys.iter().zip(1..) {
+                let entry = Entry { chunk, generation, slot, crc: !slot };
+                unsorted.push(entry, slot);
+                twice.extend((!inserted.insert(entry, slot)).then_some(chunk));
+            }
+            let (mut sorted, mut left) = (Index::default(), Ok(true));
+            while left == Ok(true) {
+                left = unsorted.move_to(&mut sorted, step);
+            }
+            prop_assert_eq!(left.err(), twice.first().copied());
+            if twice.is_empty() {
+                prop_assert_eq!(sorted.chunks_from(0, usize::MAX), inserted.chunks_from(0, usize::MAX));
+            }
         }
     }
 

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use pool_device::error::VolumeError;
 
 use super::Snapshots;
-use super::index::{Point, readers};
+use super::index::{Point, Unsorted, readers};
 use super::sector::{Address, Entry, NO_SLOT, Sector};
 use super::slots::Slots;
 use super::store::placement::run_length;
@@ -23,6 +23,9 @@ use crate::layer::Layer;
 
 /// The sizes that a chunk can have. A piece of the table is one chunk.
 const CHUNK_BYTES: std::ops::RangeInclusive<u64> = 4096..=1 << 20;
+
+/// How many entries are sorted before the thread does other work.
+const SORTED_TOGETHER: usize = 16_384;
 
 fn damaged(what: impl Into<String>) -> StoreError {
     StoreError::Damaged(what.into())
@@ -75,7 +78,7 @@ impl<D: BlockDevice> Store<D> {
     /// Fills the index from all pieces. Returns the entries in the sectors of the last batch, with their pieces.
     async fn read_table(&self) -> Result<Vec<(u32, Entry)>, StoreError> {
         self.take_in_growth(&mut self.table.lock());
-        let (mut slot, mut last_batch) = (0, Vec::new());
+        let (mut slot, mut last_batch, mut entries) = (0, Vec::new(), Unsorted::default());
         // What was read beyond the last piece, and the slot at which that begins.
         let (mut ahead, mut expected) = (BytesMut::new(), None);
         loop {
@@ -97,17 +100,22 @@ impl<D: BlockDevice> Store<D> {
                     last_batch.clear();
                 }
                 for entry in &sector.entries {
-                    if !table.index.insert(*entry, piece) {
-                        return Err(damaged(format!("chunk {} is in it twice", entry.chunk)));
-                    }
+                    entries.push(*entry, piece);
                     table.generation = table.generation.max(entry.generation);
                     last_batch.extend((sector.batch == table.batch).then_some((piece, *entry)));
                 }
             }
             slot = sectors[0].next;
             if slot == NO_SLOT {
+                break;
+            }
+        }
+        loop {
+            let is_more = entries.move_to(&mut self.table.lock().index, SORTED_TOGETHER);
+            if !is_more.map_err(|chunk| damaged(format!("chunk {chunk} is in it twice")))? {
                 return Ok(last_batch);
             }
+            yield_now().await;
         }
     }
 
