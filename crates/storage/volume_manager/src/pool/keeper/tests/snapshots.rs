@@ -19,6 +19,7 @@ mod histories;
 mod oracle;
 mod resuming;
 mod space;
+mod thin;
 mod transfers;
 mod zeroes;
 

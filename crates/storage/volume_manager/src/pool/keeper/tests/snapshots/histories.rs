@@ -8,14 +8,18 @@ mod clone;
 
 use self::clone::create_clone;
 use super::oracle::{Content, Group, Oracle, RUN, WRITERS, Write};
+use super::thin::use_small_slabs;
 use super::*;
 use crate::pool::ZeroingSizes;
 use crate::pool::jobs::JobControl;
 
-/// The volume `x` has durable writes, and `y` has cached ones. In some histories `y` begins as a clone that is not filled.
+/// The volume `x` has durable writes, and `y` has cached ones. In some histories `y` begins as a clone.
 const VOLUMES: [&str; 2] = ["x", "y"];
 const DISKS: usize = 4;
 const STEPS: u64 = 40;
+/// Which of the volumes are thin.
+const THICK: [bool; 2] = [false; 2];
+const WITH_THIN: [[bool; 2]; 3] = [[true, true], [true, false], [false, true]];
 /// One of so many crash points goes on writing, and crashes again.
 const CONTINUED: u64 = 4;
 
@@ -33,6 +37,8 @@ struct Counts {
     snapshots_compared: u64,
     rollbacks: u64,
     jobs: u64,
+    thin_rollbacks: u64,
+    mixed_rollbacks: u64,
 }
 
 #[derive(Clone)]
@@ -277,8 +283,16 @@ impl History {
         let is_quiet = || self.oracle.borrow().begun() == self.oracle.borrow().acknowledged;
         until(&self.world, 60, "the writers pause", is_quiet).await;
         self.oracle.borrow_mut().rollback = Some((source.into(), undo.into()));
-        self.counts.borrow_mut().rollbacks +=
-            u64::from(self.take(undo, volumes, false, Some(source)).await);
+        if self.take(undo, volumes, false, Some(source)).await {
+            let thin = volumes
+                .iter()
+                .filter(|it| self.volume(it).record().thin.is_some())
+                .count();
+            let mut counts = self.counts.borrow_mut();
+            counts.rollbacks += 1;
+            counts.thin_rollbacks += u64::from(thin > 0);
+            counts.mixed_rollbacks += u64::from(thin > 0 && thin < volumes.len());
+        }
         self.check_volumes(true).await;
         self.is_paused.set(false);
     }
@@ -413,6 +427,7 @@ impl History {
         world.run(async {
             let (pool, _) = open(&world, &Vec::from_iter(0..DISKS)).await;
             *pool.store_sizes.lock() = *self.pool.store_sizes.lock();
+            pool.thin().set_sizes(self.pool.thin().sizes());
             keep(&pool);
             let copy = History {
                 world: world.clone(),
@@ -446,10 +461,11 @@ impl History {
 }
 
 /// Runs a history. On average, one of `landings` writes to a disk is followed by a crash point.
-fn run(disks: Disks, seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
+fn run(disks: Disks, thin: [bool; 2], seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
     let world = SimWorld::seeded(seed);
     world.run(async {
-        let is_tight = seed % 4 == 3;
+        // In a full pool the writes to a thin volume fail, which these writers do not expect.
+        let is_tight = seed % 4 == 3 && thin == THICK;
         let (pool, events) = pool(&world, &[40; DISKS]).await;
         disks.apply(&world);
         if disks == Disks::Hard {
@@ -463,17 +479,26 @@ fn run(disks: Disks, seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
             chunk_bytes: 4096 << (seed % 3),
             step_bytes: MIB,
         };
+        use_small_slabs(&pool, 4096 << (seed % 3));
         let (has_clone, mut oracle) = (seed % 4 == 1, Oracle::default());
-        for (name, kib, writes) in [("x", 400, Writes::Durable), ("y", 200, Writes::Cached)] {
+        let volumes = [("x", 400, Writes::Durable), ("y", 200, Writes::Cached)];
+        for ((name, kib, writes), is_thin) in volumes.into_iter().zip(thin) {
             let mirrors = world.chance(1..3) as usize;
             let on = &["d0", "d1"][..mirrors];
             let wanted = CreateVolume {
                 size_bytes: kib << 10,
                 writes,
+                thin: is_thin,
                 ..request(name, 0, mirrors, on)
             };
             match has_clone && name == "y" {
-                true => oracle.start_from([(name, create_clone(&pool, wanted).await)].into()),
+                true => oracle.start_from(
+                    [(
+                        name,
+                        create_clone(&pool, wanted, thin.contains(&true)).await,
+                    )]
+                    .into(),
+                ),
                 false => drop(pool.volume_create(wanted).await.unwrap()),
             }
             if pool.volume(name).unwrap().record().zeroing().is_some() {
@@ -553,7 +578,7 @@ fn every_snapshot_shows_one_instant_and_keeps_it_through_crashes() {
     // Every fourth history has a small snapshot store, and only some of those lose a snapshot. More of them run until one has.
     let more = (seeds.end..100).filter(|seed| seed % 4 == 3);
     for seed in seeds.chain(more.take_while(|_| counts.borrow().snapshots_lost == 0)) {
-        run(Disks::Sparse, seed, 300, &counts);
+        run(Disks::Sparse, THICK, seed, 300, &counts);
     }
     let counts = counts.borrow();
     assert!(
@@ -570,10 +595,26 @@ fn every_snapshot_shows_one_instant_and_keeps_it_through_crashes() {
 #[test]
 fn every_snapshot_keeps_its_instant_on_hard_disks_too() {
     let counts = Rc::default();
-    random::seeds(100..130, 2).for_each(|seed| run(Disks::Hard, seed, 300, &counts));
+    random::seeds(100..130, 2).for_each(|seed| run(Disks::Hard, THICK, seed, 300, &counts));
     let counts = counts.borrow();
     assert!(
         counts.crash_points > 0 && counts.snapshots_compared > 0,
+        "{counts:?}"
+    );
+}
+
+#[test]
+fn snapshots_of_thin_and_mixed_volumes_keep_their_instant_too() {
+    let counts = Rc::default();
+    for seed in random::seeds(200..260, 4) {
+        let disks = [Disks::Sparse, Disks::Hard][usize::from(seed % 5 == 2)];
+        run(disks, WITH_THIN[(seed % 3) as usize], seed, 300, &counts);
+    }
+    let counts = counts.borrow();
+    assert!(
+        counts.thin_rollbacks > counts.mixed_rollbacks
+            && counts.mixed_rollbacks > 0
+            && counts.second_crashes > 0,
         "{counts:?}"
     );
 }
@@ -591,7 +632,8 @@ fn many_crash_points() {
         let before = total();
         if std::env::var_os("RINGFENCE_ONLY_COPIES").is_none() {
             let disks = [Disks::Sparse, Disks::Hard][usize::from(seed % 5 == 4)];
-            run(disks, seed, 20, &counts);
+            run(disks, THICK, seed, 20, &counts);
+            run(disks, WITH_THIN[(seed / 4 % 3) as usize], seed, 20, &counts);
         }
         copies::run(seed, 5, &copies);
         let done = total();

@@ -1,14 +1,26 @@
-//! The unfilled clone with which some histories begin.
+//! The clone with which some histories begin.
 
 use super::*;
 use crate::pool::NewClone;
 
-/// Creates a clone with its job paused. Half of its data is in the snapshot store of its source. Returns its content.
-pub(super) async fn create_clone(pool: &TestPool, wanted: CreateVolume) -> Vec<u64> {
+/// Creates a clone, and returns its content. Half of that is overwritten in its source. A thick clone has its job paused. A thin
+/// one shares the chunks of its source.
+pub(super) async fn create_clone(
+    pool: &TestPool,
+    wanted: CreateVolume,
+    is_source_thin: bool,
+) -> Vec<u64> {
     let size_bytes = wanted.size_bytes;
-    let original = CreateVolume {
-        size_bytes,
-        ..request("original", 0, 2, &["d2", "d3"])
+    let original = match wanted.thin {
+        true => CreateVolume {
+            name: "original".into(),
+            ..wanted.clone()
+        },
+        false => CreateVolume {
+            size_bytes,
+            thin: is_source_thin,
+            ..request("original", 0, 2, &["d2", "d3"])
+        },
     };
     let original = pool.volume_create(original).await.unwrap();
     // Numbers that no writer reaches, and a hole at the end.
@@ -38,10 +50,12 @@ pub(super) async fn create_clone(pool: &TestPool, wanted: CreateVolume) -> Vec<u
         .create_clone(wanted, &source)
         .await
         .unwrap();
-    // The job would end before the pause is committed.
-    clone.origin().set_creating(true);
-    pool.jobs().control("y", JobControl::Pause).await.unwrap();
-    clone.origin().set_creating(false);
+    if clone.record().thin.is_none() {
+        // The job would end before the pause is committed.
+        clone.origin().set_creating(true);
+        pool.jobs().control("y", JobControl::Pause).await.unwrap();
+        clone.origin().set_creating(false);
+    }
     content.resize((size_bytes / BLOCK) as usize, 0);
     content
 }
