@@ -19,6 +19,7 @@ mod mirror;
 mod model;
 mod races;
 mod table;
+mod thin;
 
 const MIB: u64 = 1 << 20;
 const SECTOR: usize = 512;

@@ -52,6 +52,24 @@ impl Stratum {
         }
     }
 
+    /// Inserts cells before the cells with these indexes. Each old cell is moved once.
+    fn merge(&mut self, new: &[(usize, Cell)]) {
+        let mut end = self.data.len();
+        if self.data.capacity() < end + new.len() {
+            // In small steps, because these cells are a third of all memory.
+            self.data
+                .reserve_exact(new.len().max(end / 8).min(PAGE_CHUNKS as usize - end));
+        }
+        self.data.extend(new.iter().map(|(_, cell)| *cell));
+        if new.first().is_none_or(|(at, _)| *at == end) {
+            return;
+        }
+        for (before, &(at, cell)) in new.iter().enumerate().rev() {
+            self.data.copy_within(at..end, at + before + 1);
+            (self.data[at + before], end) = (cell, at);
+        }
+    }
+
     /// The entry that it has for a chunk. Data wins over zeroes.
     fn find(&self, chunk: u32) -> Option<Placed> {
         match self.search(chunk) {
@@ -113,14 +131,8 @@ impl Page {
             at
         });
         let stratum = &mut self.strata[at];
-        let count = entries.iter().filter(|(entry, _)| entry.is_data()).count();
-        if stratum.data.capacity() < stratum.data.len() + count {
-            // In small steps, because these cells are a third of all memory.
-            let room = PAGE_CHUNKS as usize - stratum.data.len();
-            stratum
-                .data
-                .reserve_exact(count.max(stratum.data.len() / 8).min(room));
-        }
+        // The new cells, each with the index of the old cell that it goes before.
+        let mut new: Vec<(usize, Cell)> = Vec::with_capacity(entries.len());
         for &(entry, place) in entries {
             if !entry.is_data() {
                 if !stratum.zeroes.contains(&(entry, place)) {
@@ -129,10 +141,11 @@ impl Page {
                 continue;
             }
             let cell = Cell::new(entry.chunk, place);
-            let known = match stratum.search(entry.chunk) {
-                Ok(at) => &mut stratum.data[at],
-                Err(at) => {
-                    stratum.data.insert(at, cell);
+            let known = match (stratum.search(entry.chunk), new.last_mut()) {
+                (Ok(at), _) => &mut stratum.data[at],
+                (_, Some((_, last))) if last.within() == cell.within() => last,
+                (Err(at), _) => {
+                    new.push((at, cell));
                     continue;
                 }
             };
@@ -145,6 +158,7 @@ impl Page {
                 self.twins.push((entry, loser.place()));
             }
         }
+        stratum.merge(&new);
     }
 
     pub(super) fn remove(&mut self, (entry, place): Placed) -> bool {

@@ -3,7 +3,7 @@
 //! It is a cache of the family's index. A page is built when it is first needed, and volumes that read the same entries share
 //! it. So opening a volume, a clone and a snapshot visit no chunk.
 
-use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use arc_swap::{ArcSwapOption, Guard};
@@ -63,17 +63,35 @@ fn level<T: Default>(length: usize) -> Box<[T]> {
     (0..length).map(|_| T::default()).collect()
 }
 
-pub(super) struct Flat(Box<[Level<Level<ArcSwapOption<FlatPage>>>]>);
+pub(super) struct Flat {
+    pages: Box<[Level<Level<ArcSwapOption<FlatPage>>>]>,
+    /// How often the volume has stopped reading entries of older generations.
+    departures: AtomicU64,
+}
 
 impl Flat {
     pub(super) fn new() -> Flat {
-        Flat(level(TOP))
+        Flat {
+            pages: level(TOP),
+            departures: AtomicU64::new(0),
+        }
+    }
+
+    /// A read takes this before its lookup and after its I/O. If both are equal, no other volume has come to own its slots.
+    #[inline]
+    pub(super) fn departures(&self) -> u64 {
+        self.departures.load(SeqCst)
+    }
+
+    /// Call it under the family's lock, after cells that showed older entries have been changed.
+    pub(super) fn note_departure(&self) {
+        self.departures.fetch_add(1, SeqCst);
     }
 
     #[inline]
     pub(super) fn get(&self, page: u32) -> Option<Guard<Option<Arc<FlatPage>>>> {
         let page = page as usize;
-        let leaf = self.0[page / LEAF / MIDDLE].get()?[page / LEAF % MIDDLE].get()?;
+        let leaf = self.pages[page / LEAF / MIDDLE].get()?[page / LEAF % MIDDLE].get()?;
         Some(leaf[page % LEAF].load())
     }
 
@@ -83,12 +101,12 @@ impl Flat {
 
     pub(super) fn set(&self, page: u32, content: Option<Arc<FlatPage>>) {
         let page = page as usize;
-        let middle = self.0[page / LEAF / MIDDLE].get_or_init(|| level(MIDDLE));
+        let middle = self.pages[page / LEAF / MIDDLE].get_or_init(|| level(MIDDLE));
         middle[page / LEAF % MIDDLE].get_or_init(|| level(LEAF))[page % LEAF].store(content);
     }
 
     pub(super) fn clear(&self) {
-        let middles = self.0.iter().filter_map(OnceLock::get);
+        let middles = self.pages.iter().filter_map(OnceLock::get);
         for page in middles.flatten().filter_map(OnceLock::get).flatten() {
             if page.load().is_some() {
                 page.store(None);

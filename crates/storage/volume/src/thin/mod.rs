@@ -22,7 +22,7 @@ mod slab;
 mod view;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod probes;
 
 use std::ops::Range;
 use std::sync::Arc;

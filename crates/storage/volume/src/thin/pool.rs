@@ -212,12 +212,14 @@ impl<D: BlockDevice> ThinPool<D> {
         Some(View { family, head })
     }
 
+    /// It visits only the families that have changed.
     fn families_that(&self, is_wanted: impl Fn(&Family<D>) -> bool) -> Vec<u32> {
-        let all = self.state.lock().each_family();
-        all.into_iter()
-            .filter(|(_, it)| is_wanted(it))
-            .map(|(branch, _)| branch)
-            .collect()
+        let mut changed = Vec::from_iter(self.signals.changed.lock().iter().copied());
+        changed.retain(|branch| {
+            self.family(*branch)
+                .is_some_and(|it| it.stays_changed() && is_wanted(&it))
+        });
+        changed
     }
 
     /// The slabs that these branches read: those that they list, and those that their ancestors list.
@@ -231,7 +233,8 @@ impl<D: BlockDevice> ThinPool<D> {
 
     /// One branch of each family.
     pub fn families(&self) -> Vec<u32> {
-        self.families_that(|_| true)
+        let all = self.state.lock().each_family();
+        all.into_iter().map(|(branch, _)| branch).collect()
     }
 
     /// While this is set, the configuration may lack readers. Only a guest's own UNMAP erases entries then, and no older

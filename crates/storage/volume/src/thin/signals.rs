@@ -32,6 +32,8 @@ pub(super) struct Signals {
     pub(super) progress: Event,
     /// The branches that have few free slots left, or none.
     pub(super) wanting: Mutex<BTreeSet<u32>>,
+    /// One branch of each family that may have to be collected or measured.
+    pub(super) changed: Mutex<BTreeSet<u32>>,
     /// The configuration may have been reverted, so entries may have readers that it does not know.
     pub(super) is_reclaim_held: AtomicBool,
     #[cfg(test)]
@@ -45,6 +47,7 @@ impl Signals {
             work: Event::new(),
             progress: Event::new(),
             wanting: Mutex::default(),
+            changed: Mutex::default(),
             is_reclaim_held: AtomicBool::new(false),
             #[cfg(test)]
             broken: Mutex::default(),

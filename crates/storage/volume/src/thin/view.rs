@@ -129,6 +129,23 @@ impl<D> View<D> {
         }
         Ok(Some(runs))
     }
+
+    /// Whether the volume still reads `bytes` from these runs. A chunk that it has stopped sharing during a read may belong to
+    /// another volume by now, which overwrites it in place. `departures` is from before the lookup of the runs.
+    pub(super) fn still_reads(
+        &self,
+        routes: &Routes<D>,
+        bytes: &Range<u64>,
+        runs: &[Run<'_, D>],
+        departures: u64,
+    ) -> bool {
+        let key = |run: &Run<'_, D>| (run.bytes.end, run.at.map(|(slab, at)| (slab.number, at)));
+        let is_same = |now: Runs<'_, D>| now.iter().map(key).eq(runs.iter().map(key));
+        (self.head.flat.departures() == departures && !self.is_retired())
+            || self
+                .runs(routes, bytes, false)
+                .is_ok_and(|now| now.is_some_and(is_same))
+    }
 }
 
 /// The outcome of a read, with the ranges that fail their checksums, and its buffer.

@@ -56,6 +56,7 @@ impl<D: BlockDevice> Family<D> {
         self.add_links(&mut state, &supply);
         state.follow_writers();
         state.follow_readers();
+        self.note_change(&mut state);
         drop(state);
         self.signals.wake_requests();
         self.signals.wake_keeper();
@@ -288,6 +289,7 @@ impl<D: BlockDevice> Family<D> {
         let mut state = self.state.lock();
         if state.pending.remove(&snapshot).is_some() {
             state.follow_readers();
+            self.note_change(&mut state);
             self.signals.wake_keeper();
         }
     }
@@ -398,6 +400,5 @@ impl<D: BlockDevice> State<D> {
         }
         (self.reader_ids, self.readers) = (ids, readers);
         self.version += 1;
-        self.measured.make_due();
     }
 }

@@ -73,6 +73,8 @@ pub(super) struct State<D> {
     /// The slab and the position of the last slot that a move has taken.
     last_moved: Option<(u16, u32)>,
     measured: Measuring,
+    /// The branch under which [`Signals::changed`] has the family.
+    noted_as: Option<u32>,
 }
 
 /// A slab that has places in the family.
@@ -201,6 +203,7 @@ impl<D> Family<D> {
                 has_unflushed_labels: false,
                 last_moved: None,
                 measured: Measuring::default(),
+                noted_as: None,
             }),
             unlocked: Event::new(),
             keeping: async_lock::Mutex::new(()),
@@ -229,6 +232,34 @@ impl<D> Family<D> {
     pub(super) fn part_of(&self, bytes: &Range<u64>, chunk: u32) -> Range<u64> {
         let whole = self.bytes_of(chunk..chunk + 1);
         whole.start.max(bytes.start)..whole.end.min(bytes.end)
+    }
+
+    /// Call it after a change of the entries or of the readers. The keeper visits only the families that have had one.
+    fn note_change(&self, state: &mut State<D>) {
+        state.measured.is_outdated = true;
+        let first = state.committed.listed.keys().next().copied();
+        if state.noted_as != first {
+            let mut changed = self.signals.changed.lock();
+            if let Some(old) = state.noted_as {
+                changed.remove(&old);
+            }
+            changed.extend(first);
+            state.noted_as = first;
+        }
+    }
+
+    /// Whether the keeper has to look at it again. If not, it is forgotten until its next change.
+    pub(super) fn stays_changed(&self) -> bool {
+        let mut state = self.state.lock();
+        let is_busy = self.keeping.try_lock().is_none() || self.measuring.try_lock().is_none();
+        let stays = is_busy
+            || state.measured.is_outdated
+            || state.sweep.is_some()
+            || !state.unexamined.is_empty();
+        if let Some(branch) = state.noted_as.take_if(|_| !stays) {
+            self.signals.changed.lock().remove(&branch);
+        }
+        stays
     }
 
     /// Replaces the routes. The result is over when all requests have ended that began before this call.
@@ -366,7 +397,7 @@ impl<D> Family<D> {
         for page in BTreeSet::from_iter(erased.iter().map(|(entry, _)| page_of(entry.chunk))) {
             state.unshare(page, |_| true);
         }
-        state.measured.is_outdated = true;
+        self.note_change(state);
         let grace = self.begin_grace(state);
         for (slab, positions) in freed.into_values() {
             slab.free_after(grace.clone(), positions);

@@ -297,6 +297,7 @@ impl<D: BlockDevice> Family<D> {
             state.index.insert(*entry, *place, |_, _| are_durable);
         }
         state.unexamined.insert(page);
+        self.note_change(&mut state);
         state.unshare(page, |_| true);
         for head in state
             .writers

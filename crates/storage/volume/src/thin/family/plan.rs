@@ -102,7 +102,6 @@ impl<D> State<D> {
     }
 
     fn note_mapped(&mut self, branch: u32, page: u32, change: i64) {
-        self.measured.is_outdated = true;
         if let Some(writing) = self.writers.get_mut(&branch) {
             writing.mapped = writing.mapped.map(|it| it.saturating_add_signed(change));
             if page < self.measured.next_page {
@@ -257,6 +256,7 @@ impl<D> Family<D> {
     /// Makes new data entries visible. They have been written, or their slab writes them before it acknowledges anything.
     pub(in crate::thin) fn enter(&self, head: &Head<D>, routes: &Routes<D>, entered: &[Entered]) {
         let mut state = self.state.lock();
+        self.note_change(&mut state);
         for &Entered {
             placed: (entry, place),
             source,
@@ -278,6 +278,9 @@ impl<D> Family<D> {
                 state.unexamined.insert(page);
                 self.signals.wake_keeper();
             }
+        }
+        if entered.iter().any(|it| it.source.is_some()) {
+            head.flat.note_departure();
         }
     }
 
@@ -377,8 +380,10 @@ impl<D> Family<D> {
             page,
             hidden.chunks(page).map(|chunk| (chunk, HOLE)),
         );
+        head.flat.note_departure();
         state.note_mapped(head.branch, page, -i64::from(hidden.count()));
         state.unexamined.insert(page);
+        self.note_change(&mut state);
         self.signals.wake_keeper();
     }
 

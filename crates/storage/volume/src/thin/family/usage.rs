@@ -49,15 +49,6 @@ pub(super) struct Measuring {
     pub(super) next_page: u32,
 }
 
-impl Measuring {
-    pub(super) fn make_due(&mut self) {
-        self.is_outdated = true;
-        if self.last.is_none() {
-            self.due = Duration::ZERO;
-        }
-    }
-}
-
 impl<D> State<D> {
     pub(in crate::thin) fn last_usage(&self) -> Option<&Arc<FamilyUsage>> {
         self.measured.last.as_ref()

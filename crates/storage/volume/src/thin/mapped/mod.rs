@@ -69,13 +69,17 @@ impl<D: BlockDevice> Now<'_, D> {
         runs.ok().flatten()
     }
 
-    /// A volume that was deleted during a read may have read what another one has written since.
+    /// Whether reads that have ended may be returned. Otherwise the path that waits repeats them; see [`View::still_reads`].
     #[inline]
-    fn may_read(&self) -> bool {
-        !self.view.is_retired() && !self.own.has_stuck_intents() && !self.own.is_closed()
+    fn may_return(&self, departures: u64) -> bool {
+        self.view.head.flat.departures() == departures
+            && !self.view.is_retired()
+            && !self.own.has_stuck_intents()
+            && !self.own.is_closed()
     }
 
     pub(super) fn read(&self, offset_bytes: u64, buf: &mut [u8]) -> bool {
+        let departures = self.view.head.flat.departures();
         let routes = self.view.family.routes.load();
         let Some(runs) = self.runs(&routes, offset_bytes, buf.len(), false) else {
             return false;
@@ -90,7 +94,7 @@ impl<D: BlockDevice> Now<'_, D> {
                 }
             }
         });
-        is_read && self.may_read()
+        is_read && self.may_return(departures)
     }
 
     pub(super) fn write(&self, offset_bytes: u64, data: &[u8], admission: impl Admission) -> bool {
@@ -120,7 +124,7 @@ impl<D: BlockDevice> Now<'_, D> {
 
     /// Each slab gets its requests in one call.
     pub(super) fn batch(&self, batch: &mut [Batched<'_>], admission: impl Admission) {
-        let layout = self.own.writable_now();
+        let (layout, departures) = (self.own.writable_now(), self.view.head.flat.departures());
         let routes = self.view.family.routes.load();
         let mut places: SmallVec<[_; BATCH_MAX]> = SmallVec::new();
         for one in batch.iter_mut() {
@@ -156,7 +160,7 @@ impl<D: BlockDevice> Now<'_, D> {
                 slab.note_change();
             }
         }
-        if !self.may_read() {
+        if !self.may_return(departures) {
             batch
                 .iter_mut()
                 .filter(|one| !one.writes())
@@ -190,7 +194,7 @@ impl<D: BlockDevice> Mapped<'_, D> {
         &self,
         purpose: Purpose,
         offset_bytes: u64,
-        buf: BytesMut,
+        mut buf: BytesMut,
         admission: impl Admission,
     ) -> RunsRead {
         let mut patience = Patience::default();
@@ -201,15 +205,16 @@ impl<D: BlockDevice> Mapped<'_, D> {
                 Err(error) => return (Err(error), buf),
             };
             let obstacle = {
+                let departures = self.view.head.flat.departures();
                 let routes = self.view.family.routes.load_full();
                 match self.view.runs(&routes, &bytes, false) {
                     Ok(Some(runs)) => {
-                        let (read, buf) = read_runs(&runs, buf, purpose).await;
-                        // As in `Now::may_read`.
-                        return match self.view.is_retired() {
-                            true => (Err(Obstacle::Retired.into_error(self.context.name())), buf),
-                            false => (read, buf),
-                        };
+                        let read;
+                        (read, buf) = read_runs(&runs, buf, purpose).await;
+                        if self.view.still_reads(&routes, &bytes, &runs, departures) {
+                            return (read, buf);
+                        }
+                        continue;
                     }
                     Ok(None) => continue,
                     Err(obstacle) => obstacle,

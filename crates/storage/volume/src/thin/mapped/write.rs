@@ -322,7 +322,9 @@ impl<D: BlockDevice> Mapped<'_, D> {
             blocks.write().await
         };
         let (data, entries) = zip(change.put_runs(&runs), writing_entries).await;
-        family.enter(head, &plan.routes, &entered);
+        if !entered.is_empty() {
+            family.enter(head, &plan.routes, &entered);
+        }
         data.and(entries)
     }
 

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use block::BlockDevice;
 use futures_lite::future::yield_now;
 use pool_device::error::VolumeError;
-use thin_table::Entry;
 
 use super::{Opened, Stage, State, ThinPool, slab_not_served};
 use crate::Volume;
@@ -28,6 +27,28 @@ fn parts_of<D>(slab: &Slab<D>, length: u32) -> impl Iterator<Item = Range<u32>> 
     (0..end)
         .step_by(length as usize)
         .map(move |first| first..end.min(first + length))
+}
+
+/// For each family, its entries in a slab, sorted by chunk. The index takes them several times faster in that order. A key has
+/// the chunk in its high half, and the position in its low half.
+async fn keys_of<D>(slab: &Slab<D>, listing: &[Listing<D>]) -> Vec<Vec<u64>> {
+    let branches = listing.iter().enumerate();
+    let family_of = BTreeMap::from_iter(
+        branches.flat_map(|(at, (_, it))| it.iter().map(move |branch| (*branch, at))),
+    );
+    let mut keys = vec![Vec::new(); listing.len()];
+    for positions in parts_of(slab, POSITIONS_AT_ONCE).filter(|_| !listing.is_empty()) {
+        slab.look(|table| {
+            for (position, entry) in positions.filter_map(|it| Some((it, table.get(it)?))) {
+                if let Some(at) = family_of.get(&entry.point.branch) {
+                    keys[*at].push(u64::from(entry.chunk) << 32 | u64::from(position));
+                }
+            }
+        });
+        yield_now().await;
+    }
+    keys.iter_mut().for_each(|it| it.sort_unstable());
+    keys
 }
 
 impl<D: BlockDevice> State<D> {
@@ -51,6 +72,12 @@ impl<D: BlockDevice> State<D> {
             Stage::Loaded(slab) => Some(slab),
             _ => None,
         }
+    }
+
+    fn is_loading(&self) -> bool {
+        self.slabs
+            .values()
+            .any(|it| matches!(it.stage, Stage::Unread | Stage::Read(_)))
     }
 
     fn set_stage(&mut self, number: u16, stage: Stage<D>) {
@@ -230,30 +257,23 @@ impl<D: BlockDevice> ThinPool<D> {
             let stage = state.slabs.get(&number).map(|it| &it.stage);
             matches!(stage, Some(Stage::Read(it)) if Arc::ptr_eq(it, &slab))
         };
-        let branches = listing
-            .iter()
-            .enumerate()
-            .flat_map(|(at, (_, it))| it.iter().map(move |branch| (*branch, at)));
-        let family_of = BTreeMap::from_iter(branches);
-        for positions in parts_of(&slab, POSITIONS_AT_ONCE).filter(|_| !listing.is_empty()) {
-            let mut found: Vec<Vec<(u32, Entry)>> = vec![Vec::new(); listing.len()];
-            slab.look(|table| {
-                for (position, entry) in positions.filter_map(|it| Some((it, table.get(it)?))) {
-                    if let Some(at) = family_of.get(&entry.point.branch) {
-                        found[*at].push((position, entry));
+        for ((family, branches), keys) in listing.iter().zip(keys_of(&slab, &listing).await) {
+            // Without any entry too, the family has to give the slab its places.
+            let parts = keys.chunks(POSITIONS_AT_ONCE as usize / 2);
+            for keys in parts.chain(keys.is_empty().then_some(&[][..])) {
+                let positions = keys.iter().map(|key| *key as u32);
+                let entries = slab.look(|table| {
+                    Vec::from_iter(positions.filter_map(|it| Some((it, table.get(it)?))))
+                });
+                {
+                    let state = self.state.lock();
+                    if !is_present(&state) {
+                        return Err(replaced());
                     }
-                }
-            });
-            {
-                let state = self.state.lock();
-                if !is_present(&state) {
-                    return Err(replaced());
-                }
-                for ((family, branches), entries) in listing.iter().zip(found) {
                     family.absorb(&slab, branches, entries);
                 }
+                yield_now().await;
             }
-            yield_now().await;
         }
         let mut state = self.state.lock();
         if !is_present(&state) {
@@ -333,15 +353,18 @@ impl<D: BlockDevice> ThinPool<D> {
     /// The slabs that [`ThinPool::tidy_slab`] has work in.
     pub fn slabs_with_work(&self) -> Vec<u16> {
         let state = self.state.lock();
+        let may_check = !state.is_loading();
+        let has_work =
+            |slab: &Arc<Slab<D>>| slab.is_untidy() || (may_check && slab.has_unchecked_copies());
         let numbers = state.slabs.keys().copied();
         numbers
-            .filter(|it| state.loaded(*it).is_some_and(|slab| slab.is_untidy()))
+            .filter(|it| state.loaded(*it).is_some_and(has_work))
             .collect()
     }
 
     /// One step of work on a slab. It rewrites table blocks whose write has failed, frees erased slots whose I/O has ended, and
-    /// deallocates free slots where the devices can. Returns whether there is more to do. That may be only to wait for I/O, so
-    /// the step then pauses for a moment.
+    /// deallocates free slots where the devices can. Once all tables are read, it also checks the other copies of a mirrored
+    /// table. Returns whether there is more to do. That may be only to wait for I/O, so the step then pauses for a moment.
     ///
     /// # Errors
     /// [`VolumeError`], if the slab fails. The step can be repeated.
@@ -350,7 +373,14 @@ impl<D: BlockDevice> ThinPool<D> {
             return Ok(false);
         };
         slab.tidy().await?;
-        Ok(slab.is_untidy())
+        if slab.is_untidy() {
+            return Ok(true);
+        }
+        let may_check = !self.state.lock().is_loading();
+        match may_check && slab.has_unchecked_copies() {
+            true => slab.check_copies().await.map(|()| true),
+            false => Ok(false),
+        }
     }
 
     /// The branches that have entries in a slab, and are unknown or do not list it.

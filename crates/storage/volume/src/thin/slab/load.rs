@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use block::join::{boxed, join_all};
@@ -22,6 +23,10 @@ use crate::{Layer, Volume, Writer};
 
 /// A table is read and formatted in pieces of this many blocks.
 const PIECE_BLOCKS: u32 = 256;
+
+/// The other copies of a table are checked in steps of this many blocks, with this pause after each.
+const CHECKED_BLOCKS: u32 = 64;
+const CHECK_PAUSE: Duration = Duration::from_millis(10);
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
@@ -153,6 +158,7 @@ impl<D: BlockDevice> Slab<D> {
             volume: ArcSwap::new(volume),
             flushes: Flushes::default(),
             is_unsettled: AtomicBool::new(false),
+            unchecked_from: AtomicU32::new(u32::MAX),
             state: Mutex::new(State {
                 slots: Slots::of(&table, !signals.keeps(Rule::NoSlotIsZeroedAtFirst)),
                 table,
@@ -216,6 +222,57 @@ impl<D: BlockDevice> Slab<D> {
                 "copies of a slab's table that were older or damaged have been rewritten"
             );
         }
-        Ok(Slab::new(volume, table, signals))
+        let is_mirrored = volume.record().plexes.len() > 1;
+        let slab = Slab::new(volume, table, signals);
+        slab.unchecked_from
+            .store(if is_mirrored { 0 } else { u32::MAX }, SeqCst);
+        Ok(slab)
+    }
+
+    pub(in crate::thin) fn has_unchecked_copies(&self) -> bool {
+        self.unchecked_from.load(SeqCst) < self.geometry.blocks()
+    }
+
+    /// Reads the next blocks of the table from every copy, and rewrites those that are damaged in any. Otherwise the damage would
+    /// stay unnoticed until that copy is the last one.
+    pub(in crate::thin) async fn check_copies(&self) -> Result<(), VolumeError> {
+        let (volume, header) = (self.volume.load_full(), self.look(|table| *table.header()));
+        let first = self.unchecked_from.load(SeqCst).min(self.geometry.blocks());
+        let blocks = first..self.geometry.blocks().min(first + CHECKED_BLOCKS);
+        let mut damaged = BTreeSet::new();
+        for table in self.geometry.table_offsets() {
+            let at = table + u64::from(first) * BLOCK;
+            for copy in volume
+                .read_each_copy(at, blocks.len() * BLOCK_BYTES)
+                .await?
+            {
+                match copy {
+                    Ok(copy) => {
+                        let all = blocks.clone().zip(copy.chunks(BLOCK_BYTES));
+                        damaged.extend(
+                            all.filter(|(block, it)| !header.has_intact(*block, it))
+                                .map(|it| it.0),
+                        );
+                    }
+                    Err(error) if error.is_outage() || error.is_hang() => return Err(error),
+                    Err(_) => damaged.extend(blocks.clone()),
+                }
+            }
+        }
+        if !damaged.is_empty() {
+            tracing::warn!(
+                slab = self.number,
+                blocks = damaged.len(),
+                "a copy of a slab's table is damaged, and is rewritten"
+            );
+            for block in damaged {
+                self.state.lock().blocks[block as usize].changed += 1;
+                self.write_block(block).await?;
+            }
+            self.flush().await?;
+        }
+        self.unchecked_from.store(blocks.end, SeqCst);
+        self.signals.clock.sleep(CHECK_PAUSE).await;
+        Ok(())
     }
 }

@@ -9,7 +9,7 @@ pub(super) mod slots;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 
 use arc_swap::ArcSwap;
 use block::join::{boxed, join_all};
@@ -35,6 +35,8 @@ pub(super) struct Slab<D> {
     flushes: Flushes,
     /// There are failed blocks. Every write reads it.
     is_unsettled: AtomicBool,
+    /// The blocks of the table from this one on have been read from only one copy of a mirrored slab.
+    unchecked_from: AtomicU32,
     state: Mutex<State>,
     block_written: Event,
 }
