@@ -16,7 +16,7 @@ const SHORT_LIMIT: Duration = Duration::from_secs(900);
 
 /// The run inside `cargo xtask test` goes through the histories that once broke something and so many others, the same
 /// ones each time: it fails for what was changed, not for what chance finds. Chance belongs to `cargo xtask sim`.
-const SHORT: &[&str] = &["--kept", "--histories=30"];
+const SHORT: &[&[&str]] = &[&["--kept", "--histories=30"], &["--thin", "--histories=24"]];
 const SHORT_RACES: &[&[&str]] = &[
     &["--domains", "--histories=4000"],
     &["--domains", "--nodes", "--histories=1000"],
@@ -25,6 +25,7 @@ const SHORT_RACES: &[&[&str]] = &[
 /// A run with one of these is about something else than everything.
 const PARTS: &[&str] = &[
     "--domains",
+    "--thin",
     "--histories",
     "--replay",
     "--plant",
@@ -123,7 +124,7 @@ pub fn run(passed: &Passed) -> Result<()> {
 /// # Errors
 /// When a promise was broken; the message says how to replay it.
 pub fn short_run(seed: Option<u64>) -> Result<String> {
-    short(seed, SHORT)
+    each_short(seed, SHORT)
 }
 
 /// Races of fence domains for less than half a minute.
@@ -131,7 +132,11 @@ pub fn short_run(seed: Option<u64>) -> Result<String> {
 /// # Errors
 /// As for [`short_run`].
 pub fn short_races(seed: Option<u64>) -> Result<String> {
-    let words: Result<Vec<String>> = SHORT_RACES.iter().map(|run| short(seed, run)).collect();
+    each_short(seed, SHORT_RACES)
+}
+
+fn each_short(seed: Option<u64>, runs: &[&[&str]]) -> Result<String> {
+    let words: Result<Vec<String>> = runs.iter().map(|run| short(seed, run)).collect();
     Ok(words?.join("; "))
 }
 

@@ -23,6 +23,7 @@ mod parts;
 mod pinned;
 mod plan;
 mod process_cost;
+mod qcow2;
 mod release;
 mod reservations;
 mod servers;
@@ -33,6 +34,7 @@ mod subjects;
 mod table;
 mod targets;
 mod tenants;
+mod thin;
 mod volumes;
 mod web;
 
@@ -95,7 +97,7 @@ struct Arguments {
     /// An optimized build of the last release for the part `release`, which otherwise builds it from the repository's history
     #[arg(long, value_name = "PATH")]
     released: Option<PathBuf>,
-    /// Divide sizes and numbers of volumes by this, to try the parts `busy`, `failover`, `large` and `release`
+    /// Divide sizes and numbers of volumes by this, to try the parts `thin`, `busy`, `failover`, `large` and `release`
     #[arg(long, value_name = "FACTOR", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     shrink: u64,
     /// The folder with SPDK's programs `iscsi_tgt`, `nvmf_tgt` and `spdk_nvme_perf`
@@ -327,6 +329,7 @@ fn measure(arguments: &Arguments, part: Part, disk: &Path, binary: &Path) -> Res
         Part::Memory => memory::measure(memory, binary, baseline),
         Part::Servers => servers::measure(disk, binary, plan),
         Part::Snapshots => snapshots::measure(disk, binary, plan),
+        Part::Thin => thin::measure(memory, disk, binary, spdk, plan),
         Part::Moves => volumes::moves::measure(disk, binary, &plan.at_most(3)),
         Part::Conditions => conditions::measure(memory, binary, many, plan),
         Part::Cores => cores::measure(memory, binary, plan),

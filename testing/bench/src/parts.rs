@@ -25,6 +25,8 @@ pub enum Part {
     Servers,
     /// Volumes with snapshots, compared with volumes without, with qcow2 and with dd
     Snapshots,
+    /// Thin volumes, compared with thick ones, with SPDK (--spdk) and with qcow2
+    Thin,
     /// Migration, new copies and resynchronization compared with dd, and the effect of a migration on a client
     Moves,
     /// The cost of digests, many sessions, many volumes and a large volume
@@ -81,6 +83,7 @@ impl Part {
             Self::Direct
             | Self::Servers
             | Self::Snapshots
+            | Self::Thin
             | Self::Moves
             | Self::Network
             | Self::Layer
@@ -98,7 +101,12 @@ impl Part {
     pub fn uses_spdk(self) -> bool {
         matches!(
             self,
-            Self::Cached | Self::Direct | Self::Reservations | Self::Fence | Self::Nvme
+            Self::Cached
+                | Self::Direct
+                | Self::Reservations
+                | Self::Fence
+                | Self::Nvme
+                | Self::Thin
         )
     }
 }

@@ -12,12 +12,12 @@ use tools::process::{command, run_within};
 
 use super::load::{self, Subject};
 use super::plan::Plan;
+use super::qcow2;
 use super::session::{Pattern, Session};
 use super::table::{Bar, Row};
 use super::volumes::{add_direct_device, create_volume};
 
 const VOLUME_MIB: u64 = 512;
-const CHUNK_BYTES: u64 = 64 << 10;
 /// The device is sparse. It has room for the volume whose size must not matter.
 const DEVICE_MIB: u64 = 11 << 20;
 const LIMIT: Duration = Duration::from_secs(600);
@@ -251,18 +251,9 @@ impl World<'_> {
         };
         let mut rows = Vec::new();
         for (depth, bar) in [(1, 1.5), (32, 3.0)] {
-            let count = 500;
             let qcow2 = || {
-                self.tool("qemu-img", "snapshot -c s sent.qcow2")?;
-                let bench = format!(
-                    "bench -w -t directsync -f qcow2 -s 4096 -S {CHUNK_BYTES} -c {count} -d {depth} sent.qcow2"
-                );
-                let said = self.tool("qemu-img", &bench)?;
-                let time = said
-                    .split("completed in ")
-                    .nth(1)
-                    .and_then(|rest| rest.split(' ').next()?.parse::<f64>().ok());
-                Ok(f64::from(count) / time.with_context(|| said.clone())?)
+                qcow2::qemu_img(self.folder, "snapshot -c s sent.qcow2")?;
+                qcow2::first_writes(self.folder, "sent.qcow2", 500, depth)
             };
             let measure = format!("first 4 KiB writes after a snapshot, depth {depth}, IOPS");
             rows.push(self.plan.compare(

@@ -68,6 +68,24 @@ impl Spdk {
     /// # Errors
     /// When it does not start.
     pub fn iscsi(folder: &Path, programs: &Path, disks: &[Disk]) -> Result<Self> {
+        Self::iscsi_on(folder, programs, disks, None)
+    }
+
+    /// Starts `iscsi_tgt` with one thin logical volume on `disk`. SPDK must be built with its module `bdev_lvol`.
+    ///
+    /// # Errors
+    /// When it does not start.
+    pub fn thin_volume(folder: &Path, programs: &Path, disk: Disk, size_mib: u64) -> Result<Self> {
+        Self::iscsi_on(folder, programs, &[disk], Some(size_mib))
+    }
+
+    /// With `thin_mib`, each LUN is a thin logical volume of that size on its disk.
+    fn iscsi_on(
+        folder: &Path,
+        programs: &Path,
+        disks: &[Disk],
+        thin_mib: Option<u64>,
+    ) -> Result<Self> {
         let portal = loopback_portals(1)?[0];
         let address = json!({"host": portal.ip().to_string(), "port": portal.port().to_string()});
         let pools = json!({
@@ -85,10 +103,22 @@ impl Spdk {
             ),
         ];
         for index in 0..disks.len() {
-            let (name, disk) = (
+            let (name, mut disk) = (
                 target_name(index / LUNS_OF_A_TARGET),
                 format!("Disk{index}"),
             );
+            if let Some(size_mib) = thin_mib {
+                let store = format!("Store{index}");
+                calls.push(call(
+                    "bdev_lvol_create_lvstore",
+                    json!({"bdev_name": disk, "lvs_name": store, "clear_method": "none"}),
+                ));
+                calls.push(call(
+                    "bdev_lvol_create",
+                    json!({"lvs_name": store, "lvol_name": "thin", "size_in_mib": size_mib, "thin_provision": true}),
+                ));
+                disk = format!("{store}/thin");
+            }
             calls.push(match index % LUNS_OF_A_TARGET {
                 0 => call(
                     "iscsi_create_target_node",

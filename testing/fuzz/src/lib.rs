@@ -16,6 +16,7 @@ mod nvme_queue;
 mod parameters;
 mod private_region;
 mod stream;
+mod thin_table;
 
 /// It must not panic, hang or want much memory, whatever the bytes.
 pub type Target = fn(&[u8]);
@@ -35,6 +36,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("parameters", parameters::run),
     ("private_region", private_region::run),
     ("stream", stream::run),
+    ("thin_table", thin_table::run),
 ];
 
 #[cfg(test)]

@@ -1,12 +1,14 @@
 //! Simulations: histories that follow from a seed, run by the hundred thousand, in which every promise is checked.
 //!
 //! - [`volumes`]: the volume manager on simulated disks, with clients, an operator, disks in trouble and crashes.
+//! - [`thin`]: thin volumes with their snapshots and clones, compared with a shadow copy after crashes.
 //! - [`domains`]: races between the members of fence domains; small clusters also exhaustively.
 //! - [`Search`] runs them; `cargo xtask sim` is its command line.
 #![forbid(unsafe_code)]
 
 pub mod domains;
 mod search;
+pub mod thin;
 pub mod volumes;
 
 pub use search::{Failure, Search, Simulation};

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, ValueEnum};
 use simulation::domains::Races;
+use simulation::thin::Thin;
 use simulation::volumes::kept::KEPT;
 use simulation::volumes::{TRACE, Volumes};
 use simulation::{Search, Simulation};
@@ -18,7 +19,7 @@ const RACES: u64 = 100_000;
 #[command(
     name = "cargo xtask sim",
     about = "Histories that follow from a seed: the volume manager on simulated disks, or races of fence domains",
-    after_help = "Without --domains, --histories, --replay and --plant, the unit tests of the volume manager and of reservations run first, \
+    after_help = "Without --domains, --thin, --histories, --replay and --plant, the unit tests of the volume manager and of reservations run first, \
         with all their seeds.\n\n--machines simulates two servers and a witness instead; see --machines --help."
 )]
 struct Arguments {
@@ -28,6 +29,9 @@ struct Arguments {
     /// Members with the real node, which take more time, with --domains
     #[arg(long, requires = "domains")]
     nodes: bool,
+    /// Thin volumes with their snapshots and clones, instead of thick ones
+    #[arg(long, conflicts_with_all = ["domains", "kept"])]
+    thin: bool,
     /// Go on until so many crashes were made, opened and checked; by default 100,000, or all of --histories
     #[arg(long, conflicts_with = "domains")]
     crash_points: Option<u64>,
@@ -105,6 +109,9 @@ impl Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    TRACE.store(arguments.trace, std::sync::atomic::Ordering::SeqCst);
+    let all = arguments.histories.map_or(CRASH_POINTS, |_| u64::MAX);
+    let crash_points = arguments.crash_points.unwrap_or(all);
     let right = if arguments.domains {
         let races = Races {
             nodes: arguments.nodes,
@@ -112,12 +119,20 @@ fn main() -> ExitCode {
             trace: arguments.trace,
         };
         arguments.run(&races, Vec::new(), arguments.histories.or(Some(RACES)))
+    } else if arguments.thin {
+        let plant = arguments.plant();
+        arguments.run(
+            &Thin {
+                plant,
+                crash_points,
+            },
+            Vec::new(),
+            arguments.histories,
+        )
     } else {
-        TRACE.store(arguments.trace, std::sync::atomic::Ordering::SeqCst);
-        let all = arguments.histories.map_or(CRASH_POINTS, |_| u64::MAX);
         let volumes = Volumes {
             plant: arguments.plant(),
-            crash_points: arguments.crash_points.unwrap_or(all),
+            crash_points,
         };
         let kept = if arguments.kept { KEPT } else { &[] };
         let kept = kept.iter().map(|kept| kept.seed).collect();

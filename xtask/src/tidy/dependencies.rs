@@ -42,7 +42,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("private_region", "block page_store pool_config pool_device reservation"),
     ("volume", "block buffers job_engine page_store pool_config pool_device private_region thin_table"),
     ("volume_manager", "block figures iscsi_name job_engine page_store pool_config pool_device pool_model private_region \
-        reservation volume"),
+        reservation thin_table volume"),
     // management
     ("api", "fencing iscsi_name nvme pool_model reservation"),
     ("client", "api host tls"),

@@ -3,6 +3,7 @@
 //! The volume manager produces them, and the API carries them. With this crate between the two, a client needs no volume manager.
 #![forbid(unsafe_code)]
 
+pub mod check;
 mod device;
 mod events;
 mod human_size;

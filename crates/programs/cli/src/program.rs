@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use api::failure::Failure;
 use api::model::PoolRecovery;
+use api::model::check::{DeviceSector, PoolCheck};
 use api::serve::ServeArgs;
 use host::output::Output;
 
@@ -25,6 +26,15 @@ pub trait Program: Sync {
         direct: bool,
         secret_file: Option<&Path>,
     ) -> Result<Box<dyn Recovery>, Failure>;
+
+    /// Reads the tables of a pool that is not served, and says what each of `sectors` holds.
+    fn check_pool(
+        &self,
+        paths: &[PathBuf],
+        direct: bool,
+        secret_file: Option<&Path>,
+        sectors: Vec<DeviceSector>,
+    ) -> Result<PoolCheck, Failure>;
 
     /// The normal form of a disk address like `iscsi://...`; `None` for a file or block device.
     fn disk_address(&self, path: &Path) -> Result<Option<String>, Failure>;

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use api::failure::Failure;
 use api::model::PoolRecovery;
+use api::model::check::{DeviceSector, PoolCheck};
 use api::serve::ServeArgs;
 use cli::demo::DemoArgs;
 use cli::{Program, Recovery};
@@ -31,6 +32,16 @@ impl Program for Ringfence {
     ) -> Result<Box<dyn Recovery>, Failure> {
         let offline = Offline::look(paths, from, direct, secret_file)?;
         Ok(Box::new(OfflineRecovery(offline)))
+    }
+
+    fn check_pool(
+        &self,
+        paths: &[PathBuf],
+        direct: bool,
+        secret_file: Option<&Path>,
+        sectors: Vec<DeviceSector>,
+    ) -> Result<PoolCheck, Failure> {
+        daemon::recovery::check::run(paths, direct, secret_file, sectors)
     }
 
     fn disk_address(&self, path: &Path) -> Result<Option<String>, Failure> {

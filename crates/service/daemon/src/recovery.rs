@@ -1,5 +1,6 @@
 //! Recovering a pool without a daemon: there is none while the pool cannot be opened.
 
+pub mod check;
 pub(crate) mod server;
 
 use std::path::{Path, PathBuf};
@@ -37,37 +38,7 @@ impl Offline {
         direct: bool,
         secret_file: Option<&Path>,
     ) -> Result<Self, Failure> {
-        let config = reactor::Config {
-            reactors: 1,
-            ..reactor::Config::default()
-        };
-        let runtime = Runtime::start(&config)
-            .map_err(|error| Failure::failed(format!("no reactor can be started: {error}")))?;
-        // No daemon runs for the pool: whatever has its disks over the network is not to be thrown out.
-        let server = Server {
-            machine: rustix::system::uname()
-                .nodename()
-                .to_string_lossy()
-                .into_owned(),
-            boot: boot_id()?,
-            daemon: Uuid::new_v4(),
-        };
-        let opener = Opener::new(runtime.reactors(), &server);
-        let deadline = Instant::now() + patience::PATIENCE;
-        let mut sources = Vec::new();
-        for path in paths {
-            let entry = Entry {
-                path: path.clone(),
-                direct,
-                secret_file: secret_file.map(Path::to_owned),
-                unsettled: true,
-            };
-            let device = patience::until(deadline, || opener.open(&entry))?;
-            sources.push(DeviceSource {
-                path: path.display().to_string(),
-                device: Arc::new(device),
-            });
-        }
+        let (runtime, sources) = open_devices(paths, direct, secret_file, Opener::open)?;
         let from = from.map(|path| path.display().to_string());
         let recovery = on_reactor(handle(&runtime), move || async move {
             Recovery::survey(sources, from.as_deref(), reactor::clock()).await
@@ -109,6 +80,47 @@ impl Offline {
         runtime.shutdown();
         done
     }
+}
+
+/// Starts a reactor, and opens devices for a command that works without a daemon.
+fn open_devices(
+    paths: &[PathBuf],
+    direct: bool,
+    secret_file: Option<&Path>,
+    open: fn(&Opener, &Entry) -> Result<Disk, Failure>,
+) -> Result<(Runtime, Vec<DeviceSource<Disk>>), Failure> {
+    let config = reactor::Config {
+        reactors: 1,
+        ..reactor::Config::default()
+    };
+    let runtime = Runtime::start(&config)
+        .map_err(|error| Failure::failed(format!("no reactor can be started: {error}")))?;
+    // A new identity, so that no login ends the session of a daemon that has the disk.
+    let server = Server {
+        machine: rustix::system::uname()
+            .nodename()
+            .to_string_lossy()
+            .into_owned(),
+        boot: boot_id()?,
+        daemon: Uuid::new_v4(),
+    };
+    let opener = Opener::new(runtime.reactors(), &server);
+    let deadline = Instant::now() + patience::PATIENCE;
+    let mut sources = Vec::new();
+    for path in paths {
+        let entry = Entry {
+            path: path.clone(),
+            direct,
+            secret_file: secret_file.map(Path::to_owned),
+            unsettled: true,
+        };
+        let device = patience::until(deadline, || open(&opener, &entry))?;
+        sources.push(DeviceSource {
+            path: path.display().to_string(),
+            device: Arc::new(device),
+        });
+    }
+    Ok((runtime, sources))
 }
 
 fn handle(runtime: &Runtime) -> &Handle {

@@ -79,6 +79,14 @@ impl Opener {
         opened
     }
 
+    /// As [`Opener::open`], for a caller that only reads. A file or block device is opened read-only.
+    pub fn open_read_only(&self, entry: &Entry) -> Result<Disk, Failure> {
+        match address(&entry.path)? {
+            Some(_) => self.open(entry),
+            None => self.open_file(entry, FileDevice::open_read_only),
+        }
+    }
+
     /// Records why the device at `path` could not be opened or found, or that it could.
     pub fn note(&self, path: &Path, failure: Option<&Failure>) {
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
@@ -111,7 +119,7 @@ impl Opener {
             )),
             Some(Address::Iscsi(address)) => self.open_over_network(address, entry),
             Some(Address::Rbd(address)) => self.open_image(address, entry),
-            None => self.open_file(&entry.path, entry.direct),
+            None => self.open_file(entry, FileDevice::open),
         }
     }
 
@@ -191,13 +199,17 @@ impl Opener {
         ))
     }
 
-    fn open_file(&self, path: &Path, direct: bool) -> Result<Disk, Failure> {
-        let caching = if direct {
+    fn open_file(
+        &self,
+        Entry { path, direct, .. }: &Entry,
+        open: fn(&Path, OpenOptions) -> Result<FileDevice, OpenError>,
+    ) -> Result<Disk, Failure> {
+        let caching = if *direct {
             Caching::Direct
         } else {
             Caching::PageCache
         };
-        FileDevice::open(path, OpenOptions { caching })
+        open(path, OpenOptions { caching })
             .map(|file| Disk::file(file, Arc::clone(&self.shared_pool)))
             .map_err(|error| explain(path, &error))
     }

@@ -1,5 +1,6 @@
 //! The pause of guests when a server dies in a large pool, compared with a pool of one volume.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -27,7 +28,7 @@ const VOLUME_MIB: u64 = 4096;
 const SNAPSHOTS: u64 = 25;
 const CHUNK_BLOCKS: u64 = 128;
 /// The longest WRITE SAME that the target announces.
-const WRITE_SAME_BLOCKS: u32 = 1 << 16;
+pub(super) const WRITE_SAME_BLOCKS: u32 = 1 << 16;
 const PACE: Duration = Duration::from_millis(10);
 
 /// Measures the death of the standby, and the first write after a failover.
@@ -127,16 +128,7 @@ fn first_write(mut pools: [Pool; 2], plan: &Plan) -> Result<[Row; 2]> {
         let chunk = chunks.next().unwrap_or_default();
         let begun = Instant::now();
         pool.kill_head()?;
-        // The new server refuses logins, and then commands, until it is ready.
-        while let Err(error) =
-            connect(pool, lun, 1).and_then(|mut session| write_chunk(&mut session, lun, chunk))
-        {
-            ensure!(
-                begun.elapsed() < LIMIT,
-                "no write succeeds after the failover: {error:#}"
-            );
-            std::thread::sleep(PACE);
-        }
+        write_until_served(pool, lun, chunk)?;
         let taken = begun.elapsed();
         pool.start_standby()?;
         pool.wait_until_well()?;
@@ -178,13 +170,7 @@ fn fill_table(pool: &Pool, lun: Lun, size_mib: u64) -> Result<()> {
     for number in 1..=SNAPSHOTS {
         let mut session = connect(pool, lun, 1)?;
         for block in (0..size_blocks).step_by(WRITE_SAME_BLOCKS as usize) {
-            // WRITE SAME(16), without UNMAP: nothing is saved for a hole that is unmapped.
-            let mut cdb = [0; 16];
-            cdb[0] = 0x93;
-            cdb[2..10].copy_from_slice(&block.to_be_bytes());
-            let length_blocks = u32::try_from(size_blocks - block)?.min(WRITE_SAME_BLOCKS);
-            cdb[10..14].copy_from_slice(&length_blocks.to_be_bytes());
-            session.command(lun, &cdb, Bytes::from_static(&[0; 512]), 0)?;
+            write_zeroes(&mut session, lun, block..size_blocks)?;
         }
         let (snapshot, earlier) = (format!("data@s{number}"), format!("s{}", number - 1));
         head.cli_ok(&["snapshot", "create", &snapshot])?;
@@ -198,7 +184,34 @@ fn fill_table(pool: &Pool, lun: Lun, size_mib: u64) -> Result<()> {
     Ok(())
 }
 
-fn connect(pool: &Pool, lun: Lun, guest: u8) -> Result<Session> {
+/// Writes zeroes to the first [`WRITE_SAME_BLOCKS`] of `blocks`. It does not unmap them, because a hole has no entry in a table.
+pub(super) fn write_zeroes(session: &mut Session, lun: Lun, blocks: Range<u64>) -> Result<()> {
+    // WRITE SAME(16).
+    let mut cdb = [0; 16];
+    cdb[0] = 0x93;
+    cdb[2..10].copy_from_slice(&blocks.start.to_be_bytes());
+    let length_blocks = (blocks.end - blocks.start).min(WRITE_SAME_BLOCKS.into());
+    cdb[10..14].copy_from_slice(&u32::try_from(length_blocks)?.to_be_bytes());
+    session.command(lun, &cdb, Bytes::from_static(&[0; 512]), 0)?;
+    Ok(())
+}
+
+/// Repeats a write until it succeeds. A new server refuses logins, and then commands, until it is ready.
+pub(super) fn write_until_served(pool: &Pool, lun: Lun, chunk: u64) -> Result<()> {
+    let begun = Instant::now();
+    while let Err(error) =
+        connect(pool, lun, 1).and_then(|mut session| write_chunk(&mut session, lun, chunk))
+    {
+        ensure!(
+            begun.elapsed() < LIMIT,
+            "no write succeeds after the failover: {error:#}"
+        );
+        std::thread::sleep(PACE);
+    }
+    Ok(())
+}
+
+pub(super) fn connect(pool: &Pool, lun: Lun, guest: u8) -> Result<Session> {
     let mut session = login(pool.head().portals()[0], pool.head().name(), GUEST, guest)?;
     session.set_timeout(LIMIT);
     session.clear_unit_attentions(lun)?;

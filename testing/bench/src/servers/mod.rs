@@ -5,6 +5,7 @@ mod delay;
 pub mod failover;
 mod lease;
 mod pool;
+pub mod tables;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

@@ -7,9 +7,9 @@
 //! more and check again. Every crash that is followed by an open and a check is a *crash point*.
 
 mod between;
-mod clients;
+pub(crate) mod clients;
 pub mod content;
-mod health;
+pub(crate) mod health;
 mod history;
 mod jobs;
 pub mod kept;
@@ -19,10 +19,10 @@ pub mod owners;
 pub mod plan;
 pub mod register;
 mod scenario;
-mod state;
+pub(crate) mod state;
 mod summary;
 mod verify;
-mod violation;
+pub(crate) mod violation;
 mod volume_model;
 
 pub use history::run;

@@ -48,9 +48,16 @@ pub struct Register {
 impl Default for Register {
     /// Zeroes, durable.
     fn default() -> Self {
+        Register::holding(0)
+    }
+}
+
+impl Register {
+    /// A sector that holds `value` durably.
+    pub fn holding(value: Value) -> Self {
         Register {
             candidates: vec![Candidate {
-                value: 0,
+                value,
                 id: 0,
                 begun: 0,
                 ended: Some(0),
@@ -72,6 +79,13 @@ pub struct Allowed {
     at: Moment,
     quiet: bool,
     values: Vec<Value>,
+}
+
+impl Allowed {
+    /// The values, without those of writes that begin during the read.
+    pub fn values(&self) -> &[Value] {
+        &self.values
+    }
 }
 
 impl Register {

@@ -46,11 +46,15 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
+        write!(
             f,
-            "{} crash points in {} histories, {} comparisons of healed plexes, {} s of virtual time",
-            self.crash_points, self.episodes, self.comparisons, self.virtual_seconds
+            "{} crash points in {} histories, ",
+            self.crash_points, self.episodes
         )?;
+        if self.comparisons > 0 {
+            write!(f, "{} comparisons of healed plexes, ", self.comparisons)?;
+        }
+        writeln!(f, "{} s of virtual time", self.virtual_seconds)?;
         writeln!(
             f,
             "{:<22} {:>10} {:>10} {:>14}",

@@ -164,7 +164,15 @@ impl FileDevice {
     /// # Errors
     /// [`OpenError`].
     pub fn open(path: &Path, options: OpenOptions) -> Result<Self, OpenError> {
-        open::open(path, options)
+        open::open(path, options, true)
+    }
+
+    /// As [`FileDevice::open`], but every change fails. The file or block device may be read-only.
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub fn open_read_only(path: &Path, options: OpenOptions) -> Result<Self, OpenError> {
+        open::open(path, options, false)
     }
 
     /// Whether an operation is done by a thread of the device. A ring has few threads, which all files share: what may

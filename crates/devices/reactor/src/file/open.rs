@@ -28,12 +28,17 @@ const STARTING_PATIENCE: Duration = Duration::from_millis(500);
 /// Between two of these tries.
 const TRY_AGAIN: Duration = Duration::from_millis(5);
 
-pub(super) fn open(path: &Path, options: OpenOptions) -> Result<FileDevice, OpenError> {
+pub(super) fn open(
+    path: &Path,
+    options: OpenOptions,
+    writes: bool,
+) -> Result<FileDevice, OpenError> {
     let failed = |error: Errno| OpenError::Io {
         path: path.to_owned(),
         source: error.into(),
     };
-    let mut flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK;
+    let access = if writes { OFlags::RDWR } else { OFlags::RDONLY };
+    let mut flags = access | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let (kind, identity) = look_at(path)?;
     descriptor::wait_until_closed(identity, CLOSING_PATIENCE);
     if kind == Kind::Block {
@@ -79,7 +84,7 @@ pub(super) fn open(path: &Path, options: OpenOptions) -> Result<FileDevice, Open
         error => failed(error),
     })?;
     if kind == Kind::Block {
-        check_block_device(&fd, path)?;
+        check_block_device(&fd, path, writes)?;
     }
     let size_bytes = match kind {
         Kind::Regular => u64::try_from(fstat(&fd).map_err(failed)?.st_size).unwrap_or(0),
@@ -93,8 +98,8 @@ pub(super) fn open(path: &Path, options: OpenOptions) -> Result<FileDevice, Open
     // A local file system closes at once; a block device writes back first.
     let slow_to_close = (blocks || kind == Kind::Block).then_some(identity);
     let through = match options.caching {
-        Caching::PageCache => through::open(&fd, kind),
-        Caching::Direct => None,
+        Caching::PageCache if writes => through::open(&fd, kind),
+        Caching::PageCache | Caching::Direct => None,
     };
     let (past_cache, through) = through.unzip();
     let in_memory = condition::is_in_memory(fd.as_fd());
@@ -126,7 +131,7 @@ pub(super) fn open(path: &Path, options: OpenOptions) -> Result<FileDevice, Open
 }
 
 /// What a block device must be able to do.
-fn check_block_device(fd: &OwnedFd, path: &Path) -> Result<(), OpenError> {
+fn check_block_device(fd: &OwnedFd, path: &Path, writes: bool) -> Result<(), OpenError> {
     let path = || path.to_owned();
     let failed = |source: Errno| OpenError::Io {
         path: path(),
@@ -140,7 +145,7 @@ fn check_block_device(fd: &OwnedFd, path: &Path) -> Result<(), OpenError> {
         });
     }
     // It opens for writing all the same, and then refuses each write.
-    if is_read_only(fstat(fd).map_err(failed)?.st_rdev) {
+    if writes && is_read_only(fstat(fd).map_err(failed)?.st_rdev) {
         return Err(OpenError::ReadOnly { path: path() });
     }
     Ok(())

@@ -49,6 +49,7 @@ pub use load::{DeviceLoad, History, HistoryPoint, InitiatorLoad, Load, Rate, Vol
 pub use machine::{Invitation, Link, Machine, MachineRole, Reachability, ServerRecovery};
 pub use overview::{Fencing, FencingInitiator, Impact, Overview, Summary, VolumeSummary};
 pub use pool::{MissingDevice, Pool, PoolRecovery, PoolState, Restore};
+pub use pool_model::check;
 pub use registrants::Registrants;
 pub use repair::{Repair, RepairMode, VolumeRepair, VolumeRepairState, repair_after};
 pub use schedule::{At, Calendar, NewSchedule, Schedule, schedule_period, verify_period};

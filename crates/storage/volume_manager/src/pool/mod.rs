@@ -8,6 +8,7 @@ mod allocated;
 mod capacity;
 mod change;
 mod changed_volumes;
+pub mod check;
 mod checksums;
 mod consistency;
 mod create;

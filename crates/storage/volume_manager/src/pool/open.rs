@@ -384,10 +384,26 @@ pub(super) enum Restart {
     Handover,
 }
 
-/// Reads the label of an offered device.
+/// Flushes an offered device, and reads its label.
 pub(super) async fn read_label<D: BlockDevice>(
     source: DeviceSource<D>,
     clock: Clock,
+) -> (OfferedDevice, Option<Labelled<D>>) {
+    label_of(source, clock, true).await
+}
+
+/// Reads the label of a device that will not be written.
+pub(super) async fn read_label_as_it_is<D: BlockDevice>(
+    source: DeviceSource<D>,
+    clock: Clock,
+) -> (OfferedDevice, Option<Labelled<D>>) {
+    label_of(source, clock, false).await
+}
+
+async fn label_of<D: BlockDevice>(
+    source: DeviceSource<D>,
+    clock: Clock,
+    flushes: bool,
 ) -> (OfferedDevice, Option<Labelled<D>>) {
     let DeviceSource { path, device } = source;
     let unnamed = Device::new(
@@ -398,8 +414,10 @@ pub(super) async fn read_label<D: BlockDevice>(
         clock.clone(),
     );
     let reading = async {
-        // Unflushed writes of an earlier process must be durable before they are trusted.
-        unnamed.first_flush(PATIENCE).await?;
+        if flushes {
+            // Unflushed writes of an earlier process must be durable before they are trusted.
+            unnamed.first_flush(PATIENCE).await?;
+        }
         let reading = pool_device::device::read_label(&unnamed);
         unnamed.in_time(PATIENCE, "read", reading).await?
     };

@@ -1,5 +1,7 @@
 //! Which plexes have a volume's data when some devices are gone for good. A recovery of the pool relies on this.
 
+use std::collections::BTreeMap;
+
 use uuid::Uuid;
 
 use super::log::{Image, Member, State};
@@ -65,6 +67,24 @@ impl<D: BlockDevice> RegionTracker<D> {
         } else {
             Complete::Scattered
         })
+    }
+
+    /// The regions in which each plex has no valid data, according to the logs on the available devices. A volume with one plex
+    /// has none. Nothing is written.
+    ///
+    /// # Errors
+    /// As for [`Self::complete`].
+    pub async fn stale_regions(
+        record: &VolumeRecord,
+        map: &Map,
+        devices: &Devices<D>,
+    ) -> Result<BTreeMap<Uuid, Regions>, VolumeError> {
+        if record.plexes.len() < 2 {
+            return Ok(BTreeMap::new());
+        }
+        let (image, _) = read_image(record, map, devices, geometry_of(record)?).await;
+        let members = image.members.into_iter();
+        Ok(members.map(|it| (it.slot.uuid, it.stale.set)).collect())
     }
 }
 

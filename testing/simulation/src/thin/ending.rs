@@ -1,0 +1,147 @@
+//! The end of a history: the pool recovers, and gives all space back.
+
+use block::simulation::Stop;
+
+use super::check;
+use super::faults::weakness;
+use super::guests::{Change, Guest};
+use super::life::Life;
+use super::operator::Operator;
+use super::plan::Plant;
+use crate::volumes::violation::violation;
+
+/// No guest, operator or fault is active, but copies of the history still crash.
+pub async fn run(life: &Life) {
+    for volume in life.pool.volumes() {
+        let name = &volume.record().name;
+        if name.starts_with("ballast")
+            && let Err(error) = life.pool.volume_delete(name).await
+        {
+            violation(&format!("a full pool does not delete {name}: {error}"));
+        }
+    }
+    life.wait_for("all jobs end", async || weakness(life).await)
+        .await;
+    check::data(life).await;
+    slots_are_at_most(
+        life,
+        "the slots that nobody reads are free",
+        chunks_with_readers(life),
+    )
+    .await;
+
+    each_volume(life, async |guest| {
+        if !guest
+            .change(Change::Write, &(0..guest.all_sectors().end.min(100)))
+            .await
+        {
+            violation(&format!(
+                "v{} refuses a write, although the pool has room",
+                guest.number
+            ));
+        }
+    })
+    .await;
+    for operator in life
+        .numbers()
+        .into_iter()
+        .filter_map(|number| Operator::of(life, number))
+    {
+        if !operator.delete_snapshots().await {
+            violation("a snapshot cannot be deleted");
+        }
+    }
+    check::data(life).await;
+    slots_are_at_most(
+        life,
+        "the slots of deleted snapshots are free",
+        chunks_with_readers(life),
+    )
+    .await;
+
+    let mut is_skipped = life.plan.plant == Some(Plant::KeptChunks);
+    each_volume(life, async |guest| {
+        if !std::mem::take(&mut is_skipped) {
+            guest.change(Change::Unmap, &guest.all_sectors()).await;
+        }
+    })
+    .await;
+    check::data(life).await;
+    // A last chunk that is partial may be zeroed, and not freed.
+    let partial = life
+        .model
+        .borrow()
+        .volumes
+        .values()
+        .filter(|it| it.sectors() % life.plan.chunk_sectors != 0)
+        .count();
+    slots_are_at_most(life, "unmapped chunks are free", partial as u64).await;
+
+    for operator in life
+        .numbers()
+        .into_iter()
+        .filter_map(|number| Operator::of(life, number))
+    {
+        operator.delete().await;
+    }
+    let leftover = async || {
+        if let Some(left) = life.pool.volumes_and_stores().first() {
+            return Some(format!("{} is left", left.record().name));
+        }
+        let (now, before) = (free_bytes(life).await, life.model.borrow().empty_free_bytes);
+        (now != before).then(|| format!("{now} bytes are free, and not {before}"))
+    };
+    life.wait_for("the pool is empty", leftover).await;
+    life.count("emptied pool");
+}
+
+pub async fn free_bytes(life: &Life) -> u64 {
+    life.pool
+        .devices()
+        .list()
+        .await
+        .iter()
+        .map(|device| device.free_bytes)
+        .sum()
+}
+
+async fn each_volume(life: &Life, mut work: impl AsyncFnMut(Guest<'_>)) {
+    for number in life.numbers() {
+        if let Some(volume) = life.volume(number) {
+            work(Guest {
+                life,
+                number,
+                volume: &volume,
+            })
+            .await;
+        }
+    }
+}
+
+/// The slots that the volumes and their snapshots would take if they shared nothing, and every used chunk had one.
+fn chunks_with_readers(life: &Life) -> u64 {
+    let model = life.model.borrow();
+    let chunks = |shadow: &super::shadow::Shadow| {
+        life.chunks_of(&(0..shadow.sectors())).end * (1 + shadow.snapshots.len() as u64)
+    };
+    model.volumes.values().map(chunks).sum()
+}
+
+/// Waits until the keeper has freed all other slots, both in its memory and on the disks.
+async fn slots_are_at_most(life: &Life, what: &str, most: u64) {
+    let obstacle = async || {
+        let slabs = life.pool.thin().slabs();
+        let used: u64 = slabs
+            .iter()
+            .map(|slab| u64::from(slab.slots - slab.free_slots))
+            .sum();
+        if used > most {
+            return Some(format!("{used} slots are used, and not at most {most}"));
+        }
+        let unread_bytes =
+            check::offline(&life.world.after(Stop::Kill, life.chance(0..u64::MAX))).unread_bytes;
+        (unread_bytes > 0)
+            .then(|| format!("nobody reads {unread_bytes} bytes that the tables list"))
+    };
+    life.wait_for(what, obstacle).await;
+}

@@ -1,0 +1,160 @@
+//! Disks that fail, one at a time.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use block::simulation::{Effect, Fault, Operations};
+
+use super::life::{Life, source};
+use crate::volumes::health::weak;
+use crate::volumes::violation::trace;
+
+fn count(life: &Life, kind: &'static str, disk: usize) {
+    trace!("{:?} disk {disk}: {kind}", life.world.time());
+    *life
+        .history
+        .summary
+        .borrow_mut()
+        .faults
+        .entry(kind)
+        .or_default() += 1;
+}
+
+/// What keeps the pool from surviving the loss of any disk, including the jobs that are under way.
+pub async fn weakness(life: &Life) -> Option<String> {
+    if let Some(problem) = weak(&life.pool).await {
+        return Some(problem);
+    }
+    life.pool.volumes_and_stores().iter().find_map(|volume| {
+        let record = volume.record();
+        let mut plexes = record.plexes.iter().enumerate();
+        let is_behind =
+            plexes.any(|(position, plex)| !plex.is_attached() || volume.stale_bytes(position) > 0);
+        let is_busy = record.job.is_some() || record.origin.is_some() || !record.resume.is_empty();
+        (is_behind || is_busy || volume.unsettled_bytes() > 0).then(|| format!("{record:?}"))
+    })
+}
+
+/// Makes disks fail under volumes with two copies.
+pub async fn fail_disks(life: Rc<Life>) {
+    loop {
+        repair(&life).await;
+        if !life.next_turn(100_000).await {
+            return;
+        }
+        if weakness(&life).await.is_some()
+            || life
+                .active
+                .borrow()
+                .values()
+                .any(|kind| kind.starts_with("convert") || *kind == "migrate")
+        {
+            continue;
+        }
+        let disk = life.chance(0..life.plan.disks as u64) as usize;
+        life.model.borrow_mut().failed_disk = Some(disk);
+        let fault = |effect, operations| {
+            life.world.inject(
+                disk,
+                Fault::new(effect).on(operations).times(life.chance(1..4)),
+            )
+        };
+        let (kind, ()) = match life.chance(0..6) {
+            0 => ("dies", life.world.die(disk)),
+            1 => ("hangs", life.world.hang(disk)),
+            2 => (
+                "write errors",
+                fault(Effect::ErrorInPart, Operations::CHANGES),
+            ),
+            3 => ("read errors", fault(Effect::Error, Operations::READS)),
+            4 => ("flush errors", fault(Effect::Error, Operations::FLUSHES)),
+            // The pool may refuse, if a copy has just fallen behind.
+            _ => (
+                "device fail",
+                drop(life.pool.devices().fail(&format!("d{disk}")).await),
+            ),
+        };
+        count(&life, kind, disk);
+        life.doze(if life.rarely(3) { 30_000_000 } else { 500_000 })
+            .await;
+    }
+}
+
+/// Brings the failed disk back as an operator does, and waits until the pool is whole.
+async fn repair(life: &Life) {
+    let Some(disk) = life.model.borrow().failed_disk else {
+        return;
+    };
+    trace!("{:?} disk {disk} works again", life.world.time());
+    life.world.resume(disk);
+    life.world.revive(disk);
+    let obstacle = async || {
+        for device in life.pool.devices().list().await {
+            if device.name == format!("d{disk}")
+                && (device.failed.is_some() || !device.online || !device.present)
+                && let Err(error) = life
+                    .pool
+                    .devices()
+                    .online(&device.name, source(&life.world, disk))
+                    .await
+            {
+                return Some(error.to_string());
+            }
+        }
+        match life.world.going_wrong(disk) {
+            0 => weakness(life).await,
+            count => Some(format!("{count} operations are failing")),
+        }
+    };
+    life.wait_for("the pool is whole again", obstacle).await;
+    life.model.borrow_mut().failed_disk = None;
+}
+
+/// Makes single writes to a slab fail in part, or land late. Half of them are writes of its table.
+pub async fn fail_writes(life: Rc<Life>) {
+    while life.next_turn(200_000).await {
+        let slabs = life
+            .pool
+            .volumes_and_stores()
+            .into_iter()
+            .map(|volume| volume.record());
+        let Some(slab) = life.any_of(slabs.filter(|record| record.is_slab())) else {
+            continue;
+        };
+        let Some(extent) = slab
+            .plexes
+            .first()
+            .and_then(|plex| plex.columns.first()?.extents.first())
+        else {
+            continue;
+        };
+        let devices = life.pool.devices().list().await;
+        let name = devices
+            .iter()
+            .find(|device| device.uuid == extent.device)
+            .map(|device| &device.name[1..]);
+        let Some(disk) = name.and_then(|number| number.parse().ok()) else {
+            continue;
+        };
+        let (kind, effect) = match life.chance(0..3) {
+            0 => (
+                "late write",
+                Effect::Hang(Some(Duration::from_millis(life.chance(10..3_000)))),
+            ),
+            1 => ("write error", Effect::Error),
+            _ => ("partial write", Effect::ErrorInPart),
+        };
+        let length_bytes = if life.rarely(2) {
+            16 << 10
+        } else {
+            extent.length_bytes
+        };
+        let fault = Fault::new(effect).on(Operations::CHANGES).once();
+        life.has_failed_write.set(true);
+        life.world.inject(
+            disk,
+            fault.range(extent.offset_bytes..extent.offset_bytes + length_bytes),
+        );
+        count(&life, kind, disk);
+    }
+}

@@ -1,0 +1,332 @@
+//! One history: its disks, its lives and its crashes.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::{Arc, LazyLock};
+
+use block::simulation::{Effect, Fault, Image, Operations, SimDevice, SimWorld, Stop, Task, spawn};
+use futures_lite::future::or;
+use random::Random;
+use volume_manager::config::Overcommit;
+use volume_manager::label::Areas;
+use volume_manager::pool::thin::ThinSizes;
+use volume_manager::{CreateVolume, DeviceSource, Pool};
+
+use super::life::{History, Life, Model, SECTOR, must, source, sources};
+use super::plan::{Hardship, Plan, Plant};
+use super::{check, ending, faults, guests, operator};
+use crate::Failure;
+use crate::volumes::state::{Counters, boot_id};
+use crate::volumes::violation::trace;
+use crate::volumes::{Summary, content};
+
+const MIB: u64 = 1 << 20;
+/// The copies of a history run on its stack, and an unoptimized build needs much of it.
+const STACK_BYTES: usize = 64 << 20;
+const DISK_BYTES: u64 = 512 * MIB;
+/// So much at each end of a disk has poison. The slabs lie at its start, or in a full pool at its end.
+const POISON_BYTES: u64 = 16 * MIB;
+
+/// A disk that was used before. Its clones share their blocks.
+static POISONED: LazyLock<Image> = LazyLock::new(|| {
+    let mut image = Image::default();
+    let start = Areas::of(DISK_BYTES).map_or(0, |areas| areas.data_offset_bytes);
+    let poison = content::data(content::EARLIER, 0, MIB / SECTOR, 1);
+    // A disk with data in its last MiB would be refused.
+    for start in [start, DISK_BYTES - MIB - POISON_BYTES] {
+        (start..start + POISON_BYTES)
+            .step_by(MIB as usize)
+            .for_each(|at| image.write(at, &poison));
+    }
+    image
+});
+
+/// Runs the history of a seed.
+///
+/// # Errors
+/// [`Failure`] when a rule is broken.
+pub fn run(seed: u64, plant: Option<Plant>) -> Result<Summary, Failure> {
+    let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
+    let running = thread.spawn(move || run_here(seed, plant));
+    let ended = running.ok().and_then(|thread| thread.join().ok());
+    ended.unwrap_or_else(|| {
+        Err(Failure {
+            seed,
+            problem: "its thread has failed".into(),
+        })
+    })
+}
+
+fn run_here(seed: u64, plant: Option<Plant>) -> Result<Summary, Failure> {
+    Failure::catch(seed, || {
+        let mut random = Random::new(seed);
+        let plan = Plan::new(&mut random, plant);
+        trace!("{plan:?}");
+        let summary = RefCell::new(Summary {
+            episodes: 1,
+            ..Summary::default()
+        });
+        let history = Rc::new(History {
+            plan,
+            counters: Counters::default(),
+            summary,
+        });
+        let world = SimWorld::seeded(random.bits());
+        let mut crash = world.run(first_life(&history, &world));
+        for _ in 1..plan.lives {
+            crash = crash.restart(async |life| {
+                start_work(life).await;
+                look(life, plan.looks).await;
+                Crash::of(life)
+            });
+        }
+        crash.restart(async |life| {
+            check_all(life).await;
+            last_life(life).await;
+        });
+        history.summary.take()
+    })
+}
+
+/// Opens a pool and starts its keeper. The boot is always the same, so that a crash removes no keys.
+async fn open(
+    history: &Rc<History>,
+    world: &SimWorld,
+    devices: Vec<DeviceSource<SimDevice>>,
+    model: Model,
+) -> Rc<Life> {
+    let pool = Arc::new(must(
+        "the opening",
+        Pool::open(devices, boot_id(1), world.clock()).await,
+    ));
+    pool.thin().set_sizes(ThinSizes {
+        chunk_bytes: (history.plan.chunk_sectors * SECTOR) as u32,
+        least_slab_bytes: history.plan.slab_bytes,
+        most_slab_bytes: history.plan.slab_bytes,
+        least_spare_bytes: 0,
+    });
+    let keeper = pool.clone();
+    drop(spawn(async move { keeper.keep().await }));
+    if history.plan.has_heartbeat {
+        let pool = pool.clone();
+        drop(spawn(async move { pool.servers().run_heartbeat().await }));
+    }
+    Life::new(history, world, pool, model)
+}
+
+async fn first_life(history: &Rc<History>, world: &SimWorld) -> Crash {
+    let plan = history.plan;
+    let life = open(history, world, Vec::new(), Model::default()).await;
+    for disk in 0..plan.disks {
+        world.add(DISK_BYTES, plan.alignment_bytes);
+        world.swap(disk, POISONED.clone());
+        must(
+            "adding a disk",
+            life.pool
+                .devices()
+                .add(&format!("d{disk}"), source(world, disk))
+                .await,
+        );
+    }
+    must(
+        "allowing overcommit",
+        life.pool
+            .capacity()
+            .set(Some(Overcommit::Unlimited), None)
+            .await,
+    );
+    let free_bytes = ending::free_bytes(&life).await;
+    life.model.borrow_mut().empty_free_bytes = free_bytes;
+    operator::create(&life, true).await;
+    if plan.hardship == Hardship::FullPool {
+        operator::create(&life, true).await;
+        fill_pool(&life).await;
+    }
+    for disk in 0..plan.disks {
+        world.stragglers(disk, plan.stragglers);
+        if plan.has_hard_disks {
+            world.hard_disk(disk, 2_000_000_000);
+        }
+        if plan.plant == Some(Plant::LyingFlush) {
+            world.inject(disk, Fault::new(Effect::Lose).on(Operations::FLUSHES));
+        }
+    }
+    spawn_work(&life);
+    look(&life, plan.looks).await;
+    Crash::of(&life)
+}
+
+/// Leaves a few MiB of each disk free.
+async fn fill_pool(life: &Life) {
+    for device in life.pool.devices().list().await {
+        let ballast = CreateVolume {
+            name: format!("ballast-{}", device.name),
+            size_bytes: (device.free_bytes / MIB - life.chance(7..12)) * MIB,
+            on: vec![device.name.clone()],
+            keys_on: vec![device.name],
+            ..CreateVolume::default()
+        };
+        must("filling the pool", life.pool.volume_create(ballast).await);
+    }
+}
+
+fn spawn_work(life: &Rc<Life>) -> Vec<Task<()>> {
+    let guests = (0..life.plan.guests).map(|_| spawn(guests::run(life.clone())));
+    let operators = (0..life.plan.operators).map(|_| spawn(operator::run(life.clone())));
+    let faults = match life.plan.hardship {
+        Hardship::FailingDisks => Some(spawn(faults::fail_disks(life.clone()))),
+        Hardship::FailingWrites => Some(spawn(faults::fail_writes(life.clone()))),
+        Hardship::None | Hardship::FullPool => None,
+    };
+    guests
+        .chain(operators)
+        .chain(faults)
+        .chain([spawn(guests::change_keys(life.clone()))])
+        .collect()
+}
+
+/// Reads everything after a crash. That makes the crash a crash point.
+async fn check_all(life: &Life) {
+    check::data(life).await;
+    life.history.summary.borrow_mut().crash_points += 1;
+}
+
+/// Sometimes guests begin at once, and meet tables that are not read and copies that still differ.
+async fn start_work(life: &Rc<Life>) {
+    let needs_reading = life
+        .model
+        .borrow()
+        .volumes
+        .values()
+        .any(|it| it.is_rolling_back() || !it.atomics.is_empty());
+    if needs_reading || !life.rarely(3) {
+        check_all(life).await;
+    }
+    spawn_work(life);
+}
+
+async fn last_life(life: &Rc<Life>) {
+    // After a failed write, a volume may need another opening. So those histories end without one.
+    if life.plan.hardship != Hardship::FailingWrites {
+        let tasks = spawn_work(life);
+        look(life, life.plan.looks).await;
+        life.is_ending.set(true);
+        for task in tasks {
+            task.await;
+        }
+    }
+    life.is_ending.set(true);
+    let crashing = async {
+        look(life, life.plan.looks / 2).await;
+        std::future::pending().await
+    };
+    or(Box::pin(ending::run(life)), crashing).await;
+    life.history.summary.borrow_mut().virtual_seconds += life.world.time().as_secs();
+}
+
+/// Waits until just after a write has reached a disk, or for a short time.
+async fn next_moment(life: &Life, most_writes: u64) {
+    match life.rarely(4) {
+        true => life.doze(life.plan.pause_us * 4).await,
+        false => {
+            or(
+                life.world.landings(life.chance(1..most_writes)),
+                life.doze(20_000_000),
+            )
+            .await
+        }
+    }
+}
+
+/// Crashes copies of the history. Now and then all rest, so that the keeper does what it leaves for idle times.
+async fn look(life: &Rc<Life>, looks: u64) {
+    for _ in 0..looks {
+        if life.rarely(if life.is_resting.get() { 4 } else { 25 }) {
+            life.is_resting.set(!life.is_resting.get());
+        }
+        next_moment(life, if life.is_resting.get() { 8 } else { 60 }).await;
+        let second = Crash::of(life).restart(async |copy| {
+            match copy.chance(0..8) {
+                // The second crash interrupts what the first has left to do.
+                0 => next_moment(copy, 10).await,
+                1 | 2 if !life.is_ending.get() => {
+                    start_work(copy).await;
+                    next_moment(copy, 40).await;
+                }
+                _ => {
+                    check_all(copy).await;
+                    return None;
+                }
+            }
+            Some(Crash::of(copy))
+        });
+        if let Some(second) = second {
+            second.restart(async |copy| check_all(copy).await);
+        }
+    }
+    life.is_resting.set(false);
+}
+
+/// The disks and the model right after a crash.
+struct Crash {
+    history: Rc<History>,
+    world: SimWorld,
+    model: Model,
+    stop: Stop,
+}
+
+impl Crash {
+    /// A crash at this moment. The life itself continues.
+    fn of(life: &Life) -> Crash {
+        let stop = if life.rarely(3) {
+            Stop::Kill
+        } else {
+            Stop::PowerCut
+        };
+        let is_forgetful = life.plan.plant == Some(Plant::ForgetfulKill);
+        let world = life.world.after(
+            if is_forgetful { Stop::PowerCut } else { stop },
+            life.chance(0..u64::MAX),
+        );
+        if life.plan.plant.is_none() {
+            (0..world.disks()).for_each(|disk| world.clear_faults(disk));
+        }
+        let mut summary = life.history.summary.borrow_mut();
+        for kind in life.active.borrow().values() {
+            *summary.interrupted.entry(kind).or_default() += 1;
+        }
+        Crash {
+            history: life.history.clone(),
+            world,
+            model: life.model.borrow().clone(),
+            stop,
+        }
+    }
+
+    /// Opens the pool again, and runs the next life.
+    fn restart<T>(self, work: impl AsyncFnOnce(&Rc<Life>) -> T) -> T {
+        let Crash {
+            history,
+            world,
+            mut model,
+            stop,
+        } = self;
+        trace!("{:?} {stop:?} {{", world.time());
+        for shadow in model.volumes.values_mut() {
+            shadow.crash(
+                stop == Stop::PowerCut,
+                [history.counters.tick(), history.counters.tick()],
+            );
+        }
+        if model.failed_disk.is_none() && world.chance(0..16) == 0 {
+            check::offline(&world);
+        }
+        let result = world.run(Box::pin(async {
+            let life = open(&history, &world, sources(&world), model).await;
+            check::records(&life).await;
+            work(&life).await
+        }));
+        trace!("}}");
+        result
+    }
+}

@@ -1,0 +1,56 @@
+//! Thin volumes on simulated disks, compared with a shadow copy that shares no code with them.
+//!
+//! Guests write, zero, unmap, flush and read. Operators take snapshots, clone, roll back, delete, grow, convert and migrate. A
+//! history has several *lives*, each from an opening of the pool to a crash. At random moments a copy of the history crashes too,
+//! and is opened and checked. That is a *crash point*. `docs/simulation.md` lists what must hold.
+
+mod check;
+mod ending;
+mod faults;
+mod guests;
+mod history;
+mod life;
+mod operator;
+mod ownership;
+mod plan;
+mod shadow;
+
+pub use history::run;
+pub use plan::Plant;
+
+use crate::volumes::{Summary, Volumes};
+use crate::{Failure, Simulation};
+
+/// Histories of thin volumes.
+#[derive(Clone, Copy, Debug)]
+pub struct Thin {
+    /// A defect that is built into the test.
+    pub plant: Option<Plant>,
+    /// The number of crash points that is enough.
+    pub crash_points: u64,
+}
+
+impl Simulation for Thin {
+    type Summary = Summary;
+
+    #[inline] // Otherwise the build of the unit tests has to optimize all that this calls.
+    fn run(&self, seed: u64) -> Result<Summary, Failure> {
+        run(seed, self.plant)
+    }
+
+    fn add(all: &mut Summary, one: &Summary) {
+        all.add(one);
+    }
+
+    fn progress(all: &Summary) -> String {
+        Volumes::progress(all)
+    }
+
+    fn is_enough(&self, all: &Summary) -> bool {
+        all.crash_points >= self.crash_points
+    }
+
+    fn replay(&self) -> String {
+        "cargo xtask sim --thin".into()
+    }
+}

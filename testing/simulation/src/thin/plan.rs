@@ -1,0 +1,102 @@
+//! The settings of a history. They follow from its seed.
+
+use random::Random;
+
+/// A defect that is built into the test on purpose. The checks must find it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Plant {
+    /// Flushes succeed and do nothing.
+    LyingFlush,
+    /// A kill loses the unflushed writes, as a power cut does.
+    ForgetfulKill,
+    /// One volume is not unmapped before the used slots are counted.
+    KeptChunks,
+}
+
+/// What a history is about, besides crashes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hardship {
+    /// Nothing: no request may fail.
+    None,
+    /// The pool runs full.
+    FullPool,
+    /// All volumes have two copies, and one disk at a time fails. No guest may notice.
+    FailingDisks,
+    /// Single writes to a slab with one copy fail or hang. Guests may get errors, but no wrong data.
+    FailingWrites,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Plan {
+    pub hardship: Hardship,
+    pub disks: usize,
+    /// The alignment that the disks demand.
+    pub alignment_bytes: usize,
+    /// The disks cannot deallocate.
+    pub has_hard_disks: bool,
+    /// One write in so many takes very long; 0 for none.
+    pub stragglers: u64,
+    /// The counters of the disks advance. Their flushes could hide a missing one, so most histories do without.
+    pub has_heartbeat: bool,
+    pub chunk_sectors: u64,
+    pub slab_bytes: u64,
+    /// Guests use each volume from this sector on. If it is not 0, their chunks lie on both sides of a page of the map.
+    pub first_sector: u64,
+    pub lives: u64,
+    /// The copies that crash during each life.
+    pub looks: u64,
+    pub guests: u64,
+    /// The longest pause of a guest between two requests.
+    pub pause_us: u64,
+    pub operators: u64,
+    /// The most volumes at a time.
+    pub volumes: usize,
+    pub plant: Option<Plant>,
+}
+
+impl Plan {
+    pub fn new(random: &mut Random, plant: Option<Plant>) -> Plan {
+        let hardship = match random.below(8) {
+            _ if plant.is_some() => Hardship::None,
+            0 | 1 => Hardship::FullPool,
+            2 => Hardship::FailingDisks,
+            3 => Hardship::FailingWrites,
+            _ => Hardship::None,
+        };
+        let chunk_sectors = match hardship {
+            // Large chunks fill a slab sooner.
+            Hardship::FullPool => 32,
+            _ => *random.one_of(&[8, 8, 16, 32]),
+        };
+        Plan {
+            hardship,
+            disks: match hardship {
+                Hardship::FailingDisks => 3 + random.index(2),
+                _ => *random.one_of(&[1, 1, 2, 2, 3]),
+            },
+            alignment_bytes: *random.one_of(&[1, 512, 512, 4096]),
+            has_hard_disks: random.one_in(4),
+            stragglers: *random.one_of(&[0, 30, 200]),
+            has_heartbeat: random.one_in(4) && plant.is_none(),
+            chunk_sectors,
+            first_sector: if chunk_sectors == 8 && random.one_in(2) {
+                1018 * 8
+            } else {
+                0
+            },
+            lives: random.within(2..5),
+            looks: random.within(20..60),
+            guests: random.within(1..9),
+            pause_us: *random.one_of(&[300, 3_000, 30_000, 100_000]),
+            operators: random.within(1..3),
+            volumes: 2 + random.index(4),
+            slab_bytes: if hardship == Hardship::FullPool || chunk_sectors == 8 && random.one_in(2)
+            {
+                256 << 10
+            } else {
+                1 << 20
+            },
+            plant,
+        }
+    }
+}
