@@ -13,6 +13,7 @@ use crate::pool::parts::Jobs;
 use crate::pool::placement::keys_wanted_after;
 use block::BlockDevice;
 use job_engine::Outcome;
+use page_store::ReplicaHealth;
 use pool_config::{Job, VolumeRecord};
 use volume::Volume;
 
@@ -109,7 +110,14 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         let region = self.private_region()?;
         let health = region.health_now().await?;
         let members: BTreeSet<Uuid> = health.iter().map(|info| info.uuid).collect();
-        let mut going = go.iter().filter(|uuid| members.contains(*uuid));
+        // Members that cannot be written go first. Otherwise the remaining ones may be no majority.
+        let devices = self.pool.device_view().await;
+        let mut going: Vec<_> = health.iter().filter(|it| go.contains(&it.uuid)).collect();
+        going.sort_by_key(|info| {
+            let is_usable = |device| devices.unusable(device).is_none();
+            info.health == ReplicaHealth::Current && info.device.is_some_and(is_usable)
+        });
+        let mut going = going.into_iter().map(|info| &info.uuid);
         let given_up = |uuid: &&Uuid| record.keys.iter().all(|keys| keys.uuid != **uuid);
         let is_candidate = |uuid: &&Uuid| !given_up(uuid) && !members.contains(*uuid);
         let staying = members.iter().filter(|uuid| !go.contains(uuid)).count();

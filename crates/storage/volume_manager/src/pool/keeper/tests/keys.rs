@@ -332,3 +332,29 @@ fn keys_do_not_need_a_witness_beside_the_only_disk_that_is_not_evacuated() {
         assert_eq!(found.unwrap(), keys(1));
     });
 }
+
+#[test]
+fn a_migration_ends_although_one_of_three_copies_of_the_keys_is_on_a_failed_device() {
+    for (failed, to) in [("d1", "d2"), ("d2", "d1")] {
+        let world = SimWorld::seeded(244);
+        world.run(async {
+            let (pool, events) = pool(&world, &[64; 3]).await;
+            let volume = pool
+                .volume_create(request("v", 4, 1, &["d0"]))
+                .await
+                .unwrap();
+            let region = volume.private_region().unwrap();
+            region.commit(&keys(1)).await.unwrap();
+            pool.devices().fail(failed).await.unwrap();
+            let request = Migrate {
+                to: names(&[to]),
+                ..Migrate::default()
+            };
+            pool.jobs().migrate("v", request).await.unwrap();
+            let is_done = |event: &PoolEvent| matches!(event, PoolEvent::JobDone { .. });
+            event(&world, &events, "done", is_done).await;
+            assert_eq!(region.load().await.unwrap(), keys(1));
+            region.commit(&keys(2)).await.unwrap();
+        });
+    }
+}
