@@ -2,6 +2,7 @@
 
 mod address;
 mod backup;
+mod check;
 mod recover;
 mod repair;
 mod set;
@@ -53,6 +54,8 @@ pub enum PoolCommand {
     /// Manage the pool's IP addresses, which move to the active server
     #[command(subcommand)]
     Address(address::AddressCommand),
+    /// Check the tables of thin volumes in a pool that is not served, and show who reads a sector
+    Check(check::CheckArgs),
     /// Recover the pool from devices that have no majority, when the others are permanently lost
     Recover(recover::RecoverArgs),
     /// Back up the pool's configuration: volumes, identifiers, grants and domains
@@ -203,6 +206,7 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
                 )
             })
         }
+        PoolCommand::Check(args) => check::run(context, args),
         PoolCommand::Recover(args) => recover::run(context, &args),
         PoolCommand::Backup(args) => backup::backup(context, &args),
         PoolCommand::Restore(args) => backup::restore(context, &args),

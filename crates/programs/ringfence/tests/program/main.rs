@@ -41,6 +41,7 @@ mod nvme_hosts;
 mod operator;
 mod overview;
 mod platforms;
+mod pool_check;
 mod quorum;
 mod registrants;
 mod released;

@@ -1,0 +1,41 @@
+//! The checks of thin volumes can fail, and the histories do what they are meant to.
+
+use simulation::thin::{Plant, run};
+
+#[test]
+fn planted_defects_are_found() {
+    for (plant, words) in [
+        (Plant::LyingFlush, "VIOLATION"),
+        (Plant::ForgetfulKill, "reads as write"),
+        (Plant::KeptChunks, "unmapped chunks are free"),
+    ] {
+        let failure = (1..20).find_map(|seed| run(seed, Some(plant)).err());
+        let problem = failure
+            .unwrap_or_else(|| panic!("{plant:?} is not found"))
+            .problem;
+        assert!(problem.contains(words), "{plant:?}: {problem}");
+    }
+}
+
+#[test]
+fn the_histories_reach_every_kind_of_event() {
+    let mut missing = vec![
+        "atomic write",
+        "withdrawn by a fence",
+        "refused by a full pool",
+        "snapshot lost",
+        "clone that shares",
+        "rollback",
+        "grow",
+        "migrate",
+        "emptied pool",
+    ];
+    for seed in 1..200 {
+        let summary = run(seed, None).unwrap_or_else(|failure| panic!("{failure:?}"));
+        missing.retain(|kind| !summary.done.contains_key(kind));
+        if missing.is_empty() {
+            return;
+        }
+    }
+    panic!("no history has {missing:?}");
+}
