@@ -283,6 +283,7 @@ mod tests {
         let delete = commands::VolumeDelete {
             name: "v".into(),
             force: false,
+            snapshots: false,
         }
         .into();
         for reader in [token(TokenRole::Read), caller(Rights::Anonymous)] {

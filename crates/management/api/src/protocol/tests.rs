@@ -251,6 +251,7 @@ fn requests_survive_the_wire() {
         Request::VolumeDelete(commands::VolumeDelete {
             name: name(),
             force: true,
+            snapshots: false,
         }),
         Request::VolumeGrow(commands::VolumeGrow {
             name: name(),

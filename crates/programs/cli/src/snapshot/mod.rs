@@ -69,7 +69,8 @@ pub struct CreateArgs {
     /// VOLUME@NAME, VOLUME,VOLUME@NAME or domain:DOMAIN@NAME
     #[arg(value_name = "SNAPSHOT", value_parser = name::group)]
     pub snapshots: Group,
-    /// Take room for the whole volume now, so that the snapshot is never lost for lack of room
+    /// Take room for the whole volume now, so that the snapshot is never lost for lack of room. For a thin volume the room is
+    /// only promised
     #[arg(long)]
     pub reserve: bool,
 }
@@ -107,8 +108,8 @@ pub struct DeleteArgs {
 #[command(
     after_help = "Stop the guests or log them out first. The command is refused while an initiator with access is logged in.
 
-It first takes a snapshot 'before-rollback-N' of the present data. Roll back to that one to undo it. The data is not served \
-until the rollback has ended. It continues if you end this command, and after a restart or a failover."
+It first takes a snapshot 'before-rollback-N' of the present data. Roll back to that one to undo it. A thin volume is \
+rolled back at once. The data of a thick one is not served until its rollback has ended. That continues if you end this command, and after a restart or a failover."
 )]
 pub struct RollbackArgs {
     /// VOLUME@NAME, VOLUME,VOLUME@NAME or domain:DOMAIN@NAME

@@ -1,6 +1,7 @@
 //! `ringfence volume ...`.
 
 pub mod create;
+mod delete;
 mod import;
 pub mod layout;
 pub mod rollback;
@@ -13,17 +14,15 @@ use api::failure::Failure;
 use api::names::owned_name;
 use api::names::volume_or_store_name;
 use api::protocol::Growth;
-use api::size::{HumanSize, made, parse_capacity, parse_offset};
+use api::size::{made, parse_capacity, parse_offset};
 use clap::{Args, Subcommand};
 use layout::{AddMirrorArgs, MigrateArgs, RemoveMirrorArgs};
 use rollback::AcceptRollbackArgs;
-use serde_json::json;
 use set::SetArgs;
 use text::{describe, extents, list};
 use verify::VerifyArgs;
 
 use super::Context;
-use super::confirm::{confirm, is_somebody_there, show_first};
 
 /// The commands on volumes.
 #[derive(Debug, Subcommand)]
@@ -38,7 +37,7 @@ pub enum VolumeCommand {
     /// Show how a guest reaches a volume: target, portals, LUN and device name
     Connection(NameArgs),
     /// Delete a volume with its data and its keys
-    Delete(DeleteArgs),
+    Delete(delete::DeleteArgs),
     /// Grow a volume and notify its initiators (CAPACITY DATA HAS CHANGED)
     Grow(GrowArgs),
     /// Change a volume's write mode, registrant mode, rate limits, scheduled verification or labels while it is in use
@@ -79,20 +78,6 @@ pub struct NameArgs {
     /// The volume's name
     #[arg(value_parser = volume_or_store_name)]
     pub name: String,
-}
-
-/// `volume delete`.
-#[derive(Debug, Args)]
-pub struct DeleteArgs {
-    /// The volume's name
-    #[arg(value_parser = owned_name)]
-    pub name: String,
-    /// Delete the volume even if initiators use it or are registered. Their in-flight I/O is drained, and further I/O fails
-    #[arg(long)]
-    pub force: bool,
-    /// Do not ask for confirmation (the command never asks without a terminal)
-    #[arg(long, short)]
-    pub yes: bool,
 }
 
 /// `volume grow`.
@@ -149,23 +134,6 @@ fn one_of<T>(first: Option<T>, second: Option<T>) -> Result<T, Failure> {
     given.ok_or_else(|| Failure::usage("the size is missing"))
 }
 
-/// Says what goes with the volume, and goes on when somebody wants that.
-fn ask_to_delete(context: &Context, name: &str) -> Result<(), Failure> {
-    let request = commands::VolumeShow {
-        name: name.to_owned(),
-    };
-    let volume = context.ask(request)?;
-    show_first(
-        context,
-        &format!(
-            "Volume {name} (LUN {}, {}) will be deleted with all of its data and keys. This cannot be undone.",
-            volume.lun,
-            HumanSize(volume.size_bytes)
-        ),
-    );
-    confirm("the volume's name", name)
-}
-
 /// Carries a volume command out.
 pub fn run(context: &Context, command: VolumeCommand) -> Result<(), Failure> {
     match command {
@@ -203,18 +171,7 @@ pub fn run(context: &Context, command: VolumeCommand) -> Result<(), Failure> {
             let volume = context.ask(commands::VolumeShow { name })?;
             context.output.show(&volume, describe)
         }
-        VolumeCommand::Delete(DeleteArgs { name, force, yes }) => {
-            if !yes && is_somebody_there() {
-                ask_to_delete(context, &name)?;
-            }
-            context.ask(commands::VolumeDelete {
-                name: name.clone(),
-                force,
-            })?;
-            context.output.show(&json!({ "deleted": name }), |_| {
-                format!("volume {name} deleted")
-            })
-        }
+        VolumeCommand::Delete(args) => delete::run(context, args),
         VolumeCommand::Grow(GrowArgs { name, size, to }) => {
             let growth = one_of(size, to)?;
             let request = commands::VolumeGrow { name, growth };

@@ -221,6 +221,7 @@ impl Controller {
         self.ask(VolumeDelete {
             name: volume.name,
             force: true,
+            snapshots: false,
         })?;
         Ok(Empty {})
     }

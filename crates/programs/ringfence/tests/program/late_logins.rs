@@ -157,6 +157,7 @@ fn a_guest_that_logs_in_while_its_volume_is_deleted_cannot_use_it() {
     let delete = |name: &str| commands::VolumeDelete {
         name: name.into(),
         force: name == "stuck",
+        snapshots: false,
     };
     until_the_command_wins(|files, lead| {
         let daemon = daemon_with_stuck_volume(files);

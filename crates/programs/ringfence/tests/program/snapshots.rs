@@ -2,6 +2,7 @@
 
 mod slow_disks;
 mod sparse_files;
+mod thin;
 
 use std::process::Command;
 

@@ -13,7 +13,7 @@ use api::size::HumanSize;
 use disks::disk::Disk;
 use monitoring::health::keys_shortage;
 use uuid::Uuid;
-use volume_manager::pool::{NewClone, SnapshotError, ZeroedFirst};
+use volume_manager::pool::{NewClone, ZeroedFirst};
 use volume_manager::{Access, CreateVolume, Persist, Volume as PoolVolume};
 
 use super::grant::access;
@@ -125,7 +125,7 @@ api::handles! { Operations (self, operator, sink):
         self.volumes.describe_all(&self.volumes.volumes_chosen(wanted)?)
     },
     VolumeShow { name } => self.volumes.volume_show(&name),
-    VolumeDelete { name, force } => self.volumes.volume_delete(&name, force, operator),
+    VolumeDelete { name, force, snapshots } => self.volumes.volume_delete(&name, force, snapshots, operator),
     VolumeGrow { name, growth } => self.volumes.volume_grow(&name, growth, operator),
 }
 
@@ -334,18 +334,19 @@ impl VolumeOps {
         &self,
         name: &str,
         force: bool,
+        with_snapshots: bool,
         operator: &Operator,
     ) -> Result<(), Failure> {
         let _changing = self.change_volumes([name])?;
         let held = self.hold(name)?;
         let volume = held.volume();
         self.of_no_domain(volume)?;
-        if let count @ 1.. = volume.record().snapshots.len() {
-            let volume = name.to_owned();
-            return Err(explain(
-                &SnapshotError::VolumeHasSnapshots { volume, count }.into(),
-            ));
-        }
+        let record = volume.record();
+        let deletable = self
+            .pool
+            .snapshots()
+            .check_deletion(&record, with_snapshots);
+        deletable.map_err(|error| explain(&error.into()))?;
         let used = self.access.who_uses(volume);
         if !force && let Some(failure) = used.refusal(name) {
             return Err(failure);
@@ -376,7 +377,8 @@ impl VolumeOps {
         );
         let pool = Arc::clone(&self.pool);
         let owned = name.to_owned();
-        let deleted = self.run(move || async move { pool.volume_delete(&owned).await })?;
+        let deleted =
+            self.run(move || async move { pool.volume_delete_with(&owned, with_snapshots).await })?;
         let followed = held.bring_in_line();
         if let Err(error) = deleted {
             let failure = explain(&error);
@@ -388,6 +390,13 @@ impl VolumeOps {
             });
         }
         self.endings.renamed(name, "");
+        for snapshot in &record.snapshots {
+            self.audit.log().record(Event::SnapshotDeleted {
+                volume: name.to_owned(),
+                snapshot: snapshot.name.clone(),
+                by: operator.clone(),
+            });
+        }
         self.audit.log().record(Event::VolumeDeleted {
             volume: name.to_owned(),
             forced: used.refusal(name).is_some(),

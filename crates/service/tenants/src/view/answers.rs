@@ -72,6 +72,7 @@ fn snapshot(snapshot: &mut Snapshot) {
     snapshot
         .used_by
         .iter_mut()
+        .chain(&mut snapshot.clones)
         .chain([&mut snapshot.volume])
         .for_each(shorten);
     if snapshot.state != SnapshotState::Lost {

@@ -15,7 +15,8 @@ commands! { $
         /// A fence domain, for all of its volumes.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         domain: Option<String>,
-        /// Keep room for all data of each volume, so that its snapshot is never lost for lack of room.
+        /// Keep room for all data of each volume, so that its snapshot is never lost for lack of room. For a thin volume, the
+        /// room is only promised.
         #[serde(default)]
         reserve: bool,
     } -> Vec<model::Snapshot>,
@@ -64,8 +65,8 @@ commands! { $
     } -> (),
     route: POST "/snapshots/{name}/delete", role: Volumes, runs_on: Serving;
 
-    /// Begins to roll each volume back to its snapshot. The reply lists the new snapshots that undo this. The rollback continues
-    /// in the background, and each volume shows it under `snapshots`.
+    /// Begins to roll each volume back to its snapshot. The reply lists the new snapshots that undo this. Thin volumes are
+    /// done at once. The rollback of a thick volume continues in the background, and the volume shows it under `snapshots`.
     SnapshotRollback {
         /// The name of the snapshots.
         name: String,
@@ -143,13 +144,15 @@ commands! { $
         }
     };
 
-    /// Creates a clone or a read-only view of a snapshot. It can be used at once, and a job fills the clone.
+    /// Creates a clone or a read-only view of a snapshot. It can be used at once. A thin clone of a thin volume shares the
+    /// snapshot's chunks, unless it asks for other copies, devices, layout or chunks. A job fills any other clone.
     SnapshotClone {
         /// The volume that has the snapshot.
         volume: String,
         /// The snapshot.
         name: String,
-        /// The new volume. A size of 0 stands for the snapshot's. The block size is always that of `volume`.
+        /// The new volume. A size of 0 stands for the snapshot's. The block size is always that of `volume`. Unless it says
+        /// otherwise, it is thin if `volume` is, and then has as many copies.
         new: Box<VolumeCreate>,
         /// Create a view, which takes no space and no writes.
         #[serde(default)]

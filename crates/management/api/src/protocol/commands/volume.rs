@@ -118,6 +118,9 @@ commands! { $
         /// Delete the volume even if initiators are logged in or registered.
         #[serde(default)]
         force: bool,
+        /// Delete its snapshots with it. Thin clones that share their data stay. Without this, a volume with snapshots is refused.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        snapshots: bool,
     } -> (),
     route: DELETE "/volumes/{name}", role: Volumes, runs_on: Serving;
 

@@ -141,6 +141,7 @@ fn path_query_and_body_make_a_request() {
     let forced = Some(Request::VolumeDelete(commands::VolumeDelete {
         name: "v".into(),
         force: true,
+        snapshots: false,
     }));
     assert_eq!(delete("force=true", &Value::Null), forced);
     assert_eq!(delete("", &json!({"force": true})), forced);

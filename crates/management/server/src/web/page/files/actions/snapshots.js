@@ -46,10 +46,14 @@ async function isStill(volume, name, uuid) {
 }
 
 /** @type {(snapshot: Api["Snapshot"]) => Action} */
-export const remove = ({ volume, name, uuid, time, used_by = [] }) => ({
+export const remove = ({ volume, name, uuid, time, used_by = [], clones = [] }) => ({
   title: `Delete ${volume}@${name}`,
   role: "volumes",
-  says: [`The state of ${moment(time)} is lost. ${volume} and its other snapshots do not change.`, used_by.length > 0 && `It is used by ${list(used_by)}.`],
+  says: [
+    `The state of ${moment(time)} is lost. ${volume} and its other snapshots do not change.`,
+    used_by.length > 0 && `It is used by ${list(used_by)}.`,
+    clones.length > 0 && `Its thin clones keep their data: ${list(clones)}.`,
+  ],
   fields: flag("force", "Even if a rollback or a clone still needs it", "That volume is left with a mixture of data."),
   submit: "Delete",
   danger: true,
@@ -65,7 +69,7 @@ export const hold = ({ volume, name, uuid }, held) => ({
   title: `${held ? "Hold" : "Release"} ${volume}@${name}`,
   role: "volumes",
   says: [held
-    ? "Nobody can delete it until it is released, and no schedule does. It can still be lost if the pool has no room for its data."
+    ? "Nobody can delete it until it is released, and no schedule does. A thick volume's snapshot can still be lost if the pool has no room for its data."
     : "It can be deleted again, by a schedule too. If a backup's next increment builds on it, that chain ends then."],
   submit: held ? "Hold" : "Release",
   commands: () => [["snapshot", held ? "hold" : "release", `${volume}@${name}`]],
@@ -85,7 +89,7 @@ export async function rollBack({ volume, name, uuid, time, group }) {
     role: "volumes",
     says: [
       `The data goes back to ${moment(time)}. By default, a new snapshot keeps the present data. Keys and reservations stay as they are.`,
-      "Stop the guests first. The volume is not served until the rollback has ended.",
+      "Stop the guests first. A thin volume is rolled back at once. A thick one is not served until the rollback has ended.",
     ],
     fields: [
       together.length > 1 && several("volumes", "Volumes", together, { chosen: together, help: "These were captured together." }),

@@ -195,17 +195,19 @@ export const remove = ({ name, uuid, size_bytes, snapshots, in_use_by = [] }) =>
   role: "volumes",
   says: [
     `All data of ${name} (${size(size_bytes)}) is lost, with its keys and grants. This cannot be undone.`,
-    Boolean(snapshots?.count) && "This is refused while it has snapshots: delete them first.",
     in_use_by.length > 0 && `It is in use by ${list(in_use_by)}.`,
   ],
-  fields: flag("force", "Delete it even if initiators use it or are registered"),
+  fields: [
+    flag("force", "Delete it even if initiators use it or are registered"),
+    Boolean(snapshots?.count) && flag("snapshots", "Delete its snapshots too", "Otherwise this is refused. Thin clones keep their data."),
+  ],
   submit: "Delete",
   danger: true,
   confirm: name,
-  commands: (form) => [["volume", "delete", name, form.flag("force") && "--force"]],
+  commands: (form) => [["volume", "delete", name, form.flag("force") && "--force", form.flag("snapshots") && "--snapshots"]],
   run: async (form) => {
     unchanged((await call("GET /volumes/{name}", { name })).uuid === uuid, `the volume called ${name}`);
-    await call("DELETE /volumes/{name}", { name, force: form.flag("force") });
+    await call("DELETE /volumes/{name}", { name, force: form.flag("force"), snapshots: form.flag("snapshots") });
     go("volumes");
   },
 });
