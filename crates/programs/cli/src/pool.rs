@@ -3,6 +3,7 @@
 mod address;
 mod backup;
 mod check;
+mod reclaim;
 mod recover;
 mod repair;
 mod set;
@@ -58,6 +59,8 @@ pub enum PoolCommand {
     Check(check::CheckArgs),
     /// Recover the pool from devices that have no majority, when the others are permanently lost
     Recover(recover::RecoverArgs),
+    /// After a recovery, let the pool erase the chunks that no thin volume reads
+    Reclaim(reclaim::ReclaimArgs),
     /// Back up the pool's configuration: volumes, identifiers, grants and domains
     Backup(backup::BackupArgs),
     /// Restore the configuration from a backup onto empty devices
@@ -207,6 +210,7 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
             })
         }
         PoolCommand::Check(args) => check::run(context, args),
+        PoolCommand::Reclaim(args) => reclaim::run(context, &args),
         PoolCommand::Recover(args) => recover::run(context, &args),
         PoolCommand::Backup(args) => backup::backup(context, &args),
         PoolCommand::Restore(args) => backup::restore(context, &args),

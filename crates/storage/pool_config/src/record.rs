@@ -324,7 +324,7 @@ pub struct RolledBack {
     /// The devices were not reverted. They came from a copy of the pool that was served separately.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub diverged: bool,
-    /// It is a thin volume, and an operator has given up one of its slabs, or has accepted the older state of one.
+    /// It is a thin volume, and an operator has given up its own copies or one of its slabs, or has accepted a reverted slab.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub slabs: bool,
 }

@@ -20,6 +20,12 @@ pub enum SpaceEvent {
         /// Who requested it.
         by: Operator,
     },
+    /// After a recovery, an operator agreed that the chunks which no thin volume and no snapshot reads are erased.
+    #[display("reclaiming the space of thin volumes allowed by {by}")]
+    ReclaimAllowed {
+        /// Who requested it.
+        by: Operator,
+    },
     /// The space of a group of thin volumes has reached the threshold, or is no longer full.
     #[display("thin space of {volumes} is {used_percent}% full, {} free", HumanSize(*free_bytes))]
     SpaceLow {

@@ -56,6 +56,7 @@ fn requests_survive_the_wire() {
             overcommit: Some(name()),
             warn_at: Some(name()),
         }),
+        Request::PoolReclaim(commands::PoolReclaim {}),
         Request::PoolRepairSuspend(commands::PoolRepairSuspend {}),
         Request::PoolRepairResume(commands::PoolRepairResume {}),
         Request::PoolImport(commands::PoolImport {
@@ -204,6 +205,7 @@ fn requests_survive_the_wire() {
             name: name(),
             believe: None,
             zero: None,
+            without_lost_slabs: false,
         }),
         Request::JobList(commands::JobList {
             show: Some(crate::protocol::JobScope::All),

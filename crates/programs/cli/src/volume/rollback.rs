@@ -25,7 +25,11 @@ then, possibly data of a deleted volume. Delete such a volume instead.
 If the keys were reverted too, run 'ringfence keys recover' next.
 
 A new or grown volume that is still being zeroed has a map of its zeroed chunks. If that map is damaged or may be out of \
-date, the new space is not served until you give --zero. Try 'unmarked' first. Snapshots that include the new space are lost."
+date, the new space is not served until you give --zero. Try 'unmarked' first. Snapshots that include the new space are lost.
+
+A thin volume keeps its chunks in slabs, which it shares with other volumes. If a slab is damaged or its devices are lost \
+for good, --without-lost-slabs deletes it. Its chunks then read as zeroes or as older data. Each other volume that reads a \
+reverted or deleted slab loses its snapshots too, and is not served until you run this command for it."
 )]
 pub struct AcceptRollbackArgs {
     /// The volume's name
@@ -37,6 +41,9 @@ pub struct AcceptRollbackArgs {
     /// What to zero in a volume whose map of zeroed chunks is damaged or may be out of date
     #[arg(long, value_enum, value_name = "WHAT")]
     pub zero: Option<ZeroAgain>,
+    /// Give up the slabs of a thin volume that are damaged, or whose devices are out of use
+    #[arg(long)]
+    pub without_lost_slabs: bool,
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
@@ -66,6 +73,7 @@ pub(super) fn accept(context: &Context, args: AcceptRollbackArgs) -> Result<(), 
         name,
         believe,
         zero,
+        without_lost_slabs,
         yes,
     } = args;
     if !yes {
@@ -78,12 +86,22 @@ pub(super) fn accept(context: &Context, args: AcceptRollbackArgs) -> Result<(), 
         let zeroed = zero
             .zip(volume.zeroing.as_ref())
             .map(|(zero, zeroing)| loss(&name, zero, zeroing.total_bytes));
+        let slabs = match without_lost_slabs {
+            true => Some(format!(
+                "The lost and damaged slabs of volume {name} are deleted, even if their devices return. Every volume and snapshot \
+                 with chunks in them loses that data."
+            )),
+            false => volume.thin.then(|| {
+                "Every volume and snapshot with chunks in a reverted slab of this volume loses its later writes too.".to_owned()
+            }).filter(|_| volume.rolled_back),
+        };
         let losses = Vec::from_iter(
             volume
                 .rolled_back
                 .then_some(older)
                 .into_iter()
-                .chain(zeroed),
+                .chain(zeroed)
+                .chain(slabs),
         );
         if !losses.is_empty() {
             show_first(context, &losses.join("\n"));
@@ -94,6 +112,7 @@ pub(super) fn accept(context: &Context, args: AcceptRollbackArgs) -> Result<(), 
         name,
         believe,
         zero,
+        without_lost_slabs,
     };
     let volume = context.ask(request)?;
     context.output.show(&volume, |volume| {

@@ -1,16 +1,17 @@
-//! Devices that went back to an older state: `volume accept-rollback`, and what the daemon does automatically.
+//! Devices that went back to an older state: `volume accept-older-data`, `pool reclaim`, and what the daemon does automatically.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::events::Operator;
+use api::events::space::SpaceEvent;
+use api::events::{Event, Operator};
 use api::failure::Failure;
-use api::model::{Volume, ZeroAgain};
+use api::model::{Pool, Volume, ZeroAgain};
 use uuid::Uuid;
 use volume_manager::counter::{Counters, ROLLED_BACK};
 
-use super::{DeviceOps, Operations, lock};
+use super::{DeviceOps, Operations, PoolOps, lock};
 use crate::explain::explain;
 use crate::standby::counters;
 
@@ -27,7 +28,25 @@ pub(super) struct Rollbacks {
 }
 
 api::handles! { Operations (self, operator, sink):
-    VolumeAcceptRollback { name, believe, zero } => self.devices.volume_accept_rollback(&name, believe, zero, operator),
+    VolumeAcceptRollback { name, believe, zero, without_lost_slabs } => {
+        self.devices.volume_accept_rollback(&name, believe, zero, without_lost_slabs, operator)
+    },
+    PoolReclaim {} => self.whole_pool.reclaim(operator),
+}
+
+impl PoolOps {
+    /// Lets the pool erase the chunks that nobody reads, after its configuration may have gone back.
+    fn reclaim(&self, operator: &Operator) -> Result<Pool, Failure> {
+        let _shared = self.shared()?;
+        let pool = Arc::clone(&self.pool);
+        self.run(move || async move { pool.thin().reclaim().await })?
+            .map_err(|error| explain(&error))?;
+        let by = operator.clone();
+        self.audit
+            .log()
+            .record(Event::Space(SpaceEvent::ReclaimAllowed { by }));
+        self.pool_show()
+    }
 }
 
 fn zero_again(zero: ZeroAgain) -> volume_manager::pool::ZeroAgain {
@@ -45,6 +64,7 @@ impl DeviceOps {
         name: &str,
         believe: Option<String>,
         zero: Option<ZeroAgain>,
+        without_lost_slabs: bool,
         operator: &Operator,
     ) -> Result<Volume, Failure> {
         let _changing = self.change_volumes([name])?;
@@ -52,8 +72,11 @@ impl DeviceOps {
         let _acting = self.audit.acting(name, operator);
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         let accepting = move || async move {
+            if without_lost_slabs {
+                pool.thin().give_up_lost_slabs(&owned).await?;
+            }
             let mut volume = pool.volume(&owned)?;
-            if zero.is_none() || volume.record().rolled_back.is_some() {
+            if zero.is_none() && !without_lost_slabs || volume.record().rolled_back.is_some() {
                 volume = pool
                     .volume_accept_rollback(&owned, believe.as_deref())
                     .await?;

@@ -38,6 +38,10 @@ commands! { $
     PoolRepairResume {} -> model::Pool,
     route: POST "/pool/repair/resume", role: Operate, runs_on: Serving;
 
+    /// After a recovery of the pool, lets it erase the chunks that no thin volume and no snapshot reads.
+    PoolReclaim {} -> model::Pool,
+    route: POST "/pool/reclaim", role: Operate, runs_on: Serving;
+
     /// Imports the pool on these devices. The daemon must have no pool.
     PoolImport {
         /// The absolute paths of the pool's devices.

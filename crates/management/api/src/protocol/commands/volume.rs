@@ -246,6 +246,10 @@ commands! { $
         /// For a volume that is being zeroed, and whose map is damaged or may be out of date: what to zero.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         zero: Option<model::ZeroAgain>,
+        /// For a thin volume: give up its slabs that are damaged or on devices that are out of use, with the chunks of all volumes
+        /// in them.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        without_lost_slabs: bool,
     } -> model::Volume,
     route: POST "/volumes/{name}/accept-rollback", role: Operate, runs_on: Serving;
 

@@ -332,6 +332,9 @@ impl JobError {
 
 /// The advice for deleting a volume. A store is deleted together with what it holds.
 fn how_to_delete(volume: &str) -> String {
+    if StoreKind::slab_in_name(volume).is_some() {
+        return "delete the thin volumes that use it, or give it up (`ringfence volume accept-older-data VOLUME --without-lost-slabs`)".into();
+    }
     match StoreKind::in_name(volume) {
         Some((owner, StoreKind::Snapshots)) => {
             format!("delete all snapshots of volume {owner} (`ringfence snapshot list {owner}`)")

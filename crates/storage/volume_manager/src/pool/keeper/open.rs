@@ -43,6 +43,7 @@ impl<D: BlockDevice> Upkeep<'_, D> {
                 let named = known.keys().fold(fault.clone(), |fault, device| {
                     fault.replace(&device.to_string(), &name(device))
                 });
+                let named = crate::pool::thin::with_advice(&volume.record(), devices, named);
                 if named != fault {
                     let record = VolumeRecord::clone(&volume.record());
                     *volume = Arc::new(volume.with_fault(record, named));

@@ -144,7 +144,8 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
     }
 
     /// Deletes the slabs of a volume that are damaged, or have no copy on devices that are in use. Each volume that reads one of
-    /// them waits for [`Pool::volume_accept_rollback`](crate::Pool::volume_accept_rollback) afterwards.
+    /// them waits for [`Pool::volume_accept_rollback`](crate::Pool::volume_accept_rollback) afterwards. Own copies of
+    /// the volume that are lost are replaced.
     ///
     /// # Errors
     /// [`JobError::Nothing`] if the volume has no such slab; the error of a commit.
@@ -157,8 +158,11 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
             !inner.reaches(&record)
                 || record.rolled_back.is_none() && usage.is_some_and(|it| is_broken(&it))
         });
+        let lacks_own_copies = inner.lacks_own_copies(&volume.record());
         drop(inner);
-        if lost.is_empty() {
+        if lacks_own_copies {
+            self.replace_own_copies(&volume).await?;
+        } else if lost.is_empty() {
             let what = format!("volume {name} has no slab that is lost or damaged");
             return Err(JobError::Nothing { what }.into());
         }
@@ -252,7 +256,7 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
     }
 
     /// Ends the I/O of a volume that waits for an operator, and gives it the fault that says so.
-    async fn stop_serving(self, volume: &Arc<Volume<D>>) -> Result<(), PoolError> {
+    pub(super) async fn stop_serving(self, volume: &Arc<Volume<D>>) -> Result<(), PoolError> {
         let (pool, record) = (self.pool, volume.record());
         let (Some(hold), None) = (&record.rolled_back, volume.fault()) else {
             return Ok(());

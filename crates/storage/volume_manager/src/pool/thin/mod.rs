@@ -10,7 +10,8 @@
 //! | `supply`, `sizes` | adding slabs, and listing them in branches |
 //! | `survey`, `merge` | removing slabs and branches that are no longer needed |
 //! | `full` | what happens when no slab can be added |
-//! | `loss`, `recovery` | slabs that are lost or reverted, and a configuration that may be old |
+//! | `loss`, `own_copies` | slabs that are lost or reverted, and a volume's own copies that are lost |
+//! | `recovery` | a configuration that may be older than the slabs |
 
 mod branches;
 mod full;
@@ -18,6 +19,7 @@ mod groups;
 mod keeper;
 mod loss;
 mod merge;
+mod own_copies;
 mod recovery;
 mod sizes;
 mod supply;
@@ -43,6 +45,7 @@ pub(super) use branches::{check, new_branch, slabs_of};
 pub use full::Shortage;
 pub(super) use groups::{Shape, group_for};
 pub use loss::SlabTrouble;
+pub(super) use own_copies::with_advice;
 pub(super) use recovery::distrust;
 pub use sizes::ThinSizes;
 pub(super) use sizes::room_for_each;

@@ -4,10 +4,12 @@
 //! the [survey](super::survey) deletes it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use block::BlockDevice;
 use block::join::boxed;
 use pool_config::{BranchRecord, Change, Config, DeviceRole, StoreKind, StoreRecord, VolumeRecord};
+use pool_device::device::Device;
 use uuid::Uuid;
 use volume::thin::Geometry;
 use volume::thin::{SlabState, SlabUsage};
@@ -54,12 +56,20 @@ pub(super) fn is_open(slab: &SlabUsage) -> bool {
     matches!(slab.state, SlabState::Loaded) && !slab.is_sealed
 }
 
+/// Whether a volume or a store has an attached copy whose devices are all in use.
+pub(super) fn is_reached<D: BlockDevice>(
+    record: &VolumeRecord,
+    devices: &BTreeMap<Uuid, Arc<Device<D>>>,
+) -> bool {
+    let is_online = |device| devices.get(&device).is_some_and(|it| it.is_online());
+    let mut attached = record.plexes.iter().filter(|plex| plex.is_attached());
+    attached.any(|plex| plex.extents().all(|extent| is_online(extent.device)))
+}
+
 impl<D: BlockDevice> Inner<D> {
-    /// Whether a volume or a store has an attached copy whose devices are all in use.
+    /// [`is_reached`] with the devices of the pool.
     pub(in crate::pool) fn reaches(&self, record: &VolumeRecord) -> bool {
-        let is_online = |device| self.devices.get(&device).is_some_and(|it| it.is_online());
-        let mut attached = record.plexes.iter().filter(|plex| plex.is_attached());
-        attached.any(|plex| plex.extents().all(|extent| is_online(extent.device)))
+        is_reached(record, &self.devices)
     }
 }
 
@@ -102,11 +112,11 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
     /// The slabs of a group that can take new chunks.
     fn open_slabs(self, inner: &Inner<D>, group: Uuid) -> Vec<SlabUsage> {
         let mut slabs = self.slabs();
-        let is_reached = |number| {
+        let is_in_reach = |number| {
             self.slab(number)
                 .is_some_and(|it| inner.reaches(&it.record()))
         };
-        slabs.retain(|slab| slab.group == group && is_open(slab) && is_reached(slab.number));
+        slabs.retain(|slab| slab.group == group && is_open(slab) && is_in_reach(slab.number));
         slabs
     }
 

@@ -3,9 +3,9 @@
 import { addAccount, testAlert } from "./actions/accounts.js";
 import * as devices from "./actions/devices.js";
 import { confirmOff } from "./actions/domains.js";
-import { resumeRepair, setRepair } from "./actions/pool.js";
+import { reclaim, resumeRepair, setRepair } from "./actions/pool.js";
 import { addAddress, invite, leave, protect } from "./actions/servers.js";
-import { acceptOldData, oneRegistrant, verify, zeroAgain } from "./actions/volumes.js";
+import { acceptOldData, giveUpSlabs, oneRegistrant, verify, zeroAgain } from "./actions/volumes.js";
 import { button } from "./dialog.js";
 import { h } from "./dom.js";
 import { count, moment, number, sentence } from "./format.js";
@@ -59,6 +59,19 @@ function wouldCopiesHelp(name) {
  */
 const volumeOf = (both) => [1, 2].map((parts) => both.split("/", parts).join("/")).findLast((name) => state.volumes.has(name)) ?? both;
 
+/**
+ * The way back from a slab without a good copy. It begins with the first of the slab's volumes.
+ * @param {string} slab
+ */
+function slabRemedy(slab) {
+  const trouble = state.summary?.pool.space?.slab_troubles?.find((it) => it.slab === slab);
+  const name = trouble?.volumes[0];
+  if (!trouble || !name) return false;
+  return trouble.reverted
+    ? button(`Accept the older data of ${name}`, () => acceptOldData(name), "risky")
+    : button(`Give up the lost slabs of ${name}`, () => giveUpSlabs(name), "risky");
+}
+
 /** @type {[RegExp, (object: string) => Content][]} By the kind of problem. The first match counts. */
 const REMEDIES = [
   [/^device-(failed|missing)$/, (name) => [button("Bring online", () => devices.online(name)), button("Replace", () => devices.replace(name))]],
@@ -70,7 +83,8 @@ const REMEDIES = [
   [/^volume-differs$/, (name) => button("Verify and repair", () => verify(name))],
   [/^(volume-|verify$|origin-|io-stuck$|keys-(lost|majority)$)/, toVolume("copies")],
   [/^thin-/, () => [!isAt("space") && linkButton("Show space", "space"), addDisks()]],
-  [/^slab-/, toDevices],
+  [/^slab-/, (slab) => [toDevices(), slabRemedy(slab)]],
+  [/^reclaim-held$/, () => button("Reclaim the space", reclaim, "risky")],
   [/^pool-space$/, () => [linkButton("Show snapshots", "snapshots"), addDisks()]],
   [/^snapshot-space$/, (name) => [toVolume("snapshots")(name), addDisks()]],
   [/^(snapshot-)?schedule$/, () => linkButton("Show schedules", "snapshots")],

@@ -86,7 +86,12 @@ impl<D: BlockDevice> Pool<D> {
             }
             return Err(JobError::Nothing { what }.into());
         };
+        let snapshots = record.snapshots.clone();
         record.distrust_stores();
+        if hold.slabs && hold.devices.is_empty() {
+            // Those that read the slabs are lost already.
+            record.snapshots = snapshots;
+        }
         if record.plexes.len() > 1 {
             record.forget_zeroed_chunks();
         }

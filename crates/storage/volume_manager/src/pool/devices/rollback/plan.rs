@@ -40,7 +40,7 @@ pub(in crate::pool) fn not_served(volume: &str, hold: &RolledBack) -> String {
     };
     if hold.slabs && devices.is_empty() {
         return format!(
-            "a slab with some of its chunks was given up, or went back to an older state; `ringfence volume accept-older-data \
+            "a part of it was given up, or a slab with some of its chunks went back to an older state; `ringfence volume accept-older-data \
              {volume}` serves the older data"
         );
     }

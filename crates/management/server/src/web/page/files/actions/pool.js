@@ -54,6 +54,20 @@ export const resumeRepair = () => ({
 });
 
 /** @type {() => Action} */
+export const reclaim = () => ({
+  title: "Reclaim the space of thin volumes",
+  says: [
+    "The pool was recovered, so its disks may hold chunks of volumes and snapshots that it no longer lists. They are erased for good.",
+    "Check the volumes first. Until you do this, deleting a thin volume or its snapshots frees no space.",
+  ],
+  submit: "Reclaim",
+  danger: true,
+  confirm: "reclaim",
+  commands: () => [["pool", "reclaim"]],
+  run: () => done(call("POST /pool/reclaim", {})),
+});
+
+/** @type {() => Action} */
 export const verifyAll = () => ({
   title: "Verify all volumes",
   says: [

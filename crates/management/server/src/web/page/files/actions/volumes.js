@@ -313,6 +313,21 @@ export const zeroAgain = (name) => ({
 });
 
 /** @type {(name: string) => Action} */
+export const giveUpSlabs = (name) => ({
+  title: `Give up the lost slabs of ${name}`,
+  says: [
+    "The slabs that are damaged or whose devices are out of use are deleted. Their chunks then read as zeroes or as older data.",
+    "Every volume with chunks in them loses that data and its snapshots, and is not served until you accept its older data.",
+    "Stop the guests first. If a missing device can be brought back, do that instead.",
+  ],
+  submit: "Give up the slabs",
+  danger: true,
+  confirm: name,
+  commands: () => [["volume", "accept-older-data", name, "--without-lost-slabs"]],
+  run: () => done(call("POST /volumes/{name}/accept-rollback", { name, without_lost_slabs: true })),
+});
+
+/** @type {(name: string) => Action} */
 export const acceptOldData = (name) => ({
   title: `Accept the older data of ${name}`,
   says: [

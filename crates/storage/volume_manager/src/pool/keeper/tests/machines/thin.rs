@@ -3,12 +3,14 @@
 use super::super::thin::{assert_holds, prepare, put, thin};
 use super::votes::protected;
 use super::*;
+use crate::pool::{Surviving, Survivor};
 
 #[test]
 fn the_other_server_takes_over_and_its_new_slabs_get_their_second_copy_later() {
     let world = SimWorld::seeded(5400);
     world.run(async {
         let (site, head) = protected(&world, "a1 b1 w1").await;
+        site.start('b');
         prepare(&head.pool).await;
         let request = CreateVolume {
             writes: Writes::Durable,
@@ -39,5 +41,59 @@ fn the_other_server_takes_over_and_its_new_slabs_get_their_second_copy_later() {
         site.net.sleep(ms(10_000)).await;
         site.net.power_off(next.machine);
         assert_holds(&site.head().await.pool.volume("t").unwrap(), 4..40, 2).await;
+    });
+}
+
+#[test]
+fn a_recovery_on_one_server_judges_a_thin_volume_by_its_slabs() {
+    let world = SimWorld::seeded(5401);
+    world.run(async {
+        let (site, head) = protected(&world, "a1 b1 w1").await;
+        prepare(&head.pool).await;
+        let mirrored = head.pool.volume_create(thin("mirrored", 8, 2, &[])).await;
+        put(&mirrored.unwrap(), 0..2, 1).await;
+        // The volume's own copy is on b, which is then no longer the emptier server.
+        head.pool
+            .volume_create(request("on-a", 4, 1, &["a1"]))
+            .await
+            .unwrap();
+        let single = head
+            .pool
+            .volume_create(thin("single", 8, 1, &[]))
+            .await
+            .unwrap();
+        head.pool
+            .volume_create(request("on-b", 12, 1, &["b1"]))
+            .await
+            .unwrap();
+        put(&single, 0..2, 2).await;
+        let places = Places::of(&head.pool).await;
+        let place_of = |name| places.path(&places.volume(name).plexes[0].log);
+        assert_eq!([place_of("single"), place_of("slab:1")], ["b1", "a1"]);
+        site.net.sleep(ms(5_000)).await;
+        site.stop('a');
+
+        let devices = vec![site.net.plain("b1")];
+        let survivor = Survivor::survey(devices, false, world.clock())
+            .await
+            .unwrap();
+        let data_of = |name| {
+            survivor
+                .volumes
+                .iter()
+                .find(|it| it.volume == name)
+                .unwrap()
+                .data
+        };
+        assert_eq!(
+            ["mirrored", "single"].map(data_of),
+            [Surviving::Complete, Surviving::Nothing]
+        );
+        survivor.go_on().await.unwrap();
+        let devices = vec![site.net.plain("b1")];
+        let again = Survivor::survey(devices, false, world.clock())
+            .await
+            .unwrap();
+        assert!(again.config().pool.reclaim_held);
     });
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use super::*;
 use crate::pool::Feature;
-use block::simulation::Stop;
+use block::simulation::{Effect, Fault, Operations, Stop};
 
 #[test]
 fn a_thin_volume_is_written_grown_reopened_and_leaves_nothing() {
@@ -39,6 +39,56 @@ fn a_thin_volume_is_written_grown_reopened_and_leaves_nothing() {
             assert_holds(&v, 0..70, 1).await;
             assert_holds(&v, end..end + 1, 2).await;
             assert_holds(&v, end + 1..end + 3, 0).await;
+            delete_all(&world, &pool).await;
+        });
+    }
+}
+
+#[test]
+fn a_pool_is_exported_and_imported_in_one_process() {
+    let world = SimWorld::seeded(5007);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[64]).await;
+        put(
+            &pool.volume_create(thin("v", 8, 1, &[])).await.unwrap(),
+            0..4,
+            1,
+        )
+        .await;
+        world.clock().sleep(Duration::from_secs(3)).await;
+        pool.close().await.unwrap();
+        pool.export().await.unwrap();
+        assert!(!pool.thin().is_in_use() && pool.thin().slabs().is_empty());
+        pool.import(vec![source(&world, 0)]).await.unwrap();
+        let v = pool.volume("v").unwrap();
+        put(&v, 4..50, 2).await;
+        assert_holds(&v, 0..4, 1).await;
+        delete_all(&world, &pool).await;
+    });
+}
+
+#[test]
+fn the_failure_of_any_commit_loses_nothing_and_leaks_nothing() {
+    for skip in 0..40 {
+        let world = SimWorld::seeded(5008);
+        let world = world.run(async {
+            let (pool, _) = thin_pool(&world, &[48]).await;
+            let v = pool.volume_create(thin("v", 8, 1, &[])).await.unwrap();
+            let device = config(&pool).await.devices.pop_first().unwrap().1;
+            let area = pool_device::label::CONFIG_OFFSET_BYTES..device.data_offset_bytes;
+            let fault = Fault::new(Effect::Error)
+                .on(Operations::CHANGES)
+                .range(area);
+            world.inject(0, fault.after(skip).once());
+            put(&v, 0..40, 1).await;
+            v.write_zeroes(0, 40 * CHUNK, true).await.unwrap();
+            world.clock().sleep(Duration::from_secs(10)).await;
+            put(&v, 0..40, 2).await;
+            world.after(Stop::PowerCut, skip)
+        });
+        world.run(async {
+            let (pool, _) = restart(&world, &[0]).await;
+            assert_holds(&pool.volume("v").unwrap(), 0..40, 2).await;
             delete_all(&world, &pool).await;
         });
     }
@@ -197,8 +247,8 @@ fn a_branch_that_nothing_names_is_merged_into_its_only_child() {
 }
 
 #[test]
-fn two_thousand_volumes_cost_one_commit_each_and_nothing_at_rest() {
-    const VOLUMES: u64 = 2000;
+fn many_volumes_cost_one_commit_each_and_nothing_at_rest() {
+    let count = u64::from(random::tries(2000, 200));
     let world = SimWorld::seeded(5006);
     world.run(async {
         let (pool, _) = thin_pool(&world, &[64 << 10]).await;
@@ -208,12 +258,12 @@ fn two_thousand_volumes_cost_one_commit_each_and_nothing_at_rest() {
         });
         let commits = async || pool.info().await.unwrap().config_sequence;
         let before = commits().await;
-        for number in 0..VOLUMES {
+        for number in 0..count {
             pool.volume_create(thin(&format!("v{number}"), 1024, 1, &[]))
                 .await
                 .unwrap();
         }
-        assert_eq!(commits().await - before, VOLUMES);
+        assert_eq!(commits().await - before, count);
         let (before, volumes) = (commits().await, pool.volumes());
         let writes = volumes
             .iter()

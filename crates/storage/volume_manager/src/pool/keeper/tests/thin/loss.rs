@@ -284,12 +284,7 @@ fn after_a_recovery_nothing_is_erased_until_the_operator_agrees() {
         let (pool, _) = restart(&world, &[0]).await;
         assert!(config(&pool).await.pool.next_branch > next_branch + 1000);
         for (name, number) in [("a", 1), ("b", 2)] {
-            let token = pool.keys_recovery().inspect(name).await.unwrap().versions[0].token;
-            let volume = pool
-                .keys_recovery()
-                .recover(name, "d0", token, LostUntil::Registered)
-                .await;
-            assert_holds(&volume.unwrap(), 0..2, number).await;
+            assert_holds(&*recover_keys(&pool, name).await, 0..2, number).await;
         }
         pool.volume_delete("a").await.unwrap();
         world.clock().sleep(Duration::from_secs(20)).await;
@@ -301,4 +296,87 @@ fn after_a_recovery_nothing_is_erased_until_the_operator_agrees() {
         assert_holds(&pool.volume("b").unwrap(), 0..2, 2).await;
         delete_all(&world, &pool).await;
     });
+}
+
+#[test]
+fn a_volume_whose_own_copy_is_lost_keeps_its_chunks_and_snapshots() {
+    for is_running in [true, false] {
+        let world = SimWorld::seeded(5310);
+        world.run(async {
+            let mut pool = with_three_volumes(&world).await;
+            take_snapshot(&pool, "a", "s", 0).await;
+            if is_running {
+                let published = pool.inner.published();
+                published
+                    .devices
+                    .values()
+                    .find(|it| it.name() == "d3")
+                    .unwrap()
+                    .fail("it is gone");
+                world.clock().sleep(Duration::from_secs(3)).await;
+            } else {
+                pool = start(&world.after(Stop::Kill, 1), &[0, 1, 2], Counters::new())
+                    .await
+                    .0;
+                let fault = pool.volume("a").unwrap().fault().unwrap();
+                assert!(fault.contains("a --without-lost-slabs"), "{fault}");
+            }
+            pool.thin().give_up_lost_slabs("a").await.unwrap();
+            let a = pool.volume_accept_rollback("a", None).await.unwrap();
+            assert_holds(&a, 0..2, 1).await;
+            a.write_atomic(0, chunk_of(4)).await.unwrap();
+            let old = a
+                .read_snapshot(a.record().snapshots[0].uuid, 0, CHUNK as usize)
+                .await;
+            assert!(old.unwrap() == chunk_of(1));
+            assert_eq!(pool.volume("b").unwrap().record().rolled_back, None);
+        });
+    }
+}
+
+#[test]
+fn a_whole_pool_that_was_reverted_is_accepted_volume_by_volume() {
+    let world = SimWorld::seeded(5311);
+    let (world, counters) = world.run(async {
+        let (pool, _) = start(&world, &[], Counters::new()).await;
+        world.add(64 * MIB, 512);
+        add(&pool, &world, 0).await;
+        prepare(&pool).await;
+        for name in ["a", "b"] {
+            put(
+                &pool.volume_create(thin(name, 8, 1, &[])).await.unwrap(),
+                0..2,
+                1,
+            )
+            .await;
+        }
+        world.clock().sleep(2 * RECORDED).await;
+        let old = world.image(0);
+        put(&pool.volume("a").unwrap(), 0..2, 2).await;
+        world.clock().sleep(2 * RECORDED).await;
+        (world.with_images(vec![old]), pool.servers().counters())
+    });
+    world.run(async {
+        let (pool, _) = start(&world, &[0], counters).await;
+        assert!(pool.thin().is_reclaim_held());
+        for name in ["a", "b"] {
+            let fault = pool.volume(name).unwrap().fault().unwrap();
+            assert!(
+                fault.contains(&format!("accept-older-data {name}")),
+                "{fault}"
+            );
+            pool.volume_accept_rollback(name, None).await.unwrap();
+            assert_holds(&*recover_keys(&pool, name).await, 0..2, 1).await;
+        }
+        pool.thin().reclaim().await.unwrap();
+        delete_all(&world, &pool).await;
+    });
+}
+
+async fn recover_keys(pool: &TestPool, name: &str) -> Arc<Volume<SimDevice>> {
+    let token = pool.keys_recovery().inspect(name).await.unwrap().versions[0].token;
+    pool.keys_recovery()
+        .recover(name, "d0", token, LostUntil::Registered)
+        .await
+        .unwrap()
 }
