@@ -106,6 +106,7 @@ impl History {
             job,
             device: None,
             to: start.to,
+            with: Vec::new(),
             state,
             reason,
             waits_for: None,

@@ -248,6 +248,7 @@ pub fn started_or(
             .output
             .show(&json!({ "jobs": [] }), |_| nothing.to_owned());
     }
+    name_companions(context, jobs);
     if !detach {
         return wait(context, jobs);
     }
@@ -274,6 +275,32 @@ pub fn wait(context: &Context, jobs: &[Job]) -> Result<(), Failure> {
             .output
             .show(&json!({ "jobs": [] }), |_| "nothing to do".to_owned());
     }
+    ended(context, &ends_of(context, jobs)?)
+}
+
+/// Waits for jobs that a command has started, for a command that prints its own result.
+pub fn complete(context: &Context, jobs: &[Job]) -> Result<(), Failure> {
+    name_companions(context, jobs);
+    ends_of(context, jobs)?
+        .iter()
+        .find_map(not_done)
+        .map_or(Ok(()), Err)
+}
+
+fn name_companions(context: &Context, jobs: &[Job]) {
+    for job in jobs
+        .iter()
+        .filter(|job| !job.with.is_empty() && !context.output.json)
+    {
+        eprintln!(
+            "note: the job includes the volumes that share chunks with {}: {}",
+            job.volume,
+            job.with.join(", ")
+        );
+    }
+}
+
+fn ends_of(context: &Context, jobs: &[Job]) -> Result<Vec<JobEnd>, Failure> {
     let volumes: Vec<&str> = jobs.iter().map(|job| job.volume.as_str()).collect();
     let left = format!(
         "{} of {} continues in the background; 'ringfence job list' shows its progress, and 'ringfence job cancel VOLUME' cancels it",
@@ -290,15 +317,14 @@ pub fn wait(context: &Context, jobs: &[Job]) -> Result<(), Failure> {
             })
             .collect(),
     };
-    let ends = context
+    context
         .ask_with_progress(context.connect()?, request)
         .map_err(|failure| match failure.kind {
             FailureKind::Unreachable => {
                 failure.advise(format!("once the daemon is running again, {left}"))
             }
             _ => failure,
-        })?;
-    ended(context, &ends)
+        })
 }
 
 /// Says that jobs are done, or fails when one is not.
@@ -321,6 +347,7 @@ fn not_done(end: &JobEnd) -> Option<Failure> {
         JobOutcome::Done => None,
         JobOutcome::Stalled => Some(Failure::failed(format!("{job} of {volume} is stalled: {}", end.reason.as_deref().unwrap_or("the reason is not known"))).advise(match end.job {
             kind if kind == api::model::JobKind::Clone || !kind.is_basic() => "'ringfence status' says what to do".to_owned(),
+            _ if end.reason.as_ref().is_some_and(|it| it.starts_with("the pool is full")) => format!("the job continues automatically when there is room. To cancel it: ringfence job cancel {volume}"),
             _ => format!("the job continues automatically once that is fixed ('ringfence device online NAME' brings a device back). To cancel it: ringfence job cancel {volume}"),
         })),
         JobOutcome::Failed => Some(

@@ -82,7 +82,8 @@ impl ThinArgs {
     }
 }
 
-fn chunk_size(text: &str) -> Result<u32, String> {
+/// Parses the chunk size of a thin volume.
+pub(crate) fn chunk_size(text: &str) -> Result<u32, String> {
     match parse_size_not_zero(text)? {
         0x1_0000 => Ok(64 << 10),
         0x4_0000 => Ok(256 << 10),

@@ -71,6 +71,7 @@ impl<D: BlockDevice> Volume<D> {
                     .as_ref()
                     .is_none_or(|origin| origin.zeroes_from.is_some())
                 && record.restoring.is_none()
+                && record.resume.conversion.is_none()
                 && !record.incomplete
         })
     }

@@ -60,6 +60,8 @@ pub enum Fault {
     CommandsOnStandby,
     /// A snapshot is taken, and its volume is changed while each server is down in turn.
     Snapshot,
+    /// The head dies while the volumes become thin. They become thick again afterwards.
+    Conversion,
     /// The standby's disks go back to an older state while it is down.
     Rollback,
     /// The same while all machines are down.
@@ -116,6 +118,7 @@ impl fmt::Display for Fault {
             Fault::SwitchWithoutWitness => f.write_str("head switch without the witness"),
             Fault::CommandsOnStandby => f.write_str("commands on the standby"),
             Fault::Snapshot => f.write_str("snapshots and their copies through three failovers"),
+            Fault::Conversion => f.write_str("conversions through a failover"),
             Fault::Rollback => f.write_str("rollback of the standby"),
             Fault::RollbackWhileAllDown => f.write_str("rollback of a stopped pool's standby"),
             Fault::Swap(role, Swap::Blank) => write!(f, "swap for blank disks ({role})"),
@@ -173,6 +176,7 @@ impl Trial {
             Fault::Snapshot => self
                 .snapshot_through_failovers(roles)
                 .map(|()| Some(roles.standby)),
+            Fault::Conversion => self.convert_through_failover(roles).map(|()| Some(standby)),
             Fault::Rollback => self.roll_back(roles, false).map(Some),
             Fault::RollbackWhileAllDown => self.roll_back(roles, true).map(Some),
             Fault::Swap(role, swap) => self.swap(roles, role, swap).map(Some),

@@ -56,6 +56,7 @@ fn common() -> Vec<Fault> {
         Fault::Cut(Role::Head, Role::Standby),
         Fault::HeadCutOff,
         Fault::Snapshot,
+        Fault::Conversion,
         Fault::OneWay(Role::Standby, Role::Head),
         Fault::Stale,
         Fault::AllDown([Role::Standby, Role::Witness, Role::Head]),

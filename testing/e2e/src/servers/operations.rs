@@ -16,6 +16,40 @@ const LENDER_PATIENCE: Duration = Duration::from_secs(2);
 const SWITCHES: u32 = 5;
 
 impl Trial {
+    /// The ledger is thin and the guest's volume is on its way when the head dies. The standby serves both from its own copies of
+    /// the slabs, and finishes the job.
+    pub fn convert_through_failover(&mut self, roles: Roles) -> Result<()> {
+        let run = |trial: &Self, command: &str| {
+            trial.lab.machines[roles.standby].cli_ok(&Vec::from_iter(command.split(' ')))
+        };
+        run(self, "volume migrate ledger --thin")?;
+        run(self, "volume migrate shared --thin --rate 64K --detach")?;
+        self.continues()?;
+        self.take_down(roles.head, How::Kill)?;
+        self.continues_without(roles.standby, roles.head)?;
+        // The job may have ended, if the guest has written little.
+        let _ = run(self, "job rate shared auto");
+        eventually("the volumes to be thin", || {
+            for name in ["ledger", "shared"] {
+                let volume =
+                    self.lab.machines[roles.standby].cli_json(&["volume", "show", name])?;
+                ensure!(
+                    volume["thin"] == true
+                        && volume["job"].is_null()
+                        && volume["health"] == "degraded",
+                    "{volume}"
+                );
+            }
+            Ok(())
+        })?;
+        self.resumes()?;
+        self.bring_back(roles.head, How::Kill)?;
+        self.lab.check_placement(self.lab.wait_until_well()?)?;
+        self.lab.verify(roles.standby)?;
+        run(self, "volume migrate ledger --thick")?;
+        run(self, "volume migrate shared --thick").map(drop)
+    }
+
     /// Switches to the standby, with the command given on either server; returns the new head. The old head restarts. Its disks
     /// stay lent, so nothing is copied.
     pub fn switch(&mut self, mut roles: Roles, is_witness_down: bool) -> Result<usize> {

@@ -22,6 +22,10 @@ pub struct Job {
     pub device: Option<String>,
     /// The devices that it copies to, by name.
     pub to: Vec<String>,
+    /// The other thin volumes that share chunks with this one, and move with it. For one of those others, it has only the volume
+    /// under whose name the job is listed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub with: Vec<String>,
     /// The state of the job.
     pub state: JobStatus,
     /// Why it has stalled or failed.

@@ -191,6 +191,8 @@ fn requests_survive_the_wire() {
         Request::VolumeMigrate(commands::VolumeMigrate {
             name: name(),
             to: vec!["a".into()],
+            thin: Some(true),
+            chunk_bytes: Some(1 << 18),
             keys_to: vec![],
             shape: Shape::default(),
             rate_bytes_per_second: Some(u64::MAX),

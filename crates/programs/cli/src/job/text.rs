@@ -118,6 +118,7 @@ pub(super) fn describe(job: &Job) -> String {
         ("ID", job.id.clone()),
         ("State", job.exact_state().to_string()),
     ];
+    rows.extend((!job.with.is_empty()).then(|| ("With", names(&job.with))));
     rows.extend(job.waits_for.iter().map(|what| ("Waits for", what.clone())));
     rows.extend(job.reason.iter().map(|reason| ("Why", reason.clone())));
     rows.extend(job.without_copy.iter().map(|range| {
@@ -156,6 +157,7 @@ mod tests {
             job: JobKind::Replace,
             device: Some("d1".to_owned()),
             to: vec!["d3".to_owned()],
+            with: Vec::new(),
             state: JobStatus::Running,
             reason: None,
             without_copy: Vec::new(),

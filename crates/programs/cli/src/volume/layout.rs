@@ -2,6 +2,7 @@
 
 use api::commands;
 use api::failure::Failure;
+use api::model::JobKind;
 use api::names::object_name;
 use api::names::owned_name;
 use api::protocol::JobAction;
@@ -10,10 +11,21 @@ use clap::Args;
 use super::super::Context;
 use super::super::job::{self, StartArgs};
 use crate::head::has_local_disks;
-use crate::new_volume::ShapeArgs;
+use crate::new_volume::{ShapeArgs, chunk_size};
 
 /// Part of the refusal of a second copy in one server, which has no code of its own.
 const NO_FREE_SERVER: &str = "requires a server of its own";
+
+/// The options of `volume migrate` that a conversion does not take.
+const NOT_WITH_CONVERSION: [&str; 7] = [
+    "to",
+    "keys_to",
+    "layout",
+    "columns",
+    "stripe_unit",
+    "mirrors",
+    "steer",
+];
 
 /// `volume add-copy`.
 #[derive(Debug, Args)]
@@ -39,7 +51,9 @@ pub struct AddMirrorArgs {
   ringfence volume remove-copy shared --copy 1      as numbered by 'ringfence volume show'
 
 Without --copy or --on, the command removes a detached copy if there is one, and otherwise the last copy in the list. It \
-never removes the only good copy.")]
+never removes the only good copy.
+
+For a thin volume this is a job, which moves its chunks and those of all volumes that share them.")]
 pub struct RemoveMirrorArgs {
     /// The volume's name
     #[arg(value_parser = owned_name)]
@@ -58,22 +72,34 @@ pub struct RemoveMirrorArgs {
   ringfence volume migrate shared --to disk5,disk6
   ringfence volume migrate shared --to disk5,disk6,disk7,disk8 --layout striped --copies 2 \\
       --rate 500M
+  ringfence volume migrate vm1 --thin
   ringfence volume migrate shared --pause
 
 Initiators continue to read, write and reserve during the migration, and do not notice the switch. The keys move too. \
---pause, --resume and --cancel are shortcuts for 'ringfence job pause' and so on.")]
+--pause, --resume and --cancel are shortcuts for 'ringfence job pause' and so on.
+
+A thin volume moves together with all volumes that share its chunks. --thin and --thick need a volume without snapshots.")]
 pub struct MigrateArgs {
     /// The volume's name
     #[arg(value_parser = owned_name)]
     pub name: String,
     /// The devices to move the volume to
     #[arg(long, value_name = "DEV,...", value_delimiter = ',', value_parser = object_name,
-          required_unless_present_any = ["pause", "resume", "cancel"])]
+          required_unless_present_any = ["pause", "resume", "cancel", "thin", "thick"])]
     pub to: Vec<String>,
     /// The devices that will each store a copy of its keys, like --keys-on of 'volume create' [default: the devices in --to, then
     /// others]
     #[arg(long, value_name = "DEV,...", value_delimiter = ',', value_parser = object_name)]
     pub keys_to: Vec<String>,
+    /// Make the volume thin, on the same devices. Its holes and zeroes take no space afterwards
+    #[arg(long, group = "convert", conflicts_with_all = NOT_WITH_CONVERSION)]
+    pub thin: bool,
+    /// Make the volume thick, on the same devices. It takes its whole size at once
+    #[arg(long, group = "convert", conflicts_with_all = NOT_WITH_CONVERSION)]
+    pub thick: bool,
+    /// With --thin: the chunk size, 64K or 256K [default: 64K]
+    #[arg(long, value_name = "SIZE", value_parser = chunk_size, requires = "thin", conflicts_with_all = ["thick", "to", "steer"])]
+    pub chunk_size: Option<u32>,
     /// What changes of the layout; what is not named stays as it is.
     #[command(flatten)]
     pub shape: ShapeArgs,
@@ -113,7 +139,15 @@ pub(super) fn remove_mirror(context: &Context, args: RemoveMirrorArgs) -> Result
         plex: args.plex,
         on: args.on,
     };
-    let volume = context.ask(request)?;
+    let mut volume = context.ask(request)?;
+    if let Some(started) = volume
+        .job
+        .clone()
+        .filter(|it| volume.thin && it.job == JobKind::Migrate)
+    {
+        job::complete(context, &[started])?;
+        volume = context.ask(commands::VolumeShow { name: volume.name })?;
+    }
     context
         .output
         .show(&volume, |volume| match volume.mirrors {
@@ -147,6 +181,8 @@ pub(super) fn migrate(context: &Context, args: MigrateArgs) -> Result<(), Failur
     let request = commands::VolumeMigrate {
         name: args.name,
         to: args.to,
+        thin: (args.thin || args.thick).then_some(args.thin),
+        chunk_bytes: args.chunk_size,
         keys_to: args.keys_to,
         shape: args.shape.shape(),
         rate_bytes_per_second: args.start.rate,

@@ -58,4 +58,5 @@ mod stress;
 mod systemd;
 mod tenant_isolation;
 mod tenants;
+mod thin_moves;
 mod write_cache;

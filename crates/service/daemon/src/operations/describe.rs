@@ -67,6 +67,8 @@ pub(super) struct View {
     keys: BTreeMap<String, KeyCopies>,
     /// Why devices are out of use or cannot be read, by name.
     away: BTreeMap<String, String>,
+    /// Why a part of a slab cannot be read, by the slab's number.
+    lost_slabs: BTreeMap<u16, String>,
 }
 
 impl VolumeOps {
@@ -123,14 +125,47 @@ impl VolumeOps {
         let unusable = states
             .into_iter()
             .filter_map(|state| Some((state.name, state.unusable?)));
+        let away = unreadable.chain(unusable).collect();
         Ok(View {
+            lost_slabs: self.lost_slabs(volumes, &away),
             devices,
             sessions: self.service.sessions(),
             jobs: jobs.map(|job| (job.volume.clone(), job)).collect(),
             plexes,
             keys,
-            away: unreadable.chain(unusable).collect(),
+            away,
         })
+    }
+
+    /// The slabs of these volumes that have no working copy of some data, and why.
+    fn lost_slabs(
+        &self,
+        volumes: &[Arc<PoolVolume<Disk>>],
+        away: &BTreeMap<String, String>,
+    ) -> BTreeMap<u16, String> {
+        let slabs = volumes
+            .iter()
+            .flat_map(|volume| self.pool.thin().slabs_read_by(&volume.record()));
+        let slabs = BTreeMap::from_iter(slabs.map(|slab| (slab.lun(), slab)));
+        let slabs = Vec::from_iter(slabs.into_values());
+        let plexes = futures_lite::future::block_on(self.pool.jobs().plexes_of(&slabs));
+        let lost = slabs.iter().zip(plexes).filter_map(|(slab, plexes)| {
+            let plexes = Vec::from_iter(plexes.into_iter().map(|plex| describe_plex(plex, away)));
+            Some((slab.lun(), what_is_lost(slab, &plexes)?))
+        });
+        lost.collect()
+    }
+
+    /// Why a part of a volume's data cannot be read. A thin volume is judged slab by slab, because each may use other copies.
+    fn loss(&self, volume: &PoolVolume<Disk>, plexes: &[Plex], view: &View) -> Option<String> {
+        let record = volume.record();
+        let slabs = self.pool.thin().slabs_read_by(&record);
+        match record.thin.is_some() && !slabs.is_empty() {
+            true => slabs
+                .iter()
+                .find_map(|slab| view.lost_slabs.get(&slab.lun()).cloned()),
+            false => what_is_lost(volume, plexes),
+        }
     }
 
     pub(super) fn describe_volume(&self, volume: &PoolVolume<Disk>, view: &View) -> Volume {
@@ -183,8 +218,8 @@ impl VolumeOps {
             true => format!("{good} of {copies} copies of the data and {keys}"),
             false => keys,
         });
-        let lost = no_whole_copy(settled())
-            .or_else(|| partly_unavailable(volume, &plexes))
+        let lost = self
+            .loss(volume, &plexes, view)
             .or_else(|| origin.as_ref()?.trouble.clone())
             .or_else(|| zeroing.as_ref()?.trouble.clone());
 
@@ -290,6 +325,14 @@ impl VolumeOps {
     }
 }
 
+/// Why a part of a thick volume or of a slab cannot be read.
+fn what_is_lost(volume: &PoolVolume<Disk>, plexes: &[Plex]) -> Option<String> {
+    let settled = plexes
+        .iter()
+        .filter(|plex| plex.state != PlexStatus::Filling);
+    no_whole_copy(settled).or_else(|| partly_unavailable(volume, plexes))
+}
+
 /// Why a part of the data cannot be read: something is wrong with every copy. The last one stays attached.
 fn no_whole_copy<'a>(mut copies: impl Iterator<Item = &'a Plex> + Clone) -> Option<String> {
     let last = copies
@@ -318,7 +361,10 @@ fn partly_unavailable(volume: &PoolVolume<Disk>, plexes: &[Plex]) -> Option<Stri
 fn waits(awaited: &Awaited, plexes: &[Plex]) -> String {
     let mut copies = plexes.iter();
     let copy = copies.find(|copy| copy.uuid == awaited.plex.to_string());
-    let devices = copy.map_or_else(String::new, |copy| copy.devices.join(" or "));
+    let devices = copy.map_or_else(
+        || "a device of one of its slabs".to_owned(),
+        |copy| copy.devices.join(" or "),
+    );
     format!(
         "writes are waiting for {devices}, which does not answer, because the other copy failed ({}): check the path to it, or mark it as \
          failed with 'ringfence device fail'",

@@ -264,6 +264,7 @@ impl JobOps {
             let record = volume.record();
             let jobs = [
                 record.job.as_ref().map(|job| job.uuid),
+                record.thin_job().map(|job| job.uuid),
                 record.filling().map(|origin| origin.uuid),
             ];
             if !is_resync && (id.is_none() || !jobs.contains(&id)) {
@@ -285,7 +286,8 @@ impl JobOps {
         let exists = |name: &str| volumes.iter().any(|other| other.record().name == name);
         // A store is deleted as soon as its volume no longer needs it. Then nothing of it is left to move.
         let store_owner = StoreKind::in_name(volume).map(|(owner, _)| owner);
-        if store_owner.is_some_and(exists) && !exists(volume) {
+        let is_store = store_owner.is_some_and(exists) || StoreKind::slab_in_name(volume).is_some();
+        if is_store && !exists(volume) {
             return end(JobOutcome::Done, None);
         }
         let reason = if exists(volume) {
@@ -358,6 +360,7 @@ fn describe_exactly(info: JobInfo, rate: Option<u64>) -> Job {
         job: info.kind.into(),
         device: info.device,
         to: info.to,
+        with: info.with,
         state,
         reason,
         waits_for,

@@ -8,8 +8,8 @@ use api::model::{Job, Volume};
 use api::names::owned_name;
 use api::protocol::{LayoutName, Shape};
 use volume_manager::PoolError;
-use volume_manager::pool::LayoutRequest;
 use volume_manager::pool::jobs::{JobInfo, Migrate, WhichPlex};
+use volume_manager::pool::{Convert, LayoutRequest};
 
 use super::jobs::describe;
 use super::{Operations, VolumeOps};
@@ -32,12 +32,35 @@ pub(super) fn layout_of(shape: &Shape) -> Result<Option<LayoutRequest>, Failure>
     }
 }
 
+/// What a migration converts the volume to, if anything. It `moves` the volume if it names devices or a layout.
+fn conversion(
+    thin: Option<bool>,
+    chunk_bytes: Option<u32>,
+    moves: bool,
+) -> Result<Option<Convert>, Failure> {
+    match thin {
+        Some(_) if moves => Err(Failure::usage(
+            "a volume cannot be converted and moved by one job",
+        )
+        .advise("convert it first, and move it afterwards")),
+        Some(true) => Ok(Some(Convert::Thin { chunk_bytes })),
+        _ if chunk_bytes.is_some() => Err(Failure::usage(
+            "only a volume that becomes thin gets a chunk size",
+        )),
+        other => Ok(other.map(|_| Convert::Thick)),
+    }
+}
+
 api::handles! { Operations (self, operator, sink):
     VolumeRename { name, new_name } => self.volumes.volume_rename(&name, &new_name, operator),
     VolumeAddMirror { name, on, rate_bytes_per_second } => self.volumes.volume_add_mirror(&name, on, rate_bytes_per_second, operator),
     VolumeRemoveMirror { name, plex, on } => self.volumes.volume_remove_mirror(&name, plex, on, operator),
-    VolumeMigrate { name, to, keys_to, shape, rate_bytes_per_second: rate } => {
-        self.volumes.volume_migrate(&name, to, keys_to, &shape, rate, operator)
+    VolumeMigrate { name, to, thin, chunk_bytes, keys_to, shape, rate_bytes_per_second: rate } => {
+        let moves = !to.is_empty() || !keys_to.is_empty() || shape != Shape::default();
+        conversion(thin, chunk_bytes, moves).and_then(|conversion| match conversion {
+            Some(conversion) => self.volumes.volume_convert(&name, conversion, rate, operator),
+            None => self.volumes.volume_migrate(&name, to, keys_to, &shape, rate, operator),
+        })
     },
 }
 
@@ -120,6 +143,42 @@ impl VolumeOps {
         self.begun(begun.map(|job| vec![job]))
     }
 
+    fn volume_convert(
+        &self,
+        name: &str,
+        to: Convert,
+        rate: Option<u64>,
+        operator: &Operator,
+    ) -> Result<Vec<Job>, Failure> {
+        let _changing = self.change_volumes([name])?;
+        if self.is_mailbox(&*self.volume(name)?) {
+            return Err(Failure::refused(format!(
+                "volume {name} is the mailbox of a fence domain, which must stay thick"
+            )));
+        }
+        let _acting = self.audit.acting(name, operator);
+        let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
+        let begun =
+            self.run(move || async move { pool.moves().convert(&owned, to, rate).await })?;
+        self.begun(begun.map(|job| vec![job]))
+    }
+
+    /// Gives a volume or a slab a copy on another server. A thin volume's chunks stay in their slabs.
+    pub(super) fn protect(
+        &self,
+        name: &str,
+        on: Vec<String>,
+        rate: Option<u64>,
+        operator: &Operator,
+    ) -> Result<Vec<Job>, Failure> {
+        let _changing = self.change_volumes([name])?;
+        let _acting = self.audit.acting(name, operator);
+        let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
+        let begun =
+            self.run(move || async move { pool.jobs().add_plex(&owned, &on, rate).await })?;
+        self.begun(begun.map(|job| vec![job]))
+    }
+
     /// The jobs that have begun, as the command line shows them.
     pub(super) fn begun(
         &self,
@@ -150,9 +209,14 @@ impl VolumeOps {
         let _changing = self.change_volumes([name])?;
         let before = self.volume_show(name)?;
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
+        let _acting = self.audit.acting(name, operator);
         self.run(move || async move { pool.jobs().remove_mirror(&owned, which).await })?
             .map_err(|error| explain(&error))?;
         let after = self.volume_show(name)?;
+        if before.thin {
+            // Its job records the events.
+            return Ok(after);
+        }
         let gone = before
             .plexes
             .into_iter()

@@ -162,6 +162,13 @@ impl VolumeOps {
             ));
         }
         followed?;
-        self.described(&volume)
+        let mut described = self.described(&volume)?;
+        if after.thin.is_some() && settings.verify_every_s.flatten().is_some() {
+            described.warnings.push(format!(
+                "a thin volume has no checksums, so a difference between two copies is found but not repaired; for checksums, run \
+                 'ringfence volume migrate {name} --thick'"
+            ));
+        }
+        Ok(described)
     }
 }

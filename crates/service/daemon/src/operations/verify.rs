@@ -73,7 +73,7 @@ impl VerifyOps {
             }
             None => None,
         };
-        self.verify_and_wait(volume, (repair, believe), operator, sink)?
+        self.verify_and_wait(volume, (repair, believe), false, operator, sink)?
     }
 
     /// Verifies every volume. One that cannot be compared does not stop the others.
@@ -96,7 +96,8 @@ impl VerifyOps {
             // A clone cannot be compared until it is filled, and is reported as not verified.
             let Some(volume) = now() else { continue };
             let name = volume.record().name.clone();
-            match self.verify_and_wait(volume, (repair, None), operator, sink)? {
+            // Thin volumes share their slabs, and each slab has its own turn.
+            match self.verify_and_wait(volume, (repair, None), true, operator, sink)? {
                 Ok(mut found) => {
                     found.mismatches.truncate(LISTED_OF_EACH);
                     all.volumes.push(found);
@@ -118,6 +119,7 @@ impl VerifyOps {
         &self,
         volume: Arc<Volume<Disk>>,
         (repair, believe): (bool, Option<uuid::Uuid>),
+        skips_slabs: bool,
         operator: &Operator,
         sink: &mut dyn Sink,
     ) -> Result<Result<Verified, Failure>, Failure> {
@@ -133,7 +135,12 @@ impl VerifyOps {
                 believe,
                 by: serde_json::json!(operator),
             };
-            self.spawn_verification(Verification::begin(&self.pool, volume, options))
+            let verification = Verification::begin(&self.pool, volume, options);
+            self.spawn_verification(if skips_slabs {
+                verification.without_slabs()
+            } else {
+                verification
+            })
         });
         let name = run.volume.record().name.clone();
         let ending = telling::wait_for_job(&run.result, sink, &name, || Some(run.job.clone()));

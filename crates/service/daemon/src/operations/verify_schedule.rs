@@ -129,6 +129,14 @@ impl VerifyOps {
                         this.resume_verifications(&store);
                     }
                 }
+                let thin = this.pool.thin();
+                for slab in thin
+                    .slabs()
+                    .into_iter()
+                    .filter_map(|slab| thin.slab(slab.number))
+                {
+                    this.resume_verifications(&slab);
+                }
                 this.conclude_unattended();
                 this.plan_verification(luns);
                 this.verify_next();
@@ -172,6 +180,7 @@ impl VerifyOps {
             let Some(verify) = record
                 .as_ref()
                 .filter(|it| (it.filling().is_none() || it.zeroing().is_some()) && !it.incomplete)
+                .filter(|it| it.resume.conversion.is_none())
                 .and_then(|it| it.verify.as_ref())
             else {
                 continue;
@@ -203,11 +212,17 @@ impl VerifyOps {
             self.pool.volume_at(lun).is_some_and(|volume| {
                 let record = volume.record();
                 (record.job.is_none() || !volume.wants_verification())
-                    && record
-                        .plexes
+                    && self
+                        .pool
+                        .thin()
+                        .slabs_read_by(&record)
                         .iter()
-                        .enumerate()
-                        .all(|(at, plex)| plex.is_attached() && volume.stale_bytes(at) == 0)
+                        .chain([&volume])
+                        .all(|part| {
+                            let record = part.record();
+                            let mut plexes = record.plexes.iter().enumerate();
+                            plexes.all(|(at, plex)| plex.is_attached() && part.stale_bytes(at) == 0)
+                        })
             })
         };
         // A verification that is paused does not hold up those of other volumes.

@@ -474,6 +474,9 @@ pub enum PoolError {
     /// A job or a change of plexes is refused.
     #[error(transparent)]
     Job(#[from] super::jobs::JobError),
+    /// A conversion or a move of thin volumes is refused.
+    #[error(transparent)]
+    Move(#[from] super::MoveError),
     /// The configuration could not be read or changed.
     #[error(transparent)]
     Config(ConfigError),
@@ -549,6 +552,7 @@ impl PoolError {
             | PoolError::Device(_)
             | PoolError::PrivateRegion(_) => PoolErrorKind::Failed,
             PoolError::Job(error) => error.kind(),
+            PoolError::Move(_) => PoolErrorKind::Refused,
             PoolError::Snapshot(error) => error.kind(),
         }
     }

@@ -28,7 +28,7 @@ pub(super) struct Grown {
     pub(super) record: VolumeRecord,
     pub(super) reserved: Reserved,
     /// The part of its old extents past the old size, which is zeroed too. It is held, so that it is not reallocated meanwhile.
-    tail: Reserved,
+    pub(super) tail: Reserved,
     /// Everything to be zeroed.
     zero: Vec<Extent>,
 }
@@ -132,6 +132,7 @@ impl<D: BlockDevice> Pool<D> {
                 .into());
             }
             let before = volume.record();
+            super::moves::check_not_converting(&before)?;
             if capacity_bytes <= before.capacity_bytes() {
                 return Err(PoolError::NotLarger {
                     name: name.into(),
@@ -210,33 +211,12 @@ impl<D: BlockDevice> Pool<D> {
             for (plex, grown) in record.plexes.iter_mut().zip(grown.record.plexes) {
                 plex.columns = grown.columns;
             }
-            let growing = volume.begin_grow(&record).await;
-            let growing = growing.map_err(|error| PoolError::Inconsistent {
-                problem: error.to_string(),
-            })?;
-            let edit = self.edit(&inner, &volume, |now| {
-                *now = record;
-                Ok(())
-            });
-            let committed = match edit {
-                Ok(edit) => self.commit(&mut inner, vec![edit], Vec::new()).await,
-                Err(error) => Err(error),
-            };
-            if let Err(error) = committed {
-                // If the outcome is unknown, settling undoes the grow, now or when there is a quorum again.
-                if let Err(error) = self.settle(&mut inner).await {
-                    tracing::warn!(volume = name, %error, "the outcome of a growth is not known yet");
-                }
-                if let Err(error) = volume.cancel_grow(growing).await {
-                    tracing::warn!(volume = name, %error, "the region log has two sizes");
-                }
-                return Err(error);
-            }
+            self.commit_resized(&mut inner, &volume, record).await?;
             grown.reserved.committed();
             grown.tail.committed();
             if growth.begins_job() {
                 volume.origin().set_creating(true);
-                drop((growing, inner));
+                drop(inner);
                 self.filling().start(&volume).await;
             }
             return Ok(growth.reason);
@@ -442,7 +422,7 @@ fn order<D: BlockDevice>(
 }
 
 /// Bytes that each column of a plex has for a volume of `size_bytes`.
-fn column_target(plex: &Plex, size_bytes: u64) -> Result<u64, PoolError> {
+pub(super) fn column_target(plex: &Plex, size_bytes: u64) -> Result<u64, PoolError> {
     match plex.layout {
         PlexLayout::Linear => Ok(size_bytes.next_multiple_of(DATA_UNIT_BYTES)),
         PlexLayout::Striped { stripe_unit_bytes } => {

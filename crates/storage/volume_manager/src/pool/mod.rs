@@ -30,6 +30,7 @@ mod lock;
 mod luns;
 mod machines;
 mod model;
+mod moves;
 mod names;
 mod open;
 pub mod parts;
@@ -40,12 +41,14 @@ pub(crate) mod quorum;
 mod recover_keys;
 mod recover_pool;
 pub mod repair;
+mod shrink;
 mod snapshots;
 mod space;
 mod stores;
 mod table;
 mod tenants;
 pub mod thin;
+mod thin_copies;
 mod verdict;
 mod volumes;
 mod zeroing;
@@ -77,6 +80,7 @@ pub use model::{
     CreateVolume, DEFAULT_KEYS_REPLICAS, DEFAULT_STRIPE_UNIT_BYTES, DeviceInfo, DeviceSource,
     LayoutRequest, MAX_COLUMNS, PoolInfo,
 };
+pub use moves::{Convert, MoveError};
 use names::VolumeNames;
 pub use quorum::{QUORUM_LIMIT, QUORUM_MAX_BYTES, QuorumError};
 pub use recover_keys::{KeysCopy, KeysInspection, KeysReplicaStatus, KeysVersion};

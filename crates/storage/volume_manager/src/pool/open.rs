@@ -364,10 +364,11 @@ fn changes_to_undo(before: &Config, found: &Config) -> Vec<Change> {
         changes.push(Change::Pool(pool));
     }
     for record in before.volumes.values() {
-        // A grow failed. The region log has the old size again, and initiators never saw the new one.
+        // A change of size failed. The region log has the old size again, and initiators never saw the new one.
         let now = found.volumes.get(&record.uuid);
         if now.is_some_and(|now| {
             (now.size_bytes, now.padding_bytes) != (record.size_bytes, record.padding_bytes)
+                || now.plex_bytes() != record.plex_bytes()
         }) {
             changes.push(Change::Volume(Box::new(record.clone())));
         }

@@ -55,6 +55,8 @@ parts! {
     pub(super) upkeep: Upkeep;
     /// The jobs that move, add and compare the copies of volumes, and the control of all jobs.
     pub jobs: Jobs;
+    /// Making volumes thin or thick, and moving the chunks of thin volumes.
+    pub moves: Moves;
     /// Writing an image to a volume.
     pub transfers: Transfers;
     /// Snapshots, their snapshot stores, rollbacks, clones and views.

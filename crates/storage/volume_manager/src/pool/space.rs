@@ -384,10 +384,22 @@ pub(super) fn places(
 
 /// Names of the volumes that have an extent on a device, then the documents.
 pub(super) fn users(config: &Config, device: Uuid) -> Vec<String> {
+    let is_on = |volume: &&pool_config::VolumeRecord| {
+        volume.extents().any(|extent| extent.device == device)
+    };
+    let has_data = |slab: &&pool_config::VolumeRecord| {
+        slab.is_slab() && slab.plexes.iter().any(|plex| plex.is_on(device))
+    };
+    let slabs = config
+        .volumes
+        .values()
+        .filter(has_data)
+        .map(|slab| slab.lun);
+    let branches = super::thin::reading(config, &slabs.collect());
     let mut names: Vec<String> = config
         .volumes
         .values()
-        .filter(|volume| volume.extents().any(|extent| extent.device == device))
+        .filter(|volume| is_on(volume) || volume.branches().any(|it| branches.contains(&it)))
         .map(|volume| volume.name.clone())
         .collect();
     names.sort();

@@ -184,6 +184,7 @@ commands! { $
     route: POST "/volumes/{name}/add-mirror", role: Operate, runs_on: Serving;
 
     /// Removes a copy of the data: the one named by `plex` or `on`, otherwise a detached one, otherwise the last one.
+    /// For a thin volume that is a job, which the reply has in `job`.
     VolumeRemoveMirror {
         /// The volume.
         name: String,
@@ -196,12 +197,19 @@ commands! { $
     } -> model::Volume,
     route: POST "/volumes/{name}/remove-mirror", role: Operate, runs_on: Serving;
 
-    /// Moves a volume and its keys. The reply lists the jobs, which continue in the background.
+    /// Moves a volume and its keys, or makes it thin or thick. The reply lists the jobs, which continue in the background.
     VolumeMigrate {
         /// The volume.
         name: String,
-        /// The devices for the data.
+        /// The devices for the data. Required without `thin`.
+        #[serde(default)]
         to: Vec<String>,
+        /// True makes the volume thin, and false makes it thick. It cannot be combined with `to`, `keys_to` or `shape`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        thin: Option<bool>,
+        /// The chunk size of a volume that becomes thin: 65536, which is the default, or 262144.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        chunk_bytes: Option<u32>,
         /// The devices for the keys; empty lets the pool choose from `to`.
         #[serde(default)]
         keys_to: Vec<String>,

@@ -201,7 +201,9 @@ impl MembershipOps {
         }
         let volumes = self.pool.volumes();
         if !volumes.is_empty()
-            && volumes.iter().all(|volume| volume.fault().is_some())
+            && volumes
+                .iter()
+                .all(|volume| volume.fault().is_some() || volume.thin().fault().is_some())
             && let Some(name) = self.probes.server_behind_cut_link()
             && let Some(other) = others.iter().find(|head| head.name == name)
         {
@@ -347,11 +349,11 @@ impl MembershipOps {
         devices.sort_by_key(|device| std::cmp::Reverse(device.free_bytes));
         let (mut jobs, mut failures) = (Vec::new(), Vec::new());
         for name in volumes {
-            let on = match self.volume(&name)?.record().placement.is_empty() {
+            let on = match self.volume_or_store(&name)?.record().placement.is_empty() {
                 true => Vec::new(),
                 false => devices.iter().map(|device| device.name.clone()).collect(),
             };
-            match self.volumes.volume_add_mirror(&name, on, rate, operator) {
+            match self.volumes.protect(&name, on, rate, operator) {
                 Ok(begun) => jobs.extend(begun),
                 Err(failure) => failures.push(failure.about(&format!("volume {name}"))),
             }

@@ -236,6 +236,21 @@ impl<D: BlockDevice> Devices<'_, D> {
             .into_iter()
             .map(|volume| self.data_lost(volume, device))
             .collect();
+        // Operators know thin volumes, and not their slabs.
+        let slab = |loss: &Loss| match loss {
+            Loss::Data { volume, .. } => pool_config::StoreKind::slab_in_name(volume),
+            _ => None,
+        };
+        let readers = self
+            .pool
+            .thin()
+            .readers_of(&losses.iter().filter_map(slab).collect());
+        let of_readers = Vec::from_iter(readers.iter().map(|volume| Loss::Data {
+            volume: volume.record().name.clone(),
+            ranges: Vec::new(),
+        }));
+        losses.retain(|loss| !matches!(loss, Loss::Data { volume, .. } if readers.iter().any(|it| it.record().name == *volume)));
+        losses.splice(0..0, of_readers);
         let Some(handle) = self.pool.handle_of(device) else {
             return losses;
         };

@@ -69,7 +69,14 @@ impl<D: BlockDevice> Jobs<'_, D> {
             jobs.find(|job| id.is_none_or(|id| job.id == id))
         };
         let info = find(id).ok_or_else(no_job)?;
+        let is_move = self.pool.moves().owns(&found.record(), info.id);
+        let owner = if is_move {
+            self.pool.moves().leader_of(&found)
+        } else {
+            found.clone()
+        };
         let job = match info.kind {
+            _ if is_move => self.pool.moves().job(&found),
             JobName::Resync => Some(self.resync_job(&found)),
             kind if kind.moves_data() => self.move_job(&found),
             JobName::Clone | JobName::Zero => found
@@ -80,13 +87,16 @@ impl<D: BlockDevice> Jobs<'_, D> {
         };
         let job = job.ok_or_else(no_job)?;
         if control == JobControl::Cancel {
-            self.cancel_any(&found, &job).await?;
+            match is_move {
+                true => self.pool.moves().cancel(&owner, &job).await?,
+                false => self.cancel_any(&found, &job).await?,
+            }
             return Ok(info);
         }
-        let mut record = VolumeRecord::clone(&found.record());
+        let mut record = VolumeRecord::clone(&owner.record());
         if stored_settings(&mut record, job.kind(), job.id()).is_some() {
             self.pool
-                .change_settings(&found, |record| {
+                .change_settings(&owner, |record| {
                     let stored = stored_settings(record, job.kind(), job.id());
                     let (paused, rate) = stored.ok_or_else(no_job)?;
                     control.apply(paused, rate);

@@ -345,6 +345,9 @@ fn how_to_delete(volume: &str) -> String {
                 "drop the checksums of volume {owner} (`ringfence volume set {owner} --verify-every never`)"
             )
         }
+        None if StoreKind::slab_in_name(volume).is_some() => {
+            "delete the thin volumes that `ringfence volume list` shows as failed".to_owned()
+        }
         Some((_, StoreKind::Slab)) | None => {
             format!("delete the volume (`ringfence volume delete {volume}`)")
         }

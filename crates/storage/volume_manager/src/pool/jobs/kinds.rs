@@ -18,20 +18,20 @@ pub(super) fn stored_settings(
     kind: JobName,
     id: Uuid,
 ) -> Option<(&mut bool, &mut Option<u64>)> {
+    let is_plex_job = record.job.as_ref().is_some_and(|job| job.uuid == id);
     match kind {
-        kind if kind.moves_data() => {
-            let job = record.job.as_mut().filter(|job| job.uuid == id)?;
+        _ if is_plex_job => {
+            let job = record.job.as_mut()?;
             Some((&mut job.paused, &mut job.rate_bytes_per_second))
         }
         JobName::Clone | JobName::Zero => {
             let origin = record.origin.as_mut().filter(|origin| origin.uuid == id)?;
             Some((&mut origin.paused, &mut origin.rate_bytes_per_second))
         }
-        JobName::Rollback | JobName::Receive | JobName::Verify => {
+        _ => {
             let job = record.stored_job_mut(id)?;
             Some((&mut job.paused, &mut job.rate_bytes_per_second))
         }
-        _ => None,
     }
 }
 
@@ -121,7 +121,7 @@ impl<D: BlockDevice> Pool<D> {
                 volume: Arc::downgrade(volume),
                 others: others.iter().copied().map(Arc::downgrade).collect(),
                 devices: self.keeper.handles(),
-                is_below_mirror: kind.moves_data() || kind == JobName::Resync,
+                is_below_mirror: moving.is_some() || kind == JobName::Resync,
             }),
             settings,
             // The rate of an evacuation applies to all its volumes together.

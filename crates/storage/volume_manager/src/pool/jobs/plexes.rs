@@ -8,6 +8,7 @@ use super::start::Draft;
 use super::{JobError, JobInfo, Migrate, WhichPlex};
 use crate::pool::create::{place_plexes, twice};
 use crate::pool::keeper::region_count;
+use crate::pool::moves::check_not_converting;
 use crate::pool::parts::Jobs;
 use crate::pool::placement::{Placing, PlexRequest, keys_wanted, keys_wanted_after};
 use crate::pool::{Inner, LayoutRequest, PoolError};
@@ -28,7 +29,9 @@ pub(in crate::pool) fn request_of(plex: &Plex) -> LayoutRequest {
 }
 
 /// Devices of plexes.
-pub(super) fn devices_of<'a>(plexes: impl IntoIterator<Item = &'a Plex>) -> BTreeSet<Uuid> {
+pub(in crate::pool) fn devices_of<'a>(
+    plexes: impl IntoIterator<Item = &'a Plex>,
+) -> BTreeSet<Uuid> {
     plexes
         .into_iter()
         .flat_map(|plex| plex.extents().map(|extent| extent.device))
@@ -53,7 +56,8 @@ pub(super) fn new_job(kind: JobKind, record: &VolumeRecord, rate: Option<u64>) -
 }
 
 impl<D: BlockDevice> Jobs<'_, D> {
-    /// Adds a copy to a volume, on the named devices or on any that no other copy is on. Returns when the job is durable.
+    /// Adds a copy to a volume, on the named devices or on any that no other copy is on. A thin volume gets it together with all
+    /// that share its chunks. Returns when the job is durable.
     ///
     /// # Errors
     /// [`PoolError`]; the volume is as before then.
@@ -63,7 +67,27 @@ impl<D: BlockDevice> Jobs<'_, D> {
         on: &[String],
         rate: Option<u64>,
     ) -> Result<JobInfo, PoolError> {
-        self.retry_when_changed(async || self.begin_mirror(volume, on, rate).await)
+        self.retry_when_changed(async || {
+            let found = self.pool.volume(volume)?;
+            match found.record().thin {
+                Some(_) => self.pool.moves().add_copy(&found, on, rate).await,
+                None => self.begin_mirror(volume, on, rate, check_is_thick).await,
+            }
+        })
+        .await
+    }
+
+    /// Adds a plex to a volume or a slab. A thin volume's chunks stay where they are, because its slabs get their own plexes.
+    ///
+    /// # Errors
+    /// [`PoolError`]; the volume is as before then.
+    pub async fn add_plex(
+        self,
+        volume: &str,
+        on: &[String],
+        rate: Option<u64>,
+    ) -> Result<JobInfo, PoolError> {
+        self.retry_when_changed(async || self.begin_mirror(volume, on, rate, |_| Ok(())).await)
             .await
     }
 
@@ -72,10 +96,12 @@ impl<D: BlockDevice> Jobs<'_, D> {
         volume: &str,
         on: &[String],
         rate: Option<u64>,
+        check: fn(&VolumeRecord) -> Result<(), PoolError>,
     ) -> Result<JobInfo, PoolError> {
         let found = self.pool.volume(volume)?;
         let infos = self
             .start_jobs(vec![found], None, |inner, placing, _, record| {
+                check(record)?;
                 let mut job = new_job(JobKind::AddMirror, record, rate);
                 let allowed = if on.is_empty() {
                     inner.data_devices(&record.placement)?
@@ -115,7 +141,8 @@ impl<D: BlockDevice> Jobs<'_, D> {
         first(infos, volume)
     }
 
-    /// Moves a volume to other devices or to another layout, its keys too. Returns when the job is durable.
+    /// Moves a volume to other devices or to another layout, its keys too. A thin volume moves together with all that share its
+    /// chunks. Returns when the job is durable.
     ///
     /// # Errors
     /// [`PoolError`]; the volume is as before then.
@@ -126,48 +153,44 @@ impl<D: BlockDevice> Jobs<'_, D> {
 
     async fn begin_migration(self, volume: &str, request: &Migrate) -> Result<JobInfo, PoolError> {
         let found = self.pool.volume(volume)?;
+        if found.record().thin.is_some() {
+            return self.pool.moves().migrate(&found, request).await;
+        }
         let infos = self
             .start_jobs(vec![found], None, |inner, placing, _, record| {
-                let to = inner.named(&request.to, Some(DeviceRole::Data))?;
-                if to.is_empty() {
-                    let what = "no device to migrate to was named".into();
-                    return Err(JobError::Nothing { what }.into());
-                }
-                let mut job = new_job(JobKind::Migrate, record, request.rate);
-                job.retire = record.plexes.iter().map(|plex| plex.uuid).collect();
-                job.placement = to.clone();
-                let layout = request
-                    .layout
-                    .or_else(|| record.plexes.first().map(request_of))
-                    .unwrap_or_default();
-                let mirrors = request.mirrors.unwrap_or(record.plexes.len()).max(1);
-                let plexes = place_plexes(placing, record.plex_bytes(), layout, mirrors, &to)?;
-                let stale = || Regions::new(region_count(record), true);
-                let fresh = plexes.into_iter().map(|plex| (plex, stale())).collect();
-                placing.machines.check_named_keys(&request.keys_to)?;
-                job.keys_placement = inner.named(&request.keys_to, None)?;
-                if job.keys_placement.len() < request.keys_to.len() {
-                    let name = twice(&request.keys_to);
-                    return Err(PoolError::KeysTwice { name });
-                }
-                keys_wanted(job.keys_placement.len())?;
-                let others = keys_beside(inner, record, &to)?;
-                let keys = move_keys(placing, record, &others, &mut job)?;
-                let after = record.keys.len() + keys.len() - job.keys_retire.len();
-                placing.machines.check_keys(mirrors, after)?;
-                Ok(Draft { fresh, keys, job })
+                check_is_thick(record)?;
+                draft_migration(inner, placing, record, request)
             })
             .await?;
         first(infos, volume)
     }
 
-    /// Removes a copy of a volume.
+    /// Removes a copy of a volume. For a thin volume this only starts a job, which includes all that share its chunks.
     ///
     /// # Errors
     /// [`JobError::LastCopy`] when it holds the only valid copy of some data, [`JobError::Busy`] while a job involves it, and
     /// [`VolumeError::NotServed`](crate::VolumeError::NotServed) when the state of the other copies is unknown. The volume is
     /// unchanged then.
     pub async fn remove_mirror(self, volume: &str, which: WhichPlex) -> Result<(), PoolError> {
+        let found = self.pool.volume(volume)?;
+        check_not_converting(&found.record())?;
+        match found.record().thin {
+            Some(_) => self
+                .pool
+                .moves()
+                .remove_copy(&found, &which)
+                .await
+                .map(drop),
+            None => self.remove_plex(volume, which).await,
+        }
+    }
+
+    /// Removes a plex of a volume or a slab. A thin volume's chunks stay where they are.
+    pub(in crate::pool) async fn remove_plex(
+        self,
+        volume: &str,
+        which: WhichPlex,
+    ) -> Result<(), PoolError> {
         let found = self.pool.volume(volume)?;
         let plexes = self.pool.change_plexes(&found).await;
         let snapshot = self.pool.device_view().await;
@@ -223,6 +246,74 @@ impl<D: BlockDevice> Jobs<'_, D> {
             })
             .await
     }
+}
+
+/// Refuses a volume that is being converted, or has become thin since the command looked at it.
+fn check_is_thick(record: &VolumeRecord) -> Result<(), PoolError> {
+    check_not_converting(record)?;
+    match record.thin {
+        Some(_) => Err(JobError::Changed {
+            volume: record.name.clone(),
+        }
+        .into()),
+        None => Ok(()),
+    }
+}
+
+/// A job that replaces all plexes of a volume by new ones on the devices `on`, and gives it another placement.
+pub(in crate::pool) fn draft_new_plexes(
+    placing: &mut Placing<'_>,
+    record: &VolumeRecord,
+    layout: LayoutRequest,
+    copies: usize,
+    on: &[Uuid],
+    placement: Vec<Uuid>,
+) -> Result<Draft, PoolError> {
+    let plexes = place_plexes(placing, record.plex_bytes(), layout, copies, on)?;
+    let stale = || Regions::new(region_count(record), true);
+    Ok(Draft {
+        fresh: plexes.into_iter().map(|plex| (plex, stale())).collect(),
+        keys: Vec::new(),
+        job: Job {
+            retire: record.plexes.iter().map(|plex| plex.uuid).collect(),
+            placement,
+            ..new_job(JobKind::Migrate, record, None)
+        },
+    })
+}
+
+/// A job that moves the plexes and the keys of a volume.
+pub(in crate::pool) fn draft_migration<D: BlockDevice>(
+    inner: &Inner<D>,
+    placing: &mut Placing<'_>,
+    record: &VolumeRecord,
+    request: &Migrate,
+) -> Result<Draft, PoolError> {
+    let to = inner.named(&request.to, Some(DeviceRole::Data))?;
+    if to.is_empty() {
+        let what = "no device to migrate to was named".into();
+        return Err(JobError::Nothing { what }.into());
+    }
+    let layout = request
+        .layout
+        .or_else(|| record.plexes.first().map(request_of))
+        .unwrap_or_default();
+    let mirrors = request.mirrors.unwrap_or(record.plexes.len()).max(1);
+    let Draft { fresh, mut job, .. } =
+        draft_new_plexes(placing, record, layout, mirrors, &to, to.clone())?;
+    job.rate_bytes_per_second = request.rate;
+    placing.machines.check_named_keys(&request.keys_to)?;
+    job.keys_placement = inner.named(&request.keys_to, None)?;
+    if job.keys_placement.len() < request.keys_to.len() {
+        let name = twice(&request.keys_to);
+        return Err(PoolError::KeysTwice { name });
+    }
+    keys_wanted(job.keys_placement.len())?;
+    let others = keys_beside(inner, record, &to)?;
+    let keys = move_keys(placing, record, &others, &mut job)?;
+    let after = record.keys.len() + keys.len() - job.keys_retire.len();
+    placing.machines.check_keys(mirrors, after)?;
+    Ok(Draft { fresh, keys, job })
 }
 
 /// The one job that was started.

@@ -12,6 +12,8 @@ use super::moved::moved_ranges;
 use crate::pool::PoolError;
 use crate::pool::keeper::{CopyStatus, device_names, region_count, stale_in};
 use crate::pool::parts::Jobs;
+use crate::pool::stores::lasting_plexes;
+use crate::pool::thin_copies::add_slab;
 use block::BlockDevice;
 use job_engine::{Settings, Stall};
 use pool_config::{DeviceRecord, Job, Plex, PlexLayout, PlexState, VolumeRecord};
@@ -42,6 +44,8 @@ pub struct JobInfo {
     pub from: Vec<String>,
     /// Names of the devices that it goes to.
     pub to: Vec<String>,
+    /// The other thin volumes that move with this one. One that was not named in the command has only the named one here.
+    pub with: Vec<String>,
 }
 
 /// The state of a plex, for operators.
@@ -125,7 +129,7 @@ fn total_bytes(record: &VolumeRecord, job: &Job, region_bytes: u64) -> u64 {
         .sum()
 }
 
-pub(super) fn devices_by_name<'a>(
+pub(in crate::pool) fn devices_by_name<'a>(
     devices: &BTreeMap<Uuid, DeviceRecord>,
     plexes: impl IntoIterator<Item = &'a Plex>,
 ) -> Vec<String> {
@@ -142,7 +146,13 @@ pub(super) fn devices_by_name<'a>(
 impl<D: BlockDevice> Jobs<'_, D> {
     /// The current jobs by LUN. For each volume: the job that moves data, the resync, the filling of a clone, the others.
     pub async fn list(self) -> Vec<JobInfo> {
-        self.of_volumes(&self.pool.volumes_and_stores()).await
+        self.each_once(&self.pool.volumes_and_stores()).await
+    }
+
+    async fn each_once(self, volumes: &[Arc<Volume<D>>]) -> Vec<JobInfo> {
+        let mut jobs = self.of_volumes(volumes).await;
+        jobs.retain(|job| job.with.is_empty() || !self.pool.moves().is_listed_elsewhere(job));
+        jobs
     }
 
     /// As [`Jobs::list`], at a cost that does not depend on the number of idle volumes. A new resync may be missing.
@@ -155,7 +165,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
         );
         volumes.sort_by_key(|volume| volume.key());
         volumes.dedup_by_key(|volume| volume.key());
-        self.of_volumes(&volumes).await
+        self.each_once(&volumes).await
     }
 
     /// The jobs that some of `volumes` have. A job is listed until the space that it left is free.
@@ -184,7 +194,8 @@ impl<D: BlockDevice> Jobs<'_, D> {
         volume: &Volume<D>,
     ) -> Vec<JobInfo> {
         let record = volume.record();
-        let mut jobs = Vec::from_iter(self.job_info(devices, volume, &record));
+        let mut jobs = Vec::from_iter(self.pool.moves().info(devices, &record));
+        jobs.extend(self.job_info(devices, volume, &record));
         jobs.extend(self.resync_info(devices, volume, &record));
         jobs.extend(self.filling_info(devices, volume));
         let mut others = self.pool.engine.jobs_of(record.uuid);
@@ -204,6 +215,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
                 limit_bytes_per_second: status.settings.rate,
                 from: Vec::new(),
                 to: devices_by_name(devices, written),
+                with: Vec::new(),
             })
         }));
         jobs
@@ -252,6 +264,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
             limit_bytes_per_second: origin.rate_bytes_per_second,
             from: devices_by_name(devices, source.iter().flat_map(|source| &source.plexes)),
             to: devices_by_name(devices, &record.plexes),
+            with: Vec::new(),
         })
     }
 
@@ -309,6 +322,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
             limit_bytes_per_second: rate,
             from: devices_by_name(devices, plexes().filter(|plex| !is_behind(plex))),
             to: devices_by_name(devices, plexes().filter(is_behind)),
+            with: Vec::new(),
         })
     }
 
@@ -343,6 +357,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
             limit_bytes_per_second: job.rate_bytes_per_second,
             from: devices_by_name(devices, sources),
             to: devices_by_name(devices, record.plexes.iter().filter(fresh)),
+            with: Vec::new(),
         })
     }
 
@@ -352,7 +367,31 @@ impl<D: BlockDevice> Jobs<'_, D> {
     /// [`PoolError::NoSuchVolume`].
     pub async fn plexes(self, volume: &str) -> Result<Vec<PlexInfo>, PoolError> {
         let volume = self.pool.volume(volume)?;
-        Ok(plexes(&self.pool.inner.published().records, &volume))
+        Ok(self.copies(&self.pool.inner.published().records, &volume))
+    }
+
+    /// The copies of a thin volume include its slabs.
+    fn copies(self, devices: &BTreeMap<Uuid, DeviceRecord>, volume: &Volume<D>) -> Vec<PlexInfo> {
+        let (record, mut copies) = (volume.record(), plexes(devices, volume));
+        if record.thin.is_some() {
+            let own = lasting_plexes(&record).count();
+            // Chunks that are on their way may have fewer copies than the volume, or had.
+            let wanted = if record.resume.relocation.is_some() {
+                0
+            } else {
+                own
+            };
+            for slab in self.pool.thin().slabs_read_by(&record) {
+                add_slab(
+                    devices,
+                    &mut copies,
+                    wanted,
+                    &slab.record().name,
+                    plexes(devices, &slab),
+                );
+            }
+        }
+        copies
     }
 
     /// The copies of each of `volumes`.
@@ -360,7 +399,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
         let devices = self.pool.inner.published();
         volumes
             .iter()
-            .map(|volume| plexes(&devices.records, volume))
+            .map(|volume| self.copies(&devices.records, volume))
             .collect()
     }
 }

@@ -19,13 +19,13 @@ use volume::Volume;
 use volume::regions::Regions;
 
 /// What a job adds to a volume.
-pub(super) struct Draft {
+pub(in crate::pool) struct Draft {
     /// Plexes to be filled, and where each is stale.
-    pub(super) fresh: Vec<(Plex, Regions)>,
+    pub(in crate::pool) fresh: Vec<(Plex, Regions)>,
     /// Replicas of the keys that are added.
     pub(super) keys: Vec<KeysReplica>,
     /// The job. [`Draft::apply`] fills in its lists of fresh plexes and keys.
-    pub(super) job: Job,
+    pub(in crate::pool) job: Job,
 }
 
 impl Draft {
@@ -70,7 +70,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
     ///
     /// # Errors
     /// The error of `begin`.
-    pub(super) async fn retry_when_changed<T>(
+    pub(in crate::pool) async fn retry_when_changed<T>(
         self,
         begin: impl AsyncFn() -> Result<T, PoolError>,
     ) -> Result<T, PoolError> {
@@ -90,7 +90,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
     ///
     /// # Errors
     /// [`JobError::Busy`], or the error of `draft`, of a device or of the commit.
-    pub(super) async fn start_jobs(
+    pub(in crate::pool) async fn start_jobs(
         self,
         mut volumes: Vec<Arc<Volume<D>>>,
         emptied: Option<Uuid>,

@@ -2,6 +2,7 @@
 //! although the daemon restarts.
 
 mod comparison;
+mod slabs;
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use volume::Volume;
 
 use self::comparison::Comparison;
 use super::{JobError, JobName, settings_of, stored_job};
+use crate::pool::moves::check_not_converting;
 use crate::pool::parts::Jobs;
 use crate::pool::{Pool, PoolError, SnapshotError};
 
@@ -80,6 +82,8 @@ pub struct Verification<D> {
     pub job: Job,
     /// Where it begins.
     start: VerificationRecord,
+    /// The slabs of a thin volume are left out.
+    skips_slabs: bool,
 }
 
 impl<D: BlockDevice> Jobs<'_, D> {
@@ -109,11 +113,13 @@ impl<D: BlockDevice> Jobs<'_, D> {
     ) -> Result<uuid::Uuid, PoolError> {
         let record = self.pool.volume(name)?.record();
         let uuid = self.pool.devices().record(device).await?.uuid;
-        match record
-            .plexes
-            .iter()
-            .any(|plex| plex.is_attached() && plex.is_on(uuid))
-        {
+        let slabs = self.pool.thin().slabs_read_by(&record).into_iter();
+        let mut records = slabs.map(|slab| slab.record()).chain([record]);
+        match records.any(|it| {
+            it.plexes
+                .iter()
+                .any(|plex| plex.is_attached() && plex.is_on(uuid))
+        }) {
             true => Ok(uuid),
             false => Err(JobError::NoSuchPlex {
                 volume: name.into(),
@@ -156,7 +162,20 @@ impl<D: BlockDevice> Verification<D> {
             &[],
         );
         job.set_progress(start.done_bytes, volume.record().plex_bytes());
-        Self { volume, job, start }
+        Self {
+            volume,
+            job,
+            start,
+            skips_slabs: false,
+        }
+    }
+
+    /// Compares only the keys of a thin volume, for a caller that verifies each slab by itself.
+    pub fn without_slabs(self) -> Self {
+        Self {
+            skips_slabs: true,
+            ..self
+        }
     }
 
     /// What it does.
@@ -171,7 +190,9 @@ impl<D: BlockDevice> Verification<D> {
     pub async fn run(self, pool: &Pool<D>) -> Result<Verified, PoolError> {
         let _listed = self.job.leave_on_drop();
         let name = self.volume.record().name.clone();
-        let has_copies = self.volume.record().plexes.len() > 1 && !self.volume.record().is_view();
+        let has_copies = self.volume.record().plexes.len() > 1
+            && !self.volume.record().is_view()
+            && !(self.skips_slabs && self.volume.record().thin.is_some());
         if has_copies && self.start.size_bytes == 0 {
             self.job.announce();
         }
@@ -205,12 +226,13 @@ impl<D: BlockDevice> Verification<D> {
 
     async fn compare(&self, pool: &Pool<D>, has_copies: bool) -> Result<Verified, PoolError> {
         let volume = &self.volume;
+        check_not_converting(&volume.record())?;
         // The unfilled part of a clone was never zeroed, so its copies differ.
         if volume.record().filling().is_some() && volume.record().zeroing().is_none() {
             let volume = volume.record().name.clone();
             return Err(SnapshotError::IsFilling { volume }.into());
         }
-        let was_whole = self.is_whole();
+        let was_whole = self.is_whole(pool);
         let keys = volume
             .private_region()?
             .verify(self.options().repair)
@@ -225,9 +247,15 @@ impl<D: BlockDevice> Verification<D> {
         let mut ended = has_ended.listen();
         let comparing = async {
             // These futures are boxed, because they would overflow the stack of an unoptimized build.
-            let comparison =
-                Box::pin(Comparison::open(pool, volume, &self.job, self.options())).await;
-            let result = in_background(Box::pin(comparison.run(&position))).await;
+            let comparing = async {
+                if volume.record().thin.is_some() {
+                    return Ok((None, Box::pin(self.compare_slabs(pool, &position)).await?));
+                }
+                let comparison =
+                    Box::pin(Comparison::open(pool, volume, &self.job, self.options())).await?;
+                Box::pin(comparison.run(&position)).await
+            };
+            let result = in_background(Box::pin(comparing)).await;
             has_ended.notify(1);
             result
         };
@@ -274,17 +302,20 @@ impl<D: BlockDevice> Verification<D> {
         })
     }
 
-    /// Whether the volume has two complete copies. For a resumed verification, whether it has skipped nothing so far.
-    fn is_whole(&self) -> bool {
+    /// Whether the volume and its slabs have two complete copies. For a resumed verification, whether it has skipped nothing so far.
+    fn is_whole(&self, pool: &Pool<D>) -> bool {
         if self.start.done_bytes > 0 {
             return self.start.findings.checked_bytes == self.start.done_bytes;
         }
-        let record = self.volume.record();
-        let plexes = record.plexes.iter().enumerate();
-        plexes
-            .filter(|(at, plex)| plex.is_attached() && self.volume.stale_bytes(*at) == 0)
-            .count()
-            >= 2
+        let slabs = pool.thin().slabs_read_by(&self.volume.record());
+        slabs.iter().chain([&self.volume]).all(|part| {
+            let record = part.record();
+            let plexes = record.plexes.iter().enumerate();
+            plexes
+                .filter(|(at, plex)| plex.is_attached() && part.stale_bytes(*at) == 0)
+                .count()
+                >= 2
+        })
     }
 
     /// Commits a checkpoint, unless the record has it already.

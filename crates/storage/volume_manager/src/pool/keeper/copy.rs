@@ -362,6 +362,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
         let record = volume.record();
         let mut jobs = self.pool.engine.jobs_of(record.uuid);
         jobs.retain(|job| job.kind().moves_data() || job.kind() == JobName::Resync);
+        jobs.retain(|job| !self.pool.moves().owns(&record, job.id()));
         if jobs.is_empty() && record.job.is_none() {
             return;
         }

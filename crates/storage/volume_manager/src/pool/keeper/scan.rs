@@ -61,6 +61,10 @@ pub(super) enum Key {
     Fill(Uuid),
     /// Records the checksums of dirty regions as invalid.
     Checksums(Uuid),
+    /// Runs the job with this identity that converts a volume, or moves thin volumes.
+    Move(Uuid),
+    /// Empties a sparse slab.
+    Empty,
     /// Looks after the slabs and branches of thin volumes.
     Thin,
 }
@@ -82,6 +86,11 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         self.scan_devices(snapshot, tasks, now);
         if self.pool.thin().is_in_use() && !tasks.has(&Key::Thin) {
             tasks.start(Key::Thin, self.pool.thin().keep());
+        }
+        if !tasks.has(&Key::Empty)
+            && let Some(slab) = self.pool.moves().slab_to_empty(now)
+        {
+            tasks.start(Key::Empty, self.pool.moves().empty(slab));
         }
         let leaving: Vec<(Uuid, Uuid)> = {
             let due = |old: &Uuid| self.pool.keeper.device(*old).removal.is_over(now);
@@ -106,13 +115,32 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         let awake = self.pool.awake_volumes();
         self.pool.scan_notices(snapshot, &awake);
         self.pool.repairs().scan(snapshot, tasks, &awake, now);
+        self.pool
+            .keeper
+            .change_marks()
+            .tell_watchers(&self.pool.thin().changed_with(&awake));
         for volume in awake {
+            let moves_rest = self.scan_moves(tasks, &volume);
             let snapshots_rest = self.pool.snapshots().scan(tasks, &volume, now);
             let rests = volume.fault().is_some() || self.scan_volume(snapshot, tasks, &volume, now);
-            if rests && snapshots_rest {
+            if rests && snapshots_rest && moves_rest {
                 self.pool.let_rest(volume.key());
             }
         }
+    }
+
+    /// Returns true when the volume has no job that moves chunks, or another volume leads that job.
+    fn scan_moves(self, tasks: &mut Tasks<'a, Key>, volume: &Arc<Volume<D>>) -> bool {
+        let Some(job) = volume
+            .record()
+            .thin_job()
+            .map(|job| job.uuid)
+            .filter(|_| !volume.is_closed())
+        else {
+            return true;
+        };
+        tasks.start(Key::Move(job), self.pool.moves().run(volume.clone(), job));
+        self.pool.moves().leader_of(volume).uuid() != volume.uuid()
     }
 
     fn scan_devices(self, snapshot: &DeviceView<D>, tasks: &mut Tasks<'a, Key>, now: Duration) {

@@ -85,13 +85,13 @@ impl<D: BlockDevice> Servers<'_, D> {
         states
     }
 
-    /// The volumes whose copies are all in one server, by LUN. It visits every volume.
+    /// The slabs and then the volumes whose copies are all in one server. It visits every volume.
     pub async fn unprotected_volumes(self) -> Vec<String> {
         let machines = self.pool.inner.lock().await.machines();
-        let records = self
-            .pool
-            .volumes()
-            .into_iter()
+        let slabs = self.pool.thin().slabs().into_iter();
+        let slabs = slabs.filter_map(|slab| self.pool.thin().slab(slab.number));
+        let records = slabs
+            .chain(self.pool.volumes())
             .map(|volume| volume.record());
         let unprotected = records.filter(|record| {
             let used: BTreeSet<_> = record
@@ -176,7 +176,7 @@ impl<D: BlockDevice> Servers<'_, D> {
                 .map(|it| it.name.clone());
             self.pool
                 .jobs()
-                .remove_mirror(&volume, WhichPlex::On(device.collect()))
+                .remove_plex(&volume, WhichPlex::On(device.collect()))
                 .await?;
         }
         self.pool.keeper.voters_may_change();

@@ -87,6 +87,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
     /// snapshot would lack the chunks that are filled after it.
     fn check_origin(self, volume: &Volume<D>) -> Result<(), PoolError> {
         let record = volume.record();
+        crate::pool::moves::check_not_converting(&record)?;
         let Some(origin) = &record.origin else {
             return Ok(());
         };

@@ -51,7 +51,7 @@ pub(in crate::pool) fn slabs_of(
 }
 
 /// The branches that read any of these slabs.
-pub(super) fn reading(config: &Config, slabs: &BTreeSet<u16>) -> BTreeSet<u32> {
+pub(in crate::pool) fn reading(config: &Config, slabs: &BTreeSet<u16>) -> BTreeSet<u32> {
     let mut found = BTreeSet::new();
     // A parent has a lower number than its children.
     for branch in config.branches.values() {

@@ -66,7 +66,8 @@ impl Shape {
     }
 }
 
-fn layout_of(goal: &RelocationGoal) -> LayoutRequest {
+/// The layout of a goal as a request.
+pub(in crate::pool) fn layout_of(goal: &RelocationGoal) -> LayoutRequest {
     match goal.layout {
         PlexLayout::Linear => LayoutRequest::Linear,
         PlexLayout::Striped { stripe_unit_bytes } => LayoutRequest::Striped {

@@ -226,6 +226,10 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
             if !volume.record().branches().any(|it| branches.contains(&it)) {
                 continue;
             }
+            if is_affected(volume.record().conversion_target().map(|it| it.branch)) {
+                // The volume's own data is intact, but what its conversion has copied is not.
+                volume.changes().put_back(Some(0..volume.size_bytes()));
+            }
             edits.push(self.pool.edit(&inner, &volume, |record| {
                 if is_affected(record.thin.map(|thin| thin.branch)) {
                     record.rolled_back.get_or_insert_default().slabs = true;

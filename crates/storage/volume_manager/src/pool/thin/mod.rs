@@ -41,9 +41,9 @@ use volume::thin::{SlabUsage, ThinPool};
 
 use super::parts::ThinVolumes;
 
-pub(super) use branches::{check, new_branch, slabs_of};
+pub(super) use branches::{check, new_branch, reading, slabs_of};
 pub use full::Shortage;
-pub(super) use groups::{Shape, group_for};
+pub(super) use groups::{Shape, group_for, layout_of};
 pub use loss::SlabTrouble;
 pub(super) use own_copies::with_advice;
 pub(super) use recovery::distrust;
@@ -58,6 +58,8 @@ pub(super) struct ThinState<D> {
     memory: Mutex<Memory>,
     /// Notified when the keeper of slabs may have something to do.
     wake: Event,
+    pub(super) emptying: super::moves::Emptying,
+    pub(super) unwell_slabs: super::thin_copies::UnwellSlabs,
 }
 
 /// What is remembered about one opening of a pool. A restart may lose all of it.
@@ -91,6 +93,8 @@ impl<D: BlockDevice> ThinState<D> {
             sizes: Mutex::default(),
             memory: Mutex::default(),
             wake: Event::new(),
+            emptying: Default::default(),
+            unwell_slabs: Default::default(),
         }
     }
 }

@@ -29,7 +29,13 @@ impl MembershipOps {
         operator: &Operator,
     ) -> Result<ServerRecovery, Failure> {
         let _turn = lock(&self.turn);
-        if self.links.is_in_pool() && self.pool.volumes().iter().all(|it| it.fault().is_none()) {
+        if self.links.is_in_pool()
+            && self
+                .pool
+                .volumes()
+                .iter()
+                .all(|it| it.fault().is_none() && it.thin().fault().is_none())
+        {
             return Err(Failure::refused(
                 "this server serves all volumes, so there is nothing to recover",
             )

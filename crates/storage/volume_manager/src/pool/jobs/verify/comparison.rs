@@ -39,6 +39,10 @@ pub(super) struct Comparison<'a, D: BlockDevice> {
     store: Option<Uuid>,
     /// Why the volume gets no checksums, although it is to have them.
     no_checksums: RefCell<Option<String>>,
+    /// For a slab: its tables, and the slots that were in use at the start.
+    used: Option<Vec<Range<u64>>>,
+    /// For a part of a larger job: the bytes before it, and those of the whole job.
+    part: Option<(u64, u64)>,
 }
 
 /// What one region has shown.
@@ -58,7 +62,16 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
         volume: &'a Arc<Volume<D>>,
         job: &'a Job,
         options: &'a VerifyOptions,
-    ) -> Self {
+    ) -> Result<Self, PoolError> {
+        let used = match volume.key().is_slab() {
+            true => Some(pool.thin().map().used_ranges(volume.lun()).ok_or_else(|| {
+                JobError::Copies {
+                    volume: volume.record().name.clone(),
+                    problem: "not compared, because its table is not read".into(),
+                }
+            })?),
+            false => None,
+        };
         let opened = pool.open_checksums(volume).await;
         let no_checksums = RefCell::new(opened.as_ref().err().map(ToString::to_string));
         let store = opened.ok().flatten();
@@ -66,14 +79,39 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
             // Regions that were written a moment ago get checksums too. The comparison reports a copy that fails.
             let _ = volume.close_clean().await;
         }
-        Self {
+        Ok(Self {
             pool,
             volume,
             job,
             options,
             store,
             no_checksums,
+            used,
+            part: None,
+        })
+    }
+
+    /// Lists its progress as that of a larger job: the bytes before it, and those of the whole job.
+    pub(super) fn into_part(self, part: (u64, u64)) -> Self {
+        Self {
+            part: Some(part),
+            ..self
         }
+    }
+
+    /// The bytes of a slab that are in use.
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.used
+            .iter()
+            .flatten()
+            .map(|range| range.end - range.start)
+            .sum()
+    }
+
+    fn set_progress(&self, done_bytes: u64, total_bytes: u64) {
+        let (before_bytes, total_bytes) = self.part.unwrap_or((0, total_bytes));
+        self.job
+            .set_progress(before_bytes + done_bytes, total_bytes);
     }
 
     /// Compares from `position` on, and advances it. Returns why no checksums were stored, and why it ended early.
@@ -92,7 +130,7 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
                 start_again(record.plex_bytes());
             }
             let done_bytes = position.borrow().done_bytes;
-            self.job.set_progress(done_bytes, record.plex_bytes());
+            self.set_progress(done_bytes, record.plex_bytes());
             if done_bytes >= record.plex_bytes() || record.plexes.len() == 1 {
                 break None;
             }
@@ -148,7 +186,7 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
                     position.done_bytes = end;
                     merge(&mut position.findings, region.findings);
                     sums.extend(region.sums);
-                    self.job.set_progress(end, record.plex_bytes());
+                    self.set_progress(end, record.plex_bytes());
                     continue;
                 }
                 Ok(None) => ending = Ok(false),
@@ -288,9 +326,18 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
         }
     }
 
-    /// The parts of a range in which the copies must be equal. That leaves out the free slots of a snapshot store, and what is
-    /// not zeroed yet.
+    /// The parts of a range in which the copies must be equal. That leaves out the free slots of a snapshot store or a slab,
+    /// and what is not zeroed yet.
     async fn used_in(&self, bytes: Range<u64>) -> Result<Vec<Range<u64>>, PoolError> {
+        if let Some(used) = &self.used {
+            let from = used.partition_point(|range| range.end <= bytes.start);
+            let within = used[from..]
+                .iter()
+                .take_while(|range| range.start < bytes.end);
+            return Ok(within
+                .map(|range| range.start.max(bytes.start)..range.end.min(bytes.end))
+                .collect());
+        }
         if self.volume.record().zeroing().is_some() {
             let loaded = self.pool.filling().load(self.volume).await;
             return self.volume.origin().filled_within(bytes).ok_or_else(|| {
@@ -336,7 +383,7 @@ fn add(
     }
 }
 
-fn merge(all: &mut Findings, next: Findings) {
+pub(super) fn merge(all: &mut Findings, next: Findings) {
     all.checked_bytes += next.checked_bytes;
     all.mismatched_bytes += next.mismatched_bytes;
     all.repaired_bytes += next.repaired_bytes;

@@ -226,7 +226,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
             Step::RemoveMirror => {
                 self.pool
                     .jobs()
-                    .remove_mirror(&record.name, surplus(&wanted, &record))
+                    .remove_plex(&record.name, surplus(&wanted, &record))
                     .await
             }
         }

@@ -140,7 +140,11 @@ async fn is_current(volume: &Volume<Lent>) -> bool {
 /// Whether the pool would serve every volume without any one machine.
 async fn is_protected(pool: &LentPool) -> bool {
     let places = Places::of(pool).await;
-    for volume in pool.volumes() {
+    for volume in pool
+        .volumes_and_stores()
+        .into_iter()
+        .filter(|it| !it.is_store() || it.key().is_slab())
+    {
         let record = volume.record();
         let is_online = |extent: &Extent| places.online.contains(&places.path(extent));
         if !is_current(&volume).await || record.plexes.len() < 2 || !record.extents().all(is_online)

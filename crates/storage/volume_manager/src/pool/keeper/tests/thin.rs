@@ -11,6 +11,7 @@ mod crashes;
 mod full;
 mod life;
 mod loss;
+mod moves;
 
 const CHUNK: u64 = 64 << 10;
 

@@ -213,9 +213,12 @@ export const remove = ({ name, uuid, size_bytes, snapshots, in_use_by = [] }) =>
 });
 
 /** @type {(volume: Volume) => Action} */
-export const addCopy = ({ name, size_bytes, used_bytes, devices }) => ({
+export const addCopy = ({ name, size_bytes, used_bytes, thin, devices }) => ({
   title: `Add a copy of ${name}`,
-  says: [`The copy takes ${size(used_bytes ?? size_bytes)} on other devices, and is filled while guests keep running.`],
+  says: [
+    `The copy takes ${size(used_bytes ?? size_bytes)} on other devices, and is filled while guests keep running.`,
+    thin && "All thin volumes that share chunks with it get the copy too.",
+  ],
   fields: [
     several("on", "Devices", deviceChoices().filter((choice) => !devices.includes(choice[0])), { optional: true, help: "By default, the pool chooses." }),
     rateField(),
@@ -232,11 +235,12 @@ export const isGood = (plex) => plex.state === "attached" && plex.stale_bytes ==
 export const goodBeside = (plexes, uuid) => plexes.filter((it) => it.uuid !== uuid && isGood(it)).length;
 
 /** @type {(volume: Volume, plex: Api["Plex"]) => Action} */
-export const removeCopy = ({ name, mirrors, plexes }, { plex, uuid, devices: [on] }) => ({
+export const removeCopy = ({ name, mirrors, plexes, thin }, { plex, uuid, devices: [on] }) => ({
   title: `Remove copy ${plex} of ${name}`,
   says: [
     `The copy on ${on} is discarded. ${name} then has ${count(goodBeside(plexes, uuid), "good copy", "good copies")}.`,
     goodBeside(plexes, uuid) === 1 && "The loss of a disk then loses its data.",
+    thin && `A job moves its chunks, and those of all thin volumes that share them. They no longer use ${on} afterwards.`,
   ],
   submit: "Remove the copy",
   danger: true,
@@ -250,9 +254,12 @@ export const removeCopy = ({ name, mirrors, plexes }, { plex, uuid, devices: [on
 });
 
 /** @type {(volume: Volume) => Action} */
-export const migrate = ({ name, mirrors, layout }) => ({
+export const migrate = ({ name, mirrors, layout, thin }) => ({
   title: `Move ${name}`,
-  says: ["The data and the keys move to the chosen devices. Guests keep running, and keep their reservations."],
+  says: [
+    "The data and the keys move to the chosen devices. Guests keep running, and keep their reservations.",
+    thin && "All thin volumes that share chunks with it move too.",
+  ],
   fields: [several("to", "Devices", deviceChoices()), copies(mirrors), select("layout", "Layout", ["linear", "striped"], { value: layout }), rateField()],
   submit: "Move",
   commands: (form) => [[
@@ -265,6 +272,20 @@ export const migrate = ({ name, mirrors, layout }) => ({
     shape: { mirrors: form.number("mirrors"), layout: /** @type {Api["LayoutName"]} */ (form.text("layout")) },
     ...rateOf(form),
   })),
+});
+
+/** @type {(volume: Volume) => Action} */
+export const convert = ({ name, thin }) => ({
+  title: `Make ${name} ${thin ? "thick" : "thin"}`,
+  says: [
+    thin ? "The volume takes its whole size in the pool, so that its writes cannot fail for lack of space."
+      : "The volume's holes and zeroes take no space afterwards. Its writes can fail when the pool is full.",
+    "Guests keep running, and keep their reservations. The volume must have no snapshots.",
+  ],
+  fields: [rateField()],
+  submit: "Convert",
+  commands: (form) => [["volume", "migrate", name, thin ? "--thick" : "--thin", option("--rate", form.sizeWord("rate"))]],
+  run: async (form) => started(await call("POST /volumes/{name}/migrate", { name, thin: !thin, ...rateOf(form) })),
 });
 
 /** @param {Api["Verified"]} found */

@@ -56,7 +56,10 @@ function copiesTab(volume) {
     tenant() && card("Copies of the data", null, facts({ Copies: volume.mirrors, State: stateOf(volume.health) }),
       h("p", { class: "quiet" }, "Your provider manages the disks that they are on.")),
     !tenant() && card("Copies of the data",
-      [button("Verify", () => actions.verify(volume.name)), button("Move", () => actions.migrate(volume)), button("Add a copy", () => actions.addCopy(volume))],
+      [
+        button("Verify", () => actions.verify(volume.name)), button("Move", () => actions.migrate(volume)),
+        button("Add a copy", () => actions.addCopy(volume)), button(volume.thin ? "Make thick" : "Make thin", () => actions.convert(volume)),
+      ],
       table({
         name: "copies",
         rows: volume.plexes,

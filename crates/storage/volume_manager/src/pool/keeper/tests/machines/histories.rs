@@ -6,9 +6,12 @@
 //! - It is no error if the head reaches a current copy, or a majority of the keys.
 //! - It is no error at all if a protected pool has met only one fault.
 //!
+//! In some histories the operator also makes the volumes thin and thick again and again.
+//!
 //! `cargo xtask sim --machines` runs them until 100,000 [crash points](crash) are checked.
 
 use super::*;
+use crate::pool::Convert;
 use crate::pool::repair::RepairAfter;
 
 mod clients;
@@ -19,6 +22,9 @@ mod hard_disks;
 use clients::{Item, Numbers, VOLUMES};
 
 const MACHINES: [char; 3] = ['a', 'b', 'w'];
+
+/// From the first of these on, the history of each even seed has thin volumes.
+const CONVERTING_SEEDS: std::ops::Range<u64> = 200..400;
 
 #[derive(Debug, Default)]
 struct Counts {
@@ -43,6 +49,9 @@ struct Counts {
     /// Faults that struck while the voters were not three disks of three machines.
     between_voters: u64,
     removals: u64,
+    conversions: u64,
+    /// Answers that came from a thin volume.
+    thin_answers: u64,
     takeovers: u64,
     late_writes: u64,
     answers: u64,
@@ -58,6 +67,8 @@ struct History {
     unanswered: RefCell<BTreeSet<(char, Item, bool)>>,
     /// The pool was protected, and has met at most one fault since.
     is_safe: Cell<bool>,
+    /// The operator converts the volumes.
+    converts: bool,
     /// The machine that the operator is removing.
     leaving: Cell<Option<char>>,
     /// One of so many crash points is checked. The copy that a crash point makes has none of its own.
@@ -80,6 +91,7 @@ impl History {
             numbers: RefCell::new(clients::choose_items(&site.net.world)),
             unanswered: RefCell::default(),
             is_safe: Cell::new(false),
+            converts: false,
             leaving: Cell::new(None),
             checks_one_in,
             counts: counts.clone(),
@@ -137,8 +149,34 @@ impl History {
         }
         if pool.servers().default_mirrors(&[]).await > 1 {
             for name in pool.servers().unprotected_volumes().await {
-                pool.jobs().add_mirror(&name, &[], None).await?;
+                pool.jobs().add_plex(&name, &[], None).await?;
             }
+        }
+        if self.converts {
+            self.convert(pool).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes a thick volume thin soon, and a thin one thick seldom. The rate makes the job long enough to meet faults.
+    async fn convert(&self, pool: &LentPool) -> Result<(), PoolError> {
+        let (name, _) = self.pick(&VOLUMES).unwrap();
+        let record = pool.volume(name)?.record();
+        let (to, one_in) = match record.thin {
+            Some(_) => (Convert::Thick, 40),
+            None => (Convert::Thin { chunk_bytes: None }, 4),
+        };
+        if self.chance(0..one_in) == 0 && record.thin_job().is_none() && record.job.is_none() {
+            pool.moves()
+                .convert(
+                    name,
+                    to,
+                    self.pick(&[None, Some(MIB), Some(8 * MIB)]).unwrap(),
+                )
+                .await?;
+            self.site
+                .note(format!("the operator converts {name}: {to:?}"));
+            self.counts.borrow_mut().conversions += 1;
         }
         Ok(())
     }
@@ -187,11 +225,12 @@ impl Drop for Replay {
 
 fn run(seed: u64, checks_one_in: u64, counts: &Rc<RefCell<Counts>>) {
     let _replay = Replay(seed);
+    let converts = seed >= CONVERTING_SEEDS.start && seed % 2 == 0;
     let world = SimWorld::seeded(seed);
     let own = ["a1", "a1 a2", "a1", "a1 a2 a3"][seed as usize % 4];
     let disks = format!("{own} {} w1", ["b1", "b1", "b1 b2"][seed as usize % 3]);
     world.run(async {
-        let site = Site::new(&world, &disks, 48, own).await;
+        let site = Site::new(&world, &disks, if converts { 96 } else { 48 }, own).await;
         // In two of five histories, one or all of the machines have hard disks.
         for name in disks.split(' ') {
             if seed % 5 == 1 || seed % 5 == 2 && machine_of(name) == 'b' {
@@ -203,7 +242,10 @@ fn run(seed: u64, checks_one_in: u64, counts: &Rc<RefCell<Counts>>) {
         site.start('w');
         let disks: Vec<String> = disks.split(' ').map(str::to_owned).collect();
         let history = History::new(seed, &site, &disks, Some(checks_one_in), counts);
-        let history = Rc::new(history);
+        let history = Rc::new(History {
+            converts,
+            ..history
+        });
         history.crash_now_and_then();
         history.load();
         let operator = history.clone();
@@ -257,6 +299,19 @@ fn nothing_acknowledged_is_lost_and_no_answer_is_stale() {
         counts.takeovers > counts.histories
             && counts.answers > 500 * counts.histories
             && counts.served_in_partitions > counts.histories,
+        "{counts:?}"
+    );
+}
+
+#[test]
+fn nothing_is_lost_while_volumes_are_thin_or_being_converted() {
+    let counts = Rc::default();
+    random::seeds(CONVERTING_SEEDS, 1).for_each(|seed| run(seed & !1, 80, &counts));
+    let counts = counts.borrow();
+    assert!(
+        counts.takeovers > 0
+            && counts.conversions > counts.histories
+            && counts.thin_answers > 100 * counts.histories,
         "{counts:?}"
     );
 }

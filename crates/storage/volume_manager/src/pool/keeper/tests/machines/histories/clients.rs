@@ -24,7 +24,7 @@ impl Blocks {
             [self.first, self.first + self.count - 1],
         );
         let is_unsettled = |block: &u64| unsettled.get((block / REGION_BLOCKS) as u32);
-        !unsettled.is_empty() && ends.iter().all(is_unsettled)
+        volume.record().thin.is_none() && !unsettled.is_empty() && ends.iter().all(is_unsettled)
     }
 }
 
@@ -74,10 +74,13 @@ impl History {
                     && !net.world.is_dead(net.disk(&path))
             })
         };
-        let is_current = |plex: &Plex| {
-            plex.is_attached()
-                && volume.stale_count(plex.uuid) == 0
-                && plex.extents().all(|it| works(it.device))
+        let has_copy = |volume: &Volume<Lent>| {
+            let is_current = |plex: &Plex| {
+                plex.is_attached()
+                    && volume.stale_count(plex.uuid) == 0
+                    && plex.extents().all(|it| works(it.device))
+            };
+            !volume.is_closed() && volume.record().plexes.iter().any(is_current)
         };
         let Ok(region) = volume.private_region() else {
             return false;
@@ -87,7 +90,9 @@ impl History {
             return false;
         }
         if blocks.is_some() {
-            return record.plexes.iter().any(is_current);
+            let slabs = head.pool.thin().slabs_read_by(&record);
+            return has_copy(volume)
+                && (record.thin.is_none() || slabs.iter().all(|slab| has_copy(slab)));
         }
         let health = region.health().await;
         let current = health
@@ -97,6 +102,7 @@ impl History {
     }
 
     /// What each copy that counts as current has in these blocks, by the path of its disk. It looks at the disks themselves.
+    /// A thin volume's own copies have none of its data.
     pub(super) fn copies(
         &self,
         head: &Head,
@@ -119,7 +125,9 @@ impl History {
         };
         let plexes = record.plexes.iter().enumerate();
         plexes
-            .filter(|(_, it)| it.is_attached() && volume.missing_bytes(it.uuid) == 0)
+            .filter(|(_, it)| {
+                record.thin.is_none() && it.is_attached() && volume.missing_bytes(it.uuid) == 0
+            })
             .filter_map(|(plex, _)| content(plex))
             .collect()
     }
@@ -154,6 +162,8 @@ impl History {
             return None;
         };
         self.counts.borrow_mut().answers += 1;
+        self.counts.borrow_mut().thin_answers +=
+            u64::from(item.1.is_some() && volume.record().thin.is_some());
         let now = self.numbers.borrow()[&item];
         if found.iter().any(|it| *it < acknowledged || *it > now.sent) {
             fail(format!("and {acknowledged} was acknowledged"));

@@ -221,14 +221,17 @@ impl History {
             let device = devices.iter().find(|it| it.uuid == extent.device);
             device.is_none_or(|it| it.failed.is_some() || net.world.is_dead(net.disk(&it.path)))
         };
-        pool.volumes().iter().all(|volume| {
-            let is_done = |plex: &Plex| {
-                plex.is_attached() && volume.missing_bytes(plex.uuid) == 0
-                    || plex.extents().any(is_lost)
-            };
-            volume.fault().is_none()
-                && !volume.is_closed()
-                && volume.record().plexes.iter().all(is_done)
-        })
+        pool.volumes_and_stores()
+            .iter()
+            .filter(|it| !it.is_store() || it.key().is_slab())
+            .all(|volume| {
+                let is_done = |plex: &Plex| {
+                    plex.is_attached() && volume.missing_bytes(plex.uuid) == 0
+                        || plex.extents().any(is_lost)
+                };
+                volume.fault().is_none()
+                    && !volume.is_closed()
+                    && volume.record().plexes.iter().all(is_done)
+            })
     }
 }

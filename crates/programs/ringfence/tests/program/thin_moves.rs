@@ -1,0 +1,161 @@
+//! Conversions, moves and verifications of thin volumes in the real daemon.
+
+use serde_json::{Value, json};
+
+use crate::common::{Daemon, text, wait_until};
+use crate::snapshots::{MIB, PORTAL, TYPE, fill, holds, log_in, lun};
+use crate::tenants::run;
+
+/// The volumes `db` and `log` as LUN 0 and 1, in a pool of three devices.
+fn daemon(options: &str) -> Daemon {
+    let daemon = Daemon::start();
+    for name in ["d1", "d2", "d3"] {
+        daemon.add_device(name, "256M");
+    }
+    for name in ["db", "log"] {
+        run(
+            &daemon,
+            &format!("volume create {name} --size 32M {options}"),
+        );
+        daemon.json(&["grant", name, "*", "rw"]);
+    }
+    daemon
+}
+
+/// Runs a command that waits for a job, and returns all that it has printed.
+fn complete(daemon: &Daemon, command: &str) -> String {
+    let output = daemon.run(&Vec::from_iter(command.split(' ')));
+    let printed = text(&output.stdout) + &text(&output.stderr);
+    assert!(output.status.success(), "{command}: {printed}");
+    printed
+}
+
+fn identity(volume: &Value) -> [Value; 4] {
+    ["uuid", "naa", "serial", "lun"].map(|field| volume[field].clone())
+}
+
+#[test]
+fn a_reservation_survives_both_conversions_and_a_crash_in_one() {
+    let mut daemon = daemon("--copies 2");
+    let (mut holder, mut other) = (log_in(&daemon, "holder"), log_in(&daemon, "other"));
+    holder.register(lun(0), 0, 0xa, true).unwrap();
+    holder.reserve(lun(0), 0xa, TYPE).unwrap();
+    fill(&mut holder, 0, 4 * MIB, 1);
+    let (before, keys) = (
+        run(&daemon, "volume show db"),
+        holder.read_keys(lun(0)).unwrap(),
+    );
+    let is_fenced = |other: &mut initiator::Session| {
+        other.clear_unit_attentions(lun(0)).unwrap();
+        other
+            .write(lun(0), 0, vec![9; 512].into(), 512, false)
+            .is_err()
+    };
+
+    assert!(complete(&daemon, "volume migrate db --thin").contains("migrate of db done"));
+    wait_until("the usage", || {
+        run(&daemon, "volume show db")["used_bytes"] == 4 * MIB
+    });
+    let thin = run(&daemon, "volume show db");
+    assert_eq!(
+        (&thin["thin"], &thin["health"], identity(&thin)),
+        (&json!(true), &json!("good"), identity(&before))
+    );
+    holder.clear_unit_attentions(lun(0)).unwrap();
+    assert!(holds(&mut holder, 0, 4 * MIB, 1) && is_fenced(&mut other));
+    assert!(
+        daemon
+            .fails(2, &["volume", "migrate", "db", "--thin"])
+            .contains("thin already")
+    );
+    daemon.fails(2, &["volume", "migrate", "db", "--thick", "--to", "d1"]);
+
+    run(&daemon, "volume migrate db --thick --rate 100K --detach");
+    fill(&mut holder, 0, MIB, 2);
+    assert!(
+        daemon
+            .fails(6, &["snapshot", "create", "db@now"])
+            .contains("being converted")
+    );
+    daemon.kill();
+    daemon.restart(&PORTAL);
+    assert_eq!(
+        run(&daemon, "job show db")["limit_bytes_per_second"],
+        100 << 10
+    );
+    run(&daemon, "job rate db auto");
+    complete(&daemon, "job wait db");
+    let thick = run(&daemon, "volume show db");
+    assert_eq!(
+        (&thick["thin"], identity(&thick)),
+        (&Value::Null, identity(&before))
+    );
+    let (mut holder, mut other) = (log_in(&daemon, "holder"), log_in(&daemon, "other"));
+    assert_eq!(holder.read_keys(lun(0)).unwrap(), keys);
+    assert!(holds(&mut holder, 0, MIB, 2) && is_fenced(&mut other));
+    fill(&mut holder, 0, MIB, 3);
+    complete(&daemon, "volume verify db");
+}
+
+#[test]
+fn a_clone_moves_with_its_source_and_both_show_the_copies_of_their_slabs() {
+    let daemon = daemon("--thin --on d1");
+    let mut guest = log_in(&daemon, "guest");
+    fill(&mut guest, 0, 2 * MIB, 1);
+    run(&daemon, "snapshot create db@gold");
+    run(&daemon, "volume create vm --from db@gold");
+    let devices = |name: &str| {
+        let mut devices = run(&daemon, &format!("volume show {name}"))["devices"]
+            .as_array()
+            .unwrap()
+            .clone();
+        devices.sort_by_key(Value::to_string);
+        Value::from(devices)
+    };
+
+    let printed = complete(&daemon, "volume add-copy db --on d2");
+    assert!(printed.contains("share chunks with db: vm"), "{printed}");
+    assert_eq!(
+        (devices("vm"), devices("log")),
+        (json!(["d1", "d2"]), json!(["d1"]))
+    );
+    assert!(complete(&daemon, "volume verify vm").contains("no difference"));
+    complete(&daemon, "volume verify --all");
+    let set = run(&daemon, "volume set vm --verify-every 30d");
+    assert!(
+        set["warnings"][0]
+            .as_str()
+            .unwrap()
+            .contains("no checksums"),
+        "{set}"
+    );
+    wait_until("the scheduled verification", || {
+        run(&daemon, "volume show vm")["verify"]["last"].is_string()
+    });
+
+    run(&daemon, "device fail d2");
+    assert_eq!(run(&daemon, "volume show vm")["health"], "degraded");
+    let printed = complete(&daemon, "volume remove-copy vm --on d2");
+    assert!(
+        printed.contains("now has one copy") && printed.contains("with vm: db"),
+        "{printed}"
+    );
+    let started = run(&daemon, "volume migrate db --to d3 --rate 100K --detach");
+    assert_eq!(started["jobs"][0]["with"], json!(["vm"]));
+    assert_eq!(
+        run(&daemon, "job list")
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|it| it["job"] == "migrate")
+            .count(),
+        1
+    );
+    run(&daemon, "job rate vm auto");
+    complete(&daemon, "job wait db");
+    assert_eq!(
+        (devices("db"), devices("vm")),
+        (json!(["d3"]), json!(["d3"]))
+    );
+    assert!(holds(&mut guest, 0, 2 * MIB, 1));
+}

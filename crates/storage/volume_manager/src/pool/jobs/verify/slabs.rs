@@ -1,0 +1,76 @@
+//! The verification of a thin volume. It compares the slabs that the volume and its snapshots read, one after the other.
+
+use std::cell::RefCell;
+
+use block::BlockDevice;
+use job_engine::Stopped;
+use pool_config::VerificationRecord;
+use volume::Volume;
+
+use super::Verification;
+use super::comparison::{Comparison, merge};
+use crate::pool::jobs::JobError;
+use crate::pool::{Pool, PoolError};
+
+impl<D: BlockDevice> Verification<D> {
+    /// Compares the slabs from `position` on, and advances it after each. Returns why it ended early.
+    pub(super) async fn compare_slabs(
+        &self,
+        pool: &Pool<D>,
+        position: &RefCell<VerificationRecord>,
+    ) -> Result<Option<Stopped>, PoolError> {
+        self.volume.thin().ready().await?;
+        let mut slabs = pool.thin().slabs_read_by(&self.volume.record());
+        slabs.sort_by_key(|slab| slab.uuid());
+        let total_bytes = slabs.iter().map(|slab| slab.size_bytes()).sum();
+        let (mut before_bytes, last) = (0, position.borrow().slab);
+        for slab in slabs {
+            let progress = (before_bytes, total_bytes);
+            before_bytes += slab.size_bytes();
+            if Some(slab.uuid()) <= last {
+                continue;
+            }
+            let own = RefCell::new(VerificationRecord::default());
+            let comparing = async {
+                let comparison = Comparison::open(pool, &slab, &self.job, self.options())
+                    .await?
+                    .into_part(progress);
+                let used_bytes = comparison.used_bytes();
+                Ok::<_, PoolError>((used_bytes, comparison.run(&own).await?.1))
+            };
+            match Box::pin(comparing).await {
+                Ok((_, Some(stopped))) => return Ok(Some(stopped)),
+                Ok((used_bytes, None)) => add(
+                    &mut position.borrow_mut(),
+                    &slab,
+                    used_bytes,
+                    own.into_inner(),
+                ),
+                // Its chunks have moved, and it was deleted.
+                Err(_) if pool.volume_with(slab.uuid()).is_none() => {}
+                Err(error) => {
+                    let (volume, problem) = (self.volume.record().name.clone(), error.to_string());
+                    return Err(JobError::Copies { volume, problem }.into());
+                }
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Adds what was found in a slab. Only its tables and the slots in use count.
+fn add<D: BlockDevice>(
+    position: &mut VerificationRecord,
+    slab: &Volume<D>,
+    used_bytes: u64,
+    mut own: VerificationRecord,
+) {
+    let skipped_bytes = slab.size_bytes().saturating_sub(own.findings.checked_bytes);
+    own.findings.checked_bytes = used_bytes.saturating_sub(skipped_bytes);
+    for mismatch in &mut own.findings.mismatches {
+        mismatch.problem = format!("in {}: {}", slab.record().name, mismatch.problem);
+    }
+    merge(&mut position.findings, own.findings);
+    position.size_bytes += used_bytes;
+    (position.done_bytes, position.slab) = (position.size_bytes, Some(slab.uuid()));
+}

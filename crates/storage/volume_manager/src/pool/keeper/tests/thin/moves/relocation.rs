@@ -1,0 +1,236 @@
+//! Migrating thin volumes, and changing the number of their copies.
+
+use super::*;
+
+/// `base` with the snapshot `s` and its clone `clone`, and `other`, which shares slabs but no chunks with them.
+async fn family(world: &SimWorld, copies: usize, on: &[&str]) -> (TestPool, Arc<EventList>) {
+    let (pool, events) = thin_pool(world, &[64, 64, 64]).await;
+    let base = pool
+        .volume_create(thin("base", 8, copies, on))
+        .await
+        .unwrap();
+    put(&base, 0..40, 1).await;
+    put(
+        &pool
+            .volume_create(thin("other", 8, copies, on))
+            .await
+            .unwrap(),
+        0..4,
+        9,
+    )
+    .await;
+    take_snapshot(&pool, "base", "s", 0).await;
+    put(&*clone_of(&pool, "base", "s", "clone").await, 0..5, 2).await;
+    put(&base, 0..3, 3).await;
+    (pool, events)
+}
+
+async fn check_family(pool: &TestPool) {
+    let (base, clone) = (pool.volume("base").unwrap(), pool.volume("clone").unwrap());
+    assert_holds(&base, 0..3, 3).await;
+    assert_holds(&base, 3..40, 1).await;
+    assert_holds(&clone, 0..5, 2).await;
+    assert_holds(&clone, 5..40, 1).await;
+    let snapshot = base
+        .read_snapshot(base.record().snapshots[0].uuid, 0, CHUNK as usize)
+        .await;
+    assert_eq!(number_of(&snapshot.unwrap()), 1);
+}
+
+#[test]
+fn volumes_that_share_chunks_move_together_and_still_share_them() {
+    let world = SimWorld::seeded(5700);
+    world.run(async {
+        let (pool, _) = family(&world, 1, &["d0"]).await;
+        let (clone, used) = (pool.volume("clone").unwrap(), used_slots(&pool));
+        let job = pool.jobs().migrate("clone", to(&["d1"], Some(MIB))).await.unwrap();
+        assert_eq!((job.with, job.to), (names(&["base"]), names(&["d1"])));
+        world.clock().sleep(ms(1500)).await;
+        let listed = pool.jobs().list().await;
+        assert!(matches!(&listed[..], [it] if it.volume == "clone" && it.done_bytes > 0 && it.total_bytes == 48 * CHUNK), "{listed:?}");
+        // Any of the volumes controls the job, and a clone that is made meanwhile joins it.
+        assert_eq!(pool.jobs().control("base", JobControl::Pause).await.unwrap().id, job.id);
+        assert_eq!(job_of(&pool, "clone").await.unwrap().state, JobState::Paused);
+        assert!(matches!(pool.jobs().add_mirror("base", &[], None).await, Err(PoolError::Job(JobError::Busy { .. }))));
+        clone_of(&pool, "base", "s", "late").await;
+        pool.jobs().control("base", JobControl::Resume).await.unwrap();
+        jobs_end(&world, &pool).await;
+        for (name, device) in [("base", "d1"), ("clone", "d1"), ("late", "d1"), ("other", "d0")] {
+            assert_eq!(copies_of(&pool, name).await, [device], "{name}");
+        }
+        check_family(&pool).await;
+        until(&world, 10, "the old slots are free", || used_slots(&pool) == used).await;
+        assert_holds(&pool.volume("other").unwrap(), 0..4, 9).await;
+        pool.devices().fail_forced("d0").await.unwrap();
+        check_family(&pool).await;
+        put(&clone, 50..52, 4).await;
+    });
+}
+
+#[test]
+fn a_copy_is_complete_when_its_job_ends_and_can_be_removed_again() {
+    let world = SimWorld::seeded(5710);
+    world.run(async {
+        let (pool, _) = family(&world, 1, &["d0"]).await;
+        let guest = pool
+            .volume_create(thin("guest", 4, 1, &["d0"]))
+            .await
+            .unwrap();
+        let client = Client::new(&guest);
+        client.load(&world, 3, ms(10));
+        (0..2).for_each(|disk| world.hard_disk(disk, 100 * MIB));
+        let refused = pool.jobs().add_mirror("base", &[], None).await;
+        assert!(
+            matches!(refused, Err(PoolError::TooFewDevices { .. })),
+            "{refused:?}"
+        );
+        for name in ["base", "guest"] {
+            pool.jobs()
+                .add_mirror(name, &names(&["d1"]), None)
+                .await
+                .unwrap();
+        }
+        jobs_end(&world, &pool).await;
+        for name in ["base", "clone", "guest"] {
+            assert_eq!(copies_of(&pool, name).await, ["d0", "d1"], "{name}");
+        }
+        let losses = pool
+            .devices()
+            .losses_without(pool.devices().get("d0").await.unwrap().uuid)
+            .await;
+        let is_lost = |name: &str| {
+            losses.iter().any(
+                |it| matches!(it, crate::pool::jobs::Loss::Data { volume, .. } if volume == name),
+            )
+        };
+        assert!(
+            is_lost("other") && !is_lost("base") && !is_lost("guest"),
+            "{losses:?}"
+        );
+
+        for name in ["clone", "guest"] {
+            pool.jobs()
+                .remove_mirror(name, WhichPlex::On("d0".into()))
+                .await
+                .unwrap();
+        }
+        jobs_end(&world, &pool).await;
+        client.stop();
+        for name in ["base", "clone", "guest"] {
+            assert_eq!(copies_of(&pool, name).await, ["d1"], "{name}");
+        }
+        let refused = pool.jobs().remove_mirror("base", WhichPlex::Any).await;
+        assert!(
+            matches!(refused, Err(PoolError::Job(JobError::LastCopy { .. }))),
+            "{refused:?}"
+        );
+        world.clock().sleep(ms(2000)).await;
+        check_family(&pool).await;
+        client.check_all().await;
+        assert_eq!(client.errors.get(), 0);
+    });
+}
+
+#[test]
+fn a_cancelled_move_returns_its_chunks() {
+    let world = SimWorld::seeded(5720);
+    world.run(async {
+        let (pool, _) = family(&world, 1, &["d0"]).await;
+        let before = pool.volume("base").unwrap().record();
+        pool.jobs()
+            .migrate("base", to(&["d1"], Some(MIB)))
+            .await
+            .unwrap();
+        world.clock().sleep(ms(1500)).await;
+        assert_eq!(copies_of(&pool, "base").await, ["d0+d1"]);
+        pool.jobs()
+            .control("clone", JobControl::Cancel)
+            .await
+            .unwrap();
+        let volume = "base".to_owned();
+        assert_eq!(
+            refusal(pool.jobs().control("base", JobControl::Cancel).await),
+            MoveError::Returning { volume }
+        );
+        jobs_end(&world, &pool).await;
+        assert_eq!(pool.volume("base").unwrap().record(), before);
+        assert_eq!(copies_of(&pool, "clone").await, ["d0"]);
+        check_family(&pool).await;
+        world.clock().sleep(ms(3000)).await;
+        let d1 = pool.devices().get("d1").await.unwrap().uuid;
+        assert!(
+            pool.volumes_and_stores()
+                .iter()
+                .all(|it| !it.record().plexes[0].is_on(d1))
+        );
+    });
+}
+
+#[test]
+fn a_move_outlives_the_volume_that_was_named_and_a_full_device() {
+    let world = SimWorld::seeded(5730);
+    world.run(async {
+        let (pool, _) = family(&world, 1, &["d0"]).await;
+        let size_mib = pool.devices().get("d1").await.unwrap().free_bytes / MIB - 8;
+        pool.volume_create(request("filler", size_mib, 1, &["d1"]))
+            .await
+            .unwrap();
+        clone_of(&pool, "base", "s", "named").await;
+        pool.jobs()
+            .migrate("named", to(&["d1"], None))
+            .await
+            .unwrap();
+        assert!(
+            stall_of(&world, &pool, "named")
+                .await
+                .starts_with("the pool is full")
+        );
+        check_family(&pool).await;
+        pool.volume_delete("named").await.unwrap();
+        world.clock().sleep(ms(3000)).await;
+        let listed = pool.jobs().list().await;
+        assert!(
+            matches!(&listed[..], [it] if it.with.len() == 1),
+            "{listed:?}"
+        );
+        pool.volume_delete("filler").await.unwrap();
+        jobs_end(&world, &pool).await;
+        assert_eq!(copies_of(&pool, "clone").await, ["d1"]);
+        check_family(&pool).await;
+    });
+}
+
+#[test]
+fn sparse_slabs_return_their_space() {
+    let world = SimWorld::seeded(5740);
+    world.run(async {
+        let (pool, events) = thin_pool(&world, &[64]).await;
+        let v = pool.volume_create(thin("v", 16, 1, &[])).await.unwrap();
+        put(&v, 0..160, 1).await;
+        for chunk in (0..160).step_by(10) {
+            v.unmap_as((chunk + 1) * CHUNK, 9 * CHUNK, volume::Writer::Patient)
+                .await
+                .unwrap();
+        }
+        world.clock().sleep(ms(5000)).await;
+        let (slabs, free) = (pool.thin().slabs().len() as u64, free_bytes(&pool).await);
+        assert!(slabs >= 6);
+        until(&world, 120, "two slabs are enough", || {
+            pool.thin().slabs().len() <= 2
+        })
+        .await;
+        world.clock().sleep(ms(60_000)).await;
+        assert!(free_bytes(&pool).await >= free + (slabs - 2) * 2 * MIB);
+        let jobs =
+            |is: fn(&PoolEvent) -> bool| events.all().iter().filter(|it| is(it)).count() as u64;
+        let started = jobs(|it| matches!(it, PoolEvent::JobStarted { .. }));
+        assert!(
+            started < slabs && started == jobs(|it| matches!(it, PoolEvent::JobDone { .. })),
+            "{:#?}",
+            events.all()
+        );
+        for chunk in 0..160 {
+            assert_holds(&v, chunk..chunk + 1, u64::from(chunk % 10 == 0)).await;
+        }
+    });
+}

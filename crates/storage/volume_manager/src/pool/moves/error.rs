@@ -1,0 +1,85 @@
+//! Why a conversion or a move of thin volumes is refused. Each message says what to do.
+
+use thiserror::Error;
+
+/// Why a conversion or a move of thin volumes is refused, or has to wait.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum MoveError {
+    /// The command cannot run beside a conversion.
+    #[error(
+        "volume {volume} is being converted between thick and thin; wait for that with `ringfence job wait {volume}`, or cancel it"
+    )]
+    Converting {
+        /// The volume.
+        volume: String,
+    },
+    /// Thick and thin snapshots are stored differently.
+    #[error(
+        "volume {volume} has snapshots, which cannot be converted; delete them first (`ringfence snapshot list {volume}`), or \
+         create a clone with --thin or --thick"
+    )]
+    HasSnapshots {
+        /// The volume.
+        volume: String,
+    },
+    /// The volume is not an ordinary one.
+    #[error("volume {volume} cannot be converted, because it is {what}")]
+    Special {
+        /// The volume.
+        volume: String,
+        /// What it is.
+        what: &'static str,
+    },
+    /// Something else is being done to the volume.
+    #[error("volume {volume} cannot be converted while {what}; try again when that has ended")]
+    NotNow {
+        /// The volume.
+        volume: String,
+        /// What is being done.
+        what: String,
+    },
+    /// The volume would lose its checksums.
+    #[error(
+        "volume {volume} has checksums, which a thin volume cannot have; drop them with `ringfence volume set {volume} \
+         --verify-every never`, and schedule the verification again after the conversion"
+    )]
+    HasChecksums {
+        /// The volume.
+        volume: String,
+    },
+    /// The job is past the point at which it can be cancelled.
+    #[error("it is too late to cancel the job of volume {volume}, because all data has moved")]
+    TooLate {
+        /// The volume.
+        volume: String,
+    },
+    /// The job undoes a cancelled one.
+    #[error(
+        "the job of volume {volume} returns the chunks that a cancelled job had moved; it can be paused or limited, but not cancelled"
+    )]
+    Returning {
+        /// The volume.
+        volume: String,
+    },
+    /// Chunks cannot leave their slabs.
+    #[error(
+        "no chunks are moved while the pool erases nothing after its recovery; see `ringfence pool reclaim --help`"
+    )]
+    ReclaimHeld,
+    /// A slab keeps a move from ending.
+    #[error("{slab} {problem}; see `ringfence volume show {slab}`")]
+    Slab {
+        /// Its name.
+        slab: String,
+        /// What is wrong with it.
+        problem: &'static str,
+    },
+    /// The job waits for another one.
+    #[error("it waits for the {job} job of volume {volume}")]
+    Waits {
+        /// The volume.
+        volume: String,
+        /// The kind of its job.
+        job: String,
+    },
+}

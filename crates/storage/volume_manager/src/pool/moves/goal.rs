@@ -1,0 +1,282 @@
+//! What `migrate`, `add-copy` and `remove-copy` mean for a thin volume, and the commit that starts its relocation.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use block::BlockDevice;
+use pool_config::{
+    Config, DeviceRole, MAX_PLEXES, PlexLayout, RelocationGoal, RelocationRecord, StoredJob,
+    VolumeRecord,
+};
+use pool_device::fresh_uuid::fresh_uuid;
+use uuid::Uuid;
+use volume::Volume;
+
+use super::{MoveError, check_not_converting, kind_of};
+use crate::pool::create::place_plexes;
+use crate::pool::jobs::{
+    JobError, JobInfo, JobName, Migrate, WhichPlex, devices_of, draft_migration, request_of,
+};
+use crate::pool::parts::Moves;
+use crate::pool::placement::Placing;
+use crate::pool::thin::{group_for, slabs_of};
+use crate::pool::{Inner, PoolError};
+
+/// The volumes that may share chunks with the readers of `branch`.
+pub(super) fn family_of(config: &Config, branch: u32) -> Vec<&VolumeRecord> {
+    let mut roots = BTreeMap::new();
+    // A parent has a lower number than its children.
+    for record in config.branches.values() {
+        let root = record
+            .parent
+            .and_then(|parent| roots.get(&parent.branch).copied());
+        roots.insert(record.number, root.unwrap_or(record.number));
+    }
+    let is_member = |record: &&VolumeRecord| {
+        record
+            .thin
+            .is_some_and(|thin| roots.get(&thin.branch) == roots.get(&branch))
+    };
+    config.volumes.values().filter(is_member).collect()
+}
+
+/// The devices that have a thin volume's data or its own copies.
+fn devices_in_use(config: &Config, record: &VolumeRecord) -> BTreeSet<Uuid> {
+    let slabs = slabs_of(config, record.branches());
+    let slabs = config
+        .volumes
+        .values()
+        .filter(|it| it.is_slab() && slabs.contains(&it.lun));
+    devices_of(slabs.chain([record]).flat_map(|it| &it.plexes))
+}
+
+/// The placement that keeps a volume on `devices`. A volume that may use any device stays so if no data device is left out.
+fn restricted_to(config: &Config, record: &VolumeRecord, devices: BTreeSet<Uuid>) -> Vec<Uuid> {
+    let mut open = config
+        .devices
+        .values()
+        .filter(|it| it.role == DeviceRole::Data && !it.closed);
+    match record.placement.is_empty() && open.all(|it| devices.contains(&it.uuid)) {
+        true => Vec::new(),
+        false => devices.into_iter().collect(),
+    }
+}
+
+/// The goal of a volume that changes only the number of its copies. It fails if the devices are too few.
+fn with_copies<D: BlockDevice>(
+    inner: &Inner<D>,
+    placing: &mut Placing<'_>,
+    record: &VolumeRecord,
+    copies: usize,
+    placement: Vec<Uuid>,
+) -> Result<RelocationGoal, PoolError> {
+    let layout = record.plexes.first().map(request_of).unwrap_or_default();
+    let plexes = place_plexes(
+        placing,
+        record.plex_bytes(),
+        layout,
+        copies,
+        &inner.data_devices(&placement)?,
+    )?;
+    Ok(RelocationGoal {
+        copies,
+        layout: plexes
+            .first()
+            .map_or(PlexLayout::Linear, |plex| plex.layout),
+        columns: plexes.first().map_or(1, |plex| plex.columns.len()),
+        placement,
+        keys_placement: None,
+        adds_copy: copies > record.plexes.len(),
+    })
+}
+
+impl<D: BlockDevice> Moves<'_, D> {
+    /// [`Jobs::migrate`](crate::pool::parts::Jobs::migrate) for a thin volume.
+    pub(in crate::pool) async fn migrate(
+        self,
+        volume: &Arc<Volume<D>>,
+        request: &Migrate,
+    ) -> Result<JobInfo, PoolError> {
+        self.begin_relocation(volume, request.rate, |inner, placing, record| {
+            let draft = draft_migration(inner, placing, record, request)?;
+            let first = draft.fresh.first().map(|(plex, _)| plex);
+            Ok(RelocationGoal {
+                copies: draft.fresh.len(),
+                layout: first.map_or(PlexLayout::Linear, |plex| plex.layout),
+                columns: first.map_or(1, |plex| plex.columns.len()),
+                placement: draft.job.placement.clone(),
+                keys_placement: Some(draft.job.keys_placement.clone()),
+                adds_copy: false,
+            })
+        })
+        .await
+    }
+
+    /// [`Jobs::add_mirror`](crate::pool::parts::Jobs::add_mirror) for a thin volume. Named devices restrict it to those and to the
+    /// ones that it uses, because its slabs could lie anywhere otherwise.
+    pub(in crate::pool) async fn add_copy(
+        self,
+        volume: &Arc<Volume<D>>,
+        on: &[String],
+        rate: Option<u64>,
+    ) -> Result<JobInfo, PoolError> {
+        self.begin_relocation(volume, rate, |inner, placing, record| {
+            let (config, named) = (inner.config()?, inner.named(on, Some(DeviceRole::Data))?);
+            let present = match record.placement.is_empty() {
+                true => devices_in_use(config, record),
+                false => record.placement.iter().copied().collect(),
+            };
+            let placement = match named.is_empty() {
+                true => record.placement.clone(),
+                false => restricted_to(config, record, present.into_iter().chain(named).collect()),
+            };
+            with_copies(inner, placing, record, record.plexes.len() + 1, placement)
+        })
+        .await
+    }
+
+    /// [`Jobs::remove_mirror`](crate::pool::parts::Jobs::remove_mirror) for a thin volume. A named copy restricts it to its other
+    /// devices.
+    pub(in crate::pool) async fn remove_copy(
+        self,
+        volume: &Arc<Volume<D>>,
+        which: &WhichPlex,
+    ) -> Result<JobInfo, PoolError> {
+        self.begin_relocation(volume, None, |inner, placing, record| {
+            let (config, name) = (inner.config()?, record.name.clone());
+            let mut present = devices_in_use(config, record);
+            let (leaving, which) = match which {
+                WhichPlex::Any => (Some(BTreeSet::new()), String::new()),
+                WhichPlex::Position(at) => (
+                    record.plexes.get(*at).map(|plex| devices_of([plex])),
+                    at.to_string(),
+                ),
+                WhichPlex::On(device) => {
+                    let found = config.devices.values().find(|it| it.name == *device);
+                    let uuid = found
+                        .ok_or_else(|| PoolError::NoSuchDevice {
+                            name: device.clone(),
+                        })?
+                        .uuid;
+                    (
+                        present.contains(&uuid).then(|| [uuid].into()),
+                        format!("on device {device}"),
+                    )
+                }
+            };
+            let leaving = leaving.ok_or_else(|| JobError::NoSuchPlex {
+                volume: name.clone(),
+                which,
+            })?;
+            if record.plexes.len() == 1 {
+                return Err(JobError::LastCopy {
+                    volume: name,
+                    what: "that copy".into(),
+                    ranges: "everything".into(),
+                    advice: "add another copy first, or delete the volume",
+                }
+                .into());
+            }
+            present.extend(&record.placement);
+            let placement = match leaving.is_empty() {
+                true => record.placement.clone(),
+                false => restricted_to(config, record, &present - &leaving),
+            };
+            with_copies(inner, placing, record, record.plexes.len() - 1, placement)
+        })
+        .await
+    }
+
+    /// Gives all volumes of a family the group of a goal, and the job that moves their chunks there, with one commit.
+    async fn begin_relocation(
+        self,
+        volume: &Arc<Volume<D>>,
+        rate: Option<u64>,
+        goal: impl Fn(&Inner<D>, &mut Placing<'_>, &VolumeRecord) -> Result<RelocationGoal, PoolError>,
+    ) -> Result<JobInfo, PoolError> {
+        volume.check_served()?;
+        let mut inner = self.pool.settled().await?;
+        let (config, name) = (inner.config()?, volume.record().name.clone());
+        let record = config.volumes.get(&volume.uuid());
+        let mut record = record
+            .cloned()
+            .ok_or_else(|| PoolError::NoSuchVolume { name: name.clone() })?;
+        let thin = record.thin.ok_or_else(|| JobError::Changed {
+            volume: name.clone(),
+        })?;
+        if config.pool.reclaim_held {
+            return Err(MoveError::ReclaimHeld.into());
+        }
+        let family = family_of(config, thin.branch);
+        for member in &family {
+            check_not_converting(member)?;
+            // Chunks that return after a cancellation may as well go to the new goal.
+            if let Some(job) = member
+                .job
+                .as_ref()
+                .map(JobName::from)
+                .or(member.relocation_goal().map(|_| kind_of(member)))
+            {
+                return Err(JobError::Busy {
+                    volume: member.name.clone(),
+                    job: job.to_string(),
+                }
+                .into());
+            }
+        }
+        // The own copies are placed only to check the request. They move at the end.
+        let mut placing = inner.placing()?;
+        let goal = goal(&inner, &mut placing, &record);
+        placing.finish().freed();
+        let goal = goal?;
+        let plexes = record.plexes.len() + goal.copies;
+        if plexes > MAX_PLEXES {
+            return Err(JobError::TooManyPlexes {
+                volume: name,
+                plexes,
+                max: MAX_PLEXES,
+            }
+            .into());
+        }
+        record.resume.relocation = Some(RelocationRecord {
+            job: StoredJob {
+                rate_bytes_per_second: rate,
+                ..StoredJob::new(fresh_uuid())
+            },
+            named: record.uuid,
+            goal: Some(goal),
+            previous_group: Some(thin.group),
+        });
+        let group = group_for(config, &record, thin.chunk_bytes);
+        let returning = self.job(volume);
+        self.commit_relocation(&mut inner, thin.branch, group, record.resume.relocation)
+            .await?;
+        drop(inner);
+        returning
+            .iter()
+            .for_each(|job| job.end(job_engine::Outcome::Cancelled));
+        self.announce(volume)
+    }
+
+    /// Sets the group and the relocation of all volumes of a family.
+    pub(super) async fn commit_relocation(
+        self,
+        inner: &mut Inner<D>,
+        branch: u32,
+        group: Uuid,
+        relocation: Option<RelocationRecord>,
+    ) -> Result<(), PoolError> {
+        let mut edits = Vec::new();
+        for volume in family_of(inner.config()?, branch)
+            .into_iter()
+            .filter_map(|it| self.pool.volume_with(it.uuid))
+        {
+            edits.push(self.pool.edit(inner, &volume, |record| {
+                record.thin.iter_mut().for_each(|thin| thin.group = group);
+                record.resume.relocation.clone_from(&relocation);
+                Ok(())
+            })?);
+        }
+        self.pool.commit(inner, edits, Vec::new()).await
+    }
+}

@@ -1,0 +1,415 @@
+//! Moves the chunks of a family to the slabs of its new group, and then the own copies of its volumes.
+//!
+//! | step | a crash after it leaves |
+//! | --- | --- |
+//! | 1. commit: all volumes get the new group and the job | new chunks go to the new group |
+//! | 2. the map moves the chunks, and the keeper of slabs drops the old slabs from the branches | the job, with fewer chunks to move |
+//! | 3. commit: the job can no longer be cancelled | the same |
+//! | 4. an ordinary job moves the own copies and the keys of each volume | those jobs |
+//! | 5. commit: no volume has the job | the volumes after the job |
+//!
+//! A cancellation is one commit that restores the old group. It starts another job, which returns the chunks that have moved.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::BlockDevice;
+use block::join::boxed;
+use job_engine::{Job, Outcome, Stopped};
+use pool_config::{
+    Config, PlexLayout, RelocationGoal, RelocationRecord, StoreKind, StoredJob, ThinRecord,
+    VolumeRecord,
+};
+use pool_device::fresh_uuid::fresh_uuid;
+use uuid::Uuid;
+use volume::Volume;
+use volume::thin::Move;
+
+use super::goal::family_of;
+use super::{Chunks, MoveError, step_bytes};
+use crate::pool::PoolError;
+use crate::pool::jobs::{JobName, Migrate, draft_migration, draft_new_plexes};
+use crate::pool::parts::Moves;
+use crate::pool::thin::{layout_of, slabs_of};
+
+/// How often the job looks whether other work has ended.
+const POLL: Duration = Duration::from_millis(100);
+/// How long it waits for that before it counts as stalled.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// How many volumes start the jobs of their own copies with one commit.
+const VOLUMES_TOGETHER: usize = 32;
+
+/// A relocation as its leader's record has it.
+struct Relocation<D> {
+    leader: Arc<Volume<D>>,
+    thin: ThinRecord,
+    record: RelocationRecord,
+}
+
+/// What a round of the job has come to.
+enum Round {
+    Worked,
+    Waits(MoveError),
+}
+
+/// Whether the own copies and the keys of a volume are as the goal says.
+fn has_reached(config: &Config, record: &VolumeRecord, goal: &RelocationGoal) -> bool {
+    let is_shaped = |layout: PlexLayout, columns| (layout, columns) == (goal.layout, goal.columns);
+    let is_allowed = |device| goal.placement.is_empty() || goal.placement.contains(&device);
+    record.plexes.len() == goal.copies
+        && record
+            .plexes
+            .iter()
+            .all(|plex| is_shaped(plex.layout, plex.columns.len()))
+        && record
+            .plexes
+            .iter()
+            .flat_map(|plex| plex.extents())
+            .all(|extent| is_allowed(extent.device))
+        && is_same_set(config, &record.placement, &goal.placement)
+        && goal
+            .keys_placement
+            .as_ref()
+            .is_none_or(|keys| is_same_set(config, &record.keys_placement, keys))
+}
+
+/// Whether two lists have the same devices, apart from those that have left the pool or take nothing new.
+fn is_same_set(config: &Config, one: &[Uuid], other: &[Uuid]) -> bool {
+    let is_open = |device: &&Uuid| config.devices.get(*device).is_some_and(|it| !it.closed);
+    one.iter()
+        .chain(other)
+        .filter(is_open)
+        .all(|device| one.contains(device) && other.contains(device))
+}
+
+impl<D: BlockDevice> Moves<'_, D> {
+    pub(super) async fn run_relocation(self, id: Uuid) {
+        let (clock, mut listed) = (&self.pool.clock, None);
+        let mut worked_at = clock.now();
+        while let Some(volume) = self.moving_with(id).first() {
+            if self.pool.keeper.is_closing() {
+                return;
+            }
+            let Some(job) = self.job(volume).filter(|job| job.id() == id) else {
+                return;
+            };
+            // The job leaves the engine with its leader, and is then registered for another volume.
+            if listed
+                .as_ref()
+                .is_none_or(|(known, _): &(Job, _)| known.volume() != job.volume())
+            {
+                listed = Some((job.clone(), job.leave_on_drop()));
+            }
+            match boxed(self.round(&job)).await {
+                Ok(Round::Worked) => {
+                    job.unstall();
+                    worked_at = clock.now();
+                }
+                Ok(Round::Waits(reason)) if clock.now() >= worked_at + PATIENCE => {
+                    self.stall(&job, &reason.into()).await
+                }
+                Ok(Round::Waits(_)) => {
+                    job.unstall();
+                    clock.sleep(POLL).await;
+                }
+                Err(error) => self.stall(&job, &error).await,
+            }
+        }
+    }
+
+    /// Reads the job from the configuration. Clones that were made meanwhile get it too, and a leader that was deleted is replaced.
+    async fn gather(self, id: Uuid) -> Result<Option<Relocation<D>>, PoolError> {
+        let mut inner = self.pool.settled().await?;
+        let Some(leader) = self
+            .moving_with(id)
+            .first()
+            .map(|volume| self.leader_of(volume))
+        else {
+            return Ok(None);
+        };
+        let stored = leader.record();
+        let (Some(thin), Some(record)) = (stored.thin, stored.resume.relocation.clone()) else {
+            return Ok(None);
+        };
+        let record = RelocationRecord {
+            named: stored.uuid,
+            ..record
+        };
+        let is_current = |it: &&VolumeRecord| {
+            it.resume
+                .relocation
+                .as_ref()
+                .is_some_and(|it| it.named == record.named)
+        };
+        if !family_of(inner.config()?, thin.branch)
+            .iter()
+            .all(is_current)
+        {
+            self.commit_relocation(&mut inner, thin.branch, thin.group, Some(record.clone()))
+                .await?;
+        }
+        Ok(Some(Relocation {
+            leader,
+            thin,
+            record,
+        }))
+    }
+
+    async fn round(self, job: &Job) -> Result<Round, PoolError> {
+        let Some(relocation) = self.gather(job.id()).await? else {
+            return Ok(Round::Worked);
+        };
+        let Relocation { thin, record, .. } = &relocation;
+        match (job.check(), record.previous_group) {
+            (Err(Stopped::Cancelled), Some(group)) => {
+                return self.turn_back(job, &relocation, group).await;
+            }
+            (Err(Stopped::Ended), _) => {
+                self.pool.clock.sleep(POLL).await;
+                return Ok(Round::Worked);
+            }
+            _ => {}
+        }
+        let is_ending = record.goal.is_some() && record.previous_group.is_none();
+        if !is_ending {
+            let chunks = Chunks {
+                branch: thin.branch,
+                what: Move::ToGroup(thin.group),
+                group: thin.group,
+            };
+            if job.ready().await.is_err()
+                || self.move_pass(job, chunks, thin.chunk_bytes.into()).await?
+            {
+                return Ok(Round::Worked);
+            }
+        }
+        boxed(self.end_relocation(job, is_ending)).await
+    }
+
+    /// Moves the chunks that lie elsewhere. Returns whether there were any.
+    async fn move_pass(
+        self,
+        job: &Job,
+        chunks: Chunks,
+        chunk_bytes: u64,
+    ) -> Result<bool, PoolError> {
+        let left_bytes = self
+            .pool
+            .thin()
+            .map()
+            .bytes_to_move(chunks.branch, chunks.what);
+        let done_bytes = job.status().map_or(0, |status| status.done_bytes);
+        job.set_progress(done_bytes, done_bytes + left_bytes);
+        if self.pool.thin().is_reclaim_held() {
+            return Err(MoveError::ReclaimHeld.into());
+        }
+        let (mut next, mut has_moved) = (Some(0).filter(|_| left_bytes > 0), false);
+        while let Some(from) = next {
+            let bytes = step_bytes(job, chunk_bytes);
+            let Ok(permit) = job.permit(bytes).await else {
+                return Ok(true);
+            };
+            let moved = self.move_chunks(job, chunks, from, bytes).await?;
+            drop(permit);
+            if moved.bytes > 0 {
+                job.unstall();
+            }
+            if let Some(branch) = moved.lacks_slot {
+                self.pool.thin().provide(branch, chunks.group).await?;
+            }
+            (next, has_moved) = (moved.next, has_moved || moved.bytes > 0);
+        }
+        Ok(has_moved)
+    }
+
+    /// The next step after the chunks have moved. It decides under the pool's lock, because clones and slabs come and go.
+    async fn end_relocation(self, job: &Job, is_ending: bool) -> Result<Round, PoolError> {
+        let mut inner = self.pool.settled().await?;
+        let Some(leader) = self
+            .pool
+            .volume_with(job.volume())
+            .map(|volume| volume.record())
+        else {
+            return Ok(Round::Worked);
+        };
+        let relocation = leader
+            .resume
+            .relocation
+            .clone()
+            .filter(|it| it.job.uuid == job.id());
+        let (Some(thin), Some(relocation)) = (leader.thin, relocation) else {
+            return Ok(Round::Worked);
+        };
+        let config = inner.config()?;
+        let family = family_of(config, thin.branch);
+        if !is_ending {
+            if let Some(reason) =
+                self.unfinished_slab(config, &family, thin.group, relocation.goal.as_ref())
+            {
+                return Ok(Round::Waits(reason));
+            }
+            if relocation.goal.is_some() {
+                if job.check().is_ok() {
+                    let ending = RelocationRecord {
+                        previous_group: None,
+                        ..relocation
+                    };
+                    self.commit_relocation(&mut inner, thin.branch, thin.group, Some(ending))
+                        .await?;
+                }
+                return Ok(Round::Worked);
+            }
+        }
+        if let Some(goal) = &relocation.goal {
+            let behind = family
+                .iter()
+                .filter(|it| it.job.is_none() && !has_reached(config, it, goal));
+            let behind = Vec::from_iter(
+                behind
+                    .take(VOLUMES_TOGETHER)
+                    .filter_map(|it| self.pool.volume_with(it.uuid)),
+            );
+            if !behind.is_empty() {
+                drop(inner);
+                return self
+                    .move_own_copies(behind, goal)
+                    .await
+                    .map(|()| Round::Worked);
+            }
+            if let Some((volume, own)) = family
+                .iter()
+                .find_map(|it| Some((it.name.clone(), it.job.as_ref()?)))
+            {
+                return Ok(Round::Waits(MoveError::Waits {
+                    volume,
+                    job: JobName::from(own).to_string(),
+                }));
+            }
+        }
+        let committed = self
+            .commit_relocation(&mut inner, thin.branch, thin.group, None)
+            .await;
+        if committed.is_err() {
+            self.pool.settle(&mut inner).await?;
+        }
+        if self.moving_with(job.id()).is_empty() {
+            job.end(Outcome::Done);
+            return Ok(Round::Worked);
+        }
+        committed.map(|()| Round::Worked)
+    }
+
+    /// A slab that the family reads, and that is not yet what the job promises.
+    fn unfinished_slab(
+        self,
+        config: &Config,
+        family: &[&VolumeRecord],
+        group: Uuid,
+        goal: Option<&RelocationGoal>,
+    ) -> Option<MoveError> {
+        slabs_of(config, family.iter().flat_map(|it| it.branches()))
+            .into_iter()
+            .find_map(|number| {
+                let slab = self.pool.thin().slab(number)?;
+                let record = slab.record();
+                let is_whole =
+                    |at: &usize| record.plexes[*at].is_attached() && slab.stale_bytes(*at) == 0;
+                let problem = if record
+                    .store
+                    .as_ref()
+                    .is_none_or(|store| store.owner != group)
+                {
+                    "still has chunks of the volume"
+                } else if goal.is_some_and(|goal| {
+                    (0..record.plexes.len()).filter(is_whole).count() < goal.copies
+                }) {
+                    "does not have all its copies yet"
+                } else {
+                    return None;
+                };
+                Some(MoveError::Slab {
+                    slab: StoreKind::slab_name(number),
+                    problem,
+                })
+            })
+    }
+
+    async fn move_own_copies(
+        self,
+        volumes: Vec<Arc<Volume<D>>>,
+        goal: &RelocationGoal,
+    ) -> Result<(), PoolError> {
+        let jobs = self.pool.jobs();
+        let start = async || {
+            jobs.start_jobs(volumes.clone(), None, |inner, placing, _, record| {
+                let Some(keys) = &goal.keys_placement else {
+                    let on = inner.data_devices(&goal.placement)?;
+                    return draft_new_plexes(
+                        placing,
+                        record,
+                        layout_of(goal),
+                        goal.copies,
+                        &on,
+                        goal.placement.clone(),
+                    );
+                };
+                let devices = &inner.config()?.devices;
+                let names = |list: &[Uuid]| {
+                    let open = list
+                        .iter()
+                        .filter_map(|it| devices.get(it))
+                        .filter(|it| !it.closed);
+                    open.map(|device| device.name.clone()).collect()
+                };
+                let request = Migrate {
+                    to: names(&goal.placement),
+                    keys_to: names(keys),
+                    layout: Some(layout_of(goal)),
+                    mirrors: Some(goal.copies),
+                    rate: None,
+                };
+                draft_migration(inner, placing, record, &request)
+            })
+            .await
+        };
+        boxed(jobs.retry_when_changed(start)).await.map(drop)
+    }
+
+    async fn turn_back(
+        self,
+        job: &Job,
+        relocation: &Relocation<D>,
+        group: Uuid,
+    ) -> Result<Round, PoolError> {
+        let Relocation {
+            leader,
+            thin,
+            record,
+        } = relocation;
+        let returning = RelocationRecord {
+            job: StoredJob {
+                uuid: fresh_uuid(),
+                paused: false,
+                ..record.job
+            },
+            named: record.named,
+            goal: None,
+            previous_group: None,
+        };
+        let mut inner = self.pool.settled().await?;
+        // The leader may have been rolled back or deleted while this waited for the lock.
+        if !self.pool.is_current(leader)
+            || leader
+                .record()
+                .thin
+                .is_none_or(|now| now.branch != thin.branch)
+        {
+            return Ok(Round::Worked);
+        }
+        self.commit_relocation(&mut inner, thin.branch, group, Some(returning))
+            .await?;
+        drop(inner);
+        job.end(Outcome::Cancelled);
+        self.announce(leader).map(|_| Round::Worked)
+    }
+}
