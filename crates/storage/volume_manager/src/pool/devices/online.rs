@@ -5,6 +5,7 @@
 //! the device is back, as after a crash. Writes that were in flight become unsettled. The target then presents the new
 //! [`Volume`] to initiators as a logical unit after a power cycle.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,6 +88,21 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
                 .into());
             }
             found.only.push(volume);
+        }
+        // The guests of thin volumes must learn that a mirrored slab may have lost their writes, as those of a thick mirror do.
+        let mirrored = found
+            .only
+            .iter()
+            .filter(|it| it.key().is_slab() && it.regions() > 0);
+        let slabs = BTreeSet::from_iter(mirrored.map(|slab| slab.lun()));
+        let known = BTreeSet::from_iter(found.only.iter().map(|volume| volume.key()));
+        if !slabs.is_empty() {
+            let readers = self.pool.thin().volumes_stopped_by(&slabs).await;
+            let readers = readers.into_iter().filter(|key| !known.contains(key));
+            let readers = readers.filter_map(|key| self.pool.volume_by_key(key));
+            found
+                .only
+                .extend(readers.filter(|volume| volume.fault().is_none()));
         }
         Ok(found)
     }

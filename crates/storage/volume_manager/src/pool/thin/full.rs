@@ -2,7 +2,7 @@
 //!
 //! The commit that records the loss is also what tells the map, so no slot of a snapshot is reused before its loss is durable.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use block::BlockDevice;
 use pool_config::{Reader, SnapshotRecord, SnapshotState, VolumeRecord};
 use uuid::Uuid;
 use volume::Volume;
-use volume::thin::{Demand, SlabState};
+use volume::thin::{Demand, FamilyUsage, SlabState};
 
 use super::groups::group_of;
 use super::survey::{Removal, is_empty};
@@ -52,6 +52,23 @@ fn is_expendable(record: &VolumeRecord, snapshot: &SnapshotRecord) -> bool {
     let is_needed = record.restoring == Some(snapshot.uuid)
         || snapshot.readers.values().any(|it| *it == Reader::Clone);
     snapshot.is_good() && snapshot.branch.is_some() && !is_kept && !is_needed
+}
+
+/// Whether losing a snapshot frees a chunk. If none of its family does so alone, it is enough that they do together.
+fn is_worth_losing(usage: &FamilyUsage, snapshot: Uuid, expendable: &BTreeSet<Uuid>) -> bool {
+    let Some(own) = usage.readers.get(&snapshot) else {
+        return false;
+    };
+    // A chunk that several of the other readers share counts more than once, so this errs towards keeping the snapshots.
+    let (mut needed_bytes, mut frees_any_alone) = (usage.unread_bytes, false);
+    for (uuid, reader) in &usage.readers {
+        match expendable.contains(uuid) {
+            true => frees_any_alone |= reader.own_bytes > 0,
+            false => needed_bytes += reader.mapped_bytes,
+        }
+    }
+    own.own_bytes > 0
+        || !frees_any_alone && own.mapped_bytes > 0 && usage.stored_bytes > needed_bytes
 }
 
 impl<D: BlockDevice> ThinVolumes<'_, D> {
@@ -197,16 +214,16 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
             }
         }
         candidates.sort_by_key(|(order, ..)| *order);
+        let expendable: BTreeSet<Uuid> = candidates
+            .iter()
+            .map(|(_, _, snapshot, _)| *snapshot)
+            .collect();
         for (_, branch, snapshot, volume) in candidates {
             // A family whose tables cannot be read frees nothing.
             let Ok(usage) = self.map().usage(branch).await else {
                 continue;
             };
-            if usage
-                .readers
-                .get(&snapshot)
-                .is_some_and(|it| it.own_bytes > 0)
-            {
+            if is_worth_losing(&usage, snapshot, &expendable) {
                 return Some((volume, snapshot));
             }
         }

@@ -105,6 +105,8 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         let is_urgent = |wants: &[Want]| wants.iter().any(|want| want.is_urgent);
         if self.add_slab(group, is_urgent(&left)).await? {
             left = self.list_slabs(group, left).await?;
+        } else if is_urgent(&left) {
+            self.list_for_unmap(group, &left).await?;
         }
         Ok(!is_urgent(&left))
     }
@@ -147,6 +149,27 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         }
         self.pool.commit(&mut inner, Vec::new(), changes).await?;
         Ok(left)
+    }
+
+    /// Lists a full slab in each waiting branch that lists none of the group. An UNMAP needs only a spare entry of its table.
+    async fn list_for_unmap(self, group: Uuid, wants: &[Want]) -> Result<(), PoolError> {
+        let mut inner = self.pool.settled().await?;
+        let (map, slabs) = (self.map(), self.open_slabs(&inner, group));
+        let mut changes = Vec::new();
+        for want in wants.iter().filter(|want| want.is_urgent) {
+            let Some(branch) = inner.config()?.branches.get(&want.branch) else {
+                continue;
+            };
+            if slabs.iter().any(|slab| branch.slabs.contains(&slab.number)) {
+                continue;
+            }
+            let clean = slabs
+                .iter()
+                .filter(|slab| !map.orphans(slab.number).contains(&want.branch));
+            let largest = clean.max_by_key(|slab| slab.slots);
+            changes.extend(largest.map(|slab| listing(branch, [slab.number])));
+        }
+        self.pool.commit(&mut inner, Vec::new(), changes).await
     }
 
     /// Adds a slab if that `is_urgent`, or if little is free in the group. Returns whether it did.

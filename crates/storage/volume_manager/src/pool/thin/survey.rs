@@ -122,7 +122,8 @@ fn idle_listings(config: &Config, readers: &Readers, slabs: &Slabs) -> BTreeSet<
         let is_heir = branch
             .parent
             .is_some_and(|it| readers.heir(it.branch).is_some());
-        if is_heir || !readers.is_read(number) {
+        // The entries that a branch has handed to its heir may still have its number on the disk.
+        if is_heir || readers.heir(number).is_some() || !readers.is_read(number) {
             continue;
         }
         let listed = branch.slabs.iter().filter_map(|slab| slabs.get(slab));

@@ -152,3 +152,36 @@ fn snapshots_are_lost_in_order_and_only_if_they_may_be_and_free_something() {
         );
     });
 }
+
+#[test]
+fn snapshots_that_free_space_only_together_are_lost_too() {
+    let world = SimWorld::seeded(5204);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[48]).await;
+        let v = pool.volume_create(thin("v", 1024, 1, &[])).await.unwrap();
+        put(&v, 0..4, 1).await;
+        take_snapshot(&pool, "v", "first", 1).await;
+        take_snapshot(&pool, "v", "second", 2).await;
+        let end = fill_pool(&v, 0).await;
+        assert_eq!(v.record().good_snapshots().count(), 0);
+        assert_eq!(u64::from(used_slots(&pool)), end);
+    });
+}
+
+#[test]
+fn a_new_clone_unmaps_in_a_full_pool() {
+    let world = SimWorld::seeded(5205);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[48]).await;
+        fill_pool(
+            &pool.volume_create(thin("v", 1024, 1, &[])).await.unwrap(),
+            0,
+        )
+        .await;
+        take_snapshot(&pool, "v", "s", 1).await;
+        let clone = clone_of(&pool, "v", "s", "clone").await;
+        clone.write_zeroes(0, 4 * CHUNK, true).await.unwrap();
+        assert_holds(&clone, 0..4, 0).await;
+        assert_holds(&pool.volume("v").unwrap(), 0..4, 9).await;
+    });
+}

@@ -380,3 +380,33 @@ async fn recover_keys(pool: &TestPool, name: &str) -> Arc<Volume<SimDevice>> {
         .await
         .unwrap()
 }
+
+#[test]
+fn a_thin_volume_is_reopened_with_the_last_copy_of_its_mirrored_slab() {
+    let world = SimWorld::seeded(5312);
+    world.run(async {
+        let (pool, events) = thin_pool(&world, &[64; 5]).await;
+        let v = pool.volume_create(thin("v", 8, 2, &[])).await.unwrap();
+        put(&v, 0..2, 1).await;
+        let (slab, published) = (pool.thin().slab(0).unwrap(), pool.inner.published());
+        let mut devices = Vec::from_iter(slab.record().plexes.iter().map(|it| it.log.device));
+        let is_own = |device: &Uuid| v.record().plexes.iter().any(|it| it.is_on(*device));
+        devices.sort_by_key(is_own);
+        assert!(!is_own(&devices[0]));
+        let [last, first] = [0, 1].map(|at| published.devices[&devices[at]].clone());
+        pool.repairs().suspend(0).await.unwrap();
+        pool.devices().fail(first.name()).await.unwrap();
+        v.write(0, chunk_of(2)).await.unwrap();
+        last.fail("it has lost power");
+        let disk = last.name()[1..].parse().unwrap();
+        pool.devices()
+            .online(last.name(), source(&world, disk))
+            .await
+            .unwrap();
+        assert!(
+            events.any(|it| matches!(it, PoolEvent::VolumeReopened { volume } if volume == "v"))
+        );
+        assert!(v.flush().await.is_err());
+        assert_holds(&pool.volume("v").unwrap(), 1..2, 1).await;
+    });
+}
