@@ -190,8 +190,11 @@ kind: StorageClass
 metadata: {name: ringfence}
 provisioner: csi.ringfence.dev
 allowVolumeExpansion: true
+parameters: {thin: "true"}
+# Gives the space of deleted files back to the pool.
+mountOptions: [discard]
 ---
-# For the shared disks of clustered guests.
+# For the shared disks of clustered guests. They are thick, so that a full pool fails none of their writes.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata: {name: ringfence-shared}

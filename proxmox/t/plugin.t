@@ -87,7 +87,11 @@ subtest 'adding the storage' => sub {
     is $san->{shared}, 1;
     is( ( stat '/etc/pve/priv/storage/san.pw' )[2] & oct 777, oct 600 );
     my $pool = $rig->cli(qw(pool show));
-    is_deeply [ $plugin->status( 'san', $san, {} ) ], [ @{$pool}{qw(size_bytes free_bytes used_bytes)}, 1 ];
+    my ( $total, $available, $used, $is_active ) = $plugin->status( 'san', $san, {} );
+    is_deeply [ $total, $used, $is_active ], [ $pool->{size_bytes} / 2, 0, 1 ], 'the capacity is that of disks with two copies';
+    ok 0.9 * $total < $available <= $total;
+    is_deeply [ Ringfence::Storage->new( 'san', $san )->capacity( { %{$pool}, space => undef } ) ],
+      [ @{$pool}{qw(size_bytes free_bytes used_bytes)} ], 'an older daemon has only its raw space';
 };
 
 subtest 'disks' => sub {
@@ -246,6 +250,45 @@ subtest 'a clone that is still filling becomes a template' => sub {
     $rig->cli( qw(job resume), $clone =~ s/[.]vm-/.base-/xr );
     filled('base-109-disk-0');
     filled('vm-110-disk-0');
+};
+
+subtest 'thin disks' => sub {
+    my $show  = sub ($name) { $rig->cli( qw(volume show), "$san->{'volume-prefix'}.$name" ) };
+    my $taken = sub () { $rig->cli(qw(pool space))->{thin_bytes} / 2 };
+    ok !$show->('vm-104-disk-0')->{thin}, 'without the option, disks are thick';
+    local $san->{'volume-thin'} = 1;
+    my $large = sub () { $plugin->alloc_image( 'san', $san, 120, 'raw', undef, 4 << 20 ) };
+    like error_of($large), qr/overcommit/x;
+    $rig->cli(qw(pool set --overcommit unlimited));
+    activate( $large->() );
+    ok io( 'vm-120-disk-0', 'write -P 1 0 8M' );
+    is $plugin->list_images( 'san', $san, 120 )->[0]{used}, 8 * $MIB;
+    is( ( $plugin->volume_size_info( $san, 'san', 'vm-120-disk-0' ) )[2], 8 * $MIB );
+
+    my $template = $plugin->create_base( 'san', $san, 'vm-120-disk-0' );
+    my @clones   = map { $plugin->clone_image( $san, 'san', $template, $_ ) } 121 .. 123;
+    activate($_) for @clones;
+    ok io( $clones[0], 'write -P 2 0 1M' );
+    $plugin->volume_snapshot( $san, 'san', $clones[0], 'one' );
+    push @clones, $plugin->clone_image( $san, 'san', $clones[0], 124, 'one' );
+    activate( $clones[-1] );
+    is $taken->(), 9 * $MIB, 'linked clones take space only for what they change';
+    ok io( $clones[0], 'write -P 3 0 1M' );
+    $plugin->volume_snapshot_rollback( $san, 'san', $clones[0], 'one' );
+    activate( $clones[0] );
+    ok io( $clones[0], 'read -P 2 0 1M' );
+
+    $plugin->free_image( 'san', $san, $_ ) for $clones[1], $template, $clones[0];
+    ok io( $clones[2], 'read -P 1 0 8M' ), 'a clone outlasts its template';
+    ok io( $clones[3], $_ ), $_ for 'read -P 2 0 1M', 'read -P 1 1M 7M';
+    $plugin->free_image( 'san', $san, $_ ) for @clones;
+
+    $template = $plugin->create_base( 'san', $san, create(125) );
+    local $san->{'volume-thin'} = 0;
+    my $thick = $plugin->clone_image( $san, 'san', $template, 126 );
+    ok $show->($template)->{thin} && !$show->($thick)->{thin}, 'the option also decides for clones';
+    filled($thick);
+    $plugin->free_image( 'san', $san, $_ ) for $template, $thick;
 };
 
 subtest 'a LUN above 255, and one of another pool' => sub {

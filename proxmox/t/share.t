@@ -142,4 +142,12 @@ subtest 'unshare leaves the rest of the configuration' => sub {
     is config(110),                                   "hookscript: local:snippets/mine\n";
 };
 
+subtest 'a shared disk is thick, also on a thin storage' => sub {
+    write_file( "$rig->{folder}/storage.json", encode_json( { nas => { %{$nas}, 'volume-thin' => 1 } } ) );
+    is pve(qw(share nas:thick --size 8M 102)),       'no error';
+    is pve(qw(share nas:thin --size 8M --thin 102)), 'no error';
+    is_deeply [ map { $rig->cli( qw(volume show), "pve.shared-$_" )->{thin} ? 1 : 0 } qw(thick thin) ], [ 0, 1 ];
+    like pve(qw(share nas:thick --thin 102)), qr/volume[ ]migrate/x;
+};
+
 done_testing;

@@ -88,12 +88,16 @@ sub _is_own ( $storage, $vmid, $initiator ) {
     return index( $initiator, _name_start( $storage, $vmid ) ) == 0;
 }
 
-sub _shared_volume ( $storage, $name, $size_bytes ) {
+# The disk is thick unless $is_thin, whatever the storage's setting is. A full pool would fail the writes of the whole cluster.
+sub _shared_volume ( $storage, $name, $size_bytes, $is_thin ) {
     my $volume = $storage->volume( $name, accept => ['not-found'] );
     if ( !$volume ) {
         die "the disk does not exist yet; give its size with --size\n" if !$size_bytes;
-        return $storage->create( $name, Ringfence::Storage::round_up( $size_bytes, $BLOCK ), registrants => 'initiator' );
+        my %settings = ( registrants => 'initiator', thin => $is_thin ? JSON::true : JSON::false );
+        return $storage->create( $name, Ringfence::Storage::round_up( $size_bytes, $BLOCK ), %settings );
     }
+    die "the disk exists, and is thick; leave out --thin, or run 'ringfence volume migrate $volume->{name} --thin'\n"
+      if $is_thin && !$volume->{thin};
     die "the disk exists, and has $volume->{size_bytes} bytes; leave out --size, or use 'ringfence volume grow'\n"
       if $size_bytes && abs( $size_bytes - $volume->{size_bytes} ) >= $BLOCK;
     return _check_registrants($volume);
@@ -104,7 +108,7 @@ sub _check_registrants ($volume) {
     die "guests would lose their keys at each migration; run 'ringfence volume set $volume->{name} --registrants initiator'\n";
 }
 
-# %options: size_bytes, keep_hookscript.
+# %options: size_bytes, thin, keep_hookscript.
 sub share ( $disk, $vmids, %options ) {
     my ( $storage, $name ) = _find($disk);
     my ( $volume, @guests ) = ( $storage->full_name($name), _guests( @{$vmids} ) );
@@ -116,7 +120,7 @@ sub share ( $disk, $vmids, %options ) {
           . "and repeat this command with --keep-hookscript\n"
           if $hookscript ne $HOOKSCRIPT && !$options{keep_hookscript};
     }
-    _shared_volume( $storage, $name, $options{size_bytes} );
+    _shared_volume( $storage, $name, @options{qw(size_bytes thin)} );
     my %address;
     @address{qw(portal target lun)} = $storage->address($name);
     for my $guest (@guests) {

@@ -58,6 +58,16 @@ sub pool ( $self, %options ) {
     return $pool;
 }
 
+# The total, the available and the used bytes of $pool, for disks with the storage's number of copies. An older daemon knows only
+# its raw space. So does one with too few devices for these copies.
+sub capacity ( $self, $pool ) {
+    my $copies = $self->{scfg}{'volume-mirrors'} // $pool->{space}{default_copies};
+    my $room   = first { $_->{copies} == $copies && $_->{size_bytes} } @{ $pool->{space}{room} // [] };
+    return @{$pool}{qw(size_bytes free_bytes used_bytes)} if !$room;
+    my $available = $room->{ $self->{scfg}{'volume-thin'} ? 'free_bytes' : 'thick_bytes' };
+    return ( $room->{size_bytes}, $available, $room->{size_bytes} - $room->{free_bytes} );
+}
+
 # Every request names the pool, so that a daemon without it never says that a disk is gone. An older daemon ignores the name. So
 # the pool is compared whenever nothing is found. That also explains a refusal in the words of Proxmox.
 sub request ( $self, $method, $path, %options ) {
@@ -117,12 +127,13 @@ sub with_size ( $self, $bytes, $send ) {
     return $send->($blocks);
 }
 
-# The arguments for a new volume, with the storage's settings.
+# The arguments for a new volume, with the storage's settings. An older daemon refuses the argument `thin`, even if it is false.
 sub new_volume ( $self, $name, $bytes ) {
-    my ( $mirrors, $devices, $writes ) = @{ $self->{scfg} }{qw(volume-mirrors volume-devices volume-writes)};
+    my ( $mirrors, $devices, $writes, $thin ) = @{ $self->{scfg} }{qw(volume-mirrors volume-devices volume-writes volume-thin)};
     return {
         name       => $self->full_name($name),
         size_bytes => 0 + $bytes,
+        $thin    ? ( thin   => JSON::true )                  : (),
         $mirrors ? ( shape  => { mirrors => 0 + $mirrors } ) : (),
         $devices ? ( on     => [ split /,/x, $devices ] )    : (),
         $writes  ? ( writes => $writes )                     : (),
@@ -131,7 +142,9 @@ sub new_volume ( $self, $name, $bytes ) {
 
 sub create ( $self, $name, $bytes, %more ) {
     my $send = sub ( $size, %options ) {
-        $self->request( POST => '/volumes', body => { %{ $self->new_volume( $name, $size ) }, %more }, %options );
+        my %body = ( %{ $self->new_volume( $name, $size ) }, %more );
+        delete $body{thin} if !$body{thin};
+        $self->request( POST => '/volumes', body => \%body, %options );
     };
     return $self->with_size( $bytes, $send );
 }
@@ -210,12 +223,14 @@ sub snapshot ( $self, $name, $snapshot, %options ) {
     return $self->_call( GET => $name, '/snapshots/' . escape($snapshot), %options );
 }
 
-# While a server of the pool runs an older version, a linked clone can have no snapshot until it is filled.
+# A thin clone of a thick disk can have no snapshot until it is filled. Nor can a thick clone, while a server of the pool runs an
+# older version.
 sub take_snapshot ( $self, $name, $snapshot, $reserve ) {
     my $body     = { name => $snapshot, volumes => [ $self->full_name($name) ], reserve => $reserve ? JSON::true : JSON::false };
     my $deadline = now() + $FILLING_S;
-    while ( $self->volume($name)->{origin} && now() < $deadline ) {
-        my $taken = $self->request( POST => '/snapshots', body => $body, accept => ['head-too-old'] );
+    while ( ( my $volume = $self->volume($name) )->{origin} ) {
+        last if now() > $deadline;
+        my $taken = !$volume->{thin} && $self->request( POST => '/snapshots', body => $body, accept => ['head-too-old'] );
         return $taken if $taken;
         sleep $POLL_S;
     }
@@ -262,14 +277,20 @@ sub _clone ( $self, $name, $snapshot, $body, %options ) {
     return $self->_call( POST => $name, '/snapshots/' . escape($snapshot) . '/clone', body => $body, %options );
 }
 
+# The daemon would make a thin clone of a thin volume, but the storage's setting decides.
+sub _new_clone ( $self, $original, $name, $bytes ) {
+    return { $original->{thin} ? ( thin => JSON::false ) : (), %{ $self->new_volume( $name, $bytes ) } };
+}
+
 sub clone ( $self, $name, $snapshot, $new_name ) {
-    return $self->_clone( $name, $snapshot, { new => $self->new_volume( $new_name, 0 ) } );
+    return $self->_clone( $name, $snapshot, { new => $self->_new_clone( $self->volume($name), $new_name, 0 ) } );
 }
 
 # Nobody writes to a template, so its snapshot can be taken at the first clone, and needs no room. But a template can grow.
 sub clone_template ( $self, $name, $snapshot, $new_name ) {
     $self->take_snapshot( $name, $snapshot, 0 ) if !$self->snapshot( $name, $snapshot, accept => ['not-found'] );
-    my $new = $self->new_volume( $new_name, $self->volume($name)->{size_bytes} );
+    my $template = $self->volume($name);
+    my $new      = $self->_new_clone( $template, $new_name, $template->{size_bytes} );
     return $self->_clone( $name, $snapshot, { new => $new, no_reserve => JSON::true } );
 }
 

@@ -30,6 +30,7 @@ mod steps;
 mod storage;
 pub mod targets;
 mod tenants;
+mod thin;
 mod vm;
 pub mod vm_command;
 pub mod wire;

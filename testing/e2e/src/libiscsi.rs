@@ -156,6 +156,25 @@ fn whole_suite(context: &Context, layout: Layout, block_size_bytes: u32) -> Resu
     ))
 }
 
+/// Runs some suites on a volume with blocks of 512 bytes, and returns the number of their tests.
+///
+/// # Errors
+/// When a test fails, or skips without being in the list.
+pub fn run_suites(target: &dyn Target, lun: u16, folder: &Path, suites: &[&str]) -> Result<usize> {
+    let known = known_lines(SKIPS, 512);
+    let mut tests = 0;
+    for suite in suites {
+        let report = run_part(target, lun, folder, &format!("ALL.{suite}"))
+            .with_context(|| suite.to_string())?;
+        ensure!(
+            report.tests > 0 && report.failed.is_empty() && report.skipped.is_subset(&known),
+            "{suite}: {report:?}"
+        );
+        tests += report.tests;
+    }
+    Ok(tests)
+}
+
 /// Runs a part of the suite with one portal.
 fn run_part(target: &dyn Target, lun: u16, folder: &Path, part: &str) -> Result<Report> {
     let mut suite = command(

@@ -17,7 +17,7 @@ const NONE: &[&str] = &[];
 
 /// Steps that are about the protocol, and would mostly wait for a disk to make their many small writes durable. Their twins of
 /// the long runs do. The simulated hard disks must not be slowed down by the real one.
-pub const IN_MEMORY: &[&str] = &["jobs", "libiscsi", "qemu", "servers-hard-disks"];
+pub const IN_MEMORY: &[&str] = &["jobs", "libiscsi", "qemu", "servers-hard-disks", "thin"];
 
 /// The steps by name; `steps.txt` says what each of them shows, and their order.
 pub const STEPS: &[(&str, Step)] = &[
@@ -37,6 +37,7 @@ pub const STEPS: &[(&str, Step)] = &[
     ("qemu-reconnect", qemu_reconnect::run),
     ("stuck", storage::stuck::run),
     ("tenants", crate::tenants::run),
+    ("thin", crate::thin::run),
     ("hostile", |context| hostile::run(context, Layout::Linear)),
     ("metrics", metrics::run),
     ("kill9", |context| kill9::run(context, Layout::Linear, 200)),

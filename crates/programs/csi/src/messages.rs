@@ -108,6 +108,24 @@ pub struct CreateVolumeRequest {
     pub mutable_parameters: Map,
 }
 
+/// `GetCapacityRequest`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct CapacityRequest {
+    #[prost(message, repeated, tag = "1")]
+    pub volume_capabilities: Vec<VolumeCapability>,
+    #[prost(btree_map = "string, string", tag = "2")]
+    pub parameters: Map,
+}
+
+/// `GetCapacityResponse`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct CapacityResponse {
+    #[prost(int64, tag = "1")]
+    pub available_capacity: i64,
+    #[prost(message, optional, tag = "2")]
+    pub maximum_volume_size: Option<Number>,
+}
+
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Volume {
     #[prost(int64, tag = "1")]

@@ -62,6 +62,59 @@ pub fn discard<B: Backend>(lab: &mut Lab<'_, B>) -> Result<()> {
     })
 }
 
+/// A thin volume and its clone keep their data through a power loss. What they unmap reads as zeroes on every disk. The storage
+/// gets the space back if it can deallocate.
+pub fn thin<B: Backend>(lab: &mut Lab<'_, B>) -> Result<()> {
+    lab.backend.promise_zeroes()?;
+    lab.start_pool(&[])?;
+    let cli =
+        |lab: &Lab<'_, B>, line: &str| lab.daemon.cli_ok(&line.split(' ').collect::<Vec<_>>());
+    cli(
+        lab,
+        &format!(
+            "volume create base --thin --lun 2 --size 8M --copies 1 --on {SUBJECT} --writes cached"
+        ),
+    )?;
+    cli(lab, "grant base * rw")?;
+    lab.guest_at(2)?.write(0..4 * MIB, "base", false)?;
+    cli(lab, "snapshot create base@gold")?;
+    cli(lab, "volume create clone --lun 3 --from base@gold")?;
+    cli(lab, "grant clone * rw")?;
+    // Neither end is aligned to more than a sector.
+    let changed = 3..MIB - 5;
+    let mut clone = lab.guest_at(3)?;
+    clone.write(changed.clone(), "clone", false)?;
+    clone.flush()?;
+    lab.lose_all_power()?;
+    lab.guest_at(2)?.expect(0..4 * MIB, "base")?;
+    cli(lab, "snapshot delete base@gold")?;
+    cli(lab, "volume delete base --force")?;
+    let mut clone = lab.guest_at(3)?;
+    clone.expect(0..changed.start, "base")?;
+    clone.expect(changed.clone(), "clone")?;
+    clone.expect(changed.end..4 * MIB, "base")?;
+
+    let before = lab.backend.allocated_bytes()?;
+    clone.unmap(changed.start..8 * MIB)?;
+    clone.flush()?;
+    let found = clone.read(changed.start..8 * MIB)?;
+    ensure!(
+        found == vec![0; found.len()],
+        "unmapped sectors are not zeroes"
+    );
+    clone.expect(0..changed.start, "base")?;
+    wait_for(
+        "the pool and the storage to get the space back",
+        PATIENCE,
+        || {
+            let space = lab.daemon.cli_json(&["pool", "space"]).ok()?;
+            let has_shrunk = !lab.backend.deallocates()
+                || lab.backend.allocated_bytes().ok()? + (2 << 20) <= before;
+            (space["thin_bytes"] == 64 << 10 && has_shrunk).then_some(())
+        },
+    )
+}
+
 /// The daemon notices that the disk has grown, and the new space holds data.
 pub fn growth<B: Backend>(lab: &mut Lab<'_, B>) -> Result<()> {
     lab.start_pool(&[])?;

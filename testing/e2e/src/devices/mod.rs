@@ -30,12 +30,13 @@ use crate::vm::network::Network;
 type Case<B> = (&'static str, fn(&mut Lab<'_, B>) -> Result<()>);
 
 /// The cases for every kind.
-fn suite<B: Backend>() -> [Case<B>; 12] {
+fn suite<B: Backend>() -> [Case<B>; 13] {
     [
         ("io", direct::io),
         ("fencing", direct::fencing),
         ("flush-and-fua", cases::flush_and_fua),
         ("discard", cases::discard),
+        ("thin", cases::thin),
         ("growth", cases::growth),
         ("pause", cases::pause),
         ("restart", cases::restart),

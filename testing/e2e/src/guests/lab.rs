@@ -169,8 +169,13 @@ impl Lab {
     /// # Errors
     /// When the target refuses.
     pub fn volume(&mut self, name: &str, size_mib: u32) -> Result<Disk> {
+        let lun = self.target.common().create_volume(name, size_mib, 512)?;
+        Ok(self.disk(name, lun))
+    }
+
+    /// How the guests see a volume that everyone may use. The next scenario does not see it.
+    pub fn disk(&mut self, name: &str, lun: u16) -> Disk {
         let target = self.target.common();
-        let lun = target.create_volume(name, size_mib, 512)?;
         self.volumes.push(name.into());
         let paths = target
             .portals()
@@ -182,11 +187,11 @@ impl Lab {
                 )
             })
             .collect();
-        Ok(Disk {
+        Disk {
             volume: name.into(),
             lun,
             paths,
-        })
+        }
     }
 
     /// Discovers and logs guest `index` in through the first `portals` portals, and waits for the disk.

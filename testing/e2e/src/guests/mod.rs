@@ -10,6 +10,7 @@ mod migration;
 pub mod multipath;
 pub mod nvme;
 mod persist;
+mod thin;
 mod web;
 
 use std::time::Instant;
@@ -92,6 +93,11 @@ const SCENARIOS: &[Scenario] = &[
         nvme::node,
     ),
     (
+        "thin",
+        "a thin volume over iSCSI and NVMe: ext4, fstrim, sg_logs, and a full pool",
+        thin::trim_and_fill,
+    ),
+    (
         "csi",
         "the CSI node: ext4, xfs, growth, clones, and two pods that fence each other",
         crate::kubernetes::node::run,
@@ -129,7 +135,7 @@ pub fn run(context: &Context, only: &[impl AsRef<str>]) -> Result<String> {
         if !only.is_empty() && !only.iter().any(|wanted| wanted.as_ref() == *name) {
             continue;
         }
-        if (name.starts_with("nvme") || ["csi", "web"].contains(name))
+        if (name.starts_with("nvme") || ["csi", "thin", "web"].contains(name))
             && lab.target.ringfence().is_none()
         {
             continue;

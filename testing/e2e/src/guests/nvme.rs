@@ -13,9 +13,9 @@ use crate::vm::writer::Writer;
 /// The host's name.
 const NQN: &str = "nqn.2026-11.dev.ringfence.test:Guest1";
 /// An emulated guest on a busy machine may be late with its Keep Alive.
-const PATIENT: &str = "--keep-alive-tmo 60";
+pub(super) const PATIENT: &str = "--keep-alive-tmo 60";
 
-fn daemon(lab: &Lab) -> Result<&Ringfence> {
+pub(super) fn daemon(lab: &Lab) -> Result<&Ringfence> {
     lab.target.ringfence().context("only ringfence serves NVMe")
 }
 
@@ -55,7 +55,7 @@ pub fn namespace(guest: &mut Guest, daemon: &Ringfence, volume: &str) -> Result<
 }
 
 /// Connects the first guest, and returns the name of a volume there.
-fn connect(lab: &mut Lab, volume: &str, options: &str) -> Result<String> {
+pub(super) fn connect(lab: &mut Lab, volume: &str, options: &str) -> Result<String> {
     let daemon = lab
         .target
         .ringfence()

@@ -8,8 +8,8 @@ use super::driver::{
     block, file_system, of, size, volume,
 };
 use super::grpc::{
-    ALREADY_EXISTS, FAILED_PRECONDITION, INVALID_ARGUMENT, NOT_FOUND, RESOURCE_EXHAUSTED, Server,
-    UNAVAILABLE, message,
+    ALREADY_EXISTS, FAILED_PRECONDITION, INVALID_ARGUMENT, Message, NOT_FOUND, RESOURCE_EXHAUSTED,
+    Server, UNAVAILABLE, message,
 };
 use crate::context::Context;
 use crate::targets::Target;
@@ -109,6 +109,7 @@ pub fn run(context: &Context) -> Result<String> {
     detaching_is_a_fence(&mut csi, &mut daemon).context("detaching")?;
     pods_are_registrants(&mut csi).context("reservations")?;
     snapshots_and_clones(&mut csi).context("snapshots")?;
+    thin_volumes_share_space(&mut csi, &daemon).context("thin volumes")?;
     a_reinstalled_node_is_detached(&mut csi).context("a new initiator name")?;
     small_claims_hold_their_file_system(&mut csi).context("small claims")?;
     nothing_is_gone_without_the_pool(&mut csi, &daemon).context("an exported pool")?;
@@ -126,7 +127,7 @@ pub fn run(context: &Context) -> Result<String> {
         planted["uuid"] != csi.create(&volume("pvc-new", 8, &block(ONE_WRITER)))?,
         "the provider's driver uses a tenant's volume"
     );
-    Ok("volumes, fences, reservations, snapshots and clones".to_owned())
+    Ok("volumes, fences, reservations, snapshots, clones and thin volumes".to_owned())
 }
 
 fn creates_and_deletes(csi: &mut Controller, daemon: &Ringfence) -> Result<()> {
@@ -313,6 +314,70 @@ fn pods_are_registrants(csi: &mut Controller) -> Result<()> {
     );
     csi.twice(DETACH, &at(&id, NODES[1]))?;
     csi.twice(DELETE, &of(&id)).map(drop)
+}
+
+fn thin_volumes_share_space(csi: &mut Controller, daemon: &Ringfence) -> Result<()> {
+    const THIN: [(&str, &str); 1] = [("thin", "true")];
+    let one = block(ONE_WRITER);
+    let thin = |name: &str, mib| volume(name, mib, &one).with_map(4, &THIN);
+    let from = |request: Message, field, id: &str| request.with(6, &message().with(field, &of(id)));
+    let is_thin = |name| anyhow::Ok(daemon.cli_json(&["volume", "show", name])?["thin"] == true);
+    // The available bytes, and the size of the largest volume.
+    let capacity = |csi: &mut Controller, parameters: &[(&str, &str)]| {
+        let answer = csi.call("Controller/GetCapacity", &message().with_map(2, parameters))?;
+        let answer = answer.ok().context("a capacity")?;
+        anyhow::Ok((answer.number(1), answer.get(2).number(1)))
+    };
+    csi.refuses(
+        CREATE,
+        &thin("pvc-thin", 4096),
+        RESOURCE_EXHAUSTED,
+        "overcommit",
+    )?;
+    daemon.cli_ok(&["pool", "set", "--overcommit", "2000%"])?;
+    let (available, largest) = capacity(csi, &THIN)?;
+    ensure!(
+        (1024 * MIB..2048 * MIB).contains(&available) && largest > 32_768 * MIB,
+        "{available}, {largest}"
+    );
+    ensure!(capacity(csi, &[])?.1 < 2048 * MIB && capacity(csi, &[("mirrors", "2")])? == (0, 0));
+
+    let original = csi.create(&thin("pvc-thin", 4096))?;
+    csi.refuses(
+        CREATE,
+        &volume("pvc-thin", 4096, &one),
+        ALREADY_EXISTS,
+        "class",
+    )?;
+    ensure!(Disk::open("", &csi.attach(&original, NODES[0], &one)?)?.writes(7)?);
+    csi.twice(DETACH, &at(&original, NODES[0]))?;
+    let snapshot = csi.twice(
+        "Controller/CreateSnapshot",
+        &of(&original).with_text(2, "thin-1"),
+    )?;
+    let snapshot = snapshot.get(1).text(2);
+    let restored = csi.create(&from(thin("pvc-restored", 8192), 1, &snapshot))?;
+    let clone = csi.create(&from(thin("pvc-cloned", 8192), 2, &restored))?;
+    let space = daemon.cli_json(&["pool", "space"])?;
+    ensure!(
+        space["thin_bytes"] == 64 << 10,
+        "three volumes do not share one chunk: {space}"
+    );
+    // Each source goes before its clone, and nothing has to be waited for.
+    csi.twice("Controller/DeleteSnapshot", &of(&snapshot))?;
+    csi.twice(DELETE, &of(&original))?;
+    csi.twice(DELETE, &of(&restored))?;
+    ensure!(Disk::open("", &csi.attach(&clone, NODES[0], &one)?)?.has(7)?);
+    csi.twice(DETACH, &at(&clone, NODES[0]))?;
+    csi.twice(DELETE, &of(&clone))?;
+
+    let small = csi.create(&thin("pvc-thin-small", 8))?;
+    csi.create(&from(volume("pvc-thick", 8, &one), 2, &small))?;
+    ensure!(
+        is_thin("pvc-thin-small")? && !is_thin("pvc-thick")?,
+        "the class does not decide"
+    );
+    Ok(())
 }
 
 fn snapshots_and_clones(csi: &mut Controller) -> Result<()> {

@@ -44,7 +44,16 @@ impl Lab {
     /// # Errors
     /// When it does not come up.
     pub fn start(context: &Context, folder: &Path) -> Result<Self> {
-        let mut daemon = Ringfence::new(context.ringfence()?, folder, loopback_portals(2)?)?;
+        Self::start_with(context, folder, &[])
+    }
+
+    /// The same, with more arguments of `ringfence serve`.
+    ///
+    /// # Errors
+    /// When it does not come up.
+    pub fn start_with(context: &Context, folder: &Path, arguments: &[&str]) -> Result<Self> {
+        let mut daemon = Ringfence::new(context.ringfence()?, folder, loopback_portals(2)?)?
+            .with_arguments(arguments);
         daemon.start()?;
         Ok(Self {
             daemon,

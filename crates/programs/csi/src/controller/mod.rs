@@ -1,5 +1,6 @@
 //! The Controller and GroupController services. A volume's ID is its UUID, and a label has the name that Kubernetes gave it.
 
+mod capacity;
 mod parameters;
 mod pool;
 mod publish;
@@ -59,9 +60,9 @@ pub fn add_routes(routes: &mut Routes, daemon: Daemon) -> std::result::Result<()
     controller
         .client()
         .map_err(|status| status.message().to_owned())?;
-    // Create and delete, publish, list, snapshots and their list, clones, read-only, expansion, and ReadWriteOncePod.
+    // Create and delete, publish, list, capacity, snapshots and their list, clones, read-only, expansion, and ReadWriteOncePod.
     routes.add("csi.v1.Controller/ControllerGetCapabilities", |_: Empty| {
-        Ok(capabilities(&[1, 2, 3, 5, 6, 7, 8, 9, 13]))
+        Ok(capabilities(&[1, 2, 3, 4, 5, 6, 7, 8, 9, 13]))
     });
     routes.add(
         "csi.v1.GroupController/GroupControllerGetCapabilities",
@@ -83,6 +84,7 @@ pub fn add_routes(routes: &mut Routes, daemon: Daemon) -> std::result::Result<()
         it,
         Controller::list_volumes,
     );
+    routes.add_of("csi.v1.Controller/GetCapacity", it, Controller::capacity);
     routes.add_of(
         "csi.v1.Controller/ValidateVolumeCapabilities",
         it,

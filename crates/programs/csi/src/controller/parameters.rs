@@ -75,6 +75,12 @@ pub fn new_volume(name: String, parameters: &Map) -> Result<VolumeCreate> {
             ("writes", "durable") => {}
             ("writes", "cached") => new.writes = Writes::Cached,
             ("writes", _) => return Err(wrong("durable or cached")),
+            // An older daemon refuses the argument, even if it is false.
+            ("thin", _) => {
+                new.thin = flag(value)
+                    .ok_or_else(|| wrong("true or false"))?
+                    .then_some(true)
+            }
             ("reservations", _) => {
                 new.registrants = flag(value)
                     .ok_or_else(|| wrong("true or false"))?
@@ -87,7 +93,7 @@ pub fn new_volume(name: String, parameters: &Map) -> Result<VolumeCreate> {
                 Some(_) => {}
                 None => {
                     return Err(Status::invalid_argument(format!(
-                        "the parameters are mirrors, on, writes, reservations, iops and rate, not {key:?}"
+                        "the parameters are thin, mirrors, on, writes, reservations, iops and rate, not {key:?}"
                     )));
                 }
             },

@@ -89,6 +89,7 @@ impl Controller {
                     .shape
                     .mirrors
                     .is_none_or(|mirrors| mirrors == old.mirrors)
+                && old.thin == new.thin.unwrap_or_default()
                 && old.registrants == new.registrants.unwrap_or_default();
             return match is_same {
                 true => Ok(describe(&old)),
@@ -103,17 +104,27 @@ impl Controller {
         new.labels
             .extend(source_id.map(|id| (SOURCE_LABEL.to_owned(), id.clone())));
         let created = match (&source.snapshot, &source.volume) {
-            (Some(snapshot), _) => {
-                self.clone_snapshot(&self.snapshot(&snapshot.id)?, new, &sizes)?
+            (Some(source), _) => {
+                let snapshot = self.snapshot(&source.id)?;
+                let (volume_id, _) = source.id.split_once('@').unwrap_or_default();
+                self.clone_snapshot(&self.volume(volume_id)?, &snapshot, new, &sizes)?
             }
             (None, Some(volume)) => {
                 let volume = self.volume(&volume.id)?;
                 sizes.choose(volume.size_bytes)?;
-                self.clone_snapshot(
-                    &self.snapshot_for_clone(volume.name, &request.name)?,
-                    new,
-                    &sizes,
-                )?
+                let snapshot = self.snapshot_for_clone(volume.name.clone(), &request.name)?;
+                let clone = self.clone_snapshot(&volume, &snapshot, new, &sizes)?;
+                // A clone that shares its chunks does not read the snapshot. After a failure, the sweep deletes it.
+                if clone.origin.is_none()
+                    && let Err(status) = self.remove_snapshot(&snapshot)
+                {
+                    eprintln!(
+                        "cannot delete the snapshot {} yet: {}",
+                        snapshot.name,
+                        status.message()
+                    );
+                }
+                clone
             }
             (None, None) => self
                 .ask(VolumeCreate {
@@ -131,12 +142,15 @@ impl Controller {
 
     fn clone_snapshot(
         &self,
+        original: &model::Volume,
         snapshot: &model::Snapshot,
         new: VolumeCreate,
         sizes: &Sizes,
     ) -> Result<model::Volume> {
         let new = Box::new(VolumeCreate {
             size_bytes: sizes.choose(snapshot.size_bytes)?,
+            // The daemon would make a thin clone of a thin volume, but the class decides.
+            thin: new.thin.or(original.thin.then_some(false)),
             ..new
         });
         self.ask(SnapshotClone {

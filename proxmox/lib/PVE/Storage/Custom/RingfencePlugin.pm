@@ -74,6 +74,10 @@ sub properties (@) {
             type        => 'string',
             enum        => [qw(durable cached)],
         },
+        'volume-thin' => {
+            description => 'Create thin volumes, which take space only for their data and share it with their clones.',
+            type        => 'boolean',
+        },
         'snapshot-reserve' => {
             description => 'Take room for the whole disk with each snapshot, so that a full pool loses none.',
             type        => 'boolean',
@@ -83,7 +87,7 @@ sub properties (@) {
 
 sub options (@) {
     my @optional = qw(
-      port password fingerprint ca-file portal volume-mirrors volume-devices volume-writes snapshot-reserve
+      port password fingerprint ca-file portal volume-mirrors volume-devices volume-writes volume-thin snapshot-reserve
       nodes disable content format shared bwlimit
     );
     return { server => {}, 'volume-prefix' => { fixed => 1, optional => 1 }, map { $_ => { optional => 1 } } @optional };
@@ -94,9 +98,11 @@ sub on_add_hook ( $class, $storeid, $scfg, %sensitive ) {
     my $token = Ringfence::Host::clean_token( $sensitive{password} );
     $scfg->{'volume-prefix'} //= substr( lc($storeid) =~ tr/a-z0-9//cdr, 0, 4 ) . random_hex(3);
     $scfg->{shared} //= 1;
-    my $uuid = Ringfence::Storage->new( $storeid, $scfg, $token )->any_pool( once_s => 5 * $STATUS_S )->{uuid};
+    my $pool = Ringfence::Storage->new( $storeid, $scfg, $token )->any_pool( once_s => 5 * $STATUS_S );
+    die "the daemon has no thin volumes; upgrade it, or leave out --volume-thin\n"
+      if $scfg->{'volume-thin'} && $pool->{uuid} && !$pool->{space};
     Ringfence::Host::forget_pool($storeid);
-    Ringfence::Host::save_pool( $storeid, $uuid ) if $uuid;
+    Ringfence::Host::save_pool( $storeid, $pool->{uuid} ) if $pool->{uuid};
     return Ringfence::Host::save_token( $storeid, $token );
 }
 
@@ -124,7 +130,7 @@ sub status ( $class, $storeid, $scfg, @ ) {
     my $pool    = $storage->pool( once_s => $STATUS_S );
     eval { $storage->close_all_to_any_qemu($STATUS_S); 1 }
       or warn "storage '$storeid' may have disks that every QEMU can use: " . ( $@ =~ s/\n\z//xr ) . "\n";
-    return ( @{$pool}{qw(size_bytes free_bytes used_bytes)}, 1 );
+    return ( $storage->capacity($pool), 1 );
 }
 
 sub activate_storage (@) {
@@ -171,7 +177,9 @@ sub _images ( $storeid, $volumes, $vmid, $vollist ) {
     for my $name ( sort keys %{$volumes} ) {
         my ($owner) = $name =~ /\A(?:vm|base)-(\d+)-./ax or next;
         next if $vollist ? !$wanted{"$storeid:$name"} : defined $vmid && $vmid ne $owner;
-        push @images, { volid => "$storeid:$name", vmid => $owner, format => 'raw', size => _size( $volumes->{$name} ) };
+        my $volume = $volumes->{$name};
+        my %used   = defined $volume->{used_bytes} ? ( used => 0 + $volume->{used_bytes} ) : ();
+        push @images, { volid => "$storeid:$name", vmid => $owner, format => 'raw', size => _size($volume), %used };
     }
     return \@images;
 }
@@ -297,7 +305,7 @@ sub create_base ( $class, $storeid, $scfg, $volname, @ ) {
     return $new_name;
 }
 
-# A job fills the clone. Afterwards it does not depend on the original, so its name does not mention that.
+# A thin clone never depends on its original, and a thick one only until it is filled. So its name does not mention the original.
 sub clone_image ( $class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @ ) {
     my $is_template = $class->_is_template($volname);
     die "only a template or a snapshot can be cloned\n" if !$is_template && !$snapname;

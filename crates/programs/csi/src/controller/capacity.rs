@@ -1,0 +1,41 @@
+//! How much room the pool has for the volumes of a class.
+
+use api::commands::PoolShow;
+use api::model::Room;
+use tonic::Status;
+
+use super::Controller;
+use super::parameters::new_volume;
+use crate::grpc::{Result, signed};
+use crate::messages::{CapacityRequest, CapacityResponse, Number};
+use crate::usage::Usage;
+
+impl Controller {
+    pub(super) fn capacity(&self, request: CapacityRequest) -> Result<CapacityResponse> {
+        let new = new_volume(String::new(), &request.parameters)?;
+        let space = self.ask(PoolShow {})?.space.ok_or_else(|| {
+            Status::failed_precondition("the daemon does not report its capacity; upgrade it")
+        })?;
+        let mut capabilities = request.volume_capabilities.iter();
+        let is_possible = capabilities.all(|capability| Usage::of(Some(capability)).is_ok());
+        let room = space.room_for(new.shape.mirrors.unwrap_or(space.default_copies));
+        let room = room.filter(|_| is_possible).copied().unwrap_or(Room {
+            thin_bytes: Some(0),
+            ..Room::default()
+        });
+        // With overcommit, a thin volume may be larger than the space that is left for its data.
+        let (available_bytes, largest_bytes) = match new.thin {
+            Some(true) => {
+                let largest_bytes = room.thin_bytes.unwrap_or(u64::MAX);
+                (room.free_bytes.min(largest_bytes), largest_bytes)
+            }
+            _ => (room.thick_bytes, room.thick_bytes),
+        };
+        Ok(CapacityResponse {
+            available_capacity: signed(available_bytes),
+            maximum_volume_size: Some(Number {
+                value: signed(largest_bytes),
+            }),
+        })
+    }
+}
