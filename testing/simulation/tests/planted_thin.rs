@@ -28,6 +28,8 @@ fn the_histories_reach_every_kind_of_event() {
         "rollback",
         "grow",
         "migrate",
+        "convert to thin",
+        "convert to thick",
         "emptied pool",
     ];
     for seed in 1..200 {

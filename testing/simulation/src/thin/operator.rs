@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use volume_manager::config::Reader;
 use volume_manager::pool::jobs::{JobControl, Migrate, WhichPlex};
-use volume_manager::pool::{KeepSnapshot, NewClone, NewSnapshot};
+use volume_manager::pool::{Convert, KeepSnapshot, NewClone, NewSnapshot};
 use volume_manager::{CreateVolume, PoolError, PoolErrorKind, Writes};
 
 use super::check;
@@ -442,7 +442,7 @@ impl<'a> Operator<'a> {
                 self.command("remove copy", jobs.remove_mirror(name, WhichPlex::Any))
                     .await
             }
-            _ => {
+            1..=3 => {
                 let keys_to = if life.plan.hardship == Hardship::FailingDisks {
                     devices(3)
                 } else {
@@ -454,6 +454,32 @@ impl<'a> Operator<'a> {
                     ..Migrate::default()
                 };
                 self.command("migrate", jobs.migrate(name, request)).await
+            }
+            _ => {
+                let (id, thin) = (life.id(), record.thin.is_none());
+                if !thin && !life.rarely(3) || !self.delete_snapshots().await {
+                    return;
+                }
+                life.note(self.number, |shadow, _| {
+                    shadow.ownership.threaten(id, ALL_CHUNKS)
+                });
+                let kind = if thin {
+                    "convert to thin"
+                } else {
+                    "convert to thick"
+                };
+                let to = if thin {
+                    Convert::Thin { chunk_bytes: None }
+                } else {
+                    Convert::Thick
+                };
+                let is_started = self
+                    .command(kind, life.pool.moves().convert(name, to, None))
+                    .await;
+                life.note(self.number, |shadow, now| {
+                    shadow.ownership.end_threat(id, now)
+                });
+                is_started
             }
         };
     }

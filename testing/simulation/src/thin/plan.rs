@@ -40,7 +40,7 @@ pub struct Plan {
     pub has_heartbeat: bool,
     pub chunk_sectors: u64,
     pub slab_bytes: u64,
-    /// Guests use each volume from this sector on. If it is not 0, their chunks lie on both sides of a page of the map.
+    /// Guests use each volume from this sector on. If it is not 0, the larger volumes reach into a second page of the map.
     pub first_sector: u64,
     pub lives: u64,
     /// The copies that crash during each life.
@@ -80,7 +80,7 @@ impl Plan {
             has_heartbeat: random.one_in(4) && plant.is_none(),
             chunk_sectors,
             first_sector: if chunk_sectors == 8 && random.one_in(2) {
-                1018 * 8
+                1008 * 8
             } else {
                 0
             },
