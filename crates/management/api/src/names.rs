@@ -48,6 +48,9 @@ pub fn tenant_name(text: &str) -> Result<String, String> {
 
 /// Checks the name of a volume, or of one of its stores, such as `VOLUME:snapshots`.
 pub fn volume_or_store_name(text: &str) -> Result<String, String> {
+    if pool_model::StoreKind::slab_in_name(text).is_some() {
+        return Ok(text.to_owned());
+    }
     let owner = pool_model::StoreKind::in_name(text).map(|(owner, _)| owner);
     owned_name(owner.unwrap_or(text)).map(|_| text.to_owned())
 }

@@ -120,7 +120,8 @@ fn a_clone_moves_with_its_source_and_both_show_the_copies_of_their_slabs() {
         (json!(["d1", "d2"]), json!(["d1"]))
     );
     assert!(complete(&daemon, "volume verify vm").contains("no difference"));
-    complete(&daemon, "volume verify --all");
+    assert!(complete(&daemon, "volume verify --all").contains("slab:"));
+    assert_eq!(run(&daemon, "volume show slab:0")["name"], "slab:0");
     let set = run(&daemon, "volume set vm --verify-every 30d");
     assert!(
         set["warnings"][0]

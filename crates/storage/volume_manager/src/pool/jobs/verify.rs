@@ -302,7 +302,7 @@ impl<D: BlockDevice> Verification<D> {
         })
     }
 
-    /// Whether the volume and its slabs have two complete copies. For a resumed verification, whether it has skipped nothing so far.
+    /// Whether the volume and its slabs have two complete copies. For a resumed verification, whether it has skipped nothing.
     fn is_whole(&self, pool: &Pool<D>) -> bool {
         if self.start.done_bytes > 0 {
             return self.start.findings.checked_bytes == self.start.done_bytes;

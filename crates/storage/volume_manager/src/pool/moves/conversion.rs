@@ -329,11 +329,26 @@ impl<D: BlockDevice> Moves<'_, D> {
         copier: &mut Copier<'_, D>,
         target: &Target<'_, impl Layer>,
     ) -> Result<(), PoolError> {
+        let slabs = self.pool.thin().slabs_read_by(&volume.record());
+        // A slab that is reopened may have lost what the job had not flushed yet.
+        let check_slabs = || {
+            let is_reopened = |slab: &Arc<Volume<D>>| {
+                let now = self.pool.volume_with(slab.uuid());
+                now.is_some_and(|now| !Arc::ptr_eq(&now, slab))
+            };
+            if volume.record().thin.is_none() && slabs.iter().any(is_reopened) {
+                volume.changes().put_back(Some(0..volume.size_bytes()));
+            }
+        };
         if !copier.is_nearly_done() {
-            return Ok(boxed(copier.step(target)).await?);
+            let copied = boxed(copier.step(target)).await;
+            check_slabs();
+            return Ok(copied?);
         }
         let switched = async {
-            boxed(copier.finish(target)).await?;
+            let copied = boxed(copier.finish(target)).await;
+            check_slabs();
+            copied?;
             self.switch(volume, job).await
         }
         .await;

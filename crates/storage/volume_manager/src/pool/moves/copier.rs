@@ -1,8 +1,8 @@
 //! Copies a volume's data to its new side while guests write to the old one.
 //!
 //! The first round copies everything, and each further round what guests have changed meanwhile. If a round does not halve that,
-//! guests are throttled: the copier takes their new changes at once, and they wait when it falls behind. So the job ends under any
-//! load.
+//! guests are throttled: the copier takes their new changes at once, and they wait when it falls behind. So the job ends under
+//! any load.
 
 use std::cell::Cell;
 use std::future::pending;

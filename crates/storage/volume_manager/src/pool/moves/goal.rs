@@ -112,8 +112,8 @@ impl<D: BlockDevice> Moves<'_, D> {
         .await
     }
 
-    /// [`Jobs::add_mirror`](crate::pool::parts::Jobs::add_mirror) for a thin volume. Named devices restrict it to those and to the
-    /// ones that it uses, because its slabs could lie anywhere otherwise.
+    /// [`Jobs::add_mirror`](crate::pool::parts::Jobs::add_mirror) for a thin volume. Named devices restrict it to those and to
+    /// the ones that it uses, because its slabs could lie anywhere otherwise.
     pub(in crate::pool) async fn add_copy(
         self,
         volume: &Arc<Volume<D>>,

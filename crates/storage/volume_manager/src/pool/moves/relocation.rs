@@ -3,7 +3,7 @@
 //! | step | a crash after it leaves |
 //! | --- | --- |
 //! | 1. commit: all volumes get the new group and the job | new chunks go to the new group |
-//! | 2. the map moves the chunks, and the keeper of slabs drops the old slabs from the branches | the job, with fewer chunks to move |
+//! | 2. the chunks move, and the branches drop their old slabs | the job, with fewer chunks to move |
 //! | 3. commit: the job can no longer be cancelled | the same |
 //! | 4. an ordinary job moves the own copies and the keys of each volume | those jobs |
 //! | 5. commit: no volume has the job | the volumes after the job |
@@ -117,7 +117,7 @@ impl<D: BlockDevice> Moves<'_, D> {
         }
     }
 
-    /// Reads the job from the configuration. Clones that were made meanwhile get it too, and a leader that was deleted is replaced.
+    /// Reads the job from the configuration. New clones get it too, and a leader that was deleted is replaced.
     async fn gather(self, id: Uuid) -> Result<Option<Relocation<D>>, PoolError> {
         let mut inner = self.pool.settled().await?;
         let Some(leader) = self

@@ -48,8 +48,8 @@ async fn check(volume: &Volume<SimDevice>, mark: u64) -> Vec<u64> {
     found
 }
 
-/// Runs `story` on `v`, and cuts the power after each write. The job then ends by itself, and changes no data. `outcome` checks the
-/// pool, and says whether the job has taken place.
+/// Runs `story` on `v`, and cuts the power after each write. The job then ends by itself, and changes no data. `outcome` checks
+/// the pool, and says whether the job has taken place.
 fn cut_everywhere(
     volume: CreateVolume,
     disks: &[usize],
