@@ -25,7 +25,6 @@ pub use heads::Sharing;
 use jiff::{SignedDuration, Timestamp};
 pub use keys_room::keys_shortage;
 use tls::validity::WARN_DAYS;
-use volume_manager::config::StoreKind;
 use volume_manager::pool::keeper::{KeysShortage, LiteralGrant};
 
 use super::Step;
@@ -216,8 +215,6 @@ pub fn is_well(volume: &Volume) -> bool {
 
 fn of_volume(one: &Volume) -> impl Iterator<Item = Finding> {
     let found = match &one.store_of {
-        // The thin volumes of a slab show the state of its copies.
-        _ if StoreKind::slab_in_name(&one.name).is_some() => Default::default(),
         Some(owner) => [
             snapshots::of_store(one, owner).or_else(|| volume(one)),
             None,

@@ -70,6 +70,7 @@ impl SpaceWatch {
         let is_same_threshold =
             std::mem::replace(&mut self.warn_at_percent, report.warn_at_percent)
                 == report.warn_at_percent;
+        // A slab counts as full until its table is read, which would look like growth.
         let is_loading = report.groups.iter().any(|group| group.is_loading);
         let (mut groups, mut events) = (Vec::new(), Vec::new());
         for group in &report.groups {
@@ -78,7 +79,7 @@ impl SpaceWatch {
             let was_low = known.level != SpaceLevel::Good && is_same_threshold;
             let margin = if was_low { HYSTERESIS_PERCENT } else { 0 };
             described.level = if group.is_loading && !group.is_blocked {
-                // A slab counts as full until its table is read.
+                // Its free space is not known at the moment.
                 known.level
             } else if group.free_bytes == 0 || group.is_blocked {
                 SpaceLevel::Full

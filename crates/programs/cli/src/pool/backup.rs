@@ -174,7 +174,10 @@ fn describe(backup: &Backup, restore: &Restore) -> String {
             volume
                 .lun
                 .map_or_else(|| "-".to_owned(), |lun| lun.to_string()),
-            HumanSize(volume.size_bytes).to_string(),
+            match volume.thin {
+                Some(true) => format!("{} thin", HumanSize(volume.size_bytes)),
+                _ => HumanSize(volume.size_bytes).to_string(),
+            },
             match volume.shape.layout {
                 Some(LayoutName::Striped) => format!("striped over {columns}"),
                 _ => "linear".to_owned(),

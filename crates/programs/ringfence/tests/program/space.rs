@@ -209,13 +209,13 @@ fn shared_data_counts_once_for_each_copy() {
 
 #[test]
 fn a_mirror_that_runs_out_in_a_pool_with_room_is_reported_until_a_device_is_added() {
-    let daemon = pool(&["1G", "64M"]);
-    run(&daemon, "pool set --warn-at 40%");
+    let daemon = pool(&["2G", "128M"]);
+    run(&daemon, "pool set --warn-at 50%");
     run(&daemon, "volume create vm --size 200M --thin --copies 2");
     write(&daemon, "vm", 8);
     assert_eq!(problem(&daemon, "thin"), None);
-    write(&daemon, "vm", 28);
-    let low = problem(&daemon, "thin").unwrap();
+    write(&daemon, "vm", 60);
+    let low = wait_for("the warning", || problem(&daemon, "thin"));
     assert_eq!(low["level"], "warning");
     assert!(
         low["what"]
@@ -228,13 +228,13 @@ fn a_mirror_that_runs_out_in_a_pool_with_room_is_reported_until_a_device_is_adde
     assert!(bytes(&pool, "used") < bytes(&pool, "size") / 10);
     assert_eq!(await_events(&daemon, "space-low", 1).len(), 1);
 
-    // What is reported as free can be written, and then the group is full.
-    let mib = 28 + (bytes(&pool["groups"][0], "free") >> 20) as usize;
-    write(&daemon, "vm", mib - 8);
+    // What is reported as free can be written, except for the keys and logs of the last slabs.
+    let mib = 60 + (bytes(&pool["groups"][0], "free") >> 20) as usize;
+    write(&daemon, "vm", mib - 12);
     let mut guest = connect(&daemon, "guest");
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            for piece in mib - 8..mib + 8 {
+            for piece in mib - 12..mib + 30 {
                 wait_until("a write", || {
                     guest
                         .write(

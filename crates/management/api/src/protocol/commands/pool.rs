@@ -14,7 +14,11 @@ commands! { $
 
     /// Shows what is used, shared, promised and free, and the room for new volumes.
     PoolSpace {} -> model::PoolSpace,
-    route: GET "/pool/space", role: Read, runs_on: Serving;
+    route: GET "/pool/space", role: Read, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            3
+        }
+    };
 
     /// Changes the settings of the pool. At least one must be given, and the others do not change.
     PoolSet {
@@ -28,7 +32,11 @@ commands! { $
         #[serde(default, skip_serializing_if = "Option::is_none")]
         warn_at: Option<String>,
     } -> model::Pool,
-    route: POST "/pool/set", role: Operate, runs_on: Serving;
+    route: POST "/pool/set", role: Operate, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            if self.overcommit.is_some() || self.warn_at.is_some() { 3 } else { 1 }
+        }
+    };
 
     /// Suspends automatic repair.
     PoolRepairSuspend {} -> model::Pool,

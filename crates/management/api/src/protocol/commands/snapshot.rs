@@ -161,7 +161,11 @@ commands! { $
         #[serde(default)]
         no_reserve: bool,
     } -> model::Volume,
-    route: POST "/volumes/{volume}/snapshots/{name}/clone", role: Volumes, runs_on: Serving;
+    route: POST "/volumes/{volume}/snapshots/{name}/clone", role: Volumes, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            self.new.link_version()
+        }
+    };
 
     /// Creates a volume that a transfer fills with an image. Its data is not served until the transfer is finished. If the
     /// transfer gets no request for 30 s, or the daemon stops and the transfer is not resumed, the volume is deleted.
@@ -169,7 +173,11 @@ commands! { $
         /// The new volume.
         new: Box<VolumeCreate>,
     } -> model::Transfer,
-    route: POST "/transfers", role: Volumes, runs_on: Serving;
+    route: POST "/transfers", role: Volumes, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            self.new.link_version()
+        }
+    };
 
     /// Begins a transfer of what has changed since a snapshot. The volume must still have that snapshot's data, which is not
     /// served until the transfer is finished. If the transfer gets no request for 30 s, or the daemon stops and the transfer

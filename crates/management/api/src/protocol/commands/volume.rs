@@ -74,7 +74,11 @@ commands! { $
         #[serde(skip)]
         uuid: Option<uuid::Uuid>,
     } -> model::Volume,
-    route: POST "/volumes", role: Volumes, runs_on: Serving;
+    route: POST "/volumes", role: Volumes, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            if self.thin.is_some() || self.chunk_bytes.is_some() { 3 } else { 1 }
+        }
+    };
 
     /// Lists the volumes.
     #[derive(Default)]

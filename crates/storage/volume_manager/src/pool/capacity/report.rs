@@ -102,7 +102,7 @@ pub struct GroupSpace {
     pub free_bytes: u64,
     /// What its devices would hold if they were empty.
     pub size_bytes: u64,
-    /// Tables are being read, so the use of some slabs is not known yet.
+    /// Tables are being read, or a slab is being created, so `free_bytes` may be too low for a moment.
     pub is_loading: bool,
     /// Writes wait for a slot that the keeper cannot give them, or have just done so and there is still none.
     pub is_blocked: bool,
@@ -238,6 +238,12 @@ impl<D: BlockDevice> Capacity<'_, D> {
         (devices, report.unallocated_bytes) = self.open_devices(&inner, &slabs)?;
         report.default_copies = 1 + usize::from(devices.by_server);
         report.groups = self.groups(config, &tally, &slabs, &devices);
+        // The room of a slab that is being created is neither free nor in its group yet.
+        if inner.making.values().any(|key| key.is_slab()) {
+            for group in &mut report.groups {
+                group.is_loading = true;
+            }
+        }
         report.rooms = (1..=MAX_MIRRORS)
             .map(|copies| room(&report, &devices, copies))
             .collect();

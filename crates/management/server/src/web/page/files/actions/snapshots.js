@@ -5,7 +5,7 @@ import { done, unchanged } from "../dialog.js";
 import { advanced, amount, flag, option, several, text } from "../form.js";
 import { exactTime, list, moment } from "../format.js";
 import { go } from "../route.js";
-import { volumes } from "../store.js";
+import { state, volumes } from "../store.js";
 import { fresh } from "./volumes.js";
 
 /** @typedef {{volume?: string, domain?: string}} Subject If it has neither, the volumes are chosen in the dialog. */
