@@ -88,8 +88,8 @@ subtest 'adding the storage' => sub {
     is( ( stat '/etc/pve/priv/storage/san.pw' )[2] & oct 777, oct 600 );
     my $pool = $rig->cli(qw(pool show));
     my ( $total, $available, $used, $is_active ) = $plugin->status( 'san', $san, {} );
-    is_deeply [ $total, $used, $is_active ], [ $pool->{size_bytes} / 2, 0, 1 ], 'the capacity is that of disks with two copies';
-    ok 0.9 * $total < $available <= $total;
+    is_deeply [ $total, $is_active ], [ $pool->{size_bytes} / 2, 1 ], 'the capacity is that of disks with two copies';
+    ok $total - 16 * $MIB < $available <= $total && 0 <= $used < 16 * $MIB, 'only the room for keys and logs is not available';
     is_deeply [ Ringfence::Storage->new( 'san', $san )->capacity( { %{$pool}, space => undef } ) ],
       [ @{$pool}{qw(size_bytes free_bytes used_bytes)} ], 'an older daemon has only its raw space';
 };
