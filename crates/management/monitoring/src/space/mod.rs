@@ -78,7 +78,7 @@ impl SpaceWatch {
             let mut described = describe_group(group);
             let was_low = known.level != SpaceLevel::Good && is_same_threshold;
             let margin = if was_low { HYSTERESIS_PERCENT } else { 0 };
-            described.level = if group.is_loading && !group.is_blocked {
+            described.level = if group.is_cut_off || group.is_loading && !group.is_blocked {
                 // Its free space is not known at the moment.
                 known.level
             } else if group.free_bytes == 0 || group.is_blocked {
@@ -215,6 +215,7 @@ mod tests {
             (space.level, events.len())
         };
         assert_eq!(step(1000, |it| it.groups[0].is_loading = true), (Good, 0));
+        assert_eq!(step(1000, |it| it.groups[0].is_cut_off = true), (Good, 0));
         let steps = [799, 800, 790, 801, 779, 790, 1000, 999].map(|used| step(used, |_| ()));
         assert_eq!(
             steps,

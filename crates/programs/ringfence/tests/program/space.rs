@@ -93,6 +93,8 @@ fn every_command_that_promises_too_much_is_refused_with_advice_that_works() {
         ("snapshot create thin@kept --reserve", 96),
         ("snapshot create thick@kept --reserve", 24),
         ("volume add-copy fat", 8),
+        // Its clone and its reserved snapshot get the copy too.
+        ("volume add-copy thin", 256),
         (&import, 64),
     ]
     .into_iter()
@@ -258,6 +260,31 @@ fn a_mirror_that_runs_out_in_a_pool_with_room_is_reported_until_a_device_is_adde
     wait_until("room", || problem(&daemon, "thin").is_none());
     await_events(&daemon, "space-full", 1);
     await_events(&daemon, "space-recovered", 1);
+}
+
+#[test]
+fn a_missing_slab_is_reported_with_its_volumes_and_is_no_lack_of_space() {
+    let mut daemon = pool(&["128M", "128M", "128M"]);
+    run(&daemon, "volume create vm --size 64M --thin --on d1");
+    run(&daemon, "volume create other --size 64M --thin --on d2");
+    write(&daemon, "vm", 1);
+    daemon.terminate();
+    let (path, away) = (daemon.path("d1.img"), daemon.path("away"));
+    std::fs::rename(&path, &away).unwrap();
+    daemon.restart(&crate::snapshots::PORTAL);
+    let missing = wait_for("the slab", || problem(&daemon, "slab-missing"));
+    assert!(
+        missing["what"]
+            .as_str()
+            .unwrap()
+            .ends_with("this stops 1 volume (vm)"),
+        "{missing}"
+    );
+    assert_eq!(problem(&daemon, "thin"), None);
+
+    std::fs::rename(&away, &path).unwrap();
+    run(&daemon, "device online d1");
+    wait_until("the slab's return", || problem(&daemon, "slab").is_none());
 }
 
 #[test]

@@ -104,6 +104,8 @@ pub struct GroupSpace {
     pub size_bytes: u64,
     /// Tables are being read, or a slab is being created, so `free_bytes` may be too low for a moment.
     pub is_loading: bool,
+    /// None of the devices that it may use is in use. That is no lack of space.
+    pub is_cut_off: bool,
     /// Writes wait for a slot that the keeper cannot give them, or have just done so and there is still none.
     pub is_blocked: bool,
 }
@@ -158,6 +160,12 @@ impl OpenDevices {
         }
     }
 
+    /// How many devices or servers of `placement` are usable, or how many are not.
+    fn count(&self, placement: &[Uuid], is_usable: bool) -> usize {
+        self.places(placement, |it| (it.is_usable == is_usable).then_some(0))
+            .most_copies()
+    }
+
     /// What the usable devices would hold in slabs if they were empty, and what they still hold. While devices are out of use, a
     /// new slab gets as many copies as can be kept apart.
     fn for_slabs(&self, placement: &[Uuid], mut copies: usize) -> (u64, u64) {
@@ -166,11 +174,7 @@ impl OpenDevices {
             it.is_usable
                 .then(|| it.free_bytes.saturating_sub(it.spare_bytes))
         });
-        if self
-            .places(placement, |it| (!it.is_usable).then_some(0))
-            .most_copies()
-            > 0
-        {
+        if self.count(placement, false) > 0 {
             copies = copies.min(sizes.most_copies());
         }
         (sizes.in_pieces(copies), free.in_pieces(copies))
@@ -281,6 +285,8 @@ impl<D: BlockDevice> Capacity<'_, D> {
                 // Its slabs may lie on devices that take no new data.
                 size_bytes: size_bytes.max(own.used_bytes + free_bytes),
                 is_loading: own.is_loading,
+                is_cut_off: devices.count(&shape.placement, true) == 0
+                    && devices.count(&shape.placement, false) > 0,
                 is_blocked: shortages
                     .get(uuid)
                     .is_some_and(|it| it.ended_ago.is_none_or(is_recent)),
