@@ -71,7 +71,8 @@ impl SpaceWatch {
             std::mem::replace(&mut self.warn_at_percent, report.warn_at_percent)
                 == report.warn_at_percent;
         // A slab counts as full until its table is read, which would look like growth.
-        let is_loading = report.groups.iter().any(|group| group.is_loading);
+        let is_exact =
+            report.unusable_slabs.is_empty() && !report.groups.iter().any(|group| group.is_loading);
         let (mut groups, mut events) = (Vec::new(), Vec::new());
         for group in &report.groups {
             let mut known = before.remove(&group.uuid).unwrap_or_default();
@@ -89,7 +90,7 @@ impl SpaceWatch {
             } else {
                 SpaceLevel::Good
             };
-            if !is_loading {
+            if is_exact {
                 let used_bytes = competing_bytes(group, &report.groups);
                 known.growth.note(now, used_bytes);
                 described.full_in_s = known.growth.full_in_s(now, used_bytes, group.free_bytes);
