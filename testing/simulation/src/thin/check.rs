@@ -37,6 +37,17 @@ pub async fn records(life: &Life) {
         }
     }
     for number in life.numbers() {
+        // A full pool may have no room for the map of a clone whose command was interrupted. The operator deletes that clone.
+        let is_unconfirmed = life.shadow(number).is_some_and(|it| !it.must_exist);
+        let is_unfilled = life
+            .volume(number)
+            .is_some_and(|it| it.record().origin.is_some());
+        if life.may_be_full() && is_unconfirmed && is_unfilled {
+            must(
+                "deleting a clone",
+                life.pool.volume_delete(&name_of(number)).await,
+            );
+        }
         follow_record(life, number);
         let Some(volume) = life.volume(number) else {
             continue;
