@@ -192,11 +192,7 @@ impl<D: BlockDevice> Thin<D> {
             // A rollback may have made them pointless.
             let branch = self.context.record().thin.map(|it| it.branch);
             if branch == Some(intents.0) && !intents.1.is_empty() {
-                let mapped = self.own_branch()?;
-                for Intent { offset_bytes, data } in &intents.1 {
-                    mapped.write(*offset_bytes, data.clone(), writer).await?;
-                }
-                mapped.flush().await?;
+                self.own_branch()?.replay(&intents.1, writer).await?;
             }
             if self.has_intents.load(SeqCst) {
                 self.below.erase_intents().await?;

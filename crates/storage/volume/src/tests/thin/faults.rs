@@ -91,7 +91,8 @@ fn a_damaged_sector_is_repaired_from_its_copy_or_stops_only_its_volumes() {
                     rot(&rig.world, first);
                     reload(rig, 0).await.unwrap();
                     assert_eq!(rig.bytes(hurt, 0..2).await, [1, 0]);
-                    // It finds the damage in the copy that was not read.
+                    // Once all tables are read, the keeper finds the damage in the copy that was not.
+                    rig.pool.load_slab(1).await.unwrap();
                     rig.keep().await;
                     rot(&rig.world, 1 - first);
                     reload(rig, 0).await.unwrap();
@@ -168,7 +169,7 @@ fn nothing_is_acknowledged_that_rests_on_a_failed_table_write() {
 }
 
 #[test]
-fn the_slot_of_a_failed_write_is_not_reused() {
+fn the_slot_of_a_failed_write_is_not_reused_until_its_slab_is_opened_again() {
     with_rig(Shape::SMALL, async |rig| {
         let lun = rig.create(None).await;
         let fault = Fault::new(Effect::ErrorInPart).on(Operations::CHANGES);
@@ -183,6 +184,10 @@ fn the_slot_of_a_failed_write_is_not_reused() {
         rig.keep().await;
         assert_eq!((rig.bytes(lun, 0..1).await, rig.used_slots()), (vec![0], 1));
         assert_eq!(rig.after(Stop::Kill, async |rig| rig.used_slots()), 0);
+        rig.slab(0).close().await;
+        rig.open_slab(VolumeRecord::clone(&rig.slab(0).record()), false)
+            .await;
+        assert_eq!(rig.used_slots(), 0);
     });
 }
 
@@ -293,4 +298,85 @@ fn a_slow_read_does_not_return_what_another_volume_has_written_since() {
             );
         });
     }
+}
+
+#[test]
+fn a_branch_uses_its_slab_until_its_relabelled_entries_are_durable() {
+    with_rig(Shape::SMALL, async |rig| {
+        let lun = rig.create(None).await;
+        let parent = rig.branch_of(lun);
+        rig.fill(lun, 0..2, 1).await;
+        let snapshot = rig.snapshot(lun).await;
+        rig.roll_back(lun, snapshot);
+        rig.delete_snapshot(snapshot);
+        let is_used = || rig.pool.slab(0).unwrap().branches.contains(&parent);
+        rig.world
+            .inject(0, Fault::new(Effect::Error).on(Operations::CHANGES));
+        assert!(
+            rig.pool.relabel(parent).await.is_err()
+                && is_used()
+                && !rig.pool.is_branch_empty(parent)
+        );
+        rig.world.clear_faults(0);
+        rig.keep().await;
+        assert!(!is_used() && rig.config.borrow().branches.len() == 1);
+        assert_eq!(
+            rig.after(Stop::PowerCut, async |rig| rig.bytes(lun, 0..3).await),
+            [1, 1, 0]
+        );
+    });
+}
+
+#[test]
+fn free_slots_are_not_zeroed_while_a_copy_is_detached() {
+    with_rig(
+        Shape {
+            is_mirrored: true,
+            ..Shape::SMALL
+        },
+        async |rig| {
+            let attached = VolumeRecord::clone(&rig.slab(0).record());
+            let mut detached = attached.clone();
+            detached.plexes[1].state = pool_config::PlexState::Detached {
+                reason: "a test".into(),
+            };
+            for (record, is_zeroed) in [(detached, false), (attached, true)] {
+                rig.slab(0).adopt(record, None);
+                rig.keep().await;
+                assert_eq!(rig.pool.slab(0).unwrap().zeroed_slots > 0, is_zeroed);
+            }
+        },
+    );
+}
+
+#[test]
+fn an_unmap_to_the_end_spares_what_is_written_after_a_growth() {
+    with_rig(
+        Shape {
+            chunk_bytes: 8192,
+            volume_bytes: 3 * 4096,
+            ..Shape::SMALL
+        },
+        async |rig| {
+            let lun = rig.create(None).await;
+            let volume = rig.volume(lun);
+            volume.write(0, vec![1; 3 * 4096].into()).await.unwrap();
+            let slow = Fault::new(Effect::Hang(Some(Duration::from_secs(1))));
+            rig.world
+                .inject(0, slow.range(tables_of(rig.shape, 0).remove(0)).once());
+            let growing = async {
+                rig.world.clock().sleep(Duration::from_millis(1)).await;
+                rig.commit(|config| config.volumes.get_mut(&lun).unwrap().size_bytes = 4 * 4096);
+                volume.write(3 * 4096, vec![2; 4096].into()).await.unwrap();
+            };
+            zip(volume.write_zeroes(0, 3 * 4096, true), growing)
+                .await
+                .0
+                .unwrap();
+            assert!(
+                crate::tests::lab::read(&volume, 0, 4 * 4096).await
+                    == [[0; 4096], [0; 4096], [0; 4096], [2; 4096]].concat()
+            );
+        },
+    );
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use block::simulation::{Effect, Fault, Operations, Stop};
+
 use super::rig::{Shape, with_rig};
 use crate::tests::*;
 use crate::thin::SLOT_PATIENCE;
@@ -138,5 +140,50 @@ fn nothing_is_reclaimed_while_the_configuration_may_be_reverted() {
             (rig.used_slots(), rig.bytes(lun, 0..3).await),
             (2, vec![3, 1, 0])
         );
+    });
+}
+
+#[test]
+fn an_unmap_continues_when_its_branch_lists_a_full_slab() {
+    with_rig(TINY, async |rig| {
+        let source = rig.create(None).await;
+        rig.fill(source, 0..4, 1).await;
+        let clone = rig
+            .create_in([].into(), Some(rig.snapshot(source).await))
+            .await;
+        let listing = async {
+            rig.world.clock().sleep(Duration::from_secs(1)).await;
+            rig.list(clone, 0);
+        };
+        zip(rig.volume(clone).write_zeroes(0, 8192, true), listing)
+            .await
+            .0
+            .unwrap();
+        assert_eq!(rig.bytes(clone, 0..4).await, [0, 0, 1, 1]);
+    });
+}
+
+#[test]
+fn the_replay_of_an_atomic_write_needs_no_slot_while_reclaiming_is_held() {
+    with_rig(TINY, async |rig| {
+        let lun = rig.create(None).await;
+        rig.fill(lun, 0..4, 1).await;
+        rig.delete_snapshot(rig.snapshot(lun).await);
+        let hang = Fault::new(Effect::Hang(None)).range(TINY.slots_on_disk(0));
+        rig.world.inject(0, hang.on(Operations::CHANGES).once());
+        let volume = rig.volume(lun);
+        let crashing = async {
+            rig.world.clock().sleep(Duration::from_secs(1)).await;
+            rig.after(Stop::PowerCut, async |rig| {
+                rig.pool.set_reclaim_held(true);
+                assert!(rig.volume(lun).has_stuck_intents());
+                assert_eq!(rig.bytes(lun, 0..4).await, [1, 2, 2, 1]);
+            });
+            rig.world.resume(0);
+        };
+        zip(volume.write_atomic(4096, vec![2; 8192].into()), crashing)
+            .await
+            .0
+            .unwrap();
     });
 }

@@ -194,7 +194,7 @@ impl<D: BlockDevice> Family<D> {
                 };
                 let new = Entry { point, ..old };
                 if let Some((slab, position)) = routes.find(place)
-                    && slab.replace(position, old, new)
+                    && slab.relabel(position, old, new)
                 {
                     state.has_unflushed_labels = true;
                     state.index.remove((old, place));
@@ -211,6 +211,7 @@ impl<D: BlockDevice> Family<D> {
         if self.state.lock().has_unflushed_labels {
             let slabs = self.state.lock().slabs();
             flush_all(&slabs).await?;
+            slabs.iter().for_each(|it| it.note_labels_flushed());
         }
         if let Some(page) = twins {
             self.erase_twins(page, None).await?;

@@ -349,6 +349,7 @@ impl<D: BlockDevice> State<D> {
                 last_slot: None,
                 waiting: 0,
                 refusals: 0,
+                is_replaying: false,
                 mapped,
                 mapped_since: 0,
             });

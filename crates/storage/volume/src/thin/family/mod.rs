@@ -121,6 +121,8 @@ pub(super) struct Writing<D> {
     /// How many writes wait for a slot, and how often the keeper has refused them.
     pub(super) waiting: usize,
     pub(super) refusals: u64,
+    /// Its only writes are those that replay the intents of atomic writes.
+    pub(super) is_replaying: bool,
     /// The number of chunks that are not holes, once that is known.
     pub(super) mapped: Option<u64>,
     /// What has changed in the pages that the running measurement has passed.
@@ -136,6 +138,15 @@ impl<D> Writing<D> {
     }
 }
 
+/// What a change needs room for.
+#[derive(Clone)]
+pub(super) enum Need {
+    /// A slot for each of these chunks that the volume does not own.
+    Slots(Range<u32>),
+    /// A position for a zero entry that begins with this chunk.
+    Zeroes(u32),
+}
+
 /// Why a request cannot proceed now.
 pub(super) enum Obstacle {
     /// A table has not been read yet.
@@ -146,8 +157,8 @@ pub(super) enum Obstacle {
     Retired,
     /// Another request or a move has locked a chunk.
     Locked(EventListener),
-    /// These chunks need more slots than there are.
-    NoSlot(Range<u32>),
+    /// The volume's slabs have too little room.
+    NoSlot(Need),
     /// The twins of this page have to be erased first.
     Twins(u32),
 }
@@ -407,8 +418,11 @@ impl<D> Family<D> {
 
 impl<D> State<D> {
     fn missing_for(&self, lineage: &Lineage) -> impl Iterator<Item = (u16, &Option<String>)> {
-        let missing = self.missing.iter();
-        let own = missing.filter(|((branch, _), _)| lineage.has(Point::first(*branch)));
+        let points = lineage
+            .points()
+            .iter()
+            .take_while(|_| !self.missing.is_empty());
+        let own = points.flat_map(|it| self.missing.range((it.branch, 0)..=(it.branch, u16::MAX)));
         own.map(|((_, slab), reason)| (*slab, reason))
     }
 
@@ -422,6 +436,10 @@ impl<D> State<D> {
     pub(super) fn lineage_of(&self, reader: Uuid) -> Option<&Lineage> {
         let at = self.reader_ids.iter().position(|it| *it == reader)?;
         Some(&self.readers[at])
+    }
+
+    pub(super) fn version(&self) -> u64 {
+        self.version
     }
 
     pub(super) fn reader_count(&self) -> usize {

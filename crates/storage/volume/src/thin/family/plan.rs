@@ -4,10 +4,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use smallvec::SmallVec;
-use thin_table::{Entry, Placed, Point, Unmapping, page_of};
+use thin_table::{Entry, Lineage, Placed, Point, Unmapping, page_of};
 use uuid::Uuid;
 
-use super::{ChunkLock, Family, Head, Link, Obstacle, State, Writing};
+use super::{ChunkLock, Family, Head, Link, Need, Obstacle, State, Writing};
 use crate::thin::flat::{HOLE, OWNED};
 use crate::thin::routes::Routes;
 use crate::thin::signals::Rule;
@@ -123,15 +123,21 @@ impl<D> Family<D> {
         if entry.point == writing.point() {
             return true;
         }
-        let own = writing.lineage.point();
-        let others = state.readers.iter().filter(|it| it.point() != own);
+        // The chunks of an intent were owned when it was written. Its replay must not need a slot only because that cannot be
+        // shown now, while another volume's table is missing or reclaiming is held.
+        let (own, is_replaying) = (writing.lineage.point(), writing.is_replaying);
+        let counts = |it: &&Lineage| {
+            it.point() != own && !(is_replaying && state.missing_for(it).next().is_some())
+        };
+        let others = state.readers.iter().filter(counts);
         let is_durable = |place| {
             !self.signals.keeps(Rule::HiderBeforeErasure)
                 || routes
                     .find(place)
                     .is_some_and(|(slab, position)| slab.is_durable(position))
         };
-        self.signals.may_reclaim() && !state.index.is_read(entry, others, is_durable)
+        (is_replaying || self.signals.may_reclaim())
+            && !state.index.is_read(entry, others, is_durable)
     }
 
     fn sort(
@@ -189,11 +195,21 @@ impl<D> Family<D> {
         }
     }
 
-    /// Whether a write to these chunks would find its slots now, or would not get as far as asking for them.
-    pub(in crate::thin) fn has_slots_for(&self, head: &Head<D>, chunks: Range<u32>) -> bool {
+    /// Whether a change would find its room now, or would not get as far as asking for it.
+    pub(in crate::thin) fn has_room_for(&self, head: &Head<D>, need: &Need) -> bool {
         let state = self.state.lock();
         let Ok(writing) = self.writing(&state, head) else {
             return true;
+        };
+        let has_spare = || {
+            state
+                .usable(head.branch, writing.group)
+                .any(|it| it.slab.has_spare())
+        };
+        let chunks = match need {
+            Need::Slots(chunks) => chunks.clone(),
+            Need::Zeroes(_) if has_spare() => return true,
+            Need::Zeroes(chunk) => *chunk..chunk + 1,
         };
         let free = state.room(head.branch, writing.group).0;
         free >= chunks.len() as u64
@@ -227,7 +243,7 @@ impl<D> Family<D> {
             }
             for (chunk, source) in needy {
                 let slot = left.and_then(|_| state.reserve(head.branch, group, last));
-                let (slot, place) = slot.ok_or(Obstacle::NoSlot(chunks.clone()))?;
+                let (slot, place) = slot.ok_or(Obstacle::NoSlot(Need::Slots(chunks.clone())))?;
                 last = Some((slot.slab.number, slot.position));
                 fresh.push(Fresh {
                     chunk,
@@ -303,7 +319,7 @@ impl<D> Family<D> {
                 self.place_zeroes(&state, &routes, writing, entry, unmapping.merged)
             else {
                 self.want_slots(head.branch, true);
-                return Err(Obstacle::NoSlot(entry.chunk..entry.chunk + 1));
+                return Err(Obstacle::NoSlot(Need::Zeroes(entry.chunk)));
             };
             unmapping.erase.retain(|(_, place)| *place != placed.1);
             zeroes = Some((placed, old));

@@ -10,7 +10,7 @@ use super::write::{Change, Content};
 use super::{Mapped, Patience};
 use crate::MAX_ATOMIC_BYTES;
 use crate::atomic_write::Intent;
-use crate::layer::{Admission, Layer};
+use crate::layer::{Admission, Layer, Writer};
 
 /// The identity in the intents of a branch. Neither the mirror nor another branch of the volume replays them.
 pub(in crate::thin) fn intent_owner(volume: Uuid, branch: u32) -> Uuid {
@@ -18,6 +18,32 @@ pub(in crate::thin) fn intent_owner(volume: Uuid, branch: u32) -> Uuid {
 }
 
 impl<D: BlockDevice> Mapped<'_, D> {
+    /// Writes the data of interrupted atomic writes, durably. The volume has no other writes meanwhile.
+    pub(in crate::thin) async fn replay(
+        &self,
+        intents: &[Intent],
+        writer: Writer<'_>,
+    ) -> Result<(), VolumeError> {
+        let set_replaying = |is_replaying| {
+            if let Some(writing) = self
+                .view
+                .family
+                .state
+                .lock()
+                .writers
+                .get_mut(&self.view.head.branch)
+            {
+                writing.is_replaying = is_replaying;
+            }
+        };
+        set_replaying(true);
+        for Intent { offset_bytes, data } in intents {
+            self.write(*offset_bytes, data.clone(), writer).await?;
+        }
+        set_replaying(false);
+        self.flush().await
+    }
+
     pub(super) async fn change_atomically(
         &self,
         offset_bytes: u64,

@@ -17,14 +17,12 @@ use crate::thin::slab::{Blocks, flush_all};
 use crate::thin::view::View;
 
 impl<D: BlockDevice> Mapped<'_, D> {
-    /// The bytes of the chunks that a range covers wholly. The rest of a volume's last chunk is zero already.
+    /// The bytes of the chunks that a range covers wholly. A last chunk that the volume has only in part is not among them,
+    /// because the volume may grow into it during the UNMAP.
     pub(in crate::thin) fn whole_chunks(&self, bytes: &Range<u64>) -> Range<u64> {
         let chunk_bytes = self.view.family.chunk_bytes;
         let start = bytes.start.next_multiple_of(chunk_bytes).min(bytes.end);
-        match bytes.end == self.size_bytes {
-            true => start..bytes.end,
-            false => start..start.max(bytes.end / chunk_bytes * chunk_bytes),
-        }
+        start..start.max(bytes.end / chunk_bytes * chunk_bytes)
     }
 
     pub(super) async fn unmap(
@@ -38,8 +36,7 @@ impl<D: BlockDevice> Mapped<'_, D> {
         let mut chunks = self.view.family.chunks_of(&whole);
         while !chunks.is_empty() {
             let end = chunks_in(page_of(chunks.start)).end.min(chunks.end);
-            self.unmap_chunks(chunks.start..end, &whole, admission)
-                .await?;
+            self.unmap_chunks(chunks.start..end, admission).await?;
             chunks.start = end;
             if !chunks.is_empty() {
                 yield_now().await;
@@ -63,12 +60,10 @@ impl<D: BlockDevice> Mapped<'_, D> {
     async fn unmap_chunks(
         &self,
         chunks: Range<u32>,
-        within: &Range<u64>,
         admission: impl Admission,
     ) -> Result<(), VolumeError> {
         let View { family, head } = &*self.view;
         let (bytes, mut patience) = (family.bytes_of(chunks.clone()), Patience::default());
-        let bytes = bytes.start..bytes.end.min(within.end);
         loop {
             let obstacle = {
                 let _layout = self.admit(&bytes, admission).await?;

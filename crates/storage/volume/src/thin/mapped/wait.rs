@@ -15,7 +15,7 @@ use super::Mapped;
 use crate::layer::{Admission, Layer};
 use crate::mirror::LayoutGuard;
 use crate::requests::pause;
-use crate::thin::family::Obstacle;
+use crate::thin::family::{Need, Obstacle};
 use crate::thin::view::View;
 
 /// How long a write waits for a slot, before it fails because the pool is full.
@@ -151,7 +151,7 @@ impl<D: BlockDevice> Mapped<'_, D> {
             Obstacle::NoSlot(_) if !admission.waits_for_space() => Err(VolumeError::NoSlot {
                 volume: self.context.name(),
             }),
-            Obstacle::NoSlot(chunks) => self.await_slots(chunks, patience, admission).await,
+            Obstacle::NoSlot(need) => self.await_slots(need, patience, admission).await,
             Obstacle::Twins(page) => {
                 let (family, branch) = (self.view.family.clone(), self.view.head.branch);
                 let erasing = async move { family.erase_twins(page, Some(branch)).await };
@@ -164,7 +164,7 @@ impl<D: BlockDevice> Mapped<'_, D> {
 
     async fn await_slots(
         &self,
-        chunks: Range<u32>,
+        need: Need,
         patience: &mut Patience,
         admission: impl Admission,
     ) -> Result<(), VolumeError> {
@@ -175,12 +175,12 @@ impl<D: BlockDevice> Mapped<'_, D> {
         let waiting = Waiting::begin(&self.view);
         loop {
             if waiting.is_refused() || clock.now() >= deadline {
-                return Err(Obstacle::NoSlot(chunks).into_error(self.context.name()));
+                return Err(Obstacle::NoSlot(need).into_error(self.context.name()));
             }
             pause(clock, family.signals.progress.listen()).await;
             admission.check()?;
             self.own.check_writable()?;
-            if family.has_slots_for(head, chunks.clone()) {
+            if family.has_room_for(head, &need) {
                 return Ok(());
             }
         }
@@ -195,13 +195,17 @@ impl<D: BlockDevice> Mapped<'_, D> {
             clock.now() + RETRY,
         );
         let most = length_bytes.div_ceil(family.chunk_bytes) + 1;
+        // A slab that is listed may have a position for a zero entry, and a lost snapshot may leave chunks owned.
+        let version = || family.state.lock().version();
+        let first_version = version();
         loop {
             let (news, free, now) = (
                 family.signals.progress.listen(),
                 self.free_slots(),
                 clock.now(),
             );
-            if free >= most || free > before || now >= retry_at || waiting.is_refused() {
+            let has_changed = free > before || version() != first_version;
+            if free >= most || has_changed || now >= retry_at || waiting.is_refused() {
                 return;
             }
             or(news, clock.sleep(retry_at - now)).await;

@@ -153,12 +153,18 @@ impl<D> Slab<D> {
         }
         is_there
     }
+}
 
+impl<D: BlockDevice> Slab<D> {
     /// Continues with a volume that was opened again. Its devices may have lost what was not flushed.
     pub(super) fn reopen(&self, volume: Arc<Volume<D>>) {
         let mut state = self.state.lock();
         if self.is_present(&volume) {
             return;
+        }
+        // The pool opens a slab again only when its devices have no operation in flight.
+        if volume.fault().is_none() {
+            state.slots.forget_failures();
         }
         self.volume.store(volume);
         let done = self.flushes.done.load(SeqCst);
@@ -169,9 +175,7 @@ impl<D> Slab<D> {
         }
         self.is_unsettled.store(!state.failed.is_empty(), SeqCst);
     }
-}
 
-impl<D: BlockDevice> Slab<D> {
     /// Returns when the changes that a block of the table has now are written.
     async fn write_block(&self, block: u32) -> Result<(), VolumeError> {
         let wanted = self.state.lock().blocks[block as usize].changed;

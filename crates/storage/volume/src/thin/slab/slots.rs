@@ -39,8 +39,12 @@ pub(super) struct Slots {
     erased: Vec<(Grace, Vec<u32>)>,
     /// The number of slots that are erased or are being deallocated.
     freeing: u32,
-    /// A write to these slots has failed and may still land. They are not used again until the table is read again.
+    /// A write to these slots has failed and may still land. They are not used again until the slab is opened again.
     tainted: BTreeSet<u32>,
+    /// The tainted slots that would be free otherwise.
+    withheld: BTreeSet<u32>,
+    /// The branches whose entries were relabelled, and may come back after a power cut.
+    relabelled: BTreeSet<u32>,
     is_sealed: bool,
 }
 
@@ -55,6 +59,8 @@ impl Slots {
             erased: Vec::new(),
             freeing: 0,
             tainted: BTreeSet::new(),
+            withheld: BTreeSet::new(),
+            relabelled: BTreeSet::new(),
             is_sealed: false,
         };
         for position in (0..geometry.entries()).filter(|it| table.get(*it).is_none()) {
@@ -67,10 +73,23 @@ impl Slots {
         self.in_transit.remove(&position);
         match is_zeroed {
             _ if position >= slots => self.spare.insert(position),
-            _ if self.tainted.contains(&position) => {}
+            _ if self.tainted.contains(&position) => _ = self.withheld.insert(position),
             true => self.zeroed.insert(position),
             false => self.dirty.insert(position),
         }
+    }
+
+    /// Call it when no failed write can land any more.
+    pub(super) fn forget_failures(&mut self) {
+        self.tainted.clear();
+        for slot in std::mem::take(&mut self.withheld) {
+            self.dirty.insert(slot);
+        }
+    }
+
+    /// The branches that have no entry in the table in memory, but may have one on the devices.
+    fn passing_branches(&self) -> impl Iterator<Item = u32> {
+        self.in_transit.values().chain(&self.relabelled).copied()
     }
 
     fn free_count(&self) -> u32 {
@@ -226,6 +245,22 @@ impl<D> Slab<D> {
         self.signals.wake_keeper();
     }
 
+    /// Gives an entry another branch, in memory. The old branch uses the slab until [`Slab::note_labels_flushed`].
+    pub(in crate::thin) fn relabel(&self, position: u32, old: Entry, new: Entry) -> bool {
+        self.state.lock().slots.relabelled.insert(old.point.branch);
+        self.replace(position, old, new)
+    }
+
+    pub(in crate::thin) fn note_labels_flushed(&self) {
+        self.state.lock().slots.relabelled.clear();
+    }
+
+    /// Whether a zero entry can get a spare position now.
+    pub(in crate::thin) fn has_spare(&self) -> bool {
+        let slots = &self.state.lock().slots;
+        !slots.is_sealed && slots.spare.count() > 0
+    }
+
     pub(in crate::thin) fn seal(&self, is_sealed: bool) {
         self.state.lock().slots.is_sealed = is_sealed;
     }
@@ -240,13 +275,13 @@ impl<D> Slab<D> {
     /// Whether a branch has entries in it, or entries that are being written or erased.
     pub(in crate::thin) fn is_used_by(&self, branch: u32) -> bool {
         let state = self.state.lock();
-        state.table.count_of(branch) > 0 || state.slots.in_transit.values().any(|it| *it == branch)
+        state.table.count_of(branch) > 0 || state.slots.passing_branches().any(|it| it == branch)
     }
 
     pub(in crate::thin) fn usage(&self) -> SlabUsage {
         let state = self.state.lock();
         let mut branches = BTreeSet::from_iter(state.table.branches());
-        branches.extend(state.slots.in_transit.values());
+        branches.extend(state.slots.passing_branches());
         SlabUsage {
             number: self.number,
             group: self.group,
@@ -287,10 +322,17 @@ impl<D> Slab<D> {
     }
 }
 
+/// Whether the free slots of a slab are deallocated. While a copy is detached, that would make it stale in every region with a
+/// free slot, and prolong its resync.
+fn zeroes_ahead<D: BlockDevice>(volume: &Volume<D>) -> bool {
+    volume.mirror().deallocates() == Some(true)
+        && volume.record().plexes.iter().all(|it| it.is_attached())
+}
+
 impl<D: BlockDevice> Slab<D> {
     /// Whether [`Slab::tidy`] has something to do, or will have when some requests have ended.
     pub(in crate::thin) fn is_untidy(&self) -> bool {
-        let deallocates = self.volume.load().mirror().deallocates() == Some(true);
+        let deallocates = zeroes_ahead(&self.volume.load());
         let slots = &self.state.lock().slots;
         !self.is_settled() || !slots.erased.is_empty() || (deallocates && slots.dirty.count() > 0)
     }
@@ -340,7 +382,7 @@ impl<D: BlockDevice> Slab<D> {
     /// Returns whether there were any.
     async fn zero_ahead(&self) -> Result<bool, VolumeError> {
         let volume = self.volume.load_full();
-        if volume.mirror().deallocates() != Some(true) {
+        if !zeroes_ahead(&volume) {
             return Ok(false);
         }
         let mut runs: Vec<Range<u32>> = Vec::new();

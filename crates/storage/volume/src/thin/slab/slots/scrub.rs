@@ -72,10 +72,9 @@ impl<D: BlockDevice> Slab<D> {
             if slots.zeroed.has(slot) || entry.is_some_and(|it| it.is_data()) {
                 return false;
             }
-            let is_idle = slots.tainted.contains(&slot) && !slots.in_transit.contains_key(&slot);
             if slots.dirty.has(slot) {
                 slots.dirty.remove(slot);
-            } else if entry.is_some() || !is_idle {
+            } else if !slots.withheld.remove(&slot) {
                 // Only the family of a zero entry can keep its slot from being reused meanwhile.
                 return entry.is_none();
             }
