@@ -116,7 +116,9 @@ proptest! {
             let mut read = vec![None; CHUNKS.len()];
             index.each_read(lineage, PAGE, |(entry, place)| read[(entry.chunk - CHUNKS.start) as usize] = Some(place));
             prop_assert_eq!(&read, own);
-            let chunks = |is_wanted: &dyn Fn(usize) -> bool| Vec::from_iter(CHUNKS.enumerate().filter(|it| is_wanted(it.0)).map(|it| it.1));
+            let chunks = |is_wanted: &dyn Fn(usize) -> bool| {
+                Vec::from_iter(CHUNKS.enumerate().filter(|it| is_wanted(it.0)).map(|it| it.1))
+            };
             prop_assert_eq!(Vec::from_iter(index.mapped(lineage, PAGE).chunks(PAGE)), chunks(&|at| own[at].is_some()));
             let changes = Vec::from_iter(index.changes(lineage, &readers[0], PAGE).chunks(PAGE));
             prop_assert_eq!(changes, chunks(&|at| own[at] != expected[0][at]));
@@ -169,7 +171,9 @@ proptest! {
     }
 
     #[test]
-    fn an_unmap_makes_holes_and_uncovers_nothing_on_its_way(mut oracle in oracle(), start in CHUNKS, length in 1u32..6, merges: bool, part: u32) {
+    fn an_unmap_makes_holes_and_uncovers_nothing_on_its_way(
+        mut oracle in oracle(), start in CHUNKS, length in 1u32..6, merges: bool, part: u32,
+    ) {
         oracle.readers.truncate(1);
         let ((index, readers), chunks) = (oracle.index(), start..CHUNKS.end.min(start + length));
         oracle.entries.retain(|it| !index.twins(PAGE).contains(it));

@@ -8,3 +8,4 @@ mod full;
 mod history;
 mod rig;
 mod rules;
+mod threads;
