@@ -178,6 +178,7 @@ impl Guest<'_> {
     /// Ends the history, unless the request may have failed.
     fn excuse(&self, kind: &str, error: &VolumeError) {
         if is_open(self.life, self.number) && !self.life.has_failed_write.get() {
+            self.life.trace_pool();
             violation(&format!("{kind} of v{} fails: {error}", self.number));
         }
     }

@@ -14,6 +14,7 @@ use volume_manager::{DeviceSource, Pool, Volume};
 use super::plan::{Hardship, Plan};
 use super::shadow::Shadow;
 use crate::volumes::Summary;
+use crate::volumes::health::describe;
 use crate::volumes::register::Moment;
 use crate::volumes::state::Counters;
 use crate::volumes::violation::{trace, violation};
@@ -186,6 +187,27 @@ impl Life {
         self.has_failed_write.get() || self.model.borrow().failed_disk.is_some()
     }
 
+    /// Shows the volumes and the slabs in a replay.
+    pub fn trace_pool(&self) {
+        for volume in self.pool.volumes_and_stores() {
+            let record = volume.record();
+            let snapshots = Vec::from_iter(record.good_snapshots().map(|it| it.point()));
+            trace!(
+                "{}: {:?}, {snapshots:?}, {}",
+                record.name,
+                record.thin,
+                describe(&volume)
+            );
+        }
+        let map = self.pool.thin().map();
+        for slab in map.slabs() {
+            trace!("{slab:?}, orphans {:?}", map.orphans(slab.number));
+        }
+        for branch in map.families() {
+            trace!("family of branch {branch}: {:?}", map.last_usage(branch));
+        }
+    }
+
     /// Counts something that has happened.
     pub fn count(&self, kind: &'static str) {
         *self
@@ -234,6 +256,7 @@ impl Life {
         let (begun, mut pause) = (self.world.time(), Duration::from_millis(2));
         while let Some(obstacle) = obstacle().await {
             if self.world.time() - begun > HANG {
+                self.trace_pool();
                 violation(&format!("it never happens that {what}: {obstacle}"));
             }
             self.world.clock().sleep(pause).await;

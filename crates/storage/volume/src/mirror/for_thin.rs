@@ -12,6 +12,7 @@ use uuid::Uuid;
 use super::atomic_io::read_intent;
 use super::atomic_write::{HEADER_BYTES, INTENT_SLOT_BYTES, INTENT_SLOTS, Intent};
 use super::refusal::PendingIntent;
+use super::write_table::Use;
 use super::{HANG_LIMIT, Layout, LayoutGuard, Mirror};
 use crate::layer::{Layer, Writer};
 use crate::translate::Area;
@@ -115,6 +116,12 @@ impl<D: BlockDevice> Mirror<D> {
         in_place: impl Future<Output = Result<(), VolumeError>>,
     ) -> Result<(), VolumeError> {
         let slot = self.slot().await?;
+        // A conversion resizes these copies and replaces their tracker. It locks all addresses first, and no data has this one.
+        let _resizing_waits = self.table.take(u64::MAX - 1..u64::MAX, Use::Read).await;
+        let is_resized = layout.tracker.as_ref().is_some_and(|it| it.is_retired());
+        let resized = is_resized.then(|| self.layout().map(LayoutGuard::counted));
+        let resized = resized.transpose()?;
+        let layout = resized.as_deref().unwrap_or(layout);
         let (slot_offset, record) = (slot.offset_bytes(), intent.encode(owner));
         // It is never marked as durable, so the keeper only erases it, and writes nothing to these copies.
         let pending = PendingIntent::new(self, slot, intent.offset_bytes, intent.data);

@@ -288,9 +288,11 @@ impl<D> Family<D> {
             state.index.insert(entry, place, |_, _| true);
             self.set_cells(&mut state, head, page, [(entry.chunk, place | OWNED)]);
             state.note_mapped(head.branch, page, source.is_none().into());
-            if source.is_some_and(|(hidden, _)| {
+            let hides_unread = source.is_some_and(|(hidden, _)| {
                 !state.index.is_read(hidden, state.readers.iter(), |_| true)
-            }) {
+            });
+            // The volume may have been deleted during the write. Nobody reads the new entry then.
+            if hides_unread || head.is_retired.load(std::sync::atomic::Ordering::SeqCst) {
                 state.unexamined.insert(page);
                 self.signals.wake_keeper();
             }
