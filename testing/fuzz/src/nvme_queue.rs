@@ -19,6 +19,8 @@ impl Subsystem for OneNamespace {
             blocks: 9,
             block_bytes: 512,
             deallocates: true,
+            deallocation_unit_bytes: 4096,
+            used_blocks: Some(4),
             is_read_only: false,
             guid: [1; 16],
             uuid: [2; 16],

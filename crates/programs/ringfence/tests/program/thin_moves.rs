@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::common::{Daemon, text, wait_until};
+use crate::common::{Daemon, wait_until};
 use crate::snapshots::{MIB, PORTAL, TYPE, fill, holds, log_in, lun};
 use crate::tenants::run;
 
@@ -25,7 +25,7 @@ fn daemon(options: &str) -> Daemon {
 /// Runs a command that waits for a job, and returns all that it has printed.
 fn complete(daemon: &Daemon, command: &str) -> String {
     let output = daemon.run(&Vec::from_iter(command.split(' ')));
-    let printed = text(&output.stdout) + &text(&output.stderr);
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success(), "{command}: {printed}");
     printed
 }
