@@ -38,7 +38,14 @@ fn guests_notice_neither_conversion_and_zeroes_take_no_space() {
                 "{}",
                 used_slots(&pool)
             );
-            assert!(free_bytes(&pool).await >= thick_free + 8 * MIB * copies as u64);
+            let slabs = pool.thin().slabs().into_iter();
+            let slabs = slabs.filter_map(|it| pool.thin().slab(it.number));
+            let in_slabs: u64 = slabs
+                .map(|it| it.record().extents().map(|it| it.length_bytes).sum::<u64>())
+                .sum();
+            let freed = free_bytes(&pool).await + in_slabs - thick_free;
+            // All but 1 MiB of each copy is free, unless a slab is just being made of it.
+            assert!(freed >= 11 * MIB * copies as u64, "{freed} of {copies}");
             world.clock().sleep(ms(200)).await;
 
             pool.moves()

@@ -19,13 +19,15 @@ async fn mirrored(world: &SimWorld, on: &[&str]) -> (TestPool, Arc<Volume<SimDev
 async fn add_third(world: &SimWorld, pool: &TestPool) {
     world.add(64 * MIB, 512);
     add(pool, world, 2).await;
+    // The keys spread to it.
+    world.clock().sleep(ms(20_000)).await;
 }
 
 #[test]
 fn a_volume_shows_what_its_slabs_have_missed() {
     let world = SimWorld::seeded(5800);
     world.run(async {
-        let (pool, v) = mirrored(&world, &[]).await;
+        let (pool, v) = mirrored(&world, &["d0", "d1"]).await;
         add_third(&world, &pool).await;
         pool.devices().fail("d1").await.unwrap();
         put(&v, 0..40, 2).await;
