@@ -84,6 +84,7 @@ fn the_failure_of_any_commit_loses_nothing_and_leaks_nothing() {
             v.write_zeroes(0, 40 * CHUNK, true).await.unwrap();
             world.clock().sleep(Duration::from_secs(10)).await;
             put(&v, 0..40, 2).await;
+            world.clear_faults(0);
             world.after(Stop::PowerCut, skip)
         });
         world.run(async {
