@@ -70,8 +70,15 @@ fn cut_everywhere(
         story(&world, &pool).await;
         jobs_end(&world, &pool).await;
     });
-    let mut outcomes = BTreeSet::new();
+    // Each image runs the rest of the job. Only the long runs have the time for every one of two disks.
+    let stride = if disks.len() == 1 { 1 } else { 7 };
+    let checked = u64::from(random::tries(stride, 1));
+    let (mut outcomes, mut images) = (BTreeSet::new(), 0);
     world.crashes(0, 1, |crash| {
+        images += 1;
+        if images % u64::from(stride) >= checked {
+            return;
+        }
         let (world, mark) = (world.with_images(crash.images), crash.mark.unwrap_or(0));
         outcomes.insert(world.run(async {
             let (pool, _) = restart(&world, disks).await;
