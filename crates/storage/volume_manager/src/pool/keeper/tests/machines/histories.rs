@@ -306,7 +306,9 @@ fn nothing_acknowledged_is_lost_and_no_answer_is_stale() {
 #[test]
 fn nothing_is_lost_while_volumes_are_thin_or_being_converted() {
     let counts = Rc::default();
-    random::seeds(CONVERTING_SEEDS, 1).for_each(|seed| run(seed & !1, 80, &counts));
+    random::seeds(CONVERTING_SEEDS, 1)
+        .step_by(2)
+        .for_each(|seed| run(seed, 80, &counts));
     let counts = counts.borrow();
     assert!(
         counts.takeovers > 0
