@@ -2,8 +2,8 @@
 
 use uuid::Uuid;
 
-use crate::geometry::{BLOCK_BYTES, BLOCK_SECTORS, Geometry, SECTOR_BYTES};
-use crate::sector::{decode, field, is_sealed, put, seal};
+use crate::fields::{field, is_sealed, put, seal};
+use crate::geometry::{BLOCK_BYTES, Geometry, SECTOR_BYTES};
 
 const MAGIC: [u8; 8] = *b"RINGFSL\0";
 const VERSION: u32 = 1;
@@ -45,17 +45,6 @@ impl Header {
         sector[OFFSET_TABLES] = 1 + u8::from(geometry.has_second_table());
         seal(&mut sector);
         sector
-    }
-
-    /// Whether all sectors are intact in a copy of a block of its table.
-    pub fn has_intact(&self, block: u32, bytes: &[u8]) -> bool {
-        let sectors = bytes.as_chunks::<SECTOR_BYTES>().0;
-        block < self.geometry.blocks()
-            && bytes.len() == BLOCK_BYTES
-            && sectors
-                .iter()
-                .zip(block * BLOCK_SECTORS..)
-                .all(|(it, number)| decode(self, number, it).is_some())
     }
 
     /// The header at the start of `bytes`, if it is intact and belongs to this slab of this size.

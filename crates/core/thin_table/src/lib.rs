@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 mod entry;
+mod fields;
 mod geometry;
 mod header;
 mod index;

@@ -1,14 +1,14 @@
 //! A sector of a table. It names its slab and its position, so a sector that was written elsewhere is never taken for it.
 
 use crate::entry::{Entry, Kind, Point};
-use crate::geometry::{SECTOR_BYTES, SECTOR_ENTRIES};
+use crate::fields::{Sector, field, is_sealed, put, seal};
+use crate::geometry::{BLOCK_BYTES, BLOCK_SECTORS, SECTOR_BYTES, SECTOR_ENTRIES};
 use crate::header::Header;
 
 pub(crate) const OFFSET_SLAB: usize = 0;
 pub(crate) const OFFSET_SEQUENCE: usize = 16;
 pub(crate) const OFFSET_NUMBER: usize = 24;
 pub(crate) const OFFSET_ENTRIES: usize = 28;
-pub(crate) const OFFSET_CRC32C: usize = 508;
 
 pub(crate) const ENTRY_BYTES: usize = 16;
 pub(crate) const ENTRY_GENERATION: usize = 4;
@@ -22,27 +22,20 @@ const KIND_ZEROES: u16 = 2;
 /// No table is written this often. A higher sequence is damage, so counting on from a stored one cannot overflow.
 const MAX_SEQUENCE: u64 = 1 << 62;
 
-type Sector = [u8; SECTOR_BYTES];
-
 /// The entries of a sector.
 pub(crate) type Entries = [Option<Entry>; SECTOR_ENTRIES as usize];
 
-pub(crate) fn field<const N: usize>(sector: &Sector, at: usize) -> [u8; N] {
-    std::array::from_fn(|index| sector[at + index])
-}
-
-pub(crate) fn put(sector: &mut Sector, at: usize, bytes: &[u8]) {
-    sector[at..at + bytes.len()].copy_from_slice(bytes);
-}
-
-/// Writes the checksum of a sector.
-pub(crate) fn seal(sector: &mut Sector) {
-    let crc = crc32c::crc32c(&sector[..OFFSET_CRC32C]);
-    put(sector, OFFSET_CRC32C, &crc.to_le_bytes());
-}
-
-pub(crate) fn is_sealed(sector: &Sector) -> bool {
-    crc32c::crc32c(&sector[..OFFSET_CRC32C]) == u32::from_le_bytes(field(sector, OFFSET_CRC32C))
+impl Header {
+    /// Whether all sectors are intact in a copy of a block of its table.
+    pub fn has_intact(&self, block: u32, bytes: &[u8]) -> bool {
+        let sectors = bytes.as_chunks::<SECTOR_BYTES>().0;
+        block < self.geometry.blocks()
+            && bytes.len() == BLOCK_BYTES
+            && sectors
+                .iter()
+                .zip(block * BLOCK_SECTORS..)
+                .all(|(it, number)| decode(self, number, it).is_some())
+    }
 }
 
 pub(crate) fn encode(header: &Header, number: u32, sequence: u64, entries: &Entries) -> Sector {

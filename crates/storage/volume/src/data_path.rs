@@ -115,8 +115,8 @@ impl<D: BlockDevice> Volume<D> {
     }
 
     /// Takes a guest's advice that it does not need a range. If the volume [deallocates](Volume::deallocates), the range
-    /// reads as zeroes afterwards, as durably as after [`Volume::write`]. Otherwise nothing changes. In a full pool, a thin volume
-    /// keeps the data of shared chunks that the range covers only in part.
+    /// reads as zeroes afterwards, as durably as after [`Volume::write`]. Otherwise nothing changes. In a full pool, a thin
+    /// volume keeps the data of shared chunks that the range covers only in part.
     ///
     /// # Errors
     /// [`VolumeError`].

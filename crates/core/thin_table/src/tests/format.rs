@@ -111,7 +111,7 @@ proptest! {
     ) {
         let first = bytes.first_chunk_mut().unwrap();
         noise.into_iter().for_each(|(at, byte)| first[at] = byte);
-        sector::seal(first);
+        fields::seal(first);
         let mut index = Index::default();
         for (position, entry) in read(header(), &[&bytes]).map(|it| it.0).unwrap_or_default() {
             prop_assert!(entry.is_valid());
@@ -176,7 +176,7 @@ fn the_newer_copy_of_a_sector_counts_and_later_writes_are_newer_still() {
 
 #[test]
 fn the_page_has_the_offsets_of_the_code() {
-    let crc = (sector::OFFSET_CRC32C, "CRC32C");
+    let crc = (fields::OFFSET_CRC32C, "CRC32C");
     assert_offsets(
         "### Header of a slab",
         &[

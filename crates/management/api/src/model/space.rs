@@ -71,8 +71,8 @@ pub struct Room {
     pub thin_bytes: Option<u64>,
 }
 
-/// Thin volumes with the same tenant, copies, devices and chunk size. They share slabs, and run out of space together. The figures
-/// count one copy.
+/// Thin volumes with the same tenant, copies, devices and chunk size. They share slabs, and run out of space together. The
+/// figures count one copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ThinGroup {
     /// UUID.

@@ -16,7 +16,7 @@ use thiserror::Error;
 use uuid::Uuid;
 
 use super::keeper::check_no_other_server;
-use super::open::{Labelled, config_replica, read_label_as_it_is};
+use super::labels::{Labelled, config_replica, read_label_as_it_is};
 use super::verdict::{pool_of, unusable};
 use super::{DeviceSource, PoolError, consistency};
 use maps::Maps;

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 use super::devices::PATIENCE;
-use super::open::{Labelled, config_replica};
+use super::labels::{Labelled, config_replica};
 use super::verdict::OfferedDevice;
 use super::{Pool, PoolError};
 use block::BlockDevice;

@@ -26,6 +26,7 @@ mod identity;
 mod import;
 pub mod jobs;
 pub mod keeper;
+mod labels;
 mod lock;
 mod luns;
 mod machines;

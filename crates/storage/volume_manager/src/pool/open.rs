@@ -8,12 +8,13 @@ use uuid::Uuid;
 
 use super::change::extents_of;
 use super::consistency::check;
-use super::devices::{PATIENCE, not_served};
+use super::devices::not_served;
 use super::keeper::{Head, Life, PendingFree};
+use super::labels::{Labelled, config_replica, read_label};
 use super::machines::relocations;
 use super::recover_pool::doubtful;
 use super::table::VolumeTable;
-use super::verdict::{LabelReport, OfferedDevice, Standing, pool_of, standings, unusable};
+use super::verdict::{OfferedDevice, Standing, pool_of, standings, unusable};
 use super::{DeviceSource, Inner, Pool, PoolError};
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Clock};
@@ -22,7 +23,6 @@ use pool_config::{Change, Config, ConfigStore, VolumeRecord};
 use pool_device::counter::Counters;
 use pool_device::device::Device;
 use pool_device::error::VolumeError;
-use pool_device::label::{Label, LabelError};
 use pool_device::mark::Server;
 use private_region::PrivateRegion;
 use volume::regions::RegionTracker;
@@ -31,12 +31,6 @@ use volume::{Layout, Volume};
 
 /// Volumes opened at the same time.
 const OPEN_TOGETHER: usize = 64;
-
-/// A device that has a label.
-pub(super) struct Labelled<D> {
-    pub(super) label: Label,
-    pub(super) device: Arc<Device<D>>,
-}
 
 impl<D: BlockDevice> Pool<D> {
     /// Opens the pool on `devices`. Without devices, the pool is empty until the first `device_add`. `boot_id` is the kernel's
@@ -383,87 +377,6 @@ pub(super) enum Restart {
     PowerOn,
     /// The pool was exported cleanly, perhaps elsewhere, or several servers share it. There was no power cycle.
     Handover,
-}
-
-/// Flushes an offered device, and reads its label.
-pub(super) async fn read_label<D: BlockDevice>(
-    source: DeviceSource<D>,
-    clock: Clock,
-) -> (OfferedDevice, Option<Labelled<D>>) {
-    label_of(source, clock, true).await
-}
-
-/// Reads the label of a device that will not be written.
-pub(super) async fn read_label_as_it_is<D: BlockDevice>(
-    source: DeviceSource<D>,
-    clock: Clock,
-) -> (OfferedDevice, Option<Labelled<D>>) {
-    label_of(source, clock, false).await
-}
-
-async fn label_of<D: BlockDevice>(
-    source: DeviceSource<D>,
-    clock: Clock,
-    flushes: bool,
-) -> (OfferedDevice, Option<Labelled<D>>) {
-    let DeviceSource { path, device } = source;
-    let unnamed = Device::new(
-        Uuid::nil(),
-        path.clone(),
-        path.clone(),
-        device.clone(),
-        clock.clone(),
-    );
-    let reading = async {
-        if flushes {
-            // Unflushed writes of an earlier process must be durable before they are trusted.
-            unnamed.first_flush(PATIENCE).await?;
-        }
-        let reading = pool_device::device::read_label(&unnamed);
-        unnamed.in_time(PATIENCE, "read", reading).await?
-    };
-    let label = match reading.await {
-        Ok(label) => label,
-        Err(error) => {
-            let says = Err(match error {
-                LabelError::Device(error) if error.is_hang() => "it does not answer".into(),
-                error => error.to_string(),
-            });
-            return (OfferedDevice { path, says }, None);
-        }
-    };
-    let says = LabelReport {
-        pool: label.pool,
-        device: label.device,
-        areas: label.areas,
-    };
-    let device = Device::new(
-        label.device,
-        label.name.clone(),
-        path.clone(),
-        device,
-        clock,
-    );
-    let labelled = Labelled {
-        label,
-        device: Arc::new(device),
-    };
-    (
-        OfferedDevice {
-            path,
-            says: Ok(says),
-        },
-        Some(labelled),
-    )
-}
-
-pub(super) fn config_replica<D>(labelled: &Labelled<D>) -> Replica<D> {
-    Replica {
-        uuid: labelled.label.device,
-        device: labelled.device.clone(),
-        offset_bytes: labelled.label.areas.config_offset_bytes,
-        length_bytes: labelled.label.areas.config_length_bytes,
-    }
 }
 
 /// The same volume with a fault, so that it is not served.

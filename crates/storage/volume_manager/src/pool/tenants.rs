@@ -22,8 +22,8 @@ const TENANTS: DocumentKind<TenantRecord> = DocumentKind::new(TENANT_KIND);
 /// What a tenant has taken.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TenantUsage {
-    /// All copies of its volumes and of their snapshot stores, with the room that is kept for clones. A thin volume and each of its
-    /// reserved snapshots count with their whole size.
+    /// All copies of its volumes and of their snapshot stores, with the room that is kept for clones. A thin volume and each of
+    /// its reserved snapshots count with their whole size.
     pub bytes: u64,
     /// Its volumes, without mailboxes.
     pub volumes: u32,

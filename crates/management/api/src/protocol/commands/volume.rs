@@ -122,7 +122,8 @@ commands! { $
         /// Delete the volume even if initiators are logged in or registered.
         #[serde(default)]
         force: bool,
-        /// Delete its snapshots with it. Thin clones that share their data stay. Without this, a volume with snapshots is refused.
+        /// Delete its snapshots with it. Thin clones that share their data stay. Without this, a volume with snapshots is
+        /// refused.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         snapshots: bool,
     } -> (),
@@ -258,8 +259,8 @@ commands! { $
         /// For a volume that is being zeroed, and whose map is damaged or may be out of date: what to zero.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         zero: Option<model::ZeroAgain>,
-        /// For a thin volume: give up its slabs that are damaged or on devices that are out of use, with the chunks of all volumes
-        /// in them.
+        /// For a thin volume: give up its slabs that are damaged or on devices that are out of use, with the chunks of all
+        /// volumes in them.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         without_lost_slabs: bool,
     } -> model::Volume,

@@ -119,7 +119,8 @@ impl Life {
         }
     }
 
-    /// Keeps the sharing of the pool from beginning or ending, while a device is added or returns. Call it before taking any lock.
+    /// Keeps the sharing of the pool from beginning or ending, while a device is added or returns. Call it before taking any
+    /// lock.
     pub(in crate::pool) async fn hold_sharing(&self) -> async_lock::RwLockReadGuard<'_, ()> {
         self.sharing.read().await
     }

@@ -46,7 +46,8 @@ impl DeviceTrouble {
         self.suspect.get_or_insert_with(|| reason.to_owned());
     }
 
-    /// Whether [`Upkeep::look_after`] has work. `has_new_failure` is true if the device has failed and its record does not say so.
+    /// Whether [`Upkeep::look_after`] has work. `has_new_failure` is true if the device has failed and its record does not say
+    /// so.
     pub(super) fn needs_care(&self, has_new_failure: bool, now: Duration) -> bool {
         self.suspect.is_some()
             || has_new_failure && !self.is_failure_reported

@@ -60,8 +60,8 @@ impl NewBranches {
 }
 
 impl<D: BlockDevice> Snapshots<'_, D> {
-    /// The names of the clones that share chunks with a snapshot, by the snapshot's UUID. A clone counts for the nearest snapshot of
-    /// another volume that it descends from.
+    /// The names of the clones that share chunks with a snapshot, by the snapshot's UUID. A clone counts for the nearest snapshot
+    /// of another volume that it descends from.
     ///
     /// # Errors
     /// The pool has no configuration.

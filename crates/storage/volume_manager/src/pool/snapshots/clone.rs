@@ -163,8 +163,8 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         record.thin.map(|_| lasting_plexes(&record).count())
     }
 
-    /// The request for a clone that shares the chunks of `source`. `None` if they are not stored as `request` asks. What that leaves
-    /// open is taken from the source.
+    /// The request for a clone that shares the chunks of `source`. `None` if they are not stored as `request` asks. What that
+    /// leaves open is taken from the source.
     async fn like_source(
         self,
         source: &VolumeRecord,

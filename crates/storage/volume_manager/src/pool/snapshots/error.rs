@@ -98,7 +98,8 @@ pub enum SnapshotError {
         /// The volume.
         volume: String,
     },
-    /// A clone has no checksums until it is filled. If it is thin, or its source was deleted by force, it has no snapshots either.
+    /// A clone has no checksums until it is filled. If it is thin, or its source was deleted by force, it has no snapshots
+    /// either.
     #[error(
         "volume {volume} is a clone that is not filled yet; wait for that with `ringfence job wait {volume}`"
     )]

@@ -42,7 +42,8 @@ impl ThinSizes {
             .next_multiple_of(DATA_UNIT_BYTES)
     }
 
-    /// The sizes to try for the next slab of a group, the best first. Its slabs have `group_bytes`, and one copy has `room_bytes`.
+    /// The sizes to try for the next slab of a group, the best first. Its slabs have `group_bytes`, and one copy has
+    /// `room_bytes`.
     pub(super) fn next_slab(&self, group_bytes: u64, room_bytes: u64) -> impl Iterator<Item = u64> {
         let smallest = self.least_slab_bytes.min(DATA_UNIT_BYTES);
         let round = move |bytes: u64| (bytes - bytes % DATA_UNIT_BYTES).max(smallest);

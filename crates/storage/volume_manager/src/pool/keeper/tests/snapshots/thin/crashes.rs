@@ -1,4 +1,5 @@
-//! A power cut after every write and flush of a snapshot, a clone, a rollback and a deletion, and of the keeper's work after them.
+//! A power cut after every write and flush of a snapshot, a clone, a rollback and a deletion, and of the keeper's work after
+//! them.
 
 use super::*;
 
