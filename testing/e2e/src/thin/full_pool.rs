@@ -18,12 +18,14 @@ use tools::process::{Background, command, wait_for};
 use super::with_pool;
 use crate::context::Context;
 use crate::storage::client::Address;
-use crate::storage::lab::{LIMIT, Lab};
+use crate::storage::lab::Lab;
 use crate::targets::Target;
 use crate::vm::qmp;
 
-const POOL_MIB: u64 = 96;
-const VOLUME_MIB: u64 = 128;
+const POOL_MIB: u64 = 48;
+const VOLUME_MIB: u64 = 56;
+/// An emulated guest is slow beside the other steps.
+const LIMIT: Duration = Duration::from_secs(600);
 const CHUNK_BLOCKS: u64 = 128;
 /// The guest writes to all chunks but the first.
 const LAST_CHUNK: u16 = (VOLUME_MIB * 16 - 1) as u16;

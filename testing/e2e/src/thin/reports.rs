@@ -53,18 +53,14 @@ pub(super) fn log_page(context: &Context) -> Result<String> {
             anyhow::Ok(session)
         };
         let (mut tenant, mut provider) = (write(&of_tenant, 2)?, write(&own, 3)?);
-        let free_mib = wait_for(
-            "the log page to show the free space",
-            LIMIT,
-            || match resources(&mut provider, own.unit()).ok()?[..] {
-                [(1, free_mib), (2, 3)] => Some(free_mib),
-                _ => None,
-            },
-        )?;
-        ensure!(
-            (128..256).contains(&free_mib),
-            "two copies have {free_mib} MiB on two disks of 256 MiB"
-        );
+        wait_for("the log page to agree with 'pool space'", LIMIT, || {
+            let space = lab.daemon.cli_json(&["pool", "space"]).ok()?;
+            let mut groups = space["groups"].as_array()?.iter();
+            let group = groups.find(|group| group["copies"] == 2 && group["tenant"].is_null())?;
+            let free_mib = u32::try_from(group["free_bytes"].as_u64()? >> 20).ok()?;
+            let seen = resources(&mut provider, own.unit()).ok()?;
+            (free_mib > 0 && seen == [(1, free_mib), (2, 3)]).then_some(())
+        })?;
         let seen = resources(&mut tenant, of_tenant.unit())?;
         ensure!(seen == [(2, 2)], "a tenant sees {seen:?}");
         Ok("a tenant sees only its own use".to_owned())
