@@ -69,8 +69,10 @@ impl Failover {
                 Err(error) if !matches!(error, Error::Command(_)) => self.session = None,
                 // Linux repeats such a command too. It is not carried out, and the guest's program sees no error.
                 Err(error)
-                    if error.sense().map(|sense| sense.additional)
-                        == Some(AdditionalSense::CAPACITY_DATA_HAS_CHANGED) => {}
+                    if error.sense().is_some_and(|sense| {
+                        sense.additional == AdditionalSense::CAPACITY_DATA_HAS_CHANGED
+                            || sense.additional == AdditionalSense::INQUIRY_DATA_HAS_CHANGED
+                    }) => {}
                 answer => {
                     self.longest = self.longest.max(began.elapsed());
                     return answer;

@@ -1,5 +1,7 @@
 //! Conversions, moves and verifications of thin volumes in the real daemon.
 
+use initiator::Session;
+use scsi::sense::AdditionalSense;
 use serde_json::{Value, json};
 
 use crate::common::{Daemon, wait_until};
@@ -30,6 +32,17 @@ fn complete(daemon: &Daemon, command: &str) -> String {
     printed
 }
 
+/// Waits for the unit attention with which a guest learns that `db` has become thin or thick.
+fn await_notice(guest: &mut Session) {
+    wait_until("the unit attention", || {
+        let sense = guest
+            .test_unit_ready(lun(0))
+            .err()
+            .and_then(|error| error.sense());
+        sense.is_some_and(|sense| sense.additional == AdditionalSense::INQUIRY_DATA_HAS_CHANGED)
+    });
+}
+
 fn identity(volume: &Value) -> [Value; 4] {
     ["uuid", "naa", "serial", "lun"].map(|field| volume[field].clone())
 }
@@ -45,11 +58,9 @@ fn a_reservation_survives_both_conversions_and_a_crash_in_one() {
         run(&daemon, "volume show db"),
         holder.read_keys(lun(0)).unwrap(),
     );
-    let is_fenced = |other: &mut initiator::Session| {
-        other.clear_unit_attentions(lun(0)).unwrap();
-        other
-            .write(lun(0), 0, vec![9; 512].into(), 512, false)
-            .is_err()
+    let is_fenced = |other: &mut Session| {
+        let written = other.write(lun(0), 0, vec![9; 512].into(), 512, false);
+        written.is_err_and(|error| error.is_reservation_conflict())
     };
 
     assert!(complete(&daemon, "volume migrate db --thin").contains("migrate of db done"));
@@ -61,7 +72,8 @@ fn a_reservation_survives_both_conversions_and_a_crash_in_one() {
         (&thin["thin"], &thin["health"], identity(&thin)),
         (&json!(true), &json!("good"), identity(&before))
     );
-    holder.clear_unit_attentions(lun(0)).unwrap();
+    await_notice(&mut holder);
+    await_notice(&mut other);
     assert!(holds(&mut holder, 0, 4 * MIB, 1) && is_fenced(&mut other));
     assert!(
         daemon
@@ -83,6 +95,7 @@ fn a_reservation_survives_both_conversions_and_a_crash_in_one() {
         run(&daemon, "job show db")["limit_bytes_per_second"],
         100 << 10
     );
+    let (mut holder, mut other) = (log_in(&daemon, "holder"), log_in(&daemon, "other"));
     run(&daemon, "job rate db auto");
     complete(&daemon, "job wait db");
     let thick = run(&daemon, "volume show db");
@@ -90,7 +103,8 @@ fn a_reservation_survives_both_conversions_and_a_crash_in_one() {
         (&thick["thin"], identity(&thick)),
         (&Value::Null, identity(&before))
     );
-    let (mut holder, mut other) = (log_in(&daemon, "holder"), log_in(&daemon, "other"));
+    await_notice(&mut holder);
+    await_notice(&mut other);
     assert_eq!(holder.read_keys(lun(0)).unwrap(), keys);
     assert!(holds(&mut holder, 0, MIB, 2) && is_fenced(&mut other));
     fill(&mut holder, 0, MIB, 3);
