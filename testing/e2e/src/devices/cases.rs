@@ -69,6 +69,9 @@ pub fn thin<B: Backend>(lab: &mut Lab<'_, B>) -> Result<()> {
     lab.start_pool(&[])?;
     let cli =
         |lab: &Lab<'_, B>, line: &str| lab.daemon.cli_ok(&line.split(' ').collect::<Vec<_>>());
+    // The disk is too small for these and a slab.
+    cli(lab, "volume delete single")?;
+    cli(lab, "volume delete mirror")?;
     cli(
         lab,
         &format!(
