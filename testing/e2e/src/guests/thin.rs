@@ -28,6 +28,9 @@ pub(super) fn trim_and_fill(lab: &mut Lab) -> Result<()> {
         .context("a LUN")?;
     daemon(lab)?.cli_ok(&["grant", "thin", "*", "rw"])?;
     let disk = lab.disk("thin", u16::try_from(lun)?);
+    for guest in &mut lab.guests {
+        guest.ok("dmesg -C")?;
+    }
     lab.login(1, 1, &disk)?;
     let paths = [connect(lab, "thin", PATIENT)?, disk.paths[0].clone()];
     let [nvme, scsi] = &paths;
@@ -56,8 +59,9 @@ pub(super) fn trim_and_fill(lab: &mut Lab) -> Result<()> {
         ))?;
         let written = used_after(&format!("yes | head -c {FILE_MIB}M > /mnt/file; sync"))?;
         let trimmed = used_after("rm /mnt/file; sync; fstrim /mnt; umount /mnt")?;
+        // The counts are rounded, and the file shares some chunks with the file system's own data.
         ensure!(
-            written >= empty + FILE_MIB && trimmed + FILE_MIB <= written + 1,
+            written + 2 >= empty + FILE_MIB && trimmed + FILE_MIB <= written + 2,
             "{path} used {empty}, {written} and {trimmed} MiB"
         );
         guest.ok(&format!("fsck.ext4 -f -n {path}"))?;
