@@ -127,7 +127,11 @@ commands! { $
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         snapshots: bool,
     } -> (),
-    route: DELETE "/volumes/{name}", role: Volumes, runs_on: Serving;
+    route: DELETE "/volumes/{name}", role: Volumes, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            if self.snapshots { 3 } else { 1 }
+        }
+    };
 
     /// Makes a volume larger.
     VolumeGrow {
