@@ -71,7 +71,8 @@ impl Plan {
         Plan {
             hardship,
             disks: match hardship {
-                Hardship::FailingDisks => 3 + random.index(2),
+                // A volume that is created during a failure still gets three copies of its keys.
+                Hardship::FailingDisks => 4,
                 _ => *random.one_of(&[1, 1, 2, 2, 3]),
             },
             alignment_bytes: *random.one_of(&[1, 512, 512, 4096]),

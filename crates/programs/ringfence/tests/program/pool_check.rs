@@ -34,7 +34,7 @@ fn check(daemon: &Daemon, arguments: &[&str]) -> (Value, i32) {
 #[test]
 fn the_check_names_the_volumes_that_a_damaged_sector_affects() {
     let mut daemon = Daemon::start();
-    let device = daemon.add_device("d1", "256M");
+    let device = daemon.add_device("d1", "64M");
     let path = Path::new(device["path"].as_str().unwrap());
     daemon.json(&["volume", "create", "base", "--size", "8M", "--thin"]);
     daemon.json(&["volume", "create", "thick", "--size", "8M"]);
@@ -64,7 +64,7 @@ fn the_check_names_the_volumes_that_a_damaged_sector_affects() {
     let before = std::fs::read(path).unwrap();
     let [shared, thick, own] = [0xa1, 0xb2, 0xc3].map(|byte| sectors_with(&before, &[byte; 512]));
     let asked = [shared[0], thick[3], own[0], 0].map(|sector| format!("--sector=d1:{sector}"));
-    let by_path = format!("--sector={}:{}", text(path), thick[3] + 4 * 2048 * 8);
+    let by_path = format!("--sector={}:{}", text(path), thick[3]);
     let arguments = [
         text(path),
         &asked[0],
@@ -92,7 +92,7 @@ fn the_check_names_the_volumes_that_a_damaged_sector_affects() {
     assert_eq!(report["sectors"][3]["content"], "configuration");
     assert_eq!(report["sectors"][4]["device"], "d1");
     daemon.fails(5, &["pool", "check", text(path), "--sector", "d2:0"]);
-    daemon.fails(2, &["pool", "check", text(path), "--sector", "d1:524288"]);
+    daemon.fails(2, &["pool", "check", text(path), "--sector", "d1:131072"]);
     assert!(
         std::fs::read(path).unwrap() == before,
         "the check has written"
