@@ -298,6 +298,7 @@ fn a_tenant_sees_its_quota_which_counts_whole_sizes() {
     run(&daemon, "--tenant acme snapshot create vm@kept --reserve");
     for line in [
         "snapshot create vm@more --reserve",
+        "snapshot hold vm@free",
         "volume create vm2 --from vm@free",
         "volume grow vm 700M",
     ] {

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use block::BlockDevice;
 use uuid::Uuid;
 
-use super::capacity::reserved_bytes;
 use super::stores::lasting_plexes;
 use super::volumes::LUNS;
 use super::{Feature, Inner, PoolError};
@@ -23,7 +22,7 @@ const TENANTS: DocumentKind<TenantRecord> = DocumentKind::new(TENANT_KIND);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TenantUsage {
     /// All copies of its volumes and of their snapshot stores, with the room that is kept for clones. A thin volume and each of
-    /// its reserved snapshots count with their whole size.
+    /// its reserved or held snapshots count with their whole size.
     pub bytes: u64,
     /// Its volumes, without mailboxes.
     pub volumes: u32,
@@ -71,6 +70,13 @@ fn too_much(needed: u64, used: u64, quota: u64) -> String {
 fn snapshots_owner(record: &VolumeRecord) -> Option<Uuid> {
     let store = record.store.as_ref()?;
     (store.kind == StoreKind::Snapshots).then_some(store.owner)
+}
+
+/// The sizes of a volume's thin snapshots that are reserved or held. A full pool never gives those up.
+fn kept_snapshot_bytes(record: &VolumeRecord) -> u64 {
+    let thin = record.good_snapshots().filter(|it| it.branch.is_some());
+    let kept = thin.filter(|it| it.reserved || it.held);
+    kept.fold(0, |sum, it| sum.saturating_add(it.size_bytes))
 }
 
 /// The document that makes older versions refuse a pool with tenants.
@@ -297,7 +303,7 @@ impl<D: BlockDevice> Tenants<'_, D> {
             }
             (None, Some(tenancy)) if record.store.is_none() && !tenancy.is_mailbox => {
                 usage.volumes += 1;
-                reserved_bytes(record, true)
+                kept_snapshot_bytes(record)
             }
             _ => return,
         };
@@ -338,7 +344,7 @@ impl<D: BlockDevice> Tenants<'_, D> {
         }
     }
 
-    /// Refuses changed records whose new reserved thin snapshots are beyond their tenant's quota.
+    /// Refuses changed records whose newly reserved or held thin snapshots are beyond their tenant's quota.
     pub(super) fn check_reservations(
         self,
         inner: &Inner<D>,
@@ -352,7 +358,7 @@ impl<D: BlockDevice> Tenants<'_, D> {
                 continue;
             };
             let more_bytes =
-                reserved_bytes(record, true).saturating_sub(reserved_bytes(before, true));
+                kept_snapshot_bytes(record).saturating_sub(kept_snapshot_bytes(before));
             if more_bytes > 0 {
                 let sum = wanted.entry(tenant).or_default();
                 *sum = sum.saturating_add(

@@ -13,7 +13,6 @@ use super::PoolError;
 use super::parts::Capacity;
 
 pub use promise::Overcommitted;
-pub(super) use promise::reserved_bytes;
 pub use report::{CopiesRoom, GroupSpace, SpaceReport, UnusableSlab};
 pub(super) use tally::LastTally;
 pub use tally::SlabUsers;

@@ -77,21 +77,15 @@ pub(super) fn copies(record: &VolumeRecord) -> u64 {
     record.plexes.len().saturating_sub(passing).max(wanted) as u64
 }
 
-/// The sizes of a volume's reserved snapshots together.
-pub(in crate::pool) fn reserved_bytes(record: &VolumeRecord, only_thin: bool) -> u64 {
-    let reserved = record.good_snapshots().filter(|it| it.reserved);
-    let counted = reserved.filter(|it| !only_thin || it.branch.is_some());
-    counted.fold(0, |sum, it| sum.saturating_add(it.size_bytes))
-}
-
 /// What a volume and its reserved snapshots would take if they were full.
 pub(super) fn promised_bytes(record: &VolumeRecord) -> u64 {
     if record.store.is_some() || record.is_view() {
         return 0;
     }
-    let one_copy = record
-        .size_bytes
-        .saturating_add(reserved_bytes(record, false));
+    let reserved = record.good_snapshots().filter(|it| it.reserved);
+    let one_copy = reserved.fold(record.size_bytes, |sum, it| {
+        sum.saturating_add(it.size_bytes)
+    });
     one_copy.saturating_mul(copies(record))
 }
 
