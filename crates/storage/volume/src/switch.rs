@@ -338,14 +338,12 @@ impl<L> Switch<L> {
         &self.sides[0].changes
     }
 
-    /// The present side, and whether a conversion runs.
+    /// The present side, and whether a request may have to be repeated. That is so during a conversion, and always on a thin
+    /// volume: its requests hold nothing while they wait, so a whole conversion can pass them.
     #[inline]
     fn enter(&self) -> (&Side, bool) {
         let mode = self.changes().mode.load(SeqCst);
-        (
-            &self.sides[usize::from(mode & IS_THIN != 0)],
-            mode & IS_ON != 0,
-        )
+        (&self.sides[usize::from(mode & IS_THIN != 0)], mode != 0)
     }
 
     /// Takes over a committed record, after the layer below has. A switch ends the noting and the hold.
