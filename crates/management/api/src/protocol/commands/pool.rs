@@ -48,7 +48,11 @@ commands! { $
 
     /// After a recovery of the pool, lets it erase the chunks that no thin volume and no snapshot reads.
     PoolReclaim {} -> model::Pool,
-    route: POST "/pool/reclaim", role: Operate, runs_on: Serving;
+    route: POST "/pool/reclaim", role: Operate, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            3
+        }
+    };
 
     /// Imports the pool on these devices. The daemon must have no pool.
     PoolImport {

@@ -268,7 +268,11 @@ commands! { $
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         without_lost_slabs: bool,
     } -> model::Volume,
-    route: POST "/volumes/{name}/accept-rollback", role: Operate, runs_on: Serving;
+    route: POST "/volumes/{name}/accept-rollback", role: Operate, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            if self.without_lost_slabs { 3 } else { 1 }
+        }
+    };
 
     /// Shows where a volume is stored.
     VolumeMap {
