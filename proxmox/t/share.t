@@ -148,6 +148,8 @@ subtest 'a shared disk is thick, also on a thin storage' => sub {
     is pve(qw(share nas:thin --size 8M --thin 102)), 'no error';
     is_deeply [ map { $rig->cli( qw(volume show), "pve.shared-$_" )->{thin} ? 1 : 0 } qw(thick thin) ], [ 0, 1 ];
     like pve(qw(share nas:thick --thin 102)), qr/volume[ ]migrate/x;
+    like pve(qw(share nas:thin 101)),         qr/is[ ]thin/x;
+    is pve(qw(share nas:thin --thin 101)), 'no error';
 };
 
 done_testing;

@@ -98,6 +98,9 @@ sub _shared_volume ( $storage, $name, $size_bytes, $is_thin ) {
     }
     die "the disk exists, and is thick; leave out --thin, or run 'ringfence volume migrate $volume->{name} --thin'\n"
       if $is_thin && !$volume->{thin};
+    die "the disk is thin, so a full pool can fail the cluster's writes; accept that with --thin, "
+      . "or run 'ringfence volume migrate $volume->{name} --thick'\n"
+      if $volume->{thin} && !$is_thin;
     die "the disk exists, and has $volume->{size_bytes} bytes; leave out --size, or use 'ringfence volume grow'\n"
       if $size_bytes && abs( $size_bytes - $volume->{size_bytes} ) >= $BLOCK;
     return _check_registrants($volume);

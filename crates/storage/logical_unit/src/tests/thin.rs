@@ -311,9 +311,13 @@ fn a_write_that_cannot_be_set_aside_does_not_wait() {
         let world = World::thin().await;
         let a = world.initiator("a").await;
         while a.session.tasks().set_aside(0).is_some() {}
+        world.set_space(100 << 20, false);
         assert_eq!(
             a.send(write(0, 1), &[2; 512]).await.status,
             Status::TaskSetFull
         );
+        world.set_space(0, false);
+        let response = a.send(write(0, 1), &[2; 512]).await;
+        assert_eq!(sense(&response), Some(Sense::space_allocation_failed()));
     });
 }

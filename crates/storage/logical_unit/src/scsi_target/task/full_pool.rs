@@ -42,7 +42,11 @@ impl<D: BlockDevice> Task<D> {
             on_aside();
         } else if self.copied_bytes.get().is_none_or(|bytes| bytes == 0) {
             // In the command window it would keep a PREEMPT waiting. But an initiator must not repeat half a copy.
-            return Err(Failure::Status(Status::TaskSetFull));
+            return Err(match self.attached_to(lun)?.unit.is_pool_full() {
+                // QEMU turns a lasting TASK SET FULL into an I/O error, and does not pause its guest.
+                true => Sense::space_allocation_failed().into(),
+                false => Failure::Status(Status::TaskSetFull),
+            });
         }
         let runtime = self.attached().unit.shared.runtime.clone();
         let mut deadline = pin!(runtime.sleep(PATIENCE));
