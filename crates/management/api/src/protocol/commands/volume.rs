@@ -229,7 +229,11 @@ commands! { $
         #[serde(default, skip_serializing_if = "Option::is_none")]
         rate_bytes_per_second: Option<u64>,
     } -> Vec<model::Job>,
-    route: POST "/volumes/{name}/migrate", role: Operate, runs_on: Serving;
+    route: POST "/volumes/{name}/migrate", role: Operate, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            if self.thin.is_some() || self.chunk_bytes.is_some() { 3 } else { 1 }
+        }
+    };
 
     /// Compares the copies of data and keys. This can take long, and reports progress.
     VolumeVerify {

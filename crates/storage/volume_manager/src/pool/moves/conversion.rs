@@ -88,6 +88,21 @@ fn check_is_plain(record: &VolumeRecord) -> Result<(), MoveError> {
     }
 }
 
+/// Refuses a volume with an unfinished SANITIZE, which would not erase what the job has copied or left behind.
+async fn check_not_sanitizing<D: BlockDevice>(volume: &Volume<D>) -> Result<(), PoolError> {
+    // In this order, because its turn ends when it is recorded.
+    let is_about_to = volume.is_about_to_sanitize();
+    let medium = volume.private_region()?.medium().await?;
+    if is_about_to || medium.sanitizing.is_some() {
+        let (volume, what) = (
+            volume.record().name.clone(),
+            "a guest sanitizes it".to_owned(),
+        );
+        return Err(MoveError::NotNow { volume, what }.into());
+    }
+    Ok(())
+}
+
 impl<D: BlockDevice> Moves<'_, D> {
     /// Makes a volume thin or thick, while guests use it. Returns when the job is durable.
     ///
@@ -102,6 +117,7 @@ impl<D: BlockDevice> Moves<'_, D> {
     ) -> Result<JobInfo, PoolError> {
         let volume = self.pool.volume(name)?;
         volume.check_served()?;
+        check_not_sanitizing(&volume).await?;
         // No snapshot is taken and no growth runs meanwhile. Afterwards both see the record of the conversion.
         let _turn = self
             .pool
@@ -170,11 +186,11 @@ impl<D: BlockDevice> Moves<'_, D> {
             .jobs_of(record.uuid)
             .into_iter()
             .map(|job| job.kind());
-        let what = match jobs.find(|kind| [JobName::Verify, JobName::Receive].contains(kind)) {
-            Some(kind) => format!("it has a {kind} job"),
-            None if volume.is_about_to_sanitize() => "a guest sanitizes it".to_owned(),
-            None => return Ok(record),
+        let Some(kind) = jobs.find(|kind| [JobName::Verify, JobName::Receive].contains(kind))
+        else {
+            return Ok(record);
         };
+        let what = format!("it has a {kind} job");
         Err(MoveError::NotNow { volume: name, what }.into())
     }
 
@@ -277,6 +293,8 @@ impl<D: BlockDevice> Moves<'_, D> {
         let Some(copier) = copier else {
             // An earlier task may have left a switch in doubt.
             drop(self.pool.settled().await?);
+            // One may have begun just before the job was committed. No other begins now.
+            check_not_sanitizing(volume).await?;
             let chunk_bytes = volume
                 .record()
                 .conversion_target()

@@ -233,7 +233,8 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         target: &Target<'_, impl Layer>,
         ranges: &[Range<u64>],
     ) -> Result<Vec<Range<u64>>, VolumeError> {
-        if !target.deallocates {
+        // A stuck atomic write may still fill a hole. Its range cannot be read, so it is copied later.
+        if !target.deallocates || self.volume.has_stuck_intents() {
             return Ok(ranges.to_vec());
         }
         let (mut rest, unit_bytes) = (Vec::new(), self.unit_bytes);

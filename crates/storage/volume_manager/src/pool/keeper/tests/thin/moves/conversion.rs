@@ -304,3 +304,36 @@ fn a_copy_that_fails_during_a_conversion_catches_up() {
         });
     }
 }
+
+#[test]
+fn a_volume_is_not_converted_until_its_sanitize_has_ended() {
+    let world = SimWorld::seeded(5560);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[48]).await;
+        let v = pool.volume_create(request("v", 4, 1, &[])).await.unwrap();
+        let is_refused = async || {
+            let refused = refusal(pool.moves().convert("v", TO_THIN, None).await);
+            refused.to_string().contains("a guest sanitizes it")
+        };
+        let turn = v.sanitize_turn().unwrap();
+        assert!(is_refused().await);
+        let sanitizing = private_region::Sanitizing {
+            method: private_region::SanitizeMethod::BlockErase,
+            by: "iqn.2026-11.test:a".into(),
+            unrestricted_exit: false,
+            failed: false,
+        };
+        let region = v.private_region().unwrap();
+        region
+            .change_medium(|it| it.sanitizing = Some(sanitizing))
+            .await
+            .unwrap();
+        drop(turn);
+        assert!(is_refused().await);
+        region
+            .change_medium(|it| it.sanitizing = None)
+            .await
+            .unwrap();
+        pool.moves().convert("v", TO_THIN, None).await.unwrap();
+    });
+}

@@ -120,6 +120,11 @@ fn slabs_leave_a_device_that_is_evacuated_replaced_or_lost() {
                     .all(|it| it.state == PlexState::Attached),
                 "{way}"
             );
+            if way == "repair" {
+                // A repair leaves the keys, for which there is no other device.
+                pool.devices().evacuate("d0", None).await.unwrap();
+                jobs_end(&world, &pool).await;
+            }
             if way != "replace" {
                 pool.devices().remove("d0").await.unwrap();
             }
