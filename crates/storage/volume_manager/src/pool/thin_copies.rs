@@ -14,7 +14,10 @@ use super::parts::ThinVolumes;
 
 /// The slabs whose copies were not all complete when the keeper last looked, and which copies were.
 #[derive(Default)]
-pub(super) struct UnwellSlabs(Mutex<BTreeMap<Uuid, Vec<(Uuid, bool, bool)>>>);
+pub(super) struct UnwellSlabs(Mutex<BTreeMap<Uuid, Vec<CopyState>>>);
+
+/// A copy, whether it is attached, and whether it has all data.
+type CopyState = (Uuid, bool, bool);
 
 /// Adds the copies of a slab to those of a thin volume. A slab that has fewer than `wanted` makes the others incomplete.
 pub(super) fn add_slab(

@@ -225,7 +225,7 @@ impl Drop for Replay {
 
 fn run(seed: u64, checks_one_in: u64, counts: &Rc<RefCell<Counts>>) {
     let _replay = Replay(seed);
-    let converts = seed >= CONVERTING_SEEDS.start && seed % 2 == 0;
+    let converts = seed >= CONVERTING_SEEDS.start && seed.is_multiple_of(2);
     let world = SimWorld::seeded(seed);
     let own = ["a1", "a1 a2", "a1", "a1 a2 a3"][seed as usize % 4];
     let disks = format!("{own} {} w1", ["b1", "b1", "b1 b2"][seed as usize % 3]);
