@@ -92,8 +92,8 @@ fn operate(context: &Context, tour: &Tour) -> Result<String> {
     fences(&daemon, browser, &mut sessions).context("fences")?;
     volumes(&daemon, tour).context("volumes")?;
     let commands = every_view(&daemon, tour)?;
-    space::thin_volumes(&daemon, tour).context("thin volumes")?;
     failures(&daemon, tour).context("failures")?;
+    space::thin_volumes(&daemon, tour).context("thin volumes")?;
     names_are_text(&daemon, browser)?;
     typed::fields_take_what_the_command_line_takes(&daemon, browser).context("typed values")?;
     tenant(&daemon, tour).context("a tenant")?;
