@@ -121,7 +121,8 @@ impl Backup {
                 .all_volumes()
                 .all(|volume| has_only(volume, &FIRST_VOLUME_FIELDS));
         let has_thin = self.all_volumes().any(|volume| volume.thin.is_some());
-        if has_thin || self.overcommit.is_some() || self.warn_at.is_some() {
+        let has_space_settings = self.overcommit.is_some() || self.warn_at.is_some();
+        if has_thin || has_space_settings || self.job_limit.is_some() {
             3
         } else if is_first {
             1

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use block::BlockDevice;
 use futures_lite::future::{or, yield_now, zip};
+use job_engine::in_background;
 
 use self::space::Compaction;
 use crate::pool::keeper::PoolEvent;
@@ -94,7 +95,12 @@ impl<D: BlockDevice> Saver<'_, D> {
                 return;
             }
             self.busy_since.set(Some(self.pool.clock.now()));
-            let stepped = self.step(&mut open).await;
+            let step = self.step(&mut open);
+            let stepped = match self.owner.is_restoring() {
+                // It saves for a rollback or a transfer, which would otherwise yield to the saver as to a guest.
+                true => in_background(step).await,
+                false => step.await,
+            };
             self.busy_since.set(None);
             if let Some(store) = self.loaded().filter(|_| stepped.is_ok()) {
                 store.end_step();

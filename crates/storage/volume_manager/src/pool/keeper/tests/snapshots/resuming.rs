@@ -107,6 +107,34 @@ fn is_no_transfer<T>(result: Result<T, PoolError>) -> bool {
 }
 
 #[test]
+fn a_rollback_does_not_yield_to_the_saving_for_its_undo() {
+    both(&[64], 8, &["d0"], async |case| {
+        case.take("s").await;
+        overwrite(&case.v, 2).await;
+        let (snapshots, volumes) = (case.pool.snapshots(), names(&["v"]));
+        snapshots
+            .roll_back(&volumes, "s", Some(&new("undo")))
+            .await
+            .unwrap();
+        case.control(JobControl::Rate(Some(CHUNK * 4))).await;
+        case.sleep_s(2).await;
+        let devices = case.pool.device_view().await.devices.clone();
+        let uses = || Vec::from_iter(devices.values().map(|it| it.client_uses()));
+        let done_bytes = || {
+            case.job(JobName::Rollback)
+                .unwrap()
+                .status()
+                .unwrap()
+                .done_bytes
+        };
+        let (uses_before, done_before) = (uses(), done_bytes());
+        case.sleep_s(5).await;
+        assert!(done_bytes() > done_before);
+        assert_eq!(uses(), uses_before);
+    });
+}
+
+#[test]
 fn a_rollback_continues_at_its_checkpoint_with_its_settings() {
     both(&[64], 8, &["d0"], async |case| {
         case.take("s").await;
