@@ -8,6 +8,8 @@ use crate::common::{Daemon, text, wait_for_count, wait_until};
 use crate::snapshots::{MIB, PORTAL, connect, fill, holds, lun};
 
 const ROUNDS: usize = 4;
+/// Not d3: a command fails if a device that it has chosen fails meanwhile.
+const KEYS: &str = "d1,d2,d4";
 
 /// Ends the other threads, also when a test has failed.
 struct Stop<'a>(&'a AtomicBool);
@@ -48,12 +50,32 @@ fn write(daemon: &Daemon, volume: &str, byte: u8) {
 
 /// The life of a volume and its clone, on the devices that do not fail.
 fn round(daemon: &Daemon, byte: u8) {
-    daemon.json(&["volume", "create", "v", "--size", "1M", "--on", "d1"]);
+    daemon.json(&[
+        "volume",
+        "create",
+        "v",
+        "--size",
+        "1M",
+        "--on",
+        "d1",
+        "--keys-on",
+        KEYS,
+    ]);
     write(daemon, "v", byte);
     daemon.json(&["snapshot", "create", "v@s"]);
     write(daemon, "v", byte + 100);
-    daemon.json(&["volume", "create", "clone", "--from", "v@s", "--on", "d2"]);
-    let migrated = daemon.run(&["volume", "migrate", "v", "--to", "d2"]);
+    daemon.json(&[
+        "volume",
+        "create",
+        "clone",
+        "--from",
+        "v@s",
+        "--on",
+        "d2",
+        "--keys-on",
+        KEYS,
+    ]);
+    let migrated = daemon.run(&["volume", "migrate", "v", "--to", "d2", "--keys-to", KEYS]);
     assert!(migrated.status.success(), "{migrated:?}");
     wait_until("the clone is filled", || {
         daemon.json(&["volume", "show", "clone"])["origin"].is_null()
@@ -86,7 +108,6 @@ fn can_write(daemon: &Daemon, name: &str) -> bool {
 #[test]
 fn access_is_changed_correctly_while_volumes_change_and_a_disk_fails() {
     let mut daemon = Daemon::start();
-    // The fourth device takes the keys that leave d1, so that they keep a majority without d3.
     for name in ["d1", "d2", "d3", "d4"] {
         daemon.add_device(name, "512M");
     }
