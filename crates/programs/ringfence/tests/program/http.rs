@@ -171,9 +171,16 @@ fn what_is_read_is_what_the_command_line_prints_and_the_document_says() {
         ("/jobs", "/jobs", &["job", "list"]),
     ];
     for (path, address, command) in table {
-        let (status, object) = get(&daemon, address, &[]);
-        assert_eq!(status, 200, "{address}: {object}");
-        assert_eq!(object, daemon.json(command), "{address}");
+        // The daemon measures the allocated bytes in the background, so they may change between two reads.
+        let (object, printed) = loop {
+            let (status, object) = get(&daemon, address, &[]);
+            assert_eq!(status, 200, "{address}: {object}");
+            let printed = daemon.json(command);
+            if object == printed || object == get(&daemon, address, &[]).1 {
+                break (object, printed);
+            }
+        };
+        assert_eq!(object, printed, "{address}");
         validates(path, &object);
     }
     for path in [
