@@ -18,8 +18,8 @@ use crate::heads::network::Network;
 
 /// The machines, by number. At first, a and b are the servers, c is the witness, and d is the spare.
 pub const NAMES: [&str; 4] = ["a", "b", "c", "d"];
-/// How long anything that must happen may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long anything that must happen may take. A resync that yields to a guest copies less than 1 MiB/s on a busy computer.
+const PATIENCE: Duration = Duration::from_secs(180);
 
 /// What a machine is when a round begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
