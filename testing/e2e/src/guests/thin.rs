@@ -66,8 +66,9 @@ pub(super) fn trim_and_fill(lab: &mut Lab) -> Result<()> {
         );
         guest.ok(&format!("fsck.ext4 -f -n {path}"))?;
 
+        // fio takes a colon in a name for a separator.
         let fill = format!(
-            "fio --name=fill --filename={path} --rw=write:60k --bs=4k --direct=1 --thread --output-format=terse"
+            "fio --name=fill --filename=$(realpath {path}) --rw=write:60k --bs=4k --direct=1 --thread --output-format=terse"
         );
         let filled = guest.run_within(&fill, LIMIT)?;
         ensure!(
