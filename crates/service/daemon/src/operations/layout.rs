@@ -7,9 +7,10 @@ use api::failure::Failure;
 use api::model::{Job, Volume};
 use api::names::owned_name;
 use api::protocol::{LayoutName, Shape};
-use volume_manager::PoolError;
+use disks::disk::Disk;
 use volume_manager::pool::jobs::{JobInfo, Migrate, WhichPlex};
 use volume_manager::pool::{Convert, LayoutRequest};
+use volume_manager::{Pool, PoolError};
 
 use super::jobs::describe;
 use super::{Operations, VolumeOps};
@@ -137,10 +138,9 @@ impl VolumeOps {
             rate,
         };
         let _changing = self.change_volumes([name])?;
-        let _acting = self.audit.acting(name, operator);
-        let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-        let begun = self.run(move || async move { pool.jobs().migrate(&owned, request).await })?;
-        self.begun(begun.map(|job| vec![job]))
+        self.begin_job(name, operator, move |pool, name| async move {
+            pool.jobs().migrate(&name, request).await
+        })
     }
 
     fn volume_convert(
@@ -156,11 +156,9 @@ impl VolumeOps {
                 "volume {name} is the mailbox of a fence domain, which must stay thick"
             )));
         }
-        let _acting = self.audit.acting(name, operator);
-        let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-        let begun =
-            self.run(move || async move { pool.moves().convert(&owned, to, rate).await })?;
-        self.begun(begun.map(|job| vec![job]))
+        self.begin_job(name, operator, move |pool, name| async move {
+            pool.moves().convert(&name, to, rate).await
+        })
     }
 
     /// Gives a volume or a slab a copy on another server. A thin volume's chunks stay in their slabs.
@@ -172,10 +170,21 @@ impl VolumeOps {
         operator: &Operator,
     ) -> Result<Vec<Job>, Failure> {
         let _changing = self.change_volumes([name])?;
+        self.begin_job(name, operator, move |pool, name| async move {
+            pool.jobs().add_plex(&name, &on, rate).await
+        })
+    }
+
+    /// Begins a job of one volume in the operator's name. The caller has taken the volume's turn for changes.
+    fn begin_job<F: Future<Output = Result<JobInfo, PoolError>> + 'static>(
+        &self,
+        name: &str,
+        operator: &Operator,
+        begin: impl FnOnce(Arc<Pool<Disk>>, String) -> F + Send + 'static,
+    ) -> Result<Vec<Job>, Failure> {
         let _acting = self.audit.acting(name, operator);
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-        let begun =
-            self.run(move || async move { pool.jobs().add_plex(&owned, &on, rate).await })?;
+        let begun = self.run(move || begin(pool, owned))?;
         self.begun(begun.map(|job| vec![job]))
     }
 
