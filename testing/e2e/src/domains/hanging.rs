@@ -213,7 +213,16 @@ fn leave(files: &FailingFiles, lab: &Lab, single: Lun) -> Result<()> {
         "c leaves with a write that is not decided: {left}"
     );
     let shown = lab.daemon.cli_json(&["volume", "show", "single"])?;
-    ensure!(shown["health"] == "degraded", "writes are refused: {shown}");
+    // Background work may flush the device at any time, and one failed flush fails it.
+    let reason = shown["reason"].as_str().unwrap_or_default();
+    let health = match reason.contains("device d4 failed: a flush failed") {
+        true => "failed",
+        false => "degraded",
+    };
+    ensure!(
+        shown["health"] == health,
+        "a volume that refuses writes should be {health}: {shown}"
+    );
     files.set("d4", Fault::None);
     wait_until_whole(lab).context("the write is not decided")
 }

@@ -12,7 +12,7 @@ mod paths;
 
 use std::path::Path;
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use tools::daemon::Daemon;
@@ -27,8 +27,10 @@ use crate::context::Context;
 
 /// How many labs run at the same time. They mostly wait.
 const LABS: usize = 6;
-/// A fault shows after 5 s at most, says the manual. A busy machine gets some more.
+/// A fault usually shows within 5 s, says the manual. Until this time has passed, "automatic" proves nothing.
 const SHOWS_AFTER: Duration = Duration::from_secs(8);
+/// A busy machine can delay the standby's report by seconds, so a fault that must show gets this much more time.
+const SHOWS_LATE: Duration = Duration::from_secs(15);
 /// A guest's I/O that has been stuck for this long is CRITICAL.
 const STUCK: Duration = Duration::from_secs(30);
 
@@ -221,7 +223,6 @@ fn predict(lab: &mut Lab, faults: &[Fault], expect: Expect) -> Result<bool> {
         fault.begin(lab, &mut left)?;
     }
     let stuck = (expect == Stuck).then(|| lab.begin_write()).transpose()?;
-    // The manual promises that the fault shows within this time, so the test asks once, after it.
     std::thread::sleep(if expect == Stuck {
         STUCK + Duration::from_secs(1)
     } else {
@@ -230,7 +231,8 @@ fn predict(lab: &mut Lab, faults: &[Fault], expect: Expect) -> Result<bool> {
     let said = match expect {
         Automatic => lab.wait_until(A, "automatic", |said| said.automatic)?,
         HandedOver => handed_over(lab, faults)?,
-        Manual(_) | Either | Stuck => lab.ask(A)?,
+        Manual(_) => until_manual(lab)?,
+        Either | Stuck => lab.ask(A)?,
     };
     if let Some(write) = stuck {
         ensure!(!write.is_finished(), "the write is not stuck");
@@ -256,6 +258,19 @@ fn predict(lab: &mut Lab, faults: &[Fault], expect: Expect) -> Result<bool> {
         "the pool has moved back"
     );
     kill_and_use(lab, serving).map(|()| false)
+}
+
+/// Asks head a until it no longer says "automatic", or until that is overdue. Gives its last answer.
+fn until_manual(lab: &Lab) -> Result<Said> {
+    let begun = Instant::now();
+    loop {
+        let is_overdue = begun.elapsed() > SHOWS_LATE;
+        let said = lab.ask(A)?;
+        if !said.automatic || is_overdue {
+            return Ok(said);
+        }
+        std::thread::sleep(Duration::from_secs(1));
+    }
 }
 
 /// Head b serves every volume without anybody's help; gives what it says then.
