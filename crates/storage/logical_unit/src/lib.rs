@@ -36,6 +36,7 @@ mod response;
 mod runtime;
 mod scsi_target;
 mod shared;
+mod space_waits;
 mod stuck;
 mod task_set;
 #[cfg(test)]

@@ -45,5 +45,7 @@ pub(crate) struct Shared {
     pub(crate) marks: Arc<crate::marks::Marks>,
     /// See [`Target::set_pool_space`](crate::Target::set_pool_space).
     pub(crate) pool_space: Mutex<BTreeMap<Uuid, PoolSpace>>,
+    /// See [`Target::watch_shortages`](crate::Target::watch_shortages).
+    pub(crate) is_full: OnceLock<Box<dyn Fn(Uuid) -> bool + Send + Sync>>,
     pub(crate) next_session_id: std::sync::atomic::AtomicU64,
 }

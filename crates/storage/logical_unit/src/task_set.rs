@@ -13,6 +13,7 @@ use event_listener::Event;
 use scsi::sam::TaskAttribute;
 
 use crate::ends::Ends;
+use crate::space_waits::SpaceWaits;
 
 /// Most tasks that one session may have at once; the next one gets TASK SET FULL.
 pub const TASKS_MAX: usize = 256;
@@ -90,6 +91,8 @@ pub struct TaskSet {
     aside: AtomicUsize,
     /// The write data that they hold.
     aside_bytes: AtomicUsize,
+    /// The tasks that wait in a full pool.
+    pub(crate) space_waits: SpaceWaits,
     next_sequence: AtomicU64,
     /// How often the session has lost the right to write, on any logical unit.
     pub(crate) write_losses: AtomicU64,
@@ -114,6 +117,7 @@ impl Default for TaskSet {
             more: OnceLock::new(),
             aside: AtomicUsize::new(0),
             aside_bytes: AtomicUsize::new(0),
+            space_waits: SpaceWaits::default(),
             next_sequence: AtomicU64::new(1),
             write_losses: AtomicU64::new(0),
             origin: OnceLock::new(),

@@ -5,16 +5,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
+use initiator::Session;
 use initiator::nvme_host::{self, Host, commands};
-use initiator::{Command, CommandError, ReservationType, Session};
 use nvme::command::opcode;
-use scsi::cdb::{Cdb, PersistentReserveOut, PersistentReserveOutAction, Transfer, TransferSize};
-use scsi::pr::{BasicParameters, OutParameters};
+use scsi::Lun;
 use scsi::sense::AdditionalSense;
-use scsi::{Lun, Status};
 use serde_json::{Value, json};
 use tools::process::{Background, command, wait_for};
 
+use super::busy_guest::{self, Answer, BusyGuest, CHUNK_BLOCKS, Iscsi, Nvme, Queue};
 use super::with_pool;
 use crate::context::Context;
 use crate::storage::client::Address;
@@ -26,12 +25,10 @@ const POOL_MIB: u64 = 48;
 const VOLUME_MIB: u64 = 56;
 /// An emulated guest is slow beside the other steps.
 const LIMIT: Duration = Duration::from_secs(600);
-const CHUNK_BLOCKS: u64 = 128;
 /// The guest writes to all chunks but the first.
 const LAST_CHUNK: u16 = (VOLUME_MIB * 16 - 1) as u16;
 /// More than the command window.
 const WAITING_WRITES: u64 = 200;
-const KIND: ReservationType = ReservationType::WriteExclusiveRegistrantsOnly;
 
 /// A guest without an operating system. For each chunk from 1 to [`LAST_CHUNK`], it lets the BIOS write 4 KiB that repeat the
 /// chunk's number. It halts at the end, or at the first error.
@@ -69,6 +66,7 @@ pub(super) fn under_qemu(context: &Context) -> Result<String> {
     with_pool(context, "thin-qemu", (&["d1"], POOL_MIB), &[], |lab| {
         let disk = lab.address(lab.create("disk", VOLUME_MIB, &["--thin"])?);
         let shared = lab.address(lab.create("shared", VOLUME_MIB, &["--thin"])?);
+        let plain = lab.address(lab.create("plain", VOLUME_MIB, &["--thin"])?);
         let (mut observer, lun) = (disk.log_in()?, disk.unit());
         observer.write(lun, 0, boot_sector(), 512, false)?;
         let socket = lab.daemon.path("qmp");
@@ -101,7 +99,8 @@ pub(super) fn under_qemu(context: &Context) -> Result<String> {
             has_chunk(&mut observer, lun, 1)?,
             "the guest has written nothing"
         );
-        let (mut winner, mut loser) = fence_behind_waiting_writes(&shared)?;
+        let mut winner = busy_guest::fence(|key| Iscsi::member(&shared, key))?;
+        let mut patient = read_behind_waiting_writes(&plain)?;
 
         lab.add_files(&["d2"], 256)?;
         qmp::execute(&socket, "cont")?;
@@ -117,7 +116,11 @@ pub(super) fn under_qemu(context: &Context) -> Result<String> {
                 "chunk {chunk} does not have what the guest wrote"
             );
         }
-        check_waiting_writes(&mut winner, &mut loser, shared.unit())?;
+        let (answers, written) = (winner.finish()?, (1, BusyGuest::<Iscsi>::LAST_CHUNK));
+        check_landed(&mut winner.queue, shared.unit(), written, &answers)?;
+        let answers = (0..WAITING_WRITES).map(|_| Ok(patient.answer()?.1));
+        let answers = answers.collect::<Result<Vec<_>>>()?;
+        check_landed(&mut patient, plain.unit(), (3, WAITING_WRITES), &answers)?;
         Ok("QEMU paused and continued, and a fence passed the waiting writes".to_owned())
     })
 }
@@ -153,108 +156,48 @@ fn has_chunk(session: &mut Session, lun: Lun, chunk: u16) -> Result<bool> {
     Ok(data == chunk.to_le_bytes().repeat(2048))
 }
 
-fn submit(session: &mut Session, lun: Lun, cdb: Cdb, data: Vec<u8>) -> Result<u32> {
-    Ok(session.submit(Command {
-        lun: lun.encode(),
-        cdb: cdb.encode().to_vec().into(),
-        data_in_length_bytes: if data.is_empty() { 512 } else { 0 },
-        data_out: data.into(),
-        ..Command::default()
-    })?)
-}
-
-/// The first block of a chunk.
-fn first_block(chunk: u64) -> Transfer {
-    Transfer {
-        size: TransferSize::Sixteen,
-        lba: chunk * CHUNK_BLOCKS,
-        length_blocks: 1,
-        dpo: false,
-        fua: false,
+/// A guest outside any cluster sends more writes than the command window holds. All wait, and a read passes them.
+fn read_behind_waiting_writes(disk: &Address) -> Result<Iscsi> {
+    let mut guest = Iscsi::log_in(disk, 3)?;
+    for chunk in 1..=WAITING_WRITES {
+        guest.write(chunk, 3)?;
     }
-}
-
-/// Two initiators register, and send writes that must wait. Behind its own, the first one sends a READ and a PREEMPT. Both must
-/// be answered before any of the writes.
-fn fence_behind_waiting_writes(shared: &Address) -> Result<(Session, Session)> {
-    let lun = shared.unit();
-    let join = |key: u8| {
-        let initiator = format!("iqn.2026-11.com.example:member{key}");
-        let mut session = Address {
-            initiator,
-            ..shared.clone()
-        }
-        .log_in()?;
-        session.register(lun, 0, key.into(), true)?;
-        if key == 1 {
-            session.reserve(lun, 1, KIND)?;
-        }
-        for chunk in 0..WAITING_WRITES {
-            let write = Cdb::Write(first_block(2 * chunk + u64::from(key)));
-            submit(&mut session, lun, write, vec![key; 512])?;
-        }
-        let read = submit(&mut session, lun, Cdb::Read(first_block(0)), Vec::new())?;
-        let first = session.next_completion()?;
-        ensure!(
-            first.itt == read,
-            "a write was answered before the read: {first:?}"
-        );
-        CommandError::check(&first)?;
-        Ok(session)
-    };
-    let (mut winner, loser) = (join(1)?, join(2)?);
-    let keys = OutParameters::Basic(BasicParameters {
-        reservation_key: 1,
-        service_action_reservation_key: 2,
-        ..BasicParameters::default()
-    })
-    .encode();
-    let preempt = Cdb::PersistentReserveOut(PersistentReserveOut {
-        action: PersistentReserveOutAction::Preempt,
-        scope: 0,
-        kind: KIND.code(),
-        parameter_list_length: u32::try_from(keys.len())?,
-    });
-    let preempt = submit(&mut winner, lun, preempt, keys)?;
-    let first = winner.next_completion()?;
+    let (read, first) = (guest.read()?, guest.answer()?);
     ensure!(
-        first.itt == preempt,
-        "a write was answered before the fence: {first:?}"
+        first == (read, Answer::Good),
+        "a write was answered before the read: {first:?}"
     );
-    CommandError::check(&first)?;
-    Ok((winner, loser))
+    Ok(guest)
 }
 
-/// No write of the loser has landed. Those of the winner have, unless they have waited too long.
-fn check_waiting_writes(winner: &mut Session, loser: &mut Session, lun: Lun) -> Result<()> {
-    let mut acknowledged = 0;
-    for _ in 0..WAITING_WRITES {
-        let refused = loser.next_completion()?;
+/// Checks that the acknowledged writes of a guest have landed in the chunks up to `last_chunk`, and no others. Those that have
+/// waited too long have failed.
+fn check_landed(
+    guest: &mut Iscsi,
+    lun: Lun,
+    (byte, last_chunk): (u8, u64),
+    answers: &[Answer],
+) -> Result<()> {
+    ensure!(!answers.contains(&Answer::Conflict), "{answers:?}");
+    let acknowledged = answers.iter().filter(|it| **it == Answer::Good).count();
+    let mut landed = 0;
+    for chunk in 1..=last_chunk {
+        let found = guest.session.read(lun, chunk * CHUNK_BLOCKS, 1, 512)?[0];
         ensure!(
-            refused.status == Status::ReservationConflict.code(),
-            "a fenced write: {refused:?}"
+            [0, byte].contains(&found),
+            "a write of guest {found} has landed"
         );
-        match CommandError::check(&winner.next_completion()?) {
-            Ok(()) => acknowledged += 1,
-            Err(error) if error.sense == Some(scsi::Sense::space_allocation_failed()) => {}
-            Err(error) => bail!("a write of the winner: {error}"),
-        }
-    }
-    let mut landed = [0; 3];
-    for chunk in 1..=2 * WAITING_WRITES {
-        let block = winner.read(lun, chunk * CHUNK_BLOCKS, 1, 512)?;
-        *landed
-            .get_mut(usize::from(block[0]))
-            .context("data that nobody wrote")? += 1;
+        landed += usize::from(found == byte);
     }
     ensure!(
-        landed[1..] == [acknowledged, 0],
-        "{acknowledged} writes were acknowledged, and {landed:?} have landed"
+        landed == acknowledged,
+        "{acknowledged} writes were acknowledged, and {landed} have landed"
     );
     Ok(())
 }
 
-/// The last write of an NVMe host waits for longer than the keep-alive time, and ends with Capacity Exceeded.
+/// The last write of an NVMe host waits for longer than the keep-alive time, and ends with Capacity Exceeded. Then a member of a
+/// cluster fences another through a queue that it keeps full.
 pub(super) fn under_nvme(context: &Context) -> Result<String> {
     let portal = tools::ports::hold_port([127, 0, 0, 1])?;
     with_pool(
@@ -264,6 +207,7 @@ pub(super) fn under_nvme(context: &Context) -> Result<String> {
         &[&format!("--nvme={portal}")],
         |lab| {
             let namespace = u32::from(lab.create("disk", VOLUME_MIB, &["--thin"])?) + 1;
+            let shared = u32::from(lab.create("shared", 256, &["--thin"])?) + 1;
             let subsystem = lab.daemon.name().replacen("iqn.", "nqn.", 1);
             let mut config = nvme_host::Config::new(
                 portal,
@@ -315,7 +259,11 @@ pub(super) fn under_nvme(context: &Context) -> Result<String> {
                 "{used_blocks} blocks are used, but Identify has {:?}",
                 &identity[..25]
             );
-            Ok(format!("Capacity Exceeded after {} MiB", chunks / 16))
+            busy_guest::fence(|key| Nvme::member(&config, shared, key))?;
+            Ok(format!(
+                "Capacity Exceeded after {} MiB, and a fence passed a full queue",
+                chunks / 16
+            ))
         },
     )
 }

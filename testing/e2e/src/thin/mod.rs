@@ -2,6 +2,7 @@
 //!
 //! `RINGFENCE_CASES=trim,kill9` selects cases by name.
 
+mod busy_guest;
 mod conformance;
 mod full_pool;
 mod kill9;

@@ -77,6 +77,12 @@ impl SpaceOps {
 
     /// Starts the task that follows the space.
     pub(super) fn start(self: &Arc<Self>) -> std::io::Result<()> {
+        let pool = Arc::downgrade(&self.pool);
+        self.target.watch_shortages(move |group| {
+            let shortages = pool.upgrade().map(|pool| pool.thin().shortages());
+            let of_group = shortages.and_then(|all| all.get(&group).copied());
+            of_group.is_some_and(|it| it.ended_ago.is_none())
+        });
         let this = Arc::clone(self);
         self.timer
             .add(Task::Space, Next::After(Duration::ZERO), move |_| {

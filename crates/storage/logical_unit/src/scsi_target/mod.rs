@@ -102,6 +102,7 @@ impl<D: BlockDevice> Target<D> {
                 failed: Mutex::default(),
                 marks: Arc::default(),
                 pool_space: Mutex::default(),
+                is_full: std::sync::OnceLock::new(),
                 next_session_id: AtomicU64::new(1),
             }),
             units: ArcSwap::default(),
@@ -253,6 +254,12 @@ impl<D: BlockDevice> Target<D> {
                 unit.refresh_threshold();
             }
         }
+    }
+
+    /// Sets the test of whether the pool fails to find room for a group of thin volumes at this moment. It must be false while
+    /// writes only wait for the next slab. Reactors call it, so it must not block. The first one stays.
+    pub fn watch_shortages(&self, is_full: impl Fn(Uuid) -> bool + Send + Sync + 'static) {
+        let _ = self.shared.is_full.set(Box::new(is_full));
     }
 
     /// Takes over the rate limits of a volume.

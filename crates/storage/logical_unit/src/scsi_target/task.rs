@@ -287,9 +287,10 @@ impl<D: BlockDevice> Task<D> {
             Box::pin(self.wait_for_limits(&data)).await;
         }
         let (memory_bytes, data) = (data.capacity(), data.freeze());
-        let mut result = self.run(data.clone()).await;
+        let kept = self.may_lack_space().then(|| data.clone());
+        let mut result = self.run(data).await;
         if let Err(Failure::NoSpace { lun }) = result {
-            result = Box::pin(self.repeat_with_space(lun, data, memory_bytes, on_aside)).await;
+            result = Box::pin(self.repeat_with_space(lun, kept, memory_bytes, on_aside)).await;
         }
         self.conclude(result, self.time_since(since))
     }

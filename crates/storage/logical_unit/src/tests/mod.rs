@@ -15,6 +15,7 @@ mod domain_volumes;
 mod domains;
 mod exclusion;
 mod fence;
+mod full_queue;
 mod hard_disk;
 mod hung;
 mod identity;

@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::sync::atomic::Ordering::SeqCst;
 
+use block::BlockDevice;
 use scsi::cdb::{GetLbaStatus, RequestSense, Sanitize, SanitizeAction};
 use scsi::lba_status::{self, ProvisioningStatus};
 use scsi::sam::TaskManagementFunction;
@@ -181,5 +182,71 @@ fn what_is_not_supported_is_refused() {
             a.fails(cdb, &wrong).await;
         }
         a.good(Cdb::TestUnitReady, &[]).await;
+    });
+}
+
+#[test]
+fn overwrite_fills_a_thin_volume_and_leaves_no_earlier_data() {
+    run(async {
+        let world = World::thin().await;
+        let a = world.initiator("a").await;
+        let (list, old) = (pattern(1, false), [0x5e; 512]);
+        let copies_on_disk = async || {
+            let written = world.device.log().into_iter().filter(|it| it.tag == old[0]);
+            let mut copies = 0;
+            for landed in written {
+                let (read, block) = world.device.read(landed.offset, buffers::zeroed(512)).await;
+                read.unwrap();
+                copies += usize::from(block[..] == old);
+            }
+            copies
+        };
+        let sanitizing = async {
+            for lba in [0, 1024] {
+                a.good(write(lba, 1), &old).await;
+            }
+            assert_eq!(copies_on_disk().await, 2);
+            a.good(super::thin::unmapping(1024, 128), &[0; 512]).await;
+            a.good(sanitize(SanitizeAction::Overwrite, false, &list), &list)
+                .await;
+        };
+        world.with_keeper(sanitizing).await;
+        assert_eq!(copies_on_disk().await, 0);
+        let block: Vec<u8> = [0xa1, 0xb2, 0xc3].into_iter().cycle().take(512).collect();
+        for lba in (0..CAPACITY_BYTES / 512).step_by(2048) {
+            assert!(
+                a.good(read(lba, 2048), &[]).await == block.repeat(2048),
+                "{lba}"
+            );
+        }
+    });
+}
+
+/// The keeper does not run, so the volume has no slab.
+#[test]
+fn a_fence_ends_a_sanitize_that_waits_for_space() {
+    run(async {
+        let world = World::thin().await;
+        let (a, b) = (world.initiator("a").await, world.initiator("b").await);
+        let list = pattern(1, false);
+        a.good(sanitize(SanitizeAction::Overwrite, true, &list), &list)
+            .await;
+        assert!(stuck(pin!(std::future::pending::<()>())).await);
+        assert_eq!(
+            b.fails(read(0, 1), &[]).await,
+            AdditionalSense::SANITIZE_IN_PROGRESS
+        );
+
+        let members = super::domains::order(&["a"], &[]);
+        let fence = async { assert!(world.fence(&members).await.is_ok()) };
+        assert!(!stuck(pin!(fence)).await, "the fence waits for space");
+        assert_eq!(
+            b.fails(read(0, 1), &[]).await,
+            AdditionalSense::SANITIZE_COMMAND_FAILED
+        );
+        b.good(sanitize(SanitizeAction::ExitFailureMode, false, &[]), &[])
+            .await;
+        world.with_keeper(b.good(write(1024, 1), &[1; 512])).await;
+        assert_eq!(b.good(read(0, 1), &[]).await, [0; 512]);
     });
 }

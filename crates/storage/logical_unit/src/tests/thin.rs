@@ -1,6 +1,7 @@
 //! Thin volumes. Only the keeper gives a volume a slab, so its first writes wait for space while the keeper does not run.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use futures_lite::future::zip;
 use scsi::capacity::Capacity;
@@ -40,8 +41,16 @@ impl World {
         self
     }
 
-    async fn thin() -> Self {
+    pub(super) async fn thin() -> Self {
         Self::new().await.into_thin(64 << 10).await
+    }
+
+    /// The switch that says whether the pool has looked for room in vain.
+    pub(super) fn fullness(&self) -> Arc<AtomicBool> {
+        let is_full = Arc::new(AtomicBool::new(false));
+        let seen = is_full.clone();
+        self.target.watch_shortages(move |_| seen.load(SeqCst));
+        is_full
     }
 
     fn set_space(&self, free_bytes: u64, is_low: bool) {
@@ -77,7 +86,7 @@ async fn provisioning(by: &Initiator) -> (u8, u32) {
     )
 }
 
-fn unmapping(lba: u64, length_blocks: u32) -> Cdb {
+pub(super) fn unmapping(lba: u64, length_blocks: u32) -> Cdb {
     Cdb::WriteSame(WriteSame {
         size: TransferSize::Sixteen,
         lba,
@@ -311,12 +320,12 @@ fn a_write_that_cannot_be_set_aside_does_not_wait() {
         let world = World::thin().await;
         let a = world.initiator("a").await;
         while a.session.tasks().set_aside(0).is_some() {}
-        world.set_space(100 << 20, false);
+        let is_full = world.fullness();
         assert_eq!(
             a.send(write(0, 1), &[2; 512]).await.status,
             Status::TaskSetFull
         );
-        world.set_space(0, false);
+        is_full.store(true, SeqCst);
         let response = a.send(write(0, 1), &[2; 512]).await;
         assert_eq!(sense(&response), Some(Sense::space_allocation_failed()));
     });

@@ -211,6 +211,16 @@ impl<D: BlockDevice> LogicalUnit<D> {
         (!snapshot.unreadable).then(|| snapshot.reservations.clone())
     }
 
+    /// Whether `nexus` may see it, and initiators could fence each other here: it has a key or a reservation, or a fence
+    /// domain uses it.
+    pub(crate) fn is_clustered_for(&self, nexus: &Nexus) -> bool {
+        let snapshot = self.access.lock().current.clone();
+        let is_clustered = !snapshot.reservations.persistent.registrants.is_empty()
+            || snapshot.reservations.scsi2.is_some()
+            || !snapshot.policy.is_empty();
+        is_clustered && snapshot.grant(nexus) != Grant::None
+    }
+
     /// Why the logical unit is not ready, if it has failed.
     pub fn failure(&self) -> Option<String> {
         self.condition.failure()

@@ -15,9 +15,6 @@ const UNMAP_GRANULARITY_BYTES: u64 = 64 << 10;
 /// The log page counts in threshold sets of 1 MiB, so its 32 bits reach to 4 PiB.
 const THRESHOLD_SET_SHIFT: u32 = 20;
 
-/// With less free space than this, a write that finds none is not just waiting for the next slab.
-const FULL_BELOW_BYTES: u64 = 8 << 20;
-
 /// The size of a volume's chunks, or 0 for a thick volume.
 pub(super) fn chunk_bytes_of(record: &VolumeRecord) -> u32 {
     record.thin.map_or(0, |thin| thin.chunk_bytes)
@@ -43,10 +40,10 @@ impl<D: BlockDevice> LogicalUnit<D> {
         self.shared.pool_space.lock().get(&group).copied()
     }
 
-    /// Whether the pool had next to no space for this volume, as of about a second ago.
+    /// Whether the pool has looked for room for this volume's group, and finds none.
     pub(crate) fn is_pool_full(&self) -> bool {
-        self.pool_space()
-            .is_some_and(|space| space.free_bytes < FULL_BELOW_BYTES)
+        let asked = self.shared.is_full.get().zip(self.volume.record().thin);
+        asked.is_some_and(|(is_full, thin)| is_full(thin.group))
     }
 
     /// Whether nexuses are to be warned that the pool is filling up.

@@ -4,16 +4,22 @@
 //! one part changes nothing unless it has all its space, COMPARE AND WRITE and WRITE ATOMIC have one part, and EXTENDED COPY
 //! continues where it stopped.
 //!
+//! A waiting command keeps its tag in the guest, and a reservation command needs a tag too. So in a full pool, only a few commands
+//! of a guest that may have to fence keep waiting, and the others fail at once. A status that asks for a retry would not help,
+//! because Linux keeps the tag meanwhile. Other guests may fill their queues until a command has waited in vain.
+//!
 //! The answer is never SPACE ALLOCATION IN PROGRESS. Windows gives up after four tries, and QEMU reports an I/O error instead of
 //! pausing its guest.
 
+use std::cell::Cell;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use block::BlockDevice;
 use bytes::Bytes;
-use futures_lite::future::or;
+use futures_lite::future::{or, pending};
+use scsi::cdb::Cdb;
 use scsi::{Sense, Status};
 
 use super::Task;
@@ -21,23 +27,34 @@ use crate::chunk::CHUNK_BYTES;
 use crate::response::Failure;
 use crate::scsi_target::commands::Reply;
 use crate::scsi_target::session::Attached;
+use crate::space_waits::PATIENCE;
 
-/// How long a command waits for space. Linux gives a command 30 s.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// How often a waiting task checks whether it was fenced.
+/// How often a waiting task checks whether it was fenced, and whether the pool is full.
 const RECHECK: Duration = Duration::from_millis(100);
+/// How often it checks whether its guest has joined a cluster. That may visit every logical unit.
+const CLUSTER_RECHECK: Duration = Duration::from_secs(1);
+/// How long a command that frees space waits in any case. The first one of a clone needs a commit, even in a full pool.
+const UNMAP_GRACE: Duration = Duration::from_secs(2);
 /// The pause after another write has taken the space first.
 const PAUSE: Duration = Duration::from_millis(10);
 
 impl<D: BlockDevice> Task<D> {
-    /// Repeats a command that has found no space on `lun`, until it finds some or has waited too long.
+    /// Whether the command may have to be repeated for lack of space, so that its data must be kept.
+    #[inline]
+    pub(super) fn may_lack_space(&self) -> bool {
+        self.attached().unit.volume.thin().is_on() || matches!(self.cdb, Cdb::ExtendedCopy(_))
+    }
+
+    /// Repeats a command that has found no space on `lun`, until it finds some or may wait no longer.
     pub(super) async fn repeat_with_space(
         &mut self,
-        mut lun: u16,
-        data: Bytes,
+        lun: u16,
+        kept: Option<Bytes>,
         memory_bytes: usize,
         on_aside: impl FnOnce(),
     ) -> Result<Reply, Failure> {
+        // Its volume became thin while it ran. The initiator sends it again.
+        let data = kept.ok_or(Failure::Status(Status::TaskSetFull))?;
         if self.aside.is_some() || self.take_aside_share(memory_bytes) {
             on_aside();
         } else if self.copied_bytes.get().is_none_or(|bytes| bytes == 0) {
@@ -49,17 +66,58 @@ impl<D: BlockDevice> Task<D> {
             });
         }
         let runtime = self.attached().unit.shared.runtime.clone();
-        let mut deadline = pin!(runtime.sleep(PATIENCE));
+        let lun = Cell::new(lun);
+        let timeout = async {
+            runtime.sleep(PATIENCE).await;
+            let waits = &self.attached().nexus.tasks.space_waits;
+            waits.note_timeout(runtime.now());
+        };
+        let mut deadline = pin!(or(timeout, self.until_crowded_out(&lun)));
         loop {
-            let destination = self.attached_to(lun)?;
+            let destination = self.attached_to(lun.get())?;
             self.wait_for_space(&destination, deadline.as_mut()).await?;
             self.check_never_fenced(&destination)?;
             match self.run(data.clone()).await {
-                Err(Failure::NoSpace { lun: next }) => lun = next,
+                Err(Failure::NoSpace { lun: next }) => lun.set(next),
                 result => return result,
             }
             runtime.sleep(PAUSE).await;
         }
+    }
+
+    /// Returns when the pool has no room for `lun`, the session's queue must stay open, and other commands have all its places.
+    async fn until_crowded_out(&self, lun: &Cell<u16>) {
+        let own = self.attached();
+        let (runtime, waits) = (&own.unit.shared.runtime, &own.nexus.tasks.space_waits);
+        if matches!(self.cdb, Cdb::Unmap(_)) || matches!(self.cdb, Cdb::WriteSame(it) if it.unmap) {
+            runtime.sleep(UNMAP_GRACE).await;
+        }
+        loop {
+            let is_full = self
+                .attached_to(lun.get())
+                .is_ok_and(|it| it.unit.is_pool_full());
+            if !is_full {
+                runtime.sleep(RECHECK).await;
+            } else if waits.has_timed_out(runtime.now()) || self.may_have_to_fence() {
+                break;
+            } else {
+                runtime.sleep(CLUSTER_RECHECK).await;
+            }
+        }
+        if let Some(_place) = waits.take_place() {
+            pending::<()>().await;
+        }
+    }
+
+    /// Whether the session's queue also serves a volume of a cluster. An NVMe host may use any queue for any namespace. An iSCSI
+    /// initiator probes the LUNs that it uses, and QEMU has a session for each.
+    fn may_have_to_fence(&self) -> bool {
+        let Attached { node, nexus, .. } = &**self.attached();
+        let units = match node.session(&nexus.nexus) {
+            Some(session) if !nexus.nexus.is_host() => session.logical_units(),
+            _ => node.logical_units(),
+        };
+        units.iter().any(|unit| unit.is_clustered_for(&nexus.nexus))
     }
 
     /// A logical unit of the same session. Only EXTENDED COPY writes to another one than its own.
