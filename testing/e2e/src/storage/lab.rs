@@ -53,7 +53,8 @@ impl Lab {
     /// When it does not come up.
     pub fn start_with(context: &Context, folder: &Path, arguments: &[&str]) -> Result<Self> {
         let mut daemon = Ringfence::new(context.ringfence()?, folder, loopback_portals(2)?)?
-            .with_arguments(arguments);
+            .with_arguments(arguments)
+            .among_many();
         daemon.start()?;
         Ok(Self {
             daemon,

@@ -53,6 +53,13 @@ impl Ringfence {
         })
     }
 
+    /// See [`Daemon::among_many`].
+    #[must_use]
+    pub fn among_many(mut self) -> Self {
+        self.daemon = self.daemon.among_many();
+        self
+    }
+
     /// Runs the daemon in a network namespace.
     #[must_use]
     pub fn in_namespace(mut self, namespace: &str) -> Self {

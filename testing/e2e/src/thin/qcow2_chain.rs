@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use random::Random;
@@ -16,13 +15,13 @@ use tools::process::{command, run as output};
 
 use crate::context::Context;
 use crate::qemu::qemu_io;
+use crate::storage::lab::LIMIT;
 use crate::targets::ringfence::Ringfence;
 use crate::targets::{Target, loopback_portals};
 
 const CHUNK_BYTES: u64 = 64 << 10;
 const SECTOR_BYTES: u64 = 512;
 const FIRST_SIZE_BYTES: u64 = 48 * CHUNK_BYTES;
-const PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -175,7 +174,7 @@ impl History {
     fn wait_for_logouts(&self) -> Result<()> {
         let is_empty = |sessions: &Value| *sessions == json!([]);
         self.daemon
-            .becomes("the logouts", PATIENCE, &["session", "list"], is_empty)
+            .becomes("the logouts", LIMIT, &["session", "list"], is_empty)
     }
 
     fn apply(&mut self, step: Step, volume: &str) -> Result<()> {
@@ -282,7 +281,8 @@ impl History {
 /// A command fails, or a volume or snapshot differs from its image.
 pub(super) fn run(context: &Context) -> Result<String> {
     let folder = context.folder("thin-qcow2")?;
-    let mut daemon = Ringfence::new(context.ringfence()?, &folder, loopback_portals(1)?)?;
+    let mut daemon =
+        Ringfence::new(context.ringfence()?, &folder, loopback_portals(1)?)?.among_many();
     Target::start(&mut daemon)?;
     daemon.add_device("disk1", "4G")?;
     let mut history = History {

@@ -89,7 +89,7 @@ fn a_full_pool_leaves_room_for_a_fence_in_a_queue_that_is_kept_full() {
         let mut queue = Queue::of(&a);
         assert_eq!(queue.fill().refusals(10).await, 0);
         is_full.store(true, SeqCst);
-        assert_eq!(queue.refusals(110).await, DEPTH - PLACES);
+        assert_eq!(queue.refusals(1000).await, DEPTH - PLACES);
         for _ in 0..3 {
             assert_eq!(queue.fill().refusals(1).await, DEPTH - PLACES);
         }
