@@ -17,6 +17,7 @@ mod outages;
 mod restores;
 mod round;
 mod setup;
+mod thin;
 mod upgrade;
 mod way_back;
 
@@ -100,7 +101,7 @@ fn is_wanted(name: &str) -> bool {
     std::env::var(ONLY).map_or(true, |only| only.split(',').any(|part| name.contains(part)))
 }
 
-/// Each common fault once.
+/// Each common fault once, and the case of the thin volumes.
 ///
 /// # Errors
 /// A promise of the guide is broken.
@@ -111,12 +112,28 @@ pub fn run(context: &Context) -> Result<String> {
     let share =
         |first: usize| -> Vec<Fault> { faults.iter().skip(first).step_by(2).copied().collect() };
     context.ringfence()?;
-    let (one, other) = std::thread::scope(|scope| {
+    let (one, other, thin) = std::thread::scope(|scope| {
         let other = scope.spawn(|| rounds(context, "two", &share(1), Step::Short));
-        (rounds(context, "one", &share(0), Step::Short), other.join())
+        let thin = scope.spawn(|| {
+            is_wanted(thin::NAME)
+                .then(|| thin::run(context))
+                .transpose()
+        });
+        (
+            rounds(context, "one", &share(0), Step::Short),
+            other.join(),
+            thin.join(),
+        )
     });
     let mut measured = one?;
     measured.extend(other.ok().context("the second pool's thread panicked")??);
+    if thin
+        .ok()
+        .context("the thread of the thin volumes panicked")??
+        .is_some()
+    {
+        println!("{}: all data is there", thin::NAME);
+    }
     Ok(report(&measured))
 }
 

@@ -7,8 +7,10 @@ use super::{seconds, with_qemu};
 use crate::heads::guest::Guest;
 use crate::heads::network::POOL_ADDRESS;
 
-const A: usize = 0;
-const B: usize = 1;
+/// The first server.
+pub const A: usize = 0;
+/// The second server.
+pub const B: usize = 1;
 const C: usize = 2;
 /// The size of each disk.
 pub const DEVICE_MIB: u64 = 256;
@@ -63,13 +65,14 @@ impl Lab {
     }
 
     /// Server a has three devices. They would be a majority if devices were counted, and could hold both copies of a volume.
-    fn add_first_devices(&self) -> Result<()> {
+    pub fn add_first_devices(&self) -> Result<()> {
         ["a1", "a2", "a3"]
             .iter()
             .try_for_each(|name| self.add_disk(A, A, name))
     }
 
-    fn add_machines(&self) -> Result<()> {
+    /// The second server with its device, the witness, and the pool's address.
+    pub fn add_machines(&self) -> Result<()> {
         self.join(A, B, &[])?;
         self.join(A, C, &["--witness"])?;
         self.add_device_of(A, B)?;

@@ -8,7 +8,7 @@ use api::model::{Job, Volume};
 use api::names::owned_name;
 use api::protocol::{LayoutName, Shape};
 use disks::disk::Disk;
-use volume_manager::pool::jobs::{JobInfo, Migrate, WhichPlex};
+use volume_manager::pool::jobs::{CopyRemoval, JobInfo, Migrate, WhichPlex};
 use volume_manager::pool::{Convert, LayoutRequest};
 use volume_manager::{Pool, PoolError};
 
@@ -216,25 +216,17 @@ impl VolumeOps {
             (None, None) => WhichPlex::Any,
         };
         let _changing = self.change_volumes([name])?;
-        let before = self.volume_show(name)?;
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         let _acting = self.audit.acting(name, operator);
-        self.run(move || async move { pool.jobs().remove_mirror(&owned, which).await })?
-            .map_err(|error| explain(&error))?;
-        let after = self.volume_show(name)?;
-        if before.thin {
-            // Its job records the events.
-            return Ok(after);
+        let removal =
+            self.run(move || async move { pool.jobs().remove_mirror(&owned, which).await })?;
+        if let CopyRemoval::Done { devices } = removal.map_err(|error| explain(&error))? {
+            self.audit.log().record(Event::MirrorRemoved {
+                volume: name.to_owned(),
+                devices,
+                by: operator.clone(),
+            });
         }
-        let gone = before
-            .plexes
-            .into_iter()
-            .find(|plex| after.plexes.iter().all(|left| left.uuid != plex.uuid));
-        self.audit.log().record(Event::MirrorRemoved {
-            volume: name.to_owned(),
-            devices: gone.map(|plex| plex.devices).unwrap_or_default(),
-            by: operator.clone(),
-        });
-        Ok(after)
+        self.volume_show(name)
     }
 }

@@ -37,12 +37,19 @@ pub struct RelocationRecord {
     pub job: StoredJob,
     /// The volume that the operator has named. The job is listed under its name while it exists.
     pub named: Uuid,
-    /// What the volumes get. `None` if the chunks return after a cancellation.
+    /// What the volumes get. `None` if only chunks return after a cancellation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub goal: Option<RelocationGoal>,
-    /// The group that a cancellation returns to. `None` if it is too late for that.
+    /// The group that a cancellation returns to. `None` if this job undoes a cancelled one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_group: Option<Uuid>,
+}
+
+impl RelocationRecord {
+    /// Whether the job undoes a cancelled one. It cannot be cancelled, but another relocation may replace it.
+    pub fn is_returning(&self) -> bool {
+        self.previous_group.is_none()
+    }
 }
 
 /// The copies that thin volumes get. New slabs of their group have them at once, and their own copies follow at the end.

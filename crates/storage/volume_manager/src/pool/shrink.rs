@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use block::BlockDevice;
 use pool_config::{Extent, VolumeRecord};
+use pool_device::error::VolumeError;
 use volume::Volume;
+use volume::regions::copy::SyncError;
 
 use super::grow::column_target;
 use super::keeper::PendingFree;
@@ -69,7 +71,8 @@ impl<D: BlockDevice> Pool<D> {
     /// volume's plexes.
     ///
     /// # Errors
-    /// [`PoolError`]. If the commit has happened all the same, settling takes it back, now or when there is a quorum again.
+    /// [`PoolError::UnderWay`] if the volume's I/O does not end, or its logs cannot be written. If a commit that fails has
+    /// happened all the same, settling takes it back, now or when there is a quorum again.
     pub(super) async fn commit_resized(
         &self,
         inner: &mut Inner<D>,
@@ -78,8 +81,15 @@ impl<D: BlockDevice> Pool<D> {
     ) -> Result<(), PoolError> {
         let name = record.name.clone();
         let resizing = volume.begin_grow(&record).await;
-        let resizing = resizing.map_err(|error| PoolError::Inconsistent {
-            problem: error.to_string(),
+        let resizing = resizing.map_err(|error| PoolError::UnderWay {
+            what: format!(
+                "volume {name} cannot change the size of its copies now, because {}; `ringfence health` shows a device that \
+                 hangs or has failed",
+                match error {
+                    SyncError::Volume(VolumeError::NotServed { reason, .. }) => reason,
+                    error => error.to_string(),
+                }
+            ),
         })?;
         let edit = self.edit(inner, volume, |now| {
             *now = record;

@@ -35,6 +35,7 @@ pub use super::devices::Loss;
 pub use error::JobError;
 pub use job_engine::DEFAULT_LIMIT as DEFAULT_JOB_LIMIT;
 pub(in crate::pool) use kinds::{settings_of, stored_job};
+pub use plexes::CopyRemoval;
 pub(in crate::pool) use plexes::{devices_of, draft_migration, draft_new_plexes, request_of};
 pub use progress::{ByteRange, JobInfo, JobName, JobState, PlexInfo};
 pub(in crate::pool) use progress::{devices_by_name, move_stall};

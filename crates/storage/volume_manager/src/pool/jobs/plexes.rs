@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use uuid::Uuid;
 
 use super::start::Draft;
-use super::{JobError, JobInfo, Migrate, WhichPlex};
+use super::{JobError, JobInfo, Migrate, WhichPlex, devices_by_name};
 use crate::pool::create::{place_plexes, twice};
 use crate::pool::keeper::region_count;
 use crate::pool::moves::check_not_converting;
@@ -36,6 +36,18 @@ pub(in crate::pool) fn devices_of<'a>(
         .into_iter()
         .flat_map(|plex| plex.extents().map(|extent| extent.device))
         .collect()
+}
+
+/// What a request to remove a copy has done.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CopyRemoval {
+    /// The copy is gone.
+    Done {
+        /// The devices that it was on.
+        devices: Vec<String>,
+    },
+    /// This job has begun to move the data to fewer copies. It records its own events.
+    Begun(Box<JobInfo>),
 }
 
 /// An empty job.
@@ -171,26 +183,29 @@ impl<D: BlockDevice> Jobs<'_, D> {
     /// [`JobError::LastCopy`] when it holds the only valid copy of some data, [`JobError::Busy`] while a job involves it, and
     /// [`VolumeError::NotServed`](crate::VolumeError::NotServed) when the state of the other copies is unknown. The volume is
     /// unchanged then.
-    pub async fn remove_mirror(self, volume: &str, which: WhichPlex) -> Result<(), PoolError> {
+    pub async fn remove_mirror(
+        self,
+        volume: &str,
+        which: WhichPlex,
+    ) -> Result<CopyRemoval, PoolError> {
         let found = self.pool.volume(volume)?;
         check_not_converting(&found.record())?;
-        match found.record().thin {
-            Some(_) => self
-                .pool
-                .moves()
-                .remove_copy(&found, &which)
-                .await
-                .map(drop),
-            None => self.remove_plex(volume, which).await,
-        }
+        Ok(match found.record().thin {
+            Some(_) => CopyRemoval::Begun(Box::new(
+                self.pool.moves().remove_copy(&found, &which).await?,
+            )),
+            None => CopyRemoval::Done {
+                devices: self.remove_plex(volume, which).await?,
+            },
+        })
     }
 
-    /// Removes a plex of a volume or a slab. A thin volume's chunks stay where they are.
+    /// Removes a plex of a volume or a slab, and returns its devices. A thin volume's chunks stay where they are.
     pub(in crate::pool) async fn remove_plex(
         self,
         volume: &str,
         which: WhichPlex,
-    ) -> Result<(), PoolError> {
+    ) -> Result<Vec<String>, PoolError> {
         let found = self.pool.volume(volume)?;
         let plexes = self.pool.change_plexes(&found).await;
         let snapshot = self.pool.device_view().await;
@@ -244,7 +259,8 @@ impl<D: BlockDevice> Jobs<'_, D> {
                 record.plexes.retain(|p| p.uuid != plex.uuid);
                 Ok(())
             })
-            .await
+            .await?;
+        Ok(devices_by_name(&snapshot.records, [&plex]))
     }
 }
 

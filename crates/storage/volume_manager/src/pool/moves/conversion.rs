@@ -22,11 +22,12 @@ use pool_device::fresh_uuid::fresh_uuid;
 use uuid::Uuid;
 use volume::{Layer, Volume, Writer};
 
-use super::copier::{Copier, Target};
-use super::{MoveError, RETRY};
+use super::copier::{Copier, Incarnations, Target};
+use super::{MoveError, RETRY, reason_of};
 use crate::allocator::DATA_UNIT_BYTES;
 use crate::pool::grow::grow;
 use crate::pool::jobs::{JobError, JobInfo, JobName, JobState};
+use crate::pool::lock::PoolGuard;
 use crate::pool::parts::Moves;
 use crate::pool::thin::check_request;
 use crate::pool::{CreateVolume, Inner, PoolError};
@@ -252,28 +253,43 @@ impl<D: BlockDevice> Moves<'_, D> {
         Ok(())
     }
 
-    pub(super) async fn run_conversion(self, volume: &Arc<Volume<D>>, id: Uuid) {
-        let Some(job) = self.job(volume).filter(|job| job.id() == id) else {
+    pub(super) async fn run_conversion(self, mut volume: Arc<Volume<D>>, id: Uuid) {
+        let Some(job) = self.job(&volume).filter(|job| job.id() == id) else {
             return;
         };
         let _listed = job.leave_on_drop();
-        let mut copier = None;
+        self.convert_while_open(&volume, &job).await;
+        // The keeper starts the job again for a volume that was reopened. But a cancellation is only in memory, and would be lost.
+        while job.check() == Err(Stopped::Cancelled) && !self.pool.keeper.is_closing() {
+            let now = self.pool.volume_with(volume.uuid());
+            let Some(now) = now.filter(|it| step_of(&it.record(), id).is_some()) else {
+                return;
+            };
+            volume = now;
+            match volume.is_closed() {
+                true => self.pool.clock.sleep(RETRY).await,
+                false => self.convert_while_open(&volume, &job).await,
+            }
+        }
+    }
+
+    async fn convert_while_open(self, volume: &Arc<Volume<D>>, job: &Job) {
+        let (id, mut copier) = (job.id(), None);
         while job.check() != Err(Stopped::Ended) && !volume.is_closed() {
             let Some(step) = step_of(&volume.record(), id) else {
                 break;
             };
             let done = match step {
-                _ if !is_copying(step) => boxed(self.shrink(volume, &job, step)).await,
-                _ if job.check().is_err() => boxed(self.give_up(volume, &job)).await,
-                _ => boxed(self.copy(volume, &job, &mut copier)).await,
+                _ if !is_copying(step) => boxed(self.shrink(volume, job, step)).await,
+                _ if job.check().is_err() => boxed(self.give_up(volume, job)).await,
+                _ => boxed(self.copy(volume, job, &mut copier)).await,
             };
             match done {
                 Ok(()) => job.unstall(),
-                // The keeper starts the job again if the volume is reopened.
                 Err(_) if volume.is_closed() => {}
                 Err(error) => {
                     volume.changes().throttle(false);
-                    self.stall(&job, &error).await;
+                    self.stall(job, reason_of(&error)).await;
                 }
             }
         }
@@ -304,6 +320,7 @@ impl<D: BlockDevice> Moves<'_, D> {
                 job,
                 self.pool.clock.clone(),
                 chunk_bytes,
+                self.incarnations(),
             ));
             return Ok(());
         };
@@ -347,27 +364,18 @@ impl<D: BlockDevice> Moves<'_, D> {
         copier: &mut Copier<'_, D>,
         target: &Target<'_, impl Layer>,
     ) -> Result<(), PoolError> {
-        let slabs = self.pool.thin().slabs_read_by(&volume.record());
-        // A slab that is reopened may have lost what the job had not flushed yet.
-        let check_slabs = || {
-            let is_reopened = |slab: &Arc<Volume<D>>| {
-                let now = self.pool.volume_with(slab.uuid());
-                now.is_some_and(|now| !Arc::ptr_eq(&now, slab))
-            };
-            if volume.record().thin.is_none() && slabs.iter().any(is_reopened) {
-                volume.changes().put_back(Some(0..volume.size_bytes()));
-            }
-        };
         if !copier.is_nearly_done() {
             let copied = boxed(copier.step(target)).await;
-            check_slabs();
+            self.follow_devices(volume, copier);
             return Ok(copied?);
         }
         let switched = async {
             let copied = boxed(copier.finish(target)).await;
-            check_slabs();
+            let inner = self.pool.settled().await;
+            // No device returns under the pool's lock.
+            self.follow_devices(volume, copier);
             copied?;
-            self.switch(volume, job).await
+            self.switch(inner?, volume, job).await
         }
         .await;
         volume.changes().release();
@@ -379,9 +387,34 @@ impl<D: BlockDevice> Moves<'_, D> {
         Ok(())
     }
 
+    fn incarnations(self) -> Incarnations {
+        let published = self.pool.inner.published();
+        let devices = published.devices.iter();
+        devices
+            .map(|(uuid, device)| (*uuid, device.incarnation()))
+            .collect()
+    }
+
+    /// See [`Copier::follow_devices`]. If a mirror loses writes, its volume is reopened, and the job begins again.
+    fn follow_devices(self, volume: &Arc<Volume<D>>, copier: &mut Copier<'_, D>) {
+        copier.follow_devices(self.incarnations(), |device| {
+            let sources = match volume.record().thin {
+                Some(_) => self.pool.thin().slabs_read_by(&volume.record()),
+                None => vec![volume.clone()],
+            };
+            sources
+                .iter()
+                .any(|source| matches!(&source.record().plexes[..], [only] if only.is_on(device)))
+        });
+    }
+
     /// Commits the switch, if the writes are still held and the sides are equal. It returns only when the outcome is known.
-    async fn switch(self, volume: &Arc<Volume<D>>, job: &Job) -> Result<bool, PoolError> {
-        let mut inner = self.pool.settled().await?;
+    async fn switch(
+        self,
+        mut inner: PoolGuard<'_, D>,
+        volume: &Arc<Volume<D>>,
+        job: &Job,
+    ) -> Result<bool, PoolError> {
         let was_thin = volume.record().thin.is_some();
         let edit = self.pool.edit(&inner, volume, |record| {
             check_is_plain(record)?;
@@ -418,13 +451,14 @@ impl<D: BlockDevice> Moves<'_, D> {
         let plexes = self.pool.change_plexes(volume).await;
         plexes
             .commit(|record| {
-                let conversion = record
-                    .resume
-                    .conversion
-                    .filter(|it| it.step == ConversionStep::ToThick);
-                record.resume.conversion = conversion.map(|it| ConversionRecord {
-                    step: ConversionStep::Undo,
-                    ..it
+                // The step may be a later one, if an earlier commit had an unknown outcome.
+                record.resume.conversion = record.resume.conversion.and_then(|it| match it.step {
+                    ConversionStep::ToThin(_) => None,
+                    ConversionStep::ToThick => Some(ConversionRecord {
+                        step: ConversionStep::Undo,
+                        ..it
+                    }),
+                    ConversionStep::Shrink | ConversionStep::Undo => Some(it),
                 });
                 Ok(())
             })

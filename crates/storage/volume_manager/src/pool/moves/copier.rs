@@ -5,6 +5,7 @@
 //! any load.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::future::pending;
 use std::ops::Range;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use block::{BlockDevice, Clock, aligned_buffer, is_zero};
 use futures_lite::future::{poll_once, yield_now};
 use job_engine::{Job, in_background};
 use pool_device::error::VolumeError;
+use uuid::Uuid;
 use volume::chunks::push_range;
 use volume::switch::BACKLOG_BYTES;
 use volume::{Layer, Volume, Writer};
@@ -53,7 +55,14 @@ pub(super) struct Copier<'a, D> {
     throttles: bool,
     /// The progress that is listed. It never falls.
     done_bytes: Cell<u64>,
+    /// The ranges of the last step.
+    last_taken: Vec<Range<u64>>,
+    /// The incarnation of each device at the last look.
+    incarnations: Incarnations,
 }
+
+/// How often each device of the pool has been opened.
+pub(super) type Incarnations = BTreeMap<Uuid, u64>;
 
 impl<'a, D: BlockDevice> Copier<'a, D> {
     /// Begins to note the writes of guests. No switch may be in doubt.
@@ -62,6 +71,7 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         job: &'a Job,
         clock: Clock,
         chunk_bytes: u64,
+        incarnations: Incarnations,
     ) -> Self {
         job.set_progress(0, volume.size_bytes());
         Copier {
@@ -74,7 +84,30 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
             is_first_round: true,
             throttles: false,
             done_bytes: Cell::new(0),
+            last_taken: Vec::new(),
+            incarnations,
         }
+    }
+
+    /// Call this after each step. A device that has returned since the last call may have lost its cache, although the step's
+    /// flush succeeded. So the step is repeated. If the device `is_only_source` of some data, the old side may have lost writes
+    /// of guests that the new side has, and everything is copied again.
+    pub(super) fn follow_devices(
+        &mut self,
+        now: Incarnations,
+        is_only_source: impl Fn(Uuid) -> bool,
+    ) {
+        let (changes, taken) = (self.volume.changes(), std::mem::take(&mut self.last_taken));
+        for (device, incarnation) in &now {
+            if self.incarnations.get(device) == Some(incarnation) {
+                continue;
+            }
+            match is_only_source(*device) {
+                true => changes.put_back(Some(0..self.volume.size_bytes())),
+                false => changes.put_back(taken.iter().cloned()),
+            }
+        }
+        self.incarnations = now;
     }
 
     /// Waits until the job may work. Guests are not throttled meanwhile. Returns false if the job was stopped.
@@ -101,8 +134,10 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
     ) -> Result<(), VolumeError> {
         let changes = self.volume.changes();
         changes.throttle(self.throttles);
-        self.copy_at_once(target, changes.take_backlog()).await?;
+        self.last_taken = changes.take_backlog();
+        self.copy_at_once(target, &self.last_taken).await?;
         let batch = changes.take(self.position, BATCH_BYTES);
+        self.last_taken.extend_from_slice(&batch);
         if batch.is_empty() {
             let left_bytes = changes.left_bytes();
             self.throttles |= left_bytes > self.round_bytes / 2;
@@ -118,12 +153,15 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
     }
 
     /// Copies the rest while writes are held. If more has been changed than guests should wait for, that is left.
-    pub(super) async fn finish(&self, target: &Target<'_, impl Layer>) -> Result<(), VolumeError> {
+    pub(super) async fn finish(
+        &mut self,
+        target: &Target<'_, impl Layer>,
+    ) -> Result<(), VolumeError> {
         let changes = self.volume.changes();
         changes.hold();
         self.volume.earlier_writes_ended().await;
-        self.copy_at_once(target, changes.take(0, 2 * self.last_bytes()))
-            .await
+        self.last_taken = changes.take(0, 2 * self.last_bytes());
+        self.copy_at_once(target, &self.last_taken).await
     }
 
     /// What guests have changed behind the first round, which has taken everything up to `taken_end`.
@@ -146,7 +184,7 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
     async fn copy_at_once(
         &self,
         target: &Target<'_, impl Layer>,
-        ranges: Vec<Range<u64>>,
+        ranges: &[Range<u64>],
     ) -> Result<(), VolumeError> {
         if ranges.is_empty() {
             return Ok(());
@@ -154,7 +192,7 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         let _place = self.job.hold();
         let copying = async {
             self.volume.earlier_writes_ended().await;
-            let rest = self.copy_holes(target, &ranges).await?;
+            let rest = self.copy_holes(target, ranges).await?;
             let pieces = Vec::from_iter(rest.into_iter().flat_map(|range| cut(range, PIECE_BYTES)));
             for pieces in pieces.chunks(PIECES_TOGETHER) {
                 let copies = pieces

@@ -82,19 +82,12 @@ fn is_sparse(slab: &SlabUsage, all: &[SlabUsage]) -> bool {
         && is_dispensable(slab, all)
 }
 
-/// Marks a slab as being emptied, until it is dropped.
-struct Sealed<'a, D: BlockDevice> {
-    moves: Moves<'a, D>,
-    slab: Arc<Volume<D>>,
-}
+/// Lists the job of a slab, until it is dropped.
+struct Running<'a>(&'a Emptying);
 
-impl<D: BlockDevice> Drop for Sealed<'_, D> {
+impl Drop for Running<'_> {
     fn drop(&mut self) {
-        let pool = self.moves.pool;
-        pool.thin.emptying.0.lock().running = None;
-        if pool.volume_with(self.slab.uuid()).is_some() {
-            pool.thin().map().seal_slab(self.slab.lun(), false);
-        }
+        self.0.0.lock().running = None;
     }
 }
 
@@ -134,26 +127,40 @@ impl<D: BlockDevice> Moves<'_, D> {
         let job = self
             .pool
             .register_job(&slab, id, JobName::Migrate, Settings::default(), &[]);
-        let (_listed, sealed) = (job.leave_on_drop(), Sealed { moves: self, slab });
-        self.pool.thin().map().seal_slab(sealed.slab.lun(), true);
+        let (_listed, _running) = (job.leave_on_drop(), Running(&self.pool.thin.emptying));
+        self.pool.thin().map().seal_slab(slab.lun(), true);
         job.announce();
-        let outcome = match boxed(self.move_out(&job, &sealed.slab)).await {
+        let outcome = match boxed(self.move_out(&job, &slab)).await {
             Ok(Some(outcome)) => outcome,
             Ok(None) => return,
             Err(error) => Outcome::Failed(error.to_string()),
         };
+        self.unseal(&slab).await;
         let (now, mut state) = (self.pool.clock.now(), self.pool.thin.emptying.0.lock());
         let rest = match &outcome {
             Outcome::Failed(_) => REST_AFTER_FAILURE,
             Outcome::Cancelled if job.check().is_err() => REST_AFTER_CANCELLATION,
             _ => Duration::ZERO,
         };
-        state.resting.insert(sealed.slab.uuid(), now + rest);
+        state.resting.insert(slab.uuid(), now + rest);
         if outcome == Outcome::Done {
             state.next_look = now;
         }
         drop(state);
         job.end(outcome);
+    }
+
+    /// Lets a slab take chunks again. The survey relies on the seal while it commits the slab's deletion, so this waits for that.
+    async fn unseal(self, slab: &Volume<D>) {
+        while !self.pool.keeper.is_closing() {
+            if let Ok(_inner) = self.pool.settled().await {
+                if self.pool.volume_with(slab.uuid()).is_some() {
+                    self.pool.thin().map().seal_slab(slab.lun(), false);
+                }
+                return;
+            }
+            self.pool.clock.sleep(RETRY).await;
+        }
     }
 
     /// Returns how the job has ended, or `None` if the pool is closing. It gives up when guests need the slab's free slots.

@@ -55,12 +55,16 @@ pub enum MoveError {
     },
     /// The job undoes a cancelled one.
     #[error(
-        "the job of volume {volume} returns the chunks that a cancelled job had moved; it can be paused or limited, but not cancelled"
+        "the job of volume {volume} undoes a cancelled job, so it can be paused or limited, but not cancelled; \
+         `ringfence volume migrate {volume} --to DEVICE` replaces it"
     )]
     Returning {
         /// The volume.
         volume: String,
     },
+    /// The devices of a goal have been evacuated or removed.
+    #[error("the devices that it moves to are evacuated, or have left the pool")]
+    GoalClosed,
     /// Chunks cannot leave their slabs.
     #[error(
         "no chunks are moved while the pool erases nothing after its recovery; see `ringfence pool reclaim --help`"

@@ -195,6 +195,10 @@ impl<D: BlockDevice> Moves<'_, D> {
         goal: impl Fn(&Inner<D>, &mut Placing<'_>, &VolumeRecord) -> Result<RelocationGoal, PoolError>,
     ) -> Result<JobInfo, PoolError> {
         volume.check_served()?;
+        let present = volume.record().resume.relocation.clone();
+        if let Some(returning) = present.filter(RelocationRecord::is_returning) {
+            self.cancel_own_moves(returning.job.uuid).await?;
+        }
         let mut inner = self.pool.settled().await?;
         let (config, name) = (inner.config()?, volume.record().name.clone());
         let record = config.volumes.get(&volume.uuid());
@@ -211,11 +215,14 @@ impl<D: BlockDevice> Moves<'_, D> {
         for member in &family {
             check_not_converting(member)?;
             // Chunks that return after a cancellation may as well go to the new goal.
-            if let Some(job) = member
-                .job
+            let relocation = member
+                .resume
+                .relocation
                 .as_ref()
-                .map(JobName::from)
-                .or(member.relocation_goal().map(|_| kind_of(member)))
+                .filter(|it| !it.is_returning());
+            if let Some(job) = relocation
+                .map(|_| kind_of(member))
+                .or(member.job.as_ref().map(JobName::from))
             {
                 return Err(JobError::Busy {
                     volume: member.name.clone(),
@@ -272,6 +279,7 @@ impl<D: BlockDevice> Moves<'_, D> {
             .filter_map(|it| self.pool.volume_with(it.uuid))
         {
             edits.push(self.pool.edit(inner, &volume, |record| {
+                debug_assert!(record.resume.conversion.is_none(), "{record:?}");
                 record.thin.iter_mut().for_each(|thin| thin.group = group);
                 record.resume.relocation.clone_from(&relocation);
                 Ok(())

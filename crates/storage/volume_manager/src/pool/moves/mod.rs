@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `conversion`, `copier` | makes a volume thin or thick |
 //! | `goal`, `relocation` | gives thin volumes that share chunks other devices or copies |
+//! | `returning` | cancels such a job, and undoes what it has done |
 //! | `emptying` | moves the last chunks out of a slab, so that it can be deleted |
 //!
 //! Operators see each as a `migrate` or an `add-copy`. A job's own task ends it, also after a cancellation. So nothing of the job
@@ -15,6 +16,7 @@ mod emptying;
 mod error;
 mod goal;
 mod relocation;
+mod returning;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +25,7 @@ use std::time::Duration;
 use block::BlockDevice;
 use futures_lite::future::or;
 use job_engine::{Job, in_background};
-use pool_config::{ConversionStep, DeviceRecord, VolumeRecord};
+use pool_config::{ConversionStep, DeviceRecord, RelocationRecord, VolumeRecord};
 use uuid::Uuid;
 use volume::Volume;
 use volume::thin::{Move, Moved};
@@ -207,7 +209,7 @@ impl<D: BlockDevice> Moves<'_, D> {
     /// Runs the job with this identity, which `volume` has. It returns when the job has ended, or cannot run for now.
     pub(super) async fn run(self, volume: Arc<Volume<D>>, id: Uuid) {
         if volume.record().resume.conversion.is_some() {
-            Box::pin(self.run_conversion(&volume, id)).await;
+            Box::pin(self.run_conversion(volume, id)).await;
         } else {
             // The relocation outlives any one of its volumes, and must not keep a deleted one open.
             drop(volume);
@@ -219,25 +221,19 @@ impl<D: BlockDevice> Moves<'_, D> {
     pub(super) async fn cancel(self, volume: &Arc<Volume<D>>, job: &Job) -> Result<(), PoolError> {
         let before = volume.record();
         let volume_name = || before.name.clone();
-        let is_late = before
-            .resume
-            .conversion
-            .is_some_and(|it| it.step == ConversionStep::Shrink)
-            || before
-                .resume
-                .relocation
-                .as_ref()
-                .is_some_and(|it| it.previous_group.is_none());
-        if is_late {
-            return Err(match before.resume.relocation.is_some()
-                && before.relocation_goal().is_none()
-            {
-                true => MoveError::Returning {
-                    volume: volume_name(),
-                },
-                false => MoveError::TooLate {
-                    volume: volume_name(),
-                },
+        let (conversion, relocation) = (&before.resume.conversion, &before.resume.relocation);
+        if conversion.is_some_and(|it| it.step == ConversionStep::Shrink) {
+            return Err(MoveError::TooLate {
+                volume: volume_name(),
+            }
+            .into());
+        }
+        if relocation
+            .as_ref()
+            .is_some_and(RelocationRecord::is_returning)
+        {
+            return Err(MoveError::Returning {
+                volume: volume_name(),
             }
             .into());
         }
@@ -271,13 +267,8 @@ impl<D: BlockDevice> Moves<'_, D> {
     }
 
     /// Shows why a job cannot continue, and waits until it should try again. A cancellation ends the wait, unless it came before.
-    async fn stall(self, job: &Job, error: &PoolError) {
-        job.stall(match error {
-            PoolError::NoSpace { .. } => {
-                format!("the pool is full, so add a device or delete something ({error})")
-            }
-            _ => error.to_string(),
-        });
+    async fn stall(self, job: &Job, reason: String) {
+        job.stall(reason);
         let is_stopped = job.check().is_err();
         let stopped = async {
             if is_stopped {
@@ -324,6 +315,16 @@ impl<D: BlockDevice> Moves<'_, D> {
         let moved = in_background(Box::pin(moving)).await?;
         job.advance(moved.bytes);
         Ok(moved)
+    }
+}
+
+/// An error as the reason of a stall.
+fn reason_of(error: &PoolError) -> String {
+    match error {
+        PoolError::NoSpace { .. } => {
+            format!("the pool is full, so add a device or delete something ({error})")
+        }
+        _ => error.to_string(),
     }
 }
 

@@ -4,11 +4,11 @@
 //! | --- | --- |
 //! | 1. commit: all volumes get the new group and the job | new chunks go to the new group |
 //! | 2. the chunks move, and the branches drop their old slabs | the job, with fewer chunks to move |
-//! | 3. commit: the job can no longer be cancelled | the same |
-//! | 4. an ordinary job moves the own copies and the keys of each volume | those jobs |
-//! | 5. commit: no volume has the job | the volumes after the job |
+//! | 3. an ordinary job moves the own copies and the keys of each volume | those jobs |
+//! | 4. commit: no volume has the job | the volumes after the job |
 //!
-//! A cancellation is one commit that restores the old group. It starts another job, which returns the chunks that have moved.
+//! A clone gets the job with the commit that creates it. So all volumes of a family always have the same one, and none of them
+//! is converted meanwhile. The job can be [cancelled](super::returning) until its last step.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,20 +17,18 @@ use block::BlockDevice;
 use block::join::boxed;
 use job_engine::{Job, Outcome, Stopped};
 use pool_config::{
-    Config, PlexLayout, RelocationGoal, RelocationRecord, StoreKind, StoredJob, ThinRecord,
-    VolumeRecord,
+    Config, PlexLayout, RelocationGoal, RelocationRecord, StoreKind, ThinRecord, VolumeRecord,
 };
-use pool_device::fresh_uuid::fresh_uuid;
 use uuid::Uuid;
 use volume::Volume;
 use volume::thin::Move;
 
 use super::goal::family_of;
-use super::{Chunks, MoveError, step_bytes};
-use crate::pool::PoolError;
+use super::{Chunks, MoveError, reason_of, step_bytes};
 use crate::pool::jobs::{JobName, Migrate, draft_migration, draft_new_plexes};
 use crate::pool::parts::Moves;
 use crate::pool::thin::{layout_of, slabs_of};
+use crate::pool::{Inner, PoolError};
 
 /// How often the job looks whether other work has ended.
 const POLL: Duration = Duration::from_millis(100);
@@ -40,10 +38,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const VOLUMES_TOGETHER: usize = 32;
 
 /// A relocation as its leader's record has it.
-struct Relocation<D> {
-    leader: Arc<Volume<D>>,
-    thin: ThinRecord,
-    record: RelocationRecord,
+pub(super) struct Relocation {
+    pub(super) thin: ThinRecord,
+    pub(super) record: RelocationRecord,
 }
 
 /// What a round of the job has come to.
@@ -53,7 +50,7 @@ enum Round {
 }
 
 /// Whether the own copies and the keys of a volume are as the goal says.
-fn has_reached(config: &Config, record: &VolumeRecord, goal: &RelocationGoal) -> bool {
+pub(super) fn has_reached(config: &Config, record: &VolumeRecord, goal: &RelocationGoal) -> bool {
     let is_shaped = |layout: PlexLayout, columns| (layout, columns) == (goal.layout, goal.columns);
     let is_allowed = |device| goal.placement.is_empty() || goal.placement.contains(&device);
     record.plexes.len() == goal.copies
@@ -82,15 +79,22 @@ fn is_same_set(config: &Config, one: &[Uuid], other: &[Uuid]) -> bool {
         .all(|device| one.contains(device) && other.contains(device))
 }
 
+/// Whether a goal names devices, and none of them takes anything new.
+fn is_closed(config: &Config, goal: &RelocationGoal) -> bool {
+    let is_closed = |device| config.devices.get(device).is_none_or(|it| it.closed);
+    !goal.placement.is_empty() && goal.placement.iter().all(is_closed)
+}
+
 impl<D: BlockDevice> Moves<'_, D> {
     pub(super) async fn run_relocation(self, id: Uuid) {
         let (clock, mut listed) = (&self.pool.clock, None);
         let mut worked_at = clock.now();
-        while let Some(volume) = self.moving_with(id).first() {
-            if self.pool.keeper.is_closing() {
-                return;
-            }
-            let Some(job) = self.job(volume).filter(|job| job.id() == id) else {
+        while !self.pool.keeper.is_closing() {
+            let job = self
+                .moving_with(id)
+                .first()
+                .and_then(|volume| self.job(volume));
+            let Some(job) = job.filter(|job| job.id() == id) else {
                 return;
             };
             // The job leaves the engine with its leader, and is then registered for another volume.
@@ -106,63 +110,65 @@ impl<D: BlockDevice> Moves<'_, D> {
                     worked_at = clock.now();
                 }
                 Ok(Round::Waits(reason)) if clock.now() >= worked_at + PATIENCE => {
-                    self.stall(&job, &reason.into()).await
+                    self.stall_relocation(&job, &reason.into()).await
                 }
                 Ok(Round::Waits(_)) => {
                     job.unstall();
                     clock.sleep(POLL).await;
                 }
-                Err(error) => self.stall(&job, &error).await,
+                Err(error) => self.stall_relocation(&job, &error).await,
             }
         }
     }
 
-    /// Reads the job from the configuration. New clones get it too, and a leader that was deleted is replaced.
-    async fn gather(self, id: Uuid) -> Result<Option<Relocation<D>>, PoolError> {
-        let mut inner = self.pool.settled().await?;
+    /// Stalls the job with a reason that names the way out.
+    async fn stall_relocation(self, job: &Job, error: &PoolError) {
+        let Some(leader) = self.pool.volume_with(job.volume()).map(|it| it.record()) else {
+            return self.stall(job, reason_of(error)).await;
+        };
+        let (name, relocation) = (&leader.name, leader.resume.relocation.as_ref());
+        let way_out = match relocation.is_some_and(RelocationRecord::is_returning) {
+            true => format!("`ringfence volume migrate {name} --to DEVICE` replaces this job"),
+            false => format!("`ringfence job cancel {name}` undoes this job"),
+        };
+        self.stall(job, format!("{}; {way_out}", reason_of(error)))
+            .await;
+    }
+
+    /// Reads the job from its leader's record. Another volume takes the place of a leader that was deleted.
+    pub(super) async fn relocation(
+        self,
+        inner: &mut Inner<D>,
+        id: Uuid,
+    ) -> Result<Option<Relocation>, PoolError> {
         let Some(leader) = self
             .moving_with(id)
             .first()
-            .map(|volume| self.leader_of(volume))
+            .map(|it| self.leader_of(it).record())
         else {
             return Ok(None);
         };
-        let stored = leader.record();
-        let (Some(thin), Some(record)) = (stored.thin, stored.resume.relocation.clone()) else {
+        let (Some(thin), Some(mut record)) = (leader.thin, leader.resume.relocation.clone()) else {
             return Ok(None);
         };
-        let record = RelocationRecord {
-            named: stored.uuid,
-            ..record
-        };
-        let is_current = |it: &&VolumeRecord| {
-            it.resume
-                .relocation
-                .as_ref()
-                .is_some_and(|it| it.named == record.named)
-        };
-        if !family_of(inner.config()?, thin.branch)
-            .iter()
-            .all(is_current)
-        {
-            self.commit_relocation(&mut inner, thin.branch, thin.group, Some(record.clone()))
+        if std::mem::replace(&mut record.named, leader.uuid) != leader.uuid {
+            self.commit_relocation(inner, thin.branch, thin.group, Some(record.clone()))
                 .await?;
         }
-        Ok(Some(Relocation {
-            leader,
-            thin,
-            record,
-        }))
+        Ok(Some(Relocation { thin, record }))
     }
 
     async fn round(self, job: &Job) -> Result<Round, PoolError> {
-        let Some(relocation) = self.gather(job.id()).await? else {
+        let mut inner = self.pool.settled().await?;
+        let Some(Relocation { thin, record }) = self.relocation(&mut inner, job.id()).await? else {
             return Ok(Round::Worked);
         };
-        let Relocation { thin, record, .. } = &relocation;
+        drop(inner);
         match (job.check(), record.previous_group) {
             (Err(Stopped::Cancelled), Some(group)) => {
-                return self.turn_back(job, &relocation, group).await;
+                return boxed(self.turn_back(job, group))
+                    .await
+                    .map(|()| Round::Worked);
             }
             (Err(Stopped::Ended), _) => {
                 self.pool.clock.sleep(POLL).await;
@@ -170,20 +176,18 @@ impl<D: BlockDevice> Moves<'_, D> {
             }
             _ => {}
         }
-        let is_ending = record.goal.is_some() && record.previous_group.is_none();
-        if !is_ending {
-            let chunks = Chunks {
-                branch: thin.branch,
-                what: Move::ToGroup(thin.group),
-                group: thin.group,
-            };
-            if job.ready().await.is_err()
-                || self.move_pass(job, chunks, thin.chunk_bytes.into()).await?
-            {
-                return Ok(Round::Worked);
-            }
+        let chunks = Chunks {
+            branch: thin.branch,
+            what: Move::ToGroup(thin.group),
+            group: thin.group,
+        };
+        // A job that only waits asks for no place, because the jobs of the own copies need those.
+        if job.settings().paused && job.ready().await.is_err()
+            || self.move_pass(job, chunks, thin.chunk_bytes.into()).await?
+        {
+            return Ok(Round::Worked);
         }
-        boxed(self.end_relocation(job, is_ending)).await
+        boxed(self.end_relocation(job)).await
     }
 
     /// Moves the chunks that lie elsewhere. Returns whether there were any.
@@ -223,44 +227,26 @@ impl<D: BlockDevice> Moves<'_, D> {
     }
 
     /// The next step after the chunks have moved. It decides under the pool's lock, because clones and slabs come and go.
-    async fn end_relocation(self, job: &Job, is_ending: bool) -> Result<Round, PoolError> {
+    async fn end_relocation(self, job: &Job) -> Result<Round, PoolError> {
         let mut inner = self.pool.settled().await?;
-        let Some(leader) = self
-            .pool
-            .volume_with(job.volume())
-            .map(|volume| volume.record())
+        let relocation = self.relocation(&mut inner, job.id()).await?;
+        let Some(Relocation { thin, record }) =
+            relocation.filter(|it| it.record.is_returning() || job.check().is_ok())
         else {
-            return Ok(Round::Worked);
-        };
-        let relocation = leader
-            .resume
-            .relocation
-            .clone()
-            .filter(|it| it.job.uuid == job.id());
-        let (Some(thin), Some(relocation)) = (leader.thin, relocation) else {
             return Ok(Round::Worked);
         };
         let config = inner.config()?;
         let family = family_of(config, thin.branch);
-        if !is_ending {
-            if let Some(reason) =
-                self.unfinished_slab(config, &family, thin.group, relocation.goal.as_ref())
-            {
-                return Ok(Round::Waits(reason));
-            }
-            if relocation.goal.is_some() {
-                if job.check().is_ok() {
-                    let ending = RelocationRecord {
-                        previous_group: None,
-                        ..relocation
-                    };
-                    self.commit_relocation(&mut inner, thin.branch, thin.group, Some(ending))
-                        .await?;
-                }
-                return Ok(Round::Worked);
-            }
+        // A job that returns promises no copy that was missing before.
+        let copies = record
+            .goal
+            .as_ref()
+            .filter(|_| !record.is_returning())
+            .map_or(0, |goal| goal.copies);
+        if let Some(reason) = self.unfinished_slab(config, &family, thin.group, copies) {
+            return Ok(Round::Waits(reason));
         }
-        if let Some(goal) = &relocation.goal {
+        if let Some(goal) = &record.goal {
             let behind = family
                 .iter()
                 .filter(|it| it.job.is_none() && !has_reached(config, it, goal));
@@ -270,6 +256,9 @@ impl<D: BlockDevice> Moves<'_, D> {
                     .filter_map(|it| self.pool.volume_with(it.uuid)),
             );
             if !behind.is_empty() {
+                if is_closed(config, goal) {
+                    return Err(MoveError::GoalClosed.into());
+                }
                 drop(inner);
                 return self
                     .move_own_copies(behind, goal)
@@ -286,26 +275,38 @@ impl<D: BlockDevice> Moves<'_, D> {
                 }));
             }
         }
+        self.conclude(&mut inner, job, thin)
+            .await
+            .map(|()| Round::Worked)
+    }
+
+    /// Takes the job from all its volumes, and ends it.
+    pub(super) async fn conclude(
+        self,
+        inner: &mut Inner<D>,
+        job: &Job,
+        thin: ThinRecord,
+    ) -> Result<(), PoolError> {
         let committed = self
-            .commit_relocation(&mut inner, thin.branch, thin.group, None)
+            .commit_relocation(inner, thin.branch, thin.group, None)
             .await;
         if committed.is_err() {
-            self.pool.settle(&mut inner).await?;
+            self.pool.settle(inner).await?;
         }
         if self.moving_with(job.id()).is_empty() {
             job.end(Outcome::Done);
-            return Ok(Round::Worked);
+            return Ok(());
         }
-        committed.map(|()| Round::Worked)
+        committed
     }
 
-    /// A slab that the family reads, and that is not yet what the job promises.
-    fn unfinished_slab(
+    /// A slab that the family reads, and that is of another group or has fewer complete copies than `copies`.
+    pub(super) fn unfinished_slab(
         self,
         config: &Config,
         family: &[&VolumeRecord],
         group: Uuid,
-        goal: Option<&RelocationGoal>,
+        copies: usize,
     ) -> Option<MoveError> {
         slabs_of(config, family.iter().flat_map(|it| it.branches()))
             .into_iter()
@@ -320,9 +321,7 @@ impl<D: BlockDevice> Moves<'_, D> {
                     .is_none_or(|store| store.owner != group)
                 {
                     "still has chunks of the volume"
-                } else if goal.is_some_and(|goal| {
-                    (0..record.plexes.len()).filter(is_whole).count() < goal.copies
-                }) {
+                } else if (0..record.plexes.len()).filter(is_whole).count() < copies {
                     "does not have all its copies yet"
                 } else {
                     return None;
@@ -373,43 +372,5 @@ impl<D: BlockDevice> Moves<'_, D> {
             .await
         };
         boxed(jobs.retry_when_changed(start)).await.map(drop)
-    }
-
-    async fn turn_back(
-        self,
-        job: &Job,
-        relocation: &Relocation<D>,
-        group: Uuid,
-    ) -> Result<Round, PoolError> {
-        let Relocation {
-            leader,
-            thin,
-            record,
-        } = relocation;
-        let returning = RelocationRecord {
-            job: StoredJob {
-                uuid: fresh_uuid(),
-                paused: false,
-                ..record.job
-            },
-            named: record.named,
-            goal: None,
-            previous_group: None,
-        };
-        let mut inner = self.pool.settled().await?;
-        // The leader may have been rolled back or deleted while this waited for the lock.
-        if !self.pool.is_current(leader)
-            || leader
-                .record()
-                .thin
-                .is_none_or(|now| now.branch != thin.branch)
-        {
-            return Ok(Round::Worked);
-        }
-        self.commit_relocation(&mut inner, thin.branch, group, Some(returning))
-            .await?;
-        drop(inner);
-        job.end(Outcome::Cancelled);
-        self.announce(leader).map(|_| Round::Worked)
     }
 }

@@ -23,9 +23,9 @@ use crate::pool::space::Reserved;
 use crate::pool::zeroing::zero;
 use crate::pool::{Inner, LayoutRequest, PoolError};
 
-/// Whether the own copies of a volume hold nothing but intents.
+/// Whether a volume needs nothing of its own copies but intents. A conversion that was filling them ends with them.
 fn can_replace(record: &VolumeRecord) -> bool {
-    record.thin.is_some() && record.resume.conversion.is_none()
+    record.thin.is_some()
 }
 
 /// Adds the way back to the fault of a volume whose own copies are not on these devices.
@@ -76,7 +76,7 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
             inner.devices.clone(),
         );
         drop(inner);
-        (fresh.plexes, fresh.job) = (plexes, None);
+        (fresh.plexes, fresh.job, fresh.resume.conversion) = (plexes, None, None);
         zero(&extents).await?;
         take_space_of_logs(&devices, &fresh).await?;
         RegionTracker::create_if_needed(&fresh, &map_of(&fresh)?, &devices).await?;
@@ -100,6 +100,7 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
                 return Err(changed().into());
             }
             (record.plexes, record.job) = (fresh.plexes.clone(), None);
+            record.resume.conversion = None;
             Ok(())
         })?;
         pool.commit(&mut inner, vec![edit], Vec::new()).await?;

@@ -223,12 +223,12 @@ impl<D: BlockDevice> Snapshots<'_, D> {
                 }
                 jobs.add_mirror(&record.name, &[], None).await.map(drop)
             }
-            Step::RemoveMirror => {
-                self.pool
-                    .jobs()
-                    .remove_plex(&record.name, surplus(&wanted, &record))
-                    .await
-            }
+            Step::RemoveMirror => self
+                .pool
+                .jobs()
+                .remove_plex(&record.name, surplus(&wanted, &record))
+                .await
+                .map(drop),
         }
     }
 }

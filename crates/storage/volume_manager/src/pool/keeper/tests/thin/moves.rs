@@ -6,7 +6,9 @@ use crate::pool::{Convert, MoveError};
 
 mod conversion;
 mod crashes;
+mod faults;
 mod relocation;
+mod returning;
 mod slabs;
 
 const TO_THIN: Convert = Convert::Thin { chunk_bytes: None };

@@ -3,7 +3,11 @@
 use super::*;
 
 /// `base` with the snapshot `s` and its clone `clone`, and `other`, which shares slabs but no chunks with them.
-async fn family(world: &SimWorld, copies: usize, on: &[&str]) -> (TestPool, Arc<EventList>) {
+pub(super) async fn family(
+    world: &SimWorld,
+    copies: usize,
+    on: &[&str],
+) -> (TestPool, Arc<EventList>) {
     let (pool, events) = thin_pool(world, &[64, 64, 64]).await;
     let base = pool
         .volume_create(thin("base", 8, copies, on))
@@ -25,7 +29,7 @@ async fn family(world: &SimWorld, copies: usize, on: &[&str]) -> (TestPool, Arc<
     (pool, events)
 }
 
-async fn check_family(pool: &TestPool) {
+pub(super) async fn check_family(pool: &TestPool) {
     let (base, clone) = (pool.volume("base").unwrap(), pool.volume("clone").unwrap());
     assert_holds(&base, 0..3, 3).await;
     assert_holds(&base, 3..40, 1).await;
@@ -231,6 +235,89 @@ fn sparse_slabs_return_their_space() {
         );
         for chunk in 0..160 {
             assert_holds(&v, chunk..chunk + 1, u64::from(chunk % 10 == 0)).await;
+        }
+    });
+}
+
+#[test]
+fn a_clone_has_the_job_of_its_family_from_the_start() {
+    let world = SimWorld::seeded(5750);
+    let world = world.run(async {
+        let (pool, _) = family(&world, 1, &["d0"]).await;
+        let job = pool
+            .jobs()
+            .migrate("base", to(&["d1"], Some(MIB)))
+            .await
+            .unwrap();
+        pool.jobs()
+            .control("base", JobControl::Pause)
+            .await
+            .unwrap();
+        world.clock().sleep(ms(1000)).await;
+        clone_of(&pool, "base", "s", "late").await;
+        assert_eq!(job_of(&pool, "late").await.map(|it| it.id), Some(job.id));
+        world.after(block::simulation::Stop::PowerCut, 1)
+    });
+    world.run(async {
+        let (pool, _) = restart(&world, &[0, 1, 2]).await;
+        let refused = pool.moves().convert("late", Convert::Thick, None).await;
+        assert!(
+            matches!(refused, Err(PoolError::Job(JobError::Busy { .. }))),
+            "{refused:?}"
+        );
+        // It is the last volume of the family that has the job.
+        pool.volume_delete("clone").await.unwrap();
+        pool.jobs()
+            .control("late", JobControl::Resume)
+            .await
+            .unwrap();
+        pool.volume_delete_with("base", true).await.unwrap();
+        jobs_end(&world, &pool).await;
+        assert_eq!(copies_of(&pool, "late").await, ["d1"]);
+        pool.moves()
+            .convert("late", Convert::Thick, None)
+            .await
+            .unwrap();
+        jobs_end(&world, &pool).await;
+        let late = pool.volume("late").unwrap();
+        assert!(late.record().thin.is_none() && late.record().resume.is_empty());
+        assert_holds(&late, 0..40, 1).await;
+        delete_all(&world, &pool).await;
+    });
+}
+
+/// The survey holds the pool's lock while it commits the deletion of an empty slab. A chunk that went there meanwhile would be lost.
+#[test]
+fn a_slab_that_was_being_emptied_takes_no_chunk_during_a_commit() {
+    let world = SimWorld::seeded(5760);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[32]).await;
+        let v = pool.volume_create(thin("v", 4, 1, &[])).await.unwrap();
+        put(&v, 0..36, 1).await;
+        v.unmap_as(6 * CHUNK, 24 * CHUNK, volume::Writer::Patient)
+            .await
+            .unwrap();
+        world.clock().sleep(ms(5000)).await;
+        world.hard_disk(0, MIB);
+        let sealed = || {
+            pool.thin()
+                .slabs()
+                .into_iter()
+                .find(|it| it.is_sealed && !it.branches.is_empty())
+        };
+        until(&world, 60, "a slab is being emptied", || sealed().is_some()).await;
+        let (job, number) = (pool.jobs().list().await[0].id, sealed().unwrap().number);
+        let is_sealed = || pool.thin().map().slab(number).is_none_or(|it| it.is_sealed);
+        let commit = pool.inner.lock().await;
+        let job = pool.engine.job(job).unwrap();
+        job.cancel();
+        world.clock().sleep(ms(4000)).await;
+        assert!(is_sealed());
+        drop(commit);
+        job.gone().await;
+        assert!(sealed().is_none());
+        for chunks in [0..6, 30..36] {
+            assert_holds(&v, chunks, 1).await;
         }
     });
 }
