@@ -118,6 +118,7 @@ fn checksums_do_not_outlive_a_time_without_them() {
                     .jobs()
                     .remove_mirror("v", WhichPlex::Any)
                     .await
+                    .map(drop)
                     .unwrap(),
                 false => verify_regularly(&case.pool, "v", None).await,
             }
