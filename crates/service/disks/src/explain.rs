@@ -59,9 +59,11 @@ fn code(error: &PoolError) -> Option<Code> {
         E::OverQuota { .. } => Code::OverQuota,
         E::TenantInUse { .. } => Code::InUse,
         E::NotLarger { .. } => Code::NotLarger,
-        E::DeviceInUse { .. } | E::QuorumDevice { .. } | E::OtherPool { .. } | E::Served { .. } => {
-            Code::InUse
-        }
+        E::DeviceInUse { .. }
+        | E::UnreclaimedSlabs { .. }
+        | E::QuorumDevice { .. }
+        | E::OtherPool { .. }
+        | E::Served { .. } => Code::InUse,
         E::UnderWay { .. } | E::KeysBusy { .. } | E::Growing { .. } => Code::TryAgain,
         E::Job(JobError::Busy { .. } | JobError::Resync { .. } | JobError::StillBusy { .. }) => {
             Code::TryAgain

@@ -400,10 +400,13 @@ impl<D: BlockDevice> ConfigStore<D> {
                     self.config.branches.insert(record.number, record);
                 }
                 Change::Remove(uuid) => {
-                    self.config.branches.retain(|_, it| it.uuid != uuid);
-                    self.config.devices.remove(&uuid);
-                    self.config.volumes.remove(&uuid);
-                    self.config.documents.remove(&uuid);
+                    let config = &mut self.config;
+                    if config.volumes.remove(&uuid).is_none()
+                        && config.devices.remove(&uuid).is_none()
+                        && config.documents.remove(&uuid).is_none()
+                    {
+                        config.branches.retain(|_, it| it.uuid != uuid);
+                    }
                 }
             }
         }

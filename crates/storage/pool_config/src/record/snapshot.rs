@@ -6,8 +6,8 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::VolumeRecord;
 use super::hidden::StoreKind;
+use super::{RolledBack, VolumeRecord};
 
 /// Whether a snapshot can be read, and if not, why. All words have one length, so that a full configuration can record a loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,6 +89,11 @@ impl SnapshotRecord {
     /// Whether it can be read.
     pub fn is_good(&self) -> bool {
         self.state == SnapshotState::Good
+    }
+
+    /// Whether a snapshot of a thin volume is never given up for lack of room. It then counts towards its tenant's quota.
+    pub fn is_pinned(&self) -> bool {
+        self.reserved || self.held || self.readers.values().any(|it| *it == Reader::Clone)
     }
 }
 
@@ -251,6 +256,17 @@ impl VolumeRecord {
             .filter(|origin| origin.zeroes_from.is_some())
         {
             (origin.has_map, origin.went_back) = (false, true);
+        }
+    }
+
+    /// [`VolumeRecord::distrust_stores`] for a volume that waits for an operator because of `hold`. The snapshots of a thin
+    /// volume stay unless the configuration is in doubt: their data is in slabs, and they are lost with those.
+    pub fn distrust_stores_for(&mut self, hold: &RolledBack) {
+        let are_elsewhere = self.thin.is_some() && !hold.configuration && !hold.diverged;
+        let kept = are_elsewhere.then(|| self.snapshots.clone());
+        self.distrust_stores();
+        if let Some(snapshots) = kept {
+            self.snapshots = snapshots;
         }
     }
 

@@ -218,7 +218,7 @@ impl<D: BlockDevice> Pool<D> {
         let of_tenant = super::tenants::give_lun(inner.config()?, &mut record, wanted, &luns_held)?;
         let branch = self
             .thin()
-            .give_branch(inner.config()?, &mut pool, &mut record, source)?;
+            .give_branch(&inner, &mut pool, &mut record, source)?;
         let mut changes = vec![Change::Pool(pool), Change::Volume(Box::new(record.clone()))];
         changes.extend(branch.map(Change::Branch));
         changes.extend(of_tenant);

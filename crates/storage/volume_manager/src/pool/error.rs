@@ -248,12 +248,29 @@ pub enum PoolError {
         missing: String,
     },
     /// A device that volumes use.
-    #[error("device {name} is in use by {volumes}; delete them or move them first")]
+    #[error(
+        "device {name} is in use by {volumes}; {}",
+        match .is_last {
+            true => "it is the last device for data, so delete them first".to_owned(),
+            false => format!("first move them with `ringfence device evacuate {name}`, or delete them"),
+        }
+    )]
     DeviceInUse {
         /// The device.
         name: String,
         /// The volumes.
         volumes: String,
+        /// No other device could take them.
+        is_last: bool,
+    },
+    /// A device with slabs that no volume reads, which a recovered pool keeps.
+    #[error(
+        "device {name} has slabs that no volume reads, and the pool keeps them since its recovery; see `ringfence pool reclaim \
+         --help`"
+    )]
+    UnreclaimedSlabs {
+        /// The device.
+        name: String,
     },
     /// An operation in progress is in the way. It ends by itself.
     #[error("{what}; try again shortly")]
@@ -519,6 +536,7 @@ impl PoolError {
             | PoolError::MixedPools { .. }
             | PoolError::Diverged { .. }
             | PoolError::DeviceInUse { .. }
+            | PoolError::UnreclaimedSlabs { .. }
             | PoolError::UnderWay { .. }
             | PoolError::QuorumDevice { .. }
             | PoolError::DeviceMissing { .. }

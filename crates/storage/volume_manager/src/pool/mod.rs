@@ -50,6 +50,7 @@ mod table;
 mod tenants;
 pub mod thin;
 mod thin_copies;
+mod totals;
 mod verdict;
 mod volumes;
 mod zeroing;
@@ -132,6 +133,7 @@ impl<D> Default for Inner<D> {
             quorum_regions: BTreeMap::new(),
             held: plan::Held::default(),
             tally: capacity::LastTally::default(),
+            totals: totals::RunningTotals::default(),
         }
     }
 }
@@ -155,6 +157,8 @@ struct Inner<D> {
     held: plan::Held,
     /// The sums for the report of space.
     tally: capacity::LastTally,
+    /// The sums that each new volume needs.
+    totals: totals::RunningTotals,
 }
 
 impl<D: BlockDevice> Inner<D> {
@@ -176,8 +180,12 @@ impl<D: BlockDevice> Inner<D> {
             names.follow(store.config(), &changes);
             names
         });
+        let has_totals = self.totals.begin(store, &changes);
         store.commit(changes).await?;
         self.names = names;
+        if has_totals {
+            self.totals.end(store);
+        }
         Ok(())
     }
 

@@ -264,6 +264,7 @@ impl<D: BlockDevice> Pool<D> {
         inner.config = Some(config);
         inner.space.forget();
         inner.names = None;
+        inner.totals.forget();
         self.servers().count_voters(inner);
         self.update_volumes(|table| {
             for volume in volumes {
@@ -300,6 +301,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         inner.space.forget();
         inner.names = None;
+        inner.totals.forget();
         self.thin().follow(config.config());
         let mut known = VolumeTable::default();
         let mut deleted = Vec::new();

@@ -22,7 +22,7 @@ const TENANTS: DocumentKind<TenantRecord> = DocumentKind::new(TENANT_KIND);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TenantUsage {
     /// All copies of its volumes and of their snapshot stores, with the room that is kept for clones. A thin volume and each of
-    /// its reserved or held snapshots count with their whole size.
+    /// its [pinned](pool_config::SnapshotRecord::is_pinned) snapshots count with their whole size.
     pub bytes: u64,
     /// Its volumes, without mailboxes.
     pub volumes: u32,
@@ -72,10 +72,10 @@ fn snapshots_owner(record: &VolumeRecord) -> Option<Uuid> {
     (store.kind == StoreKind::Snapshots).then_some(store.owner)
 }
 
-/// The sizes of a volume's thin snapshots that are reserved or held. A full pool never gives those up.
+/// The sizes of a volume's thin snapshots that are never given up for lack of room.
 fn kept_snapshot_bytes(record: &VolumeRecord) -> u64 {
     let thin = record.good_snapshots().filter(|it| it.branch.is_some());
-    let kept = thin.filter(|it| it.reserved || it.held);
+    let kept = thin.filter(|it| it.is_pinned());
     kept.fold(0, |sum, it| sum.saturating_add(it.size_bytes))
 }
 
@@ -287,6 +287,18 @@ impl<D: BlockDevice> Tenants<'_, D> {
         all
     }
 
+    /// What one volume or store counts towards its tenant's quota.
+    pub(super) fn counted_bytes(self, record: &VolumeRecord) -> u64 {
+        let mut usage = TenantUsage::default();
+        self.add_usage(&mut usage, record);
+        usage.bytes
+    }
+
+    /// The quota of a tenant.
+    pub(super) fn quota_of(self, inner: &Inner<D>, tenant: &str) -> Result<u64, PoolError> {
+        Ok(find(inner.config()?, tenant)?.1.quota_bytes)
+    }
+
     fn add_usage(self, usage: &mut TenantUsage, record: &VolumeRecord) {
         let kept_bytes = match (snapshots_owner(record), record.tenancy) {
             (Some(owner), _) => {
@@ -331,10 +343,7 @@ impl<D: BlockDevice> Tenants<'_, D> {
         let Some(name) = iscsi_name::tenant::of(volume) else {
             return Ok(());
         };
-        let (used, quota) = (
-            self.usage_of(name).bytes,
-            find(inner.config()?, name)?.1.quota_bytes,
-        );
+        let (used, quota) = (self.usage_of(name).bytes, self.quota_of(inner, name)?);
         match used.saturating_add(bytes) > quota {
             true => Err(PoolError::OverQuota {
                 tenant: name.to_owned(),
@@ -344,7 +353,7 @@ impl<D: BlockDevice> Tenants<'_, D> {
         }
     }
 
-    /// Refuses changed records whose newly reserved or held thin snapshots are beyond their tenant's quota.
+    /// Refuses changed records whose newly pinned thin snapshots are beyond their tenant's quota.
     pub(super) fn check_reservations(
         self,
         inner: &Inner<D>,

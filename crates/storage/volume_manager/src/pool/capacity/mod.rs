@@ -13,6 +13,7 @@ use super::PoolError;
 use super::parts::Capacity;
 
 pub use promise::Overcommitted;
+pub(super) use promise::promised_bytes;
 pub use report::{CopiesRoom, GroupSpace, SpaceReport, UnusableSlab};
 pub(super) use tally::LastTally;
 pub use tally::SlabUsers;

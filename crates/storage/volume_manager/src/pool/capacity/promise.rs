@@ -78,7 +78,7 @@ pub(super) fn copies(record: &VolumeRecord) -> u64 {
 }
 
 /// What a volume and its reserved snapshots would take if they were full.
-pub(super) fn promised_bytes(record: &VolumeRecord) -> u64 {
+pub(in crate::pool) fn promised_bytes(record: &VolumeRecord) -> u64 {
     if record.store.is_some() || record.is_view() {
         return 0;
     }
@@ -127,7 +127,7 @@ impl<D: BlockDevice> Capacity<'_, D> {
     }
 
     /// Refuses new or changed records that raise what is promised beyond the limit. A pool without thin volumes has no limit but
-    /// its space. Only a change that promises more visits the other volumes.
+    /// its space.
     pub(in crate::pool) fn check(
         self,
         inner: &Inner<D>,
@@ -143,10 +143,14 @@ impl<D: BlockDevice> Capacity<'_, D> {
         }
         let before = sum(records.iter().filter_map(|it| config.volumes.get(&it.uuid)));
         let after = sum(records.iter().copied());
-        if after <= before || !adds_thin && !config.volumes.values().any(is_thin) {
+        if after <= before {
             return Ok(());
         }
-        let promised = sum(config.volumes.values()) + (after - before);
+        let totals = inner.totals()?;
+        if !adds_thin && totals.thin_volumes == 0 {
+            return Ok(());
+        }
+        let promised = totals.promised_bytes + (after - before);
         let promised_bytes = u64::try_from(promised).unwrap_or(u64::MAX);
         Ok(Overcommitted::check(
             promised_bytes,

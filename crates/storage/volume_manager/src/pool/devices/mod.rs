@@ -9,6 +9,7 @@ mod rollback;
 mod signature;
 mod states;
 mod usage;
+mod uses;
 mod witness;
 
 use std::sync::Arc;
@@ -16,7 +17,6 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::pool::documents::documents_on;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::parts::Devices;
 use crate::pool::space::users;
@@ -41,6 +41,7 @@ pub(super) use rollback::not_served;
 pub use signature::{Ends, PROBE_BYTES, recognise};
 pub use states::DeviceState;
 pub use usage::DeviceUsage;
+use uses::{slabs_on, uses};
 pub use witness::WITNESS_BYTES;
 
 /// How long a removal waits for space on the device to be freed.
@@ -267,35 +268,41 @@ impl<D: BlockDevice> Devices<'_, D> {
             .find(|device| device.name == name)
             .map(|device| device.uuid)
             .ok_or_else(no_such)?;
+        let mut rest = config.devices.values().filter(|other| other.uuid != uuid);
+        let is_last = !rest.any(|other| other.role == DeviceRole::Data);
         let uses = uses(config, uuid);
         if !uses.is_empty() {
             return Err(PoolError::DeviceInUse {
                 name: name.into(),
                 volumes: uses.join(", "),
+                is_last,
             });
         }
-        if inner.space.is_held_on(uuid) {
+        let has_slabs = slabs_on(config, uuid).next().is_some();
+        if has_slabs && config.pool.reclaim_held {
+            return Err(PoolError::UnreclaimedSlabs { name: name.into() });
+        }
+        if has_slabs || inner.space.is_held_on(uuid) {
             return Err(PoolError::UnderWay {
                 what: format!(
                     "space on device {name} is still being freed, or a volume is being created there"
                 ),
             });
         }
-        let rest = config.devices.values().filter(|other| other.uuid != uuid);
         let documents: Vec<String> = config
             .documents
             .values()
             .filter(|record| !RepairRecord::is_document(record))
             .map(|record| format!("{} {}", record.kind, record.name))
             .collect();
-        let ends = !rest.clone().any(|other| other.role == DeviceRole::Data);
-        if ends && !documents.is_empty() {
+        if is_last && !documents.is_empty() {
             return Err(PoolError::DeviceInUse {
                 name: name.into(),
                 volumes: documents.join(", "),
+                is_last,
             });
         }
-        let erased: Vec<Uuid> = if rest.clone().any(|other| other.role == DeviceRole::Data) {
+        let erased: Vec<Uuid> = if !is_last {
             match store.members().contains(&uuid) {
                 true => {
                     store
@@ -342,7 +349,7 @@ impl<D: BlockDevice> Devices<'_, D> {
             config.devices.values().partition(|it| it.name == name);
         let can_go = |it: &&DeviceRecord| {
             uses(config, it.uuid).is_empty()
-                && !inner.space.is_held_on(it.uuid)
+                && !inner.is_being_freed(config, it.uuid)
                 && rest.iter().any(|other| other.role == DeviceRole::Data)
         };
         let Some(record) = found
@@ -378,7 +385,7 @@ impl<D: BlockDevice> Devices<'_, D> {
             let Some(record) = devices.find(|device| device.name == name) else {
                 return;
             };
-            if !uses(config, record.uuid).is_empty() || !inner.space.is_held_on(record.uuid) {
+            if !uses(config, record.uuid).is_empty() || !inner.is_being_freed(config, record.uuid) {
                 return;
             }
             drop(inner);
@@ -513,35 +520,11 @@ async fn prepare<D: BlockDevice>(
     Ok(())
 }
 
-/// The users of a device: each volume, and which of its parts are there.
-fn uses(config: &Config, device: Uuid) -> Vec<String> {
-    let mut uses: Vec<String> = config
-        .volumes
-        .values()
-        .filter_map(|volume| {
-            let columns = volume.plexes.iter().flat_map(|plex| &plex.columns);
-            let data = columns.flat_map(|column| &column.extents);
-            let mut what = Vec::new();
-            if data.clone().any(|extent| extent.device == device) {
-                what.push("data");
-            }
-            if volume.plexes.iter().any(|plex| plex.log.device == device) {
-                what.push("log");
-            }
-            if volume.keys.iter().any(|keys| keys.extent.device == device) {
-                what.push("keys");
-            }
-            (!what.is_empty()).then(|| format!("{} ({})", volume.name, what.join(", ")))
-        })
-        .collect();
-    uses.sort();
-    uses.splice(0..0, documents_on(config, device));
-    let more = uses.len().saturating_sub(8);
-    if more > 0 {
-        uses.truncate(8);
-        uses.push(format!("{more} more"));
+impl<D> Inner<D> {
+    /// Whether space on a device that no volume uses has yet to be freed.
+    fn is_being_freed(&self, config: &Config, device: Uuid) -> bool {
+        self.space.is_held_on(device) || slabs_on(config, device).next().is_some()
     }
-    uses
 }
 
 pub(super) fn info<D: BlockDevice>(inner: &Inner<D>, uuid: Uuid) -> Option<DeviceInfo> {

@@ -397,8 +397,8 @@ async fn consequences<D: BlockDevice>(
                 distrust_plexes(&mut record, devices, older).await?;
                 let (fate, replicas) = keys_fate(&record, devices, older).await?;
                 record.keys_doubtful |= fate == KeysFate::Doubt && record.store.is_none();
-                if record.rolled_back.is_some() {
-                    record.distrust_stores();
+                if let Some(hold) = record.rolled_back.clone() {
+                    record.distrust_stores_for(&hold);
                 }
                 Ok::<_, PoolError>((Some(record).filter(|record| record != *before), replicas))
             })

@@ -88,6 +88,18 @@ pub enum JobError {
         /// The ranges, for people.
         ranges: String,
     },
+    /// A device is to be emptied, and a slab on it cannot be read.
+    #[error(
+        "{slab} cannot be read, so it cannot leave device {device}: {advice}; then repeat the command"
+    )]
+    UnmovableSlab {
+        /// The slab.
+        slab: String,
+        /// The device.
+        device: String,
+        /// Its volumes, and what to do.
+        advice: String,
+    },
     /// No plex of that description.
     #[error("volume {volume} has no copy {which}; `ringfence volume show {volume}` lists them")]
     NoSuchPlex {
@@ -307,6 +319,7 @@ impl JobError {
             | JobError::Stopping { .. }
             | JobError::LastCopy { .. }
             | JobError::OnlyOnDead { .. }
+            | JobError::UnmovableSlab { .. }
             | JobError::TooManyPlexes { .. }
             | JobError::Changed { .. }
             | JobError::InService { .. }
@@ -332,9 +345,6 @@ impl JobError {
 
 /// The advice for deleting a volume. A store is deleted together with what it holds.
 fn how_to_delete(volume: &str) -> String {
-    if StoreKind::slab_in_name(volume).is_some() {
-        return "delete the thin volumes that use it, or give it up (`ringfence volume accept-older-data VOLUME --without-lost-slabs`)".into();
-    }
     match StoreKind::in_name(volume) {
         Some((owner, StoreKind::Snapshots)) => {
             format!("delete all snapshots of volume {owner} (`ringfence snapshot list {owner}`)")
@@ -344,9 +354,6 @@ fn how_to_delete(volume: &str) -> String {
             format!(
                 "drop the checksums of volume {owner} (`ringfence volume set {owner} --verify-every never`)"
             )
-        }
-        None if StoreKind::slab_in_name(volume).is_some() => {
-            "delete the thin volumes that `ringfence volume list` shows as failed".to_owned()
         }
         Some((_, StoreKind::Slab)) | None => {
             format!("delete the volume (`ringfence volume delete {volume}`)")

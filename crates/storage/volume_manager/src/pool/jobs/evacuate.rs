@@ -121,6 +121,12 @@ impl<D: BlockDevice> Devices<'_, D> {
                 record.extents().any(|extent| extent.device == from)
             })
             .collect();
+        // Giving a slab up keeps its volumes, so that advice comes before the one to delete them.
+        let mut slabs = volumes.iter().filter(|it| it.key().is_slab());
+        if let Some(slab) = slabs.find(|it| it.fault().is_some()) {
+            let device = self.pool.device_view().await.name(from);
+            return Err(self.pool.thin().unmovable_slab_error(slab.lun(), device));
+        }
         let not_served: Vec<String> = volumes
             .iter()
             .filter(|volume| volume.fault().is_some())
@@ -152,11 +158,14 @@ impl<D: BlockDevice> Devices<'_, D> {
                 .collect();
             if let Some(ranges) = self.pool.jobs().indispensable(volume, record, &attached) {
                 let devices = &inner.config()?.devices;
+                let device = devices.get(&from).map(|it| it.name.clone());
+                let device = device.unwrap_or_default();
+                if record.is_slab() {
+                    return Err(self.pool.thin().unmovable_slab_error(record.lun, device));
+                }
                 return Err(JobError::OnlyOnDead {
                     volume: record.name.clone(),
-                    device: devices
-                        .get(&from)
-                        .map_or_else(String::new, |d| d.name.clone()),
+                    device,
                     ranges: ByteRange::list(&ranges),
                 }
                 .into());

@@ -194,8 +194,8 @@ impl<D: BlockDevice> Upkeep<'_, D> {
         match done {
             Ok(true) => {
                 known.keys.forget_failures();
-                if snapshot.machines.exist() {
-                    // Between two steps the keys may depend on two servers.
+                if snapshot.machines.exist() || volume.record().keys.len() == 2 {
+                    // Between two steps the keys may depend on both of two servers, or of two disks.
                     known.keys.check_now();
                 }
             }

@@ -136,7 +136,9 @@ impl<D: BlockDevice> Snapshots<'_, D> {
                     .into(),
                     error => error,
                 })?;
-                // The room that is kept counts, and is not checked again until the clone is filled.
+            }
+            if new.reader == Reader::Clone {
+                // The room or the thin snapshot that is kept counts, and is not checked again until the clone is filled.
                 self.pool.tenants().check_requested_quota(
                     &*self.pool.settled().await?,
                     &request.name,

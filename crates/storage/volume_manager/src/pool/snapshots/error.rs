@@ -55,6 +55,14 @@ pub enum SnapshotError {
         /// The name.
         name: String,
     },
+    /// The name is that of a slab.
+    #[error("{name} holds chunks of thin volumes, and the pool looks after it; {advice}")]
+    IsSlab {
+        /// The name.
+        name: String,
+        /// Which volumes to name instead.
+        advice: String,
+    },
     /// A volume with snapshots is not deleted.
     #[error(
         "volume {volume} has snapshots ({count}); delete them first, see `ringfence snapshot list {volume}`, or delete them with \
@@ -218,6 +226,7 @@ impl SnapshotError {
             | Self::TooMany { .. }
             | Self::TooLarge { .. }
             | Self::IsStore { .. }
+            | Self::IsSlab { .. }
             | Self::VolumeHasSnapshots { .. }
             | Self::StillNeeded { .. }
             | Self::RollingBack { .. }

@@ -203,10 +203,11 @@ impl<D: BlockDevice> Pool<D> {
     /// A volume by name, but no store: only the pool changes those.
     ///
     /// # Errors
-    /// [`PoolError::NoSuchVolume`], [`SnapshotError::IsStore`].
+    /// [`PoolError::NoSuchVolume`], [`SnapshotError::IsStore`], [`SnapshotError::IsSlab`].
     pub fn own_volume(&self, name: &str) -> Result<Arc<Volume<D>>, PoolError> {
         let volume = self.volume(name)?;
         match volume.is_store() {
+            true if volume.key().is_slab() => Err(self.thin().is_slab_error(volume.lun())),
             true => Err(SnapshotError::IsStore { name: name.into() }.into()),
             false => Ok(volume),
         }

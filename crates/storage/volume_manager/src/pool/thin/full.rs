@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::BlockDevice;
-use pool_config::{Reader, SnapshotRecord, SnapshotState, VolumeRecord};
+use pool_config::{SnapshotRecord, SnapshotState, VolumeRecord};
 use uuid::Uuid;
 use volume::Volume;
 use volume::thin::{Demand, FamilyUsage, SlabState};
@@ -46,16 +46,23 @@ pub struct Shortage {
     pub ended_ago: Option<Duration>,
 }
 
+/// Whether a thin snapshot counts in no quota, and no transfer or rollback needs it now.
+pub(super) fn is_free(record: &VolumeRecord, snapshot: &SnapshotRecord) -> bool {
+    let is_needed = record.restoring == Some(snapshot.uuid);
+    snapshot.is_good() && snapshot.branch.is_some() && !snapshot.is_pinned() && !is_needed
+}
+
 /// Whether a full pool may take a snapshot of this volume.
 fn is_expendable(record: &VolumeRecord, snapshot: &SnapshotRecord) -> bool {
-    let is_kept = snapshot.reserved || snapshot.held || snapshot.last_sent;
-    let is_needed = record.restoring == Some(snapshot.uuid)
-        || snapshot.readers.values().any(|it| *it == Reader::Clone);
-    snapshot.is_good() && snapshot.branch.is_some() && !is_kept && !is_needed
+    is_free(record, snapshot) && !snapshot.last_sent
 }
 
 /// Whether losing a snapshot frees a chunk. If none of its family does so alone, it is enough that they do together.
-fn is_worth_losing(usage: &FamilyUsage, snapshot: Uuid, expendable: &BTreeSet<Uuid>) -> bool {
+pub(super) fn is_worth_losing(
+    usage: &FamilyUsage,
+    snapshot: Uuid,
+    expendable: &BTreeSet<Uuid>,
+) -> bool {
     let Some(own) = usage.readers.get(&snapshot) else {
         return false;
     };
@@ -145,7 +152,9 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         let Some((volume, snapshot)) = self.choose_snapshot(group, &demands).await else {
             return Ok(());
         };
-        self.give_up(&volume, snapshot).await?;
+        let reason = "the pool was full, and a write to a thin volume needed its room";
+        self.give_up(&volume, snapshot, is_expendable, reason)
+            .await?;
         if let Some(waiting) = self.memory().shortages.get_mut(&group) {
             waiting.last_seen = self.pool.clock.now();
             waiting.last_loss = Some(waiting.last_seen);
@@ -230,19 +239,24 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         None
     }
 
-    /// Records a snapshot as lost, unless it was held or deleted meanwhile.
-    async fn give_up(self, volume: &Arc<Volume<D>>, snapshot: Uuid) -> Result<(), PoolError> {
+    /// Records a snapshot as lost, unless it was deleted meanwhile, or `may_go` no longer allows it.
+    pub(super) async fn give_up(
+        self,
+        volume: &Arc<Volume<D>>,
+        snapshot: Uuid,
+        may_go: fn(&VolumeRecord, &SnapshotRecord) -> bool,
+        reason: &str,
+    ) -> Result<(), PoolError> {
         let mut inner = self.pool.settled().await?;
         let mut lost = None;
         let edit = self.pool.edit(&inner, volume, |record| {
-            let is_it = |it: &SnapshotRecord| it.uuid == snapshot && is_expendable(record, it);
+            let is_it = |it: &SnapshotRecord| it.uuid == snapshot && may_go(record, it);
             if let Some(at) = record.snapshots.iter().position(is_it) {
                 record.snapshots[at].state = SnapshotState::NoRoom;
                 lost = Some(PoolEvent::SnapshotLost {
                     volume: record.name.clone(),
                     snapshot: record.snapshots[at].name.clone(),
-                    reason: "the pool was full, and a write to a thin volume needed its room"
-                        .into(),
+                    reason: reason.into(),
                 });
             }
             Ok(())

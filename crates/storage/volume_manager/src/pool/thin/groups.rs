@@ -21,7 +21,7 @@ pub(in crate::pool) struct Shape {
 
 impl Shape {
     /// The shape that a volume has when its job is done.
-    fn of(record: &VolumeRecord, chunk_bytes: u32) -> Self {
+    pub(super) fn of(record: &VolumeRecord, chunk_bytes: u32) -> Self {
         let (copies, layout, placement) = match record.relocation_goal() {
             Some(goal) => (goal.copies, layout_of(goal), &goal.placement),
             None => (

@@ -47,13 +47,15 @@ enum Task {
     Merge,
     /// Counts what the volumes and snapshots of changed families use.
     Measure,
+    /// Gives up snapshots of the tenants that have grown beyond their quota.
+    Quotas,
 }
 
 impl Task {
     /// The pause after a success.
     fn rest(self) -> Duration {
         match self {
-            Task::Survey | Task::Measure => TICK,
+            Task::Survey | Task::Measure | Task::Quotas => TICK,
             Task::Collect(_) | Task::Tidy(_) => Duration::from_millis(20),
             Task::Load(_) | Task::Supply(_) | Task::AddCopy(_) | Task::Merge => Duration::ZERO,
         }
@@ -207,6 +209,9 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
                 schedule.borrow_mut().supplied.clear();
                 thin.survey().await.inspect_err(|_| thin.ask_for_survey())
             });
+        }
+        if thin.has_quotas_to_watch() {
+            self.start(Task::Quotas, thin.enforce_quotas());
         }
         self.start(Task::Measure, async move {
             for branch in map.families_to_measure() {

@@ -25,7 +25,7 @@ use crate::pool::jobs::JobError;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::open::with_fault;
 use crate::pool::parts::ThinVolumes;
-use crate::pool::{Inner, PoolError};
+use crate::pool::{Inner, PoolError, SnapshotError};
 
 /// How long the I/O of a volume may take to end.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(20);
@@ -53,6 +53,14 @@ pub(super) fn why_unusable<D: BlockDevice>(slab: &Volume<D>) -> Option<String> {
         ),
         None => format!("{} is not available: {fault}", record.name),
     })
+}
+
+/// The first names of a list, for a message.
+fn some_of(names: &[String]) -> String {
+    match names.split_at_checked(8) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
 }
 
 /// The thin volumes whose present data is in any of these slabs.
@@ -121,6 +129,55 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
             is_reverted,
             advice,
         })
+    }
+
+    /// The names of the thin volumes that read a slab, in order.
+    fn names_of_readers(self, slab: u16) -> Vec<String> {
+        let readers = self.readers_of(&BTreeSet::from([slab]));
+        let mut names = Vec::from_iter(readers.iter().map(|it| it.record().name.clone()));
+        names.sort();
+        names
+    }
+
+    /// The refusal of a command that names a slab in place of a volume.
+    pub(in crate::pool) fn is_slab_error(self, slab: u16) -> PoolError {
+        let advice = match &self.names_of_readers(slab)[..] {
+            [] => "no volume reads it, and it is deleted when it is not needed".to_owned(),
+            names => format!("name one of its volumes instead: {}", some_of(names)),
+        };
+        let name = StoreKind::slab_name(slab);
+        SnapshotError::IsSlab { name, advice }.into()
+    }
+
+    /// The refusal to empty a device, because a slab on it cannot be read.
+    pub(in crate::pool) fn unmovable_slab_error(self, slab: u16, device: String) -> PoolError {
+        let names = self.names_of_readers(slab);
+        let is_reverted = self
+            .slab(slab)
+            .is_some_and(|it| it.record().rolled_back.is_some());
+        let advice = match names.first() {
+            None if self.is_reclaim_held() => {
+                "no volume reads it, so `ringfence pool reclaim` deletes it".to_owned()
+            }
+            None => "no volume reads it, so wait until the pool has deleted it".to_owned(),
+            Some(first) if is_reverted => format!(
+                "it has chunks of {}; put the right disk back, or serve the older data with `ringfence volume accept-older-data \
+                 {first}`",
+                some_of(&names)
+            ),
+            Some(first) => format!(
+                "it has chunks of {}; bring its devices back (`ringfence device list`), or if they are permanently lost, delete \
+                 those volumes or continue without these chunks (`ringfence volume accept-older-data {first} --without-lost-slabs`)",
+                some_of(&names)
+            ),
+        };
+        let slab = StoreKind::slab_name(slab);
+        JobError::UnmovableSlab {
+            slab,
+            device,
+            advice,
+        }
+        .into()
     }
 
     /// The thin volumes whose data would stop without these slabs.

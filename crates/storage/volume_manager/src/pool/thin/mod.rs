@@ -10,6 +10,7 @@
 //! | `supply`, `sizes` | adding slabs, and listing them in branches |
 //! | `survey`, `merge` | removing slabs and branches that are no longer needed |
 //! | `full` | what happens when no slab can be added |
+//! | `quota` | snapshots of a tenant that stores more than its quota |
 //! | `loss`, `own_copies` | slabs that are lost or reverted, and a volume's own copies that are lost |
 //! | `recovery` | a configuration that may be older than the slabs |
 
@@ -20,6 +21,7 @@ mod keeper;
 mod loss;
 mod merge;
 mod own_copies;
+mod quota;
 mod recovery;
 mod sizes;
 mod supply;
@@ -81,6 +83,7 @@ struct Memory {
     /// Held while a group is supplied with slabs.
     turns: BTreeMap<Uuid, Arc<async_lock::Mutex<()>>>,
     shortages: BTreeMap<Uuid, full::Waiting>,
+    levels: quota::Levels,
     /// How many surveys there have been.
     #[cfg(test)]
     surveys: u64,

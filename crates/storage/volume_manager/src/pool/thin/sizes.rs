@@ -6,6 +6,8 @@ use crate::allocator::DATA_UNIT_BYTES;
 
 /// A slab takes at most a quarter of the room that is left, unless it would then be smaller than this.
 const TAIL_BYTES: u64 = 8 << 20;
+/// A slab of a tenant is at most one of so many shares of its quota.
+const QUOTA_SHARES: u64 = 16;
 /// The most that slabs leave free on one device.
 const MOST_SPARE_BYTES: u64 = 1 << 30;
 
@@ -40,6 +42,16 @@ impl ThinSizes {
         share
             .max(self.least_spare_bytes)
             .next_multiple_of(DATA_UNIT_BYTES)
+    }
+
+    /// The sizes for a group of a tenant. The free slots of a slab are of no use to others, so a slab is small beside the
+    /// tenant's quota for one copy. It still grows with its group, because a quota may have been lowered.
+    pub(super) fn within_quota(self, quota_bytes: u64, group_bytes: u64) -> Self {
+        let most_bytes = (quota_bytes.max(group_bytes) / QUOTA_SHARES).max(TAIL_BYTES);
+        ThinSizes {
+            most_slab_bytes: self.most_slab_bytes.min(most_bytes),
+            ..self
+        }
     }
 
     /// The sizes to try for the next slab of a group, the best first. Its slabs have `group_bytes`, and one copy has

@@ -15,7 +15,7 @@ use volume::thin::Geometry;
 use volume::thin::{SlabState, SlabUsage};
 
 use super::groups::Shape;
-use super::sizes::room_for_each;
+use super::sizes::{ThinSizes, room_for_each};
 use crate::allocator::DATA_UNIT_BYTES;
 use crate::pool::create::Purpose;
 use crate::pool::parts::ThinVolumes;
@@ -182,16 +182,25 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         if !is_urgent && (is_loading || is_paused) {
             return Ok(false);
         }
-        let (sizes, group_bytes) = (self.sizes(), all.iter().map(capacity_bytes).sum());
+        let (mut sizes, group_bytes) = (self.sizes(), all.iter().map(capacity_bytes).sum());
         let inner = self.pool.settled().await?;
         let free: u64 = self.open_slabs(&inner, group).iter().map(free_bytes).sum();
-        let is_due = |room_bytes| is_urgent || free < sizes.low_bytes(group_bytes, room_bytes);
-        if !is_due(u64::MAX) {
+        let is_due = |sizes: ThinSizes, room_bytes| {
+            is_urgent || free < sizes.low_bytes(group_bytes, room_bytes)
+        };
+        if !is_due(sizes, u64::MAX) {
             return Ok(false);
         }
-        let Some(room) = self.room(&inner, group)?.filter(|room| is_due(room.bytes)) else {
+        let Some(room) = self.room(&inner, group)? else {
             return Ok(false);
         };
+        if let Some(tenant) = &room.shape.tenant {
+            let quota_bytes = self.pool.tenants().quota_of(&inner, tenant)?;
+            sizes = sizes.within_quota(quota_bytes / room.copies as u64, group_bytes);
+        }
+        if !is_due(sizes, room.bytes) {
+            return Ok(false);
+        }
         drop(inner);
         // A linear slab can use room that a stripe cannot, and that is better than a write that fails.
         let mut layouts = vec![room.shape.layout, LayoutRequest::Linear];

@@ -10,6 +10,7 @@ use volume::thin::{SlabState, SlabUsage};
 
 use super::branches::Readers;
 use super::groups::group_of;
+use super::quota::tenants_with_free_snapshots;
 use super::supply::{capacity_bytes, free_bytes, is_open};
 use crate::pool::change::extents_of;
 use crate::pool::keeper::PendingFree;
@@ -28,6 +29,8 @@ pub(super) struct Found {
     pub(super) lacking_copies: BTreeSet<u16>,
     /// Branches that their only child can take over.
     pub(super) to_merge: BTreeSet<u32>,
+    /// Tenants that have snapshots which their quota does not count.
+    pub(super) with_free_snapshots: BTreeSet<String>,
 }
 
 /// What one commit removes.
@@ -178,6 +181,7 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
                 .filter(lacks_copies)
                 .map(|it| it.number)
                 .collect(),
+            with_free_snapshots: tenants_with_free_snapshots(config),
             ..Found::default()
         };
         let mut removal = Removal::default();

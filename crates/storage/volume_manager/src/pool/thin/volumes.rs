@@ -6,11 +6,12 @@ use block::BlockDevice;
 use pool_config::{
     BranchRecord, Config, Point, PoolRecord, Source, THIN_CHUNK_SIZES, ThinRecord, VolumeRecord,
 };
+use pool_device::fresh_uuid::fresh_uuid;
 use uuid::Uuid;
 use volume::Volume;
 
 use super::groups::Shape;
-use super::{group_for, new_branch};
+use super::new_branch;
 use crate::pool::parts::ThinVolumes;
 use crate::pool::volumes::padding_of;
 use crate::pool::{CreateVolume, Inner, PoolError};
@@ -86,7 +87,7 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
     /// that snapshot. Returns `None` for a thick volume.
     pub(in crate::pool) fn give_branch(
         self,
-        config: &Config,
+        inner: &Inner<D>,
         pool: &mut PoolRecord,
         record: &mut VolumeRecord,
         source: Option<Source>,
@@ -97,7 +98,7 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         let mut parent = None;
         if let Some(source) = source {
             let (point, of_source) =
-                fork_of(config, source).ok_or_else(|| PoolError::UnderWay {
+                fork_of(inner.config()?, source).ok_or_else(|| PoolError::UnderWay {
                     what: format!(
                         "the snapshot for volume {} was deleted or lost meanwhile",
                         record.name
@@ -112,7 +113,11 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
                 ..of_source
             };
         } else {
-            thin.group = group_for(config, record, thin.chunk_bytes);
+            let shape = Shape::of(record, thin.chunk_bytes);
+            thin.group = inner
+                .totals()?
+                .group_with(&shape)
+                .unwrap_or_else(fresh_uuid);
         }
         check_chunks(record.size_bytes, thin.chunk_bytes)?;
         let branch = new_branch(pool, parent, thin.chunk_bytes)?;

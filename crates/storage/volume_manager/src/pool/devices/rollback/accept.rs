@@ -13,7 +13,7 @@ use crate::pool::jobs::JobError;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::open::map_of;
 use crate::pool::recover_pool::trust_only;
-use crate::pool::{Inner, Pool, PoolError, SnapshotError};
+use crate::pool::{Inner, Pool, PoolError};
 use block::BlockDevice;
 use pool_config::{Change, Plex, PlexState, RolledBack, VolumeRecord};
 use volume::Volume;
@@ -37,7 +37,7 @@ impl<D: BlockDevice> Pool<D> {
     ) -> Result<Arc<Volume<D>>, PoolError> {
         let volume = self.volume(name)?;
         if volume.key().is_slab() {
-            return Err(SnapshotError::IsStore { name: name.into() }.into());
+            return Err(self.thin().is_slab_error(volume.lun()));
         }
         let has_accepted = self.thin().accept_reverted_slabs(&volume, believe).await?;
         let volume = self.volume(name)?;
@@ -86,12 +86,7 @@ impl<D: BlockDevice> Pool<D> {
             }
             return Err(JobError::Nothing { what }.into());
         };
-        let snapshots = record.snapshots.clone();
-        record.distrust_stores();
-        if hold.slabs && hold.devices.is_empty() {
-            // Those that read the slabs are lost already.
-            record.snapshots = snapshots;
-        }
+        record.distrust_stores_for(&hold);
         if record.plexes.len() > 1 {
             record.forget_zeroed_chunks();
         }

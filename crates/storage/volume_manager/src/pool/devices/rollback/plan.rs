@@ -31,11 +31,16 @@ pub(super) fn keys_fate(trusted: usize, members: usize) -> KeysFate {
 /// The fault of a volume that waits for an operator. Devices are named by their UUIDs.
 pub(in crate::pool) fn not_served(volume: &str, hold: &RolledBack) -> String {
     let devices: Vec<String> = hold.devices.iter().map(ToString::to_string).collect();
+    if StoreKind::slab_in_name(volume).is_some() {
+        return format!(
+            "{} went back to an older state; `ringfence health` names the volumes that read the slab, and the command that serves \
+             their older data",
+            devices.join(", ")
+        );
+    }
     // A map is accepted together with the decision about its volume's new space.
     let volume = match StoreKind::in_name(volume) {
         Some((owner, StoreKind::Zeroing)) => format!("{owner} --zero unmarked"),
-        // A slab is accepted together with a thin volume that reads it.
-        _ if StoreKind::slab_in_name(volume).is_some() => "VOLUME".to_owned(),
         _ => volume.to_owned(),
     };
     if hold.slabs && devices.is_empty() {

@@ -92,3 +92,65 @@ fn a_device_that_was_missing_at_the_start_makes_a_majority_again() {
         assert_eq!(found.unwrap(), next);
     });
 }
+
+/// Two copies of the keys need both of their disks, so that state must be short.
+#[test]
+fn what_was_created_while_one_of_three_disks_was_out_gets_three_copies_of_its_keys() {
+    for was_missing in [false, true] {
+        let world = SimWorld::seeded(907);
+        world.run(async {
+            let (mut pool, _) = pool(&world, &[64; 3]).await;
+            super::thin::prepare(&pool).await;
+            if was_missing {
+                pool.close().await.unwrap();
+                drop(pool);
+                pool = open(&world, &[0, 1]).await.0;
+                keep(&pool);
+            } else {
+                pool.devices().fail("d2").await.unwrap();
+            }
+            pool.volume_create(request("thick", 2, 2, &[]))
+                .await
+                .unwrap();
+            let thin = pool.volume_create(super::thin::thin("thin", 2, 2, &[]));
+            super::thin::put(&thin.await.unwrap(), 0..1, 1).await;
+            world.clock().sleep(Duration::from_secs(10)).await;
+            let copies = || {
+                let all = pool.volumes_and_stores().into_iter();
+                Vec::from_iter(all.map(|it| it.record().keys.len()))
+            };
+            assert_eq!(copies(), [1; 3]);
+
+            pool.devices()
+                .online("d2", source(&world, 2))
+                .await
+                .unwrap();
+            let thick = pool.volume("thick").unwrap();
+            let shortage = pool.keys_shortage_of(&thick).await.unwrap();
+            assert!(shortage.volumes.contains(&"thick".to_owned()));
+            let (began, mut with_two) = (world.time(), Duration::ZERO);
+            while copies() != [3; 3] {
+                assert!(
+                    world.time() - began < Duration::from_secs(10),
+                    "{:?}",
+                    copies()
+                );
+                let step = Duration::from_millis(10);
+                with_two += step * u32::from(copies().contains(&2));
+                world.clock().sleep(step).await;
+            }
+            assert!(with_two < Duration::from_secs(1), "{with_two:?}");
+            world.clock().sleep(Duration::from_secs(1)).await;
+            assert_eq!(pool.keys_shortage().await, None);
+            world.die(0);
+            for volume in pool.volumes() {
+                volume
+                    .private_region()
+                    .unwrap()
+                    .commit(&keys(1))
+                    .await
+                    .unwrap();
+            }
+        });
+    }
+}

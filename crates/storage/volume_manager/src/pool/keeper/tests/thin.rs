@@ -7,11 +7,14 @@ use pool_device::error::VolumeError;
 use super::*;
 use crate::pool::thin::ThinSizes;
 
+mod advice;
+mod check;
 mod crashes;
 mod full;
 mod life;
 mod loss;
 mod moves;
+mod tenants;
 
 const CHUNK: u64 = 64 << 10;
 

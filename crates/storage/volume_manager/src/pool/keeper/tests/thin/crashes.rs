@@ -1,6 +1,7 @@
 //! A power cut after every write to the disk.
 
 use super::*;
+use block::simulation::{Effect, Fault, Operations, Stop};
 
 /// Runs `story` on a pool that `setting` has prepared, and then `check` after each possible power cut, with the last mark.
 fn after_each_write(
@@ -128,4 +129,94 @@ fn a_merge_changes_no_data() {
         assert!(mark == 0 || config(pool).await.branches.len() == 1);
     };
     after_each_write(true, setting, story, check);
+}
+
+#[test]
+fn a_snapshot_is_recorded_as_lost_before_its_slots_are_reused() {
+    let setting = async |pool: &TestPool| {
+        let hold = async |held| {
+            let keep = crate::pool::KeepSnapshot {
+                held: Some(held),
+                ..Default::default()
+            };
+            let volumes = names(&["v"]);
+            pool.snapshots().keep(&volumes, "s", &keep).await.unwrap();
+        };
+        let v = pool.volume_create(thin("v", 4, 1, &[])).await.unwrap();
+        put(&v, 0..2, 1).await;
+        take_snapshot(pool, "v", "s", 0).await;
+        put(&v, 0..2, 2).await;
+        hold(true).await;
+        let hog = pool.volume_create(thin("hog", 1024, 1, &[])).await.unwrap();
+        super::full::fill_pool(&hog, 0).await;
+        hold(false).await;
+    };
+    let story = async |world: &SimWorld, pool: &TestPool| {
+        let v = pool.volume("v").unwrap();
+        put(&v, 2..3, 3).await;
+        world.mark(1);
+        put(&v, 3..4, 3).await;
+    };
+    let check = async |_: &SimWorld, pool: &TestPool, mark: u64| {
+        let (v, snapshot) = pool.snapshots().get("v", "s").unwrap();
+        assert!(mark == 0 || !snapshot.is_good());
+        for chunk in (0..2).filter(|_| snapshot.is_good()) {
+            let old = v.read_snapshot(snapshot.uuid, chunk * CHUNK, CHUNK as usize);
+            assert!(old.await.unwrap() == chunk_of(1));
+        }
+        assert_holds(&v, 0..2, 2).await;
+        let (read, data) = v.read(2 * CHUNK, aligned_buffer(2 * CHUNK as usize)).await;
+        read.unwrap();
+        let mut numbers = data.chunks(BLOCK as usize).map(number_of);
+        assert!(numbers.all(|it| it == 3 || it == 0), "after mark {mark}");
+        assert_holds(&v, 2..2 + mark, 3).await;
+        put(&v, 2..4, 4).await;
+    };
+    after_each_write(false, setting, story, check);
+}
+
+#[test]
+fn a_slab_stays_listed_while_its_entries_are_handed_to_an_heir() {
+    let world = SimWorld::seeded(5101);
+    let world = world.run(async {
+        let (pool, _) = thin_pool(&world, &[48]).await;
+        let v = pool.volume_create(thin("v", 4, 1, &[])).await.unwrap();
+        put(&v, 0..4, 1).await;
+        take_snapshot(&pool, "v", "s", 0).await;
+        let (parent, volumes) = (v.record().thin.unwrap().branch, names(&["v"]));
+        pool.snapshots()
+            .roll_back(&volumes, "s", None)
+            .await
+            .unwrap();
+        // As at the start of a migration, the slab no longer belongs to the group of its reader.
+        let regroup = pool.change_settings(&v, |record| {
+            record.thin.as_mut().unwrap().group = Uuid::from_u128(7);
+            Ok(())
+        });
+        regroup.await.unwrap();
+        world.clock().sleep(Duration::from_secs(3)).await;
+        let extent = pool.thin().slab(0).unwrap().record().plexes[0].columns[0].extents[0];
+        let geometry = volume::thin::Geometry::new(2 * MIB, CHUNK as u32, true).unwrap();
+        for table in geometry.table_offsets().map(|it| extent.offset_bytes + it) {
+            let hang = Fault::new(Effect::Hang(None)).on(Operations::CHANGES);
+            world.inject(0, hang.range(table..table + geometry.table_bytes()));
+        }
+        pool.snapshots().delete(&volumes, "s", false).await.unwrap();
+        until(&world, 5, "the table is written", || {
+            world.going_wrong(0) > 0
+        })
+        .await;
+        let surveys = pool.thin().surveys();
+        pool.volume_create(thin("w", 4, 1, &[])).await.unwrap();
+        pool.volume_delete("w").await.unwrap();
+        until(&world, 3, "a survey", || pool.thin().surveys() > surveys).await;
+        assert!(config(&pool).await.branches[&parent].slabs.contains(&0));
+        world.after(Stop::PowerCut, 1)
+    });
+    world.run(async {
+        let (pool, _) = restart(&world, &[0]).await;
+        world.clock().sleep(Duration::from_secs(10)).await;
+        assert_holds(&pool.volume("v").unwrap(), 0..4, 1).await;
+        assert_eq!(config(&pool).await.branches.len(), 1);
+    });
 }

@@ -6,7 +6,7 @@ use super::*;
 use crate::pool::KeepSnapshot;
 
 /// Writes new chunks from `first` on until one is refused, and returns that chunk.
-async fn fill_pool(volume: &Volume<SimDevice>, first: u64) -> u64 {
+pub(super) async fn fill_pool(volume: &Volume<SimDevice>, first: u64) -> u64 {
     let mut chunk = first;
     loop {
         match volume.write(chunk * CHUNK, chunk_of(9)).await {

@@ -8,6 +8,8 @@ use super::*;
 use crate::pool::{Lack, Recovery};
 use block::simulation::Stop;
 
+mod crashes;
+
 /// Volumes `a` and `b` share a slab on d0, and `c` has one on d1. The own copies of `a` and `b` are on other disks.
 async fn three_volumes(world: &SimWorld, pool: &TestPool) {
     for (disk, mib) in [(0, 64), (1, 64), (2, 64), (3, 128)] {
@@ -35,10 +37,21 @@ async fn three_volumes(world: &SimWorld, pool: &TestPool) {
     assert!(pool.thin().slab(0).unwrap().record().plexes[0].is_on(d0));
 }
 
-async fn with_three_volumes(world: &SimWorld) -> TestPool {
+pub(super) async fn with_three_volumes(world: &SimWorld) -> TestPool {
     let (pool, _) = start(world, &[], Counters::new()).await;
     three_volumes(world, &pool).await;
     pool
+}
+
+/// Kills the daemon, and damages both tables of the slab on d0.
+fn with_damaged_table(world: &SimWorld, pool: &TestPool) -> SimWorld {
+    let extent = pool.thin().slab(0).unwrap().record().plexes[0].columns[0].extents[0];
+    let after = world.after(Stop::Kill, 1);
+    let geometry = volume::thin::Geometry::new(2 * MIB, CHUNK as u32, true).unwrap();
+    for table in geometry.table_offsets() {
+        after.overwrite(0, extent.offset_bytes + table, &filled(666));
+    }
+    after
 }
 
 /// Checks that `a` and `b` have their keys and no data, and that `c` works. Returns the advice for `a`.
@@ -144,13 +157,10 @@ fn a_slab_that_is_lost_or_damaged_can_be_given_up_or_deleted_with_its_volumes() 
                 refusal,
                 Err(PoolError::Job(JobError::Nothing { .. }))
             ));
-            let extent = pool.thin().slab(0).unwrap().record().plexes[0].columns[0].extents[0];
-            let after = world.after(Stop::Kill, 1);
-            let geometry = volume::thin::Geometry::new(2 * MIB, CHUNK as u32, true).unwrap();
-            for table in geometry.table_offsets().filter(|_| is_damaged) {
-                after.overwrite(0, extent.offset_bytes + table, &filled(666));
+            match is_damaged {
+                true => with_damaged_table(&world, &pool),
+                false => world.after(Stop::Kill, 1),
             }
-            after
         });
         world.run(async {
             let disks = if is_damaged {
@@ -332,6 +342,39 @@ fn a_volume_whose_own_copy_is_lost_keeps_its_chunks_and_snapshots() {
             assert_eq!(pool.volume("b").unwrap().record().rolled_back, None);
         });
     }
+}
+
+#[test]
+fn a_volume_whose_own_copy_was_reverted_keeps_its_chunks_and_snapshots() {
+    let world = SimWorld::seeded(5313);
+    let world = world.run(async {
+        let pool = with_three_volumes(&world).await;
+        let a = pool.volume("a").unwrap();
+        a.write_atomic(0, chunk_of(4)).await.unwrap();
+        world.clock().sleep(2 * RECORDED).await;
+        let old = world.image(3);
+        put(&a, 0..2, 5).await;
+        take_snapshot(&pool, "a", "s", 0).await;
+        put(&a, 1..2, 6).await;
+        world.clock().sleep(2 * RECORDED).await;
+        let next = world.after(Stop::Kill, 1);
+        next.swap(3, old);
+        next
+    });
+    world.run(async {
+        // The second start finds the volume waiting already.
+        start(&world, &[0, 1, 2, 3], Counters::new()).await;
+        let next = world.after(Stop::Kill, 1);
+        let (pool, _) = start(&next, &[0, 1, 2, 3], Counters::new()).await;
+        let fault = pool.volume("a").unwrap().fault().unwrap();
+        assert!(fault.contains("accept-older-data a"), "{fault}");
+        let a = pool.volume_accept_rollback("a", None).await.unwrap();
+        assert_holds(&a, 1..2, 6).await;
+        for chunk in 0..2 {
+            let old = a.read_snapshot(a.record().snapshots[0].uuid, chunk * CHUNK, CHUNK as usize);
+            assert!(old.await.unwrap() == chunk_of(5));
+        }
+    });
 }
 
 #[test]

@@ -199,3 +199,42 @@ fn a_thin_clone_of_a_thick_snapshot_waits_in_a_full_pool_and_gives_up_no_snapsho
             .unwrap();
     });
 }
+
+#[test]
+fn a_clone_that_a_crash_has_left_without_its_map_is_served_once_there_is_room() {
+    use crate::pool::create::Purpose;
+    use pool_config::{OriginRecord, Source};
+
+    thin_case(&[40], &["d0"], async |case| {
+        case.take("s").await;
+        let origin = OriginRecord {
+            source: Some(Source {
+                volume: case.v.uuid(),
+                snapshot: uuid_of(&case.v, "s"),
+            }),
+            zeroes_from: None,
+            ..OriginRecord::zeroes(Uuid::from_u128(7), 0..2 * MIB)
+        };
+        let purpose = Purpose::Reader(Reader::Clone, origin);
+        let clone = case.pool.create(request("c", 2, 1, &[]), purpose).await;
+        let (clone, mut hogs) = (clone.unwrap(), Vec::new());
+        loop {
+            let hog = request(&format!("hog{}", hogs.len()), 1, 1, &[]);
+            match case.pool.volume_create(hog).await {
+                Ok(hog) => hogs.push(hog.record().name.clone()),
+                Err(PoolError::NoSpace { .. }) => break,
+                Err(error) => panic!("{error}"),
+            }
+        }
+        // The keeper takes over here, as it does after a restart.
+        case.pool.filling().start(&clone).await;
+        case.world.clock().sleep(Duration::from_secs(60)).await;
+        let trouble = case.pool.origin_status(&clone).unwrap().trouble.unwrap();
+        assert!(trouble.contains("no space"), "{trouble}");
+        for hog in &hogs[..2] {
+            case.pool.volume_delete(hog).await.unwrap();
+        }
+        case.until_complete(&clone).await;
+        assert_eq!(chunks(&clone).await, [1; 4]);
+    });
+}

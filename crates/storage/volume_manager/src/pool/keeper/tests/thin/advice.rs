@@ -1,0 +1,67 @@
+//! The advice of refusals that concern a slab is followed, and works.
+
+use pool_device::counter::Counters;
+
+use super::super::rolled_back::start;
+use super::loss::with_three_volumes;
+use super::*;
+use block::simulation::Stop;
+
+fn assert_says<T>(result: Result<T, PoolError>, parts: &[&str]) {
+    let text = result.map(drop).unwrap_err().to_string();
+    assert!(parts.iter().all(|part| text.contains(part)), "{text}");
+}
+
+#[test]
+fn a_device_with_a_slab_is_removed_after_its_evacuation_or_the_deletion_of_the_volumes() {
+    for is_evacuated in [true, false] {
+        let world = SimWorld::seeded(5400);
+        world.run(async {
+            let pool = with_three_volumes(&world).await;
+            let advice = "in use by a (chunks), b (chunks); first move them with `ringfence device evacuate d0`";
+            assert_says(pool.devices().remove("d0").await, &[advice]);
+            assert_says(pool.volume_delete("slab:0").await, &["instead: a, b"]);
+            assert_says(pool.volume_accept_rollback("slab:0", None).await, &["instead: a, b"]);
+            if is_evacuated {
+                pool.devices().evacuate("d0", None).await.unwrap();
+                let is_done = || pool.volumes_and_stores().iter().all(|it| is_whole(it));
+                until(&world, 60, "the jobs end", is_done).await;
+            } else {
+                pool.volume_delete("a").await.unwrap();
+                pool.volume_delete("b").await.unwrap();
+            }
+            pool.devices().remove("d0").await.unwrap();
+            assert_eq!(pool.thin().slab(0).is_some(), is_evacuated);
+            for volume in pool.volume("a").iter() {
+                assert_holds(volume, 0..2, 1).await;
+            }
+        });
+    }
+}
+
+#[test]
+fn a_lost_device_with_a_slab_is_evacuated_after_the_slab_is_given_up() {
+    for is_running in [true, false] {
+        let world = SimWorld::seeded(5401);
+        world.run(async {
+            let mut pool = with_three_volumes(&world).await;
+            if is_running {
+                let published = pool.inner.published();
+                let d0 = published.devices.values().find(|it| it.name() == "d0");
+                d0.unwrap().fail("it is gone");
+            } else {
+                let next = world.after(Stop::Kill, 1);
+                pool = start(&next, &[1, 2, 3], Counters::new()).await.0;
+            }
+            world.clock().sleep(Duration::from_secs(3)).await;
+            let advice = [
+                "chunks of a, b;",
+                "accept-older-data a --without-lost-slabs",
+            ];
+            assert_says(pool.devices().evacuate("d0", None).await, &advice);
+            pool.thin().give_up_lost_slabs("a").await.unwrap();
+            pool.volume_accept_rollback("a", None).await.unwrap();
+            pool.devices().evacuate("d0", None).await.unwrap();
+        });
+    }
+}

@@ -1,0 +1,142 @@
+//! Sums over all volumes that follow each commit, so that creating a volume need not visit the others.
+
+use std::collections::BTreeMap;
+
+use block::BlockDevice;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use pool_config::{Change, Config, ConfigStore, VolumeRecord};
+use uuid::Uuid;
+
+use super::capacity::promised_bytes;
+use super::thin::Shape;
+use super::{Inner, PoolError};
+
+/// The sums of one version of the configuration.
+#[derive(Debug, Default)]
+pub(super) struct Totals {
+    /// What all volumes and reserved snapshots would take if they were full.
+    pub(super) promised_bytes: u128,
+    pub(super) thin_volumes: usize,
+    /// How many volumes of each shape are in each group.
+    members: Vec<(Shape, Uuid, usize)>,
+}
+
+impl Totals {
+    /// A group that has a volume of this shape.
+    pub(super) fn group_with(&self, shape: &Shape) -> Option<Uuid> {
+        let alike = self.members.iter().filter(|(other, ..)| other == shape);
+        alike.map(|(_, group, _)| *group).min()
+    }
+
+    fn add(&mut self, record: &VolumeRecord) {
+        self.promised_bytes += u128::from(promised_bytes(record));
+        self.thin_volumes += usize::from(record.thin.is_some());
+        if let Some(at) = self.line_of(record) {
+            self.members[at].2 += 1;
+        }
+    }
+
+    fn remove(&mut self, record: &VolumeRecord) {
+        self.promised_bytes -= u128::from(promised_bytes(record));
+        self.thin_volumes -= usize::from(record.thin.is_some());
+        if let Some(at) = self.line_of(record) {
+            self.members[at].2 -= 1;
+            self.members.retain(|(.., count)| *count > 0);
+        }
+    }
+
+    /// Where a volume with chunks is counted in `members`. The line is added if it is missing.
+    fn line_of(&mut self, record: &VolumeRecord) -> Option<usize> {
+        let (shape, group) = (Shape::of_member(record)?, record.written_branch()?.group);
+        let mut lines = self.members.iter();
+        let found = lines.position(|it| it.1 == group && it.0 == shape);
+        Some(found.unwrap_or_else(|| {
+            self.members.push((shape, group, 0));
+            self.members.len() - 1
+        }))
+    }
+}
+
+/// The totals, and the configuration that they are of. After a commit that they have not followed, they are counted again.
+#[derive(Debug, Default)]
+pub(super) struct RunningTotals(Mutex<Counted>);
+
+#[derive(Debug, Default)]
+struct Counted {
+    /// The pool, and the sequence of its configuration.
+    version: Option<(Uuid, u64)>,
+    totals: Totals,
+    /// How many records have been visited.
+    visits: u64,
+}
+
+fn version_of<D: BlockDevice>(store: &ConfigStore<D>) -> Option<(Uuid, u64)> {
+    Some((store.config().pool.uuid, store.sequence()))
+}
+
+impl RunningTotals {
+    /// Applies changes that are about to be committed. Returns false if the totals were outdated already.
+    pub(super) fn begin<D: BlockDevice>(&self, store: &ConfigStore<D>, changes: &[Change]) -> bool {
+        let mut counted = self.0.lock();
+        if counted.version.take() != version_of(store) {
+            return false;
+        }
+        for (before, after) in changed_volumes(store.config(), changes) {
+            before.inspect(|record| counted.totals.remove(record));
+            after.inspect(|record| counted.totals.add(record));
+            counted.visits += 1;
+        }
+        true
+    }
+
+    /// Notes that the changes of a successful [`RunningTotals::begin`] are committed.
+    pub(super) fn end<D: BlockDevice>(&self, store: &ConfigStore<D>) {
+        self.0.lock().version = version_of(store);
+    }
+
+    /// Forgets the totals, because the configuration was read again.
+    pub(super) fn forget(&self) {
+        self.0.lock().version = None;
+    }
+
+    /// How many records have been visited.
+    #[cfg(test)]
+    pub(super) fn visits(&self) -> u64 {
+        self.0.lock().visits
+    }
+}
+
+impl<D: BlockDevice> Inner<D> {
+    /// The sums over the committed records.
+    pub(super) fn totals(&self) -> Result<MappedMutexGuard<'_, Totals>, PoolError> {
+        let store = self.config.as_ref().ok_or(PoolError::NoDevice)?;
+        let mut counted = self.totals.0.lock();
+        if counted.version != version_of(store) {
+            (counted.version, counted.totals) = (version_of(store), Totals::default());
+            for record in store.config().volumes.values() {
+                counted.totals.add(record);
+                counted.visits += 1;
+            }
+        }
+        Ok(MutexGuard::map(counted, |it| &mut it.totals))
+    }
+}
+
+/// Each volume or store that `changes` touch, once: its record in `config`, and its record afterwards.
+pub(super) fn changed_volumes<'a>(
+    config: &'a Config,
+    changes: &'a [Change],
+) -> impl Iterator<Item = (Option<&'a VolumeRecord>, Option<&'a VolumeRecord>)> {
+    let mut last = BTreeMap::new();
+    for change in changes {
+        match change {
+            Change::Volume(record) => last.insert(record.uuid, Some(&**record)),
+            Change::Remove(uuid) => last.insert(*uuid, None),
+            Change::Pool(_) | Change::Device(_) | Change::Document(_) | Change::Branch(_) => None,
+        };
+    }
+    let pairs = last.into_iter();
+    pairs
+        .map(|(uuid, after)| (config.volumes.get(&uuid), after))
+        .filter(|(before, after)| before.is_some() || after.is_some())
+}
