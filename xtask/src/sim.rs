@@ -16,7 +16,10 @@ const SHORT_LIMIT: Duration = Duration::from_secs(900);
 
 /// The run inside `cargo xtask test` goes through the histories that once broke something and so many others, the same
 /// ones each time: it fails for what was changed, not for what chance finds. Chance belongs to `cargo xtask sim`.
-const SHORT: &[&[&str]] = &[&["--kept", "--histories=30"], &["--thin", "--histories=24"]];
+const SHORT: &[&[&str]] = &[
+    &["--kept", "--histories=30"],
+    &["--thin", "--kept", "--histories=24"],
+];
 const SHORT_RACES: &[&[&str]] = &[
     &["--domains", "--histories=4000"],
     &["--domains", "--nodes", "--histories=1000"],

@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, ValueEnum};
 use simulation::domains::Races;
-use simulation::thin::Thin;
-use simulation::volumes::kept::KEPT;
+use simulation::thin::{self, Thin};
+use simulation::volumes::kept::{KEPT, Kept};
 use simulation::volumes::{TRACE, Volumes};
 use simulation::{Search, Simulation};
 
@@ -30,7 +30,7 @@ struct Arguments {
     #[arg(long, requires = "domains")]
     nodes: bool,
     /// Thin volumes with their snapshots and clones, instead of thick ones
-    #[arg(long, conflicts_with_all = ["domains", "kept"])]
+    #[arg(long, conflicts_with = "domains")]
     thin: bool,
     /// Go on until so many crashes were made, opened and checked; by default 100,000, or all of --histories
     #[arg(long, conflicts_with = "domains")]
@@ -92,6 +92,12 @@ impl Arguments {
         search.run(simulation)
     }
 
+    /// The seeds of `all`, with `--kept`.
+    fn kept(&self, all: &[Kept]) -> Vec<u64> {
+        let wanted = all.iter().filter(|_| self.kept);
+        wanted.map(|kept| kept.seed).collect()
+    }
+
     /// The defect of `--plant`, of those that this kind of history has.
     fn plant<P: ValueEnum>(&self) -> Option<P> {
         let name = self.plant.as_ref()?;
@@ -126,7 +132,7 @@ fn main() -> ExitCode {
                 plant,
                 crash_points,
             },
-            Vec::new(),
+            arguments.kept(thin::KEPT),
             arguments.histories,
         )
     } else {
@@ -134,9 +140,7 @@ fn main() -> ExitCode {
             plant: arguments.plant(),
             crash_points,
         };
-        let kept = if arguments.kept { KEPT } else { &[] };
-        let kept = kept.iter().map(|kept| kept.seed).collect();
-        arguments.run(&volumes, kept, arguments.histories)
+        arguments.run(&volumes, arguments.kept(KEPT), arguments.histories)
     };
     if right {
         ExitCode::SUCCESS

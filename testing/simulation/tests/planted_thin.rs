@@ -31,6 +31,9 @@ fn the_histories_reach_every_kind_of_event() {
         "convert to thin",
         "convert to thick",
         "emptied pool",
+        "race: overwrite after a clone",
+        "race: reuse after an unmap",
+        "race: reuse under a slow request",
     ];
     for seed in 1..200 {
         let summary = run(seed, None).unwrap_or_else(|failure| panic!("{failure:?}"));

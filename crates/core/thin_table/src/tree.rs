@@ -15,6 +15,16 @@ impl FromIterator<(u32, Option<Point>)> for Tree {
 }
 
 impl Tree {
+    /// Adds a branch, or gives it another parent.
+    pub fn insert(&mut self, branch: u32, parent: Option<Point>) {
+        self.0.insert(branch, parent);
+    }
+
+    /// Removes a branch.
+    pub fn remove(&mut self, branch: u32) {
+        self.0.remove(&branch);
+    }
+
     /// Where a branch has forked. A parent has a lower number than its child, so there are no cycles.
     pub fn parent(&self, branch: u32) -> Option<Point> {
         (*self.0.get(&branch)?).filter(|parent| parent.branch < branch)

@@ -94,12 +94,13 @@ pub enum VolumeError {
         /// Name of the volume.
         volume: String,
     },
-    /// A failed atomic write may still be replayed in the range, so data read now could change.
-    #[error("volume {volume}: an atomic write that failed at {offset_bytes} is not resolved yet")]
+    /// The outcome of a failed write in the range is not known yet, so data read now could change. It was an atomic write, or
+    /// one that had to change the table of a slab.
+    #[error("volume {volume}: a write that failed at {offset_bytes} is not resolved yet")]
     Undecided {
         /// Name of the volume.
         volume: String,
-        /// First byte of that write.
+        /// First byte of the atomic write, or else of the read.
         offset_bytes: u64,
     },
 }

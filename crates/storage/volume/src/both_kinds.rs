@@ -1,5 +1,7 @@
-//! Questions about a volume's data that the mirror can answer only for a thick volume. A volume dereferences to its mirror, so
-//! these methods take the place of the mirror's.
+//! Questions about a volume's data, whether it is thick or thin.
+//!
+//! The mirror can answer them only for its own copies. Its methods have other names, so that no call through
+//! [`Volume::mirror`] is taken for one of these.
 
 use std::time::Duration;
 
@@ -18,7 +20,7 @@ impl<D: BlockDevice> Volume<D> {
     /// Whether it can make a range read as zeroes without writing it. A thin volume always can. `None` while the volume is not
     /// served.
     pub fn deallocates(&self) -> Option<bool> {
-        Some(self.mirror().deallocates()? || self.thin().is_on())
+        Some(self.mirror().copies_deallocate()? || self.thin().is_on())
     }
 
     /// What writes wait for, when one copy has failed them and the other one does not answer. It may be a copy of a slab.
@@ -65,7 +67,7 @@ impl<D: BlockDevice> Volume<D> {
     /// # Errors
     /// [`VolumeError`].
     pub async fn finish_intents(&self) -> Result<(), VolumeError> {
-        self.mirror().finish_intents().await?;
+        self.mirror().finish_unerased_intents().await?;
         self.thin().replay(&|| false).await
     }
 

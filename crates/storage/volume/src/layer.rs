@@ -102,6 +102,26 @@ pub trait Layer {
         length_bytes: u64,
     ) -> Result<Allocation, VolumeError>;
 
+    /// [`Layer::read`] for a caller that boxes the future, so that its size does not matter.
+    fn read_unboxed(
+        &self,
+        offset_bytes: u64,
+        buf: BytesMut,
+        admission: impl Admission,
+    ) -> impl Future<Output = Read> {
+        self.read(offset_bytes, buf, admission)
+    }
+
+    /// [`Layer::write`] for a caller that boxes the future.
+    fn write_unboxed(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+        admission: impl Admission,
+    ) -> impl Future<Output = Result<(), VolumeError>> {
+        self.write(offset_bytes, data, admission)
+    }
+
     /// Writes data that is copied from a snapshot or an image. Long runs of zeroes are deallocated.
     async fn write_sparse(
         &self,
@@ -156,6 +176,21 @@ pub fn bounds(
             offset_bytes,
             length_bytes,
             size_bytes,
+        }),
+    }
+}
+
+/// The length of an atomic write.
+///
+/// # Errors
+/// [`VolumeError::AtomicTooLong`].
+pub fn atomic_length(data: &[u8]) -> Result<u64, VolumeError> {
+    let (length_bytes, max_bytes) = (data.len() as u64, crate::MAX_ATOMIC_BYTES);
+    match length_bytes <= max_bytes {
+        true => Ok(length_bytes),
+        false => Err(VolumeError::AtomicTooLong {
+            length_bytes,
+            max_bytes,
         }),
     }
 }

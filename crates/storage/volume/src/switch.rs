@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering::SeqCst};
 use std::time::Duration;
 
-use block::join::boxed;
 use block::{Allocation, Batched};
 use bytes::{Bytes, BytesMut};
 use event_listener::Event;
@@ -24,7 +23,7 @@ use pool_config::VolumeRecord;
 use pool_device::error::VolumeError;
 
 use self::differences::Differences;
-use crate::layer::{Admission, Checked, Condition, Context, Layer, Read};
+use crate::layer::{Admission, Checked, Condition, Context, Layer, Read, Writer};
 use crate::requests::pause;
 
 /// How many bytes guests may change ahead of a job that [throttles](Changes::throttle) them.
@@ -226,19 +225,18 @@ impl Side {
         self.changes.mode.load(SeqCst) & IS_THIN == self.mode
     }
 
-    /// Whether there was a switch since, so that a request with this error has to be repeated. The map gives a branch up a moment
-    /// before its volume switches away from it, and refuses the requests in between.
-    async fn is_outdated(&self, error: Option<&VolumeError>) -> bool {
+    /// Waits while a switch is being committed. The map gives a branch up a moment before its volume switches away from it, and
+    /// refuses the requests in between.
+    async fn await_switch(&self) {
         let clock = &self.changes.context.clock;
         let until = clock.now() + SWITCH_PATIENCE;
-        while matches!(error, Some(VolumeError::NotServed { .. })) && clock.now() < until {
+        while clock.now() < until {
             let progress = self.changes.progress.listen();
             if self.changes.state.lock().hold != Hold::Firm {
                 break;
             }
             pause(clock, progress).await;
         }
-        !self.is_current()
     }
 
     #[cold]
@@ -309,14 +307,6 @@ impl Condition for Side {
     }
 }
 
-/// A change that can be repeated.
-enum Request {
-    Write(Bytes),
-    WriteAtomic(Bytes),
-    Zero(u64),
-    Deallocate(u64),
-}
-
 impl<L> Switch<L> {
     /// The layer over `below`.
     pub fn new(below: L, context: Context) -> Self {
@@ -361,72 +351,45 @@ fn mode_of(record: &VolumeRecord) -> u8 {
     if record.thin.is_some() { IS_THIN } else { 0 }
 }
 
-impl<L: Layer> Switch<L> {
-    /// Makes a change, and repeats it on the new side if it was held during a switch.
-    async fn repeat(
-        &self,
-        offset_bytes: u64,
-        request: Request,
-        above: impl Admission,
-    ) -> Result<(), VolumeError> {
+impl<L> Switch<L> {
+    /// Runs a request, and repeats it on the new side if there was a switch meanwhile. Each attempt hands `buf` to the next one.
+    ///
+    /// Only a change has a `writer`. A change that has succeeded is not repeated, because the job has copied it.
+    async fn repeat<'a, T, B, F: Future<Output = (Result<T, VolumeError>, B)>>(
+        &'a self,
+        writer: Option<impl Admission>,
+        mut buf: B,
+        attempt: impl Fn(&'a Side, B) -> F,
+    ) -> (Result<T, VolumeError>, B) {
         loop {
             let (side, _) = self.enter();
-            let admission = above.and(side);
-            let result = match &request {
-                Request::Write(data) => {
-                    self.below
-                        .write(offset_bytes, data.clone(), admission)
-                        .await
-                }
-                Request::WriteAtomic(data) => {
-                    self.below
-                        .write_atomic(offset_bytes, data.clone(), admission)
-                        .await
-                }
-                Request::Zero(length_bytes) => {
-                    self.below
-                        .zero(offset_bytes, *length_bytes, admission)
-                        .await
-                }
-                Request::Deallocate(length_bytes) => {
-                    self.below
-                        .deallocate(offset_bytes, *length_bytes, admission)
-                        .await
-                }
-            };
-            if result.is_ok() || !side.is_outdated(result.as_ref().err()).await {
-                return result;
+            let result;
+            (result, buf) = attempt(side, buf).await;
+            if matches!(result, Err(VolumeError::NotServed { .. })) {
+                side.await_switch().await;
             }
-            above.check()?;
+            if side.is_current() || (writer.is_some() && result.is_ok()) {
+                return (result, buf);
+            }
+            if let Some(Err(error)) = writer.map(|it| it.check()) {
+                return (Err(error), buf);
+            }
         }
     }
 
-    async fn repeat_read(
-        &self,
-        offset_bytes: u64,
-        mut buf: BytesMut,
-        admission: impl Admission,
-    ) -> Read {
-        loop {
-            let (side, _) = self.enter();
-            let read = self.below.read(offset_bytes, buf, admission).await;
-            if !side.is_outdated(read.0.as_ref().err()).await {
-                return read;
-            }
-            buf = read.1;
-        }
-    }
-
-    async fn repeat_flush(&self) -> Result<(), VolumeError> {
-        loop {
-            let (side, _) = self.enter();
-            let flushed = self.below.flush().await;
-            if !side.is_outdated(flushed.as_ref().err()).await {
-                return flushed;
-            }
-        }
+    /// [`Switch::repeat`] without a buffer. It is boxed, so that the requests of other volumes need no room for it.
+    fn repeat_boxed<'a, T, F: Future<Output = Result<T, VolumeError>>>(
+        &'a self,
+        writer: Option<impl Admission>,
+        attempt: impl Fn(&'a Side) -> F,
+    ) -> impl Future<Output = Result<T, VolumeError>> {
+        let attempt = move |side: &'a Side, (): ()| attempt(side).map(|result| (result, ()));
+        Box::pin(self.repeat(writer, (), attempt)).map(|(result, ())| result)
     }
 }
+
+/// What a read, a flush and a question give to [`Switch::repeat`].
+const NO_WRITER: Option<Writer<'static>> = None;
 
 impl<L: Layer> Layer for Switch<L> {
     fn size_bytes(&self) -> u64 {
@@ -475,7 +438,9 @@ impl<L: Layer> Layer for Switch<L> {
                 Either::Left(read.map(|(result, buf)| (result.and_then(|()| side.check()), buf)))
             }
             // Boxed, so that the requests of other volumes need no room for it.
-            (_, true) => Either::Right(Box::pin(self.repeat_read(offset_bytes, buf, admission))),
+            (_, true) => Either::Right(Box::pin(self.repeat(NO_WRITER, buf, move |_, buf| {
+                self.below.read_unboxed(offset_bytes, buf, admission)
+            }))),
         }
     }
 
@@ -498,59 +463,63 @@ impl<L: Layer> Layer for Switch<L> {
             (side, false) => {
                 Either::Left(self.below.write(offset_bytes, data, admission.and(side)))
             }
-            (_, true) => Either::Right(Box::pin(self.repeat(
-                offset_bytes,
-                Request::Write(data),
-                admission,
-            ))),
+            (_, true) => Either::Right(self.repeat_boxed(Some(admission), move |side| {
+                self.below
+                    .write_unboxed(offset_bytes, data.clone(), admission.and(side))
+            })),
         }
     }
 
-    async fn write_atomic(
+    fn write_atomic(
         &self,
         offset_bytes: u64,
         data: Bytes,
         admission: impl Admission,
-    ) -> Result<(), VolumeError> {
-        boxed(self.repeat(offset_bytes, Request::WriteAtomic(data), admission)).await
+    ) -> impl Future<Output = Result<(), VolumeError>> {
+        self.repeat_boxed(Some(admission), move |side| {
+            self.below
+                .write_atomic(offset_bytes, data.clone(), admission.and(side))
+        })
     }
 
-    async fn zero(
+    fn zero(
         &self,
         offset_bytes: u64,
         length_bytes: u64,
         admission: impl Admission,
-    ) -> Result<(), VolumeError> {
-        boxed(self.repeat(offset_bytes, Request::Zero(length_bytes), admission)).await
+    ) -> impl Future<Output = Result<(), VolumeError>> {
+        self.repeat_boxed(Some(admission), move |side| {
+            self.below
+                .zero(offset_bytes, length_bytes, admission.and(side))
+        })
     }
 
-    async fn deallocate(
+    fn deallocate(
         &self,
         offset_bytes: u64,
         length_bytes: u64,
         admission: impl Admission,
-    ) -> Result<(), VolumeError> {
-        boxed(self.repeat(offset_bytes, Request::Deallocate(length_bytes), admission)).await
+    ) -> impl Future<Output = Result<(), VolumeError>> {
+        self.repeat_boxed(Some(admission), move |side| {
+            self.below
+                .deallocate(offset_bytes, length_bytes, admission.and(side))
+        })
     }
 
     fn flush(&self) -> impl Future<Output = Result<(), VolumeError>> {
         match self.enter() {
             (_, false) => Either::Left(self.below.flush()),
-            (_, true) => Either::Right(Box::pin(self.repeat_flush())),
+            (_, true) => Either::Right(self.repeat_boxed(NO_WRITER, move |_| self.below.flush())),
         }
     }
 
-    async fn allocation(
+    fn allocation(
         &self,
         offset_bytes: u64,
         length_bytes: u64,
-    ) -> Result<Allocation, VolumeError> {
-        loop {
-            let (side, _) = self.enter();
-            let allocation = self.below.allocation(offset_bytes, length_bytes).await;
-            if !side.is_outdated(allocation.as_ref().err()).await {
-                return allocation;
-            }
-        }
+    ) -> impl Future<Output = Result<Allocation, VolumeError>> {
+        self.repeat_boxed(NO_WRITER, move |_| {
+            self.below.allocation(offset_bytes, length_bytes)
+        })
     }
 }

@@ -88,6 +88,9 @@ pub fn follow_record(life: &Life, number: u32) {
         return;
     };
     shadow.must_exist = true;
+    if record.resume.conversion.is_some() && record.resume.relocation.is_some() {
+        violation(&format!("v{number} is converted and moved at once"));
+    }
     if let Some(sectors) = shadow
         .growing_to
         .take()

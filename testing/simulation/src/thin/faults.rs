@@ -6,6 +6,7 @@ use std::time::Duration;
 use block::simulation::{Effect, Fault, Operations};
 
 use super::life::{Life, source};
+use super::plan::Hardship;
 use crate::volumes::health::weak;
 use crate::volumes::violation::trace;
 
@@ -24,6 +25,15 @@ fn count(life: &Life, kind: &'static str, disk: usize) {
 pub async fn weakness(life: &Life) -> Option<String> {
     if let Some(problem) = weak(&life.pool).await {
         return Some(problem);
+    }
+    // A volume that was created while one of three disks was out gets the other copies of its keys one after the other.
+    for volume in life.pool.volumes() {
+        if life.plan.hardship == Hardship::FailingDisks
+            && let Ok(region) = volume.private_region()
+            && region.health().await.len() < 3
+        {
+            return Some(format!("{} lacks copies of its keys", volume.record().name));
+        }
     }
     life.pool.volumes_and_stores().iter().find_map(|volume| {
         let record = volume.record();

@@ -150,7 +150,7 @@ pub async fn change_keys(life: Rc<Life>) {
 
 impl Guest<'_> {
     /// A part of a chunk, whole chunks, or any range. The first chunks are used more often, so that requests meet.
-    fn some_sectors(&self) -> Range<u64> {
+    pub fn some_sectors(&self) -> Range<u64> {
         let (life, chunk) = (self.life, self.life.plan.chunk_sectors);
         let all = self.all_sectors().end;
         let chunks = if life.rarely(3) {
@@ -198,7 +198,7 @@ impl Guest<'_> {
         result.is_ok()
     }
 
-    async fn read(&self, sectors: &Range<u64>) -> bool {
+    pub async fn read(&self, sectors: &Range<u64>) -> bool {
         let (life, number) = (self.life, self.number);
         let allowed = life.note(number, |shadow, now| shadow.begin_read(sectors, now));
         let data = match life.attempt(("read", number), self.data_of(sectors)).await {

@@ -14,7 +14,7 @@ use volume_manager::{CreateVolume, DeviceSource, Pool};
 
 use super::life::{History, Life, Model, SECTOR, must, source, sources};
 use super::plan::{Hardship, Plan, Plant};
-use super::{check, ending, faults, guests, operator};
+use super::{check, ending, faults, guests, operator, races};
 use crate::Failure;
 use crate::volumes::state::{Counters, boot_id};
 use crate::volumes::violation::trace;
@@ -105,6 +105,9 @@ async fn open(
         most_slab_bytes: history.plan.slab_bytes,
         least_spare_bytes: 0,
     });
+    if let Some(rule) = history.plan.plant.and_then(Plant::rule) {
+        pool.thin().map().break_rule(rule);
+    }
     let keeper = pool.clone();
     drop(spawn(async move { keeper.keep().await }));
     if history.plan.has_heartbeat {
@@ -241,6 +244,11 @@ async fn next_moment(life: &Life, most_writes: u64) {
 /// Crashes copies of the history. Now and then all rest, so that the keeper does what it leaves for idle times.
 async fn look(life: &Rc<Life>, looks: u64) {
     for _ in 0..looks {
+        if life.plan.has_races && !life.is_ending.get() && life.rarely(5) {
+            let crash = || Crash::of(life).restart(async |copy| check_all(copy).await);
+            Box::pin(races::run(life, &crash)).await;
+            continue;
+        }
         if life.rarely(if life.is_resting.get() { 4 } else { 25 }) {
             life.is_resting.set(!life.is_resting.get());
         }
@@ -288,7 +296,7 @@ impl Crash {
             if is_forgetful { Stop::PowerCut } else { stop },
             life.chance(0..u64::MAX),
         );
-        if life.plan.plant.is_none() {
+        if life.plan.plant != Some(Plant::LyingFlush) {
             (0..world.disks()).for_each(|disk| world.clear_faults(disk));
         }
         let mut summary = life.history.summary.borrow_mut();

@@ -13,13 +13,31 @@ mod life;
 mod operator;
 mod ownership;
 mod plan;
+mod races;
 mod shadow;
 
 pub use history::run;
 pub use plan::Plant;
 
+use crate::volumes::kept::Kept;
 use crate::volumes::{Summary, Volumes};
 use crate::{Failure, Simulation};
+
+/// The seeds that once broke something. See [`crate::volumes::kept::KEPT`].
+pub const KEPT: &[Kept] = &[
+    Kept {
+        seed: 1_223_030_704,
+        reason: "a guest read a write whose new entry could not be written, and a kill took it away",
+    },
+    Kept {
+        seed: 1_223_030_724,
+        reason: "a clone that was made during a relocation was converted before the job had noticed it",
+    },
+    Kept {
+        seed: 1_223_030_768,
+        reason: "a guest read a hole whose zero entry could not be written, and a kill brought the data back",
+    },
+];
 
 /// Histories of thin volumes.
 #[derive(Clone, Copy, Debug)]

@@ -20,7 +20,7 @@ const ALL_CHUNKS: std::ops::Range<u64> = 0..u64::MAX;
 /// An operator who has a volume to itself. Its guests continue.
 pub struct Operator<'a> {
     life: &'a Life,
-    number: u32,
+    pub number: u32,
     name: String,
 }
 
@@ -56,7 +56,7 @@ pub async fn run(life: Rc<Life>) {
         match life.chance(0..20) {
             0..=5 if snapshots < MOST_SNAPSHOTS => operator.take_snapshot().await,
             0..=7 => operator.delete_any_snapshot().await,
-            8..=11 if has_room => operator.create_clone().await,
+            8..=11 if has_room => drop(operator.create_clone().await),
             8..=9 => operator.delete().await,
             10..=13 => operator.roll_back().await,
             14 if count > 1 => operator.delete().await,
@@ -113,7 +113,7 @@ impl<'a> Operator<'a> {
         })
     }
 
-    fn of_any_volume(life: &'a Life) -> Option<Self> {
+    pub fn of_any_volume(life: &'a Life) -> Option<Self> {
         Self::of(life, life.any_of(life.numbers())?)
     }
 
@@ -181,7 +181,7 @@ impl<'a> Operator<'a> {
     }
 
     /// Takes a snapshot of this volume, and sometimes of another one at the same instant.
-    async fn take_snapshot(&self) {
+    pub async fn take_snapshot(&self) {
         let life = self.life;
         let other = life.rarely(4).then(|| Self::of_any_volume(life)).flatten();
         let group: Vec<&Self> = [self].into_iter().chain(&other).collect();
@@ -313,13 +313,10 @@ impl<'a> Operator<'a> {
     }
 
     /// Most clones share the chunks of their source. The others are thick, or have other copies, and are filled.
-    async fn create_clone(&self) {
+    pub async fn create_clone(&self) -> Option<Operator<'a>> {
         let life = self.life;
-        let (Some((snapshot, content)), Some(source)) =
-            (self.any_snapshot(), life.volume(self.number))
-        else {
-            return;
-        };
+        let (snapshot, content) = self.any_snapshot()?;
+        let source = life.volume(self.number)?;
         let mut content = content.to_vec();
         content.resize(content.len() + if life.rarely(4) { 40 } else { 0 }, 0);
         let clone = Self::of_new_volume(life, &content);
@@ -342,6 +339,7 @@ impl<'a> Operator<'a> {
         {
             life.count("clone that shares");
         }
+        is_created.then_some(clone)
     }
 
     async fn roll_back(&self) {

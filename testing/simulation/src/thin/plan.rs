@@ -1,6 +1,7 @@
 //! The settings of a history. They follow from its seed.
 
 use random::Random;
+use volume_manager::volume::thin::probes::Rule;
 
 /// A defect that is built into the test on purpose. The checks must find it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -11,6 +12,36 @@ pub enum Plant {
     ForgetfulKill,
     /// One volume is not unmapped before the used slots are counted.
     KeptChunks,
+    /// The pool writes an entry before its slot is flushed.
+    SlotBeforeEntry,
+    /// The pool takes free slots for zeroed after an opening.
+    NoSlotIsZeroedAtFirst,
+    /// The pool erases or overwrites a chunk before the entry that hides it is flushed.
+    HiderBeforeErasure,
+    /// The pool reuses a slot before its erasure is flushed.
+    ErasureBeforeReuse,
+    /// The pool reuses a slot that still has I/O.
+    IdleBeforeReuse,
+    /// UNMAP erases before its zero entry is flushed.
+    ZeroesBeforeErasure,
+    /// The pool reads a chunk whose table write has failed.
+    EntryBeforeRead,
+}
+
+impl Plant {
+    /// The rule of order that the pool breaks. Such a defect gets the ordinary histories.
+    pub fn rule(self) -> Option<Rule> {
+        Some(match self {
+            Plant::LyingFlush | Plant::ForgetfulKill | Plant::KeptChunks => return None,
+            Plant::SlotBeforeEntry => Rule::SlotBeforeEntry,
+            Plant::NoSlotIsZeroedAtFirst => Rule::NoSlotIsZeroedAtFirst,
+            Plant::HiderBeforeErasure => Rule::HiderBeforeErasure,
+            Plant::ErasureBeforeReuse => Rule::ErasureBeforeReuse,
+            Plant::IdleBeforeReuse => Rule::IdleBeforeReuse,
+            Plant::ZeroesBeforeErasure => Rule::ZeroesBeforeErasure,
+            Plant::EntryBeforeRead => Rule::EntryBeforeRead,
+        })
+    }
 }
 
 /// What a history is about, besides crashes.
@@ -51,13 +82,16 @@ pub struct Plan {
     pub operators: u64,
     /// The most volumes at a time.
     pub volumes: usize,
+    /// It has the [races](super::races) that chance would seldom produce.
+    pub has_races: bool,
     pub plant: Option<Plant>,
 }
 
 impl Plan {
     pub fn new(random: &mut Random, plant: Option<Plant>) -> Plan {
+        let is_calm = plant.is_some_and(|it| it.rule().is_none());
         let hardship = match random.below(8) {
-            _ if plant.is_some() => Hardship::None,
+            _ if is_calm => Hardship::None,
             0 | 1 => Hardship::FullPool,
             2 => Hardship::FailingDisks,
             3 => Hardship::FailingWrites,
@@ -68,17 +102,17 @@ impl Plan {
             Hardship::FullPool => 32,
             _ => *random.one_of(&[8, 8, 16, 32]),
         };
-        Plan {
+        let plan = Plan {
             hardship,
             disks: match hardship {
-                // A volume that is created during a failure still gets three copies of its keys.
-                Hardship::FailingDisks => 4,
+                // With three, a volume that is created during a failure begins with one copy of its keys.
+                Hardship::FailingDisks => *random.one_of(&[3, 4]),
                 _ => *random.one_of(&[1, 1, 2, 2, 3]),
             },
             alignment_bytes: *random.one_of(&[1, 512, 512, 4096]),
             has_hard_disks: random.one_in(4),
             stragglers: *random.one_of(&[0, 30, 200]),
-            has_heartbeat: random.one_in(4) && plant.is_none(),
+            has_heartbeat: random.one_in(4) && !is_calm,
             chunk_sectors,
             first_sector: if chunk_sectors == 8 && random.one_in(2) {
                 1008 * 8
@@ -97,7 +131,20 @@ impl Plan {
             } else {
                 1 << 20
             },
+            has_races: false,
             plant,
+        };
+        if hardship != Hardship::None || is_calm || !random.clone().one_in(3) {
+            return plan;
+        }
+        // A slab has 14 slots, so a freed one is soon taken again. A disk that deallocates would flush before that.
+        Plan {
+            has_races: true,
+            has_hard_disks: !random.fork().one_in(4),
+            chunk_sectors: 32,
+            slab_bytes: 256 << 10,
+            first_sector: 0,
+            ..plan
         }
     }
 }

@@ -69,17 +69,17 @@ impl Index {
         });
     }
 
-    /// Removes the entries for which `keep` returns false. It visits every entry.
-    pub fn retain(&mut self, keep: impl Fn(&Placed) -> bool, wins: impl Fn(u32, u32) -> bool) {
-        for (number, page) in std::mem::take(&mut self.pages) {
-            let is_kept = page.entries(number).all(|it| keep(&it));
-            match is_kept {
-                true => drop(self.pages.insert(number, page)),
-                false => self.extend(
-                    &mut Vec::from_iter(page.entries(number).filter(&keep)),
-                    &wins,
-                ),
-            }
+    /// Removes the entries of a page for which `keep` returns false.
+    pub fn retain_in(
+        &mut self,
+        page: u32,
+        keep: impl Fn(&Placed) -> bool,
+        wins: impl Fn(u32, u32) -> bool,
+    ) {
+        if !self.entries(page).all(|it| keep(&it)) {
+            let mut kept = Vec::from_iter(self.entries(page).filter(keep));
+            self.pages.remove(&page);
+            self.extend(&mut kept, wins);
         }
     }
 
@@ -92,6 +92,12 @@ impl Index {
     pub fn entries(&self, page: u32) -> impl Iterator<Item = Placed> {
         let found = self.pages.get(&page).into_iter();
         found.flat_map(move |it| it.entries(page))
+    }
+
+    /// The zero entries of a page.
+    pub fn zero_entries(&self, page: u32) -> impl Iterator<Item = Placed> {
+        let strata = self.pages.get(&page).into_iter().flat_map(|it| &it.strata);
+        strata.flat_map(|it| it.zeroes.iter().copied())
     }
 
     /// The twins of a page. Each must be erased durably before its chunk changes.

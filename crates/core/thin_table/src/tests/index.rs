@@ -222,7 +222,7 @@ proptest! {
     fn removing_a_branch_or_some_places_leaves_the_rest(mut oracle in oracle(), branch in 0u32..4, divisor in 2u32..5) {
         let (mut index, readers) = oracle.index();
         index.remove_branch(branch);
-        index.retain(|(_, place)| place % divisor != 0, |one, other| one < other);
+        index.retain_in(PAGE, |(_, place)| place % divisor != 0, |one, other| one < other);
         oracle.entries.retain(|(it, place)| it.point.branch != branch && place % divisor != 0);
         prop_assert_eq!(places(&index, &readers), oracle.places());
     }

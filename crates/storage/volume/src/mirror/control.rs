@@ -58,7 +58,7 @@ impl<D: BlockDevice> Mirror<D> {
         let is_complete = tracker
             .stale(plex.uuid)
             .is_some_and(|stale| stale.is_empty());
-        record.job.is_none() && plex.is_attached() && is_complete && !self.has_stuck_intents()
+        record.job.is_none() && plex.is_attached() && is_complete && !self.has_unerased_intents()
     }
 
     /// Returns to the direct path without a tracker, if the volume needs none and no older layout is in use. With one plex,

@@ -30,7 +30,7 @@ impl<D: BlockDevice> Mirror<D> {
         offset_bytes: u64,
         length_bytes: u64,
     ) -> Result<(), VolumeError> {
-        if self.has_stuck_intents() {
+        if self.has_unerased_intents() {
             self.check_decided(offset_bytes, length_bytes)?;
         }
         self.check_readable()

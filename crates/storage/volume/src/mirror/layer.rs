@@ -9,8 +9,7 @@ use pool_device::error::VolumeError;
 
 use super::write::Change;
 use super::{LayoutGuard, Mirror};
-use crate::MAX_ATOMIC_BYTES;
-use crate::layer::{Admission, Checked, Layer, Read, one_by_one};
+use crate::layer::{Admission, Checked, Layer, Read, atomic_length, one_by_one};
 
 impl<D: BlockDevice> Mirror<D> {
     /// The layout through which a range may be changed now. It must be held until the change has ended.
@@ -166,13 +165,7 @@ impl<D: BlockDevice> Layer for Mirror<D> {
         data: Bytes,
         admission: impl Admission,
     ) -> Result<(), VolumeError> {
-        let length_bytes = data.len() as u64;
-        if length_bytes > MAX_ATOMIC_BYTES {
-            return Err(VolumeError::AtomicTooLong {
-                length_bytes,
-                max_bytes: MAX_ATOMIC_BYTES,
-            });
-        }
+        let length_bytes = atomic_length(&data)?;
         // It is admitted before the intent is written, because the replay of an intent does not pass the layers above.
         let layout = self
             .admit_change(offset_bytes, length_bytes, admission)

@@ -161,7 +161,7 @@ impl<D: BlockDevice> Mirror<D> {
     }
 
     /// What writes wait for, when one copy has failed them and the other one does not answer.
-    pub fn awaited(&self) -> Option<Awaited> {
+    pub(crate) fn awaited_copy(&self) -> Option<Awaited> {
         self.awaited.first()
     }
 
@@ -212,13 +212,13 @@ impl<D: BlockDevice> Mirror<D> {
     }
 
     /// Whether the path that does not wait is worth a try. It is not if every device has to be waited for.
-    pub fn answers_now(&self) -> bool {
+    pub(crate) fn copies_answer_now(&self) -> bool {
         self.layout().is_ok_and(|layout| layout.answers_now)
     }
 
     /// Whether every copy can make a range read as zeroes without writing it. `None` while the volume is not served. The answer
     /// changes when copies come and go.
-    pub fn deallocates(&self) -> Option<bool> {
+    pub fn copies_deallocate(&self) -> Option<bool> {
         self.layout().ok().map(|layout| layout.deallocates())
     }
 

@@ -46,7 +46,7 @@ async fn mirror(lab: &Lab, world: &SimWorld, is_new: bool) -> (Mirror<SimDevice>
             .unwrap();
         mirror.flush().await.unwrap();
     } else {
-        mirror.replay_intents().await.unwrap();
+        mirror.replay_thick_intents().await.unwrap();
     }
     (mirror, context)
 }

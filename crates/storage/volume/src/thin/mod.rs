@@ -21,8 +21,8 @@ mod signals;
 mod slab;
 mod view;
 
-#[cfg(test)]
-pub(crate) mod probes;
+#[cfg(any(test, feature = "simulation"))]
+pub mod probes;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub use family::moving::{Move, Moved};
 pub use family::plan::LOW_SLOTS;
 pub use family::usage::{FamilyUsage, ReaderUsage};
 pub use mapped::{Mapped, SLOT_PATIENCE};
-pub use pool::{Demand, ThinPool};
+pub use pool::{Changed, Demand, ThinPool};
 pub use slab::load::SlabError;
 pub use slab::slots::{SlabState, SlabUsage};
 pub use thin_table::{Geometry, MAX_CHUNKS, Point};
@@ -178,7 +178,7 @@ impl<D: BlockDevice> Thin<D> {
                 return Ok(count);
             }
         }
-        self.below.replay_intents().await
+        self.below.replay_thick_intents().await
     }
 
     pub(crate) async fn replay(&self, is_withdrawn: &dyn Fn() -> bool) -> Result<(), VolumeError> {
@@ -205,7 +205,7 @@ impl<D: BlockDevice> Thin<D> {
     }
 
     pub(crate) fn has_stuck_intents(&self) -> bool {
-        self.has_intents.load(SeqCst) || self.below.has_stuck_intents()
+        self.has_intents.load(SeqCst) || self.below.has_unerased_intents()
     }
 
     /// Waits until the volume can serve data: its tables are read, and interrupted atomic writes are finished.
@@ -301,7 +301,7 @@ impl<D: BlockDevice> Thin<D> {
     }
 
     pub(crate) fn answers_now(&self) -> bool {
-        self.below.answers_now()
+        self.below.copies_answer_now()
             || (self.is_on()
                 && self.with_view(|it| Some(it.head.answers_now.load(SeqCst))) == Some(true))
     }
@@ -325,9 +325,9 @@ impl<D: BlockDevice> Thin<D> {
         let of_slabs = || {
             self.slab_volumes()
                 .iter()
-                .find_map(|it| it.mirror().awaited())
+                .find_map(|it| it.mirror().awaited_copy())
         };
-        self.below.awaited().or_else(of_slabs)
+        self.below.awaited_copy().or_else(of_slabs)
     }
 
     /// Counts a hang for each device of its slabs on which an abandoned operation still runs, and returns their names.
@@ -408,12 +408,22 @@ impl<D: BlockDevice> Layer for Thin<D> {
     ) -> impl Future<Output = Read> {
         match self.is_on() {
             false => Either::Left(self.below.read(offset_bytes, buf, admission)),
-            true => Either::Right(Box::pin(async move {
-                match self.served(admission).await {
-                    Ok(mapped) => mapped.read(offset_bytes, buf, admission).await,
-                    Err(error) => (Err(error), buf),
-                }
-            })),
+            true => Either::Right(Box::pin(self.read_unboxed(offset_bytes, buf, admission))),
+        }
+    }
+
+    async fn read_unboxed(
+        &self,
+        offset_bytes: u64,
+        buf: BytesMut,
+        admission: impl Admission,
+    ) -> Read {
+        if !self.is_on() {
+            return self.below.read(offset_bytes, buf, admission).await;
+        }
+        match self.served(admission).await {
+            Ok(mapped) => mapped.read(offset_bytes, buf, admission).await,
+            Err(error) => (Err(error), buf),
         }
     }
 
@@ -440,13 +450,21 @@ impl<D: BlockDevice> Layer for Thin<D> {
     ) -> impl Future<Output = Result<(), VolumeError>> {
         match self.is_on() {
             false => Either::Left(self.below.write(offset_bytes, data, admission)),
-            true => Either::Right(Box::pin(async move {
-                self.served(admission)
-                    .await?
-                    .write(offset_bytes, data, admission)
-                    .await
-            })),
+            true => Either::Right(Box::pin(self.write_unboxed(offset_bytes, data, admission))),
         }
+    }
+
+    async fn write_unboxed(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+        admission: impl Admission,
+    ) -> Result<(), VolumeError> {
+        if !self.is_on() {
+            return self.below.write(offset_bytes, data, admission).await;
+        }
+        let mapped = self.served(admission).await?;
+        mapped.write(offset_bytes, data, admission).await
     }
 
     fn write_atomic(

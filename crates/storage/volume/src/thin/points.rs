@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use futures_lite::future::yield_now;
 use pool_config::SnapshotRecord;
 use pool_device::error::VolumeError;
-use thin_table::{Index, Lineage, Mask, Point, page_of};
+use thin_table::{Index, Lineage, MAX_CHUNKS, Mask, Point, page_of};
 use uuid::Uuid;
 
 use super::Thin;
@@ -219,6 +219,10 @@ impl<D: BlockDevice> Thin<D> {
             Some(until) => (until, self.good_snapshot(until)?.0.size_bytes),
             None => {
                 self.ready().await?;
+                let mapped = self.own_branch()?;
+                if let Some(blocks) = mapped.view.undecided(0..MAX_CHUNKS) {
+                    mapped.decide(blocks, from_bytes, Writer::Patient).await?;
+                }
                 (self.context.record().uuid, self.size_bytes())
             }
         };

@@ -7,12 +7,11 @@ use std::sync::atomic::Ordering::SeqCst;
 use block::{BlockDevice, Clock};
 use event_listener::EventListener;
 use parking_lot::Mutex;
-use pool_config::{BranchRecord, StoreKind, VolumeRecord};
+use pool_config::StoreKind;
 use pool_device::error::VolumeError;
-use thin_table::Point;
 use uuid::Uuid;
 
-use super::family::follow::{Committed, Supply};
+use super::family::follow::Supply;
 use super::family::moving::{Move, Moved, Step};
 use super::family::plan::LOW_SLOTS;
 use super::family::usage::FamilyUsage;
@@ -23,7 +22,10 @@ use super::slab::Slab;
 use super::view::View;
 use crate::Volume;
 
+mod follow;
 mod slabs;
+
+pub use follow::Changed;
 
 /// The thin volumes of a pool. The pool tells it what is committed and which slabs are open, and its keeper does the work.
 ///
@@ -116,13 +118,6 @@ fn slab_not_served(number: u16, reason: &str) -> VolumeError {
     }
 }
 
-fn point_of(point: pool_config::Point) -> Point {
-    Point {
-        branch: point.branch,
-        generation: point.generation,
-    }
-}
-
 impl<D: BlockDevice> ThinPool<D> {
     /// A pool without slabs and branches.
     pub fn new(clock: Clock) -> Arc<ThinPool<D>> {
@@ -134,72 +129,6 @@ impl<D: BlockDevice> ThinPool<D> {
                 departed: Grace::default(),
             }),
         })
-    }
-
-    /// Takes over the configuration, without any I/O. Call it after each commit that is known to be durable, and before the
-    /// volumes get their new records. It visits no volume in a pool without branches.
-    pub fn follow<'a>(
-        &self,
-        branches: impl Iterator<Item = &'a BranchRecord>,
-        volumes: impl Iterator<Item = &'a VolumeRecord>,
-    ) {
-        let (mut branches, mut state) = (Vec::from_iter(branches), self.state.lock());
-        if branches.is_empty() && state.families.is_empty() {
-            return;
-        }
-        // A parent has a lower number than its children.
-        branches.sort_by_key(|it| it.number);
-        let before = state.each_family();
-        let mut all = Vec::from_iter(
-            before
-                .into_iter()
-                .map(|(_, it)| (it, Committed::default(), Vec::new())),
-        );
-        let known = BTreeMap::from_iter(
-            all.iter()
-                .zip(0usize..)
-                .map(|((it, ..), at)| (Arc::as_ptr(it), at)),
-        );
-        let mut family_of: BTreeMap<u32, usize> = BTreeMap::new();
-        for branch in branches {
-            let own = state
-                .families
-                .get(&branch.number)
-                .and_then(|it| known.get(&Arc::as_ptr(it)));
-            let inherited = || family_of.get(&branch.parent?.branch);
-            let at = own.or_else(inherited).copied().unwrap_or_else(|| {
-                let family = Family::new(branch.chunk_bytes, self.signals.clone());
-                all.push((Arc::new(family), Committed::default(), Vec::new()));
-                all.len() - 1
-            });
-            family_of.insert(branch.number, at);
-            let (_, committed, parents) = &mut all[at];
-            committed.listed.insert(branch.number, branch.slabs.clone());
-            parents.push((branch.number, branch.parent.map(point_of)));
-        }
-        for volume in volumes {
-            if let Some(thin) = volume.written_branch()
-                && let Some(at) = family_of.get(&thin.branch)
-            {
-                all[*at].1.written.insert(thin.branch, (volume.uuid, *thin));
-            }
-            for snapshot in volume.good_snapshots() {
-                if let Some(point) = snapshot.point()
-                    && let Some(at) = family_of.get(&point.branch)
-                {
-                    all[*at].1.snapshots.insert(snapshot.uuid, point_of(point));
-                }
-            }
-        }
-        state.families = family_of
-            .into_iter()
-            .map(|(branch, at)| (branch, all[at].0.clone()))
-            .collect();
-        for (family, mut committed, parents) in all {
-            committed.tree = parents.into_iter().collect();
-            let grace = family.follow(Some(committed), |number| state.supply(number));
-            state.departed.join(grace);
-        }
     }
 
     pub(super) fn family(&self, branch: u32) -> Option<Arc<Family<D>>> {

@@ -1,21 +1,19 @@
-//! What the tests need of the inside.
+//! What the tests and the simulation need of the inside. No program has it.
 
-use std::sync::Arc;
-
-use block::BlockDevice;
-
-pub(crate) use super::signals::Rule;
-use super::{Thin, ThinPool};
+use super::ThinPool;
+pub use super::signals::Rule;
 
 impl<D> ThinPool<D> {
-    pub(crate) fn break_rule(&self, rule: Option<Rule>) {
-        *self.signals.broken.lock() = rule;
+    /// Makes this pool ignore a rule of order from now on. Only the first call counts.
+    pub fn break_rule(&self, rule: Rule) {
+        self.signals.broken.get_or_init(|| rule);
     }
 }
 
-impl<D: BlockDevice> Thin<D> {
+#[cfg(test)]
+impl<D: block::BlockDevice> super::Thin<D> {
     /// The address of a page of its map, if that page is built.
     pub(crate) fn page_address(&self, page: u32) -> Option<usize> {
-        self.with_view(|view| Some(Arc::as_ptr(&view.head.flat.full(page)?) as usize))
+        self.with_view(|view| Some(std::sync::Arc::as_ptr(&view.head.flat.full(page)?) as usize))
     }
 }

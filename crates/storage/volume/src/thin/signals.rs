@@ -1,15 +1,15 @@
 //! What the slabs and families of a pool share with its keeper.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 
 use block::Clock;
 use event_listener::Event;
 use parking_lot::Mutex;
 
-/// The rules of order. The tests break each of them, to show that they would notice.
+/// The rules of order. The tests and the simulation break each of them, to show that they would notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rule {
+pub enum Rule {
     /// A slot is flushed, whole or zeroed, before its entry is written.
     SlotBeforeEntry,
     /// After an opening, no free slot counts as zeroed.
@@ -22,6 +22,8 @@ pub(crate) enum Rule {
     IdleBeforeReuse,
     /// UNMAP flushes its zero entry before it erases.
     ZeroesBeforeErasure,
+    /// A chunk whose table write has failed is read only after that write was repeated.
+    EntryBeforeRead,
 }
 
 pub(super) struct Signals {
@@ -36,8 +38,12 @@ pub(super) struct Signals {
     pub(super) changed: Mutex<BTreeSet<u32>>,
     /// The configuration may have been reverted, so entries may have readers that it does not know.
     pub(super) is_reclaim_held: AtomicBool,
-    #[cfg(test)]
-    pub(super) broken: Mutex<Option<Rule>>,
+    /// How many slabs have table blocks whose write has failed. Every read reads it.
+    pub(super) unsettled_slabs: AtomicU32,
+    /// See [`ThinPool::visited_records`](super::ThinPool::visited_records).
+    pub(super) visited_records: AtomicU64,
+    #[cfg(any(test, feature = "simulation"))]
+    pub(super) broken: std::sync::OnceLock<Rule>,
 }
 
 impl Signals {
@@ -49,8 +55,10 @@ impl Signals {
             wanting: Mutex::default(),
             changed: Mutex::default(),
             is_reclaim_held: AtomicBool::new(false),
-            #[cfg(test)]
-            broken: Mutex::default(),
+            unsettled_slabs: AtomicU32::new(0),
+            visited_records: AtomicU64::new(0),
+            #[cfg(any(test, feature = "simulation"))]
+            broken: std::sync::OnceLock::new(),
         }
     }
 
@@ -66,13 +74,17 @@ impl Signals {
         !self.is_reclaim_held.load(SeqCst)
     }
 
-    #[cfg(not(test))]
+    pub(super) fn count_visits(&self, records: usize) {
+        self.visited_records.fetch_add(records as u64, SeqCst);
+    }
+
+    #[cfg(not(any(test, feature = "simulation")))]
     pub(super) fn keeps(&self, _: Rule) -> bool {
         true
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     pub(super) fn keeps(&self, rule: Rule) -> bool {
-        *self.broken.lock() != Some(rule)
+        self.broken.get() != Some(&rule)
     }
 }

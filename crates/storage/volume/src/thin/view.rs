@@ -14,7 +14,8 @@ use thin_table::page_of;
 use super::family::{Family, Head, Obstacle};
 use super::flat::{FlatPage, HOLE, OWNED};
 use super::routes::Routes;
-use super::slab::Slab;
+use super::signals::Rule;
+use super::slab::{Blocks, Slab};
 use crate::layer::{Layer, Writer};
 use crate::origin::Purpose;
 
@@ -85,6 +86,16 @@ impl<D> View<D> {
     #[inline]
     pub(super) fn is_retired(&self) -> bool {
         self.head.is_retired.load(SeqCst)
+    }
+
+    /// The table blocks that must be written before these chunks are read. Call it after the chunks were looked up.
+    #[inline]
+    pub(super) fn undecided(&self, chunks: Range<u32>) -> Option<Blocks<D>> {
+        let signals = &self.family.signals;
+        if signals.unsettled_slabs.load(SeqCst) == 0 || !signals.keeps(Rule::EntryBeforeRead) {
+            return None;
+        }
+        Blocks::undecided(&self.head.slabs.load(), self.head.branch, &chunks)
     }
 
     /// The cell of a chunk. [`OWNED`] is set only if it counts.

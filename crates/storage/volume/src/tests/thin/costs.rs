@@ -116,6 +116,45 @@ fn concurrent_first_writes_share_table_writes_and_flushes() {
 }
 
 #[test]
+fn concurrent_writes_to_shared_chunks_share_flushes() {
+    with_rig(SHAPE, async |rig| {
+        let lun = rig.create(None).await;
+        rig.fill(lun, 0..32, 1).await;
+        rig.snapshot(lun).await;
+        rig.commit(|config| config.volumes.get_mut(&lun).unwrap().writes = Writes::Durable);
+        let volume = rig.volume(lun);
+        let write = |chunk: u64| boxed(volume.write(chunk * CHUNK, vec![2; 4096].into()));
+        let (data, tables, flushes) = cost(&rig, join_all((0..32).map(write))).await;
+        assert!(
+            data == [CHUNK; 32] && tables <= 8 && flushes <= 8,
+            "{data:?}, {tables} table writes, {flushes} flushes"
+        );
+    });
+}
+
+#[test]
+fn a_new_volume_or_clone_visits_only_its_own_records() {
+    with_rig(Shape::SMALL, async |rig| {
+        let source = rig.create(None).await;
+        rig.fill(source, 0..1, 1).await;
+        let (snapshot, mut created) = (rig.snapshot(source).await, Vec::new());
+        for from in [Some(snapshot), None].repeat(5) {
+            let before = rig.pool.visited_records();
+            created.push((rig.create_in([].into(), from).await, from.is_some()));
+            assert_eq!(rig.pool.visited_records() - before, 2);
+        }
+        let before = rig.pool.visited_records();
+        rig.list(created[1].0, 0);
+        assert_eq!(rig.pool.visited_records() - before, 3, "one family");
+        rig.delete(source);
+        rig.keep().await;
+        for (lun, is_clone) in created {
+            assert_eq!(rig.bytes(lun, 0..1).await, [u8::from(is_clone)]);
+        }
+    });
+}
+
+#[test]
 fn clones_share_the_pages_of_their_map_and_cost_no_io() {
     with_rig(SHAPE, async |rig| {
         let (source, far) = (rig.create(None).await, 5000 * 1024);

@@ -19,7 +19,7 @@ fn unloaded(rig: &Rig, then: impl AsyncFnOnce(&Rig)) {
     world.run(async { then(&*Rig::unloaded(&world, rig.shape, config, None).await).await });
 }
 
-async fn read_error(volume: &Volume<SimDevice>, reader: Writer<'_>) -> VolumeError {
+pub(super) async fn read_error(volume: &Volume<SimDevice>, reader: Writer<'_>) -> VolumeError {
     volume
         .read_waiting(0, buffer(512, 0), reader)
         .await
@@ -27,7 +27,7 @@ async fn read_error(volume: &Volume<SimDevice>, reader: Writer<'_>) -> VolumeErr
         .unwrap_err()
 }
 
-fn tables_of(shape: Shape, slab: u16) -> Vec<std::ops::Range<u64>> {
+pub(super) fn tables_of(shape: Shape, slab: u16) -> Vec<std::ops::Range<u64>> {
     let geometry = shape.geometry();
     geometry
         .table_offsets()
@@ -121,6 +121,30 @@ fn a_damaged_sector_is_repaired_from_its_copy_or_stops_only_its_volumes() {
             assert_eq!(rig.bytes(spared, 0..1).await, [2]);
         });
     }
+}
+
+#[test]
+fn a_stopped_slab_leaves_every_page_of_the_index() {
+    with_rig(TWO_SLABS, async |rig| {
+        let source = rig.create_in([0].into(), None).await;
+        for chunk in [0, 1500] {
+            rig.fill(source, chunk..chunk + 2, 1).await;
+        }
+        let clone = rig
+            .create_in([1].into(), Some(rig.snapshot(source).await))
+            .await;
+        for chunk in [0, 1500] {
+            rig.fill(clone, chunk..chunk + 1, 2).await;
+        }
+        rig.pool.stop_slab(1, "a test".into());
+        assert_eq!(rig.volume(clone).thin().fault().map(|it| it.0), Some(1));
+        assert_eq!(rig.bytes(source, 1500..1502).await, [1, 1]);
+        let branch = rig.branch_of(clone);
+        rig.commit(|config| config.branches.get_mut(&branch).unwrap().slabs.clear());
+        for chunk in [0, 1500] {
+            assert_eq!(rig.bytes(clone, chunk..chunk + 3).await, [1, 1, 0]);
+        }
+    });
 }
 
 /// Stops a slab and reads its table again.

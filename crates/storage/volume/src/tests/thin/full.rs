@@ -187,3 +187,29 @@ fn the_replay_of_an_atomic_write_needs_no_slot_while_reclaiming_is_held() {
             .unwrap();
     });
 }
+
+#[test]
+fn erasing_a_volume_reaches_the_slot_whose_entry_became_a_zero_entry() {
+    with_rig(Shape::SMALL, async |rig| {
+        let lun = rig.create(None).await;
+        let volume = rig.volume(lun);
+        rig.fill(lun, 0..1, 1).await;
+        let snapshot = rig.snapshot(lun).await;
+        rig.fill(lun, 0..1, 2).await;
+        // A sealed slab has no spare position.
+        rig.pool.seal_slab(0, true);
+        volume.write_zeroes(0, 4096, true).await.unwrap();
+        rig.delete_snapshot(snapshot);
+        let has_data = |world: &SimWorld| {
+            let mut has_data = false;
+            world.each_written(0, rig.shape.slots_on_disk(0), |_, bytes| {
+                has_data |= bytes.contains(&1) || bytes.contains(&2);
+            });
+            has_data
+        };
+        assert!(rig.used_slots() == 2 && has_data(&rig.world));
+        volume.thin().erase_unread(Writer::Patient).await.unwrap();
+        let cut = rig.world.after(block::simulation::Stop::PowerCut, 1);
+        assert!(!has_data(&rig.world) && !has_data(&cut));
+    });
+}

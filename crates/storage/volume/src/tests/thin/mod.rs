@@ -9,3 +9,4 @@ mod history;
 mod rig;
 mod rules;
 mod threads;
+mod undecided;

@@ -15,7 +15,7 @@ use crate::tests::lab::{Devices, disk_uuid, extent, record};
 use crate::tests::layers::snapshot;
 use crate::tests::*;
 use crate::thin::probes::Rule;
-use crate::thin::{Geometry, SlabState};
+use crate::thin::{Changed, Geometry, SlabState};
 
 pub(super) const POISON: u8 = 0xee;
 pub(super) const GROUP: Uuid = Uuid::from_u128(0x6);
@@ -137,6 +137,18 @@ impl Config {
     }
 }
 
+/// The records that differ, in the order of their keys.
+fn changed<'a, K: Ord, R: PartialEq>(
+    before: &'a BTreeMap<K, R>,
+    after: &'a BTreeMap<K, R>,
+) -> Vec<Changed<'a, R>> {
+    let keys = BTreeSet::from_iter(before.keys().chain(after.keys()));
+    let pairs = keys
+        .into_iter()
+        .map(|key| (before.get(key), after.get(key)));
+    pairs.filter(|(before, after)| before != after).collect()
+}
+
 /// Called with each configuration at the instant at which it becomes durable.
 type Watcher = Box<dyn Fn(&Config)>;
 
@@ -218,8 +230,11 @@ impl Rig {
             slabs: RefCell::default(),
             volumes: RefCell::default(),
         });
-        rig.pool.break_rule(broken);
-        rig.commit(|_| ());
+        if let Some(rule) = broken {
+            rig.pool.break_rule(rule);
+        }
+        rig.pool
+            .follow(config.branches.values(), config.volumes.values());
         for record in config.slabs.into_values() {
             rig.open_slab(record, false).await;
         }
@@ -276,14 +291,17 @@ impl Rig {
     }
 
     pub(super) fn commit<T>(&self, change: impl FnOnce(&mut Config) -> T) -> T {
+        let before = self.config.borrow().clone();
         let result = change(&mut self.config.borrow_mut());
         let config = self.config.borrow();
         self.watcher
             .borrow()
             .iter()
             .for_each(|watch| watch(&config));
-        self.pool
-            .follow(config.branches.values(), config.volumes.values());
+        self.pool.follow_commit(
+            &changed(&before.branches, &config.branches),
+            &changed(&before.volumes, &config.volumes),
+        );
         for (lun, volume) in self.volumes.borrow().iter() {
             if let Some(record) = config.volumes.get(lun) {
                 volume.adopt(record.clone(), None);

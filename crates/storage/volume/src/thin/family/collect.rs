@@ -34,6 +34,22 @@ impl<D> State<D> {
         })
     }
 
+    /// The entries of a page to erase next.
+    ///
+    /// A zero entry whose erasure has failed is still in the index, but no longer in its table. It goes first, because the index
+    /// would take another zero entry for the same chunks as needless.
+    fn erasable(&self, routes: &Routes<D>, page: u32) -> Vec<Placed> {
+        let is_half_erased = |(_, place): &Placed| {
+            let found = routes.find(*place);
+            found.is_some_and(|(slab, position)| slab.look(|table| table.get(position).is_none()))
+        };
+        let half_erased = Vec::from_iter(self.index.zero_entries(page).filter(is_half_erased));
+        match half_erased.is_empty() {
+            true => self.index.unread(&self.readers, page),
+            false => half_erased,
+        }
+    }
+
     fn is_read_directly(&self, branch: u32) -> bool {
         self.readers.iter().any(|it| it.point().branch == branch)
     }
@@ -105,7 +121,7 @@ impl<D: BlockDevice> Family<D> {
             let Some(page) = state.next_unexamined() else {
                 break;
             };
-            let found = state.index.unread(&state.readers, page);
+            let found = state.erasable(&routes, page);
             pages.extend((!found.is_empty()).then_some(page));
             unread.extend(found);
         }

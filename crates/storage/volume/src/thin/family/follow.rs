@@ -1,31 +1,21 @@
 //! How a family follows the configuration, and takes the entries of its slabs into its index.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 
 use arc_swap::ArcSwap;
 use block::BlockDevice;
-use pool_config::ThinRecord;
-use thin_table::{Entry, Placed, Point, Tree};
+use parking_lot::MutexGuard;
+use thin_table::{Entry, Placed, Point};
 use uuid::Uuid;
 
+use super::committed::{Committed, Edit};
 use super::{Family, Head, Link, Obstacle, State, Writing};
 use crate::thin::flat::Flat;
 use crate::thin::grace::Grace;
 use crate::thin::slab::Slab;
-
-/// What the configuration says about a family.
-#[derive(Default, PartialEq)]
-pub(in crate::thin) struct Committed {
-    pub(in crate::thin) tree: Tree,
-    /// The slabs of each branch.
-    pub(in crate::thin) listed: BTreeMap<u32, BTreeSet<u16>>,
-    /// The branches that volumes write.
-    pub(in crate::thin) written: BTreeMap<u32, (Uuid, ThinRecord)>,
-    pub(in crate::thin) snapshots: BTreeMap<Uuid, Point>,
-}
 
 /// What the pool has of a slab.
 pub(in crate::thin) enum Supply<'a, D> {
@@ -38,67 +28,133 @@ pub(in crate::thin) enum Supply<'a, D> {
     Missing(Option<&'a str>),
 }
 
+impl<D> Supply<'_, D> {
+    fn is(&self, other: &Arc<Slab<D>>) -> bool {
+        matches!(self, Supply::Table { slab, .. } if Arc::ptr_eq(slab, other))
+    }
+}
+
 impl<D: BlockDevice> Family<D> {
-    /// Takes over what is committed, and which slabs are loaded. Returns the requests that may still use removed entries.
+    /// Takes over what is committed, and which slabs are loaded. Returns the requests that may still use removed entries. The
+    /// caller has the pool's lock.
     pub(in crate::thin) fn follow<'a>(
         &self,
         committed: Option<Committed>,
         supply: impl Fn(u16) -> Supply<'a, D>,
     ) -> Grace {
         let mut state = self.state.lock();
+        if committed.as_ref() == Some(&state.committed) {
+            return Grace::default();
+        }
+        let lost = self.remove_lost(&mut state, committed.as_ref(), &supply);
         if let Some(committed) = committed {
-            if committed == state.committed {
-                return Grace::default();
-            }
             state.committed = committed;
         }
-        let grace = self.drop_links(&mut state, &supply);
+        let grace = self.drop_links(&mut state, &lost, &supply);
         self.add_links(&mut state, &supply);
         state.follow_writers();
         state.follow_readers();
+        self.announce(state);
+        grace
+    }
+
+    /// [`Family::follow`] for one commit. A new volume or clone visits no other branch.
+    pub(in crate::thin) fn follow_edit<'a>(
+        &self,
+        edit: Edit,
+        supply: impl Fn(u16) -> Supply<'a, D>,
+    ) -> Grace {
+        let mut state = self.state.lock();
+        if !state.committed.only_grows_by(&edit) {
+            let mut committed = state.committed.clone();
+            drop(state);
+            self.signals
+                .count_visits(committed.listed.len() + committed.written.len());
+            committed.apply(edit);
+            return self.follow(Some(committed), supply);
+        }
+        if !edit.branches.is_empty() {
+            let new = Vec::from_iter(edit.branches.keys().copied());
+            state.committed.apply(edit);
+            new.into_iter().for_each(|branch| state.add_writer(branch));
+            self.announce(state);
+        }
+        Grace::default()
+    }
+
+    fn announce(&self, mut state: MutexGuard<'_, State<D>>) {
         self.note_change(&mut state);
         drop(state);
         self.signals.wake_requests();
         self.signals.wake_keeper();
-        grace
     }
 
-    /// Removes the entries of slabs that were stopped, and of branches that are gone or do not list their slab any more.
+    /// Removes the entries of slabs that were stopped, or that their branch does not list any more. Returns those branches.
+    ///
+    /// It lets the waiting requests have the lock after each page. The slabs count as missing meanwhile, so nobody relies on an
+    /// index that has a part of their entries.
+    fn remove_lost<'a>(
+        &self,
+        state: &mut MutexGuard<'_, State<D>>,
+        next: Option<&Committed>,
+        supply: &impl Fn(u16) -> Supply<'a, D>,
+    ) -> Vec<u32> {
+        let (known, mut lost) = (&mut **state, Vec::<(u32, Range<u32>)>::new());
+        let listed = &next.unwrap_or(&known.committed).listed;
+        for (number, link) in &mut known.links {
+            let is_same = supply(*number).is(&link.slab);
+            let leaves = |branch: &u32| {
+                listed
+                    .get(branch)
+                    .is_some_and(|it| !(is_same && it.contains(number)))
+            };
+            for branch in link.branches.extract_if(.., leaves) {
+                if link.slab.is_used_by(branch) {
+                    let places = link.first_place..link.first_place + link.slab.geometry.entries();
+                    lost.push((branch, places));
+                    known.missing.insert((branch, *number), None);
+                }
+            }
+        }
+        let is_kept = |(entry, place): &Placed| {
+            !lost
+                .iter()
+                .any(|(branch, places)| *branch == entry.point.branch && places.contains(place))
+        };
+        let (routes, mut from) = (self.routes.load(), 0);
+        while let Some(page) = state.index.next_page(from).filter(|_| !lost.is_empty()) {
+            state
+                .index
+                .retain_in(page, is_kept, |one, other| routes.wins(one, other));
+            MutexGuard::bump(state);
+            from = page + 1;
+        }
+        lost.into_iter().map(|(branch, _)| branch).collect()
+    }
+
+    /// Removes the entries of branches that are gone, the slabs that nobody lists, and the maps that show `lost` entries.
     fn drop_links<'a>(
         &self,
         state: &mut State<D>,
+        lost: &[u32],
         supply: &impl Fn(u16) -> Supply<'a, D>,
     ) -> Grace {
-        let (mut gone, mut lost) = (BTreeSet::new(), Vec::<(u32, Range<u32>)>::new());
-        let mut unused = Vec::new();
+        let (mut gone, mut unused) = (BTreeSet::new(), Vec::new());
         for (number, link) in &mut state.links {
-            let is_same = matches!(supply(*number), Supply::Table { slab, .. } if Arc::ptr_eq(slab, &link.slab));
             let listed = &state.committed.listed;
-            let stays =
-                |branch: &u32| is_same && listed.get(branch).is_some_and(|it| it.contains(number));
-            for branch in link.branches.extract_if(.., |branch| !stays(branch)) {
-                if !listed.contains_key(&branch) {
-                    gone.insert(branch);
-                } else if link.slab.is_used_by(branch) {
-                    let places = link.first_place..link.first_place + link.slab.geometry.entries();
-                    lost.push((branch, places));
-                }
-            }
-            let is_listed = || listed.values().any(|slabs| slabs.contains(number));
-            unused
-                .extend((link.branches.is_empty() && !(is_same && is_listed())).then_some(*number));
+            gone.extend(
+                link.branches
+                    .extract_if(.., |branch| !listed.contains_key(branch)),
+            );
+            let stays = || {
+                supply(*number).is(&link.slab)
+                    && listed.values().any(|slabs| slabs.contains(number))
+            };
+            unused.extend((link.branches.is_empty() && !stays()).then_some(*number));
         }
         gone.iter()
             .for_each(|branch| state.index.remove_branch(*branch));
         if !lost.is_empty() {
-            let is_lost = |(entry, place): &Placed| {
-                lost.iter()
-                    .any(|(branch, places)| places.contains(place) && *branch == entry.point.branch)
-            };
-            let routes = self.routes.load();
-            state
-                .index
-                .retain(|it| !is_lost(it), |one, other| routes.wins(one, other));
             state.flat_pages.clear();
         }
         if gone.is_empty() && lost.is_empty() && unused.is_empty() {
@@ -114,7 +170,7 @@ impl<D: BlockDevice> Family<D> {
         }
         let is_affected = |it: &Writing<D>| {
             lost.iter()
-                .any(|(branch, _)| it.lineage.has(Point::first(*branch)))
+                .any(|branch| it.lineage.has(Point::first(*branch)))
         };
         state
             .writers
@@ -297,12 +353,7 @@ impl<D: BlockDevice> Family<D> {
 
 impl<D: BlockDevice> State<D> {
     fn follow_writers(&mut self) {
-        let Committed {
-            tree,
-            listed,
-            written,
-            ..
-        } = &self.committed;
+        let written = &self.committed.written;
         for (_, gone) in self
             .writers
             .extract_if(.., |branch, _| !written.contains_key(branch))
@@ -310,65 +361,86 @@ impl<D: BlockDevice> State<D> {
             gone.head.is_retired.store(true, SeqCst);
             gone.head.slabs.store(Arc::default());
         }
-        for (&branch, (volume, thin)) in written {
-            let lineage = tree.lineage(Point::live(branch));
-            let lists = lineage
-                .points()
-                .iter()
-                .filter_map(|it| listed.get(&it.branch));
-            let numbers = BTreeSet::from_iter(lists.flatten());
-            let links = numbers.iter().filter_map(|number| self.links.get(number));
-            let slabs = Vec::from_iter(links.map(|link| link.slab.clone()));
-            let is_stopped = self.fault(&lineage).is_some();
-            // Entries show a higher generation than the record after a snapshot that was not committed.
-            let newest = self.index.newest_generation(branch).unwrap_or(0);
-            let forked = tree
-                .parent(branch)
-                .map_or(0, |it| it.generation.saturating_add(1));
-            let mapped = match tree.parent(branch) {
-                _ if numbers.is_empty() => Some(0),
-                Some(parent) if listed.get(&branch).is_none_or(BTreeSet::is_empty) => {
-                    self.measured.mapped_at.get(&parent).copied()
-                }
-                _ => None,
-            };
-            let writing = self.writers.entry(branch).or_insert_with(|| Writing {
-                head: Arc::new(Head {
-                    branch,
-                    flat: Flat::new(),
-                    generation: AtomicU32::new(0),
-                    is_retired: AtomicBool::new(false),
-                    is_stopped: AtomicBool::new(false),
-                    answers_now: AtomicBool::new(false),
-                    slabs: ArcSwap::default(),
-                }),
-                volume: *volume,
-                group: thin.group,
-                lineage: lineage.clone(),
-                outdated: Grace::default(),
-                last_slot: None,
-                waiting: 0,
-                refusals: 0,
-                is_replaying: false,
-                mapped,
-                mapped_since: 0,
-            });
-            (writing.volume, writing.group, writing.lineage) = (*volume, thin.group, lineage);
-            let head = &writing.head;
-            head.generation
-                .fetch_max(thin.generation.max(newest).max(forked), SeqCst);
-            head.is_stopped.store(is_stopped, SeqCst);
-            if !slabs
-                .iter()
-                .map(Arc::as_ptr)
-                .eq(head.slabs.load().iter().map(Arc::as_ptr))
-            {
-                let answers_now = slabs
-                    .iter()
-                    .any(|it| it.volume.load().mirror().answers_now());
-                head.answers_now.store(answers_now, SeqCst);
-                head.slabs.store(Arc::new(slabs));
+        for branch in Vec::from_iter(written.keys().copied()) {
+            self.follow_writer(branch);
+        }
+    }
+
+    /// Takes over the volume of a new branch, if it has one.
+    fn add_writer(&mut self, branch: u32) {
+        self.follow_writer(branch);
+        if let Some(writing) = self.writers.get(&branch) {
+            self.reader_ids.push(writing.volume);
+            self.readers.push(writing.lineage.clone());
+        }
+        self.version += 1;
+    }
+
+    fn follow_writer(&mut self, branch: u32) {
+        let Committed {
+            tree,
+            listed,
+            written,
+            ..
+        } = &self.committed;
+        let Some((volume, thin)) = written.get(&branch) else {
+            return;
+        };
+        let lineage = tree.lineage(Point::live(branch));
+        let lists = lineage
+            .points()
+            .iter()
+            .filter_map(|it| listed.get(&it.branch));
+        let numbers = BTreeSet::from_iter(lists.flatten());
+        let links = numbers.iter().filter_map(|number| self.links.get(number));
+        let slabs = Vec::from_iter(links.map(|link| link.slab.clone()));
+        let is_stopped = self.fault(&lineage).is_some();
+        // Entries show a higher generation than the record after a snapshot that was not committed.
+        let newest = self.index.newest_generation(branch).unwrap_or(0);
+        let forked = tree
+            .parent(branch)
+            .map_or(0, |it| it.generation.saturating_add(1));
+        let mapped = match tree.parent(branch) {
+            _ if numbers.is_empty() => Some(0),
+            Some(parent) if listed.get(&branch).is_none_or(BTreeSet::is_empty) => {
+                self.measured.mapped_at.get(&parent).copied()
             }
+            _ => None,
+        };
+        let writing = self.writers.entry(branch).or_insert_with(|| Writing {
+            head: Arc::new(Head {
+                branch,
+                flat: Flat::new(),
+                generation: AtomicU32::new(0),
+                is_retired: AtomicBool::new(false),
+                is_stopped: AtomicBool::new(false),
+                answers_now: AtomicBool::new(false),
+                slabs: ArcSwap::default(),
+            }),
+            volume: *volume,
+            group: thin.group,
+            lineage: lineage.clone(),
+            outdated: Grace::default(),
+            last_slot: None,
+            waiting: 0,
+            refusals: 0,
+            is_replaying: false,
+            mapped,
+            mapped_since: 0,
+        });
+        (writing.volume, writing.group, writing.lineage) = (*volume, thin.group, lineage);
+        let head = &writing.head;
+        head.generation
+            .fetch_max(thin.generation.max(newest).max(forked), SeqCst);
+        head.is_stopped.store(is_stopped, SeqCst);
+        if !slabs
+            .iter()
+            .map(Arc::as_ptr)
+            .eq(head.slabs.load().iter().map(Arc::as_ptr))
+        {
+            let answers_now = slabs.iter().any(|it| it.volume.load().answers_now());
+            head.answers_now.store(answers_now, SeqCst);
+            head.slabs.store(Arc::new(slabs));
         }
     }
 

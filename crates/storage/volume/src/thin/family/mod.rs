@@ -6,6 +6,7 @@
 //! an UNMAP has to know about the entry, the erasure is flushed too.
 
 mod collect;
+pub(super) mod committed;
 pub(super) mod follow;
 pub(super) mod moving;
 pub(super) mod plan;
@@ -27,7 +28,7 @@ use super::grace::Grace;
 use super::routes::Routes;
 use super::signals::Signals;
 use super::slab::Slab;
-use follow::Committed;
+use committed::Committed;
 use usage::Measuring;
 
 pub(super) struct Family<D> {
@@ -180,7 +181,7 @@ impl<D> Drop for ChunkLock<'_, D> {
     }
 }
 
-fn overlap(one: &Range<u32>, other: &Range<u32>) -> bool {
+pub(super) fn overlap(one: &Range<u32>, other: &Range<u32>) -> bool {
     one.start < other.end && other.start < one.end
 }
 

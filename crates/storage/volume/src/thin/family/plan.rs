@@ -269,7 +269,7 @@ impl<D> Family<D> {
         })
     }
 
-    /// Makes new data entries visible. They have been written, or their slab writes them before it acknowledges anything.
+    /// Makes new data entries visible. They have been written, or their slab has noted them as undecided.
     pub(in crate::thin) fn enter(&self, head: &Head<D>, routes: &Routes<D>, entered: &[Entered]) {
         let mut state = self.state.lock();
         self.note_change(&mut state);

@@ -8,9 +8,8 @@ use uuid::Uuid;
 
 use super::write::{Change, Content};
 use super::{Mapped, Patience};
-use crate::MAX_ATOMIC_BYTES;
 use crate::atomic_write::Intent;
-use crate::layer::{Admission, Layer, Writer};
+use crate::layer::{Admission, Layer, Writer, atomic_length};
 
 /// The identity in the intents of a branch. Neither the mirror nor another branch of the volume replays them.
 pub(in crate::thin) fn intent_owner(volume: Uuid, branch: u32) -> Uuid {
@@ -50,13 +49,7 @@ impl<D: BlockDevice> Mapped<'_, D> {
         data: Bytes,
         admission: impl Admission,
     ) -> Result<(), VolumeError> {
-        let length_bytes = data.len() as u64;
-        if length_bytes > MAX_ATOMIC_BYTES {
-            return Err(VolumeError::AtomicTooLong {
-                length_bytes,
-                max_bytes: MAX_ATOMIC_BYTES,
-            });
-        }
+        let length_bytes = atomic_length(&data)?;
         let (bytes, mut patience) = (
             self.bounds(offset_bytes, length_bytes)?,
             Patience::default(),

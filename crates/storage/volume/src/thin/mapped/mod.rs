@@ -74,7 +74,8 @@ impl<D: BlockDevice> Now<'_, D> {
     fn may_return(&self, departures: u64) -> bool {
         self.view.head.flat.departures() == departures
             && !self.view.is_retired()
-            && !self.own.has_stuck_intents()
+            && self.view.undecided(0..MAX_CHUNKS).is_none()
+            && !self.own.has_unerased_intents()
             && !self.own.is_closed()
     }
 
@@ -209,6 +210,13 @@ impl<D: BlockDevice> Mapped<'_, D> {
                 let routes = self.view.family.routes.load_full();
                 match self.view.runs(&routes, &bytes, false) {
                     Ok(Some(runs)) => {
+                        if let Some(blocks) =
+                            self.view.undecided(self.view.family.chunks_of(&bytes))
+                            && let Err(error) =
+                                boxed(self.decide(blocks, offset_bytes, admission)).await
+                        {
+                            return (Err(error), buf);
+                        }
                         let read;
                         (read, buf) = read_runs(&runs, buf, purpose).await;
                         if self.view.still_reads(&routes, &bytes, &runs, departures) {
@@ -314,7 +322,7 @@ impl<D: BlockDevice> Layer for Mapped<'_, D> {
         flush_all(slabs.iter()).await
     }
 
-    /// While a table is missing, everything counts as allocated.
+    /// While a table is missing or a chunk is undecided, everything counts as allocated.
     async fn allocation(
         &self,
         offset_bytes: u64,
@@ -331,7 +339,8 @@ impl<D: BlockDevice> Layer for Mapped<'_, D> {
         }
         let View { family, head } = &*self.view;
         let (chunks, state) = (family.chunks_of(&bytes), family.state.lock());
-        let Ok(writing) = family.writing(&state, head) else {
+        let is_decided = self.view.undecided(chunks.clone()).is_none();
+        let (Ok(writing), true) = (family.writing(&state, head), is_decided) else {
             return Ok(Allocation {
                 allocated: true,
                 length_bytes,

@@ -68,7 +68,7 @@ impl<D: BlockDevice> Mapped<'_, D> {
             let obstacle = {
                 let _layout = self.admit(&bytes, admission).await?;
                 match family.plan_unmap(head, chunks.clone()) {
-                    Ok(plan) => return self.carry_out_unmap(&plan).await,
+                    Ok(plan) => return self.carry_out_unmap(&plan, chunks).await,
                     Err(obstacle) => obstacle,
                 }
             };
@@ -76,13 +76,17 @@ impl<D: BlockDevice> Mapped<'_, D> {
         }
     }
 
-    async fn carry_out_unmap(&self, plan: &UnmapPlan<'_, D>) -> Result<(), VolumeError> {
+    async fn carry_out_unmap(
+        &self,
+        plan: &UnmapPlan<'_, D>,
+        chunks: Range<u32>,
+    ) -> Result<(), VolumeError> {
         let (View { family, head }, unmapping) = (&*self.view, &plan.unmapping);
         let new = plan.zeroes.map(|((_, place), _)| place);
         if let Some((slab, position)) = new.and_then(|place| plan.routes.find(place)) {
             let mut blocks = Blocks::default();
             blocks.add(slab, position);
-            let written = blocks.write().await;
+            let written = blocks.write_change(head.branch, chunks.clone()).await;
             family.enter_zeroes(head, plan);
             written?;
         }
@@ -102,7 +106,7 @@ impl<D: BlockDevice> Mapped<'_, D> {
                 blocks.add(slab, position);
             }
         }
-        let written = blocks.write().await;
+        let written = blocks.write_change(head.branch, chunks).await;
         family.enter_erasures(head, plan);
         written
     }

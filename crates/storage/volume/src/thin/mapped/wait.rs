@@ -16,6 +16,7 @@ use crate::layer::{Admission, Layer};
 use crate::mirror::LayoutGuard;
 use crate::requests::pause;
 use crate::thin::family::{Need, Obstacle};
+use crate::thin::slab::Blocks;
 use crate::thin::view::View;
 
 /// How long a write waits for a slot, before it fails because the pool is full.
@@ -210,6 +211,22 @@ impl<D: BlockDevice> Mapped<'_, D> {
             }
             or(news, clock.sleep(retry_at - now)).await;
         }
+    }
+
+    /// Writes the blocks of [`View::undecided`] for a read at `offset_bytes`.
+    pub(in crate::thin) async fn decide(
+        &self,
+        blocks: Blocks<D>,
+        offset_bytes: u64,
+        admission: impl Admission,
+    ) -> Result<(), VolumeError> {
+        let writing = async move { blocks.write().await };
+        let written = self.unless_withdrawn(writing, admission).await?;
+        // The device has counted its error. A guest repeats a read that gets this one.
+        written.map_err(|_| VolumeError::Undecided {
+            volume: self.context.name(),
+            offset_bytes,
+        })
     }
 
     /// Waits for I/O that changes nothing which a guest can see. If the request is withdrawn, that I/O continues as a task of

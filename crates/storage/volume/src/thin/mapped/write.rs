@@ -63,7 +63,9 @@ impl Change {
         let (mirror, length_bytes) = (volume.mirror(), part.end - part.start);
         let written = match &self.content {
             Content::Data(data) if self.is_durable => {
-                boxed(mirror.write_before_flush(at, self.data_of(data, part))).await
+                mirror
+                    .write_before_flush(at, self.data_of(data, part))
+                    .await
             }
             Content::Data(data) => write_to(volume, at, self.data_of(data, part)).await,
             Content::Zeroes => boxed(mirror.zero(at, length_bytes, Writer::Patient)).await,
@@ -319,7 +321,9 @@ impl<D: BlockDevice> Mapped<'_, D> {
                 // The other writes that this reactor has received add their entries first.
                 yield_now().await;
             }
-            blocks.write().await
+            blocks
+                .write_change(head.branch, family.chunks_of(&change.bytes))
+                .await
         };
         let (data, entries) = zip(change.put_runs(&runs), writing_entries).await;
         if !entered.is_empty() {

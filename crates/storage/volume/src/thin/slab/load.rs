@@ -164,6 +164,7 @@ impl<D: BlockDevice> Slab<D> {
                 table,
                 blocks: vec![Block::default(); geometry.blocks() as usize],
                 failed: BTreeSet::new(),
+                undecided: Vec::new(),
             }),
             signals,
             block_written: Event::new(),

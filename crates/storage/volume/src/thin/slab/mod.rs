@@ -1,11 +1,13 @@
 //! A slab whose table has been read.
 //!
 //! The table in memory is the truth. A change is made there first, and its block is written afterwards. Concurrent changes of
-//! one block share a write. A block whose write has failed is written again before the slab acknowledges anything.
+//! one block share a write. A block whose write has failed is written again before the slab acknowledges anything, and before a
+//! chunk is read that the failed write has changed.
 
 mod free;
 pub(super) mod load;
 pub(super) mod slots;
+mod undecided;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,6 +26,7 @@ use uuid::Uuid;
 use super::signals::Signals;
 use crate::{Layer, Volume, Writer};
 use slots::Slots;
+use undecided::Undecided;
 
 pub(super) struct Slab<D> {
     pub(super) number: u16,
@@ -46,6 +49,8 @@ struct State {
     blocks: Vec<Block>,
     /// The blocks whose content on the devices is unknown.
     failed: BTreeSet<u32>,
+    /// The changes in those blocks that guests would see.
+    undecided: Vec<Undecided>,
     slots: Slots,
 }
 
@@ -86,10 +91,11 @@ impl<D> Drop for BlockWrite<'_, D> {
         if self.has_succeeded && slab.is_present(&self.volume) {
             (block.written, block.flush) = (self.changed, flush);
             state.failed.remove(&self.block);
+            state.undecided.retain(|it| it.block != self.block);
         } else {
             state.failed.insert(self.block);
         }
-        slab.is_unsettled.store(!state.failed.is_empty(), SeqCst);
+        slab.set_unsettled(!state.failed.is_empty());
         drop(state);
         slab.block_written.notify(usize::MAX);
     }
@@ -101,9 +107,12 @@ impl State {
         self.blocks[(position / BLOCK_ENTRIES) as usize].changed += 1;
     }
 
+    /// Notes that the devices may have lost any change of a block.
     fn fail(&mut self, block: u32) {
         self.blocks[block as usize].changed += 1;
         self.failed.insert(block);
+        self.undecided.retain(|it| it.block != block);
+        self.undecided.push(Undecided::everything_in(block));
     }
 }
 
@@ -173,7 +182,7 @@ impl<D: BlockDevice> Slab<D> {
                 state.fail(block);
             }
         }
-        self.is_unsettled.store(!state.failed.is_empty(), SeqCst);
+        self.set_unsettled(!state.failed.is_empty());
     }
 
     /// Returns when the changes that a block of the table has now are written.
@@ -295,16 +304,21 @@ impl<D> Default for Blocks<D> {
     }
 }
 
-impl<D: BlockDevice> Blocks<D> {
+impl<D> Blocks<D> {
     /// Adds the block that has a position.
     pub(super) fn add(&mut self, slab: &Arc<Slab<D>>, position: u32) {
-        let block = position / BLOCK_ENTRIES;
+        self.add_block(slab, position / BLOCK_ENTRIES);
+    }
+
+    fn add_block(&mut self, slab: &Arc<Slab<D>>, block: u32) {
         match self.0.iter_mut().find(|(it, _)| Arc::ptr_eq(it, slab)) {
             Some((_, blocks)) => drop(blocks.insert(block)),
             None => self.0.push((slab.clone(), [block].into())),
         }
     }
+}
 
+impl<D: BlockDevice> Blocks<D> {
     pub(super) async fn write(&self) -> Result<(), VolumeError> {
         let slabs = self.0.iter();
         all(slabs.flat_map(|(slab, blocks)| blocks.iter().map(|it| slab.write_block(*it)))).await

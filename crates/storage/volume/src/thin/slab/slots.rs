@@ -325,8 +325,7 @@ impl<D> Slab<D> {
 /// Whether the free slots of a slab are deallocated. While a copy is detached, that would make it stale in every region with a
 /// free slot, and prolong its resync.
 fn zeroes_ahead<D: BlockDevice>(volume: &Volume<D>) -> bool {
-    volume.mirror().deallocates() == Some(true)
-        && volume.record().plexes.iter().all(|it| it.is_attached())
+    volume.deallocates() == Some(true) && volume.record().plexes.iter().all(|it| it.is_attached())
 }
 
 impl<D: BlockDevice> Slab<D> {

@@ -331,7 +331,7 @@ impl<D: BlockDevice> Moves<'_, D> {
             let target = Target {
                 layer: volume.mirror(),
                 chunk_bytes: THICK_CHUNK_BYTES,
-                deallocates: volume.mirror().deallocates() == Some(true),
+                deallocates: volume.mirror().copies_deallocate() == Some(true),
                 has_room: &|_| true,
             };
             return self.advance(volume, job, copier, &target).await;
