@@ -211,7 +211,7 @@ impl<D: BlockDevice> Moves<'_, D> {
         let mut as_thin = self.convertible(&inner, volume, true)?;
         let (thin, mut pool) = (self.pool.thin(), inner.config()?.pool.clone());
         thin.mark(&mut as_thin, chunk_bytes);
-        let branch = thin.give_branch(inner.config()?, &mut pool, &mut as_thin, None)?;
+        let branch = thin.give_branch(&inner, &mut pool, &mut as_thin, None)?;
         let edit = self.pool.edit(&inner, volume, |record| {
             record.resume.conversion = as_thin.thin.map(|target| ConversionRecord {
                 job,

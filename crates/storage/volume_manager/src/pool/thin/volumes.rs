@@ -106,7 +106,7 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
                 })?;
             parent = Some(point);
             // The clone shares the chunks that are moving, so it has their job from its first commit.
-            let owner = config.volumes.get(&source.volume);
+            let owner = inner.config()?.volumes.get(&source.volume);
             record.resume.relocation = owner.and_then(|it| it.resume.relocation.clone());
             thin = ThinRecord {
                 generation: point.generation + 1,
