@@ -204,7 +204,7 @@ pub(super) fn under_nvme(context: &Context) -> Result<String> {
         context,
         "thin-nvme",
         (&["d1"], POOL_MIB),
-        &[&format!("--nvme={portal}")],
+        &[&format!("--nvme={portal}"), "--nvme-keep-alive-max=3600"],
         |lab| {
             let namespace = u32::from(lab.create("disk", VOLUME_MIB, &["--thin"])?) + 1;
             let shared = u32::from(lab.create("shared", 256, &["--thin"])?) + 1;
