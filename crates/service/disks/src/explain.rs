@@ -1,7 +1,7 @@
 //! Errors of the pool and the state directory, as failures with advice.
 
 use api::failure::{Code, Failure, FailureKind};
-use volume_manager::config::ConfigError;
+use volume_manager::config::{ConfigError, StoreKind};
 use volume_manager::page_store::StoreError;
 use volume_manager::pool::SnapshotError;
 use volume_manager::pool::jobs::JobError;
@@ -17,6 +17,12 @@ pub fn explain(error: &PoolError) -> Failure {
     };
     let mut failure = Failure::new(kind, error.to_string());
     failure.code = code(error).unwrap_or(failure.code);
+    if let PoolError::NoSuchVolume { name } = error
+        && StoreKind::slab_in_name(name).is_some()
+    {
+        failure.message = format!("no slab named {name}");
+        return failure.advise("'ringfence volume map NAME' shows the slabs of a thin volume");
+    }
     if let PoolError::Overcommitted(refusal) = error {
         return failure.advise(format!(
             "add a device, or allow it with 'ringfence pool set --overcommit {}'; writes can then fail when the pool is full",

@@ -18,7 +18,7 @@ pub struct PoolSpace {
     pub used_bytes: u64,
     /// What thick volumes take.
     pub thick_bytes: u64,
-    /// What the snapshots of thick volumes take.
+    /// What the snapshots of thick volumes take. For a tenant, it includes the thin snapshots that count towards the quota.
     pub snapshot_store_bytes: u64,
     /// The chunks of thin volumes and of their snapshots. A shared chunk counts once.
     pub thin_bytes: u64,
@@ -30,6 +30,18 @@ pub struct PoolSpace {
     pub free_bytes: u64,
     /// The part of `free_bytes` that lies in slabs. Only the thin volumes of a slab's group can use it.
     pub free_in_slabs_bytes: u64,
+    /// The part of `free_bytes` that is kept for keys and logs. Thin volumes cannot write to it.
+    #[serde(default)]
+    pub free_for_keys_bytes: u64,
+    /// The part of `free_bytes` that is unallocated on devices that are missing or have failed.
+    #[serde(default)]
+    pub free_out_of_use_bytes: u64,
+    /// The devices whose file system is full. Writes to them fail, although the figures count their free space.
+    #[serde(default)]
+    pub full_devices: Vec<String>,
+    /// The figures are those of a tenant's quota.
+    #[serde(default)]
+    pub is_quota: bool,
     /// What all volumes and reserved snapshots would take if they were full.
     pub promised_bytes: u64,
     /// The most that may be promised in a pool with thin volumes. Null if there is no limit.
@@ -42,7 +54,7 @@ pub struct PoolSpace {
     pub thin_volumes: usize,
     /// The worst level of the groups.
     pub level: SpaceLevel,
-    /// In how many seconds the first group will be full at the present rate. Null if none is filling.
+    /// In how many seconds the first group will be full at the present rate. Null if none is filling, or one is full.
     pub full_in_s: Option<u64>,
     /// How many copies a new volume gets by default.
     pub default_copies: usize,
@@ -99,10 +111,13 @@ pub struct ThinGroup {
     pub used_percent: u8,
     /// Whether it is running out of space.
     pub level: SpaceLevel,
-    /// In how many seconds it will be full at the present rate. Null if it is not filling.
+    /// In how many seconds it will be full at the present rate. Null if it is not filling, or is full.
     pub full_in_s: Option<u64>,
     /// Whether writes are waiting for space, or have just failed for lack of it.
     pub writes_blocked: bool,
+    /// Why I/O to its volumes fails, if the cause is not its level. Null if there is no such cause.
+    #[serde(default)]
+    pub trouble: Option<String>,
 }
 
 /// A slab that cannot be used.
@@ -133,7 +148,7 @@ words! {
         Good => "good",
         /// The threshold is reached.
         Low => "low",
-        /// No new chunk can be written.
+        /// Too little is free for the writes of guests.
         Full => "full",
     }
 }

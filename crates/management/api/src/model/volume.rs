@@ -30,6 +30,9 @@ pub struct Volume {
     /// data.
     #[serde(default)]
     pub rolled_back: bool,
+    /// It is `rolled_back` because a slab with its chunks was given up, or was accepted with older data. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub chunks_lost: bool,
     /// Its keys were recovered, and initiators get an error until they register again. Omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keys_lost: bool,
@@ -206,6 +209,9 @@ pub struct Plex {
 pub struct VolumeMap {
     /// The volume.
     pub volume: String,
+    /// The volume is thin, so its data lies in slabs. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub thin: bool,
     /// The extents, sorted by region and offset.
     pub extents: Vec<MapEntry>,
 }
@@ -215,6 +221,10 @@ pub struct VolumeMap {
 pub struct MapEntry {
     /// The region that the extent belongs to.
     pub region: MapRegion,
+    /// The slab that it belongs to, which may hold chunks of the thin volume and of others. The offset is then one in the slab.
+    /// Omitted for any other extent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slab: Option<String>,
     /// The number of the copy of the data or of the keys, starting at 0.
     pub copy: u16,
     /// The column of a striped copy, from 0; null otherwise.
@@ -304,7 +314,7 @@ words! {
         /// does not accept writes at the moment.
         Degraded => "degraded",
         /// No copy of the data is complete. Data that is in no copy cannot be read. A view or an unfilled clone has failed
-        /// when its snapshot cannot be read.
+        /// when its snapshot cannot be read, and a thin volume when one of its slabs cannot.
         Failed => "failed",
         /// The volume is not served.
         NotServed => "not-served",

@@ -363,6 +363,11 @@ fn volume(volume: &Volume) -> Option<Finding> {
     };
     let one = |kind: &str, level, what| Finding::new(kind, name, level, what);
     match volume.health {
+        VolumeHealth::NotServed if volume.chunks_lost => Some(
+            one("volume-rolled-back", Level::Critical, format!("volume {name} is not served{}", reason())).advise(format!(
+                "stop the guests, and continue without the lost data: 'ringfence volume accept-older-data {name}'; or delete the volume"
+            )),
+        ),
         VolumeHealth::NotServed if volume.rolled_back => Some(
             one("volume-rolled-back", Level::Critical, format!("volume {name} is not served{}", reason())).advise(format!(
                 "if a missing device has a current copy, bring it back; otherwise stop the guests and discard the later writes with \
@@ -376,6 +381,10 @@ fn volume(volume: &Volume) -> Option<Finding> {
         // Its snapshot is the problem, which is reported with its own advice.
         VolumeHealth::Failed if volume.origin.as_ref().is_some_and(|origin| origin.trouble == volume.reason) => None,
         VolumeHealth::Failed if volume.zeroing.as_ref().is_some_and(|zeroing| zeroing.trouble == volume.reason) => None,
+        VolumeHealth::Failed if volume.thin => Some(
+            one("volume-failed", Level::Critical, format!("volume {name} cannot read all of its chunks{}", reason()))
+                .advise("check the devices of its slabs ('ringfence device list'); 'ringfence health' has advice for each slab"),
+        ),
         VolumeHealth::Failed => Some(
             one("volume-failed", Level::Critical, format!("volume {name} has no complete copy of its data{}", reason()))
                 .advise("bring back the device that has a complete copy ('ringfence device list')"),

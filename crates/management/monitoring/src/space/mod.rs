@@ -8,6 +8,7 @@ use std::time::Duration;
 use api::events::space::SpaceEvent;
 use api::model::space::percent_of;
 use api::model::{PoolSpace, Room, SlabTrouble, SpaceLevel, ThinGroup};
+use api::names::first_few;
 use uuid::Uuid;
 use volume_manager::config::Overcommit;
 use volume_manager::pool::{GroupSpace, SpaceReport};
@@ -16,11 +17,23 @@ use growth::Growth;
 
 /// A group stays low until it is this many percent below the threshold.
 const HYSTERESIS_PERCENT: u8 = 2;
+/// The room that any write fits into: the longest one, and the keys and the log of a new slab.
+const ROOM_FOR_A_WRITE_BYTES: u64 = 36 << 20;
 
 #[derive(Debug, Default)]
 struct Known {
     level: SpaceLevel,
     growth: Growth,
+    /// A write has found no room, and the group has been full since.
+    was_blocked: bool,
+}
+
+/// Whether a group has too little room for writes. A write needs room for all of its chunks, so some may be left over. A guest
+/// that was paused writes no more, so the group stays full after a write has waited in vain.
+fn is_full(group: &GroupSpace, was_blocked: bool) -> bool {
+    // A small group must be able to recover.
+    let share_bytes = group.size_bytes / if was_blocked { 4 } else { 100 };
+    group.is_blocked || group.free_bytes < share_bytes.clamp(1, ROOM_FOR_A_WRITE_BYTES)
 }
 
 /// What is known from earlier reports.
@@ -28,6 +41,7 @@ struct Known {
 pub struct SpaceWatch {
     groups: BTreeMap<Uuid, Known>,
     warn_at_percent: u8,
+    full_devices: Vec<String>,
 }
 
 /// How much of a group's space the thin data takes that cannot go elsewhere: its own, and that of the groups that may use only
@@ -64,6 +78,25 @@ fn event(group: &ThinGroup) -> SpaceEvent {
 }
 
 impl SpaceWatch {
+    /// Notes the names of the devices whose file system is full.
+    pub fn set_full_devices(&mut self, names: Vec<String>) {
+        self.full_devices = names;
+    }
+
+    /// Why I/O to the volumes of a group fails, whatever its level.
+    fn trouble(&self, group: &GroupSpace) -> Option<String> {
+        if !group.unusable_slabs.is_empty() {
+            let slabs = first_few(group.unusable_slabs.iter().map(String::as_str));
+            return Some(format!("{slabs} cannot be used"));
+        }
+        if group.is_cut_off {
+            return Some("its devices are out of use".to_owned());
+        }
+        let mut devices = group.slab_devices.iter();
+        let full = devices.find(|name| self.full_devices.contains(name))?;
+        Some(format!("the file system of {full} is full"))
+    }
+
     /// Describes a report that was made at `now`. Also returns an event for each group whose level has changed.
     pub fn note(&mut self, report: &SpaceReport, now: Duration) -> (PoolSpace, Vec<SpaceEvent>) {
         let mut before = std::mem::take(&mut self.groups);
@@ -77,12 +110,13 @@ impl SpaceWatch {
         for group in &report.groups {
             let mut known = before.remove(&group.uuid).unwrap_or_default();
             let mut described = describe_group(group);
+            described.trouble = self.trouble(group);
             let was_low = known.level != SpaceLevel::Good && is_same_threshold;
             let margin = if was_low { HYSTERESIS_PERCENT } else { 0 };
             described.level = if group.is_cut_off || group.is_loading && !group.is_blocked {
                 // Its free space is not known at the moment.
                 known.level
-            } else if group.free_bytes == 0 || group.is_blocked {
+            } else if is_full(group, known.was_blocked) {
                 SpaceLevel::Full
             } else if described.used_percent >= report.warn_at_percent.saturating_sub(margin).max(1)
             {
@@ -90,10 +124,15 @@ impl SpaceWatch {
             } else {
                 SpaceLevel::Good
             };
+            let has_room = described.level != SpaceLevel::Full;
+            known.was_blocked = !has_room && (known.was_blocked || group.is_blocked);
             if is_exact {
                 let used_bytes = competing_bytes(group, &report.groups);
                 known.growth.note(now, used_bytes);
-                described.full_in_s = known.growth.full_in_s(now, used_bytes, group.free_bytes);
+                described.full_in_s = known
+                    .growth
+                    .full_in_s(now, used_bytes, group.free_bytes)
+                    .filter(|_| has_room);
             }
             if std::mem::replace(&mut known.level, described.level) != described.level {
                 events.push(event(&described));
@@ -101,7 +140,7 @@ impl SpaceWatch {
             self.groups.insert(group.uuid, known);
             groups.push(described);
         }
-        (describe(report, groups), events)
+        (describe(report, groups, &self.full_devices), events)
     }
 }
 
@@ -125,10 +164,16 @@ fn describe_group(group: &GroupSpace) -> ThinGroup {
         level: SpaceLevel::Good,
         full_in_s: None,
         writes_blocked: group.is_blocked,
+        trouble: None,
     }
 }
 
-fn describe(report: &SpaceReport, groups: Vec<ThinGroup>) -> PoolSpace {
+fn describe(report: &SpaceReport, groups: Vec<ThinGroup>, full_devices: &[String]) -> PoolSpace {
+    let level = groups
+        .iter()
+        .map(|group| group.level)
+        .max()
+        .unwrap_or_default();
     let free_bytes = report.unallocated_bytes + report.free_in_slabs_bytes;
     let used_bytes = report.size_bytes.saturating_sub(free_bytes);
     let data_bytes = report.thick_bytes + report.snapshot_store_bytes + report.thin_bytes;
@@ -158,6 +203,10 @@ fn describe(report: &SpaceReport, groups: Vec<ThinGroup>) -> PoolSpace {
         overhead_bytes: used_bytes.saturating_sub(data_bytes),
         free_bytes,
         free_in_slabs_bytes: report.free_in_slabs_bytes,
+        free_for_keys_bytes: report.spare_bytes,
+        free_out_of_use_bytes: report.out_of_use_bytes,
+        full_devices: full_devices.to_vec(),
+        is_quota: false,
         promised_bytes: report.promised_bytes,
         promise_limit_bytes: report.promise_limit_bytes,
         overcommit_percent: match report.overcommit {
@@ -166,12 +215,12 @@ fn describe(report: &SpaceReport, groups: Vec<ThinGroup>) -> PoolSpace {
         },
         warn_at_percent: report.warn_at_percent,
         thin_volumes: groups.iter().map(|group| group.volumes).sum(),
-        level: groups
+        level,
+        full_in_s: groups
             .iter()
-            .map(|group| group.level)
-            .max()
-            .unwrap_or_default(),
-        full_in_s: groups.iter().filter_map(|group| group.full_in_s).min(),
+            .filter_map(|group| group.full_in_s)
+            .min()
+            .filter(|_| level != SpaceLevel::Full),
         default_copies: report.default_copies,
         room: rooms.collect(),
         groups,
@@ -217,7 +266,7 @@ mod tests {
         };
         assert_eq!(step(1000, |it| it.groups[0].is_loading = true), (Good, 0));
         assert_eq!(step(1000, |it| it.groups[0].is_cut_off = true), (Good, 0));
-        let steps = [799, 800, 790, 801, 779, 790, 1000, 999].map(|used| step(used, |_| ()));
+        let steps = [799, 800, 790, 801, 779, 790, 1000, 990].map(|used| step(used, |_| ()));
         assert_eq!(
             steps,
             [
@@ -254,6 +303,54 @@ mod tests {
         assert_eq!(
             (times, space.full_in_s),
             (vec![Some(500), Some(900), None], Some(500))
+        );
+    }
+
+    #[test]
+    fn a_group_stays_full_until_the_write_that_failed_has_room() {
+        use SpaceLevel::{Full, Low};
+        let (mut watch, mut now) = (SpaceWatch::default(), Duration::ZERO);
+        let mut step = |free_mib: u64, is_blocked| {
+            let group = GroupSpace {
+                used_bytes: (1000 - free_mib) << 20,
+                free_bytes: free_mib << 20,
+                size_bytes: 1000 << 20,
+                is_blocked,
+                ..group(1, &[], 1, 0)
+            };
+            now += Duration::from_secs(10);
+            let (space, _) = watch.note(&report(vec![group]), now);
+            assert_eq!(space.full_in_s, space.groups[0].full_in_s);
+            (space.level, space.full_in_s.is_some())
+        };
+        assert_eq!(step(100, false), (Low, false));
+        assert_eq!(step(20, false), (Low, true));
+        assert_eq!(step(20, true), (Full, false));
+        assert_eq!(step(20, false), (Full, false), "the guest was paused");
+        assert_eq!(step(31, false), (Full, false));
+        assert_eq!(step(40, false), (Low, true));
+        assert_eq!(step(20, false), (Low, true));
+        assert_eq!(step(1, false), (Full, false), "no write has waited yet");
+    }
+
+    #[test]
+    fn a_group_with_free_space_shows_why_its_io_fails() {
+        let mut watch = SpaceWatch::default();
+        watch.set_full_devices(vec!["d2".to_owned()]);
+        let mut groups = [1, 2, 3, 4].map(|number| group(number, &[], 1, 0));
+        groups[0].slab_devices = vec!["d1".to_owned()];
+        groups[1].slab_devices = vec!["d1".to_owned(), "d2".to_owned()];
+        groups[2].unusable_slabs = vec!["slab:2".to_owned()];
+        groups[3].is_cut_off = true;
+        let (space, _) = watch.note(&report(groups.to_vec()), Duration::ZERO);
+        assert_eq!(
+            Vec::from_iter(space.groups.iter().map(|it| it.trouble.as_deref())),
+            [
+                None,
+                Some("the file system of d2 is full"),
+                Some("slab:2 cannot be used"),
+                Some("its devices are out of use")
+            ]
         );
     }
 }

@@ -24,6 +24,11 @@ pub struct ReclaimArgs {
 
 pub(super) fn run(context: &Context, args: &ReclaimArgs) -> Result<(), Failure> {
     if !args.yes {
+        if !context.ask(commands::PoolSpace {})?.reclaim_held {
+            return Err(Failure::usage(
+                "the pool already reclaims the space of thin volumes by itself; nothing to do",
+            ));
+        }
         show_first(
             context,
             "All chunks that no listed volume and no good snapshot reads are erased for good.",

@@ -48,31 +48,52 @@ pub fn settings(space: &PoolSpace) -> [(&'static str, String); 3] {
     ]
 }
 
-fn describe(space: &PoolSpace) -> String {
+/// The figures of the whole pool, or of a tenant's quota.
+fn totals(space: &PoolSpace) -> Vec<(&'static str, String)> {
     let size = |bytes| HumanSize(bytes).to_string();
+    let present = |(name, bytes): (&'static str, u64)| (bytes > 0).then(|| (name, size(bytes)));
+    let (whole, snapshots) = match space.is_quota {
+        true => ("Quota", "  snapshots"),
+        false => ("Size", "  snapshot stores"),
+    };
     let parts = [
         ("  thick volumes", space.thick_bytes),
-        ("  snapshot stores", space.snapshot_store_bytes),
+        (snapshots, space.snapshot_store_bytes),
         ("  thin volumes", space.thin_bytes),
         ("  keys and tables", space.overhead_bytes),
     ];
     let mut rows = vec![
-        ("Size", size(space.size_bytes)),
+        (whole, size(space.size_bytes)),
         ("Used", with_percent(space.used_bytes, space)),
     ];
-    rows.extend(
-        parts
-            .into_iter()
-            .filter(|(_, bytes)| *bytes > 0)
-            .map(|(name, bytes)| (name, size(bytes))),
-    );
+    rows.extend(parts.into_iter().filter_map(present));
+    if space.is_quota {
+        rows.push(("Free", size(space.free_bytes)));
+        if space.thin_volumes > 0 {
+            rows.push((
+                "Counted",
+                "the whole size of a thin volume, and of its reserved and held snapshots"
+                    .to_owned(),
+            ));
+        }
+        if space.level == SpaceLevel::Full {
+            rows.push((
+                "Warning",
+                "the storage is full, so writes to new space of thin volumes fail".to_owned(),
+            ));
+        }
+        return rows;
+    }
     rows.extend([
         ("Shared", size(space.shared_bytes)),
         ("Free", size(space.free_bytes)),
     ]);
-    if space.free_in_slabs_bytes > 0 {
-        rows.push(("  in slabs", size(space.free_in_slabs_bytes)));
-    }
+    let parts = [
+        ("  in slabs", space.free_in_slabs_bytes),
+        ("  kept for keys", space.free_for_keys_bytes),
+        ("  on failed devices", space.free_out_of_use_bytes),
+    ];
+    rows.extend(parts.into_iter().filter_map(present));
     rows.extend(settings(space));
     rows.extend(space.full_in_s.map(|it| {
         (
@@ -87,7 +108,17 @@ fn describe(space: &PoolSpace) -> String {
             format!("{} of {volumes}: {}", it.slab, it.reason),
         )
     }));
-    let mut parts = vec![fields(&rows)];
+    rows.extend(space.full_devices.iter().map(|name| {
+        (
+            "Warning",
+            format!("the file system of device {name} is full, so writes to its free space fail"),
+        )
+    }));
+    rows
+}
+
+fn describe(space: &PoolSpace) -> String {
+    let mut parts = vec![fields(&totals(space))];
     if !space.groups.is_empty() {
         let header = [
             "THIN VOLUMES",
@@ -118,9 +149,11 @@ fn describe(space: &PoolSpace) -> String {
 }
 
 fn group(group: &ThinGroup) -> Vec<String> {
-    let state = match (group.level, group.full_in_s) {
-        (SpaceLevel::Full, _) | (_, None) => group.level.to_string(),
-        (level, Some(seconds)) => format!("{level}, full in {}", rough_seconds_text(seconds)),
+    let state = match (&group.trouble, group.level, group.full_in_s) {
+        (Some(trouble), SpaceLevel::Good, _) => trouble.clone(),
+        (Some(trouble), level, _) => format!("{level}, {trouble}"),
+        (None, level, None) => level.to_string(),
+        (None, level, Some(seconds)) => format!("{level}, full in {}", rough_seconds_text(seconds)),
     };
     vec![
         group.volumes_in_words(),
@@ -214,5 +247,40 @@ mod tests {
              1            160 GiB           400 GiB
              2             80 GiB           200 GiB
         ");
+    }
+
+    #[test]
+    fn space_that_cannot_be_used_does_not_look_free() {
+        let text = describe(&PoolSpace {
+            free_for_keys_bytes: 8 << 20,
+            free_out_of_use_bytes: 200 << 20,
+            full_devices: vec!["d1".to_owned()],
+            groups: vec![ThinGroup {
+                trouble: Some("slab:2 cannot be used".to_owned()),
+                ..ThinGroup::default()
+            }],
+            ..PoolSpace::default()
+        });
+        for words in [
+            "kept for keys      8 MiB",
+            "on failed devices  200 MiB",
+            "device d1 is full",
+            "slab:2 cannot be used",
+        ] {
+            assert!(text.contains(words), "{text}");
+        }
+        assert!(!text.contains("good"), "{text}");
+    }
+
+    #[test]
+    fn a_tenant_sees_no_setting_of_the_pool() {
+        let rows = totals(&PoolSpace {
+            is_quota: true,
+            snapshot_store_bytes: 1,
+            thin_volumes: 1,
+            ..PoolSpace::default()
+        });
+        let names = Vec::from_iter(rows.iter().map(|(name, _)| name.trim()));
+        assert_eq!(names, ["Quota", "Used", "snapshots", "Free", "Counted"]);
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use api::commands;
 use api::failure::Failure;
-use api::model::{JobStatus, Progress, SnapshotChanges};
+use api::model::{JobStatus, Progress, SnapshotChanges, SpaceLevel};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -348,6 +348,36 @@ fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Failure> {
         confirm("the snapshot's name", &name)?;
     }
     let undo = ask(args.dry_run)?;
+    let all_volumes = || -> Result<Vec<String>, Failure> {
+        let Some(name) = domain.clone() else {
+            return Ok(volumes.clone());
+        };
+        let volumes = context.ask(commands::DomainShow { name })?.volumes;
+        Ok(volumes.into_iter().map(|it| it.volume).collect())
+    };
+    // The warning is no reason to fail, and an older daemon reports no space.
+    let is_short = || {
+        context
+            .ask(commands::PoolSpace {})
+            .is_ok_and(|it| it.level != SpaceLevel::Good)
+    };
+    if !args.no_undo && !context.output.json && is_short() {
+        let is_thin = |name: String| {
+            context
+                .ask(commands::VolumeShow { name })
+                .is_ok_and(|it| it.thin)
+        };
+        if all_volumes().is_ok_and(|all| all.into_iter().any(is_thin)) {
+            let advice = match args.dry_run {
+                true => "first take a snapshot of the present data with --reserve".to_owned(),
+                false => format!("run 'ringfence snapshot hold {}' now", text::group(&undo)),
+            };
+            eprintln!(
+                "warning: thin volumes are short of space, and a full pool gives up the snapshot that undoes the rollback; to keep \
+                 that data, {advice}"
+            );
+        }
+    }
     if args.dry_run {
         return context.output.show(&json!({ "possible": true }), |_| {
             format!("the rollback to {name} is possible; nothing was changed")
@@ -365,13 +395,9 @@ fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Failure> {
             format!("the rollback to {name} has begun; {undoing}")
         });
     }
-    let volumes = match domain {
-        _ if !args.no_undo => undo.iter().map(|it| it.volume.clone()).collect(),
-        Some(name) => {
-            let volumes = context.ask(commands::DomainShow { name })?.volumes;
-            volumes.into_iter().map(|it| it.volume).collect()
-        }
-        None => volumes,
+    let volumes = match args.no_undo {
+        true => all_volumes()?,
+        false => undo.iter().map(|it| it.volume.clone()).collect(),
     };
     wait_for_rollback(context, volumes)?;
     // One line, because it follows the lines of progress.

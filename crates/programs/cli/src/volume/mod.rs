@@ -123,7 +123,7 @@ pub struct MapArgs {
     /// The volume's name
     #[arg(value_parser = volume_or_store_name)]
     pub name: String,
-    /// Show only where this byte offset of the volume is stored (a size such as 4G, or 0x...)
+    /// Show only where this byte offset of a thick volume is stored (a size such as 4G, or 0x...)
     #[arg(value_parser = parse_offset)]
     pub offset: Option<u64>,
 }

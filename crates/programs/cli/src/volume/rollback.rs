@@ -2,7 +2,7 @@
 
 use api::commands;
 use api::failure::Failure;
-use api::model::{VolumeState, ZeroAgain};
+use api::model::{SlabTrouble, Volume, VolumeHealth, VolumeState, ZeroAgain};
 use api::names::object_name;
 use api::names::owned_name;
 use api::size::HumanSize;
@@ -68,6 +68,65 @@ fn loss(name: &str, zero: ZeroAgain, new_bytes: u64) -> String {
     )
 }
 
+/// The slabs of a volume that cannot be used.
+fn unusable_slabs(context: &Context, volume: &Volume) -> Result<Vec<SlabTrouble>, Failure> {
+    if !volume.thin {
+        return Ok(Vec::new());
+    }
+    let map = context.ask(commands::VolumeMap {
+        name: volume.name.clone(),
+        offset_bytes: None,
+    })?;
+    let mut troubles = context.ask(commands::PoolSpace {})?.slab_troubles;
+    troubles.retain(|it| {
+        map.extents
+            .iter()
+            .any(|extent| extent.slab.as_ref() == Some(&it.slab))
+    });
+    Ok(troubles)
+}
+
+/// What accepting the older data of a volume costs it and others, one line for each loss. `slabs` are its unusable ones.
+fn data_losses(volume: &Volume, slabs: &[SlabTrouble], without_lost_slabs: bool) -> Vec<String> {
+    let (name, mut losses) = (&volume.name, Vec::new());
+    if volume.chunks_lost {
+        losses.push(format!(
+            "Volume {name} has lost data with a slab that was given up or reverted. Those chunks read as zeroes or as older data."
+        ));
+    } else if volume.rolled_back {
+        losses.push(format!(
+            "Volume {name} continues with older data. Everything that was written later is lost."
+        ));
+    }
+    if without_lost_slabs {
+        losses.push(format!(
+            "Each slab of volume {name} that is damaged or missing is deleted, even if its devices return.{}",
+            if slabs.is_empty() { " None is known to be." } else { "" }
+        ));
+    }
+    for slab in slabs.iter().filter(|it| it.reverted || without_lost_slabs) {
+        let volumes = match slab.volumes.split_at_checked(8) {
+            Some((first, [_, ..])) => format!(
+                "{} and {} more",
+                first.join(", "),
+                slab.volume_count.saturating_sub(first.len())
+            ),
+            _ => slab.volumes.join(", "),
+        };
+        let (state, lost) = match slab.reverted {
+            true => ("was reverted", "their later writes to it"),
+            false if slab.damaged => ("is damaged", "all their chunks in it"),
+            false => ("is missing", "all their chunks in it"),
+        };
+        losses.push(format!(
+            "{} on {} {state}. These volumes lose {lost}, and their snapshots: {volumes}.",
+            slab.slab,
+            slab.devices.join(", ")
+        ));
+    }
+    losses
+}
+
 pub(super) fn accept(context: &Context, args: AcceptRollbackArgs) -> Result<(), Failure> {
     let AcceptRollbackArgs {
         name,
@@ -77,32 +136,19 @@ pub(super) fn accept(context: &Context, args: AcceptRollbackArgs) -> Result<(), 
         yes,
     } = args;
     if !yes {
-        let request = commands::VolumeShow { name: name.clone() };
+        let volume = context.ask(commands::VolumeShow { name: name.clone() })?;
+        let slabs = unusable_slabs(context, &volume)?;
+        if without_lost_slabs && slabs.is_empty() && volume.health == VolumeHealth::Good {
+            return Err(Failure::usage(format!(
+                "volume {name} has no slab that is lost or damaged; nothing to do"
+            )));
+        }
+        let mut losses = data_losses(&volume, &slabs, without_lost_slabs);
+        losses.extend(
+            zero.zip(volume.zeroing.as_ref())
+                .map(|(zero, zeroing)| loss(&name, zero, zeroing.total_bytes)),
+        );
         // Otherwise the daemon says why there is nothing to accept.
-        let volume = context.ask(request)?;
-        let older = format!(
-            "Volume {name} continues with older data. Everything that was written later is lost."
-        );
-        let zeroed = zero
-            .zip(volume.zeroing.as_ref())
-            .map(|(zero, zeroing)| loss(&name, zero, zeroing.total_bytes));
-        let slabs = match without_lost_slabs {
-            true => Some(format!(
-                "The lost and damaged slabs of volume {name} are deleted, even if their devices return. Every volume and snapshot \
-                 with chunks in them loses that data."
-            )),
-            false => volume.thin.then(|| {
-                "Every volume and snapshot with chunks in a reverted slab of this volume loses its later writes too.".to_owned()
-            }).filter(|_| volume.rolled_back),
-        };
-        let losses = Vec::from_iter(
-            volume
-                .rolled_back
-                .then_some(older)
-                .into_iter()
-                .chain(zeroed)
-                .chain(slabs),
-        );
         if !losses.is_empty() {
             show_first(context, &losses.join("\n"));
             confirm("the volume's name", &name)?;
@@ -128,7 +174,51 @@ pub(super) fn accept(context: &Context, args: AcceptRollbackArgs) -> Result<(), 
             None if zero.is_none() && volume.zeroing.is_some() => format!(
                 "the older data of volume {name} is accepted; its new space is not served until you run this command with --zero"
             ),
+            None if without_lost_slabs => format!(
+                "volume {name} is served again. If it had chunks in a lost slab, they read as zeroes or as older data: check its \
+                 file systems. 'ringfence health' names other volumes that wait for this command"
+            ),
             None => format!("volume {name} is served with the data that was accepted"),
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_question_names_the_slabs_and_all_volumes_that_lose_data() {
+        let fields = serde_json::json!({
+            "name": "u", "lun": 0, "uuid": "", "naa": "", "state": "online", "size_bytes": 1, "block_size_bytes": 512, "thin": true,
+            "layout": "linear", "columns": 1, "mirrors": 1, "health": "failed", "persist": "aptpl", "devices": [], "keys_on": [],
+            "sessions": 0, "plexes": [],
+        });
+        let mut volume: Volume = serde_json::from_value(fields).unwrap();
+        let mut slabs = [SlabTrouble {
+            slab: "slab:2".into(),
+            damaged: false,
+            reverted: false,
+            reason: String::new(),
+            devices: vec!["d3".into()],
+            volume_count: 2,
+            volumes: vec!["e".into(), "u".into()],
+        }];
+        assert!(data_losses(&volume, &slabs, false).is_empty());
+        assert_eq!(
+            data_losses(&volume, &slabs, true)[1],
+            "slab:2 on d3 is missing. These volumes lose all their chunks in it, and their snapshots: e, u."
+        );
+        slabs[0].reverted = true;
+        assert_eq!(
+            data_losses(&volume, &slabs, false),
+            [
+                "slab:2 on d3 was reverted. These volumes lose their later writes to it, and their snapshots: e, u."
+            ]
+        );
+        (volume.rolled_back, volume.chunks_lost) = (true, true);
+        assert!(
+            data_losses(&volume, &[], false)[0].starts_with("Volume u has lost data with a slab")
+        );
+    }
 }

@@ -128,8 +128,8 @@ pub(super) fn describe(volume: &Volume) -> String {
         };
         rows.push(("Fence domain", format!("{what}{domain}{fenced}")));
     }
-    if let Some(owner) = &volume.store_of {
-        // No initiator uses a store, and it is flushed before a write relies on it.
+    if let Some(content) = hidden_content(volume) {
+        // No initiator uses a store or a slab, and it is flushed before a write relies on it.
         rows.retain(|(name, _)| {
             ![
                 "LUN",
@@ -142,10 +142,7 @@ pub(super) fn describe(volume: &Volume) -> String {
             ]
             .contains(name)
         });
-        let what = StoreKind::in_name(&volume.name)
-            .map_or(StoreKind::Snapshots, |(_, kind)| kind)
-            .content();
-        rows.push(("Holds", format!("{what} of {owner}")));
+        rows.push(("Holds", content));
     }
     rows.extend(
         volume
@@ -171,6 +168,19 @@ pub(super) fn describe(volume: &Volume) -> String {
         return fields(&rows);
     }
     format!("{}\n\n{}", fields(&rows), plexes(&volume.plexes))
+}
+
+/// What a store or a slab holds. `None` for a volume that guests use.
+fn hidden_content(volume: &Volume) -> Option<String> {
+    if StoreKind::slab_in_name(&volume.name).is_some() {
+        return Some("chunks of thin volumes".to_owned());
+    }
+    let kind = StoreKind::in_name(&volume.name).map_or(StoreKind::Snapshots, |(_, kind)| kind);
+    Some(format!(
+        "{} of {}",
+        kind.content(),
+        volume.store_of.as_ref()?
+    ))
 }
 
 /// `online`, or what is not as it should be.
@@ -303,7 +313,10 @@ pub(super) fn verified(found: &Verified) -> String {
 pub(super) fn extents(map: &VolumeMap) -> String {
     let rows = map.extents.iter().map(|entry| {
         vec![
-            entry.region.to_string(),
+            entry
+                .slab
+                .clone()
+                .unwrap_or_else(|| entry.region.to_string()),
             entry.copy.to_string(),
             entry.column.map_or("-".to_owned(), |c| c.to_string()),
             entry.offset_bytes.to_string(),
@@ -312,7 +325,7 @@ pub(super) fn extents(map: &VolumeMap) -> String {
             entry.device_offset_bytes.to_string(),
         ]
     });
-    table(
+    let table = table(
         &[
             "REGION",
             "COPY",
@@ -324,7 +337,14 @@ pub(super) fn extents(map: &VolumeMap) -> String {
         ],
         &[1, 2, 3, 4, 6],
         rows,
-    )
+    );
+    match (map.thin, map.extents.iter().any(|it| it.slab.is_some())) {
+        (false, _) => table,
+        (true, true) => format!(
+            "{table}\n\nThe volume is thin. Its chunks lie in these slabs, which other volumes may use too."
+        ),
+        (true, false) => format!("{table}\n\nThe volume is thin, and has no chunk in any slab."),
+    }
 }
 
 /// The labels of a volume, if it has any.

@@ -126,4 +126,18 @@ fn the_check_names_the_volumes_that_a_damaged_sector_affects() {
     for words in ["no intact copy", "base,base@gold,clone", "an unknown part"] {
         assert!(printed.contains(words), "{printed}");
     }
+
+    // The daemon reports the same volumes.
+    daemon.restart(&crate::snapshots::PORTAL);
+    crate::common::wait_until("the damage", || {
+        daemon.json(&["volume", "show", "clone"])["health"] == "failed"
+    });
+    assert_eq!(daemon.json(&["volume", "show", "empty"])["health"], "good");
+    let reason = daemon.json(&["snapshot", "show", "base@gold"])["reason"].to_string();
+    assert!(
+        reason.contains("slab:") && !reason.contains("snapshot store"),
+        "{reason}"
+    );
+    let refused = String::from_utf8(daemon.run(&["snapshot", "create", "base@x"]).stderr).unwrap();
+    assert_eq!(refused.matches("volume base").count(), 1, "{refused}");
 }

@@ -287,9 +287,75 @@ fn a_missing_slab_is_reported_with_its_volumes_and_is_no_lack_of_space() {
     wait_until("the slab's return", || problem(&daemon, "slab").is_none());
 }
 
+/// What a command prints for people, with its errors and warnings.
+fn printed(daemon: &Daemon, line: &str) -> String {
+    let output = daemon.run(&Vec::from_iter(line.split(' ')));
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
+#[test]
+fn the_reports_name_the_slab_of_a_volume_before_and_after_its_device_fails() {
+    let daemon = pool(&["128M", "128M", "128M"]);
+    run(&daemon, "volume create vm --size 64M --thin --on d1");
+    write(&daemon, "vm", 1);
+    let map = run(&daemon, "volume map vm");
+    let data = map["extents"].as_array().unwrap().iter();
+    let data = Vec::from_iter(data.filter(|it| it["region"] == "public"));
+    assert!(
+        data.iter()
+            .all(|it| it["slab"].is_string() && it["device"] == "d1"),
+        "{map}"
+    );
+    let slab = data[0]["slab"].as_str().unwrap();
+    let says = |line: &str, words: &str| {
+        let text = printed(&daemon, line);
+        assert!(text.contains(words), "{line}: {text}");
+        text
+    };
+    let shown = says(&format!("volume show {slab}"), "chunks of thin volumes");
+    assert!(
+        !shown.contains("cached") && !shown.contains("LUN"),
+        "{shown}"
+    );
+    says("volume show slab:99", "volume map");
+    says("volume map vm 0", "no fixed place");
+    says(
+        "volume create v --size 1M --thin --copies 4",
+        "a volume with 4 copies needs 4 devices",
+    );
+    says("pool reclaim", "nothing to do");
+    let give_up = "volume accept-older-data vm --without-lost-slabs";
+    says(give_up, "nothing to do");
+
+    run(&daemon, "snapshot create vm@one");
+    crate::snapshots::log_out(&daemon, connect(&daemon, "guest"));
+    let rollback = "snapshot rollback vm@one";
+    assert!(!says(rollback, "to undo it").contains("warning"));
+    run(&daemon, "pool set --warn-at 1");
+    says(&format!("{rollback} --dry-run"), "--reserve");
+    says(rollback, "'ringfence snapshot hold vm@before-rollback-2'");
+
+    run(&daemon, "device fail d1 --force");
+    wait_for("the slab", || problem(&daemon, "slab-missing"));
+    let pool = space(&daemon);
+    assert!(
+        pool["groups"][0]["trouble"]
+            .as_str()
+            .unwrap()
+            .contains(slab),
+        "{pool}"
+    );
+    assert!(
+        (1..128 << 20).contains(&bytes(&pool, "free_out_of_use")),
+        "{pool}"
+    );
+    assert_eq!(bytes(&pool, "free_for_keys"), 16 << 20);
+    says(give_up, &format!("{slab} on d1 is missing"));
+}
+
 #[test]
 fn a_tenant_sees_its_quota_which_counts_whole_sizes() {
-    let daemon = pool(&["256M"]);
+    let daemon = pool(&["256M", "256M"]);
     run(&daemon, "pool set --overcommit unlimited");
     run(&daemon, "volume create other --size 5G --thin");
     run(&daemon, "tenant create acme --quota 1G");
@@ -316,10 +382,35 @@ fn a_tenant_sees_its_quota_which_counts_whole_sizes() {
         (&own["groups"], bytes(&own["room"][1], "thin")),
         (&json!([]), 112 << 20)
     );
+    assert_eq!(own["room"][2]["size_bytes"], 0, "there are two devices");
     assert_eq!(run(&daemon, "--tenant acme pool show")["space"], own);
     assert_eq!(
         refusal(&daemon, "--tenant acme pool set --warn-at 1")["code"],
         "not-permitted"
+    );
+}
+
+#[test]
+fn an_import_into_a_full_pool_is_refused_for_lack_of_space() {
+    let daemon = pool(&["32M"]);
+    run(&daemon, "pool set --overcommit 3x");
+    let image = daemon.path("image.raw");
+    std::fs::write(&image, vec![1; 32 * MIB]).unwrap();
+    let output = daemon.run(&[
+        "volume",
+        "create",
+        "v",
+        "--thin",
+        "--from-file",
+        text(&image),
+        "--format",
+        "raw",
+    ]);
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(6), "{error}");
+    assert!(
+        error.contains("no free space for the data of thin volume v"),
+        "{error}"
     );
 }
 

@@ -151,7 +151,8 @@ impl VolumeOps {
         let plexes = futures_lite::future::block_on(self.pool.jobs().plexes_of(&slabs));
         let lost = slabs.iter().zip(plexes).filter_map(|(slab, plexes)| {
             let plexes = Vec::from_iter(plexes.into_iter().map(|plex| describe_plex(plex, away)));
-            Some((slab.lun(), what_is_lost(slab, &plexes)?))
+            let why = what_is_lost(slab, &plexes)?;
+            Some((slab.lun(), format!("{}: {why}", slab.record().name)))
         });
         lost.collect()
     }
@@ -220,6 +221,7 @@ impl VolumeOps {
         });
         let lost = self
             .loss(volume, &plexes, view)
+            .or_else(|| Some(self.pool.thin().trouble(volume)?.reason))
             .or_else(|| origin.as_ref()?.trouble.clone())
             .or_else(|| zeroing.as_ref()?.trouble.clone());
 
@@ -266,6 +268,10 @@ impl VolumeOps {
                 .or(keys_behind)
                 .or(halted),
             rolled_back: record.rolled_back.is_some(),
+            chunks_lost: record
+                .rolled_back
+                .as_ref()
+                .is_some_and(|it| it.slabs && it.devices.is_empty()),
             keys_lost: unit
                 .as_ref()
                 .is_some_and(|unit| unit.has_lost_information()),

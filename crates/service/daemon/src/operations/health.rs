@@ -205,7 +205,9 @@ impl HealthOps {
             let condition = conditions.get(&info.uuid);
             self.devices.with_cause(describe_briefly(info, condition))
         };
-        let facts = self.facts(infos.into_iter().map(describe).collect(), volumes)?;
+        let devices: Vec<Device> = infos.into_iter().map(describe).collect();
+        self.whole_pool.space.note_devices(&devices);
+        let facts = self.facts(devices, volumes)?;
         let mut findings = judge(&facts, Timestamp::now());
         findings.extend(self.verification.difference_findings());
         findings.extend(self.verification.verification_findings(Timestamp::now()));

@@ -2,7 +2,7 @@
 
 use api::failure::Failure;
 use api::model::{MapEntry, MapRegion, VolumeMap};
-use volume_manager::config::PlexLayout;
+use volume_manager::config::{PlexLayout, VolumeRecord};
 use volume_manager::translate::{Area, DeviceRange, Map};
 
 use super::describe::DeviceNames;
@@ -22,7 +22,16 @@ impl VolumeOps {
         let (map, record) = (volume.map(), volume.record());
         let devices = self.device_names()?;
         let mut extents = Vec::new();
+        let thin = record.thin.is_some();
         if let Some(offset_bytes) = offset_bytes {
+            if thin {
+                return Err(Failure::usage(format!(
+                    "volume {name} is thin, so an offset has no fixed place"
+                ))
+                .advise(format!(
+                    "'ringfence volume map {name}' shows the slabs that hold its chunks"
+                )));
+            }
             for plex in 0..map.plexes() {
                 let area = Area::Public { plex };
                 let ranges = map.translate(area, offset_bytes, 1).map_err(|_| {
@@ -35,38 +44,23 @@ impl VolumeOps {
             }
             return Ok(VolumeMap {
                 volume: name.to_owned(),
+                thin,
                 extents,
             });
         }
-        for (position, plex) in record.plexes.iter().enumerate() {
-            match plex.layout {
-                PlexLayout::Linear => {
-                    whole(
-                        &map,
-                        Area::Public { plex: position },
-                        &devices,
-                        &mut extents,
-                    );
-                }
-                // A line for each stripe unit would be millions: the columns as they lie.
-                PlexLayout::Striped { .. } => {
-                    for (column, runs) in plex.columns.iter().enumerate() {
-                        let mut offset_bytes = 0;
-                        for extent in &runs.extents {
-                            extents.push(MapEntry {
-                                region: MapRegion::Public,
-                                copy: copy(position),
-                                column: Some(column),
-                                offset_bytes,
-                                length_bytes: extent.length_bytes,
-                                device: devices.name(extent.device),
-                                device_offset_bytes: extent.offset_bytes,
-                            });
-                            offset_bytes += extent.length_bytes;
-                        }
-                    }
+        match thin {
+            // The own copies of a thin volume hold none of its data.
+            true => {
+                for slab in self.pool.thin().slabs_read_by(&record) {
+                    let record = slab.record();
+                    let of_slab = data(&slab.map(), &record, &devices).into_iter();
+                    extents.extend(of_slab.map(|entry| MapEntry {
+                        slab: Some(record.name.clone()),
+                        ..entry
+                    }));
                 }
             }
+            false => extents = data(&map, &record, &devices),
         }
         for replica in 0..map.keys_replicas() {
             whole(&map, Area::Keys { replica }, &devices, &mut extents);
@@ -76,9 +70,42 @@ impl VolumeOps {
         }
         Ok(VolumeMap {
             volume: name.to_owned(),
+            thin,
             extents,
         })
     }
+}
+
+/// The data of a thick volume or of a slab.
+fn data(map: &Map, record: &VolumeRecord, devices: &DeviceNames) -> Vec<MapEntry> {
+    let mut extents = Vec::new();
+    for (position, plex) in record.plexes.iter().enumerate() {
+        match plex.layout {
+            PlexLayout::Linear => {
+                whole(map, Area::Public { plex: position }, devices, &mut extents);
+            }
+            // A line for each stripe unit would be millions: the columns as they lie.
+            PlexLayout::Striped { .. } => {
+                for (column, runs) in plex.columns.iter().enumerate() {
+                    let mut offset_bytes = 0;
+                    for extent in &runs.extents {
+                        extents.push(MapEntry {
+                            region: MapRegion::Public,
+                            slab: None,
+                            copy: copy(position),
+                            column: Some(column),
+                            offset_bytes,
+                            length_bytes: extent.length_bytes,
+                            device: devices.name(extent.device),
+                            device_offset_bytes: extent.offset_bytes,
+                        });
+                        offset_bytes += extent.length_bytes;
+                    }
+                }
+            }
+        }
+    }
+    extents
 }
 
 /// All of an area that is not striped.
@@ -97,6 +124,7 @@ fn entry(area: Area, range: &DeviceRange, devices: &DeviceNames) -> MapEntry {
     };
     MapEntry {
         region: area,
+        slab: None,
         copy: copy(position),
         column: None,
         offset_bytes: range.area_offset_bytes,

@@ -395,10 +395,13 @@ impl SnapshotOps {
                     Some(trouble) => Err(format!(
                         "its volume is a clone whose unfilled part cannot be read: {trouble}"
                     )),
-                    None => volume
-                        .snapshot_usage()
-                        .await
-                        .map_err(|error| error.to_string()),
+                    None => volume.snapshot_usage().await.map_err(|error| match error {
+                        // A thin volume has no snapshot store.
+                        SnapshotReadError::Unavailable(why) if volume.record().thin.is_some() => {
+                            why
+                        }
+                        error => error.to_string(),
+                    }),
                 };
                 usages.insert(uuid, usage);
             }

@@ -7,7 +7,7 @@ use api::events::space::SpaceEvent;
 use api::events::{Event, Operator};
 use api::failure::Failure;
 use api::model::space::{overcommit, overcommit_text, warn_at};
-use api::model::{PoolSpace, SpaceLevel};
+use api::model::{Device, DeviceStatus, PoolSpace, SpaceLevel};
 use monitoring::space::SpaceWatch;
 use volume_manager::config::{DEFAULT_WARN_AT_PERCENT, Overcommit};
 use volume_manager::pool::Overcommitted;
@@ -61,6 +61,8 @@ pub(crate) struct SpaceOps {
     base: Arc<Base>,
     /// It is held while a report is made, so that reports are noted in their order.
     watch: Mutex<SpaceWatch>,
+    /// The slabs that could not be used in the last report.
+    unusable_slabs: Mutex<Vec<String>>,
     started: Instant,
 }
 
@@ -71,6 +73,7 @@ impl SpaceOps {
         Arc::new(Self {
             base: Arc::clone(base),
             watch: Mutex::default(),
+            unusable_slabs: Mutex::default(),
             started: Instant::now(),
         })
     }
@@ -115,11 +118,35 @@ impl SpaceOps {
                 (group.uuid, of_group)
             });
         self.target.set_pool_space(groups.collect());
+        self.follow_slabs(&space);
         for event in events {
             self.audit.log().record(Event::Space(event));
             self.health_may_have_changed();
         }
         Ok(Some(space))
+    }
+
+    /// Lets health and the web UI describe the thin volumes again when a slab stops or returns. No record changes then.
+    fn follow_slabs(&self, space: &PoolSpace) {
+        let now = Vec::from_iter(space.slab_troubles.iter().map(|it| it.slab.clone()));
+        let before = std::mem::replace(&mut *lock(&self.unusable_slabs), now.clone());
+        if before != now {
+            for volume in self
+                .pool
+                .volumes()
+                .iter()
+                .filter(|it| it.record().thin.is_some())
+            {
+                volume.mark_changed();
+            }
+            self.health_may_have_changed();
+        }
+    }
+
+    /// Notes which devices lie on a full file system. A report does not ask the devices, because one may hang.
+    pub(super) fn note_devices(&self, devices: &[Device]) {
+        let full = devices.iter().filter(|it| it.state == DeviceStatus::Full);
+        lock(&self.watch).set_full_devices(full.map(|it| it.name.clone()).collect());
     }
 
     /// As [`SpaceOps::look`], but fails without a pool.

@@ -226,9 +226,17 @@ impl SnapshotOps {
                 .transfer_job(&*self.pool.volume(&volume).ok()?)
         };
         let found = self.pool.volume(&volume).ok();
+        let is_thin = found.as_ref().is_some_and(|it| it.record().thin.is_some());
         let repeats = found.is_some_and(|it| it.record().resume.transfer.is_some());
         telling::run_for_job(&self.threads.background, write, sink, &volume, job, repeats)?
-            .map_err(|error| explain(&error))
+            .map_err(|error| match error {
+                PoolError::Device(error) if is_thin && error.is_full() => {
+                    Failure::refused(format!("there is no free space for the data of thin volume {volume}"))
+                        .with_code(Code::NoSpace)
+                        .advise("'ringfence pool space' shows what is full; add a device, or delete volumes or snapshots, and try again")
+                }
+                error => explain(&error),
+            })
     }
 
     fn transfer_resume(&self, volume: String, first_id: Uuid) -> Result<Transfer, Failure> {

@@ -7,7 +7,8 @@ use api::model::{PoolSpace, Room, SpaceLevel, Tenant, Volume};
 use super::View;
 
 impl View<'_> {
-    /// Of the provider's space it shows only the default number of copies, and whether the tenant's own writes lack space.
+    /// Of the provider's space it shows only how many copies it can keep, the default number, and whether the tenant's own
+    /// writes lack space.
     pub(super) fn space(&self, own: &Tenant, volumes: &[Volume]) -> Result<PoolSpace, Failure> {
         let provider = self.ask(commands::PoolSpace {})?;
         let mut groups = provider.groups.iter();
@@ -22,17 +23,28 @@ impl View<'_> {
             sizes.fold(0, u64::saturating_add)
         };
         let free_bytes = own.quota_bytes.saturating_sub(own.used_bytes);
-        let room = provider.room.iter().map(|Room { copies, .. }| {
-            // The size of a volume is a multiple of 4096.
-            let left_bytes = free_bytes / *copies as u64 / 4096 * 4096;
-            Room {
-                copies: *copies,
-                size_bytes: own.quota_bytes / *copies as u64,
-                free_bytes: left_bytes,
-                thick_bytes: left_bytes,
-                thin_bytes: Some(left_bytes),
-            }
-        });
+        let room = provider.room.iter().map(
+            |Room {
+                 copies, size_bytes, ..
+             }| {
+                if *size_bytes == 0 {
+                    return Room {
+                        copies: *copies,
+                        thin_bytes: Some(0),
+                        ..Room::default()
+                    };
+                }
+                // The size of a volume is a multiple of 4096.
+                let left_bytes = free_bytes / *copies as u64 / 4096 * 4096;
+                Room {
+                    copies: *copies,
+                    size_bytes: own.quota_bytes / *copies as u64,
+                    free_bytes: left_bytes,
+                    thick_bytes: left_bytes,
+                    thin_bytes: Some(left_bytes),
+                }
+            },
+        );
         Ok(PoolSpace {
             size_bytes: own.quota_bytes,
             used_bytes: own.used_bytes,
@@ -43,6 +55,7 @@ impl View<'_> {
                 .saturating_sub(taken(true)),
             thin_bytes: taken(true),
             free_bytes,
+            is_quota: true,
             promised_bytes: own.used_bytes,
             promise_limit_bytes: Some(own.quota_bytes),
             overcommit_percent: Some(100),

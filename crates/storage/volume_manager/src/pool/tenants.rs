@@ -56,14 +56,13 @@ fn stored(uuid: Uuid, name: &str, tenant: &TenantRecord) -> Result<Change, PoolE
 }
 
 fn too_much(needed: u64, used: u64, quota: u64) -> String {
+    const COUNTED: &str = "all copies count, and so do snapshot stores and the thin snapshots that are reserved or held";
     let is_taken = needed == 0;
     let [needed, used, quota] = [needed, used, quota].map(HumanSize);
     if is_taken {
-        return format!("would use {used} of its quota of {quota}; all copies and snapshots count");
+        return format!("would use {used} of its quota of {quota}; {COUNTED}");
     }
-    format!(
-        "uses {used} of its quota of {quota}, and this needs {needed} more; all copies and snapshots count"
-    )
+    format!("uses {used} of its quota of {quota}, and this needs {needed} more; {COUNTED}")
 }
 
 /// The volume whose snapshots this record stores, if it is such a store.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::health::Level;
-use api::model::{Origin, Schedule, Volume, VolumeHealth};
+use api::model::{JobKind, JobStatus, Origin, Schedule, Volume, VolumeHealth};
 use api::names::first_few;
 use api::size::HumanSize;
 use jiff::Timestamp;
@@ -82,6 +82,17 @@ fn not_zeroed(name: &str, reason: &str) -> Finding {
     ))
 }
 
+/// A thin clone whose job has stalled although its snapshot can be read.
+fn without_room(clone: &Volume) -> Option<Finding> {
+    let (name, job) = (&clone.name, clone.job.as_ref()?);
+    let is_stalled = (job.job, job.state) == (JobKind::Clone, JobStatus::Stalled);
+    (clone.thin && is_stalled && clone.origin.as_ref()?.trouble.is_none()).then(|| {
+        let what = format!("clone {name} waits for room to be filled; all its data can be read, and writes to its unfilled part fail");
+        Finding::new("job-stalled", &format!("{name}:{}", job.job), Level::Warning, what)
+            .advise("make room ('ringfence pool space'), and the job continues automatically")
+    })
+}
+
 pub(super) fn of_volume(volume: &Volume) -> Vec<Finding> {
     let name = &volume.name;
     let origin = volume.origin.as_ref();
@@ -94,6 +105,7 @@ pub(super) fn of_volume(volume: &Volume) -> Vec<Finding> {
             .as_ref()
             .and_then(|it| Some(not_zeroed(name, it.trouble.as_deref()?))),
     );
+    found.extend(without_room(volume));
     let Some(snapshots) = &volume.snapshots else {
         return found;
     };

@@ -238,3 +238,46 @@ fn a_pool_without_a_majority() {
         [("configuration".to_owned(), Level::Critical)]
     );
 }
+
+#[test]
+fn the_advice_for_a_thin_volume_can_help_and_destroys_nothing() {
+    let only = |volume: Volume| {
+        let thin = Volume {
+            thin: true,
+            ..volume
+        };
+        let mut found = Vec::from_iter(of_volume(&thin));
+        assert_eq!(found.len(), 1, "{found:?}");
+        let found = found.remove(0);
+        (found.id, found.level, found.advice.unwrap())
+    };
+    let job = json!({
+        "volume": "v", "id": "1", "job": "clone", "to": [], "state": "stalled", "reason": "no free space",
+        "done_bytes": 0, "total_bytes": 1, "percent": 0,
+    });
+    let (id, level, advice) = only(Volume {
+        job: serde_json::from_value(job).unwrap(),
+        origin: Some(api::model::Origin {
+            snapshot: Some("b@1".into()),
+            view: false,
+            trouble: None,
+        }),
+        ..volume("good")
+    });
+    assert_eq!((&*id, level), ("job-stalled:v:clone", Level::Warning));
+    assert!(!advice.contains("delete"), "{advice}");
+
+    let (_, _, advice) = only(Volume {
+        rolled_back: true,
+        chunks_lost: true,
+        ..volume("not-served")
+    });
+    assert!(
+        advice.contains("accept-older-data v") && !advice.contains("device"),
+        "{advice}"
+    );
+
+    let (id, level, advice) = only(volume("failed"));
+    assert_eq!((&*id, level), ("volume-failed:v", Level::Critical));
+    assert!(advice.contains("slab"), "{advice}");
+}

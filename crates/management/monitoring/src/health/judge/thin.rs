@@ -89,10 +89,16 @@ fn of_pool(space: &PoolSpace, is_full: bool) -> Finding {
         );
         Finding::new("thin-full", "", Level::Critical, what)
     } else {
+        // The threshold applies to the figures of a group. Those of the pool include space that thin volumes cannot use.
+        let low = space
+            .groups
+            .iter()
+            .filter(|it| it.level == SpaceLevel::Low && !is_special(it));
+        let fullest = low.min_by_key(|it| it.free_bytes);
+        let (percent, free_bytes) = fullest.map_or((100, 0), |it| (it.used_percent, it.free_bytes));
         let what = format!(
-            "the pool is {}% full, with {} free and {} promised to volumes{}",
-            percent_of(space.used_bytes, space.size_bytes),
-            HumanSize(space.free_bytes),
+            "the pool is {percent}% full for thin volumes, with {} free for them and {} promised to volumes{}",
+            HumanSize(free_bytes),
             HumanSize(space.promised_bytes),
             forecast(space.full_in_s)
         );
@@ -237,7 +243,8 @@ mod tests {
         assert_eq!((&*only.id, only.level), ("thin-space", Level::Warning));
         assert_eq!(
             only.what,
-            "the pool is 83% full, with 17 GiB free and 250 GiB promised to volumes; at the present rate it will be full in 3 days"
+            "the pool is 90% full for thin volumes, with 1 GiB free for them and 250 GiB promised to volumes; at the present rate it \
+             will be full in 3 days"
         );
     }
 

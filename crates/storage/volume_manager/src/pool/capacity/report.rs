@@ -32,6 +32,10 @@ pub struct SpaceReport {
     pub size_bytes: u64,
     /// The part that is in no volume, store or slab.
     pub unallocated_bytes: u64,
+    /// The part of that on devices that are missing or have failed.
+    pub out_of_use_bytes: u64,
+    /// The part of it on the other devices that slabs leave free.
+    pub spare_bytes: u64,
     /// The data of thick volumes.
     pub thick_bytes: u64,
     /// Their snapshot stores.
@@ -96,6 +100,10 @@ pub struct GroupSpace {
     pub first_volume: String,
     /// How many slabs it has.
     pub slabs: usize,
+    /// The names of the devices that they lie on.
+    pub slab_devices: Vec<String>,
+    /// The names of those that cannot be used.
+    pub unusable_slabs: Vec<String>,
     /// Their slots that are in use.
     pub used_bytes: u64,
     /// Their free slots, and the new slabs that would fit.
@@ -190,9 +198,11 @@ fn device_names(config: &Config, devices: impl IntoIterator<Item = Uuid>) -> Vec
 }
 
 /// The slots of a group's slabs, for one copy.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 struct Slots {
     slabs: usize,
+    devices: BTreeSet<Uuid>,
+    unusable: Vec<String>,
     used_bytes: u64,
     /// Without those of empty slabs.
     free_bytes: u64,
@@ -238,8 +248,7 @@ impl<D: BlockDevice> Capacity<'_, D> {
         let shared =
             shared.filter_map(|(root, copies)| Some(map.last_usage(*root)?.shared_bytes * copies));
         report.shared_bytes = shared.sum::<u64>().min(report.thin_bytes);
-        let devices;
-        (devices, report.unallocated_bytes) = self.open_devices(&inner, &slabs)?;
+        let devices = self.open_devices(&inner, &slabs, &mut report)?;
         report.default_copies = 1 + usize::from(devices.by_server);
         report.groups = self.groups(config, &tally, &slabs, &devices);
         // The room of a slab that is being created is neither free nor in its group yet.
@@ -265,7 +274,7 @@ impl<D: BlockDevice> Capacity<'_, D> {
         let shortages = self.pool.thin().shortages();
         let groups = tally.groups.iter().map(|(uuid, group)| {
             let (own, shape) = (
-                slabs.groups.get(uuid).copied().unwrap_or_default(),
+                slabs.groups.get(uuid).cloned().unwrap_or_default(),
                 &group.shape,
             );
             let (size_bytes, free_bytes) = devices.for_slabs(&shape.placement, shape.copies);
@@ -280,6 +289,8 @@ impl<D: BlockDevice> Capacity<'_, D> {
                 volumes: group.volumes,
                 first_volume: group.first_volume.clone(),
                 slabs: own.slabs,
+                slab_devices: device_names(config, own.devices),
+                unusable_slabs: own.unusable,
                 used_bytes: own.used_bytes,
                 free_bytes,
                 // Its slabs may lie on devices that take no new data.
@@ -297,12 +308,13 @@ impl<D: BlockDevice> Capacity<'_, D> {
         groups
     }
 
-    /// Also returns the unallocated bytes of all data devices.
+    /// Also adds the unallocated bytes of all data devices to `report`.
     fn open_devices(
         self,
         inner: &Inner<D>,
         slabs: &Slabs,
-    ) -> Result<(OpenDevices, u64), PoolError> {
+        report: &mut SpaceReport,
+    ) -> Result<OpenDevices, PoolError> {
         let (config, sizes) = (inner.config()?, self.pool.thin().sizes());
         let free = inner.space.free_bytes(config)?;
         let free_of = |uuid| free.get(&uuid).copied().unwrap_or_default();
@@ -326,7 +338,16 @@ impl<D: BlockDevice> Capacity<'_, D> {
             all: open.collect(),
             by_server: inner.machines().separates_copies(),
         };
-        Ok((devices, data.map(|record| free_of(record.uuid).all).sum()))
+        for record in data {
+            let free_bytes = free_of(record.uuid).all;
+            report.unallocated_bytes += free_bytes;
+            if !inner.is_usable(record.uuid) {
+                report.out_of_use_bytes += free_bytes;
+            } else if !slabs.groups.is_empty() {
+                report.spare_bytes += free_bytes.min(sizes.spare_bytes(record.data_length_bytes));
+            }
+        }
+        Ok(devices)
     }
 
     fn add_slab(
@@ -357,7 +378,10 @@ impl<D: BlockDevice> Capacity<'_, D> {
         report.thin_bytes += used_bytes * copies;
         report.free_in_slabs_bytes += free_bytes * copies;
         let of_group = slabs.groups.entry(slab.group).or_default();
+        let extents = record.plexes.iter().flat_map(Plex::extents);
+        let devices: BTreeSet<Uuid> = extents.map(|it| it.device).collect();
         of_group.slabs += 1;
+        of_group.devices.extend(&devices);
         of_group.used_bytes += used_bytes;
         of_group.is_loading |= is_listed && matches!(slab.state, SlabState::Loading);
         if used_bytes == 0 && !config.pool.reclaim_held {
@@ -368,19 +392,19 @@ impl<D: BlockDevice> Capacity<'_, D> {
         } else if inner.reaches(&record) {
             of_group.free_bytes += free_bytes;
         }
-        if let (SlabState::Failed(reason) | SlabState::Stopped(reason), true) =
-            (&slab.state, is_listed)
-        {
-            let devices = record
-                .plexes
-                .iter()
-                .flat_map(Plex::extents)
-                .map(|it| it.device);
+        let reason = match &slab.state {
+            SlabState::Failed(reason) | SlabState::Stopped(reason) => Some(reason.clone()),
+            // The map keeps the table of a slab whose last device fails while it is open.
+            _ => (!inner.reaches(&record))
+                .then(|| "no copy of it is on devices that are in use".to_owned()),
+        };
+        if let Some(reason) = reason.filter(|_| is_listed) {
+            of_group.unusable.push(record.name.clone());
             report.unusable_slabs.push(UnusableSlab {
                 name: record.name.clone(),
                 is_damaged: volume.fault().is_none() && inner.reaches(&record),
                 is_reverted: record.rolled_back.is_some(),
-                reason: reason.clone(),
+                reason,
                 devices: device_names(config, devices),
                 users: tally.users_of(config, slab.number),
             });

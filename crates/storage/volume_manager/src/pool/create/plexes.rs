@@ -66,8 +66,8 @@ fn place_all(
     if mirrors > 1 && !is_apart && candidates.len() < needed {
         return Err(PoolError::TooFewDevices {
             what: match each {
-                1 => format!("{mirrors} copies, each on devices of its own,"),
-                _ => format!("{mirrors} copies of {each} columns, all on devices of their own,"),
+                1 => format!("a volume with {mirrors} copies"),
+                _ => format!("a volume with {mirrors} copies of {each} columns"),
             },
             needed,
             available: candidates.len(),

@@ -57,6 +57,8 @@ struct Trouble {
     since: Option<Duration>,
     /// Set once the series has lasted too long.
     reason: Option<String>,
+    /// That reason is a full pool.
+    lacks_slot: bool,
 }
 
 impl Trouble {
@@ -67,6 +69,7 @@ impl Trouble {
             return RETRY;
         }
         self.reason = Some(refusal.reason.clone());
+        self.lacks_slot = refusal.lacks_slot;
         if refusal.is_final {
             FINAL_RETRY
         } else {
@@ -278,14 +281,19 @@ impl<D: BlockDevice> Filler<'_, D> {
 
     /// Shows the progress, and why the job has stalled.
     fn show(&self, job: &Job, troubles: [&Trouble; 2]) {
-        let stall = troubles
-            .into_iter()
-            .find_map(|trouble| trouble.reason.clone());
+        let reason_of = |lacks_slot: bool| {
+            let mut alike = troubles
+                .into_iter()
+                .filter(|it| it.lacks_slot == lacks_slot);
+            alike.find_map(|trouble| trouble.reason.clone())
+        };
+        // All data of a clone can be read in a full pool, so that stalls only the job.
+        let (stall, of_room) = (reason_of(false), reason_of(true));
         // The new space stays usable while the job waits for a copy, so that is a stall of the job alone.
         let of_copy = self
             .lacks_copy()
             .then_some("a copy is detached, and still has earlier data");
-        match stall.as_deref().or(of_copy) {
+        match stall.as_deref().or(of_room.as_deref()).or(of_copy) {
             Some(reason) => job.stall(reason),
             None => job.unstall(),
         }

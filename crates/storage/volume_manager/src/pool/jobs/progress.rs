@@ -241,7 +241,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
         let trouble = status
             .trouble
             .filter(|reason| Some(reason) != outdated.as_ref());
-        // Only the job knows that it waits for a detached copy.
+        // Only the job knows that it waits for a detached copy, or for room.
         let of_job = running.as_ref().and_then(|it| match &it.state {
             JobState::Stalled { reason, .. } => Some(reason.clone()),
             _ => None,

@@ -203,13 +203,25 @@ pub enum SnapshotError {
         reason: String,
     },
     /// A snapshot or its store cannot be read.
-    #[error("volume {volume}: {source}")]
+    #[error("{}", about(.volume, .source))]
     Unreadable {
         /// The volume.
         volume: String,
         /// Why.
         source: SnapshotReadError,
     },
+}
+
+/// The text of `error`, which begins with the volume's name once.
+fn about(volume: &str, error: &SnapshotReadError) -> String {
+    let (subject, text) = (format!("volume {volume}"), error.to_string());
+    match text
+        .strip_prefix(&subject)
+        .is_some_and(|rest| rest.starts_with([' ', ':']))
+    {
+        true => text,
+        false => format!("{subject}: {text}"),
+    }
 }
 
 impl SnapshotError {

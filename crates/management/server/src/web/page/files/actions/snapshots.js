@@ -90,6 +90,7 @@ export async function rollBack({ volume, name, uuid, time, group }) {
     says: [
       `The data goes back to ${moment(time)}. By default, a new snapshot keeps the present data. Keys and reservations stay as they are.`,
       "Stop the guests first. A thin volume is rolled back at once. A thick one is not served until the rollback has ended.",
+      "A full pool may give up the new snapshot of a thin volume. Hold it if you must be able to undo the rollback.",
     ],
     fields: [
       together.length > 1 && several("volumes", "Volumes", together, { chosen: together, help: "These were captured together." }),

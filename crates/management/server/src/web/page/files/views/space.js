@@ -76,7 +76,12 @@ const groupTable = (groups) => table({
       cell: (it) => h("div", {}, meter(it.used_percent, 100, "In use"), quiet(`${it.used_percent}%, ${size(it.free_bytes)} free`)),
       by: (it) => it.used_percent,
     },
-    { title: "State", cell: (it) => [badge(it.level, TONES[it.level]), it.level !== "full" && typeof it.full_in_s === "number" && quiet(` full in ${duration(it.full_in_s)}`)] },
+    {
+      title: "State",
+      cell: (it) => (it.trouble
+        ? [badge("failing", "bad"), quiet(` ${it.trouble}`)]
+        : [badge(it.level, TONES[it.level]), typeof it.full_in_s === "number" && quiet(` full in ${duration(it.full_in_s)}`)]),
+    },
   ],
 });
 
@@ -103,6 +108,9 @@ export function spaceView({ pool: { space }, health }) {
     [...objects].map((object) => problemsOf(/^(thin|slab|reclaim)-/, object)),
     card("Used", null, usedBar(space), facts({
       "In use": `${size(used_bytes)} (${percent(used_bytes, size_bytes)}), with all copies`,
+      "Free, but kept for keys": !!space.free_for_keys_bytes && size(space.free_for_keys_bytes),
+      "Free, but on failed devices": !!space.free_out_of_use_bytes && size(space.free_out_of_use_bytes),
+      "On a full file system": !!space.full_devices?.length && list(space.full_devices),
       "Full in": typeof full_in_s === "number" && `${duration(full_in_s)}, at the present rate`,
     })),
     !tenant() && card("Promised", button("Change the limits", () => setSpace(space)), promisedBar(space), facts({

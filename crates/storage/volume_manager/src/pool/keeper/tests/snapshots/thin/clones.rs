@@ -173,7 +173,16 @@ fn a_thin_clone_of_a_thick_snapshot_waits_in_a_full_pool_and_gives_up_no_snapsho
         case.go_back(&["v"], "kept", None).await;
         clone.origin().set_creating(false);
         case.world.clock().sleep(Duration::from_secs(60)).await;
-        assert!(case.pool.origin_status(&clone).unwrap().trouble.is_some());
+        assert_eq!(case.pool.origin_status(&clone).unwrap().trouble, None);
+        let jobs = case
+            .pool
+            .jobs()
+            .of_volumes(std::slice::from_ref(&clone))
+            .await;
+        assert!(
+            matches!(&jobs[0].state, crate::pool::jobs::JobState::Stalled { reason, .. } if reason.contains("no free space")),
+            "{jobs:?}"
+        );
         assert_eq!(case.states(), [SnapshotState::Good; 2]);
         assert_eq!(chunks(&clone).await, [0, 0, 5, 5, 5, 5]);
         let write = || clone.write_waiting(2 * CHUNK, numbered(6, CHUNK), Writer::Guest(&|| false));
