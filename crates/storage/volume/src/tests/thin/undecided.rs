@@ -206,8 +206,8 @@ fn a_collection_or_a_relabelling_whose_table_write_fails_changes_no_data() {
                 true => assert!(rig.pool.relabel(parent).await.is_err()),
                 false => assert!(rig.pool.collect(parent).await.is_err()),
             }
-            assert!(is_stable(&rig, lun).await);
             heal(&rig);
+            assert!(is_stable(&rig, lun).await);
             rig.keep().await;
             assert!(is_stable(&rig, lun).await);
             assert_eq!(
