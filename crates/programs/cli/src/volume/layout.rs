@@ -84,8 +84,7 @@ pub struct MigrateArgs {
     #[arg(value_parser = owned_name)]
     pub name: String,
     /// The devices to move the volume to
-    #[arg(long, value_name = "DEV,...", value_delimiter = ',', value_parser = object_name,
-          required_unless_present_any = ["pause", "resume", "cancel", "thin", "thick"])]
+    #[arg(long, value_name = "DEV,...", value_delimiter = ',', value_parser = object_name)]
     pub to: Vec<String>,
     /// The devices that will each store a copy of its keys, like --keys-on of 'volume create' [default: the devices in --to, then
     /// others]
@@ -140,6 +139,13 @@ pub(super) fn remove_mirror(context: &Context, args: RemoveMirrorArgs) -> Result
         on: args.on,
     };
     let mut volume = context.ask(request)?;
+    let others = match volume.job.as_ref().map(|job| &job.with[..]) {
+        _ if !volume.thin => String::new(),
+        Some([]) => String::new(),
+        Some([other]) => format!(", and so has {other}"),
+        Some(others) => format!(", and so have {}", others.join(", ")),
+        None => ", and so has any volume that shares its chunks".to_owned(),
+    };
     if let Some(started) = volume
         .job
         .clone()
@@ -151,8 +157,14 @@ pub(super) fn remove_mirror(context: &Context, args: RemoveMirrorArgs) -> Result
     context
         .output
         .show(&volume, |volume| match volume.mirrors {
-            1 => format!("volume {} now has one copy of its data", volume.name),
-            many => format!("volume {} now has {many} copies of its data", volume.name),
+            1 => format!(
+                "volume {} now has one copy of its data{others}",
+                volume.name
+            ),
+            many => format!(
+                "volume {} now has {many} copies of its data{others}",
+                volume.name
+            ),
         })?;
     // The copy is removed, so a list that is refused, as it is to a tenant, is no failure of this command.
     let has_servers = || {
@@ -177,6 +189,13 @@ pub(super) fn migrate(context: &Context, args: MigrateArgs) -> Result<(), Failur
     ];
     if let Some((_, action, done)) = steer.into_iter().find(|(given, ..)| *given) {
         return job::steer(context, args.name, action, done);
+    }
+    if args.to.is_empty() && !args.thin && !args.thick {
+        return Err(
+            Failure::usage("a migration needs --to, --thin or --thick").advise(
+                "--to DEV,... moves the volume, and --thin or --thick converts it on its devices",
+            ),
+        );
     }
     let request = commands::VolumeMigrate {
         name: args.name,

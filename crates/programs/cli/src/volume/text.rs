@@ -256,8 +256,8 @@ fn plexes(plexes: &[Plex]) -> String {
     )
 }
 
-/// What `volume verify` found.
-pub(super) fn verified(found: &Verified) -> String {
+/// What `volume verify` found. `is_in_slabs` says that the data was compared as part of its slabs.
+pub(super) fn verified(found: &Verified, is_in_slabs: bool) -> String {
     let mut lines = vec![match found.mismatched_bytes {
         0 if found.skipped_bytes > 0 && found.checked_bytes == 0 => {
             "no data was compared".to_owned()
@@ -266,6 +266,7 @@ pub(super) fn verified(found: &Verified) -> String {
             "only {} compared, and that part is equal",
             HumanSize(found.checked_bytes)
         ),
+        0 if is_in_slabs => "its data is compared as part of its slabs".to_owned(),
         0 if found.checked_bytes == 0 => {
             "there is one copy of the data: nothing to compare".to_owned()
         }

@@ -1,5 +1,7 @@
 //! `volume verify`.
 
+use std::collections::BTreeSet;
+
 use api::commands;
 use api::failure::Failure;
 use api::model::Verified;
@@ -57,12 +59,27 @@ pub(super) fn verify(context: &Context, args: VerifyArgs) -> Result<(), Failure>
                 believe,
             },
         )?;
-        output.line(&json!({ "verified": found }), || verified(&found))?;
+        output.line(&json!({ "verified": found }), || verified(&found, false))?;
         return verdict(&found, repair);
     }
     let all = context.ask_with_progress(client, commands::VolumeVerifyAll { repair })?;
+    let mut in_slabs = BTreeSet::new();
+    if !output.json {
+        let listed = context.ask(commands::VolumeList::default())?.into_iter();
+        in_slabs.extend(
+            listed
+                .filter(|it| it.thin && it.mirrors > 1)
+                .map(|it| it.name),
+        );
+    }
     for found in &all.volumes {
-        let text = || format!("{}: {}", found.volume, verified(found));
+        let text = || {
+            format!(
+                "{}: {}",
+                found.volume,
+                verified(found, in_slabs.contains(&found.volume))
+            )
+        };
         output.line(&json!({ "verified": found }), text)?;
     }
     for left in &all.not_verified {
@@ -131,7 +148,7 @@ mod tests {
             "mismatches": [], "keys_stale": [], "keys_repaired": 0,
         }))
         .unwrap();
-        assert!(verified(&found).starts_with("only ") && verdict(&found, false).is_ok());
+        assert!(verified(&found, false).starts_with("only ") && verdict(&found, false).is_ok());
         found.keys_stale.push("d2".to_owned());
         assert!(
             verdict(&found, false)

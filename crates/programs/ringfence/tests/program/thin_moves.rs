@@ -134,7 +134,17 @@ fn a_clone_moves_with_its_source_and_both_show_the_copies_of_their_slabs() {
         (json!(["d1", "d2"]), json!(["d1"]))
     );
     assert!(complete(&daemon, "volume verify vm").contains("no difference"));
-    assert!(complete(&daemon, "volume verify --all").contains("slab:"));
+    let printed = complete(&daemon, "volume verify --all");
+    assert!(
+        printed.contains("slab:")
+            && printed.contains("vm: its data is compared as part of its slabs"),
+        "{printed}"
+    );
+    assert!(
+        daemon
+            .fails(2, &["volume", "migrate", "vm"])
+            .contains("--to, --thin or --thick")
+    );
     assert_eq!(run(&daemon, "volume show slab:0")["name"], "slab:0");
     let set = run(&daemon, "volume set vm --verify-every 30d");
     assert!(
@@ -152,7 +162,8 @@ fn a_clone_moves_with_its_source_and_both_show_the_copies_of_their_slabs() {
     assert_eq!(run(&daemon, "volume show vm")["health"], "degraded");
     let printed = complete(&daemon, "volume remove-copy vm --on d2");
     assert!(
-        printed.contains("now has one copy") && printed.contains("with vm: db"),
+        printed.contains("now has one copy of its data, and so has db")
+            && printed.contains("with vm: db"),
         "{printed}"
     );
     let started = run(&daemon, "volume migrate db --to d3 --rate 100K --detach");

@@ -220,12 +220,15 @@ impl VolumeOps {
         let _acting = self.audit.acting(name, operator);
         let removal =
             self.run(move || async move { pool.jobs().remove_mirror(&owned, which).await })?;
-        if let CopyRemoval::Done { devices } = removal.map_err(|error| explain(&error))? {
-            self.audit.log().record(Event::MirrorRemoved {
-                volume: name.to_owned(),
-                devices,
-                by: operator.clone(),
-            });
+        if let CopyRemoval::Done(removed) = removal.map_err(|error| explain(&error))? {
+            for (volume, devices) in removed {
+                let by = operator.clone();
+                self.audit.log().record(Event::MirrorRemoved {
+                    volume,
+                    devices,
+                    by,
+                });
+            }
         }
         self.volume_show(name)
     }

@@ -94,7 +94,12 @@ impl<D: BlockDevice> Jobs<'_, D> {
             return Ok(info);
         }
         let mut record = VolumeRecord::clone(&owner.record());
-        if stored_settings(&mut record, job.kind(), job.id()).is_some() {
+        if is_move && record.resume.relocation.is_some() {
+            self.pool
+                .moves()
+                .store_control(&record.name, job.id(), control)
+                .await?;
+        } else if stored_settings(&mut record, job.kind(), job.id()).is_some() {
             self.pool
                 .change_settings(&owner, |record| {
                     let stored = stored_settings(record, job.kind(), job.id());

@@ -38,7 +38,7 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
     }
 
     /// Refuses when plexes hold the only valid copy of something, or the only one that answers.
-    pub(super) async fn check_others_answer(
+    pub(in crate::pool) async fn check_others_answer(
         &self,
         going: &[Uuid],
         what: &str,

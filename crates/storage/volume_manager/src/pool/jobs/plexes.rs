@@ -41,11 +41,8 @@ pub(in crate::pool) fn devices_of<'a>(
 /// What a request to remove a copy has done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CopyRemoval {
-    /// The copy is gone.
-    Done {
-        /// The devices that it was on.
-        devices: Vec<String>,
-    },
+    /// The copy is gone. Each volume that has lost one is listed with the devices that it was on.
+    Done(Vec<(String, Vec<String>)>),
     /// This job has begun to move the data to fewer copies. It records its own events.
     Begun(Box<JobInfo>),
 }
@@ -177,7 +174,7 @@ impl<D: BlockDevice> Jobs<'_, D> {
         first(infos, volume)
     }
 
-    /// Removes a copy of a volume. For a thin volume this only starts a job, which includes all that share its chunks.
+    /// Removes a copy of a volume. All that share the chunks of a thin volume lose one too, usually through a job.
     ///
     /// # Errors
     /// [`JobError::LastCopy`] when it holds the only valid copy of some data, [`JobError::Busy`] while a job involves it, and
@@ -190,14 +187,11 @@ impl<D: BlockDevice> Jobs<'_, D> {
     ) -> Result<CopyRemoval, PoolError> {
         let found = self.pool.volume(volume)?;
         check_not_converting(&found.record())?;
-        Ok(match found.record().thin {
-            Some(_) => CopyRemoval::Begun(Box::new(
-                self.pool.moves().remove_copy(&found, &which).await?,
-            )),
-            None => CopyRemoval::Done {
-                devices: self.remove_plex(volume, which).await?,
-            },
-        })
+        if found.record().thin.is_some() {
+            return Box::pin(self.pool.moves().remove_copy(&found, &which)).await;
+        }
+        let devices = self.remove_plex(volume, which).await?;
+        Ok(CopyRemoval::Done(vec![(volume.to_owned(), devices)]))
     }
 
     /// Removes a plex of a volume or a slab, and returns its devices. A thin volume's chunks stay where they are.

@@ -118,6 +118,7 @@ impl<D: BlockDevice> Moves<'_, D> {
     ) -> Result<JobInfo, PoolError> {
         let volume = self.pool.volume(name)?;
         volume.check_served()?;
+        self.check_not_stopped(&volume)?;
         check_not_sanitizing(&volume).await?;
         // No snapshot is taken and no growth runs meanwhile. Afterwards both see the record of the conversion.
         let _turn = self

@@ -62,6 +62,27 @@ pub enum MoveError {
         /// The volume.
         volume: String,
     },
+    /// A slab that the job would have to read is missing or damaged.
+    #[error("volume {volume} cannot be moved or converted, because {reason}; {advice}")]
+    Stopped {
+        /// The volume that reads the slab.
+        volume: String,
+        /// What is wrong with the slab.
+        reason: String,
+        /// What to do.
+        advice: String,
+    },
+    /// A copy can neither be dropped in place nor be removed by moving the chunks.
+    #[error(
+        "the pool has no room to move the chunks of volume {volume} to fewer copies, and they cannot lose one in place, because \
+         {why}; add a device, or make room by deleting snapshots or volumes"
+    )]
+    NoRoomToRemove {
+        /// The volume.
+        volume: String,
+        /// What keeps its slabs from losing a copy.
+        why: String,
+    },
     /// The devices of a goal have been evacuated or removed.
     #[error("the devices that it moves to are evacuated, or have left the pool")]
     GoalClosed,

@@ -1,4 +1,4 @@
-//! What `migrate`, `add-copy` and `remove-copy` mean for a thin volume, and the commit that starts its relocation.
+//! What `migrate` and `add-copy` mean for a thin volume, and the commit that starts its relocation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use volume::Volume;
 use super::{MoveError, check_not_converting, kind_of};
 use crate::pool::create::place_plexes;
 use crate::pool::jobs::{
-    JobError, JobInfo, JobName, Migrate, WhichPlex, devices_of, draft_migration, request_of,
+    JobError, JobInfo, JobName, Migrate, devices_of, draft_migration, request_of,
 };
 use crate::pool::parts::Moves;
 use crate::pool::placement::Placing;
@@ -41,7 +41,7 @@ pub(super) fn family_of(config: &Config, branch: u32) -> Vec<&VolumeRecord> {
 }
 
 /// The devices that have a thin volume's data or its own copies.
-fn devices_in_use(config: &Config, record: &VolumeRecord) -> BTreeSet<Uuid> {
+pub(super) fn devices_in_use(config: &Config, record: &VolumeRecord) -> BTreeSet<Uuid> {
     let slabs = slabs_of(config, record.branches());
     let slabs = config
         .volumes
@@ -51,7 +51,11 @@ fn devices_in_use(config: &Config, record: &VolumeRecord) -> BTreeSet<Uuid> {
 }
 
 /// The placement that keeps a volume on `devices`. A volume that may use any device stays so if no data device is left out.
-fn restricted_to(config: &Config, record: &VolumeRecord, devices: BTreeSet<Uuid>) -> Vec<Uuid> {
+pub(super) fn restricted_to(
+    config: &Config,
+    record: &VolumeRecord,
+    devices: BTreeSet<Uuid>,
+) -> Vec<Uuid> {
     let mut open = config
         .devices
         .values()
@@ -63,7 +67,7 @@ fn restricted_to(config: &Config, record: &VolumeRecord, devices: BTreeSet<Uuid>
 }
 
 /// The goal of a volume that changes only the number of its copies. It fails if the devices are too few.
-fn with_copies<D: BlockDevice>(
+pub(super) fn with_copies<D: BlockDevice>(
     inner: &Inner<D>,
     placing: &mut Placing<'_>,
     record: &VolumeRecord,
@@ -135,60 +139,8 @@ impl<D: BlockDevice> Moves<'_, D> {
         .await
     }
 
-    /// [`Jobs::remove_mirror`](crate::pool::parts::Jobs::remove_mirror) for a thin volume. A named copy restricts it to its other
-    /// devices.
-    pub(in crate::pool) async fn remove_copy(
-        self,
-        volume: &Arc<Volume<D>>,
-        which: &WhichPlex,
-    ) -> Result<JobInfo, PoolError> {
-        self.begin_relocation(volume, None, |inner, placing, record| {
-            let (config, name) = (inner.config()?, record.name.clone());
-            let mut present = devices_in_use(config, record);
-            let (leaving, which) = match which {
-                WhichPlex::Any => (Some(BTreeSet::new()), String::new()),
-                WhichPlex::Position(at) => (
-                    record.plexes.get(*at).map(|plex| devices_of([plex])),
-                    at.to_string(),
-                ),
-                WhichPlex::On(device) => {
-                    let found = config.devices.values().find(|it| it.name == *device);
-                    let uuid = found
-                        .ok_or_else(|| PoolError::NoSuchDevice {
-                            name: device.clone(),
-                        })?
-                        .uuid;
-                    (
-                        present.contains(&uuid).then(|| [uuid].into()),
-                        format!("on device {device}"),
-                    )
-                }
-            };
-            let leaving = leaving.ok_or_else(|| JobError::NoSuchPlex {
-                volume: name.clone(),
-                which,
-            })?;
-            if record.plexes.len() == 1 {
-                return Err(JobError::LastCopy {
-                    volume: name,
-                    what: "that copy".into(),
-                    ranges: "everything".into(),
-                    advice: "add another copy first, or delete the volume",
-                }
-                .into());
-            }
-            present.extend(&record.placement);
-            let placement = match leaving.is_empty() {
-                true => record.placement.clone(),
-                false => restricted_to(config, record, &present - &leaving),
-            };
-            with_copies(inner, placing, record, record.plexes.len() - 1, placement)
-        })
-        .await
-    }
-
     /// Gives all volumes of a family the group of a goal, and the job that moves their chunks there, with one commit.
-    async fn begin_relocation(
+    pub(super) async fn begin_relocation(
         self,
         volume: &Arc<Volume<D>>,
         rate: Option<u64>,
@@ -214,6 +166,9 @@ impl<D: BlockDevice> Moves<'_, D> {
         let family = family_of(config, thin.branch);
         for member in &family {
             check_not_converting(member)?;
+            if let Some(member) = self.pool.volume_with(member.uuid) {
+                self.check_not_stopped(&member)?;
+            }
             // Chunks that return after a cancellation may as well go to the new goal.
             let relocation = member
                 .resume
@@ -255,6 +210,7 @@ impl<D: BlockDevice> Moves<'_, D> {
             previous_group: Some(thin.group),
         });
         let group = group_for(config, &record, thin.chunk_bytes);
+        self.check_room_for_removal(&inner, &record, group)?;
         let returning = self.job(volume);
         self.commit_relocation(&mut inner, thin.branch, group, record.resume.relocation)
             .await?;

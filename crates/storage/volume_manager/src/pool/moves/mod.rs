@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `conversion`, `copier` | makes a volume thin or thick |
 //! | `goal`, `relocation` | gives thin volumes that share chunks other devices or copies |
+//! | `removal` | removes a copy of thin volumes, without a job if the pool has no room for one |
 //! | `returning` | cancels such a job, and undoes what it has done |
 //! | `emptying` | moves the last chunks out of a slab, so that it can be deleted |
 //!
@@ -16,6 +17,7 @@ mod emptying;
 mod error;
 mod goal;
 mod relocation;
+mod removal;
 mod returning;
 
 use std::collections::BTreeMap;
@@ -64,7 +66,7 @@ fn kind_of(record: &VolumeRecord) -> JobName {
 }
 
 impl<D: BlockDevice> Moves<'_, D> {
-    /// The volume under whose name the job of `volume` is listed, and whose record has its pause and its rate.
+    /// The volume under whose name the job of `volume` is listed.
     pub(super) fn leader_of(self, volume: &Arc<Volume<D>>) -> Arc<Volume<D>> {
         self.other_leader(&volume.record())
             .unwrap_or_else(|| volume.clone())
@@ -183,6 +185,17 @@ impl<D: BlockDevice> Moves<'_, D> {
             from,
             to,
             with,
+        })
+    }
+
+    /// Refuses a volume whose data a slab has stopped. Its job would only stall.
+    fn check_not_stopped(self, volume: &Volume<D>) -> Result<(), MoveError> {
+        self.pool.thin().trouble(volume).map_or(Ok(()), |trouble| {
+            Err(MoveError::Stopped {
+                volume: volume.record().name.clone(),
+                reason: trouble.reason,
+                advice: trouble.advice,
+            })
         })
     }
 

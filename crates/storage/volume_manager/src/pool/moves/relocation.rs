@@ -25,7 +25,9 @@ use volume::thin::Move;
 
 use super::goal::family_of;
 use super::{Chunks, MoveError, reason_of, step_bytes};
-use crate::pool::jobs::{JobName, Migrate, draft_migration, draft_new_plexes};
+use crate::pool::jobs::{
+    JobControl, JobError, JobName, Migrate, draft_migration, draft_new_plexes,
+};
 use crate::pool::parts::Moves;
 use crate::pool::thin::{layout_of, slabs_of};
 use crate::pool::{Inner, PoolError};
@@ -156,6 +158,26 @@ impl<D: BlockDevice> Moves<'_, D> {
                 .await?;
         }
         Ok(Some(Relocation { thin, record }))
+    }
+
+    /// Stores a pause or a rate in all volumes of a relocation, so that it outlives any of them.
+    pub(in crate::pool) async fn store_control(
+        self,
+        volume: &str,
+        id: Uuid,
+        control: JobControl,
+    ) -> Result<(), PoolError> {
+        let mut inner = self.pool.settled().await?;
+        let relocation = self.relocation(&mut inner, id).await?;
+        let Relocation { thin, mut record } = relocation.ok_or_else(|| JobError::NoJob {
+            volume: volume.into(),
+        })?;
+        control.apply(
+            &mut record.job.paused,
+            &mut record.job.rate_bytes_per_second,
+        );
+        self.commit_relocation(&mut inner, thin.branch, thin.group, Some(record))
+            .await
     }
 
     async fn round(self, job: &Job) -> Result<Round, PoolError> {

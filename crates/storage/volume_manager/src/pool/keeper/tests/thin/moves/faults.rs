@@ -84,12 +84,12 @@ fn a_stuck_atomic_write_has_the_same_outcome_before_and_after_the_switch() {
             world.run(async {
                 let (pool, v) = apart(&world, is_thin, 8).await;
                 begin(&world, &pool, 2 * CHUNK).await;
-                // A thick volume's write goes to a hole, which the copier would skip.
-                let (disk, data, at) = match pool.thin().slab(0).filter(|_| is_thin) {
-                    Some(slab) => (SLABS, first_extent(&slab, 0), 0),
-                    None => (OWN, first_extent(&v, 0), 40 * CHUNK),
-                };
-                world.inject(disk, on_extent(Effect::Error, data));
+                // The write goes to a hole, which the copier would skip. A thick volume finishes it later. A thin one only erases
+                // its intent, so its data has to land.
+                let at = 40 * CHUNK;
+                if !is_thin {
+                    world.inject(OWN, on_extent(Effect::Error, first_extent(&v, 0)));
+                }
                 world.inject(
                     OWN,
                     on_extent(Effect::Error, v.record().plexes[0].log).after(skip),
@@ -296,6 +296,7 @@ fn no_write_is_lost_while_the_outcome_of_the_switch_is_unknown() {
                 assert!(v.record().thin.is_some() != is_thin && client.write(0).await);
                 client.check_all().await;
             }
+            (0..3).for_each(|disk| world.clear_faults(disk));
             (world.after(Stop::Kill, 1), client)
         });
         after.run(async {
@@ -351,5 +352,27 @@ fn a_conversion_that_meets_a_hung_write_says_so_and_can_be_repeated() {
             .await
             .unwrap();
         check_converted(&world, &pool, true, 8).await;
+    });
+}
+
+#[test]
+fn a_volume_that_a_missing_slab_has_stopped_gets_no_job() {
+    let world = SimWorld::seeded(6080);
+    let world = world.run(async {
+        apart(&world, true, 8).await;
+        world.after(Stop::Kill, 1)
+    });
+    world.run(async {
+        let (pool, _) = restart(&world, &[0, 1, 2]).await;
+        for begun in [
+            pool.moves().convert("v", Convert::Thick, None).await,
+            pool.jobs().migrate("v", to(&["d1"], None)).await,
+        ] {
+            let refused = refusal(begun).to_string();
+            assert!(
+                refused.contains("slab:0") && refused.contains("bring its devices back"),
+                "{refused}"
+            );
+        }
     });
 }

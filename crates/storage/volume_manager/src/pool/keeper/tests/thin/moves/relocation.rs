@@ -136,6 +136,62 @@ fn a_copy_is_complete_when_its_job_ends_and_can_be_removed_again() {
 }
 
 #[test]
+fn a_full_pool_drops_a_copy_in_place_unless_other_volumes_use_the_slabs() {
+    for which in [WhichPlex::On("d0".into()), WhichPlex::Any] {
+        let world = SimWorld::seeded(5715);
+        let world = world.run(async {
+            let (pool, _) = family(&world, 2, &["d0", "d1"]).await;
+            world.clock().sleep(ms(3000)).await;
+            for device in ["d0", "d1"] {
+                let size_mib = pool.devices().get(device).await.unwrap().free_bytes / MIB - 6;
+                let filler = request(&format!("on-{device}"), size_mib, 1, &[device]);
+                pool.volume_create(filler).await.unwrap();
+            }
+            let refused =
+                refusal(pool.jobs().remove_mirror("clone", which.clone()).await).to_string();
+            assert!(
+                refused.contains("volume other uses the same slabs"),
+                "{refused}"
+            );
+            assert!(pool.jobs().list().await.is_empty());
+
+            pool.volume_delete("other").await.unwrap();
+            for device in ["d0", "d1"] {
+                let size_mib = pool.devices().get(device).await.unwrap().free_bytes / MIB - 4;
+                let filler = request(&format!("more-{device}"), size_mib, 1, &[device]);
+                pool.volume_create(filler).await.unwrap();
+            }
+            let free = free_bytes(&pool).await;
+            let removed = pool
+                .jobs()
+                .remove_mirror("clone", which.clone())
+                .await
+                .unwrap();
+            world.clock().sleep(ms(10_000)).await;
+            let kept = copies_of(&pool, "base").await;
+            assert!(
+                kept == ["d1"] || kept == ["d0"] && matches!(which, WhichPlex::Any),
+                "{kept:?}"
+            );
+            let gone = names(&[if kept == ["d1"] { "d0" } else { "d1" }]);
+            let expected = ["base", "clone"].map(|name| (name.to_owned(), gone.clone()));
+            assert_eq!(
+                removed,
+                crate::pool::jobs::CopyRemoval::Done(expected.into())
+            );
+            assert!(free_bytes(&pool).await >= free + 48 * CHUNK);
+            world.after(block::simulation::Stop::PowerCut, 1)
+        });
+        world.run(async {
+            let (pool, _) = restart(&world, &[0, 1, 2]).await;
+            check_family(&pool).await;
+            put(&pool.volume("clone").unwrap(), 50..52, 4).await;
+            assert_eq!(copies_of(&pool, "clone").await.len(), 1);
+        });
+    }
+}
+
+#[test]
 fn a_cancelled_move_returns_its_chunks() {
     let world = SimWorld::seeded(5720);
     world.run(async {
@@ -265,7 +321,7 @@ fn a_clone_has_the_job_of_its_family_from_the_start() {
             matches!(refused, Err(PoolError::Job(JobError::Busy { .. }))),
             "{refused:?}"
         );
-        // It is the last volume of the family that has the job.
+        // The job, and that it was resumed, outlive the volume that was named.
         pool.volume_delete("clone").await.unwrap();
         pool.jobs()
             .control("late", JobControl::Resume)

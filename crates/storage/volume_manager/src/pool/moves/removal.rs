@@ -1,0 +1,274 @@
+//! `remove-copy` of a thin volume. A relocation moves the chunks of its family to slabs that have one copy less.
+//!
+//! If the pool has no room for that, one commit drops a copy of the slabs and of the volumes. That needs slabs which no other
+//! family uses. It is only the second choice, because a slab that was made with one copy stores its table twice.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use block::BlockDevice;
+use block::join::boxed;
+use pool_config::{Config, Plex, VolumeRecord};
+use uuid::Uuid;
+use volume::Volume;
+use volume::thin::Move;
+
+use super::MoveError;
+use super::goal::{devices_in_use, family_of, restricted_to, with_copies};
+use crate::allocator::DATA_UNIT_BYTES;
+use crate::pool::create::place_plexes;
+use crate::pool::jobs::{CopyRemoval, JobError, WhichPlex, devices_by_name, devices_of};
+use crate::pool::keeper::stale_in;
+use crate::pool::parts::Moves;
+use crate::pool::thin::{reading, slabs_of};
+use crate::pool::{Inner, LayoutRequest, PoolError};
+
+/// The placement of a volume without a copy. A named copy restricts it to its other devices.
+fn placement_without(
+    config: &Config,
+    record: &VolumeRecord,
+    which: &WhichPlex,
+) -> Result<Vec<Uuid>, PoolError> {
+    let (volume, mut present) = (record.name.clone(), devices_in_use(config, record));
+    let (leaving, which) = match which {
+        WhichPlex::Any => (Some(BTreeSet::new()), String::new()),
+        WhichPlex::Position(at) => (
+            record.plexes.get(*at).map(|plex| devices_of([plex])),
+            at.to_string(),
+        ),
+        WhichPlex::On(name) => {
+            let found = config.devices.values().find(|it| it.name == *name);
+            let uuid = found
+                .ok_or_else(|| PoolError::NoSuchDevice { name: name.clone() })?
+                .uuid;
+            (
+                present.contains(&uuid).then(|| [uuid].into()),
+                format!("on device {name}"),
+            )
+        }
+    };
+    let Some(leaving) = leaving else {
+        return Err(JobError::NoSuchPlex { volume, which }.into());
+    };
+    if record.plexes.len() == 1 {
+        return Err(JobError::LastCopy {
+            volume,
+            what: "that copy".into(),
+            ranges: "everything".into(),
+            advice: "add another copy first, or delete the volume",
+        }
+        .into());
+    }
+    present.extend(&record.placement);
+    Ok(match leaving.is_empty() {
+        true => record.placement.clone(),
+        false => restricted_to(config, record, &present - &leaving),
+    })
+}
+
+/// The family of a volume and its slabs, by their identities. The error says why they cannot lose a copy in place.
+fn parts_of(config: &Config, volume: Uuid) -> Result<Vec<&VolumeRecord>, String> {
+    let thin = config.volumes.get(&volume).and_then(|it| it.thin);
+    let thin = thin.ok_or("it has changed meanwhile")?;
+    let mut parts = family_of(config, thin.branch);
+    let read = slabs_of(config, parts.iter().flat_map(|it| it.branches()));
+    let (family, readers) = (
+        BTreeSet::from_iter(parts.iter().map(|it| it.uuid)),
+        reading(config, &read),
+    );
+    for other in config
+        .volumes
+        .values()
+        .filter(|it| !family.contains(&it.uuid))
+    {
+        if other.is_slab() {
+            let is_of_group = other
+                .store
+                .as_ref()
+                .is_some_and(|it| it.owner == thin.group);
+            parts.extend((is_of_group || read.contains(&other.lun)).then_some(other));
+        } else if other
+            .written_branch()
+            .is_some_and(|it| it.group == thin.group)
+            || other.branches().any(|it| readers.contains(&it))
+        {
+            return Err(format!("volume {} uses the same slabs", other.name));
+        }
+    }
+    if let Some(busy) = parts
+        .iter()
+        .find(|it| it.job.is_some() || it.thin_job().is_some())
+    {
+        return Err(format!("{} has a job", busy.name));
+    }
+    parts.sort_by_key(|it| it.uuid);
+    Ok(parts)
+}
+
+/// The plexes of a volume or a slab that `placement` allows. Complete ones come first, and then those that lie near `device`.
+fn by_preference<D: BlockDevice>(
+    config: &Config,
+    part: &Volume<D>,
+    placement: &[Uuid],
+    device: Option<Uuid>,
+) -> Vec<Plex> {
+    let (record, server_of) = (part.record(), |device: Uuid| {
+        config.devices.get(&device).map(|it| &it.machine)
+    });
+    let mut plexes = record.plexes.clone();
+    plexes.retain(|plex| {
+        placement.is_empty() || plex.extents().all(|it| placement.contains(&it.device))
+    });
+    plexes.sort_by_key(|plex| {
+        (
+            !plex.is_attached() || !stale_in(part, &record, plex.uuid).is_empty(),
+            device.is_some_and(|it| server_of(it) != server_of(plex.log.device)),
+            device.is_some_and(|it| !plex.is_on(it)),
+        )
+    });
+    plexes
+}
+
+impl<D: BlockDevice> Moves<'_, D> {
+    /// [`Jobs::remove_mirror`](crate::pool::parts::Jobs::remove_mirror) for a thin volume.
+    pub(in crate::pool) async fn remove_copy(
+        self,
+        volume: &Arc<Volume<D>>,
+        which: &WhichPlex,
+    ) -> Result<CopyRemoval, PoolError> {
+        let begun = self.begin_relocation(volume, None, |inner, placing, record| {
+            let placement = placement_without(inner.config()?, record, which)?;
+            with_copies(inner, placing, record, record.plexes.len() - 1, placement)
+        });
+        match boxed(begun).await {
+            Err(PoolError::NoSpace { .. }) => boxed(self.drop_copy(volume, which)).await,
+            begun => begun.map(|job| CopyRemoval::Begun(Box::new(job))),
+        }
+    }
+
+    /// Refuses a `remove-copy` whose chunks do not all fit into `group` and its new slabs. An old slab is freed only with its last
+    /// chunk. Other relocations may wait for room, but this one is asked for in order to make some.
+    pub(super) fn check_room_for_removal(
+        self,
+        inner: &Inner<D>,
+        record: &VolumeRecord,
+        group: Uuid,
+    ) -> Result<(), PoolError> {
+        let goal = record
+            .relocation_goal()
+            .filter(|it| !it.adds_copy && it.keys_placement.is_none());
+        let (Some(own), Some(goal), thin) = (record.thin, goal, self.pool.thin()) else {
+            return Ok(());
+        };
+        let slabs = thin.slabs().into_iter().filter(|it| it.group == group);
+        let free_bytes: u64 = slabs
+            .map(|it| u64::from(it.free_slots) * it.chunk_bytes)
+            .sum();
+        let lacking_bytes = thin
+            .map()
+            .bytes_to_move(own.branch, Move::ToGroup(group))
+            .saturating_sub(free_bytes);
+        if lacking_bytes == 0 {
+            return Ok(());
+        }
+        // A sixteenth is for tables, and for the slots that a job leaves to guests.
+        let size_bytes = (lacking_bytes + lacking_bytes / 16).next_multiple_of(DATA_UNIT_BYTES);
+        let (_spare, mut placing) = (thin.hold_spare(inner)?, inner.placing()?);
+        let devices = inner.data_devices(&goal.placement)?;
+        let placed = place_plexes(
+            &mut placing,
+            size_bytes,
+            LayoutRequest::Linear,
+            goal.copies,
+            &devices,
+        );
+        placing.finish().freed();
+        placed.map(drop)
+    }
+
+    /// Drops a copy of each volume of a family and of each of its slabs, with one commit.
+    async fn drop_copy(
+        self,
+        volume: &Arc<Volume<D>>,
+        which: &WhichPlex,
+    ) -> Result<CopyRemoval, PoolError> {
+        let name = volume.record().name.clone();
+        let refusal = |why| MoveError::NoRoomToRemove {
+            volume: name.clone(),
+            why,
+        };
+        let changed = || refusal("it has changed meanwhile".into());
+        let inner = self.pool.settled().await?;
+        let found = parts_of(inner.config()?, volume.uuid()).map_err(refusal)?;
+        let parts = Vec::from_iter(
+            found
+                .into_iter()
+                .filter_map(|it| self.pool.volume_with(it.uuid)),
+        );
+        drop(inner);
+        let mut locked = Vec::new();
+        for part in &parts {
+            locked.push(self.pool.change_plexes(part).await);
+        }
+
+        let inner = self.pool.settled().await?;
+        let (config, record) = (inner.config()?, volume.record());
+        let (placement, copies) = (
+            placement_without(config, &record, which)?,
+            record.plexes.len() - 1,
+        );
+        let near = by_preference(config, volume, &placement, None)
+            .first()
+            .map(|plex| plex.log.device);
+        let mut going: Vec<Vec<Uuid>> = Vec::new();
+        for part in &parts {
+            let (mut kept, record) = (by_preference(config, part, &placement, near), part.record());
+            if kept.len() < copies.min(record.plexes.len()) {
+                return Err(refusal(format!(
+                    "{} has too few copies on the other devices",
+                    record.name
+                ))
+                .into());
+            }
+            kept.truncate(copies);
+            going.push(
+                record
+                    .plexes
+                    .iter()
+                    .filter(|it| !kept.contains(it))
+                    .map(|it| it.uuid)
+                    .collect(),
+            );
+        }
+        drop(inner);
+        for (part, going) in locked.iter().zip(&going) {
+            part.check_others_answer(going, "that copy").await?;
+        }
+
+        let mut inner = self.pool.settled().await?;
+        let config = inner.config()?;
+        let now = parts_of(config, volume.uuid()).map_err(refusal)?;
+        if !now
+            .iter()
+            .map(|it| it.uuid)
+            .eq(parts.iter().map(|it| it.uuid()))
+        {
+            return Err(changed().into());
+        }
+        let (mut edits, mut removed) = (Vec::new(), Vec::new());
+        for (part, going) in parts.iter().zip(&going) {
+            edits.push(self.pool.edit(&inner, part, |record| {
+                if !record.is_slab() && !going.is_empty() {
+                    let gone = record.plexes.iter().filter(|it| going.contains(&it.uuid));
+                    removed.push((record.name.clone(), devices_by_name(&config.devices, gone)));
+                }
+                record.plexes.retain(|it| !going.contains(&it.uuid));
+                record.placement.clone_from(&placement);
+                Ok(())
+            })?);
+        }
+        self.pool.commit(&mut inner, edits, Vec::new()).await?;
+        removed.sort();
+        Ok(CopyRemoval::Done(removed))
+    }
+}
