@@ -312,6 +312,14 @@ pub enum PoolEvent {
         /// What is wrong with it.
         reason: String,
     },
+    /// A device returned a damaged sector of a slab's table, which was rewritten from another copy. No data was lost.
+    #[display("{slab}: a DAMAGED sector of its table on {device} was repaired")]
+    SlabRepaired {
+        /// The slab.
+        slab: String,
+        /// The device.
+        device: String,
+    },
     /// An operator gave up a slab that was lost or damaged. Its chunks are gone.
     #[display("{slab} was GIVEN UP with its chunks")]
     SlabGivenUp {

@@ -79,6 +79,27 @@ impl Config {
         }
     }
 
+    /// Each volume or store that `changes` touch, once: its present record, and its record afterwards.
+    pub fn changed_volumes<'a>(
+        &'a self,
+        changes: &'a [Change],
+    ) -> impl Iterator<Item = (Option<&'a VolumeRecord>, Option<&'a VolumeRecord>)> {
+        let mut last = BTreeMap::new();
+        for change in changes {
+            match change {
+                Change::Volume(record) => last.insert(record.uuid, Some(&**record)),
+                Change::Remove(uuid) => last.insert(*uuid, None),
+                Change::Pool(_) | Change::Device(_) | Change::Document(_) | Change::Branch(_) => {
+                    None
+                }
+            };
+        }
+        let pairs = last.into_iter();
+        pairs
+            .map(|(uuid, after)| (self.volumes.get(&uuid), after))
+            .filter(|(before, after)| before.is_some() || after.is_some())
+    }
+
     /// The features that a reader of the whole configuration must know.
     pub fn needs(&self) -> std::collections::BTreeSet<&'static str> {
         self.volumes

@@ -24,6 +24,7 @@ impl Event {
             | PoolEvent::JobCancelled { job, .. } => !crate::model::JobKind::from(job).is_basic(),
             PoolEvent::JobFailed { .. }
             | PoolEvent::SlabDamaged { .. }
+            | PoolEvent::SlabRepaired { .. }
             | PoolEvent::SlabGivenUp { .. } => true,
             _ => false,
         }

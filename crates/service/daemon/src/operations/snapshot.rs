@@ -511,7 +511,7 @@ fn describe(
     snapshot: &SnapshotRecord,
     usage: &Result<SnapshotUsage, String>,
 ) -> Snapshot {
-    let (state, reason) = match (snapshot.state.loss(), usage) {
+    let (state, reason) = match (snapshot.loss(), usage) {
         (Some(why), _) => (SnapshotState::Lost, Some(why.to_owned())),
         (None, Err(why)) => (SnapshotState::Unavailable, Some(why.clone())),
         (None, Ok(_)) => (SnapshotState::Good, None),

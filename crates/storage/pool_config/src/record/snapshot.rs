@@ -91,6 +91,16 @@ impl SnapshotRecord {
         self.state == SnapshotState::Good
     }
 
+    /// Why it is lost, in words. `None` if it is not.
+    pub fn loss(&self) -> Option<&'static str> {
+        match self.state {
+            SnapshotState::Damaged if self.branch.is_some() => {
+                Some("a slab with its chunks was given up")
+            }
+            state => state.loss(),
+        }
+    }
+
     /// Whether a snapshot of a thin volume is never given up for lack of room. It then counts towards its tenant's quota.
     pub fn is_pinned(&self) -> bool {
         self.reserved || self.held || self.readers.values().any(|it| *it == Reader::Clone)

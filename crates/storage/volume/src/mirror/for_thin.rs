@@ -55,17 +55,27 @@ impl<D: BlockDevice> Mirror<D> {
         offset_bytes: u64,
         length_bytes: usize,
     ) -> Result<Vec<Result<BytesMut, VolumeError>>, VolumeError> {
+        let copies = self.read_each_plex(offset_bytes, length_bytes).await?;
+        Ok(copies.into_iter().map(|(_, copy)| copy).collect())
+    }
+
+    /// The same, with the position of each plex. The first result has none, because it is that of an ordinary read.
+    pub(crate) async fn read_each_plex(
+        &self,
+        offset_bytes: u64,
+        length_bytes: usize,
+    ) -> Result<Vec<(Option<usize>, Result<BytesMut, VolumeError>)>, VolumeError> {
         // This makes the copies equal where a crash has left them different.
         let (read, data) = self
             .read_range(offset_bytes, aligned_buffer(length_bytes))
             .await;
         let layout = self.layout()?.counted();
         let (Some(tracker), Ok(())) = (&layout.tracker, &read) else {
-            return Ok(vec![read.map(|()| data)]);
+            return Ok(vec![(None, read.map(|()| data))]);
         };
         let regions = tracker.regions_of(&(offset_bytes..offset_bytes + length_bytes as u64));
         let valid = regions.fold(u8::MAX, |valid, region| valid & layout.readable(region));
-        let mut copies = vec![Ok(data)];
+        let mut copies = vec![(None, Ok(data))];
         for (_, plex) in layout
             .plexes
             .iter()
@@ -76,14 +86,15 @@ impl<D: BlockDevice> Mirror<D> {
                 plex: plex.position,
             };
             let reading = layout.read(area, offset_bytes, aligned_buffer(length_bytes));
-            copies.push(match self.ask_plex(&layout, plex.position, reading).await {
+            let copy = match self.ask_plex(&layout, plex.position, reading).await {
                 Some((read, data)) => read.map(|()| data),
                 None => Err(VolumeError::hang(
                     format!("of volume {}", self.record().name),
                     "read",
                     HANG_LIMIT,
                 )),
-            });
+            };
+            copies.push((Some(plex.position), copy));
         }
         Ok(copies)
     }

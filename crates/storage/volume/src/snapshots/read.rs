@@ -90,7 +90,7 @@ pub(crate) fn good_snapshot(
     let snapshot = record
         .snapshot_with(uuid)
         .ok_or(SnapshotReadError::Deleted)?;
-    snapshot.state.loss().map_or_else(
+    snapshot.loss().map_or_else(
         || Ok(snapshot.clone()),
         |why| Err(SnapshotReadError::Lost(why)),
     )

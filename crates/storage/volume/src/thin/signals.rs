@@ -1,11 +1,12 @@
 //! What the slabs and families of a pool share with its keeper.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 
 use block::Clock;
 use event_listener::Event;
 use parking_lot::Mutex;
+use uuid::Uuid;
 
 /// The rules of order. The tests and the simulation break each of them, to show that they would notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +37,8 @@ pub(super) struct Signals {
     pub(super) wanting: Mutex<BTreeSet<u32>>,
     /// One branch of each family that may have to be collected or measured.
     pub(super) changed: Mutex<BTreeSet<u32>>,
+    /// The slabs whose tables were repaired, each with the devices that had the damage.
+    pub(super) repairs: Mutex<BTreeMap<u16, BTreeSet<Uuid>>>,
     /// The configuration may have been reverted, so entries may have readers that it does not know.
     pub(super) is_reclaim_held: AtomicBool,
     /// How many slabs have table blocks whose write has failed. Every read reads it.
@@ -54,6 +57,7 @@ impl Signals {
             progress: Event::new(),
             wanting: Mutex::default(),
             changed: Mutex::default(),
+            repairs: Mutex::default(),
             is_reclaim_held: AtomicBool::new(false),
             unsettled_slabs: AtomicU32::new(0),
             visited_records: AtomicU64::new(0),
@@ -68,6 +72,14 @@ impl Signals {
 
     pub(super) fn wake_requests(&self) {
         self.progress.notify(usize::MAX);
+    }
+
+    /// Notes that damage on these devices was repaired in the table of a slab.
+    pub(super) fn note_repair(&self, slab: u16, devices: BTreeSet<Uuid>) {
+        if !devices.is_empty() {
+            self.repairs.lock().entry(slab).or_default().extend(devices);
+            self.wake_keeper();
+        }
     }
 
     pub(super) fn may_reclaim(&self) -> bool {

@@ -226,12 +226,10 @@ impl<D: BlockDevice> Pool<D> {
                 freed.push((volume.clone(), inner.space.hold(gone)));
             }
         }
-        let affects_thin = super::thin::is_affected(inner.config()?, &changes);
+        let of_thin = super::thin::ThinChanges::of(inner.config()?, &changes);
         let committed = inner.commit(changes).await;
         if committed.is_ok() {
-            if affects_thin {
-                self.thin().follow(inner.config()?);
-            }
+            self.thin().follow_commit(inner.config()?, &of_thin);
             for edit in edits {
                 edit.volume.adopt(edit.record, edit.layout);
             }

@@ -508,10 +508,11 @@ fn place<D: BlockDevice>(
     placement: &[Uuid],
     keys_placement: &[Uuid],
 ) -> Result<Placed, PoolError> {
-    let on = match placement {
+    let mut on = match placement {
         [] => inner.data_devices(&[])?,
         named => named.to_vec(),
     };
+    inner.prefer_home_for(request, placement, &mut on)?;
     let mut placing = inner.placing()?;
     let plexes = placing.together(|placing| {
         place_plexes(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use block::BlockDevice;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use pool_config::{Change, Config, ConfigStore, VolumeRecord};
+use pool_config::{Change, ConfigStore, VolumeRecord};
 use uuid::Uuid;
 
 use super::capacity::promised_bytes;
@@ -17,31 +17,67 @@ pub(super) struct Totals {
     /// What all volumes and reserved snapshots would take if they were full.
     pub(super) promised_bytes: u128,
     pub(super) thin_volumes: usize,
-    /// How many volumes of each shape are in each group.
-    members: Vec<(Shape, Uuid, usize)>,
+    members: Vec<Members>,
+    /// The devices of each slab, by its group and its number.
+    slabs: BTreeMap<(Uuid, u16), Vec<Uuid>>,
+}
+
+/// The volumes of one shape in one group.
+#[derive(Debug)]
+struct Members {
+    shape: Shape,
+    group: Uuid,
+    count: usize,
+    /// Where the own copies of the first one were.
+    devices: Vec<Uuid>,
+}
+
+/// The first device of each copy.
+fn devices_of(record: &VolumeRecord) -> Vec<Uuid> {
+    record.plexes.iter().map(|plex| plex.log.device).collect()
+}
+
+/// The key of a slab in [`Totals::slabs`].
+fn slab_key(record: &VolumeRecord) -> Option<(Uuid, u16)> {
+    let store = record.store.as_ref().filter(|_| record.is_slab())?;
+    Some((store.owner, record.lun))
 }
 
 impl Totals {
     /// A group that has a volume of this shape.
     pub(super) fn group_with(&self, shape: &Shape) -> Option<Uuid> {
-        let alike = self.members.iter().filter(|(other, ..)| other == shape);
-        alike.map(|(_, group, _)| *group).min()
+        let alike = self.members.iter().filter(|it| it.shape == *shape);
+        alike.map(|it| it.group).min()
+    }
+
+    /// The devices that the volumes of a group depend on anyway: those of its last slab, or else of its first volume.
+    pub(super) fn home_of(&self, group: Uuid) -> &[Uuid] {
+        let last = self.slabs.range((group, 0)..=(group, u16::MAX)).next_back();
+        let first = || Some(&self.members.iter().find(|it| it.group == group)?.devices);
+        last.map(|it| it.1)
+            .or_else(first)
+            .map_or(&[], Vec::as_slice)
     }
 
     fn add(&mut self, record: &VolumeRecord) {
         self.promised_bytes += u128::from(promised_bytes(record));
         self.thin_volumes += usize::from(record.thin.is_some());
         if let Some(at) = self.line_of(record) {
-            self.members[at].2 += 1;
+            self.members[at].count += 1;
         }
+        self.slabs
+            .extend(slab_key(record).map(|key| (key, devices_of(record))));
     }
 
     fn remove(&mut self, record: &VolumeRecord) {
         self.promised_bytes -= u128::from(promised_bytes(record));
         self.thin_volumes -= usize::from(record.thin.is_some());
         if let Some(at) = self.line_of(record) {
-            self.members[at].2 -= 1;
-            self.members.retain(|(.., count)| *count > 0);
+            self.members[at].count -= 1;
+            self.members.retain(|it| it.count > 0);
+        }
+        if let Some(key) = slab_key(record) {
+            self.slabs.remove(&key);
         }
     }
 
@@ -49,9 +85,14 @@ impl Totals {
     fn line_of(&mut self, record: &VolumeRecord) -> Option<usize> {
         let (shape, group) = (Shape::of_member(record)?, record.written_branch()?.group);
         let mut lines = self.members.iter();
-        let found = lines.position(|it| it.1 == group && it.0 == shape);
+        let found = lines.position(|it| it.group == group && it.shape == shape);
         Some(found.unwrap_or_else(|| {
-            self.members.push((shape, group, 0));
+            self.members.push(Members {
+                shape,
+                group,
+                count: 0,
+                devices: devices_of(record),
+            });
             self.members.len() - 1
         }))
     }
@@ -81,7 +122,7 @@ impl RunningTotals {
         if counted.version.take() != version_of(store) {
             return false;
         }
-        for (before, after) in changed_volumes(store.config(), changes) {
+        for (before, after) in store.config().changed_volumes(changes) {
             before.inspect(|record| counted.totals.remove(record));
             after.inspect(|record| counted.totals.add(record));
             counted.visits += 1;
@@ -120,23 +161,4 @@ impl<D: BlockDevice> Inner<D> {
         }
         Ok(MutexGuard::map(counted, |it| &mut it.totals))
     }
-}
-
-/// Each volume or store that `changes` touch, once: its record in `config`, and its record afterwards.
-pub(super) fn changed_volumes<'a>(
-    config: &'a Config,
-    changes: &'a [Change],
-) -> impl Iterator<Item = (Option<&'a VolumeRecord>, Option<&'a VolumeRecord>)> {
-    let mut last = BTreeMap::new();
-    for change in changes {
-        match change {
-            Change::Volume(record) => last.insert(record.uuid, Some(&**record)),
-            Change::Remove(uuid) => last.insert(*uuid, None),
-            Change::Pool(_) | Change::Device(_) | Change::Document(_) | Change::Branch(_) => None,
-        };
-    }
-    let pairs = last.into_iter();
-    pairs
-        .map(|(uuid, after)| (config.volumes.get(&uuid), after))
-        .filter(|(before, after)| before.is_some() || after.is_some())
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use block::BlockDevice;
 use futures_lite::future::yield_now;
 use pool_device::error::VolumeError;
+use uuid::Uuid;
 
 use super::{Opened, Stage, State, ThinPool, slab_not_served};
 use crate::Volume;
@@ -234,6 +235,11 @@ impl<D: BlockDevice> ThinPool<D> {
                 Err(error)
             }
         }
+    }
+
+    /// The slabs whose tables were repaired since the last call, each with the devices that had the damage.
+    pub fn take_repairs(&self) -> BTreeMap<u16, BTreeSet<Uuid>> {
+        std::mem::take(&mut *self.signals.repairs.lock())
     }
 
     /// Hands the entries of a slab to their families, in steps.

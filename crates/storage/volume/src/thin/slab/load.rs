@@ -1,6 +1,7 @@
 //! Formatting a slab, and reading its table.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
@@ -15,10 +16,12 @@ use parking_lot::Mutex;
 use pool_device::error::VolumeError;
 use thin_table::{BLOCK_BYTES, BLOCK_SECTORS, Geometry, Header, SECTOR_BYTES, Table, TableReader};
 use thiserror::Error;
+use uuid::Uuid;
 
 use super::slots::Slots;
 use super::{Block, Flushes, Slab, State, write_tables, write_to};
 use crate::thin::signals::{Rule, Signals};
+use crate::translate::Area;
 use crate::{Layer, Volume, Writer};
 
 /// A table is read and formatted in pieces of this many blocks.
@@ -144,6 +147,40 @@ async fn read_table<D: BlockDevice>(
     reader.finish().map_err(lost)
 }
 
+/// Reads some blocks of the table from every copy. Returns those that are damaged in any, and the devices that have the damage.
+async fn find_damage<D: BlockDevice>(
+    volume: &Volume<D>,
+    header: &Header,
+    blocks: Range<u32>,
+) -> Result<(BTreeSet<u32>, BTreeSet<Uuid>), VolumeError> {
+    let (mut damaged, mut devices, map) = (BTreeSet::new(), BTreeSet::new(), volume.map());
+    let has_one_plex = volume.record().plexes.len() == 1;
+    for table in header.geometry.table_offsets() {
+        let offset_of = |block: u32| table + u64::from(block) * BLOCK;
+        let copies = volume.read_each_plex(offset_of(blocks.start), blocks.len() * BLOCK_BYTES);
+        for (plex, copy) in copies.await? {
+            let found = match copy {
+                Ok(copy) => {
+                    let all = blocks.clone().zip(copy.chunks(BLOCK_BYTES));
+                    let bad = all.filter(|(block, it)| !header.has_intact(*block, it));
+                    Vec::from_iter(bad.map(|it| it.0))
+                }
+                Err(error) if error.is_outage() || error.is_hang() => return Err(error),
+                Err(_) => Vec::from_iter(blocks.clone()),
+            };
+            for block in found {
+                damaged.insert(block);
+                let area = plex
+                    .or(has_one_plex.then_some(0))
+                    .map(|plex| Area::Public { plex });
+                let ranges = area.and_then(|it| map.translate(it, offset_of(block), BLOCK).ok());
+                devices.extend(ranges.and_then(|it| Some(it.first()?.device)));
+            }
+        }
+    }
+    Ok((damaged, devices))
+}
+
 fn blocks_of(sectors: Vec<u32>) -> BTreeSet<u32> {
     sectors.into_iter().map(|it| it / BLOCK_SECTORS).collect()
 }
@@ -209,7 +246,10 @@ impl<D: BlockDevice> Slab<D> {
         let (header, is_intact) = read_header(&volume).await?;
         let (mut table, repairs) = read_table(&volume, header).await?;
         let repairs = blocks_of(repairs);
+        let mut devices = BTreeSet::new();
         for block in &repairs {
+            // A copy that is only older is what a crash leaves.
+            devices.extend(find_damage(&volume, &header, *block..block + 1).await?.1);
             let mut bytes = aligned_buffer(BLOCK_BYTES);
             table.encode(*block, &mut bytes);
             write_tables(&volume, &header.geometry, *block, bytes.freeze()).await?;
@@ -222,6 +262,7 @@ impl<D: BlockDevice> Slab<D> {
                 header = !is_intact,
                 "copies of a slab's table that were older or damaged have been rewritten"
             );
+            signals.note_repair(volume.lun(), devices);
         }
         let is_mirrored = volume.record().plexes.len() > 1;
         let slab = Slab::new(volume, table, signals);
@@ -240,26 +281,7 @@ impl<D: BlockDevice> Slab<D> {
         let (volume, header) = (self.volume.load_full(), self.look(|table| *table.header()));
         let first = self.unchecked_from.load(SeqCst).min(self.geometry.blocks());
         let blocks = first..self.geometry.blocks().min(first + CHECKED_BLOCKS);
-        let mut damaged = BTreeSet::new();
-        for table in self.geometry.table_offsets() {
-            let at = table + u64::from(first) * BLOCK;
-            for copy in volume
-                .read_each_copy(at, blocks.len() * BLOCK_BYTES)
-                .await?
-            {
-                match copy {
-                    Ok(copy) => {
-                        let all = blocks.clone().zip(copy.chunks(BLOCK_BYTES));
-                        damaged.extend(
-                            all.filter(|(block, it)| !header.has_intact(*block, it))
-                                .map(|it| it.0),
-                        );
-                    }
-                    Err(error) if error.is_outage() || error.is_hang() => return Err(error),
-                    Err(_) => damaged.extend(blocks.clone()),
-                }
-            }
-        }
+        let (damaged, devices) = find_damage(&volume, &header, blocks.clone()).await?;
         if !damaged.is_empty() {
             tracing::warn!(
                 slab = self.number,
@@ -271,6 +293,7 @@ impl<D: BlockDevice> Slab<D> {
                 self.write_block(block).await?;
             }
             self.flush().await?;
+            self.signals.note_repair(self.number, devices);
         }
         self.unchecked_from.store(blocks.end, SeqCst);
         self.signals.clock.sleep(CHECK_PAUSE).await;

@@ -68,7 +68,7 @@ impl<D: BlockDevice> Pool<D> {
             let (record, filling) = (owner.record(), self.filling());
             let snapshot = record.snapshot_with(source.snapshot);
             let loss = snapshot
-                .and_then(|it| it.state.loss())
+                .and_then(|it| it.loss())
                 .map(|why| SnapshotReadError::Lost(why).to_string());
             let fault = filling
                 .outage(&owner)

@@ -100,6 +100,20 @@ pub enum JobError {
         /// Its volumes, and what to do.
         advice: String,
     },
+    /// A device is to be emptied, and thin volumes that use it have lost their own copies.
+    #[error(
+        "device {device} cannot be emptied, because thin volumes ({}) lack a small area of their own, which holds none of their \
+         chunks: bring its devices back (`ringfence device list`), or if they are permanently lost, give each volume a new area \
+         (`ringfence volume accept-older-data {} --without-lost-slabs`); then repeat the command",
+        volumes.join(", "),
+        volumes.first().map_or("", String::as_str)
+    )]
+    OwnCopiesLost {
+        /// The device.
+        device: String,
+        /// The volumes; not empty.
+        volumes: Vec<String>,
+    },
     /// No plex of that description.
     #[error("volume {volume} has no copy {which}; `ringfence volume show {volume}` lists them")]
     NoSuchPlex {
@@ -320,6 +334,7 @@ impl JobError {
             | JobError::LastCopy { .. }
             | JobError::OnlyOnDead { .. }
             | JobError::UnmovableSlab { .. }
+            | JobError::OwnCopiesLost { .. }
             | JobError::TooManyPlexes { .. }
             | JobError::Changed { .. }
             | JobError::InService { .. }

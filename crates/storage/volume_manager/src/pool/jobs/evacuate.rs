@@ -121,12 +121,7 @@ impl<D: BlockDevice> Devices<'_, D> {
                 record.extents().any(|extent| extent.device == from)
             })
             .collect();
-        // Giving a slab up keeps its volumes, so that advice comes before the one to delete them.
-        let mut slabs = volumes.iter().filter(|it| it.key().is_slab());
-        if let Some(slab) = slabs.find(|it| it.fault().is_some()) {
-            let device = self.pool.device_view().await.name(from);
-            return Err(self.pool.thin().unmovable_slab_error(slab.lun(), device));
-        }
+        self.check_thin_parts(from, &volumes).await?;
         let not_served: Vec<String> = volumes
             .iter()
             .filter(|volume| volume.fault().is_some())
@@ -138,6 +133,31 @@ impl<D: BlockDevice> Devices<'_, D> {
             return Err(JobError::NotServed { device, volumes }.into());
         }
         Ok(volumes)
+    }
+
+    /// Refuses if a slab or the own copies of a thin volume cannot be read. No volume has to be deleted for that, so this advice
+    /// comes before the one for thick volumes.
+    async fn check_thin_parts(
+        self,
+        from: Uuid,
+        volumes: &[Arc<Volume<D>>],
+    ) -> Result<(), PoolError> {
+        if !self.pool.thin().is_in_use() {
+            return Ok(());
+        }
+        let device = self.pool.device_view().await.name(from);
+        let inner = self.pool.inner.lock().await;
+        let mut slabs = volumes.iter().filter(|it| it.key().is_slab());
+        if let Some(slab) = slabs.find(|it| it.fault().is_some() || !inner.reaches(&it.record())) {
+            return Err(self.pool.thin().unmovable_slab_error(slab.lun(), device));
+        }
+        let records = volumes.iter().map(|it| it.record());
+        let lacking = records.filter(|it| inner.lacks_own_copies(it));
+        let volumes = Vec::from_iter(lacking.map(|it| it.name.clone()));
+        match volumes.is_empty() {
+            true => Ok(()),
+            false => Err(JobError::OwnCopiesLost { device, volumes }.into()),
+        }
     }
 
     /// Refuses when a volume has something only on a device that cannot be read.

@@ -18,7 +18,7 @@ use volume::thin::{Move, SlabState, SlabUsage};
 use super::{Chunks, RETRY, step_bytes};
 use crate::pool::PoolError;
 use crate::pool::jobs::JobName;
-use crate::pool::parts::Moves;
+use crate::pool::parts::{Moves, ThinVolumes};
 
 /// The interval between two looks at the slabs. A slab is emptied if two in a row find it sparse.
 const LOOK_EVERY: Duration = Duration::from_secs(15);
@@ -61,8 +61,12 @@ fn used_slots(slab: &SlabUsage) -> u64 {
 }
 
 /// Whether the other slabs of its group can take the chunks of a slab, and still have half its size free. With less, the pool
-/// would soon add a slab again.
-fn is_dispensable(slab: &SlabUsage, all: &[SlabUsage]) -> bool {
+/// would soon add a slab again. An oversized slab goes anyway, and its chunks get small new slabs.
+fn is_dispensable<D: BlockDevice>(
+    thin: ThinVolumes<'_, D>,
+    slab: &SlabUsage,
+    all: &[SlabUsage],
+) -> bool {
     let is_open = |it: &&SlabUsage| {
         it.group == slab.group && matches!(it.state, SlabState::Loaded) && !it.is_sealed
     };
@@ -72,14 +76,19 @@ fn is_dispensable(slab: &SlabUsage, all: &[SlabUsage]) -> bool {
         .filter(|it| it.number != slab.number);
     others.map(|it| u64::from(it.free_slots)).sum::<u64>()
         >= used_slots(slab) + u64::from(slab.slots) / 2
+        || thin.is_oversized(slab, all)
 }
 
 /// Whether a slab is at most half full, and could be emptied. An empty one needs no job.
-fn is_sparse(slab: &SlabUsage, all: &[SlabUsage]) -> bool {
+fn is_sparse<D: BlockDevice>(
+    thin: ThinVolumes<'_, D>,
+    slab: &SlabUsage,
+    all: &[SlabUsage],
+) -> bool {
     matches!(slab.state, SlabState::Loaded)
         && !slab.is_sealed
         && (1..=u64::from(slab.slots) / 2).contains(&used_slots(slab))
-        && is_dispensable(slab, all)
+        && is_dispensable(thin, slab, all)
 }
 
 /// Lists the job of a slab, until it is dropped.
@@ -102,7 +111,7 @@ impl<D: BlockDevice> Moves<'_, D> {
             return None;
         }
         let all = thin.slabs();
-        let mut sparse = Vec::from_iter(all.iter().filter(|slab| is_sparse(slab, &all)));
+        let mut sparse = Vec::from_iter(all.iter().filter(|slab| is_sparse(thin, slab, &all)));
         sparse.sort_by_key(|slab| used_slots(slab));
         let mut sparse =
             Vec::from_iter(sparse.into_iter().filter_map(|slab| thin.slab(slab.number)));
@@ -181,7 +190,7 @@ impl<D: BlockDevice> Moves<'_, D> {
             match job.check() {
                 Err(Stopped::Ended) => return Ok(None),
                 Ok(())
-                    if is_dispensable(usage, &all)
+                    if is_dispensable(thin, usage, &all)
                         && usage.is_sealed
                         && !thin.is_reclaim_held() => {}
                 _ => return Ok(Some(Outcome::Cancelled)),

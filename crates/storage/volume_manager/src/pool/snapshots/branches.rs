@@ -32,11 +32,11 @@ impl NewBranches {
         &mut self,
         record: &mut VolumeRecord,
     ) -> Result<(), PoolError> {
-        let source = record.rollback_source().map(|it| (it.point(), it.state));
-        let (Some(thin), Some((point @ Some(_), state))) = (&mut record.thin, source) else {
+        let source = record.rollback_source().map(|it| (it.point(), it.loss()));
+        let (Some(thin), Some((point @ Some(_), loss))) = (&mut record.thin, source) else {
             return Ok(());
         };
-        if let Some(why) = state.loss() {
+        if let Some(why) = loss {
             return Err(SnapshotError::Unreadable {
                 volume: record.name.clone(),
                 source: SnapshotReadError::Lost(why),

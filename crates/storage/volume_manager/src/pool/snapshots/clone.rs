@@ -48,7 +48,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
             .await?;
         let (owner, is_view) = (&change.volumes[0], new.reader == Reader::View);
         let snapshot = named(&owner.record(), &new.snapshot)?.clone();
-        if let Some(why) = snapshot.state.loss() {
+        if let Some(why) = snapshot.loss() {
             return Err(SnapshotError::Unreadable {
                 volume: new.volume.clone(),
                 source: SnapshotReadError::Lost(why),

@@ -144,7 +144,7 @@ async fn plan<D: BlockDevice>(
             volume: record.name.clone(),
             source,
         };
-        if let Some(why) = source.state.loss() {
+        if let Some(why) = source.loss() {
             return Err(unreadable(SnapshotReadError::Lost(why)).into());
         }
         sources.push(source.uuid);

@@ -1,12 +1,13 @@
 //! Groups: the thin volumes that put their new chunks into the same slabs.
 
-use pool_config::{Config, PlexLayout, RelocationGoal, VolumeRecord};
+use block::BlockDevice;
+use pool_config::{Config, DEFAULT_THIN_CHUNK_BYTES, PlexLayout, RelocationGoal, VolumeRecord};
 use pool_device::fresh_uuid::fresh_uuid;
 use uuid::Uuid;
 
-use crate::pool::LayoutRequest;
 use crate::pool::jobs::request_of;
 use crate::pool::stores::lasting_plexes;
+use crate::pool::{CreateVolume, Inner, LayoutRequest, PoolError};
 
 /// What the volumes of a group have in common, and what its slabs are made like.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,6 +64,42 @@ impl Shape {
             members
                 .max_by_key(|it| (it.relocation_goal().is_some(), lasting_plexes(it).count()))?,
         )
+    }
+}
+
+impl<D: BlockDevice> Inner<D> {
+    /// Puts the devices first that the volumes of a group depend on anyway, so that small volumes do not stop with the loss of
+    /// any disk. A device with less than half the room of the emptiest keeps its place, because mirrors need room on several.
+    pub(super) fn prefer_home(&self, group: Uuid, on: &mut [Uuid]) -> Result<(), PoolError> {
+        let home = self.totals()?.home_of(group).to_vec();
+        let free = self.space.free_bytes(self.config()?)?;
+        let room = |device: &Uuid| free.get(device).map_or(0, |it| it.for_data);
+        let most_bytes = on.iter().map(room).max().unwrap_or(0);
+        on.sort_by_key(|device| !home.contains(device) || room(device) < most_bytes / 2);
+        Ok(())
+    }
+
+    /// [`Inner::prefer_home`] for the own copies of a new volume, if it is thin and will join a group.
+    pub(in crate::pool) fn prefer_home_for(
+        &self,
+        request: &CreateVolume,
+        placement: &[Uuid],
+        on: &mut [Uuid],
+    ) -> Result<(), PoolError> {
+        if !request.thin {
+            return Ok(());
+        }
+        let mut placement = placement.to_vec();
+        placement.sort_unstable();
+        let shape = Shape {
+            tenant: iscsi_name::tenant::of(&request.name).map(str::to_owned),
+            copies: request.mirrors.max(1),
+            layout: request.layout,
+            placement,
+            chunk_bytes: request.chunk_bytes.unwrap_or(DEFAULT_THIN_CHUNK_BYTES),
+        };
+        let group = self.totals()?.group_with(&shape);
+        group.map_or(Ok(()), |group| self.prefer_home(group, on))
     }
 }
 

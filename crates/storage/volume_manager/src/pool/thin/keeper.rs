@@ -169,6 +169,7 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
         for slab in unloaded {
             self.start(Task::Load(slab), thin.load(slab));
         }
+        thin.report_repairs();
         self.supply(now);
         for branch in map.families_with_work() {
             let collect = async move || thin.map().collect(branch).await;

@@ -104,6 +104,18 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         .into())
     }
 
+    /// Records an event for each table that the map has repaired.
+    pub(super) fn report_repairs(self) {
+        for (number, devices) in self.map().take_repairs() {
+            for device in devices.into_iter().filter_map(|it| self.pool.handle_of(it)) {
+                self.pool.keeper.record_event(PoolEvent::SlabRepaired {
+                    slab: StoreKind::slab_name(number),
+                    device: device.name().to_owned(),
+                });
+            }
+        }
+    }
+
     /// Why a slab stops the data of a volume, and what to do. It waits for nothing.
     pub fn trouble(self, volume: &Volume<D>) -> Option<SlabTrouble> {
         let (number, reason) = volume.thin().fault()?;

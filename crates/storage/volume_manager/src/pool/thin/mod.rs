@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `volumes` | creating and growing a thin volume |
 //! | `branches`, `groups` | which branches are read, and which volumes share slabs |
+//! | `follow` | telling the map what is committed |
 //! | `keeper` | the background work, as one task for each piece |
 //! | `supply`, `sizes` | adding slabs, and listing them in branches |
 //! | `survey`, `merge` | removing slabs and branches that are no longer needed |
@@ -15,6 +16,7 @@
 //! | `recovery` | a configuration that may be older than the slabs |
 
 mod branches;
+mod follow;
 mod full;
 mod groups;
 mod keeper;
@@ -36,7 +38,7 @@ use arc_swap::ArcSwap;
 use block::{BlockDevice, Clock};
 use event_listener::Event;
 use parking_lot::{Mutex, MutexGuard};
-use pool_config::{Change, Config, VolumeKey, VolumeRecord};
+use pool_config::VolumeKey;
 use uuid::Uuid;
 use volume::Volume;
 use volume::thin::{SlabUsage, ThinPool};
@@ -44,6 +46,7 @@ use volume::thin::{SlabUsage, ThinPool};
 use super::parts::ThinVolumes;
 
 pub(super) use branches::{check, new_branch, reading, slabs_of};
+pub(super) use follow::ThinChanges;
 pub use full::Shortage;
 pub(super) use groups::{Shape, group_for, layout_of};
 pub use loss::SlabTrouble;
@@ -160,24 +163,6 @@ impl<'a, D: BlockDevice> ThinVolumes<'a, D> {
         *self.memory() = Memory::default();
     }
 
-    /// Hands the committed branches and their readers to the map. Volumes adopt their records only afterwards.
-    pub(super) fn follow(self, config: &Config) {
-        let (map, is_held) = (self.map(), config.pool.reclaim_held);
-        map.set_reclaim_held(is_held);
-        map.follow(config.branches.values(), config.volumes.values());
-        let is_in_use =
-            !config.branches.is_empty() || config.volumes.values().any(VolumeRecord::is_slab);
-        let was_in_use = {
-            let mut memory = self.memory();
-            memory.is_reclaim_held = is_held;
-            std::mem::replace(&mut memory.is_in_use, is_in_use)
-        };
-        self.ask_for_survey();
-        if is_in_use && !was_in_use {
-            self.pool.keeper.wake();
-        }
-    }
-
     /// Tells the map that the object of a slab was added, replaced or removed.
     pub(super) fn slab_has_changed(self, number: u16) {
         let map = self.map();
@@ -193,28 +178,4 @@ impl<'a, D: BlockDevice> ThinVolumes<'a, D> {
         self.memory().damaged.remove(&number);
         self.ask_for_survey();
     }
-}
-
-/// Whether [`ThinVolumes::follow`] must be called after these changes. It visits all volumes, which a grant must not.
-pub(super) fn is_affected(config: &Config, changes: &[Change]) -> bool {
-    let is_thin = |record: &VolumeRecord| record.is_slab() || record.branches().next().is_some();
-    changes.iter().any(|change| match change {
-        Change::Branch(_) => true,
-        Change::Pool(pool) => pool.reclaim_held != config.pool.reclaim_held,
-        Change::Volume(now) => match config.volumes.get(&now.uuid) {
-            Some(before) => (is_thin(before) || is_thin(now)) && !has_same_data(before, now),
-            None => is_thin(now),
-        },
-        Change::Remove(uuid) => match config.volumes.get(uuid) {
-            Some(record) => is_thin(record),
-            None => config.branches.values().any(|it| it.uuid == *uuid),
-        },
-        Change::Device(_) | Change::Document(_) => false,
-    })
-}
-
-fn has_same_data(a: &VolumeRecord, b: &VolumeRecord) -> bool {
-    (a.thin, a.size_bytes) == (b.thin, b.size_bytes)
-        && (&a.snapshots, &a.resume) == (&b.snapshots, &b.resume)
-        && (&a.plexes, &a.job) == (&b.plexes, &b.job)
 }

@@ -36,8 +36,8 @@ pub(in crate::pool) fn with_advice<D: BlockDevice>(
 ) -> String {
     match can_replace(record) && !is_reached(record, devices) {
         true => format!(
-            "{fault}; if its devices are lost for good, `ringfence volume accept-older-data {} --without-lost-slabs` serves the \
-             chunks that are on other devices",
+            "{fault}; if its devices are lost for good, do not delete it: `ringfence volume accept-older-data {} \
+             --without-lost-slabs` serves all chunks that are on other devices",
             record.name
         ),
         false => fault,
@@ -46,7 +46,7 @@ pub(in crate::pool) fn with_advice<D: BlockDevice>(
 
 impl<D: BlockDevice> Inner<D> {
     /// Whether a thin volume needs new own copies before it can be served.
-    pub(super) fn lacks_own_copies(&self, record: &VolumeRecord) -> bool {
+    pub(in crate::pool) fn lacks_own_copies(&self, record: &VolumeRecord) -> bool {
         can_replace(record) && !self.reaches(record)
     }
 

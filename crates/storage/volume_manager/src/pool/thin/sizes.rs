@@ -16,7 +16,7 @@ const MOST_SPARE_BYTES: u64 = 1 << 30;
 pub struct ThinSizes {
     /// The chunks of a volume that asks for no size: a power of two, at least 4096.
     pub chunk_bytes: u32,
-    /// The first slabs of a group, if the pool has plenty of room. A multiple of 4096.
+    /// A group begins with a sixteenth of this, and doubles with each slab until its slabs have this size. A multiple of 4096.
     pub least_slab_bytes: u64,
     /// The largest slab. It has at most 2^20 chunks.
     pub most_slab_bytes: u64,
@@ -44,6 +44,22 @@ impl ThinSizes {
             .next_multiple_of(DATA_UNIT_BYTES)
     }
 
+    fn first_slab_bytes(&self) -> u64 {
+        (self.least_slab_bytes / 16)
+            .max(TAIL_BYTES)
+            .min(self.least_slab_bytes)
+    }
+
+    /// Whether the next slab of a group is one of its first, small ones.
+    pub(super) fn is_small(&self, group_bytes: u64) -> bool {
+        group_bytes.max(self.first_slab_bytes()) < self.least_slab_bytes
+    }
+
+    /// Whether a slab is far larger than a group with this much data would get.
+    pub(super) fn is_oversized(&self, slab_bytes: u64, data_bytes: u64) -> bool {
+        slab_bytes > 2 * self.first_slab_bytes() && data_bytes <= slab_bytes / 8
+    }
+
     /// The sizes for a group of a tenant. The free slots of a slab are of no use to others, so a slab is small beside the
     /// tenant's quota for one copy. It still grows with its group, because a quota may have been lowered.
     pub(super) fn within_quota(self, quota_bytes: u64, group_bytes: u64) -> Self {
@@ -60,7 +76,7 @@ impl ThinSizes {
         let smallest = self.least_slab_bytes.min(DATA_UNIT_BYTES);
         let round = move |bytes: u64| (bytes - bytes % DATA_UNIT_BYTES).max(smallest);
         let wanted = (group_bytes / 2)
-            .max(self.least_slab_bytes)
+            .max(group_bytes.clamp(self.first_slab_bytes(), self.least_slab_bytes))
             .min(self.most_slab_bytes);
         let share = (room_bytes / 4).max(room_bytes.min(TAIL_BYTES));
         let first = (room_bytes >= DATA_UNIT_BYTES).then(|| round(wanted.min(share)));
@@ -97,8 +113,8 @@ mod tests {
     fn slabs_grow_with_their_group_and_use_all_the_room() {
         let sizes = ThinSizes::default();
         for (mut room, first, most) in [
-            (10 << 40, GIB, 370),
-            (GIB, 256 * MIB, 20),
+            (10 << 40, 64 * MIB, 370),
+            (GIB, 64 * MIB, 20),
             (5 * MIB, 5 * MIB, 1),
         ] {
             let mut slabs = Vec::new();

@@ -37,7 +37,7 @@ struct Room {
     shape: Shape,
     /// Fewer than those of the shape, if devices are out of use.
     copies: usize,
-    /// The names of the devices, the emptiest first.
+    /// The names of the devices, the best first.
     devices: Vec<String>,
     /// For each copy.
     bytes: u64,
@@ -49,6 +49,13 @@ pub(super) fn free_bytes(slab: &SlabUsage) -> u64 {
 
 pub(super) fn capacity_bytes(slab: &SlabUsage) -> u64 {
     u64::from(slab.slots) * slab.chunk_bytes
+}
+
+pub(super) fn used_bytes(slab: &SlabUsage) -> u64 {
+    let used_slots = slab
+        .slots
+        .saturating_sub(slab.free_slots + slab.freeing_slots);
+    u64::from(used_slots) * slab.chunk_bytes
 }
 
 /// Whether the map may put new entries into a slab.
@@ -109,6 +116,27 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
             self.list_for_unmap(group, &left).await?;
         }
         Ok(!is_urgent(&left))
+    }
+
+    /// Whether a slab is far larger than all the data of its group, so that small slabs should take its place. It is not while
+    /// writes of the group find no room. `all` are the slabs of the pool.
+    pub(in crate::pool) fn is_oversized(self, slab: &SlabUsage, all: &[SlabUsage]) -> bool {
+        let making = self.memory().making.clone();
+        let group = all
+            .iter()
+            .filter(|it| it.group == slab.group && !making.contains(&it.number));
+        let data_bytes = group.map(|it| match it.state {
+            SlabState::Loaded => Some(used_bytes(it)),
+            _ => None,
+        });
+        let is_short = || {
+            let shortages = self.shortages();
+            shortages
+                .get(&slab.group)
+                .is_some_and(|it| it.ended_ago.is_none())
+        };
+        let (sizes, data_bytes) = (self.sizes(), data_bytes.sum::<Option<u64>>());
+        data_bytes.is_some_and(|it| sizes.is_oversized(capacity_bytes(slab), it)) && !is_short()
     }
 
     /// The slabs of a group that can take new chunks.
@@ -182,7 +210,12 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         if !is_urgent && (is_loading || is_paused) {
             return Ok(false);
         }
-        let (mut sizes, group_bytes) = (self.sizes(), all.iter().map(capacity_bytes).sum());
+        // A slab that is being emptied counts with its chunks, so that the slabs which take them are no larger than they need be.
+        let counted = |slab: &SlabUsage| match slab.is_sealed {
+            true => used_bytes(slab),
+            false => capacity_bytes(slab),
+        };
+        let (mut sizes, group_bytes) = (self.sizes(), all.iter().map(counted).sum());
         let inner = self.pool.settled().await?;
         let free: u64 = self.open_slabs(&inner, group).iter().map(free_bytes).sum();
         let is_due = |sizes: ThinSizes, room_bytes| {
@@ -191,7 +224,7 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         if !is_due(sizes, u64::MAX) {
             return Ok(false);
         }
-        let Some(room) = self.room(&inner, group)? else {
+        let Some(room) = self.room(&inner, group, sizes.is_small(group_bytes))? else {
             return Ok(false);
         };
         if let Some(tenant) = &room.shape.tenant {
@@ -218,8 +251,13 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         Ok(false)
     }
 
-    /// Where a group's next slab can go. `None` if the group has no volume.
-    fn room(self, inner: &Inner<D>, group: Uuid) -> Result<Option<Room>, PoolError> {
+    /// Where a group's next slab can go. `None` if the group has no volume. The slabs of a small group stay together.
+    fn room(
+        self,
+        inner: &Inner<D>,
+        group: Uuid,
+        is_small: bool,
+    ) -> Result<Option<Room>, PoolError> {
         let config = inner.config()?;
         let Some(shape) = Shape::of_group(config, group) else {
             return Ok(None);
@@ -227,6 +265,9 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         let is_allowed = |uuid: &Uuid| shape.placement.is_empty() || shape.placement.contains(uuid);
         let mut usable = inner.data_devices(&[])?;
         usable.retain(is_allowed);
+        if is_small {
+            inner.prefer_home(group, &mut usable)?;
+        }
         let (machines, free) = (inner.machines(), inner.space.free_bytes(config)?);
         let (sizes, mut devices) = (self.sizes(), Vec::new());
         // The places that can each hold one copy.

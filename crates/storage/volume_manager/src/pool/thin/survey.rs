@@ -192,6 +192,11 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
             removal.branches = self.unread_branches(config, &readers, &slabs);
             removal.listings = idle_listings(config, &readers, &slabs);
             removal.slabs = surplus(&slabs, &groups);
+            let all = self.slabs();
+            let oversized = slabs
+                .values()
+                .filter(|it| is_empty(it) && self.is_oversized(it, &all));
+            removal.slabs.extend(oversized.map(|it| it.number));
         }
         {
             let mut memory = self.memory();

@@ -45,8 +45,8 @@ pub(in crate::pool) fn not_served(volume: &str, hold: &RolledBack) -> String {
     };
     if hold.slabs && devices.is_empty() {
         return format!(
-            "a part of it was given up, or a slab with some of its chunks went back to an older state; `ringfence volume accept-older-data \
-             {volume}` serves the older data"
+            "a slab with some of its chunks was given up, or was accepted in an older state; no returning device changes that, and \
+             `ringfence volume accept-older-data {volume}` serves what is left"
         );
     }
     if hold.diverged {

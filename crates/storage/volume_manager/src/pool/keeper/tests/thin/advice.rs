@@ -65,3 +65,27 @@ fn a_lost_device_with_a_slab_is_evacuated_after_the_slab_is_given_up() {
         });
     }
 }
+
+#[test]
+fn a_lost_device_with_only_own_copies_is_evacuated_without_losing_a_chunk() {
+    let world = SimWorld::seeded(5402);
+    let world = world.run(async {
+        let pool = with_three_volumes(&world).await;
+        pool.volume_delete("filler").await.unwrap();
+        world.after(Stop::Kill, 1)
+    });
+    world.run(async {
+        let (pool, _) = start(&world, &[0, 1, 2], Counters::new()).await;
+        for (name, number) in [("a", 1), ("b", 2)] {
+            let advice = format!("accept-older-data {name} --without-lost-slabs");
+            assert_says(
+                pool.devices().evacuate("d3", None).await,
+                &["none of their chunks", &advice],
+            );
+            pool.thin().give_up_lost_slabs(name).await.unwrap();
+            let volume = pool.volume_accept_rollback(name, None).await.unwrap();
+            assert_holds(&volume, 0..2, number).await;
+        }
+        pool.devices().evacuate("d3", None).await.unwrap();
+    });
+}

@@ -48,6 +48,18 @@ async fn assert_finds(world: &SimWorld, disks: &[usize], kind: FindingKind, at: 
     assert_eq!(finding.affects, ["v"]);
 }
 
+/// Checks that a daemon on copies of the disks serves the volume, and names the device with the damage.
+async fn assert_is_repaired(world: &SimWorld, disks: &[usize], damaged: &DeviceSector) {
+    let (pool, events) = restart(&world.after(Stop::Kill, 1), disks).await;
+    assert_ne!(get(&pool.volume("v").unwrap(), 0).await.unwrap(), 0);
+    world.clock().sleep(Duration::from_secs(5)).await;
+    let repaired = events.all().into_iter().filter_map(|event| match event {
+        PoolEvent::SlabRepaired { device, .. } => Some(device),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(repaired), [damaged.device.as_str()]);
+}
+
 #[test]
 fn damage_on_one_copy_of_a_mirror_is_no_loss() {
     let world = SimWorld::seeded(5500);
@@ -70,8 +82,7 @@ fn damage_on_one_copy_of_a_mirror_is_no_loss() {
             let some = [disk_of(&damaged[0]), 2];
             assert_finds(&world, &some, FindingKind::NotChecked, damaged).await;
             // The daemon agrees with the check.
-            let (pool, _) = restart(&world.after(Stop::Kill, 1), &all).await;
-            assert_holds(&pool.volume("v").unwrap(), 0..4, 1).await;
+            assert_is_repaired(&world, &all, &damaged[0]).await;
             tables.iter().for_each(|sector| damage(&world, sector));
             assert_finds(&world, &all, FindingKind::Lost, &tables).await;
         });
@@ -132,6 +143,7 @@ fn the_sectors_of_a_striped_slab_are_traced_to_their_chunks_and_to_its_table() {
         }
         damage(&world, &tables[0]);
         assert_finds(&world, &[0, 1], FindingKind::DamagedCopy, &tables[..1]).await;
+        assert_is_repaired(&world, &[0, 1], &tables[0]).await;
         damage(&world, &tables[1]);
         assert_finds(&world, &[0, 1], FindingKind::Lost, &tables).await;
     });

@@ -185,7 +185,10 @@ fn a_hard_disk_zeroes_no_slab_and_shows_no_old_data() {
     world.run(async {
         let (pool, _) = thin_pool(&world, &[512]).await;
         world.hard_disk(0, 40 * MIB);
-        pool.thin().set_sizes(ThinSizes::default());
+        pool.thin().set_sizes(ThinSizes {
+            least_slab_bytes: 2048 * MIB,
+            ..ThinSizes::default()
+        });
         let zeroed = Arc::new(AtomicU64::new(0));
         let counter = zeroed.clone();
         world.observe(move |landing| {
@@ -247,6 +250,128 @@ fn a_branch_that_nothing_names_is_merged_into_its_only_child() {
     });
 }
 
+/// How many records were visited for the sums over all volumes, and for the map.
+async fn visits(pool: &TestPool) -> u64 {
+    pool.inner.lock().await.totals.visits() + pool.thin().map().visited_records()
+}
+
+#[test]
+fn a_clone_of_a_large_template_with_data_visits_no_other_and_takes_little_space() {
+    let world = SimWorld::seeded(5009);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[2048; 3]).await;
+        let base = pool
+            .volume_create(thin("base", 1 << 20, 2, &[]))
+            .await
+            .unwrap();
+        let chunks = Vec::from_iter((0..64).map(|it| it << 18));
+        for chunk in &chunks {
+            put(&base, *chunk..chunk + 1, 1).await;
+        }
+        take_snapshot(&pool, "base", "gold", 0).await;
+        world.clock().sleep(Duration::from_secs(10)).await;
+        let before = pool.info().await.unwrap();
+        let (visits_before, surveys) = (visits(&pool).await, pool.thin().surveys());
+        for number in 0..100 {
+            clone_of(&pool, "base", "gold", &format!("c{number}")).await;
+        }
+        world.clock().sleep(Duration::from_secs(3)).await;
+        let (after, visited) = (
+            pool.info().await.unwrap(),
+            visits(&pool).await - visits_before,
+        );
+        assert_eq!(after.config_sequence - before.config_sequence, 100);
+        assert!(visited <= 5 * 100, "{visited}");
+        assert_eq!((pool.thin().surveys(), used_slots(&pool)), (surveys, 64));
+        assert!(before.free_bytes - after.free_bytes <= 100 * 2 * 5 * MIB);
+        assert_holds(&pool.volume("c99").unwrap(), chunks[63]..chunks[63] + 1, 1).await;
+    });
+}
+
+#[test]
+fn what_is_promised_follows_each_commit_and_also_one_that_fails() {
+    let world = SimWorld::seeded(5010);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[64]).await;
+        let promised = async || {
+            let bytes = pool.inner.lock().await.totals().unwrap().promised_bytes;
+            bytes / u128::from(MIB)
+        };
+        for (name, sum) in [("a", 8), ("b", 16)] {
+            pool.volume_create(thin(name, 8, 1, &[])).await.unwrap();
+            assert_eq!(promised().await, sum);
+        }
+        pool.volume_grow("a", 20 * MIB).await.unwrap();
+        pool.volume_delete("b").await.unwrap();
+        assert_eq!(promised().await, 20);
+        let (a, label) = (pool.volume("a").unwrap(), "x".repeat(4 << 20));
+        let mut too_long = pool_config::VolumeRecord::clone(&a.record());
+        too_long.size_bytes *= 2;
+        too_long.labels.insert("n".into(), label);
+        let change = Change::Volume(Box::new(too_long));
+        assert!(pool.inner.lock().await.commit(vec![change]).await.is_err());
+        assert_eq!(promised().await, 20);
+    });
+}
+
+#[test]
+fn small_volumes_with_one_copy_depend_on_one_disk_and_take_little_of_it() {
+    let world = SimWorld::seeded(5011);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[8192; 3]).await;
+        pool.thin().set_sizes(ThinSizes::default());
+        pool.volume_create(thin("first", 8, 1, &[])).await.unwrap();
+        let v = pool.volume_create(thin("v", 8, 1, &[])).await.unwrap();
+        put(&v, 0..2, 1).await;
+        take_snapshot(&pool, "v", "s", 0).await;
+        clone_of(&pool, "v", "s", "clone").await;
+        pool.volume_create(thin("last", 8, 1, &[])).await.unwrap();
+        world.clock().sleep(Duration::from_secs(60)).await;
+        let records = config(&pool).await.volumes.into_values();
+        let plexes = Vec::from_iter(records.flat_map(|it| it.plexes));
+        let extents = plexes.iter().flat_map(Plex::extents);
+        assert_eq!(BTreeSet::from_iter(extents.map(|it| it.device)).len(), 1);
+        assert_eq!(pool.thin().slabs().len(), 1);
+        assert_eq!(pool.thin().slab(0).unwrap().size_bytes(), 64 * MIB);
+    });
+}
+
+#[test]
+fn a_large_slab_with_little_data_is_replaced_by_a_small_one() {
+    for chunks in [0, 3] {
+        let world = SimWorld::seeded(5012);
+        world.run(async {
+            let (pool, _) = thin_pool(&world, &[8192]).await;
+            pool.thin().set_sizes(ThinSizes {
+                least_slab_bytes: 16384 * MIB,
+                ..ThinSizes::default()
+            });
+            let v = pool.volume_create(thin("v", 8, 1, &[])).await.unwrap();
+            put(&v, 0..4, 1).await;
+            let sizes = || {
+                let slabs = pool
+                    .volumes_and_stores()
+                    .into_iter()
+                    .filter(|it| it.is_store());
+                Vec::from_iter(slabs.map(|it| it.size_bytes() / MIB))
+            };
+            assert_eq!(sizes(), [1024]);
+            pool.thin().set_sizes(ThinSizes::default());
+            v.write_zeroes(chunks * CHUNK, (4 - chunks) * CHUNK, true)
+                .await
+                .unwrap();
+            world.clock().sleep(Duration::from_secs(60)).await;
+            assert!(
+                sizes() == [64] || chunks == 0 && sizes().is_empty(),
+                "{:?}",
+                sizes()
+            );
+            assert_holds(&v, 0..chunks, 1).await;
+            put(&v, 0..4, 2).await;
+        });
+    }
+}
+
 #[test]
 fn many_volumes_cost_one_commit_each_and_nothing_at_rest() {
     let count = u64::from(random::tries(2000, 200));
@@ -258,13 +383,16 @@ fn many_volumes_cost_one_commit_each_and_nothing_at_rest() {
             ..ThinSizes::default()
         });
         let commits = async || pool.info().await.unwrap().config_sequence;
-        let before = commits().await;
+        let (before, visits_before) = (commits().await, visits(&pool).await);
         for number in 0..count {
             pool.volume_create(thin(&format!("v{number}"), 1024, 1, &[]))
                 .await
                 .unwrap();
         }
         assert_eq!(commits().await - before, count);
+        let visited = visits(&pool).await - visits_before;
+        assert!(visited <= 5 * count, "{visited}");
+        assert!(pool.thin().surveys() <= 1);
         let (before, volumes) = (commits().await, pool.volumes());
         let writes = volumes
             .iter()

@@ -1,0 +1,122 @@
+//! Telling the map what is committed. Volumes adopt their records only afterwards.
+
+use std::collections::BTreeMap;
+
+use block::BlockDevice;
+use pool_config::{BranchRecord, Change, Config, VolumeRecord};
+use volume::thin::Changed;
+
+use crate::pool::parts::ThinVolumes;
+
+/// What one commit changes of thin volumes. Each pair is a record before and after it.
+#[derive(Default)]
+pub(in crate::pool) struct ThinChanges {
+    /// By their numbers.
+    branches: BTreeMap<u32, (Option<BranchRecord>, Option<BranchRecord>)>,
+    /// The volumes that have or had branches.
+    volumes: Vec<(Option<VolumeRecord>, Option<VolumeRecord>)>,
+    /// It changes a slab, or whether the pool may erase chunks.
+    has_others: bool,
+}
+
+fn has_same_data(a: &VolumeRecord, b: &VolumeRecord) -> bool {
+    (a.thin, a.size_bytes) == (b.thin, b.size_bytes)
+        && (&a.snapshots, &a.resume) == (&b.snapshots, &b.resume)
+        && (&a.plexes, &a.job) == (&b.plexes, &b.job)
+}
+
+fn borrowed<R>((before, after): &(Option<R>, Option<R>)) -> Changed<'_, R> {
+    (before.as_ref(), after.as_ref())
+}
+
+impl ThinChanges {
+    /// Collects them before `changes` are committed.
+    pub(in crate::pool) fn of(config: &Config, changes: &[Change]) -> Self {
+        let mut found = ThinChanges::default();
+        for change in changes {
+            match change {
+                Change::Branch(after) => {
+                    let before = config.branches.get(&after.number).cloned();
+                    found
+                        .branches
+                        .insert(after.number, (before, Some(after.clone())));
+                }
+                Change::Remove(uuid) if !config.volumes.contains_key(uuid) => {
+                    let gone = config.branches.values().find(|it| it.uuid == *uuid);
+                    found
+                        .branches
+                        .extend(gone.map(|it| (it.number, (Some(it.clone()), None))));
+                }
+                Change::Pool(pool) => {
+                    found.has_others |= pool.reclaim_held != config.pool.reclaim_held
+                }
+                Change::Remove(_) | Change::Volume(_) | Change::Device(_) | Change::Document(_) => {
+                }
+            }
+        }
+        for (before, after) in config.changed_volumes(changes) {
+            if before.zip(after).is_some_and(|(a, b)| has_same_data(a, b)) {
+                continue;
+            }
+            let both = || before.into_iter().chain(after);
+            found.has_others |= both().any(VolumeRecord::is_slab);
+            if both().any(|it| it.branches().next().is_some()) {
+                found.volumes.push((before.cloned(), after.cloned()));
+            }
+        }
+        found
+    }
+
+    fn is_empty(&self) -> bool {
+        self.branches.is_empty() && self.volumes.is_empty() && !self.has_others
+    }
+
+    /// Whether it only creates volumes or clones. That leaves nothing to remove, and no other work that a survey finds.
+    fn only_creates(&self) -> bool {
+        !self.has_others
+            && self.branches.values().all(|(before, _)| before.is_none())
+            && self.volumes.iter().all(|(before, _)| before.is_none())
+    }
+}
+
+impl<D: BlockDevice> ThinVolumes<'_, D> {
+    /// Hands all branches and their readers to the map. It visits every volume.
+    pub(in crate::pool) fn follow(self, config: &Config) {
+        let map = self.map();
+        map.set_reclaim_held(config.pool.reclaim_held);
+        map.follow(config.branches.values(), config.volumes.values());
+        self.note_use(config);
+        self.ask_for_survey();
+    }
+
+    /// Hands what one commit has changed to the map. `config` is its result.
+    pub(in crate::pool) fn follow_commit(self, config: &Config, changes: &ThinChanges) {
+        if changes.is_empty() {
+            return;
+        }
+        let branches = Vec::from_iter(changes.branches.values().map(borrowed));
+        let volumes = Vec::from_iter(changes.volumes.iter().map(borrowed));
+        let map = self.map();
+        map.set_reclaim_held(config.pool.reclaim_held);
+        map.follow_commit(&branches, &volumes);
+        self.note_use(config);
+        if !changes.only_creates() {
+            self.ask_for_survey();
+        }
+    }
+
+    /// Notes whether the keeper of slabs is needed, and what it may do.
+    fn note_use(self, config: &Config) {
+        let is_in_use =
+            !config.branches.is_empty() || config.volumes.values().any(VolumeRecord::is_slab);
+        let was_in_use = {
+            let mut memory = self.memory();
+            memory.is_reclaim_held = config.pool.reclaim_held;
+            std::mem::replace(&mut memory.is_in_use, is_in_use)
+        };
+        if is_in_use && !was_in_use {
+            self.pool.keeper.wake();
+            self.ask_for_survey();
+        }
+    }
+}
