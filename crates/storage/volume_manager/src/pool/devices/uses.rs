@@ -1,6 +1,6 @@
 //! What keeps a device from being removed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use pool_config::{Config, VolumeRecord};
 use uuid::Uuid;
@@ -17,32 +17,40 @@ pub(super) fn slabs_on(config: &Config, device: Uuid) -> impl Iterator<Item = &V
     slabs.filter(move |slab| slab.extents().any(|extent| extent.device == device))
 }
 
-/// The users of a device: each volume, and which of its parts are there. A slab counts as the chunks of the volumes that read it
-/// or may write to it. One without such a volume is not named, because the pool deletes it.
+/// Selects the volumes that read one of some slabs, or may write to one.
+fn users_of<'a>(
+    config: &Config,
+    slabs: impl Iterator<Item = &'a VolumeRecord>,
+) -> impl Fn(&VolumeRecord) -> bool {
+    let slabs = slabs.filter_map(|slab| Some((slab.lun, slab.store.as_ref()?.owner)));
+    let (numbers, groups): (BTreeSet<u16>, BTreeSet<Uuid>) = slabs.unzip();
+    let branches = reading(config, &numbers);
+    move |volume: &VolumeRecord| {
+        let group = volume.written_branch().map(|thin| thin.group);
+        group.is_some_and(|it| groups.contains(&it))
+            || volume.branches().any(|it| branches.contains(&it))
+    }
+}
+
+/// The users of a device: each volume, and which of its parts are there. The parts of a slab count as those of its volumes. A
+/// slab without a volume is not named, because the pool deletes it.
 pub(super) fn uses(config: &Config, device: Uuid) -> Vec<String> {
-    let slabs: BTreeMap<u16, Uuid> = slabs_on(config, device)
-        .filter_map(|slab| Some((slab.lun, slab.store.as_ref()?.owner)))
-        .collect();
-    let groups = BTreeSet::from_iter(slabs.values());
-    let branches = reading(config, &slabs.keys().copied().collect());
+    let has_copy = |slab: &&VolumeRecord| slab.plexes.iter().any(|it| it.is_on(device));
+    let has_chunks = users_of(config, slabs_on(config, device).filter(has_copy));
+    let has_slab_keys = users_of(config, slabs_on(config, device).filter(|it| !has_copy(it)));
     let volumes = config.volumes.values().filter(|record| !record.is_slab());
     let uses = volumes.filter_map(|volume| {
         let columns = volume.plexes.iter().flat_map(|plex| &plex.columns);
         let mut data = columns.flat_map(|column| &column.extents);
-        let group = volume.written_branch().map(|thin| thin.group);
-        let has_chunks = group.is_some_and(|it| groups.contains(&it))
-            || volume.branches().any(|it| branches.contains(&it));
+        let has_keys = volume.keys.iter().any(|it| it.extent.device == device);
         let parts = [
-            ("chunks", has_chunks),
+            ("chunks", has_chunks(volume)),
             ("data", data.any(|extent| extent.device == device)),
             (
                 "log",
                 volume.plexes.iter().any(|it| it.log.device == device),
             ),
-            (
-                "keys",
-                volume.keys.iter().any(|it| it.extent.device == device),
-            ),
+            ("keys", has_keys || has_slab_keys(volume)),
         ];
         let there = parts.into_iter().filter(|(_, is_there)| *is_there);
         let what = Vec::from_iter(there.map(|(part, _)| part));

@@ -125,7 +125,8 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
             .is_some_and(|it| it.record().rolled_back.is_some());
         let advice = match is_reverted {
             true => format!(
-                "put the right disk back, or serve the older data with 'ringfence volume accept-older-data {name}'"
+                "put the disk's current state back if you have it; either way its snapshots are lost, and the volume is served after \
+                 'ringfence volume accept-older-data {name}'"
             ),
             false => format!(
                 "bring its devices back; if the slab is lost for good, delete the volume, or continue without the slab's chunks \
@@ -173,8 +174,8 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
             }
             None => "no volume reads it, so wait until the pool has deleted it".to_owned(),
             Some(first) if is_reverted => format!(
-                "it has chunks of {}; put the right disk back, or serve the older data with `ringfence volume accept-older-data \
-                 {first}`",
+                "it has chunks of {}; put the disk's current state back if you have it, and either way run `ringfence volume \
+                 accept-older-data {first}`",
                 some_of(&names)
             ),
             Some(first) => format!(

@@ -60,14 +60,27 @@ impl ThinSizes {
         slab_bytes > 2 * self.first_slab_bytes() && data_bytes <= slab_bytes / 8
     }
 
+    /// The sizes for a group whose volumes have `volumes_bytes` in all. A slab need not be much larger than they are, until
+    /// snapshots have made the group larger.
+    pub(super) fn for_volumes(self, volumes_bytes: u64, group_bytes: u64) -> Self {
+        self.at_most(
+            volumes_bytes
+                .saturating_add(volumes_bytes / 8)
+                .max(group_bytes),
+        )
+    }
+
+    fn at_most(self, slab_bytes: u64) -> Self {
+        ThinSizes {
+            most_slab_bytes: self.most_slab_bytes.min(slab_bytes.max(TAIL_BYTES)),
+            ..self
+        }
+    }
+
     /// The sizes for a group of a tenant. The free slots of a slab are of no use to others, so a slab is small beside the
     /// tenant's quota for one copy. It still grows with its group, because a quota may have been lowered.
     pub(super) fn within_quota(self, quota_bytes: u64, group_bytes: u64) -> Self {
-        let most_bytes = (quota_bytes.max(group_bytes) / QUOTA_SHARES).max(TAIL_BYTES);
-        ThinSizes {
-            most_slab_bytes: self.most_slab_bytes.min(most_bytes),
-            ..self
-        }
+        self.at_most(quota_bytes.max(group_bytes) / QUOTA_SHARES)
     }
 
     /// The sizes to try for the next slab of a group, the best first. Its slabs have `group_bytes`, and one copy has

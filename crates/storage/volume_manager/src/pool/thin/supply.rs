@@ -14,7 +14,7 @@ use uuid::Uuid;
 use volume::thin::Geometry;
 use volume::thin::{SlabState, SlabUsage};
 
-use super::groups::Shape;
+use super::groups::{Shape, group_of};
 use super::sizes::{ThinSizes, room_for_each};
 use crate::allocator::DATA_UNIT_BYTES;
 use crate::pool::create::Purpose;
@@ -227,6 +227,13 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         let Some(room) = self.room(&inner, group, sizes.is_small(group_bytes))? else {
             return Ok(false);
         };
+        let members = inner
+            .config()?
+            .volumes
+            .values()
+            .filter(|it| group_of(it) == Some(group));
+        let volumes_bytes = members.fold(0, |sum: u64, it| sum.saturating_add(it.size_bytes));
+        sizes = sizes.for_volumes(volumes_bytes, group_bytes);
         if let Some(tenant) = &room.shape.tenant {
             let quota_bytes = self.pool.tenants().quota_of(&inner, tenant)?;
             sizes = sizes.within_quota(quota_bytes / room.copies as u64, group_bytes);

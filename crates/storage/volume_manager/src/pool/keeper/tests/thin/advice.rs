@@ -18,7 +18,7 @@ fn a_device_with_a_slab_is_removed_after_its_evacuation_or_the_deletion_of_the_v
         let world = SimWorld::seeded(5400);
         world.run(async {
             let pool = with_three_volumes(&world).await;
-            let advice = "in use by a (chunks), b (chunks); first move them with `ringfence device evacuate d0`";
+            let advice = "in use by a (chunks), b (chunks), c (keys); first move them with `ringfence device evacuate d0`";
             assert_says(pool.devices().remove("d0").await, &[advice]);
             assert_says(pool.volume_delete("slab:0").await, &["instead: a, b"]);
             assert_says(pool.volume_accept_rollback("slab:0", None).await, &["instead: a, b"]);
@@ -27,8 +27,9 @@ fn a_device_with_a_slab_is_removed_after_its_evacuation_or_the_deletion_of_the_v
                 let is_done = || pool.volumes_and_stores().iter().all(|it| is_whole(it));
                 until(&world, 60, "the jobs end", is_done).await;
             } else {
-                pool.volume_delete("a").await.unwrap();
-                pool.volume_delete("b").await.unwrap();
+                for name in ["a", "b", "c"] {
+                    pool.volume_delete(name).await.unwrap();
+                }
             }
             pool.devices().remove("d0").await.unwrap();
             assert_eq!(pool.thin().slab(0).is_some(), is_evacuated);

@@ -213,6 +213,7 @@ fn a_slab_stays_listed_while_its_entries_are_handed_to_an_heir() {
         assert!(config(&pool).await.branches[&parent].slabs.contains(&0));
         world.after(Stop::PowerCut, 1)
     });
+    world.clear_faults(0);
     world.run(async {
         let (pool, _) = restart(&world, &[0]).await;
         world.clock().sleep(Duration::from_secs(10)).await;

@@ -332,7 +332,7 @@ fn small_volumes_with_one_copy_depend_on_one_disk_and_take_little_of_it() {
         let extents = plexes.iter().flat_map(Plex::extents);
         assert_eq!(BTreeSet::from_iter(extents.map(|it| it.device)).len(), 1);
         assert_eq!(pool.thin().slabs().len(), 1);
-        assert_eq!(pool.thin().slab(0).unwrap().size_bytes(), 64 * MIB);
+        assert_eq!(pool.thin().slab(0).unwrap().size_bytes(), 18 * MIB);
     });
 }
 
@@ -346,7 +346,7 @@ fn a_large_slab_with_little_data_is_replaced_by_a_small_one() {
                 least_slab_bytes: 16384 * MIB,
                 ..ThinSizes::default()
             });
-            let v = pool.volume_create(thin("v", 8, 1, &[])).await.unwrap();
+            let v = pool.volume_create(thin("v", 4096, 1, &[])).await.unwrap();
             put(&v, 0..4, 1).await;
             let sizes = || {
                 let slabs = pool

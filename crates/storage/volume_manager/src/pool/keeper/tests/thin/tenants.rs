@@ -74,7 +74,7 @@ fn a_tenant_loses_its_own_snapshots_before_it_can_fill_the_pool() {
         }
         assert_eq!(good(&v), ["s2", "s3", "s49", "s50"]);
         let other = pool.volume_create(thin("other", 64, 1, &[])).await.unwrap();
-        put(&other, 0..20 * CHUNKS, 1).await;
+        put(&other, 0..10 * CHUNKS, 1).await;
 
         // Whatever else it creates takes the room of its snapshots. The one that a backup builds on goes last.
         for (name, left) in [
@@ -160,6 +160,7 @@ fn the_slabs_of_a_tenant_are_small_beside_its_quota() {
         world.add(8192 * MIB, 512);
         add(&pool, &world, 1).await;
         pool.thin().set_sizes(ThinSizes::default());
+        pool.volume_grow("acme/v", 100 * MIB).await.unwrap();
         put(&v, 0..1, 1).await;
         settle(&world).await;
         assert_eq!(pool.thin().slabs().len(), 1);
