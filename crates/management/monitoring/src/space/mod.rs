@@ -42,10 +42,13 @@ pub struct SpaceWatch {
     groups: BTreeMap<Uuid, Known>,
     warn_at_percent: u8,
     full_devices: Vec<String>,
+    /// The groups that had a job in the last report.
+    with_jobs: Vec<Uuid>,
 }
 
 /// How much of a group's space the thin data takes that cannot go elsewhere: its own, and that of the groups that may use only
 /// its devices. Unlike the free space, this figure does not jump when a device, a slab or a thick volume is added.
+/// A group with a job is left out, because the chunks that the job moves are no growth.
 fn competing_bytes(group: &GroupSpace, all: &[GroupSpace]) -> u64 {
     let competes = |other: &&GroupSpace| {
         group.on.is_empty()
@@ -54,6 +57,7 @@ fn competing_bytes(group: &GroupSpace, all: &[GroupSpace]) -> u64 {
     let taken = all
         .iter()
         .filter(competes)
+        .filter(|it| !it.has_job)
         .map(|it| it.used_bytes * it.copies as u64);
     taken.sum::<u64>() / group.copies.max(1) as u64
 }
@@ -106,6 +110,20 @@ impl SpaceWatch {
         // A slab counts as full until its table is read, which would look like growth.
         let is_exact =
             report.unusable_slabs.is_empty() && !report.groups.iter().any(|group| group.is_loading);
+        let with_jobs = Vec::from_iter(
+            report
+                .groups
+                .iter()
+                .filter(|it| it.has_job)
+                .map(|it| it.uuid),
+        );
+        if with_jobs != self.with_jobs {
+            // The earlier samples are sums over other groups.
+            for known in before.values_mut() {
+                known.growth = Growth::default();
+            }
+            self.with_jobs = with_jobs;
+        }
         let (mut groups, mut events) = (Vec::new(), Vec::new());
         for group in &report.groups {
             let mut known = before.remove(&group.uuid).unwrap_or_default();
@@ -351,6 +369,37 @@ mod tests {
                 Some("slab:2 cannot be used"),
                 Some("its devices are out of use")
             ]
+        );
+    }
+
+    #[test]
+    fn chunks_that_a_job_moves_are_no_growth() {
+        let (mut watch, mut now) = (SpaceWatch::default(), Duration::ZERO);
+        let mut step = |written, moved, has_job| {
+            let target = GroupSpace {
+                has_job,
+                ..group(2, &[], 2, moved)
+            };
+            now += Duration::from_secs(10);
+            watch
+                .note(&report(vec![group(1, &[], 1, written), target]), now)
+                .0
+                .full_in_s
+        };
+        assert_eq!(
+            [step(0, 0, false), step(0, 50, true), step(0, 100, true)],
+            [None; 3]
+        );
+        assert_eq!(
+            [step(0, 150, false), step(0, 150, false)],
+            [None; 2],
+            "after the job"
+        );
+        assert_eq!(step(0, 200, true), None);
+        assert_eq!(
+            step(100, 250, true),
+            Some(90),
+            "the guests of another group still count"
         );
     }
 }

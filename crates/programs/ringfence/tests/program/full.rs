@@ -125,6 +125,45 @@ fn fences_on_a_full_ext4() {
 }
 
 #[test]
+fn fences_are_reported_to_be_at_risk_only_when_the_configuration_has_grown_by_much() {
+    if tools::skip::without_root("mounting") {
+        return;
+    }
+    let (mounted, mut daemon) = (Mounted::new("ext4"), Daemon::start());
+    daemon.json(&[
+        "device",
+        "add",
+        "d1",
+        text(&mounted.root().join("disk.img")),
+        "--size",
+        "2G",
+    ]);
+    for name in ["a", "b", "c", "d"] {
+        daemon.json(&["volume", "create", name, "--size", "8M", "--thin"]);
+    }
+    mounted.fill();
+    let take_snapshots = |daemon: &Daemon, numbers: std::ops::Range<u32>| {
+        for number in numbers {
+            daemon.json(&["snapshot", "create", &format!("a,b,c,d@s{number}")]);
+        }
+    };
+    let is_at_risk = |daemon: &Daemon| {
+        let events = serde_json::Value::from(crate::common::events(daemon, "device-at-risk"));
+        events.to_string().contains("fences may fail")
+    };
+    await_events(&daemon, "device-full", 1);
+    take_snapshots(&daemon, 0..8);
+    daemon.kill();
+    daemon.restart(&PORTAL);
+    // The same look at the devices records both events.
+    await_events(&daemon, "device-full", 2);
+    assert!(!is_at_risk(&daemon));
+    take_snapshots(&daemon, 8..100);
+    wait_until("the warning", || is_at_risk(&daemon));
+    daemon.terminate();
+}
+
+#[test]
 fn fences_on_a_full_btrfs() {
     fences_on("btrfs");
 }

@@ -26,6 +26,10 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// How long a device may take to report its condition.
 const CONDITION_PATIENCE: Duration = Duration::from_secs(3);
 
+/// By how many pages the configuration may grow on a full file system before that is reported. Half of the pages that are
+/// allocated ahead are left then.
+const GROWTH_PAGES: u32 = 8;
+
 /// A range of one incarnation of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Run {
@@ -130,10 +134,12 @@ impl<D: BlockDevice> Devices<'_, D> {
             if self.pool.secured.0.lock().complete.as_ref() == Some(&state) {
                 return Vec::new();
             }
+            let with = |used_pages| places(store.config(), used_pages, whole);
+            let least = with(store.used_pages().saturating_sub(GROWTH_PAGES));
             (
                 state,
                 inner.devices.clone(),
-                places(store.config(), store.used_pages(), whole),
+                with(store.used_pages()).into_iter().zip(least),
             )
         };
         let known = std::mem::take(&mut self.pool.secured.0.lock().runs);
@@ -142,7 +148,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         let mut failing = BTreeSet::new();
         let mut touched = BTreeSet::new();
         let mut complete = true;
-        for place in wanted {
+        for (place, least) in wanted {
             let Some(device) = devices
                 .get(&place.device)
                 .filter(|device| device.is_online())
@@ -166,6 +172,15 @@ impl<D: BlockDevice> Devices<'_, D> {
                     }
                     Err(error) => {
                         complete = false;
+                        if error.is_full()
+                            && least.length_bytes < place.length_bytes
+                            && take(device, least.offset_bytes, least.length_bytes)
+                                .await
+                                .is_ok()
+                        {
+                            touched.insert(place.device);
+                            continue;
+                        }
                         failing.insert(place.device);
                         tracing::debug!(device = device.name(), %error, "no space taken");
                         if error.is_full() {

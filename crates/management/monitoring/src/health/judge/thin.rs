@@ -175,7 +175,8 @@ fn of_slab(trouble: &SlabTrouble) -> Finding {
     );
     let (kind, state, advice) = if trouble.reverted {
         let advice = format!(
-            "put the right disk back, or stop the guests and accept the older data of each volume: '{accept}'"
+            "put the current disk back if you still have it; in any case stop the guests, and run this for each volume, which \
+             loses its snapshots: '{accept}'"
         );
         ("slab-reverted", "is out of date", advice)
     } else if trouble.damaged {

@@ -112,6 +112,8 @@ pub struct GroupSpace {
     pub size_bytes: u64,
     /// Tables are being read, or a slab is being created, so `free_bytes` may be too low for a moment.
     pub is_loading: bool,
+    /// A conversion or a relocation moves the data of one of its volumes.
+    pub has_job: bool,
     /// None of the devices that it may use is in use. That is no lack of space.
     pub is_cut_off: bool,
     /// Writes wait for a slot that the keeper cannot give them, or have just done so and there is still none.
@@ -296,6 +298,7 @@ impl<D: BlockDevice> Capacity<'_, D> {
                 // Its slabs may lie on devices that take no new data.
                 size_bytes: size_bytes.max(own.used_bytes + free_bytes),
                 is_loading: own.is_loading,
+                has_job: group.has_job,
                 is_cut_off: devices.count(&shape.placement, true) == 0
                     && devices.count(&shape.placement, false) > 0,
                 is_blocked: shortages

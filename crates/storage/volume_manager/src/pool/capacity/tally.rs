@@ -19,6 +19,8 @@ pub(super) struct Group {
     pub(super) shape: Shape,
     pub(super) volumes: usize,
     pub(super) first_volume: String,
+    /// One of them is being converted or relocated.
+    pub(super) has_job: bool,
 }
 
 /// The volumes that may have chunks in a slab.
@@ -102,8 +104,10 @@ impl Tally {
                 shape: shape.clone(),
                 volumes: 0,
                 first_volume: record.name.clone(),
+                has_job: false,
             });
             group.volumes += 1;
+            group.has_job |= record.thin_job().is_some();
             if shape.copies > group.shape.copies {
                 group.shape = shape;
             }
