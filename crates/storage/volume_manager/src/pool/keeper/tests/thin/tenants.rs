@@ -10,7 +10,7 @@ const CHUNKS: u64 = 16;
 
 /// A pool with the tenant `acme`, and its volume `acme/v` of 1 MiB.
 async fn with_tenant(world: &SimWorld, quota_mib: u64) -> (TestPool, Arc<Volume<SimDevice>>) {
-    let (pool, _) = thin_pool(world, &[48]).await;
+    let (pool, _) = thin_pool(world, &[80]).await;
     let tenant = TenantRecord {
         quota_bytes: quota_mib * MIB,
         volumes_max: 10,
