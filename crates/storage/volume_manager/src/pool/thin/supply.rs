@@ -119,9 +119,15 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
     }
 
     /// Whether a slab is far larger than all the data of its group, so that small slabs should take its place. It is not while
-    /// writes of the group find no room. `all` are the slabs of the pool.
+    /// writes of the group find no room, or its chunks may be leaving anyway. `all` are the slabs of the pool.
     pub(in crate::pool) fn is_oversized(self, slab: &SlabUsage, all: &[SlabUsage]) -> bool {
-        let making = self.memory().making.clone();
+        let making = {
+            let memory = self.memory();
+            if !slab.branches.is_empty() && !memory.found.to_repack.contains(&slab.group) {
+                return false;
+            }
+            memory.making.clone()
+        };
         let group = all
             .iter()
             .filter(|it| it.group == slab.group && !making.contains(&it.number));

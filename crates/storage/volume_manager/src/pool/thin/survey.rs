@@ -31,6 +31,8 @@ pub(super) struct Found {
     pub(super) to_merge: BTreeSet<u32>,
     /// Tenants that have snapshots which their quota does not count.
     pub(super) with_free_snapshots: BTreeSet<String>,
+    /// Groups whose chunks may move to new slabs. There are none while volumes move between groups.
+    pub(super) to_repack: BTreeSet<Uuid>,
 }
 
 /// What one commit removes.
@@ -188,6 +190,13 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         if !config.pool.reclaim_held {
             let branches = config.branches.keys().copied();
             found.to_merge = branches.filter(|it| readers.heir(*it).is_some()).collect();
+            if !config
+                .volumes
+                .values()
+                .any(|it| it.resume.relocation.is_some())
+            {
+                found.to_repack = groups.keys().copied().collect();
+            }
             found.with_orphans = orphans.into_keys().collect();
             removal.branches = self.unread_branches(config, &readers, &slabs);
             removal.listings = idle_listings(config, &readers, &slabs);

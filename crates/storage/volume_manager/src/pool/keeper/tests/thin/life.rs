@@ -373,6 +373,28 @@ fn a_large_slab_with_little_data_is_replaced_by_a_small_one() {
 }
 
 #[test]
+fn a_large_slab_that_its_volumes_are_leaving_gets_no_job_of_its_own() {
+    let world = SimWorld::seeded(5013);
+    world.run(async {
+        let (pool, events) = thin_pool(&world, &[8192]).await;
+        pool.thin().set_sizes(ThinSizes {
+            least_slab_bytes: 16384 * MIB,
+            ..ThinSizes::default()
+        });
+        let v = pool.volume_create(thin("v", 4096, 1, &[])).await.unwrap();
+        put(&v, 0..4, 1).await;
+        let regroup = pool.change_settings(&v, |record| {
+            record.thin.as_mut().unwrap().group = Uuid::from_u128(7);
+            Ok(())
+        });
+        regroup.await.unwrap();
+        pool.thin().set_sizes(ThinSizes::default());
+        world.clock().sleep(Duration::from_secs(60)).await;
+        assert!(!events.any(|it| matches!(it, PoolEvent::JobStarted { .. })));
+    });
+}
+
+#[test]
 fn many_volumes_cost_one_commit_each_and_nothing_at_rest() {
     let count = u64::from(random::tries(2000, 200));
     let world = SimWorld::seeded(5006);
