@@ -17,6 +17,23 @@ fn planted_defects_are_found() {
     }
 }
 
+/// These rules need the races. The search begins with a seed that has them.
+#[test]
+fn broken_rules_of_order_are_found() {
+    for plant in [
+        Plant::HiderBeforeErasure,
+        Plant::ErasureBeforeReuse,
+        Plant::IdleBeforeReuse,
+    ] {
+        let failure = (7..40).find_map(|seed| run(seed, Some(plant)).err());
+        let failure = failure.unwrap_or_else(|| panic!("{plant:?} is not found"));
+        assert!(
+            failure.problem.contains("reads as"),
+            "{plant:?}: {failure:?}"
+        );
+    }
+}
+
 #[test]
 fn the_histories_reach_every_kind_of_event() {
     let mut missing = vec![
