@@ -251,13 +251,15 @@ impl<D: BlockDevice> Filler<'_, D> {
                     continue;
                 }
                 Err(refusal) => {
-                    let delay = of_guests.add(&refusal, clock.now());
+                    let (delay, lacks_slot) =
+                        (of_guests.add(&refusal, clock.now()), refusal.lacks_slot);
                     job.retry_failed();
                     self.show(&job, [&of_guests, &of_job]);
                     // A guest waits for a slot outside the gate, and then asks again.
                     if of_guests.reason.is_some() || refusal.lacks_slot {
                         layer.requests().refuse_waiters(refusal);
                     }
+                    boxed(self.provide_slots(&of_guests, lacks_slot)).await;
                     clock.sleep(RETRY).await;
                     if !layer.requests().has_waiters() {
                         or(work, job.wait_to_retry(delay)).await;
@@ -273,9 +275,27 @@ impl<D: BlockDevice> Filler<'_, D> {
                     let delay = of_job.add(&refusal, clock.now());
                     job.retry_failed();
                     self.show(&job, [&of_guests, &of_job]);
+                    boxed(self.provide_slots(&of_job, refusal.lacks_slot)).await;
                     or(self.interrupted(&origin), job.wait_to_retry(delay)).await;
                 }
             }
+        }
+    }
+
+    /// Gets a thin volume another slab, if it has lacked slots for a second. The keeper of slabs adds none while a few are free, but
+    /// a piece needs all of its slots at once.
+    async fn provide_slots(&self, trouble: &Trouble, lacks_slot: bool) {
+        let pool = self.filling.pool;
+        let has_lasted = |since: Duration| pool.clock.now() >= since + Duration::from_secs(1);
+        if lacks_slot
+            && trouble.since.is_some_and(has_lasted)
+            && let Some(thin) = self.volume.record().thin
+            && let Ok(branch) = self.volume.thin().branch(&thin)
+            && branch.free_slots() < MAX_CHUNK_BYTES.div_ceil(thin.chunk_bytes.into())
+            && let Err(error) = pool.thin().provide(thin.branch, thin.group).await
+        {
+            // The job shows that it is stalled.
+            tracing::debug!(%error, "a clone gets no slab");
         }
     }
 

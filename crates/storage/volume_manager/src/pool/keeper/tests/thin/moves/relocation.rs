@@ -342,7 +342,7 @@ fn a_clone_has_the_job_of_its_family_from_the_start() {
     });
 }
 
-/// The survey holds the pool's lock while it commits the deletion of an empty slab. A chunk that went there meanwhile would be lost.
+/// The survey holds the pool's lock while it commits the deletion of an empty slab. A chunk that went there would be lost.
 #[test]
 fn a_slab_that_was_being_emptied_takes_no_chunk_during_a_commit() {
     let world = SimWorld::seeded(5760);

@@ -205,3 +205,33 @@ fn a_verification_compares_tables_and_used_slots_and_skips_free_ones() {
         assert_holds(&v, 0..40, 1).await;
     });
 }
+
+/// The first slab has room for one piece of the job. What is left then is too little for the next, and too much to count as low.
+#[test]
+fn a_clone_that_is_filled_gets_a_slab_while_its_own_has_a_few_slots_left() {
+    let world = SimWorld::seeded(5830);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[64]).await;
+        let source = pool
+            .volume_create(request("source", 4, 1, &[]))
+            .await
+            .unwrap();
+        put(&source, 0..64, 1).await;
+        take_snapshot(&pool, "source", "s", 0).await;
+        let new = crate::pool::NewClone {
+            volume: "source".into(),
+            snapshot: "s".into(),
+            reader: pool_config::Reader::Clone,
+        };
+        let clone = pool
+            .snapshots()
+            .create_clone(thin("clone", 4, 1, &[]), &new)
+            .await
+            .unwrap();
+        until(&world, 60, "the clone is filled", || {
+            clone.record().origin.is_none()
+        })
+        .await;
+        assert_holds(&clone, 0..64, 1).await;
+    });
+}
