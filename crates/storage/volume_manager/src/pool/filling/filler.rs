@@ -4,6 +4,7 @@
 //! Only the job is paced, paused and queued. One task does both, so the job cannot overwrite a chunk that a guest has changed.
 
 mod pieces;
+mod trouble;
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -25,6 +26,7 @@ use volume::{Layer, SnapshotReadError, Volume, Writer};
 use super::Filling;
 use super::map::MAX_CHUNK_BYTES;
 use pieces::{split, unless};
+use trouble::Trouble;
 
 /// How many reads of guests, or pieces that their writes wait for, are in flight.
 const TOGETHER: usize = 8;
@@ -50,33 +52,6 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The volume that has the snapshot, the snapshot, and its size.
 type Source<D> = (Arc<Volume<D>>, Uuid, u64);
-
-/// A series of failures.
-#[derive(Default)]
-struct Trouble {
-    since: Option<Duration>,
-    /// Set once the series has lasted too long.
-    reason: Option<String>,
-    /// That reason is a full pool.
-    lacks_slot: bool,
-}
-
-impl Trouble {
-    /// Returns how long to wait before the next try, if no guest waits.
-    fn add(&mut self, refusal: &Refusal, now: Duration) -> Duration {
-        let since = *self.since.get_or_insert(now);
-        if !refusal.is_final && now < since + PATIENCE {
-            return RETRY;
-        }
-        self.reason = Some(refusal.reason.clone());
-        self.lacks_slot = refusal.lacks_slot;
-        if refusal.is_final {
-            FINAL_RETRY
-        } else {
-            IDLE_RETRY
-        }
-    }
-}
 
 /// The copies that must have all zeroes before the job ends. A clone has none, and a copy that a job is adding does not count.
 fn copies_to_zero<'a>(
