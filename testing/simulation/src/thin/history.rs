@@ -303,10 +303,18 @@ impl Crash {
         for kind in life.active.borrow().values() {
             *summary.interrupted.entry(kind).or_default() += 1;
         }
+        let mut model = life.model.borrow().clone();
+        if life.has_failed_write.get() {
+            // An atomic write that the disk has failed may be torn, also before its error has reached the guest.
+            model
+                .volumes
+                .values_mut()
+                .for_each(|shadow| shadow.atomics.clear());
+        }
         Crash {
             history: life.history.clone(),
             world,
-            model: life.model.borrow().clone(),
+            model,
             stop,
         }
     }

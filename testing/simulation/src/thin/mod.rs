@@ -31,7 +31,7 @@ pub const KEPT: &[Kept] = &[
     },
     Kept {
         seed: 1_223_030_724,
-        reason: "a clone that was made during a relocation was converted before the job had noticed it",
+        reason: "a clone made during a relocation was converted too early; later, the filling of a clone got no slab",
     },
     Kept {
         seed: 1_223_030_768,
