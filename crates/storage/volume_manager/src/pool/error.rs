@@ -278,6 +278,12 @@ pub enum PoolError {
         /// What it is.
         what: String,
     },
+    /// A volume's I/O does not end, or its logs cannot be written.
+    #[error("{what}; try again when `ringfence health` shows no device that hangs or has failed")]
+    NotResized {
+        /// The volume and the cause.
+        what: String,
+    },
     /// A device that a document has a quorum region on.
     #[error(
         "device {name} holds the quorum region of {documents}, which does not move: first choose another one with `ringfence domain quorum NAME --device DEVICE`"
@@ -565,6 +571,7 @@ impl PoolError {
             PoolError::NoPool { .. }
             | PoolError::NotOpened { .. }
             | PoolError::Inconsistent { .. }
+            | PoolError::NotResized { .. }
             | PoolError::Config(_)
             | PoolError::QuorumRegion { .. }
             | PoolError::Device(_)

@@ -71,8 +71,7 @@ impl<D: BlockDevice> Pool<D> {
     /// volume's plexes.
     ///
     /// # Errors
-    /// [`PoolError::UnderWay`] if the volume's I/O does not end, or its logs cannot be written. If a commit that fails has
-    /// happened all the same, settling takes it back, now or when there is a quorum again.
+    /// [`PoolError`]. If a commit that fails has happened all the same, settling takes it back, now or when there is a quorum again.
     pub(super) async fn commit_resized(
         &self,
         inner: &mut Inner<D>,
@@ -81,10 +80,9 @@ impl<D: BlockDevice> Pool<D> {
     ) -> Result<(), PoolError> {
         let name = record.name.clone();
         let resizing = volume.begin_grow(&record).await;
-        let resizing = resizing.map_err(|error| PoolError::UnderWay {
+        let resizing = resizing.map_err(|error| PoolError::NotResized {
             what: format!(
-                "volume {name} cannot change the size of its copies now, because {}; `ringfence health` shows a device that \
-                 hangs or has failed",
+                "volume {name} cannot change the size of its copies now, because {}",
                 match error {
                     SyncError::Volume(VolumeError::NotServed { reason, .. }) => reason,
                     error => error.to_string(),

@@ -267,10 +267,11 @@ impl<D: BlockDevice> Filler<'_, D> {
             && let Some(thin) = self.volume.record().thin
             && let Ok(branch) = self.volume.thin().branch(&thin)
             && branch.free_slots() < MAX_CHUNK_BYTES.div_ceil(thin.chunk_bytes.into())
-            && let Err(error) = pool.thin().provide(thin.branch, thin.group).await
+            && let Err(error) = pool.thin().provide_now(thin.branch, thin.group).await
         {
-            // The job shows that it is stalled.
-            tracing::debug!(%error, "a clone gets no slab");
+            // The job shows that it is stalled. Its next attempt may find the room of empty slabs.
+            let deleted = pool.thin().delete_empty_slabs(Some(thin.group)).await;
+            tracing::debug!(%error, ?deleted, "a clone gets no slab");
         }
     }
 

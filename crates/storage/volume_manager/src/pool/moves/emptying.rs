@@ -13,12 +13,13 @@ use parking_lot::Mutex;
 use pool_device::fresh_uuid::fresh_uuid;
 use uuid::Uuid;
 use volume::Volume;
-use volume::thin::{Move, SlabState, SlabUsage};
+use volume::thin::{Move, SlabUsage};
 
 use super::{Chunks, RETRY, step_bytes};
 use crate::pool::PoolError;
 use crate::pool::jobs::JobName;
 use crate::pool::parts::{Moves, ThinVolumes};
+use crate::pool::thin::{is_open, used_slots};
 
 /// The interval between two looks at the slabs. A slab is emptied if two in a row find it sparse.
 const LOOK_EVERY: Duration = Duration::from_secs(15);
@@ -56,10 +57,6 @@ impl Emptying {
     }
 }
 
-fn used_slots(slab: &SlabUsage) -> u64 {
-    u64::from(slab.slots).saturating_sub(u64::from(slab.free_slots) + u64::from(slab.freeing_slots))
-}
-
 /// Whether the other slabs of its group can take the chunks of a slab, and still have half its size free. With less, the pool
 /// would soon add a slab again. An oversized slab goes anyway, and its chunks get small new slabs.
 fn is_dispensable<D: BlockDevice>(
@@ -67,12 +64,9 @@ fn is_dispensable<D: BlockDevice>(
     slab: &SlabUsage,
     all: &[SlabUsage],
 ) -> bool {
-    let is_open = |it: &&SlabUsage| {
-        it.group == slab.group && matches!(it.state, SlabState::Loaded) && !it.is_sealed
-    };
     let others = all
         .iter()
-        .filter(is_open)
+        .filter(|it| it.group == slab.group && is_open(it))
         .filter(|it| it.number != slab.number);
     others.map(|it| u64::from(it.free_slots)).sum::<u64>()
         >= used_slots(slab) + u64::from(slab.slots) / 2
@@ -85,8 +79,7 @@ fn is_sparse<D: BlockDevice>(
     slab: &SlabUsage,
     all: &[SlabUsage],
 ) -> bool {
-    matches!(slab.state, SlabState::Loaded)
-        && !slab.is_sealed
+    is_open(slab)
         && (1..=u64::from(slab.slots) / 2).contains(&used_slots(slab))
         && is_dispensable(thin, slab, all)
 }
@@ -157,6 +150,25 @@ impl<D: BlockDevice> Moves<'_, D> {
         }
         drop(state);
         job.end(outcome);
+    }
+
+    /// Gives guests the free slots of a slab of `group` that is being emptied. Its job then ends. Returns whether there is one.
+    pub(in crate::pool) async fn stop_emptying(self, group: Uuid) -> Result<bool, PoolError> {
+        let thin = self.pool.thin();
+        let running = self.pool.thin.emptying.0.lock().running;
+        let Some(slab) = running.and_then(|(slab, _)| self.pool.volume_with(slab)) else {
+            return Ok(false);
+        };
+        // As in `unseal`.
+        let _inner = self.pool.settled().await?;
+        let helps = |it: &SlabUsage| {
+            it.number == slab.lun() && it.group == group && it.is_sealed && it.free_slots > 0
+        };
+        let stops = self.pool.volume_with(slab.uuid()).is_some() && thin.slabs().iter().any(helps);
+        if stops {
+            thin.map().seal_slab(slab.lun(), false);
+        }
+        Ok(stops)
     }
 
     /// Lets a slab take chunks again. The survey relies on the seal while it commits the slab's deletion, so this waits for that.

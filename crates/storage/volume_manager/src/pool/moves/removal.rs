@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use block::BlockDevice;
-use block::join::boxed;
+use block::join::{boxed, join_all};
 use pool_config::{Config, Plex, VolumeRecord};
 use uuid::Uuid;
 use volume::Volume;
@@ -241,9 +241,11 @@ impl<D: BlockDevice> Moves<'_, D> {
             );
         }
         drop(inner);
-        for (part, going) in locked.iter().zip(&going) {
-            part.check_others_answer(going, "that copy").await?;
-        }
+        // Together, because no slab can detach a failed copy meanwhile.
+        let probes = locked.iter().zip(&going);
+        let probes =
+            probes.map(|(part, going)| boxed(part.check_others_answer(going, "that copy")));
+        join_all(probes).await.into_iter().try_for_each(|it| it)?;
 
         let mut inner = self.pool.settled().await?;
         let config = inner.config()?;

@@ -241,7 +241,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
             match self.pool.grow(&record.name, size_bytes).await {
                 Err(PoolError::Growing { .. }) => self.pool.clock.sleep(GROWING).await,
                 // A mirrored store grows only between its writes, and one batch on a slow disk outlasts the wait for that.
-                Err(PoolError::UnderWay { .. }) if self.pool.clock.now() < deadline => {
+                Err(PoolError::NotResized { .. }) if self.pool.clock.now() < deadline => {
                     self.pool.clock.sleep(BUSY_PAUSE).await
                 }
                 Err(PoolError::NoSpace { .. } | PoolError::OverQuota { .. })

@@ -119,7 +119,10 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
     }
 
     /// Deletes the empty slabs of all groups but one. Returns whether there were any.
-    async fn delete_empty_slabs(self, except: Option<Uuid>) -> Result<bool, PoolError> {
+    pub(in crate::pool) async fn delete_empty_slabs(
+        self,
+        except: Option<Uuid>,
+    ) -> Result<bool, PoolError> {
         let inner = self.pool.settled().await?;
         let mut slabs = self.finished_slabs();
         slabs.retain(|_, slab| is_empty(slab) && Some(slab.group) != except);
@@ -137,7 +140,7 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         }
         let mut demands = self.map().demand();
         demands.retain(|demand| demand.group == group && demand.is_waiting);
-        if demands.is_empty() {
+        if demands.is_empty() || self.pool.moves().stop_emptying(group).await? {
             return Ok(());
         }
         let (now, waiting) = (self.pool.clock.now(), self.note_waiting(group));
@@ -163,7 +166,7 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
     }
 
     /// Notes that writes of a group wait now.
-    fn note_waiting(self, group: Uuid) -> Waiting {
+    pub(super) fn note_waiting(self, group: Uuid) -> Waiting {
         let now = self.pool.clock.now();
         let fresh = Waiting {
             since: now,

@@ -245,7 +245,13 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
         for (group, wants) in groups {
             self.start(Task::Supply(group), async move {
                 let is_urgent = wants.iter().any(|want| want.is_urgent);
-                if !thin.supply(group, wants.clone()).await? {
+                let supplied = thin.supply(group, wants.clone()).await;
+                let has_failed_before = schedule.borrow().failing.contains(&Task::Supply(group));
+                if supplied.is_err() && is_urgent && has_failed_before {
+                    // The writes wait as long as in a full pool, so they must not fill their guests' queues either.
+                    thin.note_waiting(group);
+                }
+                if !supplied? {
                     thin.relieve(group).await?;
                     let retry = thin.pool.clock.now() + FULL_RETRY;
                     schedule

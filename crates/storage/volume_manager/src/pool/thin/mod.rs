@@ -54,6 +54,7 @@ pub(super) use own_copies::with_advice;
 pub(super) use recovery::distrust;
 pub use sizes::ThinSizes;
 pub(super) use sizes::room_for_each;
+pub(super) use supply::{is_open, used_slots};
 pub(super) use volumes::check_request;
 
 /// The state of [`ThinVolumes`].

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use block::BlockDevice;
-use pool_config::{Config, SnapshotRecord, VolumeRecord};
+use pool_config::{Config, ConfigStore, SnapshotRecord, VolumeRecord};
 use uuid::Uuid;
 use volume::Volume;
 use volume::thin::FamilyUsage;
@@ -100,8 +100,9 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         volumes: &[Arc<Volume<D>>],
     ) -> Result<(), PoolError> {
         // The last measurement only raises a suspicion. A snapshot is given up after a new one.
-        let mut is_exact = false;
+        let (mut is_exact, mut sequence) = (false, None);
         while !self.pool.keeper.is_closing() {
+            let measured_at = is_exact.then_some(sequence);
             let Some(stored) = self.stored_in(volumes, is_exact).await else {
                 break;
             };
@@ -111,9 +112,12 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
             }
             let inner = self.pool.settled().await?;
             let is_over = stored.all_copies_bytes > self.pool.tenants().quota_of(&inner, tenant)?;
+            sequence = inner.config.as_ref().map(ConfigStore::sequence);
             drop(inner);
             if is_over && level.is_some_and(|it| stored.one_copy_bytes > it) {
-                if !std::mem::replace(&mut is_exact, true) {
+                // A commit during the measurement may have deleted enough.
+                if measured_at != Some(sequence) {
+                    is_exact = true;
                     continue;
                 }
                 let candidates = stored.families.iter().flat_map(Family::candidates);
@@ -143,7 +147,7 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         };
         let (map, mut family_of) = (self.map(), BTreeMap::<Uuid, usize>::new());
         for volume in volumes {
-            let record = volume.record();
+            let record = self.pool.volume_with(volume.uuid())?.record();
             if let Some(at) = family_of.get(&record.uuid) {
                 stored.families[*at].volumes.push(volume.clone());
                 continue;

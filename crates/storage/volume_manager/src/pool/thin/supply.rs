@@ -51,15 +51,19 @@ pub(super) fn capacity_bytes(slab: &SlabUsage) -> u64 {
     u64::from(slab.slots) * slab.chunk_bytes
 }
 
+pub(in crate::pool) fn used_slots(slab: &SlabUsage) -> u64 {
+    u64::from(
+        slab.slots
+            .saturating_sub(slab.free_slots + slab.freeing_slots),
+    )
+}
+
 pub(super) fn used_bytes(slab: &SlabUsage) -> u64 {
-    let used_slots = slab
-        .slots
-        .saturating_sub(slab.free_slots + slab.freeing_slots);
-    u64::from(used_slots) * slab.chunk_bytes
+    used_slots(slab) * slab.chunk_bytes
 }
 
 /// Whether the map may put new entries into a slab.
-pub(super) fn is_open(slab: &SlabUsage) -> bool {
+pub(in crate::pool) fn is_open(slab: &SlabUsage) -> bool {
     matches!(slab.state, SlabState::Loaded) && !slab.is_sealed
 }
 
@@ -86,22 +90,29 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
     /// # Errors
     /// [`PoolError::NoSpace`], or the error of a commit or of a device.
     pub async fn provide(self, branch: u32, group: Uuid) -> Result<(), PoolError> {
+        let attempt = async || self.provide_now(branch, group).await;
+        self.pool.with_room(attempt).await
+    }
+
+    /// [`ThinVolumes::provide`] for work that guests wait for. It does not wait for space that is being freed.
+    pub(in crate::pool) async fn provide_now(
+        self,
+        branch: u32,
+        group: Uuid,
+    ) -> Result<(), PoolError> {
         let want = Want {
             branch,
             free_slots: 0,
             is_urgent: true,
         };
-        let attempt = async || {
-            if self.supply(group, vec![want]).await? {
-                return Ok(());
-            }
-            let inner = self.pool.inner.lock().await;
-            let devices = inner.data_devices(&self.placement_of(inner.config()?, group))?;
-            Err(inner
-                .placing()?
-                .no_space("a slab", DATA_UNIT_BYTES, &devices))
-        };
-        self.pool.with_room(attempt).await
+        if self.supply(group, vec![want]).await? {
+            return Ok(());
+        }
+        let inner = self.pool.inner.lock().await;
+        let devices = inner.data_devices(&self.placement_of(inner.config()?, group))?;
+        Err(inner
+            .placing()?
+            .no_space("a slab", DATA_UNIT_BYTES, &devices))
     }
 
     /// Lists slabs for `wants`, and adds one if they need it or the group soon will. Returns false if an urgent one gets none.

@@ -336,18 +336,63 @@ fn small_volumes_with_one_copy_depend_on_one_disk_and_take_little_of_it() {
     });
 }
 
+/// A pool of one disk whose volume `v` has four chunks in a slab of 1 GiB.
+async fn with_large_slab(world: &SimWorld) -> (TestPool, Arc<EventList>, Arc<Volume<SimDevice>>) {
+    let (pool, events) = thin_pool(world, &[8192]).await;
+    pool.thin().set_sizes(ThinSizes {
+        least_slab_bytes: 16384 * MIB,
+        ..ThinSizes::default()
+    });
+    let v = pool
+        .volume_create(thin("v", 4096, 1, &["d0"]))
+        .await
+        .unwrap();
+    put(&v, 0..4, 1).await;
+    (pool, events, v)
+}
+
+#[test]
+fn a_write_gets_the_free_slots_of_a_slab_that_is_being_emptied() {
+    let world = SimWorld::seeded(5014);
+    world.run(async {
+        let (pool, _, v) = with_large_slab(&world).await;
+        let mib = pool.info().await.unwrap().free_bytes / MIB - 16;
+        pool.volume_create(request("rest", mib, 1, &[]))
+            .await
+            .unwrap();
+        // A slow job keeps the one that empties the slab in the queue.
+        world.add(8192 * MIB, 512);
+        add(&pool, &world, 1).await;
+        pool.jobs().set_limit(Some(1)).await.unwrap();
+        pool.volume_create(request("slow", 64, 1, &["d1"]))
+            .await
+            .unwrap();
+        world.add(128 * MIB, 512);
+        add(&pool, &world, 2).await;
+        put(&pool.volume("slow").unwrap(), 0..512, 1).await;
+        pool.jobs()
+            .add_mirror("slow", &names(&["d2"]), Some(CHUNK))
+            .await
+            .unwrap();
+        pool.thin().set_sizes(ThinSizes::default());
+        let is_sealed = || pool.thin().slabs().iter().any(|it| it.is_sealed);
+        until(&world, 60, "the slab is being emptied", is_sealed).await;
+        world.clock().sleep(Duration::from_secs(2)).await;
+        assert!(is_sealed());
+
+        put(&v, 4..8, 2).await;
+        assert!(pool.thin().shortages().is_empty());
+        assert_holds(&v, 0..4, 1).await;
+        assert_holds(&v, 4..8, 2).await;
+    });
+}
+
 #[test]
 fn a_large_slab_with_little_data_is_replaced_by_a_small_one() {
     for chunks in [0, 3] {
         let world = SimWorld::seeded(5012);
         world.run(async {
-            let (pool, _) = thin_pool(&world, &[8192]).await;
-            pool.thin().set_sizes(ThinSizes {
-                least_slab_bytes: 16384 * MIB,
-                ..ThinSizes::default()
-            });
-            let v = pool.volume_create(thin("v", 4096, 1, &[])).await.unwrap();
-            put(&v, 0..4, 1).await;
+            let (pool, _, v) = with_large_slab(&world).await;
             let sizes = || {
                 let slabs = pool
                     .volumes_and_stores()
@@ -376,13 +421,7 @@ fn a_large_slab_with_little_data_is_replaced_by_a_small_one() {
 fn a_large_slab_that_its_volumes_are_leaving_gets_no_job_of_its_own() {
     let world = SimWorld::seeded(5013);
     world.run(async {
-        let (pool, events) = thin_pool(&world, &[8192]).await;
-        pool.thin().set_sizes(ThinSizes {
-            least_slab_bytes: 16384 * MIB,
-            ..ThinSizes::default()
-        });
-        let v = pool.volume_create(thin("v", 4096, 1, &[])).await.unwrap();
-        put(&v, 0..4, 1).await;
+        let (pool, events, v) = with_large_slab(&world).await;
         let regroup = pool.change_settings(&v, |record| {
             record.thin.as_mut().unwrap().group = Uuid::from_u128(7);
             Ok(())

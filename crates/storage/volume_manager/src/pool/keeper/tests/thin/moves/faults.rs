@@ -341,7 +341,7 @@ fn a_conversion_that_meets_a_hung_write_says_so_and_can_be_repeated() {
             .unwrap_err()
             .to_string();
         assert!(
-            refused.contains("in flight do not end") && refused.ends_with("try again shortly"),
+            refused.contains("in flight do not end") && refused.contains("try again when"),
             "{refused}"
         );
         world.clock().sleep(ms(30_000)).await;
