@@ -16,11 +16,13 @@ pub(in crate::thin) struct Committed {
     pub(in crate::thin) snapshots: BTreeMap<Uuid, Point>,
 }
 
+/// The parent and the slabs of a branch.
+type Branch = (Option<Point>, BTreeSet<u16>);
+
 /// New values for some parts of a [`Committed`]. `None` removes a part.
 #[derive(Default)]
 pub(in crate::thin) struct Edit {
-    /// The parent and the slabs of each branch.
-    pub(in crate::thin) branches: BTreeMap<u32, Option<(Option<Point>, BTreeSet<u16>)>>,
+    pub(in crate::thin) branches: BTreeMap<u32, Option<Branch>>,
     pub(in crate::thin) written: BTreeMap<u32, Option<(Uuid, ThinRecord)>>,
     pub(in crate::thin) snapshots: BTreeMap<Uuid, Option<Point>>,
 }
