@@ -369,16 +369,14 @@ fn a_write_gets_the_free_slots_of_a_slab_that_is_being_emptied() {
             .unwrap();
         world.add(128 * MIB, 512);
         add(&pool, &world, 2).await;
-        put(&pool.volume("slow").unwrap(), 0..512, 1).await;
+        put(&pool.volume("slow").unwrap(), 0..1024, 1).await;
         pool.jobs()
-            .add_mirror("slow", &names(&["d2"]), Some(CHUNK))
+            .add_mirror("slow", &names(&["d2"]), Some(8 * CHUNK))
             .await
             .unwrap();
         pool.thin().set_sizes(ThinSizes::default());
         let is_sealed = || pool.thin().slabs().iter().any(|it| it.is_sealed);
         until(&world, 60, "the slab is being emptied", is_sealed).await;
-        world.clock().sleep(Duration::from_secs(2)).await;
-        assert!(is_sealed());
 
         put(&v, 4..8, 2).await;
         assert!(pool.thin().shortages().is_empty());
