@@ -1,7 +1,7 @@
 //! Sequences that chance would seldom produce, because any flush in between makes them harmless.
 //!
-//! The other guests rest meanwhile. The sequences consist of ordinary requests and commands, on volumes with whatever history they
-//! have, and the ordinary checks judge them.
+//! The other guests rest meanwhile. The sequences consist of ordinary requests and commands, on volumes with whatever history
+//! they have, and the ordinary checks judge them.
 
 use std::time::Duration;
 

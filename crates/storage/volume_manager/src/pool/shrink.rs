@@ -71,7 +71,8 @@ impl<D: BlockDevice> Pool<D> {
     /// volume's plexes.
     ///
     /// # Errors
-    /// [`PoolError`]. If a commit that fails has happened all the same, settling takes it back, now or when there is a quorum again.
+    /// [`PoolError`]. If a commit that fails has happened all the same, settling takes it back, now or when there is a quorum
+    /// again.
     pub(super) async fn commit_resized(
         &self,
         inner: &mut Inner<D>,

@@ -4,9 +4,9 @@
 //! one part changes nothing unless it has all its space, COMPARE AND WRITE and WRITE ATOMIC have one part, and EXTENDED COPY
 //! continues where it stopped.
 //!
-//! A waiting command keeps its tag in the guest, and a reservation command needs a tag too. So in a full pool, only a few commands
-//! of a guest that may have to fence keep waiting, and the others fail at once. A status that asks for a retry would not help,
-//! because Linux keeps the tag meanwhile. Other guests may fill their queues until a command has waited in vain.
+//! A waiting command keeps its tag in the guest, and a reservation command needs a tag too. So in a full pool, only a few
+//! commands of a guest that may have to fence keep waiting, and the others fail at once. A status that asks for a retry would not
+//! help, because Linux keeps the tag meanwhile. Other guests may fill their queues until a command has waited in vain.
 //!
 //! The answer is never SPACE ALLOCATION IN PROGRESS. Windows gives up after four tries, and QEMU reports an I/O error instead of
 //! pausing its guest.

@@ -260,7 +260,8 @@ impl<D: BlockDevice> Moves<'_, D> {
         };
         let _listed = job.leave_on_drop();
         self.convert_while_open(&volume, &job).await;
-        // The keeper starts the job again for a volume that was reopened. But a cancellation is only in memory, and would be lost.
+        // The keeper starts the job again for a volume that was reopened. But a cancellation is only in memory, and would be
+        // lost.
         while job.check() == Err(Stopped::Cancelled) && !self.pool.keeper.is_closing() {
             let now = self.pool.volume_with(volume.uuid());
             let Some(now) = now.filter(|it| step_of(&it.record(), id).is_some()) else {

@@ -146,8 +146,8 @@ impl<D: BlockDevice> Moves<'_, D> {
         }
     }
 
-    /// Refuses a `remove-copy` whose chunks do not all fit into `group` and its new slabs. An old slab is freed only with its last
-    /// chunk. Other relocations may wait for room, but this one is asked for in order to make some.
+    /// Refuses a `remove-copy` whose chunks do not all fit into `group` and its new slabs. An old slab is freed only with its
+    /// last chunk. Other relocations may wait for room, but this one is asked for in order to make some.
     pub(super) fn check_room_for_removal(
         self,
         inner: &Inner<D>,

@@ -60,7 +60,8 @@ impl<D: BlockDevice> Moves<'_, D> {
         Ok(())
     }
 
-    /// Ends a job that was cancelled, and starts the one that returns to `group`. If everything has moved, the job is done instead.
+    /// Ends a job that was cancelled, and starts the one that returns to `group`. If everything has moved, the job is done
+    /// instead.
     pub(super) async fn turn_back(self, job: &Job, group: Uuid) -> Result<(), PoolError> {
         self.cancel_own_moves(job.id()).await?;
         let mut inner = self.pool.settled().await?;
