@@ -96,6 +96,8 @@ async fn repair(life: &Life) {
         return;
     };
     trace!("{:?} disk {disk} works again", life.world.time());
+    // A fault that no operation has met yet would otherwise strike later, beside the failure of another disk.
+    life.world.clear_faults(disk);
     life.world.resume(disk);
     life.world.revive(disk);
     let obstacle = async || {
