@@ -125,6 +125,8 @@ fn fail_over(pool: &mut Pool, [small, large]: [Lun; 2]) -> Result<Failover> {
         session.read(large, block, 8, 512)?;
     }
     let resident_mib = resident_kib(pool.head().pid().context("the server runs")?)? as f64 / 1024.0;
+    // With a guest at its own address, the pool would not survive the loss of this server.
+    drop(session);
     pool.start_standby()?;
     pool.wait_until_well()?;
     Ok(Failover {
