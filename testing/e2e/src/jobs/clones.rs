@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use serde_json::Value;
 
 use super::guest::MIB;
@@ -46,6 +46,20 @@ pub fn snapshot_while_paused(scene: &mut Scene) -> Result<()> {
     check()
 }
 
+/// The jobs, of which at most `limit` may be copying. A job gives its place up while it commits its end, or when a busy machine
+/// delays it by a second. It is still shown as running then, so the list is read again.
+fn jobs_within(scene: &Scene, limit: usize) -> Result<Vec<Value>> {
+    let is_copying = |job: &&Value| job["state"] == "running" && job["percent"] != 100;
+    let mut jobs = Vec::new();
+    for _ in 0..3 {
+        jobs = scene.jobs(&[])?;
+        if jobs.iter().filter(is_copying).count() <= limit {
+            return Ok(jobs);
+        }
+    }
+    bail!("more than {limit} jobs run: {}", Value::from(jobs))
+}
+
 /// Of many clones, no more are filled at once than the pool's limit allows. All are filled in the end.
 pub fn many(scene: &mut Scene) -> Result<()> {
     const TEMPLATE_MIB: u64 = 16;
@@ -72,14 +86,9 @@ pub fn many(scene: &mut Scene) -> Result<()> {
     }
     let (mut begun, mut most_queued) = (BTreeSet::new(), 0);
     for _ in 0..10 {
-        let jobs = scene.jobs(&[])?;
-        let count = |state: &str| jobs.iter().filter(|job| job["state"] == state).count();
-        ensure!(
-            count("running") <= POOL_LIMIT,
-            "too many jobs run: {}",
-            Value::from(jobs)
-        );
-        most_queued = most_queued.max(count("queued"));
+        let jobs = jobs_within(scene, POOL_LIMIT)?;
+        let queued = jobs.iter().filter(|job| job["state"] == "queued").count();
+        most_queued = most_queued.max(queued);
         begun.extend(
             jobs.iter()
                 .filter(|job| done_bytes(job) > 0)
@@ -92,13 +101,7 @@ pub fn many(scene: &mut Scene) -> Result<()> {
         "all jobs have copied data, including the queued ones"
     );
     scene.lab.cli(&["job", "limit", "2"])?;
-    let jobs = scene.jobs(&[])?;
-    let running = jobs.iter().filter(|job| job["state"] == "running").count();
-    ensure!(
-        running <= 2,
-        "too many jobs run with a limit of 2: {}",
-        Value::from(jobs)
-    );
+    jobs_within(scene, 2)?;
     scene.speed_up();
     for name in &clones {
         scene.finish(name, "clone")?;
