@@ -82,9 +82,8 @@ impl SpaceOps {
     pub(super) fn start(self: &Arc<Self>) -> std::io::Result<()> {
         let pool = Arc::downgrade(&self.pool);
         self.target.watch_shortages(move |group| {
-            let shortages = pool.upgrade().map(|pool| pool.thin().shortages());
-            let of_group = shortages.and_then(|all| all.get(&group).copied());
-            of_group.is_some_and(|it| it.ended_ago.is_none())
+            pool.upgrade()
+                .is_some_and(|pool| pool.thin().is_short(group))
         });
         let this = Arc::clone(self);
         self.timer

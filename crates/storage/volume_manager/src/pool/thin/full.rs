@@ -37,6 +37,13 @@ pub(super) struct Waiting {
     last_loss: Option<Duration>,
 }
 
+impl Waiting {
+    /// How long ago they stopped waiting. `None` while they wait.
+    fn ended_ago(&self, now: Duration) -> Option<Duration> {
+        Some(now.saturating_sub(self.last_seen)).filter(|it| *it > STILL_WAITING)
+    }
+}
+
 /// The last time that writes to a group's volumes waited because the pool was full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shortage {
@@ -84,7 +91,7 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         let now = self.pool.clock.now();
         let shortage = |waiting: &Waiting| Shortage {
             lasted: waiting.last_seen.saturating_sub(waiting.since),
-            ended_ago: Some(now.saturating_sub(waiting.last_seen)).filter(|it| *it > STILL_WAITING),
+            ended_ago: waiting.ended_ago(now),
         };
         let memory = self.memory();
         memory
@@ -92,6 +99,13 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
             .iter()
             .map(|(group, it)| (*group, shortage(it)))
             .collect()
+    }
+
+    /// Whether writes of a group wait for room now. It does not take the pool's lock.
+    pub fn is_short(self, group: Uuid) -> bool {
+        let now = self.pool.clock.now();
+        let waiting = self.memory().shortages.get(&group).copied();
+        waiting.is_some_and(|it| it.ended_ago(now).is_none())
     }
 
     /// Whether slots may soon become free without any help.

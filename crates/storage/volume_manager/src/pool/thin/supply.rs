@@ -146,14 +146,9 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
             SlabState::Loaded => Some(used_bytes(it)),
             _ => None,
         });
-        let is_short = || {
-            let shortages = self.shortages();
-            shortages
-                .get(&slab.group)
-                .is_some_and(|it| it.ended_ago.is_none())
-        };
         let (sizes, data_bytes) = (self.sizes(), data_bytes.sum::<Option<u64>>());
-        data_bytes.is_some_and(|it| sizes.is_oversized(capacity_bytes(slab), it)) && !is_short()
+        data_bytes.is_some_and(|it| sizes.is_oversized(capacity_bytes(slab), it))
+            && !self.is_short(slab.group)
     }
 
     /// The slabs of a group that can take new chunks.
