@@ -364,8 +364,7 @@ pub(super) fn places(
             let users = users(config, *uuid);
             let users = match users.len() {
                 0 => "in use by no volume".to_owned(),
-                1..=8 => format!("in use by {}", users.join(", ")),
-                more => format!("in use by {} and {} more", users[..8].join(", "), more - 8),
+                _ => format!("in use by {}", some_of(&users)),
             };
             Some(format!(
                 "{} has {} of {} free ({users})",
@@ -405,6 +404,14 @@ pub(super) fn users(config: &Config, device: Uuid) -> Vec<String> {
     names.sort();
     names.extend(super::documents::documents_on(config, device));
     names
+}
+
+/// The first names of a list, for a message.
+pub(super) fn some_of(names: &[String]) -> String {
+    match names.split_at_checked(8) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ use crate::pool::jobs::JobError;
 use crate::pool::keeper::PoolEvent;
 use crate::pool::open::with_fault;
 use crate::pool::parts::ThinVolumes;
+use crate::pool::space::some_of;
 use crate::pool::{Inner, PoolError, SnapshotError};
 
 /// How long the I/O of a volume may take to end.
@@ -53,14 +54,6 @@ pub(super) fn why_unusable<D: BlockDevice>(slab: &Volume<D>) -> Option<String> {
         ),
         None => format!("{} is not available: {fault}", record.name),
     })
-}
-
-/// The first names of a list, for a message.
-fn some_of(names: &[String]) -> String {
-    match names.split_at_checked(8) {
-        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
-        _ => names.join(", "),
-    }
 }
 
 /// The thin volumes whose present data is in any of these slabs.
