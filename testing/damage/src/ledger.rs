@@ -1,5 +1,6 @@
 //! What is known about the damage of a history. It outlives crashes.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
@@ -7,6 +8,7 @@ use std::rc::Rc;
 use block::SECTOR_BYTES;
 use uuid::Uuid;
 
+use crate::Replacements;
 use crate::places::BLOCK;
 
 /// A block of a volume, a store or a slab. The address stays the same when its copies move.
@@ -69,6 +71,8 @@ pub struct Ledger {
     /// The blocks that have got data of guests.
     pub(crate) written: BTreeSet<Address>,
     pub(crate) has_refused: bool,
+    /// It is emptied whenever a wound is exposed.
+    pub(crate) replacements: OnceCell<Rc<Replacements>>,
 }
 
 impl Ledger {
@@ -115,8 +119,14 @@ impl Ledger {
             .map(|wound| &*wound.good)
     }
 
-    /// The sectors of all exposed wounds: what each has, and what it should have. Snapshots and clones may have inherited them.
-    pub fn exposed_sectors(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+    /// What exposed damage has replaced.
+    pub fn replacements(&self) -> &Replacements {
+        self.replacements
+            .get_or_init(|| Rc::new(Replacements::of(self.exposed_sectors())))
+    }
+
+    /// The sectors of all exposed wounds: what each has, and what it should have.
+    fn exposed_sectors(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.exposed()
             .filter(|wound| wound.cause != Cause::Mark)
             .flat_map(Wound::sectors)

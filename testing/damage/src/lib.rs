@@ -12,8 +12,10 @@
 mod auditor;
 mod ledger;
 mod places;
+mod replacements;
 mod scene;
 
 pub use auditor::{Auditor, Faults, PageFaults, Watching, forbid_verdicts};
 pub use ledger::Ledger;
+pub use replacements::Replacements;
 pub use scene::{Scene, Served};

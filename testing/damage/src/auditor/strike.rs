@@ -90,12 +90,15 @@ impl Auditor {
             is_exposed,
             is_in_snapshot_store: is_snapshot_store(&record),
         };
-        self.ledger
-            .borrow_mut()
+        let mut ledger = self.ledger.borrow_mut();
+        ledger
             .wounds
             .entry((record.uuid, at))
             .or_default()
             .push(wound);
+        if is_exposed {
+            ledger.replacements.take();
+        }
     }
 
     /// Notes a fault in a page of checksums, or in a dirty page.

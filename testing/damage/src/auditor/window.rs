@@ -88,7 +88,7 @@ impl Auditor {
 
     /// Exposes the wounds of a volume that are in the window, and that one of its copies has.
     pub(super) fn expose(&self, record: &VolumeRecord, is_in_window: impl Fn(u64) -> bool) {
-        let mut ledger = self.ledger.borrow_mut();
+        let ledger = &mut *self.ledger.borrow_mut();
         let blocks = ledger
             .wounds
             .range_mut((record.uuid, 0)..(record.uuid, u64::MAX));
@@ -102,6 +102,7 @@ impl Auditor {
                     self.was_damaged_within(spot, LONGEST_READ) || wound.is_in(&self.held(spot))
                 });
                 if wound.is_exposed {
+                    ledger.replacements.take();
                     self.scene.trace(format_args!(
                         "the damage at {at} of {} is exposed",
                         record.name

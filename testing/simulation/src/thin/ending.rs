@@ -8,7 +8,7 @@ use volume_manager::Volume;
 use super::check;
 use super::faults::{curable_weakness, weakness};
 use super::guests::{Change, Guest};
-use super::life::Life;
+use super::life::{Life, must};
 use super::operator::Operator;
 use super::plan::Plant;
 use crate::volumes::violation::violation;
@@ -67,6 +67,15 @@ pub async fn run(life: &Life) {
     each_volume(life, async |guest| {
         if !std::mem::take(&mut is_skipped) {
             guest.change(Change::Unmap, &guest.all_sectors()).await;
+            // A clone or a conversion copies 64 KiB at a time, and so may have stored chunks before the first used sector.
+            let unused_bytes = life.bytes_at(0) % (64 << 10);
+            if unused_bytes > 0 {
+                let start = life.bytes_at(0) - unused_bytes;
+                must(
+                    "an UNMAP",
+                    guest.volume.write_zeroes(start, unused_bytes, true).await,
+                );
+            }
         }
     })
     .await;

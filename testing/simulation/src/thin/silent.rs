@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use block::SECTOR_BYTES;
 use block::simulation::SimDevice;
-use bytes::Bytes;
 use damage::{Ledger, Scene, Served};
 use uuid::Uuid;
 use volume_manager::{Pool, VolumeRecord};
@@ -84,26 +83,15 @@ impl Scene for Stage {
     }
 }
 
-/// The writes that a sector which was read at this address may stand for, because exposed damage has replaced them. The reverse
-/// counts too: a read may find the intact copy after another read has found the damaged one.
+/// The writes that a sector which was read at this address may stand for, because exposed damage has replaced them.
 pub fn excuses(ledger: &Ledger, sector: &[u8], address: u64) -> Vec<Value> {
-    let mut reached = vec![Bytes::copy_from_slice(sector)];
-    let mut next = 0;
-    while let Some(from) = reached.get(next).cloned() {
-        next += 1;
-        for (bad, good) in ledger.exposed_sectors() {
-            let to = match () {
-                () if bad == from => good,
-                () if good == from && value_of(bad, address).is_ok() => bad,
-                () => continue,
-            };
-            if !reached.iter().any(|it| it == to) {
-                reached.push(Bytes::copy_from_slice(to));
-            }
-        }
-    }
-    reached[1..]
-        .iter()
+    let belongs =
+        |sector: &[u8]| content::may_be_at(sector, address) && value_of(sector, address).is_ok();
+    let others = ledger
+        .replacements()
+        .alternatives(sector, belongs)
+        .into_iter();
+    others
         .filter_map(|sector| value_of(sector, address).ok())
         .collect()
 }

@@ -53,6 +53,11 @@ pub fn is_tagged(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC)
 }
 
+/// A quick test that every sector passes which is zero, or which a client has written to this sector of a volume.
+pub fn may_be_at(bytes: &[u8], sector: u64) -> bool {
+    !is_tagged(bytes) || bytes[16..24] == sector.to_le_bytes()
+}
+
 /// Reads a sector of 512 bytes.
 pub fn decode(bytes: &[u8]) -> Sector {
     if bytes[..8] == [0; 8] {

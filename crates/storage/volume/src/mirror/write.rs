@@ -270,7 +270,7 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    /// Writes a locked range. With a `table`, it has only whole blocks.
+    /// Writes a locked range. With a `table`, it has only whole blocks, or lies within one block.
     pub(super) async fn write_blocks(
         &self,
         layout: &Layout<D>,

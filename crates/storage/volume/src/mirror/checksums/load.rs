@@ -71,6 +71,7 @@ impl<D: BlockDevice> Mirror<D> {
 
     /// A leaf without its changes.
     pub(super) async fn leaf(&self, table: &Table, leaf: u64) -> Result<Leaf, VolumeError> {
+        let mut is_first_read = true;
         loop {
             let writes = {
                 let state = table.lock();
@@ -94,6 +95,10 @@ impl<D: BlockDevice> Mirror<D> {
                 read => read?,
             };
             table.memory.pages_read.fetch_add(1, Relaxed);
+            // It may have been damaged on its way.
+            if !lost.is_empty() && std::mem::take(&mut is_first_read) {
+                continue;
+            }
             let page = Arc::new(page);
             if !is_current {
                 let mut state = table.lock();

@@ -34,15 +34,19 @@ impl Change {
 }
 
 impl Table {
-    /// Notes the end of a write of whole blocks, with its [`Change::sums`]. After a failure their content is unknown.
+    /// Notes the end of a write, with its [`Change::sums`]. Its blocks have no checksums after a failure, or if it has changed
+    /// only a part of a block.
     pub(in crate::mirror) fn note_write(
         &self,
         range: &Range<u64>,
         sums: Option<Sums>,
         has_failed: bool,
     ) {
+        let whole = whole_blocks(range.start, range.end - range.start);
         match sums {
-            _ if has_failed => self.fill(range, Sum::MISSING, Store::WithRegion),
+            _ if has_failed || whole != *range => {
+                self.fill(&whole, Sum::MISSING, Store::WithRegion)
+            }
             Some(sums) => self.set(range.start, &sums, Store::WithRegion),
             None => self.fill(range, Sum::ZEROES, Store::WithRegion),
         }
@@ -127,10 +131,11 @@ impl<D: BlockDevice> Mirror<D> {
                 && self.sums(table, &whole_blocks(edge.start, 1)).await?[0] == Sum::MISSING
             {
                 // Nothing says which copy has the rest of the block intact. So each keeps its own, for a verification to compare.
+                // The table notes the write all the same, because a stored checksum may have been unreadable only this time.
                 let part = |bytes: &Range<u64>| {
                     change.part(bytes.start - range.start, bytes.end - bytes.start)
                 };
-                self.write_blocks(layout, tracker, None, edge.clone(), part(&edge))
+                self.write_blocks(layout, tracker, Some(table), edge.clone(), part(&edge))
                     .await?;
                 return boxed(self.write_locked(layout, tracker, rest.clone(), part(&rest))).await;
             }

@@ -262,3 +262,25 @@ fn one_damaged_read_does_not_become_the_checksum_of_a_good_block() {
         assert!(try_read(&volume, AT, MIB as usize).await.is_ok());
     });
 }
+
+#[test]
+fn a_checksum_that_was_unreadable_during_a_partial_write_does_not_come_back() {
+    for failed_reads in [1, 2] {
+        let lab = written(1);
+        lab.world.run(async {
+            let (_devices, volume) = lab.volume(false).await;
+            let fault = Fault::new(Effect::Error)
+                .on(Operations::READS)
+                .range(page(3));
+            lab.world.inject(0, fault.times(failed_reads));
+            fill(&volume, AT, 512, 2).await;
+            assert_eq!(
+                findings(&lab).is_empty(),
+                failed_reads == 1,
+                "one failed read loses nothing"
+            );
+            lab.reports.checksum_memory.empty_cache();
+            assert_eq!(read(&volume, AT, 1024).await, [[2; 512], [1; 512]].concat());
+        });
+    }
+}
