@@ -393,17 +393,22 @@ impl<D: BlockDevice> Mirror<D> {
         let length_bytes = end - range.start;
         let plexes = layout.readable(first);
         let index = plexes.trailing_zeros() as usize;
+        // This answer is always safe.
+        let allocated = Allocation {
+            allocated: true,
+            length_bytes,
+        };
         if tracker.unsettled.get(first) || index >= layout.plexes.len() {
-            // The plexes may differ, and "allocated" is always a safe answer.
-            return Ok(Allocation {
-                allocated: true,
-                length_bytes,
-            });
+            // The plexes may differ.
+            return Ok(allocated);
         }
         let area = Area::Public {
             plex: layout.plexes[index].position,
         };
-        let answer = layout.allocation(area, range.start, length_bytes).await?;
+        // The read or write that follows deals with a failing device, and has the other plexes.
+        let Ok(answer) = layout.allocation(area, range.start, length_bytes).await else {
+            return Ok(allocated);
+        };
         match layout.active_checksums().filter(|_| !answer.allocated) {
             Some(table) => boxed(self.verify_hole(table, range.start, answer.length_bytes)).await,
             None => Ok(answer),
