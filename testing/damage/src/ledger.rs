@@ -105,6 +105,15 @@ impl Ledger {
         self.exposed().any(|wound| wound.is_in_snapshot_store)
     }
 
+    /// Whether a volume has exposed damage.
+    pub fn has_exposed(&self, volume: Uuid) -> bool {
+        let mut wounds = self
+            .wounds
+            .range((volume, 0)..(volume, u64::MAX))
+            .flat_map(|(_, wounds)| wounds);
+        wounds.any(|wound| wound.is_exposed)
+    }
+
     /// Whether a sector has the text of a marked block, and such a block has lost its checksum.
     pub fn is_exposed_mark(&self, sector: &[u8]) -> bool {
         is_mark(sector) && self.exposed().any(|wound| wound.cause == Cause::Mark)

@@ -10,6 +10,7 @@ use std::time::Duration;
 use block::SECTOR_BYTES;
 use block::simulation::{SimDevice, SimWorld};
 use damage::{Auditor, Ledger};
+use volume_manager::config::SnapshotState;
 use volume_manager::{DeviceSource, Pool, Volume};
 
 use super::plan::{Hardship, Plan};
@@ -213,8 +214,20 @@ impl Life {
     }
 
     /// Whether a snapshot store may have damage that only its own checksums notice. It then gives a snapshot up.
+    ///
+    /// The same follows if a crash has torn a saved chunk, and exposed damage has changed that chunk in the volume.
     pub fn may_lose_snapshots(&self) -> bool {
-        self.auditor.ledger().has_exposed_snapshot_store()
+        let ledger = self.auditor.ledger();
+        let has_torn_chunk = |volume: &Arc<Volume<SimDevice>>| {
+            let is_recorded = volume
+                .record()
+                .snapshots
+                .iter()
+                .any(|it| it.state == SnapshotState::Damaged);
+            (is_recorded || volume.snapshots().look(|state| !state.damaged.is_empty()))
+                && ledger.has_exposed(volume.uuid())
+        };
+        ledger.has_exposed_snapshot_store() || self.pool.volumes().iter().any(has_torn_chunk)
     }
 
     /// Whether the volume is a clone that reads through to a snapshot which may be lost.
