@@ -70,11 +70,14 @@ impl Drop for Client {
 pub fn bind(target: &Ringfence, processors: usize) -> Result<()> {
     let pid = target.pid().context("the target runs")?;
     let list = format!("{TARGETS}-{}", TARGETS + processors - 1);
-    run_command(&mut command(
-        "taskset",
-        ["-a", "-p", "-c", &list, &pid.to_string()],
-    ))
-    .map(drop)
+    let bind = || {
+        run_command(&mut command(
+            "taskset",
+            ["-a", "-p", "-c", &list, &pid.to_string()],
+        ))
+    };
+    // It fails if one of the threads ends meanwhile.
+    bind().or_else(|_| bind()).map(drop)
 }
 
 /// ringfence on so many processors from the targets' on, with one volume on one device.
