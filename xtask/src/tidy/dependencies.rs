@@ -40,6 +40,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("pool_config", "block iscsi_name page_store pool_device pool_model"),
     ("pool_device", "block figures pool_model"),
     ("private_region", "block page_store pool_config pool_device reservation"),
+    ("replication", "block fencing iscsi_name pool_device reservation volume_manager"),
     ("volume", "block buffers job_engine page_store pool_config pool_device private_region thin_table"),
     ("volume_manager", "block figures iscsi_name job_engine page_store pool_config pool_device pool_model private_region \
         reservation thin_table volume"),
@@ -54,7 +55,7 @@ const ALLOWED: &[(&str, &str)] = &[
     // service
     ("credentials", "api heads host iscsi monitoring"),
     ("daemon", "api block client credentials daemon_process disks event_log fencing heads host iscsi iscsi_name portals links \
-        logical_unit machines monitoring reactor receipts reservation server stonith tenants tls volume_manager"),
+        logical_unit machines monitoring reactor receipts replication reservation server sites stonith tenants tls volume_manager"),
     ("daemon_process", "api host reactor"),
     ("disks", "api block daemon_process host iscsi_disk iscsi_name links rbd_disk reactor scsi scsi_client volume_manager"),
     ("heads", "api disks fencing host iscsi_name links reactor stonith volume_manager"),
@@ -62,6 +63,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("links", "api block host reactor"),
     ("machines", "api daemon_process disks event_log heads host links volume_manager"),
     ("receipts", "api host"),
+    ("sites", "api host links replication"),
     ("stonith", "host"),
     ("tenants", "api credentials disks event_log host logical_unit monitoring portals reactor volume_manager"),
     // programs

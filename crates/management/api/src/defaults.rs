@@ -24,5 +24,8 @@ pub const DEFAULT_HTTP_PORT: u16 = 3263;
 /// The port of the links between servers, where none is named.
 pub const DEFAULT_LINK_PORT: u16 = 3264;
 
+/// The TCP port on which a pool receives replicas from other sites.
+pub const DEFAULT_SITE_PORT: u16 = 3265;
+
 /// The folder of the state directory with the event logs of tenants.
 pub const TENANT_LOGS: &str = "tenants";

@@ -9,7 +9,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 7] = [
         "Disks and volumes",
         &["pool", "device", "volume", "snapshot", "job"],
     ),
-    ("Servers", &["server"]),
+    ("Servers and sites", &["server", "site", "replica"]),
     (
         "Guests and their access",
         &["grant", "grants", "revoke", "alias", "session", "chap"],

@@ -27,9 +27,11 @@ pub mod pool;
 mod program;
 pub mod progress;
 mod reconnect;
+pub mod replica;
 pub mod server;
 mod server_table;
 pub mod session;
+pub mod site;
 pub mod snapshot;
 pub mod status;
 pub mod tenant;
@@ -199,6 +201,12 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
     /// Take snapshots, send them to image files, and roll volumes back
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
+    /// Pair this pool with pools at other sites
+    #[command(subcommand)]
+    Site(site::SiteCommand),
+    /// Replicate volumes to another site, and switch between the sites
+    #[command(subcommand)]
+    Replica(replica::ReplicaCommand),
     /// Manage long-running jobs, such as migrations and new copies
     #[command(subcommand)]
     Job(job::JobCommand),
@@ -423,6 +431,8 @@ fn carry_out(context: &Context, command: Command) -> Result<(), Failure> {
         Command::Device(command) => device::run(context, command),
         Command::Volume(command) => volume::run(context, command),
         Command::Snapshot(command) => snapshot::run(context, command),
+        Command::Site(command) => site::run(context, command),
+        Command::Replica(command) => replica::run(context, command),
         Command::Job(command) => job::run(context, command),
         Command::Domain(command) => domain::run(context, command),
         Command::Fence(args) => domain::race::fence(context, args),

@@ -126,11 +126,12 @@ fn serve(
         Waited::Serves {
             pool,
             before,
+            is_takeover,
             listeners,
         } => {
             let assembled = assemble::all(&machine, files, pool, before, signals.sender());
-            let running =
-                assembled.and_then(|assembled| Running::open(&machine, assembled, listeners));
+            let running = assembled
+                .and_then(|assembled| Running::open(&machine, assembled, listeners, is_takeover));
             running.inspect_err(alert)?.until_ordered(signals)?
         }
     };

@@ -36,11 +36,15 @@ impl<'a> Running<'a> {
         machine: &'a Machine,
         assembled: Assembled,
         listeners: Option<Box<Listeners>>,
+        is_takeover: bool,
     ) -> Result<Self, Failure> {
         let Assembled {
             operations,
             listening,
         } = assembled;
+        if !is_takeover {
+            operations.replicas.ask_before_serving();
+        }
         operations.start_chores().map_err(|error| {
             Failure::failed(format!(
                 "cannot start a thread for background tasks: {error}"

@@ -124,6 +124,16 @@ impl Serving {
         self.run(move |serving| async move { serving.follow(&volume).await })
     }
 
+    /// The same for many volumes, on one way to the reactor.
+    pub fn bring_all_in_line(self: &Arc<Self>, volumes: Vec<Volume>) -> Result<(), Failure> {
+        self.run(move |serving| async move {
+            for volume in &volumes {
+                serving.follow(volume).await?;
+            }
+            Ok(())
+        })
+    }
+
     /// Serves all volumes of a pool that has just been opened. In one go: a way to the reactor and back for each of thousands
     /// takes seconds.
     pub fn serve_all(self: &Arc<Self>) -> Result<(), Failure> {
@@ -186,6 +196,9 @@ impl Serving {
         let reason = match done {
             Done::Told => return,
             Done::Served => volume.fault(),
+            Done::Withdrawn if volume.record().replica.is_some() => {
+                Some("it is a replica".to_owned())
+            }
             Done::Withdrawn => Some("it was deleted".to_owned()),
         };
         self.audit.log().record(match reason {
@@ -205,12 +218,18 @@ impl Serving {
 
     /// What the pool has under a LUN, if that is what the target serves there.
     fn placed(&self, lun: u16) -> Option<Volume> {
-        let now = self.pool.volume_at(lun);
-        now.filter(|now| self.serves(now))
+        self.to_serve(lun).filter(|now| self.serves(now))
+    }
+
+    /// What the pool has under a LUN, unless it is a replica. A guest would take that for a second path to the other site's disk.
+    fn to_serve(&self, lun: u16) -> Option<Volume> {
+        self.pool
+            .volume_at(lun)
+            .filter(|it| it.record().replica.is_none())
     }
 
     fn is_in_line(&self, lun: u16) -> bool {
-        match (self.pool.volume_at(lun), self.target.logical_unit(lun)) {
+        match (self.to_serve(lun), self.target.logical_unit(lun)) {
             (None, None) => true,
             (Some(now), Some(unit)) => {
                 self.serves(&now) && unit.is_current() && self.domains.are_followed(&now)
@@ -259,10 +278,17 @@ impl Serving {
         let was_served = self.target.logical_unit(lun).is_some();
         self.withdraw(lun).await?;
         let now = self.pool.volume_at(lun);
-        let Some(now) = now.filter(|now| now.uuid() == uuid && !now.is_store()) else {
+        let now = now.filter(|now| now.uuid() == uuid && !now.is_store());
+        let is_replica = now
+            .as_ref()
+            .is_some_and(|now| now.record().replica.is_some());
+        let Some(now) = now.filter(|_| !is_replica) else {
             self.target.forget_withdrawn(lun);
-            // Nobody can use it: there is nothing to wait for.
-            let _ = self.target.forget_policy(uuid).await;
+            // A replica that is about to be served has its fences already.
+            if !is_replica {
+                // Nobody can use it: there is nothing to wait for.
+                let _ = self.target.forget_policy(uuid).await;
+            }
             return Ok(if was_served {
                 Done::Withdrawn
             } else {

@@ -31,6 +31,8 @@ pub enum Task {
     Space,
     /// Takes scheduled snapshots.
     Schedules,
+    /// Starts the transfers to other sites, and keeps their port open.
+    Replicas,
     /// Starts and resumes verifications, and records their results.
     Verification,
     /// Samples the counters for the history.

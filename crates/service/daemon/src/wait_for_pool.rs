@@ -29,6 +29,8 @@ pub enum Waited {
         pool: Arc<Pool<Disk>>,
         /// The head that had it before.
         before: Option<KnownHead>,
+        /// Another server was at work while this one stood by.
+        is_takeover: bool,
         /// What was opened for operators while it stood by.
         listeners: Option<Box<Listeners>>,
     },
@@ -52,6 +54,7 @@ impl Machine<'_> {
                     Unlocked::Opened(pool, listeners) => Waited::Serves {
                         pool,
                         before: None,
+                        is_takeover: false,
                         listeners: listeners.map(Box::new),
                     },
                     Unlocked::Ordered(listeners, order) => Waited::Ended(ended(listeners, order)),
@@ -73,7 +76,7 @@ impl Machine<'_> {
         let listeners = self.open_listeners(Arc::clone(&handler) as Arc<_>)?;
         self.say_that_it_stands_by()?;
         Ok(match standby.wait(signals)? {
-            Turn::Serves(pool, before) => {
+            Turn::Serves(pool, before, is_takeover) => {
                 // The standby has recorded the devices that were added meanwhile.
                 files.devices = DeviceList::load(self.state)?;
                 if before.is_some() {
@@ -83,6 +86,7 @@ impl Machine<'_> {
                 Waited::Serves {
                     pool,
                     before,
+                    is_takeover,
                     listeners: Some(Box::new(listeners)),
                 }
             }

@@ -30,16 +30,20 @@ pub(crate) const NAME: &str = "link.pem";
 pub struct Fingerprint(pub String);
 
 impl Fingerprint {
-    pub(crate) fn of(certificate: &CertificateDer<'_>) -> Self {
+    /// That of a certificate.
+    pub fn of(certificate: &CertificateDer<'_>) -> Self {
         Self(hexadecimal(&Sha256::digest(certificate)))
     }
 }
 
 /// What this machine shows to the others.
-pub(crate) struct Identity {
-    pub(crate) fingerprint: Fingerprint,
-    pub(crate) server: Arc<ServerConfig>,
-    pub(crate) client: Arc<ClientConfig>,
+pub struct Identity {
+    /// What the others compare.
+    pub fingerprint: Fingerprint,
+    /// The settings for the connections that it accepts.
+    pub server: Arc<ServerConfig>,
+    /// The settings for the connections that it opens.
+    pub client: Arc<ClientConfig>,
 }
 
 impl Identity {
@@ -50,7 +54,9 @@ impl Identity {
             Err(error) if error.kind() == io::ErrorKind::NotFound && create => generate(&path),
             read => read,
         };
-        let identity = pem.map_err(Into::into).and_then(|pem| Self::from_pem(&pem));
+        let identity = pem
+            .map_err(Into::into)
+            .and_then(|pem| Self::from_pem(&pem, Version::offered()));
         identity.map_err(|error| {
             Failure::failed(format!("{} cannot be used: {error}", path.display())).advise(
                 "it is the key by which the other servers know this one; restore it, or replace this one as \
@@ -59,7 +65,23 @@ impl Identity {
         })
     }
 
-    fn from_pem(pem: &[u8]) -> Result<Self, Box<dyn std::error::Error>> {
+    /// A new key and its certificate, in PEM.
+    ///
+    /// # Errors
+    /// The kernel gives no random numbers.
+    pub fn new_pem() -> io::Result<String> {
+        let made = self_signed().map_err(io::Error::other)?;
+        Ok(made.cert.pem() + &made.signing_key.serialize_pem())
+    }
+
+    /// The identity in `pem`. It offers these `protocols` in the handshake.
+    ///
+    /// # Errors
+    /// `pem` lacks a certificate or its key.
+    pub fn from_pem(
+        pem: &[u8],
+        protocols: Vec<Vec<u8>>,
+    ) -> Result<Self, Box<dyn std::error::Error>> {
         let (certificate, key) = (
             CertificateDer::from_pem_slice(pem)?,
             PrivateKeyDer::from_pem_slice(pem)?,
@@ -71,13 +93,13 @@ impl Identity {
             .with_client_cert_verifier(Arc::clone(&verifier) as Arc<_>)
             .with_single_cert(vec![certificate.clone()], key.clone_key())?;
         server.send_tls13_tickets = 0;
-        server.alpn_protocols = Version::offered();
+        server.alpn_protocols.clone_from(&protocols);
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(verifier)
             .with_client_auth_cert(vec![certificate.clone()], key)?;
-        client.alpn_protocols = Version::offered();
+        client.alpn_protocols = protocols;
         Ok(Self {
             fingerprint: Fingerprint::of(&certificate),
             server: Arc::new(server),
@@ -91,8 +113,7 @@ pub(crate) fn self_signed() -> Result<rcgen::CertifiedKey<rcgen::KeyPair>, rcgen
 }
 
 fn generate(path: &Path) -> io::Result<Vec<u8>> {
-    let made = self_signed().map_err(io::Error::other)?;
-    let pem = made.cert.pem() + &made.signing_key.serialize_pem();
+    let pem = Identity::new_pem()?;
     state_file::replace(path, pem.as_bytes())?;
     Ok(pem.into_bytes())
 }

@@ -5,12 +5,11 @@ use std::path::Path;
 use std::str::FromStr;
 
 use api::failure::{Code, Failure};
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use host::random_bytes::{hexadecimal, random_bytes};
 use host::state_file::StateFile;
 use jiff::{SignedDuration, Timestamp};
 use links::Fingerprint;
+use links::pasted_code::{self, from_hexadecimal};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -23,7 +22,6 @@ pub const VALID_MAX_SECONDS: u64 = 24 * 3600;
 const MOST_OPEN: usize = 16;
 /// The most links of a machine.
 pub const MOST_LINKS: usize = 8;
-const CHECK_BYTES: usize = 3;
 
 /// What the line says.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,11 +36,6 @@ pub struct Invitation {
     pub links: Vec<SocketAddr>,
 }
 
-fn from_hexadecimal(text: &str) -> impl Iterator<Item = u8> {
-    let pairs = text.as_bytes().chunks(2);
-    pairs.filter_map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok())
-}
-
 impl std::fmt::Display for Invitation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut bytes = vec![u8::from(self.is_witness)];
@@ -54,9 +47,7 @@ impl std::fmt::Display for Invitation {
             }
             bytes.extend(link.port().to_be_bytes());
         }
-        let check = Sha256::digest(&bytes);
-        bytes.extend(&check[..CHECK_BYTES]);
-        write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+        f.write_str(&pasted_code::encode(PREFIX, bytes))
     }
 }
 
@@ -65,13 +56,7 @@ impl FromStr for Invitation {
 
     /// It may be broken over lines, be quoted, or come with the rest of the command.
     fn from_str(text: &str) -> Result<Self, Failure> {
-        let encoded = text.split_once(PREFIX).map(|(_, rest)| {
-            let letters = rest
-                .chars()
-                .filter(|c| !c.is_whitespace() && !"'\"\\\u{feff}".contains(*c));
-            letters.collect::<String>()
-        });
-        let bytes = encoded.and_then(|encoded| URL_SAFE_NO_PAD.decode(encoded).ok());
+        let bytes = pasted_code::decode(PREFIX, text);
         bytes.as_deref().and_then(decode).ok_or_else(|| {
             Failure::usage("the invitation is incomplete or mistyped")
                 .advise(format!("paste the whole line that 'ringfence server invite' printed; the invitation begins with {PREFIX}"))
@@ -80,10 +65,6 @@ impl FromStr for Invitation {
 }
 
 fn decode(bytes: &[u8]) -> Option<Invitation> {
-    let (bytes, check) = bytes.split_last_chunk::<CHECK_BYTES>()?;
-    if !Sha256::digest(bytes).starts_with(check) {
-        return None;
-    }
     let (&[role], rest) = bytes.split_first_chunk()?;
     let (fingerprint, rest) = rest.split_first_chunk::<32>()?;
     let (secret, mut rest) = rest.split_first_chunk::<16>()?;

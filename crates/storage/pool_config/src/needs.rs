@@ -73,8 +73,11 @@ pub(super) const THIN: &str = "thin";
 /// Only encrypted devices may be added. A reader that ignored this would put data on a plain one.
 const REQUIRED_ENCRYPTION: &str = "required-encryption";
 
+/// The pool has another site, or the volume is a replica. A reader that ignored this would serve a disk that the other site serves.
+const REPLICAS: &str = "replicas";
 /// All names that are known.
-const KNOWN: [&str; 21] = [
+const KNOWN: [&str; 22] = [
+    REPLICAS,
     BLOCK_CHECKSUMS,
     THIN,
     ZEROING,
@@ -167,6 +170,9 @@ impl VolumeRecord {
         }
         if !self.limits.is_empty() {
             needs.push(LIMITS);
+        }
+        if self.replica.is_some() || self.known_as.is_some() {
+            needs.push(REPLICAS);
         }
         if self.padding_bytes > 0 {
             needs.push(EXACT_SIZES);

@@ -7,6 +7,7 @@ pub(crate) mod hidden;
 pub(crate) mod moves;
 pub(crate) mod numbered_stores;
 pub(crate) mod pool;
+pub(crate) mod replica;
 pub(crate) mod resume;
 pub(crate) mod snapshot;
 pub(crate) mod tenant;
@@ -430,6 +431,12 @@ pub struct VolumeRecord {
     /// Set if its data is in slabs, and not in its plexes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub thin: Option<thin::ThinRecord>,
+    /// Set while another site serves it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica: Option<replica::ReplicaRecord>,
+    /// The UUID of the other site's volume, if this one was adopted as its replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub known_as: Option<Uuid>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

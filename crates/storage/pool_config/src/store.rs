@@ -286,9 +286,10 @@ impl<D: BlockDevice> ConfigStore<D> {
         self.store.used_pages().last().map_or(0, |last| last + 1)
     }
 
-    /// Whether records take at least this share of the room.
-    pub fn is_filled_to(&self, percent: usize) -> bool {
-        self.store.used_pages().count() >= self.room_pages() as usize * percent / 100
+    /// Whether the records and `more_bytes` take at least this share of the room.
+    pub fn is_filled_to(&self, percent: usize, more_bytes: usize) -> bool {
+        self.store.used_pages().count() + more_bytes.div_ceil(page_store::PAGE_BYTES as usize)
+            >= self.room_pages() as usize * percent / 100
     }
 
     /// Whether the configuration must be reopened before the next commit.

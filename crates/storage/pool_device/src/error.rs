@@ -81,6 +81,12 @@ pub enum VolumeError {
         /// The volume.
         volume: String,
     },
+    /// Another site serves it.
+    #[error("volume {volume} is a replica")]
+    Replica {
+        /// The volume.
+        volume: String,
+    },
     /// Its data is not served until an image has fully arrived.
     #[error("volume {volume} is being filled from an image")]
     Incomplete {

@@ -41,9 +41,14 @@ impl<D: BlockDevice> Volume<D> {
         Ok(ClosedData(Arc::clone(self)))
     }
 
-    /// Whether its data is closed to guests, because it is being rolled back to a snapshot or filled from an image.
+    /// Whether its data is closed to guests, because it is a replica, or is being rolled back or filled from an image.
     pub fn is_restoring(&self) -> bool {
         self.stack.is_closed()
+    }
+
+    /// Whether a rollback or a transfer may have been promised the free space of its snapshot store.
+    pub fn needs_its_store(&self) -> bool {
+        self.stack.is_closed_for_change()
     }
 
     /// The transfer that writes an image to it.

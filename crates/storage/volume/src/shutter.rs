@@ -1,5 +1,5 @@
-//! The top layer, which keeps guests away from data that is being replaced by a rollback or a transfer. Those two write to the
-//! layer below it.
+//! The top layer, which keeps guests away from data that is being replaced by a rollback, a transfer or another site. Those
+//! write to the layer below it.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -25,8 +25,16 @@ pub struct Shutter<L> {
 struct Reasons {
     /// The record says that the volume is being rolled back, or is filled from an image.
     is_recorded: bool,
+    /// The record says that another site serves the volume.
+    is_replica: bool,
     /// How many commands keep it closed while they check who is logged in, and prepare their change.
     commands: usize,
+}
+
+impl Reasons {
+    fn is_for_change(&self) -> bool {
+        self.is_recorded || self.commands > 0
+    }
 }
 
 impl<L> Shutter<L> {
@@ -45,7 +53,8 @@ impl<L> Shutter<L> {
     /// Takes over what a committed record says.
     pub(crate) fn follow(&self, record: &VolumeRecord) {
         self.change(|reasons| {
-            reasons.is_recorded = record.restoring.is_some() || record.incomplete
+            reasons.is_recorded = record.restoring.is_some() || record.incomplete;
+            reasons.is_replica = record.replica.is_some();
         });
     }
 
@@ -62,7 +71,12 @@ impl<L> Shutter<L> {
         let mut reasons = self.reasons.lock();
         change(&mut reasons);
         self.is_closed
-            .store(reasons.is_recorded || reasons.commands > 0, SeqCst);
+            .store(reasons.is_for_change() || reasons.is_replica, SeqCst);
+    }
+
+    /// Whether it is closed for a rollback, a transfer or a command, and not only because the volume is a replica.
+    pub(crate) fn is_closed_for_change(&self) -> bool {
+        self.is_closed() && self.reasons.lock().is_for_change()
     }
 
     /// Whether it refuses reads and writes.
@@ -81,9 +95,10 @@ impl<L> Condition for Shutter<L> {
             return Ok(());
         }
         let volume = self.context.name();
-        Err(match self.context.record().incomplete {
-            true => VolumeError::Incomplete { volume },
-            false => VolumeError::RollingBack { volume },
+        Err(match &*self.context.record() {
+            record if record.replica.is_some() => VolumeError::Replica { volume },
+            record if record.incomplete => VolumeError::Incomplete { volume },
+            _ => VolumeError::RollingBack { volume },
         })
     }
 

@@ -10,7 +10,8 @@ use syn::{Attribute, Expr, ExprLit, Item, Lit, Meta, Token};
 const CRATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// The files with the enums that an entry of the log is one of.
-const DEFINITIONS: [&str; 12] = [
+const DEFINITIONS: [&str; 13] = [
+    "management/api/src/events/replica.rs",
     "management/api/src/events/checksums.rs",
     "management/api/src/events/repair.rs",
     "management/api/src/events/space.rs",

@@ -26,6 +26,7 @@ impl Event {
                     | Self::Space(_)
                     | Self::Checksums(_)
                     | Self::Encryption(_)
+                    | Self::Replica(_)
             );
         };
         match told.event {

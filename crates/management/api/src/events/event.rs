@@ -589,6 +589,9 @@ pub enum Event {
     /// Events of encryption at rest.
     #[serde(untagged)]
     Encryption(super::encryption::EncryptionEvent),
+    /// Events of other sites and of replica groups.
+    #[serde(untagged)]
+    Replica(super::replica::ReplicaEvent),
     /// Events of servers that share the pool.
     #[serde(untagged)]
     Head(HeadEvent),

@@ -14,6 +14,7 @@ mod every_kind;
 pub mod filter;
 pub mod head;
 pub mod repair;
+pub mod replica;
 pub mod schedule;
 pub mod service;
 pub mod space;

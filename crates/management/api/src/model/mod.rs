@@ -19,6 +19,7 @@ mod overview;
 mod pool;
 mod registrants;
 mod repair;
+mod replica;
 mod schedule;
 mod server;
 mod setting;
@@ -60,6 +61,10 @@ pub use pool::{MissingDevice, Pool, PoolRecovery, PoolState, Restore};
 pub use pool_model::check;
 pub use registrants::Registrants;
 pub use repair::{Repair, RepairMode, VolumeRepair, VolumeRepairState, repair_after};
+pub use replica::{
+    Lack, LackLevel, PromotedSite, Promotion, RecoveryPoint, Rejoined, ReplicaGroup, ReplicaRole,
+    Site, SiteInvitation, Sites, SuspendedGrant, replica_keep, replica_period, replica_rate,
+};
 pub use schedule::{At, Calendar, NewSchedule, Schedule, schedule_period, verify_period};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -126,6 +126,9 @@ pub struct Volume {
     /// Its data is not served, because an image is being written to it. Omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub receiving: bool,
+    /// Set if it is a replica, which no guest sees: the site that may write to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica_of: Option<String>,
     /// Its checksums. Omitted if they are off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<super::VolumeChecksums>,

@@ -72,6 +72,18 @@ answers! {
     Tenant(crate::model::Tenant),
     /// Tenants by name.
     Tenants(Vec<crate::model::Tenant>),
+    /// The other sites.
+    Sites(crate::model::Sites),
+    /// An invitation for another site.
+    SiteInvitation(crate::model::SiteInvitation),
+    /// One replica group.
+    ReplicaGroup(crate::model::ReplicaGroup),
+    /// Replica groups by name.
+    ReplicaGroups(Vec<crate::model::ReplicaGroup>),
+    /// What a promotion has done.
+    Promotion(crate::model::Promotion),
+    /// What a site has kept when it rejoined.
+    Rejoined(crate::model::Rejoined),
     /// One device.
     Device(Device),
     /// Devices by name.

@@ -96,6 +96,12 @@ pub struct Backup {
     /// The schedules of snapshots, by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub schedules: Vec<NewSchedule>,
+    /// The other sites. A restore only says how to pair with them again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sites: Vec<BackupSite>,
+    /// The groups that this site sends. A restore only says how to create them again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replicas: Vec<super::commands::ReplicaCreate>,
     /// The aliases of initiators, by initiator.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<crate::model::Alias>,
@@ -110,6 +116,18 @@ pub struct Backup {
     #[serde(default, skip_serializing_if = "Plan::is_empty")]
     #[schemars(with = "serde_json::Map<String, Value>")]
     pub placement: Plan,
+}
+
+/// Another site, without the keys by which the sites know each other.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupSite {
+    /// Its name.
+    pub name: String,
+    /// Where it listens.
+    pub addresses: Vec<String>,
+    /// Its quota here.
+    pub quota_bytes: Option<u64>,
 }
 
 impl Backup {
@@ -143,6 +161,8 @@ impl Backup {
             || has_space_settings
             || self.job_limit.is_some()
             || self.require_encryption
+            || !self.sites.is_empty()
+            || !self.replicas.is_empty()
         {
             3
         } else if is_first {

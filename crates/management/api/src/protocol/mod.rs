@@ -19,8 +19,8 @@ pub use arguments::{
     Growth, JobAction, JobName, LayoutName, MetricsFormat, QuorumLocation, Shape, WhichKeys,
 };
 pub use backup::{
-    BACKUP_FORMAT, BACKUP_VERSION, Backup, BackupDevice, BackupTenant, NewMember, OPTIONS_LEFT_OUT,
-    VolumeIdentity,
+    BACKUP_FORMAT, BACKUP_VERSION, Backup, BackupDevice, BackupSite, BackupTenant, NewMember,
+    OPTIONS_LEFT_OUT, VolumeIdentity,
 };
 pub use command::Command;
 pub use commands::{DomainCreate, DomainRace, MemberAdd, Request, VolumeCreate};

@@ -77,6 +77,8 @@ fn requests_survive_the_wire() {
                 target_name: name(),
                 credentials: None,
                 schedules: Vec::new(),
+                sites: Vec::new(),
+                replicas: Vec::new(),
                 aliases: Vec::new(),
                 repair_after: Some(name()),
                 job_limit: Some(2),

@@ -11,6 +11,7 @@ mod jobs;
 mod keys_room;
 mod machines;
 mod repair;
+mod replicas;
 mod snapshots;
 mod thin;
 
@@ -45,6 +46,10 @@ pub const WRITES_REFUSED: &str = "writes are refused";
 /// What there is to judge.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
+    /// The replica groups.
+    pub replicas: Vec<api::model::ReplicaGroup>,
+    /// Why the port for other sites is not open, or why the sites or the groups cannot be read.
+    pub sites_failure: Option<String>,
     /// The tenants.
     pub tenants: Vec<api::model::Tenant>,
     /// The pool; `None` when there is none.
@@ -174,6 +179,8 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
     found.extend(repair::repair(facts.pool.as_ref(), now));
     found.extend(facts.more_jobs.iter().filter_map(jobs::held_up));
     found.extend(facts.domains.iter().flat_map(domain));
+    found.extend(facts.replicas.iter().flat_map(replicas::of_group));
+    found.extend(facts.sites_failure.as_deref().map(replicas::of_sites));
     found.extend(
         facts
             .schedules

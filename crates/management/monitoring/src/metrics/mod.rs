@@ -6,6 +6,7 @@ mod encryption;
 mod families;
 mod machines;
 mod repair;
+mod replicas;
 mod space;
 mod tenants;
 
@@ -74,6 +75,7 @@ impl Collector for Metrics {
         self.machines(&mut families)?;
         self.volumes(&mut families)?;
         self.checksums(&mut families)?;
+        self.replicas(&mut families)?;
         self.limits(&mut families)?;
         self.tenants(&mut families)?;
         self.initiators(&mut families)?;

@@ -248,6 +248,7 @@ fn state(volume: &Volume) -> String {
     }
     match (volume.health, &volume.job) {
         (VolumeHealth::Good, None) if !volume.damaged.is_empty() => "damaged".to_owned(),
+        (VolumeHealth::Good, None) if volume.replica_of.is_some() => "replica".to_owned(),
         (VolumeHealth::Good, None) if volume.origin.as_ref().is_some_and(|origin| origin.view) => {
             "view".to_owned()
         }

@@ -48,6 +48,7 @@ mod quorum;
 mod registrants;
 mod released;
 mod repair;
+mod replicas;
 mod restore;
 mod rollback;
 mod served_elsewhere;

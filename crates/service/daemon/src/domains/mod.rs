@@ -16,6 +16,7 @@ mod methods;
 pub mod policy;
 mod quorum;
 mod running;
+mod sites;
 mod task;
 mod tell;
 mod volumes;
@@ -107,14 +108,7 @@ impl Domains {
         let mut table = BTreeMap::new();
         for document in self.pool.documents().list(KIND).await {
             let domain = parse(&document)?;
-            for (member, fenced) in &domain.state.fenced {
-                if let Some(member) = domain.members.get(member) {
-                    let fencer = tell::fencer(&domain, fenced.epoch, None);
-                    self.audit
-                        .fencers
-                        .note(&policy::full_names(&domain, &member.initiators), &fencer);
-                }
-            }
+            self.recall_fencers(&domain);
             table.insert(domain.uuid, Running::new(domain, document.extents));
         }
         *self.table.write() = table;
@@ -129,6 +123,18 @@ impl Domains {
         }
         self.are_known.store(true, SeqCst);
         Ok(())
+    }
+
+    /// Notes who has fenced the members of a domain that was read or received.
+    fn recall_fencers(&self, domain: &Domain) {
+        for (member, fenced) in &domain.state.fenced {
+            if let Some(member) = domain.members.get(member) {
+                let fencer = tell::fencer(domain, fenced.epoch, None);
+                self.audit
+                    .fencers
+                    .note(&policy::full_names(domain, &member.initiators), &fencer);
+            }
+        }
     }
 
     /// Takes up what the domains were doing when the daemon ended. Logins that must be refused are from here on.
@@ -401,7 +407,7 @@ impl Domains {
 }
 
 /// The domain of a document.
-fn parse(document: &DocumentRecord) -> Result<Domain, Failure> {
+pub fn parse(document: &DocumentRecord) -> Result<Domain, Failure> {
     let wrong = |why: String| {
         Failure::failed(format!(
             "fence domain {} in the pool's configuration cannot be understood: {why}",

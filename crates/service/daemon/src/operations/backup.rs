@@ -31,8 +31,9 @@ impl BackupOps {
         let changing_domains = self.fence_domains.hold_changes();
         let volumes = self.pool.volumes();
         let mut records: Vec<_> = volumes.iter().map(|volume| volume.record()).collect();
-        // A view is nothing without its snapshot, and an import may never be completed.
-        records.retain(|record| !record.is_view() && !record.incomplete);
+        // A view is nothing without its snapshot, and an import may never be completed. The other site creates replicas.
+        records
+            .retain(|record| !record.is_view() && !record.incomplete && record.replica.is_none());
         // The provider's volumes come first, because their LUNs are also their numbers in the pool.
         records.sort_by(|a, b| (a.tenant(), a.public_lun()).cmp(&(b.tenant(), b.public_lun())));
         // After the records, so that every device that they name is known.
@@ -43,7 +44,15 @@ impl BackupOps {
             (info.uuid, name.to_owned())
         });
         let names = DeviceNames(names.collect());
-        let documents = self.domains.documents();
+        let mut documents = self.domains.documents();
+        documents.retain(|domain| !self.is_changing_sites(domain));
+        records.retain(|record| {
+            !self
+                .pool
+                .volume_with(record.uuid)
+                .is_some_and(|it| self.is_mailbox(&it))
+                || documents.iter().any(|it| it.mailbox == record.uuid)
+        });
         // In the order in which a restore plans them: the volumes, then the mailboxes.
         let (mut requests, mut places) = (Vec::new(), Plan::new());
         let mut describe = |record: &VolumeRecord, size_bytes: u64| {
@@ -89,6 +98,8 @@ impl BackupOps {
             volumes,
             domains,
             schedules: self.schedules.schedules_to_back_up(&records)?,
+            sites: self.replicas.sites.to_back_up(),
+            replicas: self.replicas.to_back_up(),
             aliases: self.access.alias_list()?,
             refused_certificates: self.certificates.refused().map_err(Failure::failed)?,
             addresses: self.servers.address_list(),

@@ -61,6 +61,7 @@ impl Operations {
         self.health.start_watching_health()?;
         self.whole_pool.space.start()?;
         self.schedules.start_schedules()?;
+        self.replicas.start()?;
         self.verification.start_verifying()?;
         self.health.start_history()?;
         self.devices.disk_health.start()?;
@@ -95,6 +96,7 @@ impl Operations {
     pub(crate) fn stop_chores(&self) {
         self.timer.stop();
         self.health.stop_watching_health();
+        self.replicas.stop();
         self.timer.wait_for(Task::Chores);
         self.devices.disk_health.stop();
     }

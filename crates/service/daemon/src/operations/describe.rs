@@ -354,6 +354,7 @@ impl VolumeOps {
             origin,
             zeroing,
             zeroed_first: false,
+            replica_of: record.replica.as_ref().map(|it| it.site.clone()),
             receiving: record.incomplete || volume.is_receiving(),
             verify: self.schedule_of(volume, checksums.as_ref(), view),
             checksums,

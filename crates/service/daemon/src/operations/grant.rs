@@ -82,6 +82,7 @@ impl AccessOps {
         let _shared = self.shared()?;
         let held = self.hold(name)?;
         self.check_mailbox(held.volume(), operator)?;
+        super::replica::check_not_replica(held.volume(), "change its grants")?;
         if let Some(domain) = initiator.strip_prefix(DOMAIN_PREFIX) {
             self.domain(domain)?;
             super::tenant::check_same_owner(name, domain)?;

@@ -81,6 +81,7 @@ pub(crate) struct HealthOps {
     pub(super) fence_domains: Arc<DomainOps>,
     pub(super) devices: Arc<DeviceOps>,
     pub(super) whole_pool: Arc<PoolOps>,
+    pub(super) replicas: Arc<super::ReplicaOps>,
     /// What health is judged by, beside the pool.
     watch: Watch,
     pub(super) watched: parking_lot::Mutex<Option<super::overview::Watched>>,
@@ -101,6 +102,7 @@ impl HealthOps {
         fence_domains: &Arc<DomainOps>,
         devices: &Arc<DeviceOps>,
         whole_pool: &Arc<PoolOps>,
+        replicas: &Arc<super::ReplicaOps>,
     ) -> Arc<Self> {
         Arc::new(Self {
             base: Arc::clone(base),
@@ -113,6 +115,7 @@ impl HealthOps {
             fence_domains: Arc::clone(fence_domains),
             devices: Arc::clone(devices),
             whole_pool: Arc::clone(whole_pool),
+            replicas: Arc::clone(replicas),
             watch: Watch::new(&base.state),
             watched: Default::default(),
         })
@@ -259,6 +262,8 @@ impl HealthOps {
                 memory: self.pool.checksums().memory_use(),
             }),
             tenants: Vec::new(),
+            replicas: self.replicas.replica_list(),
+            sites_failure: self.replicas.sites.failure(),
             qemu_registrants: self.access.qemu_registrants(),
             advertised_in_vain: self.service.advertised_in_vain(),
             literal_grants: self.pool.literal_grants(),

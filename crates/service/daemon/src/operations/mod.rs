@@ -53,6 +53,7 @@ mod quorum;
 mod recover;
 mod registrants;
 mod repair;
+mod replica;
 mod restore;
 mod rollback;
 mod schedule;
@@ -111,6 +112,7 @@ use self::jobs::JobOps;
 use self::keys::KeyOps;
 use self::pool::PoolOps;
 use self::quorum::QuorumOps;
+use self::replica::ReplicaOps;
 use self::restore::BackupOps;
 use self::schedule::ScheduleOps;
 use self::servers::ServerOps;
@@ -143,6 +145,7 @@ pub struct Operations {
     verification: Arc<VerifyOps>,
     fence_domains: Arc<DomainOps>,
     quorum: Arc<QuorumOps>,
+    pub(super) replicas: Arc<ReplicaOps>,
     pub(super) devices: Arc<DeviceOps>,
     pub(super) membership: Arc<MembershipOps>,
     whole_pool: Arc<PoolOps>,
@@ -335,6 +338,7 @@ impl Operations {
         let verification = VerifyOps::new(&base);
         let fence_domains = DomainOps::new(&base, &access, &volumes);
         let quorum = QuorumOps::new(&base);
+        let replicas = ReplicaOps::new(&base, &servers, &snapshots, &fence_domains);
         let devices = DeviceOps::new(&base, &access, &servers, &volumes, list);
         let membership = MembershipOps::new(&base, &reservations, &servers, &volumes, &devices);
         let whole_pool = PoolOps::new(&base, &servers, &volumes, &devices);
@@ -349,6 +353,7 @@ impl Operations {
             &fence_domains,
             &devices,
             &whole_pool,
+            &replicas,
         );
         let backups = BackupOps::new(
             &base,
@@ -361,6 +366,7 @@ impl Operations {
             &fence_domains,
             &devices,
             &whole_pool,
+            &replicas,
         );
         Arc::new(Self {
             receipts: Receipts::new(base.threads.control.clone(), Arc::clone(&base.pool)),
@@ -375,6 +381,7 @@ impl Operations {
             verification,
             fence_domains,
             quorum,
+            replicas,
             devices,
             membership,
             whole_pool,

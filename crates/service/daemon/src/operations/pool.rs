@@ -21,8 +21,8 @@ use crate::witness;
 
 api::handles! { Operations (self, operator, sink):
     PoolShow {} => self.whole_pool.pool_show(),
-    PoolImport { paths, direct, secret_file } => self.whole_pool.pool_import(paths, direct, secret_file, operator),
-    PoolExport { force } => self.whole_pool.pool_export(force, operator),
+    PoolImport { paths, direct, secret_file } => self.whole_pool.pool_import(paths, direct, secret_file, || self.replicas.ask_before_serving(), operator),
+    PoolExport { force } => self.replicas.end_transfers().and_then(|()| self.whole_pool.pool_export(force, operator)),
 }
 
 /// The pool as a whole: showing, importing and exporting it, and its automatic repair.
@@ -148,6 +148,7 @@ impl PoolOps {
         paths: Vec<PathBuf>,
         direct: bool,
         secret_file: Option<PathBuf>,
+        before_serving: impl FnOnce(),
         operator: &Operator,
     ) -> Result<Pool, Failure> {
         let paths: Result<Vec<PathBuf>, Failure> = paths.into_iter().map(kept_form).collect();
@@ -205,6 +206,7 @@ impl PoolOps {
             .map_err(|failure| failure.advise("the pool is imported; restart the daemon"))?;
         self.servers.import_credentials()?;
         self.tenants.follow()?;
+        before_serving();
         let served = self.serving.serve_all();
         served.map_err(|failure| failure.advise("the pool is imported; restart the daemon"))?;
         self.start_domains()?;

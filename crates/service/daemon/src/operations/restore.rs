@@ -69,6 +69,7 @@ pub(crate) struct BackupOps {
     pub(super) fence_domains: Arc<DomainOps>,
     pub(super) devices: Arc<DeviceOps>,
     pub(super) whole_pool: Arc<PoolOps>,
+    pub(super) replicas: Arc<super::ReplicaOps>,
     /// One restore runs at a time, because the pool holds the space of one plan.
     turn: Mutex<()>,
 }
@@ -88,6 +89,7 @@ impl BackupOps {
         fence_domains: &Arc<DomainOps>,
         devices: &Arc<DeviceOps>,
         whole_pool: &Arc<PoolOps>,
+        replicas: &Arc<super::ReplicaOps>,
     ) -> Arc<Self> {
         Arc::new(Self {
             base: Arc::clone(base),
@@ -100,6 +102,7 @@ impl BackupOps {
             fence_domains: Arc::clone(fence_domains),
             devices: Arc::clone(devices),
             whole_pool: Arc::clone(whole_pool),
+            replicas: Arc::clone(replicas),
             turn: Default::default(),
         })
     }
@@ -171,6 +174,7 @@ impl BackupOps {
         warnings.extend(planned.warnings.iter().cloned());
         warnings.extend(adaptations.iter().cloned());
         warnings.extend(of_tenants);
+        warnings.extend(super::replica::left_out(backup));
         let there = self.servers.address_list();
         let is_there = |address: &&PoolAddress| there.iter().any(|a| a.address == address.address);
         let missing = backup.addresses.iter().filter(|address| !is_there(address));

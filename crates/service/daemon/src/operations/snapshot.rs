@@ -20,6 +20,7 @@ use volume_manager::pool::keeper::PoolEvent;
 use volume_manager::pool::{NewClone, NewSnapshot, SnapshotError};
 use volume_manager::volume::{SnapshotReadError, SnapshotUsage};
 
+use super::replica::check_not_replica;
 use super::volume::{Content, with_prefixes};
 use super::{Base, HealthOps, Operations, VolumeOps};
 use crate::explain::explain;
@@ -50,6 +51,7 @@ api::handles! { Operations (self, operator, sink):
         if is_domain && volumes.iter().any(has_it) {
             volumes.retain(has_it);
         }
+        self.replicas.check_not_last_point(&volumes, &name)?;
         self.snapshots.snapshot_delete(volumes, name, force, operator)
     },
     SnapshotRollback { name, volumes, domain, no_undo, dry_run } => {
@@ -139,6 +141,9 @@ impl SnapshotOps {
     ) -> Result<Vec<Snapshot>, Failure> {
         object_name(&name).map_err(Failure::usage)?;
         let _changing = self.change_volumes(volumes.iter().map(String::as_str))?;
+        for volume in &volumes {
+            check_not_replica(&*self.volume(volume)?, "take the snapshot")?;
+        }
         let new = NewSnapshot {
             name: name.clone(),
             reserve,
@@ -295,6 +300,7 @@ impl SnapshotOps {
 
     /// A guest that is logged in may have the newer data in its caches, and would corrupt the older data with it.
     fn check_nobody_logged_in(&self, volume: &Volume<Disk>, what: &str) -> Result<(), Failure> {
+        check_not_replica(volume, "run the command")?;
         let sessions = self.service.sessions();
         let users = sessions.iter().filter(|it| self.may_use(volume, it));
         let users: BTreeSet<&str> = users.map(|session| &*session.initiator).collect();

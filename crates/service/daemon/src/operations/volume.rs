@@ -88,6 +88,7 @@ pub(super) fn new_volume(
         limits: limits.within(provider_limits.unwrap_or_default()),
         provider_limits,
         is_mailbox: false,
+        replica: None,
         thin: wanted.thin == Some(true),
         chunk_bytes: wanted.chunk_bytes,
         size_bytes: wanted.size_bytes,
@@ -126,7 +127,7 @@ api::handles! { Operations (self, operator, sink):
         self.volumes.describe_all(&self.volumes.volumes_chosen(wanted)?)
     },
     VolumeShow { name } => self.volumes.volume_show(&name),
-    VolumeDelete { name, force, snapshots } => self.volumes.volume_delete(&name, force, snapshots, operator),
+    VolumeDelete { name, force, snapshots } => self.replicas.prepare_deletion(&name).and_then(|()| self.volumes.volume_delete(&name, force, snapshots, operator)),
     VolumeGrow { name, growth } => self.volumes.volume_grow(&name, growth, operator),
 }
 
@@ -448,7 +449,10 @@ impl VolumeOps {
                 volume = opened.map_err(|error| explain(&error))?;
             }
             // The pool may have opened it anew by itself, too.
-            if !volume.is_store() && !self.serving.serves(&volume) {
+            if !volume.is_store()
+                && volume.record().replica.is_none()
+                && !self.serving.serves(&volume)
+            {
                 let done = self.serving.bring_in_line(&volume)?;
                 self.serving.tell(&volume, done);
             }
@@ -464,6 +468,7 @@ impl VolumeOps {
     ) -> Result<Volume, Failure> {
         let _changing = self.change_volumes([name])?;
         let volume = self.volume(name)?;
+        super::replica::check_not_replica(&volume, "grow it")?;
         let before = volume.capacity_bytes();
         let size_bytes = match growth {
             Growth::To(size_bytes) => size_bytes,

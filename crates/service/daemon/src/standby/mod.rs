@@ -58,7 +58,8 @@ const TELL_EVERY: Duration = Duration::from_secs(5);
 /// How the standing by ended.
 pub enum Turn {
     /// This head has the pool; and from whom.
-    Serves(Arc<Pool<Disk>>, Option<KnownHead>),
+    /// The flag says whether it has seen another server at work, so that this is no cold start.
+    Serves(Arc<Pool<Disk>>, Option<KnownHead>, bool),
     /// The daemon is to end.
     Ends(Order),
 }
@@ -194,10 +195,12 @@ impl Standby {
 
     /// Stands by until it is this head's turn, or an order comes.
     pub fn wait(mut self, signals: &mut Inbox) -> Result<Turn, Failure> {
+        let mut is_takeover = false;
         loop {
             let began = Instant::now();
             self.open_devices();
             self.look()?;
+            is_takeover |= self.sees_heartbeat();
             self.count_voters()?;
             self.follow_machines();
             if let Some(notice) = &self.notice {
@@ -222,7 +225,7 @@ impl Standby {
                     Some(pool) => {
                         let connections = self.notice.take().map(|notice| notice.connections);
                         heads::addresses::reset_old_connections(connections.unwrap_or_default());
-                        return Ok(Turn::Serves(pool, before));
+                        return Ok(Turn::Serves(pool, before, is_takeover));
                     }
                     None => continue,
                 }

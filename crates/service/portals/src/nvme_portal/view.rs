@@ -64,7 +64,7 @@ impl<D: BlockDevice> Subsystem for View<'_, D> {
             used_blocks,
             is_read_only: grant == Grant::ReadOnly,
             guid: guid(record.designator_digits()),
-            uuid: record.uuid.into_bytes(),
+            uuid: record.public_uuid().into_bytes(),
         })
     }
 

@@ -116,6 +116,9 @@ impl Resume {
 impl VolumeRecord {
     /// Begins a rollback to `source`, or ends one. It discards the position of an earlier rollback, and any transfer.
     pub fn set_restoring(&mut self, source: Option<Uuid>) {
+        if source.is_some() {
+            self.distrust_replica();
+        }
         self.restoring = source;
         self.resume.transfer = None;
         self.resume.rollback = source.map(|_| RollbackRecord {

@@ -295,6 +295,7 @@ impl VolumeRecord {
         // The import may have been completed since, so the volume must not be deleted.
         self.incomplete = false;
         self.set_restoring(self.restoring);
+        self.distrust_replica();
         // The copies have changed, and an older record may have a repair that was finished long ago.
         self.resume.verifications.clear();
         if let Some(verify) = &mut self.verify {

@@ -123,6 +123,8 @@ pub(super) fn record(plexes: Vec<Plex>, bytes: u64) -> VolumeRecord {
         padding_bytes: 0,
         origin: None,
         incomplete: false,
+        replica: None,
+        known_as: None,
         resume: Default::default(),
         verify: None,
         pool_verify: Default::default(),

@@ -38,6 +38,8 @@ fn record(size_bytes: u64, plexes: Vec<Plex>) -> VolumeRecord {
         padding_bytes: 0,
         origin: None,
         incomplete: false,
+        replica: None,
+        known_as: None,
         resume: Default::default(),
         verify: None,
         pool_verify: Default::default(),

@@ -487,6 +487,8 @@ fn draft<D: BlockDevice>(
         restoring: None,
         origin: None,
         incomplete: false,
+        replica: request.replica,
+        known_as: None,
         resume: Default::default(),
         pool_verify: Default::default(),
         checksums: (request.checksums == Some(true)).then(ChecksumsRecord::default),

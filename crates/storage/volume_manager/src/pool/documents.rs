@@ -167,7 +167,7 @@ pub(super) fn documents_on(config: &Config, device: Uuid) -> Vec<String> {
     names
 }
 
-fn check(config: &Config, record: &DocumentRecord) -> Result<(), PoolError> {
+pub(super) fn check(config: &Config, record: &DocumentRecord) -> Result<(), PoolError> {
     super::check_name("document", &record.kind)?;
     super::check_owned_name("document", &record.name)?;
     let wrong = |problem: String| Err(PoolError::InvalidDocument { problem });

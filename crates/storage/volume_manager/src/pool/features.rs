@@ -61,11 +61,13 @@ pub enum Feature {
     Thin,
     /// The checksums that every read verifies.
     BlockChecksums,
+    /// Other sites, and the volumes that are replicated between them.
+    Replicas,
 }
 
 impl Feature {
     /// All that this version understands.
-    pub const ALL: [Feature; 24] = [
+    pub const ALL: [Feature; 25] = [
         Feature::DeviceCounters,
         Feature::PrefixGrants,
         Feature::AutomaticRepair,
@@ -90,6 +92,7 @@ impl Feature {
         Feature::ResumableTransfers,
         Feature::Thin,
         Feature::BlockChecksums,
+        Feature::Replicas,
     ];
 
     /// The name under which servers report it to each other.
@@ -119,6 +122,7 @@ impl Feature {
             Feature::ResumableTransfers => "resumable-transfers",
             Feature::Thin => "thin",
             Feature::BlockChecksums => "block-checksums",
+            Feature::Replicas => "replicas",
         }
     }
 
@@ -148,6 +152,7 @@ impl Feature {
             Feature::Zeroing => "zeroing in the background",
             Feature::Thin => "thin volumes",
             Feature::BlockChecksums => "checksums",
+            Feature::Replicas => "replication",
             Feature::ResumableTransfers => "transfers that resume",
         }
     }

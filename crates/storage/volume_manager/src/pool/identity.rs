@@ -36,7 +36,10 @@ impl VolumeIdentity {
     }
 
     /// Checks the form of both identifiers.
-    pub(super) fn check(&self) -> Result<(), PoolError> {
+    ///
+    /// # Errors
+    /// [`PoolError::InvalidIdentity`].
+    pub fn check(&self) -> Result<(), PoolError> {
         let Self { naa, serial } = self;
         let digits = self.digits();
         let has_form = match self.is_eui() {

@@ -43,6 +43,7 @@ pub(crate) mod quorum;
 mod recover_keys;
 mod recover_pool;
 pub mod repair;
+mod replicas;
 mod shrink;
 mod snapshots;
 mod space;
@@ -91,6 +92,7 @@ pub use recover_keys::{KeysCopy, KeysInspection, KeysReplicaStatus, KeysVersion}
 pub use recover_pool::{
     Recovery, RecoveryInfo, RecoveryVersion, RecoveryVolume, Surviving, SurvivingVolume, Survivor,
 };
+pub use replicas::GroupChange;
 pub use snapshots::{
     KeepSnapshot, MAX_SNAPSHOTS, NewClone, NewSnapshot, SnapshotError, SnapshotStatus,
     TRANSFER_PATIENCE, TransferData,

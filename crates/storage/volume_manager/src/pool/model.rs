@@ -154,6 +154,8 @@ pub struct CreateVolume {
     pub thin: bool,
     /// The size of a thin volume's chunks, one of [`pool_config::THIN_CHUNK_SIZES`]; `None` for the default.
     pub chunk_bytes: Option<u32>,
+    /// Set if it is a replica from the start.
+    pub replica: Option<pool_config::ReplicaRecord>,
 }
 
 impl CreateVolume {

@@ -65,6 +65,8 @@ parts! {
     pub transfers: Transfers;
     /// Snapshots, their snapshot stores, rollbacks, clones and views.
     pub snapshots: Snapshots;
+    /// The commits of replication to another site.
+    pub replicas: Replicas;
     /// Thin volumes, their branches and their slabs.
     pub thin: ThinVolumes;
 }

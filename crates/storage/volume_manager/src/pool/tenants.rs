@@ -235,21 +235,21 @@ impl<D: BlockDevice> Tenants<'_, D> {
     /// Whether tenants may add to the configuration. They may until it is half full. Each record can then still grow by a page,
     /// which a revoke or a verdict may need.
     pub async fn has_room(self) -> bool {
-        self.is_config_below(50).await
+        self.is_config_below(50, 0).await
     }
 
     /// Whether tenants may use new idempotency keys. They may for longer, because they use keys to delete things too.
     pub async fn has_room_for_keys(self) -> bool {
-        self.is_config_below(75).await
+        self.is_config_below(75, 0).await
     }
 
-    async fn is_config_below(self, percent: usize) -> bool {
+    pub(super) async fn is_config_below(self, percent: usize, more_bytes: usize) -> bool {
         // A tenant's revoke with an idempotency key asks this.
         let inner = self.pool.inner.lock_first().await;
         !inner
             .config
             .as_ref()
-            .is_some_and(|store| store.is_filled_to(percent))
+            .is_some_and(|store| store.is_filled_to(percent, more_bytes))
     }
 
     /// What one tenant has taken.

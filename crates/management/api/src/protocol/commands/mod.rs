@@ -8,6 +8,7 @@ mod domain;
 mod head;
 mod job;
 mod pool;
+mod replica;
 mod snapshot;
 mod tenant;
 mod volume;
@@ -20,8 +21,9 @@ pub use domain::*;
 pub use head::*;
 pub use job::*;
 pub use pool::*;
+pub use replica::*;
 pub use snapshot::*;
 pub use tenant::*;
 pub use volume::*;
 
-super::command::requests! { [access credentials daemon device domain head job pool snapshot tenant volume] }
+super::command::requests! { [access credentials daemon device domain head job pool replica snapshot tenant volume] }

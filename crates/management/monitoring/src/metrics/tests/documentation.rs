@@ -17,6 +17,11 @@ fn complete() -> Metrics {
         "name": "a", "role": "server", "state": "online", "serving": true, "votes": true, "devices": [], "encrypted": true,
         "links": [{"address": "192.0.2.1:3264", "state": "online"}], "survives_loss": true, "resync_source": false,
     })));
+    facts.replicas.push(model(json!({
+        "name": "web", "site": "b", "role": "primary", "epoch": 1, "volumes": [], "members": [], "every_s": 1, "compress": true,
+        "keep_s": 1, "last_point": time, "age_s": 1, "sent_bytes": 1, "wire_bytes": 1, "received_bytes": 1, "lacks": [],
+        "test_volumes": [],
+    })));
     facts.schedules.push(model(json!({
         "name": "hourly", "volumes": [], "every_s": 1, "keep": 1, "last": time, "next": time,
     })));

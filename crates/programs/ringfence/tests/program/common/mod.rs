@@ -168,6 +168,11 @@ impl Daemon {
         self.daemon.log_tail()
     }
 
+    /// A command that is to run beside the test.
+    pub fn cli(&self, arguments: &[&str]) -> Command {
+        self.daemon.cli(arguments)
+    }
+
     /// Its process.
     pub fn pid(&self) -> u32 {
         self.daemon.pid().unwrap()

@@ -29,17 +29,27 @@ use crate::explain::explain;
 use crate::operations::{Base, DomainOps, Operations};
 
 /// The name of a domain's mailbox.
-fn mailbox_name(domain: &str) -> String {
+pub(super) fn mailbox_name(domain: &str) -> String {
     format!("{domain}-mailbox")
+}
+
+/// The copies of the volume that has most. A copy that a job takes away, as a repair does, does not count.
+pub(super) fn most_copies(volumes: &[Arc<PoolVolume<Disk>>]) -> usize {
+    let copies = volumes.iter().map(|volume| {
+        let record = volume.record();
+        record.plexes.len() - record.job.as_ref().map_or(0, |job| job.retire.len())
+    });
+    copies.max().unwrap_or(1)
 }
 
 api::handles! { Operations (self, operator, sink):
     DomainCreate(wanted) => {
         // A restore does not come this way: it keeps the names that an older version has stored.
         check_new(wanted.members.values().flat_map(|member| &member.initiators))?;
+        self.replicas.check_may_join(&wanted.name, &wanted.volumes)?;
         self.fence_domains.domain_create(wanted, operator)
     },
-    DomainDelete { name } => self.fence_domains.domain_delete(&name, operator),
+    DomainDelete { name } => self.replicas.check_not_replicated(&name).and_then(|()| self.fence_domains.domain_delete(&name, operator)),
 }
 
 impl DomainOps {
@@ -198,7 +208,7 @@ impl DomainOps {
     }
 
     /// Where a quorum device is to be, without its region.
-    pub(super) fn quorum_place(
+    pub(in crate::operations) fn quorum_place(
         &self,
         wish: Option<&QuorumLocation>,
     ) -> Result<Option<QuorumPlace>, Failure> {
@@ -310,12 +320,7 @@ impl DomainOps {
         volumes: &[Arc<PoolVolume<Disk>>],
     ) -> Result<Arc<PoolVolume<Disk>>, Failure> {
         let name = mailbox_name(&wanted.name);
-        // A copy that a job takes away, as a repair does, is not one more.
-        let copies = volumes.iter().map(|volume| {
-            let record = volume.record();
-            record.plexes.len() - record.job.as_ref().map_or(0, |job| job.retire.len())
-        });
-        let request = self.mailbox_request(wanted, copies.max().unwrap_or(1))?;
+        let request = self.mailbox_request(wanted, most_copies(volumes))?;
         let _changing = self.change_volumes([&*name])?;
         let pool = Arc::clone(&self.pool);
         self.run(move || async move { pool.volume_create(request).await })?
@@ -458,7 +463,7 @@ impl DomainOps {
         .map_err(|error| explain(&error))
     }
 
-    fn delete_mailbox(&self, name: &str) -> Result<(), Failure> {
+    pub(super) fn delete_mailbox(&self, name: &str) -> Result<(), Failure> {
         let _changing = self.change_volumes([name])?;
         let held = self.hold(name)?;
         held.withdraw()?;

@@ -5,6 +5,7 @@ mod describe;
 mod members;
 mod quorum;
 mod race;
+mod sites;
 mod volumes;
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -80,6 +81,7 @@ impl DomainOps {
 
     /// Changes a domain: durable and published when it returns.
     fn change(&self, running: &Arc<Running>, change: Change) -> Result<Domain, Failure> {
+        self.check_stays(&running.domain())?;
         let id = Uuid::new_v4();
         let answer = running.ask(id, None, Input::Change { id, change });
         let begun = Instant::now();

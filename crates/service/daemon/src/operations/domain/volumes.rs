@@ -17,7 +17,10 @@ use super::check_ended;
 use crate::operations::{DomainOps, Operations};
 
 api::handles! { Operations (self, operator, sink):
-    DomainVolumeAdd { domain, volume } => self.fence_domains.domain_volume_add(&domain, &volume, operator),
+    DomainVolumeAdd { domain, volume } => {
+        self.replicas.check_may_join(&domain, std::slice::from_ref(&volume))?;
+        self.fence_domains.domain_volume_add(&domain, &volume, operator)
+    },
     DomainVolumeRemove { domain, volume } => self.fence_domains.domain_volume_remove(&domain, &volume, operator),
 }
 
@@ -56,6 +59,7 @@ impl DomainOps {
         name: &str,
     ) -> Result<std::sync::Arc<volume_manager::Volume<disks::disk::Disk>>, Failure> {
         let (found, volume) = (self.volume(name)?, name.to_owned());
+        crate::operations::replica::check_not_replica(&found, "change its fence domain")?;
         match (found.record().is_view(), found.record().incomplete) {
             (true, _) => Err(explain(&SnapshotError::IsView { volume }.into())),
             (_, true) => Err(explain(&SnapshotError::Receiving { volume }.into())),

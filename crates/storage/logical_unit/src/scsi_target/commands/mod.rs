@@ -135,7 +135,9 @@ pub(crate) fn medium_failure(error: &VolumeError, lba: u64, write: bool) -> Fail
             Sense::not_ready(AdditionalSense::BECOMING_READY)
         }
         // Not BECOMING READY: `qemu-img convert` takes that for success.
-        VolumeError::RollingBack { .. } | VolumeError::Incomplete { .. } => {
+        VolumeError::RollingBack { .. }
+        | VolumeError::Incomplete { .. }
+        | VolumeError::Replica { .. } => {
             Sense::not_ready(AdditionalSense::NOT_READY_OPERATION_IN_PROGRESS)
         }
         // The write has a part of a damaged block, which may be any of its blocks.

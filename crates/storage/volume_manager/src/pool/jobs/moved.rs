@@ -161,6 +161,8 @@ mod tests {
             padding_bytes: 0,
             origin: None,
             incomplete: false,
+            replica: None,
+            known_as: None,
             resume: Default::default(),
             verify: None,
             pool_verify: Default::default(),

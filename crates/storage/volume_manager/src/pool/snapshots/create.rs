@@ -18,7 +18,7 @@ use super::room::Need;
 use super::subject::{Draft, Subject, ready};
 use super::{SnapshotError, SnapshotsChange};
 use crate::pool::parts::Snapshots;
-use crate::pool::{Feature, PoolError, check_name};
+use crate::pool::{Feature, GroupChange, PoolError, check_name};
 use pool_config::SnapshotRecord;
 use pool_device::fresh_uuid::fresh_uuid;
 use volume::Volume;
@@ -29,6 +29,9 @@ pub const MAX_SNAPSHOTS: usize = 256;
 const HOLD_LIMIT: Duration = Duration::from_secs(1);
 /// How often they are held before the snapshot is given up. They run for [`HOLD_LIMIT`] in between.
 const HOLDS: usize = 3;
+
+/// The identity of a recovery point, and what else its commit changes.
+type RecoveryPoint<'a> = (Uuid, GroupChange<'a>);
 
 /// What the snapshots of a group have in common.
 #[derive(Clone, Debug, Default)]
@@ -50,6 +53,16 @@ impl<D: BlockDevice> Snapshots<'_, D> {
     /// # Errors
     /// [`PoolError`]. No volume has the snapshot then.
     pub async fn create(self, volumes: &[String], new: &NewSnapshot) -> Result<(), PoolError> {
+        self.create_with(volumes, new, None).await
+    }
+
+    /// [`Snapshots::create`], perhaps for a recovery point.
+    pub(in crate::pool) async fn create_with(
+        self,
+        volumes: &[String],
+        new: &NewSnapshot,
+        point: Option<RecoveryPoint<'_>>,
+    ) -> Result<(), PoolError> {
         let change = self.change_snapshots(volumes).await?;
         change.check_no_transfer()?;
         for record in change.volumes.iter().map(|volume| volume.record()) {
@@ -80,7 +93,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
             })
             .await?;
         }
-        self.take_snapshots(&subjects, new).await
+        self.take_snapshots(&subjects, new, point).await
     }
 
     /// A snapshot of a thick clone reads its unfilled part from the clone's source. So that source must be readable. A thin
@@ -166,8 +179,10 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         self,
         subjects: &[Subject<D>],
         new: &NewSnapshot,
+        point: Option<RecoveryPoint<'_>>,
     ) -> Result<(), PoolError> {
-        let group = (subjects.len() > 1).then(fresh_uuid);
+        let (group, beside) = point.unzip();
+        let group = group.or_else(|| (subjects.len() > 1).then(fresh_uuid));
         let mut drafts = Vec::new();
         for subject in subjects {
             drafts.push(Draft::new(subject, new, group).await?);
@@ -181,7 +196,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
                 .await
                 .into_iter()
                 .collect::<Result<(), _>>()?;
-            self.commit_snapshots(subjects, &snapshots).await
+            self.commit_snapshots(subjects, &snapshots, beside).await
         };
         taken
             .await
@@ -193,20 +208,23 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         self,
         subjects: &[Subject<D>],
         snapshots: &[SnapshotRecord],
+        beside: Option<GroupChange<'_>>,
     ) -> Result<(), PoolError> {
         let mut inner = self.pool.settled().await?;
         let mut branches = NewBranches::new(inner.config()?);
         let edits = subjects.iter().zip(snapshots).map(|(subject, snapshot)| {
             self.pool.edit(&inner, &subject.volume, |record| {
                 subject.add(record, snapshot)?;
+                beside.map_or(Ok(()), |change| (change.edit)(record))?;
                 subject.finish(record, &mut branches)
             })
         });
         let edits = edits.collect::<Result<_, _>>()?;
-        let committed = self
-            .pool
-            .commit(&mut inner, edits, branches.changes())
-            .await;
+        let mut changes = branches.changes();
+        if let Some(change) = beside {
+            changes.extend(change.of_document(inner.config()?)?);
+        }
+        let committed = self.pool.commit(&mut inner, edits, changes).await;
         drop(inner);
         match (committed, subjects.first().zip(snapshots.first())) {
             // The commit may have happened all the same. Old data is kept until that is known.

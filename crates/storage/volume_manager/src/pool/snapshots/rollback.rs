@@ -52,7 +52,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
             self.secure_room(need).await?;
         }
         match undo {
-            Some(undo) => self.take_snapshots(&subjects, undo).await?,
+            Some(undo) => self.take_snapshots(&subjects, undo, None).await?,
             None => self.mark_for_rollback(&subjects).await?,
         }
         for job in change

@@ -190,7 +190,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         let size_bytes = (needed_bytes + step_bytes).next_multiple_of(DATA_UNIT_BYTES);
         // A new snapshot, a rollback or a clone may have been promised the free slots.
         let is_promised = is_creating
-            || owner.is_restoring()
+            || owner.needs_its_store()
             || self.pool.keeper.promised_bytes(owner.uuid()) > 0;
         let is_due = store.volume.size_bytes() >= size_bytes + step_bytes / 4 * 3
             && !is_promised

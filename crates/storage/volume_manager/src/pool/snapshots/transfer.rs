@@ -301,7 +301,11 @@ impl<D: BlockDevice> Transfers<'_, D> {
             Some(new) => {
                 self.pool
                     .snapshots()
-                    .take_snapshots(&self.pool.snapshots().prepare(&change, new).await?, new)
+                    .take_snapshots(
+                        &self.pool.snapshots().prepare(&change, new).await?,
+                        new,
+                        None,
+                    )
                     .await?
             }
             None => {

@@ -12,6 +12,7 @@ import { domainView, domainsView } from "./views/domains.js";
 import { eventsView } from "./views/events.js";
 import { jobsView } from "./views/jobs.js";
 import { overviewView, problemsView, verdict } from "./views/overview.js";
+import { replicaView, replicasView } from "./views/replicas.js";
 import { serversView } from "./views/servers.js";
 import { sessionsView } from "./views/sessions.js";
 import { snapshotsView } from "./views/snapshots.js";
@@ -47,6 +48,10 @@ const VIEWS = [
     draw: (summary, name) => (name ? deviceView(summary, name) : devicesView(summary)),
   },
   { part: "servers", title: "Servers", icon: "M9 3h6v5H9zM3 16h6v5H3zM15 16h6v5h-6zM12 8v4M6 16v-4h12v4", isProviders: true, draw: serversView },
+  {
+    part: "replicas", title: "Replication", icon: "M3 4h8v8H3zM13 12h8v8h-8zM14 6h4v3M10 18H6v-3", isProviders: true,
+    draw: (_, name) => (name ? replicaView(name) : replicasView()),
+  },
   { part: "jobs", title: "Jobs", icon: "M20 12a8 8 0 1 1-3-6.2M20 4v4h-4", draw: jobsView },
   { part: "events", title: "Events", icon: "M9 6h11M9 12h11M9 18h11M4 6h1M4 12h1M4 18h1", draw: eventsView },
   { part: "alerts", title: "Alerts", icon: "M4 17h16l-2-3v-4a6 6 0 0 0-12 0v4zM10 20h4", isProviders: true, draw: alertsView },

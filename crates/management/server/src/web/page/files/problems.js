@@ -98,6 +98,8 @@ const REMEDIES = [
   }],
   [/^(configuration|writes-refused|pool-unresponsive|domain-draining)$/, toDevices],
   [/^(domain-|member-|quorum-|fence-|nqn-case$)/, toDomain],
+  [/^replica-/, (name) => !isAt("replicas", name) && linkButton("Show the group", "replicas", name)],
+  [/^sites$/, () => linkButton("Show sites", "replicas")],
   [/^repair-(suspended|cancelled)$/, () => button("Resume repair", resumeRepair)],
   [/^repair-off$/, () => button("Turn repair on", setRepair)],
   [/^(repair-no-|keys-copies$|heads-devices$)/, addDisks],

@@ -6,7 +6,7 @@ import { href } from "./route.js";
 
 /** @type {Record<Exclude<Tone, "bad">, string[]>} A state that is not listed is bad. */
 const TONES = {
-  good: ["good", "ok", "online", "active", "standby", "member", "attached", "current", "done"],
+  good: ["good", "ok", "online", "active", "standby", "member", "attached", "current", "done", "primary", "replica"],
   busy: ["resync", "running", "filling", "evacuating", "stale"],
   warn: ["warning", "degraded", "paused", "suspect", "moved", "unavailable"],
   quiet: ["evacuated", "unknown", "cancelled", "unused", "queued"],

@@ -153,7 +153,7 @@ impl<D: BlockDevice> Saver<'_, D> {
             // A new snapshot may be reserving the space of those slots, and a rollback has done so.
             if !store.has_slots_to_erase()
                 || layer.look(|state| state.is_creating)
-                || self.owner.is_restoring()
+                || self.owner.needs_its_store()
             {
                 return Ok(None);
             }

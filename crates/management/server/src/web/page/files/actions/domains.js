@@ -18,7 +18,7 @@ const PATIENCE_MS = 60_000;
 const volumesOf = (domain) => list(domain.volumes.map((it) => it.volume));
 
 /** @param {Api["DomainQuorum"] | null} [now] */
-const quorumFields = (now) => [
+export const quorumFields = (now) => [
   select("device", "Quorum device", [["", "None"], ...(tenant() ? ["auto"] : state.summary?.devices.map((it) => it.name) ?? [])], {
     value: now?.device,
     help: "It breaks the tie when a cluster splits in half. A cluster of two needs one.",
@@ -27,7 +27,7 @@ const quorumFields = (now) => [
 ];
 
 /** @type {(form: Form) => Api["QuorumWish"] | undefined} */
-function quorumOf(form) {
+export function quorumOf(form) {
   if (form.text("server")) return { server: { address: form.text("server"), name: null } };
   return form.text("device") ? { device: form.text("device") } : undefined;
 }

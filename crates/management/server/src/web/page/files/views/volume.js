@@ -1,6 +1,7 @@
 // One volume.
 
 import { clearLost, grant, recoverKeys } from "../actions/access.js";
+import { release } from "../actions/replicas.js";
 import { schedule, take } from "../actions/snapshots.js";
 import * as actions from "../actions/volumes.js";
 import { performance } from "../chart.js";
@@ -142,6 +143,8 @@ export function volumeView(name, tab) {
       brief.domain && [" · fence domain ", link(brief.domain, "domains", brief.domain)],
     ], button("Grant access", () => grant(name), "primary")),
     problemsOf(/^(volume|keys|snapshots?-(?!schedule)|rollback|verify|origin|io-stuck|writes|qemu)/, name),
+    volume?.replica_of && notice("busy", `This is a replica, which site ${volume.replica_of} writes. No guest sees it. `,
+      buttons(link("Replication", "replicas"), button("Release", () => release(name)))),
     tabs(["volumes", name], tab, {
       Fencing: () => fencingTab(name),
       Connect: whole(connectTab),

@@ -1,0 +1,176 @@
+//! The problems of replication to another site.
+
+use std::time::Duration;
+
+use api::health::Level;
+use api::model::{LackLevel, PromotedSite, ReplicaGroup, ReplicaRole};
+use api::time::rough_seconds_text;
+
+use super::Finding;
+
+/// A switch is a problem when it has lasted so long.
+const SWITCH_GRACE: Duration = Duration::from_secs(30);
+
+pub(super) fn of_sites(failure: &str) -> Finding {
+    Finding::new("sites", "", Level::Warning, failure.to_owned())
+        .advise("see 'ringfence site list'")
+}
+
+pub(super) fn of_group(group: &ReplicaGroup) -> impl Iterator<Item = Finding> {
+    role(group)
+        .or_else(|| late(group))
+        .into_iter()
+        .chain(lacks(group))
+}
+
+fn why(group: &ReplicaGroup) -> String {
+    group
+        .failure
+        .as_ref()
+        .map_or_else(String::new, |failure| format!(": {failure}"))
+}
+
+/// Both sites have data of their own, or neither serves.
+fn role(group: &ReplicaGroup) -> Option<Finding> {
+    let ReplicaGroup { name, site, .. } = group;
+    let conflict = |level, what| Finding::new("replica-conflict", name, level, what);
+    let closed =
+        |what| Finding::new("replica-switch", name, Level::Critical, what).after(SWITCH_GRACE);
+    let rejoin = format!(
+        "run 'ringfence replica rejoin {name}' here, which keeps this site's data in a snapshot"
+    );
+    Some(match (group.role, group.conflict) {
+        (ReplicaRole::Primary, Some(PromotedSite::Other)) => {
+            conflict(Level::Critical, format!("site {site} was promoted, and both sites serve replica group {name}")).advise(format!("stop the guests here, and {rejoin}"))
+        }
+        (_, Some(PromotedSite::Other)) => conflict(Level::Critical, format!("replica group {name} is not served here, because site {site} was promoted")).advise(rejoin),
+        (_, Some(PromotedSite::This)) => conflict(Level::Warning, format!("replica group {name} is not replicated, because site {site} still has its own data"))
+            .advise(format!("stop the guests at site {site}, and run 'ringfence replica rejoin {name}' there")),
+        (ReplicaRole::Primary | ReplicaRole::Replica, None) => return None,
+        (ReplicaRole::Superseded, None) => closed(format!("no site serves replica group {name}")).advise(format!("run 'ringfence replica promote {name}' here")),
+        (ReplicaRole::Leaving, None) => closed(format!("no site serves replica group {name}, because its switch to site {site} has not finished{}", why(group)))
+            .advise(format!("it continues by itself; to serve the group here again, run 'ringfence replica switch {name} --cancel'")),
+        (ReplicaRole::HandingOver, None) => closed(format!("site {site} has not confirmed that it serves replica group {name}{}", why(group)))
+            .advise(format!("the switch continues by itself; if site {site} is lost, run 'ringfence replica promote {name} --force' here")),
+    })
+}
+
+fn late(group: &ReplicaGroup) -> Option<Finding> {
+    let ReplicaGroup { name, site, .. } = group;
+    let age = rough_seconds_text(group.age_s);
+    let what = match group.last_point {
+        Some(_) => format!(
+            "the last recovery point of replica group {name} is {age} old{}",
+            why(group)
+        ),
+        None => format!(
+            "the first copy of replica group {name} is not complete after {age}{}",
+            why(group)
+        ),
+    };
+    let advice = match (group.role, &group.failure) {
+        (ReplicaRole::Replica, None) => {
+            format!("run 'ringfence replica show {name}' at site {site}")
+        }
+        (_, None) => format!(
+            "a transfer is running; if transfers take this long as a rule, change --rate or --every with 'ringfence replica set {name}'"
+        ),
+        (_, Some(_)) => "the transfer continues by itself when the cause is gone".to_owned(),
+    };
+    group
+        .is_late()
+        .then(|| Finding::new("replica-late", name, Level::Warning, what).advise(advice))
+}
+
+fn lacks(group: &ReplicaGroup) -> Option<Finding> {
+    let lacks = Vec::from_iter(
+        group
+            .lacks
+            .iter()
+            .filter(|it| it.level != LackLevel::Note)
+            .map(|it| it.what.as_str()),
+    );
+    let site = match group.role {
+        ReplicaRole::Replica => "this site".to_owned(),
+        _ => format!("site {}", group.site),
+    };
+    let what = format!(
+        "{site} is not ready to take replica group {} over: {}",
+        group.name,
+        lacks.join("; ")
+    );
+    (!lacks.is_empty()).then(|| {
+        Finding::new("replica-lacks", &group.name, Level::Warning, what)
+            .advise(format!("correct that at {site}"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn findings(changes: Value) -> Vec<(String, Level)> {
+        let mut group = json!({
+            "name": "web", "site": "b", "role": "primary", "epoch": 1, "volumes": ["data"], "members": [], "every_s": 300,
+            "compress": true, "keep_s": 0, "age_s": 900, "sent_bytes": 0, "wire_bytes": 0, "received_bytes": 0, "lacks": [],
+            "test_volumes": [],
+        });
+        group
+            .as_object_mut()
+            .unwrap()
+            .extend(changes.as_object().unwrap().clone());
+        of_group(&serde_json::from_value(group).unwrap())
+            .map(|it| (it.id, it.level))
+            .collect()
+    }
+
+    #[test]
+    fn each_state_of_a_group_has_its_problem() {
+        assert_eq!(
+            findings(json!({ "lacks": [{ "level": "note", "what": "another LUN" }] })),
+            []
+        );
+        for (changes, id, level) in [
+            (json!({ "age_s": 901 }), "replica-late", Level::Warning),
+            (
+                json!({ "age_s": 901, "role": "replica" }),
+                "replica-late",
+                Level::Warning,
+            ),
+            (
+                json!({ "age_s": 901, "conflict": "other" }),
+                "replica-conflict",
+                Level::Critical,
+            ),
+            (
+                json!({ "conflict": "other", "role": "superseded" }),
+                "replica-conflict",
+                Level::Critical,
+            ),
+            (
+                json!({ "conflict": "this" }),
+                "replica-conflict",
+                Level::Warning,
+            ),
+            (
+                json!({ "role": "leaving" }),
+                "replica-switch",
+                Level::Critical,
+            ),
+            (
+                json!({ "role": "handing-over" }),
+                "replica-switch",
+                Level::Critical,
+            ),
+            (
+                json!({ "lacks": [{ "level": "warning", "what": "no quorum" }] }),
+                "replica-lacks",
+                Level::Warning,
+            ),
+        ] {
+            assert_eq!(findings(changes), [(format!("{id}:web"), level)]);
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Replica groups, for people.
+
+use api::model::{PromotedSite, Promotion, Rejoined, ReplicaGroup, ReplicaRole};
+use api::names::{first_few, shell_word};
+use api::plain::plain_lines;
+use api::time::{rough_seconds_text, seconds_text};
+use pool_model::HumanSize;
+
+use crate::output::{fields, names, table};
+use crate::snapshot::text::time;
+
+fn state(group: &ReplicaGroup) -> &'static str {
+    match (group.conflict, group.role) {
+        (Some(_), _) => "CONFLICT",
+        (_, ReplicaRole::Leaving | ReplicaRole::HandingOver | ReplicaRole::Superseded) => {
+            "NOT SERVED"
+        }
+        _ if group.failure.is_some() => "failing",
+        _ if group.is_late() => "late",
+        _ if group.last_point.is_none() => "first copy",
+        _ if group.left_bytes.is_some() => "sending",
+        _ => "good",
+    }
+}
+
+/// What needs attention, one line each.
+fn remarks(group: &ReplicaGroup) -> Vec<(&'static str, String)> {
+    let (name, site) = (&group.name, &group.site);
+    let conflict = group.conflict.map(|promoted| match promoted {
+        PromotedSite::This => format!("site {site} still has its own data; run 'ringfence replica rejoin {name}' there"),
+        PromotedSite::Other => format!("site {site} was promoted; stop the guests here, and run 'ringfence replica rejoin {name}'"),
+    });
+    let receiver = if group.role == ReplicaRole::Replica {
+        "this site".to_owned()
+    } else {
+        format!("site {site}")
+    };
+    let first = conflict
+        .map(|it| ("conflict", it))
+        .or(group.failure.clone().map(|it| ("failure", it)));
+    first
+        .into_iter()
+        .chain(
+            group
+                .lacks
+                .iter()
+                .map(|it| (it.level.as_str(), format!("at {receiver}: {}", it.what))),
+        )
+        .collect()
+}
+
+pub(super) fn list(groups: &[ReplicaGroup]) -> String {
+    if groups.is_empty() {
+        return "no replica groups; create one with: ringfence replica create VOLUME --to SITE"
+            .to_owned();
+    }
+    let rows = groups.iter().map(|it| {
+        vec![
+            it.name.clone(),
+            it.role.to_string(),
+            it.site.clone(),
+            state(it).to_owned(),
+            it.volumes.len().to_string(),
+            seconds_text(it.every_s),
+            it.last_point.map_or_else(
+                || "-".to_owned(),
+                |_| format!("{} ago", rough_seconds_text(it.age_s)),
+            ),
+            it.left_bytes
+                .map_or_else(|| "-".to_owned(), |bytes| HumanSize(bytes).to_string()),
+        ]
+    });
+    let mut lines = vec![table(
+        &[
+            "GROUP",
+            "ROLE",
+            "OTHER SITE",
+            "STATE",
+            "VOLUMES",
+            "EVERY",
+            "LAST POINT",
+            "TO SEND",
+        ],
+        &[4, 7],
+        rows,
+    )];
+    lines.extend(groups.iter().flat_map(|it| {
+        remarks(it)
+            .into_iter()
+            .map(|(kind, text)| fields(&[("", format!("{}: {kind}: {text}", it.name))]))
+    }));
+    lines.join("\n")
+}
+
+pub(super) fn describe(group: &ReplicaGroup) -> String {
+    let rate = group.rate_bytes_per_second.map_or_else(
+        || "no rate limit".to_owned(),
+        |it| format!("at most {}/s", HumanSize(it)),
+    );
+    let last = group.last_point.map_or_else(
+        || "none yet".to_owned(),
+        |it| format!("{}, {} ago", time(it), rough_seconds_text(group.age_s)),
+    );
+    let mut rows = vec![
+        ("group", group.name.clone()),
+        ("role", format!("{}, epoch {}", group.role, group.epoch)),
+        ("other site", group.site.clone()),
+        ("state", state(group).to_owned()),
+        (
+            "volumes",
+            first_few(group.volumes.iter().map(String::as_str)),
+        ),
+    ];
+    rows.extend(group.domain.as_ref().map(|it| {
+        (
+            "domain",
+            format!("{it}, with members {}", names(&group.members)),
+        )
+    }));
+    rows.extend([
+        (
+            "sends",
+            format!(
+                "every {}, {rate}, {}",
+                seconds_text(group.every_s),
+                if group.compress {
+                    "compressed"
+                } else {
+                    "not compressed"
+                }
+            ),
+        ),
+        (
+            "keeps",
+            if group.keep_s == 0 {
+                "only the last point".to_owned()
+            } else {
+                format!("received points for {}", seconds_text(group.keep_s))
+            },
+        ),
+        ("last point", last),
+    ]);
+    rows.extend(
+        group
+            .left_bytes
+            .map(|bytes| ("to send", HumanSize(bytes).to_string())),
+    );
+    rows.extend((!group.test_volumes.is_empty()).then(|| {
+        (
+            "drill",
+            first_few(group.test_volumes.iter().map(String::as_str)),
+        )
+    }));
+    rows.extend(remarks(group));
+    fields(&rows)
+}
+
+pub(super) fn with_points(group: &ReplicaGroup) -> String {
+    let rows = group.points.iter().map(|it| {
+        vec![
+            it.name.clone(),
+            time(it.time),
+            if it.usable { "good" } else { "LOST" }.to_owned(),
+        ]
+    });
+    match group.points.is_empty() {
+        true => describe(group),
+        false => format!(
+            "{}\n\n{}",
+            describe(group),
+            table(&["POINT", "TAKEN", "STATE"], &[], rows)
+        ),
+    }
+}
+
+pub(super) fn before_promotion(group: &ReplicaGroup, at: Option<&str>) -> String {
+    let point = group
+        .points
+        .iter()
+        .rfind(|it| at.is_none_or(|at| it.name == at));
+    let data = match point
+        .filter(|_| matches!(group.role, ReplicaRole::Replica | ReplicaRole::HandingOver))
+    {
+        Some(point) => format!("the data of {}", time(point.time)),
+        None => "its own data".to_owned(),
+    };
+    format!(
+        "This site will serve group {} with {data}.\nIf guests still run at site {}, there will be two clusters.",
+        group.name, group.site
+    )
+}
+
+pub(super) fn promoted(promotion: &Promotion) -> String {
+    let group = &promotion.group;
+    let data = promotion.point.as_ref().map_or_else(
+        || "its own data".to_owned(),
+        |it| format!("the data of {}", time(it.time)),
+    );
+    let mut lines = vec![format!(
+        "this site serves group {}, with {data}",
+        group.name
+    )];
+    if let Some(domain) = group
+        .domain
+        .as_ref()
+        .filter(|_| !promotion.fenced.is_empty())
+    {
+        lines.push(format!(
+            "fenced: {}; let one in with: ringfence unfence {domain} MEMBER",
+            promotion.fenced.join(", ")
+        ));
+    }
+    if !promotion.recovered.is_empty() {
+        let volumes = first_few(promotion.recovered.iter().map(String::as_str));
+        lines.push(format!(
+            "guests have access to {volumes} only after they have registered again"
+        ));
+    }
+    if !promotion.suspended.is_empty() {
+        lines.push("grants were set to none; give one back with:".to_owned());
+        lines.extend(promotion.suspended.iter().map(|it| {
+            format!(
+                "  ringfence grant {} {} {}",
+                it.volume,
+                shell_word(&it.initiator),
+                it.access
+            )
+        }));
+    }
+    plain_lines(&lines.join("\n")).to_string()
+}
+
+pub(super) fn rejoined(
+    Rejoined {
+        group,
+        snapshot,
+        diverged_bytes,
+    }: &Rejoined,
+) -> String {
+    let amount = diverged_bytes.map_or_else(
+        || "an unknown amount".to_owned(),
+        |bytes| HumanSize(bytes).to_string(),
+    );
+    format!(
+        "this site is now the replica of group {}, and site {} sends the differences within a minute\n\
+         written here since the last common point: {amount}\n\
+         each volume keeps that data in the held snapshot {snapshot}",
+        group.name, group.site
+    )
+}

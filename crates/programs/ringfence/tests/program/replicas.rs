@@ -1,0 +1,361 @@
+//! Two real daemons as two sites: rounds, the planned switch, the forced promotion and the way back.
+
+mod guards;
+mod interruptions;
+
+use std::process::Command;
+
+use initiator::Session;
+use serde_json::{Value, json};
+use tools::daemon::TARGET_NAME;
+
+use crate::common::{Daemon, events, held_address, wait_until};
+use crate::snapshots::{MIB, PORTAL, TYPE, connect, daemon, fill, holds, log_in, log_out, lun};
+
+/// Runs a command line. Commands with progress print several lines, and the last one is the result.
+fn run(daemon: &Daemon, line: &str) -> Value {
+    let output = daemon.run(&[&Vec::from_iter(line.split(' '))[..], &["--json"]].concat());
+    assert!(
+        output.status.success(),
+        "{line}: {output:?}\n{}",
+        daemon.log_tail()
+    );
+    serde_json::Deserializer::from_slice(&output.stdout)
+        .into_iter()
+        .last()
+        .unwrap()
+        .unwrap()
+}
+
+fn refusal(daemon: &Daemon, line: &str) -> String {
+    daemon.fails(6, &Vec::from_iter(line.split(' ')))
+}
+
+fn problems(daemon: &Daemon) -> Vec<String> {
+    let health: Value = serde_json::from_slice(&daemon.run(&["health", "--json"]).stdout).unwrap();
+    let ids = health["problems"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|it| it["id"].as_str().unwrap().to_owned());
+    ids.filter(|id| id != "crash").collect()
+}
+
+fn empty_site(size: &str) -> Daemon {
+    let daemon = Daemon::start();
+    daemon.add_device("d1", size);
+    daemon
+}
+
+fn pair(a: &Daemon, b: &Daemon) {
+    let invitation = run(b, &format!("site invite a --listen {}", held_address(1)));
+    run(
+        a,
+        &format!(
+            "site add b --listen {} --invitation {}",
+            held_address(1),
+            invitation["invitation"].as_str().unwrap()
+        ),
+    );
+}
+
+/// Site a has the volumes `db` and `log` of 32 MiB, and site b has nothing.
+fn sites() -> (Daemon, Daemon) {
+    let (a, b) = (daemon("2G", "32M"), empty_site("2G"));
+    pair(&a, &b);
+    (a, b)
+}
+
+/// The same, and the volumes are in the replicated domain `web` with the members vm1 to vm3.
+fn sites_with_domain() -> (Daemon, Daemon) {
+    let (a, b) = sites();
+    run(&a, "domain create web --volumes db,log --quorum-device d1");
+    for member in ["vm1", "vm2", "vm3"] {
+        run(
+            &a,
+            &format!("domain member add web {member} --initiator iqn.x:{member}"),
+        );
+    }
+    run(&a, "replica create domain:web --to b --every 1d");
+    (a, b)
+}
+
+fn write(session: &mut Session) -> Result<(), initiator::Error> {
+    session.write(lun(0), 60_000, vec![9; 512].into(), 512, false)
+}
+
+/// Whether an initiator finds any disk.
+fn sees_disks(daemon: &Daemon) -> bool {
+    let mut session = connect(daemon, "vm1");
+    let sees = (0..3).any(|number| {
+        session
+            .vital_product_data(lun(number), 0x83)
+            .is_ok_and(|page| page[0] == 0)
+    });
+    log_out(daemon, session);
+    sees
+}
+
+/// Compares a snapshot at both sites with QEMU, over iSCSI.
+fn assert_same(sites: [&Daemon; 2], snapshot: &str) {
+    let urls = sites.map(|site| {
+        let view = run(
+            site,
+            &format!("volume create view --from {snapshot} --view"),
+        );
+        run(site, "grant view * ro");
+        format!("iscsi://{}/{TARGET_NAME}/{}", site.portals[0], view["lun"])
+    });
+    let output = Command::new("qemu-img")
+        .args(["compare", "-f", "raw", "-F", "raw"])
+        .args(urls)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{snapshot}: {output:?}");
+    sites
+        .iter()
+        .for_each(|site| drop(run(site, "volume delete view --force")));
+}
+
+fn last_point(group: &Value) -> &str {
+    group["points"].as_array().unwrap().last().unwrap()["name"]
+        .as_str()
+        .unwrap()
+}
+
+#[test]
+fn each_point_has_the_data_of_the_source_and_only_changes_are_sent() {
+    let (a, b) = sites();
+    run(&a, "volume create thin --size 1G --thin");
+    run(&a, "grant thin * rw");
+    let mut guest = log_in(&a, "vm1");
+    guest.clear_unit_attentions(lun(2)).unwrap();
+    fill(&mut guest, 0, 32 * MIB, 1);
+    run(&a, "replica create db,thin --to b --every 1d");
+    let mut sent = run(&a, "replica sync db")["sent_bytes"].as_u64().unwrap();
+    assert!(!sees_disks(&b) && run(&b, "volume show db")["replica_of"] == "a");
+    for (round, length) in [(2, 5 * MIB), (3, MIB), (4, 0)] {
+        [0, 2]
+            .into_iter()
+            .for_each(|number| fill(&mut guest, number, length, round));
+        let group = run(&a, "replica sync db");
+        let before = std::mem::replace(&mut sent, group["sent_bytes"].as_u64().unwrap());
+        assert_eq!(sent - before, 2 * length as u64);
+        assert!(
+            group["wire_bytes"].as_u64().unwrap() < MIB as u64,
+            "{group}"
+        );
+        ["db", "thin"]
+            .iter()
+            .for_each(|volume| assert_same([&a, &b], &format!("{volume}@{}", last_point(&group))));
+    }
+    run(&a, "volume grow db +16M");
+    run(&a, "volume rename thin lean");
+    run(&a, "replica set db --add log");
+    let group = run(&a, "replica sync db");
+    assert_eq!(
+        run(&b, "replica show db")["volumes"],
+        json!(["db", "lean", "log"])
+    );
+    assert_same([&a, &b], &format!("db@{}", last_point(&group)));
+
+    // Without a common point, the sites compare hashes.
+    run(&a, &format!("snapshot delete db@{}", last_point(&group)));
+    guest.clear_unit_attentions(lun(0)).unwrap();
+    fill(&mut guest, 0, MIB, 5);
+    let compared = run(&a, "replica sync db");
+    assert_eq!(
+        compared["sent_bytes"].as_u64().unwrap() - group["sent_bytes"].as_u64().unwrap(),
+        MIB as u64
+    );
+    assert_same([&a, &b], &format!("db@{}", last_point(&compared)));
+    assert_eq!(
+        (
+            problems(&a),
+            problems(&b),
+            events(&a, "replica-compared").len()
+        ),
+        (vec![], vec![], 1)
+    );
+}
+
+#[test]
+fn a_cluster_moves_there_and_back_with_its_identities_keys_and_fences() {
+    let (a, b) = sites_with_domain();
+    let mut guest = log_in(&a, "vm1");
+    fill(&mut guest, 0, 8 * MIB, 1);
+    guest.register(lun(0), 0, 0xa, false).unwrap();
+    guest.reserve(lun(0), 0xa, TYPE).unwrap();
+    run(&a, "replica sync web");
+    assert_eq!(
+        [problems(&a), problems(&b)],
+        [["replica-lacks:web"], ["replica-lacks:web"]]
+    );
+    run(&b, "replica set web --quorum-device d1");
+    run(&a, "fence web vm2");
+    fill(&mut guest, 1, MIB, 2);
+    let identity = |session: &mut Session| {
+        [0, 1, 2].map(|number| {
+            [0x80, 0x83].map(|page| session.vital_product_data(lun(number), page).unwrap())
+        })
+    };
+    let before = (
+        identity(&mut guest),
+        guest.read_full_status(lun(0)).unwrap(),
+    );
+    assert!(refusal(&a, "replica switch web").contains("iqn.x:vm1"));
+    log_out(&a, guest);
+
+    for (round, (from, to)) in [(&a, &b), (&b, &a), (&a, &b)].into_iter().enumerate() {
+        assert_eq!(run(from, "replica switch web")["role"], "replica");
+        assert!(!sees_disks(from) && run(from, "domain list") == json!([]));
+        assert_eq!(run(to, "domain show web")["quorum"]["device"], "d1");
+        let mut guest = log_in(to, "vm1");
+        assert_eq!(
+            (
+                identity(&mut guest),
+                guest.read_full_status(lun(0)).unwrap()
+            ),
+            before
+        );
+        assert!(holds(&mut guest, 0, 8 * MIB, 1) && holds(&mut guest, 1, MIB, 2 + round as u8));
+        fill(&mut guest, 1, MIB, 3 + round as u8);
+        let mut fenced = connect(to, "vm2");
+        assert!((0..4).all(|_| {
+            fenced
+                .write(lun(1), 0, vec![9; 512].into(), 512, false)
+                .is_err()
+        }));
+        fenced.logout().unwrap();
+        log_out(to, guest);
+    }
+    run(&b, "unfence web vm2");
+    log_in(&b, "vm2")
+        .write(lun(1), 0, vec![9; 512].into(), 512, false)
+        .unwrap();
+    assert!(run(&a, "replica show web")["sent_bytes"].as_u64().unwrap() < 16 * MIB as u64);
+    wait_until("both sites are well", || {
+        problems(&a).is_empty() && problems(&b).is_empty()
+    });
+}
+
+#[test]
+fn a_forced_promotion_starts_closed_and_the_old_site_keeps_what_only_it_had() {
+    let (mut a, mut b) = sites_with_domain();
+    let (mut first, mut second) = (log_in(&a, "vm1"), log_in(&a, "vm2"));
+    fill(&mut first, 1, 16 * MIB, 1);
+    first.register(lun(0), 0, 0xa, true).unwrap();
+    second.register(lun(0), 0, 0xb, true).unwrap();
+    first.reserve(lun(0), 0xa, TYPE).unwrap();
+    run(&a, "replica sync web");
+    run(&a, "fence web vm2");
+    fill(&mut first, 1, 2 * MIB, 2);
+    a.kill();
+
+    assert!(refusal(&b, "replica promote web").contains("--force"));
+    assert!(
+        refusal(&b, "replica promote web --force --members vm9").contains("vm9") && !sees_disks(&b)
+    );
+    let promoted = run(&b, "replica promote web --force --members vm1");
+    assert_eq!(
+        (&promoted["fenced"], &promoted["recovered"]),
+        (&json!(["vm2", "vm3"]), &json!(["db"]))
+    );
+    for is_restarted in [false, true] {
+        if is_restarted {
+            b.kill();
+            b.restart(&PORTAL);
+        }
+        let mut fenced = connect(&b, "vm2");
+        assert!(
+            (0..4).all(|_| fenced.register_and_ignore(lun(0), 0xb, true).is_err()
+                && write(&mut fenced).is_err())
+        );
+    }
+    let mut guest = connect(&b, "vm1");
+    assert!((0..4).all(|_| write(&mut guest).is_err()));
+    wait_until("a registration", || {
+        guest.register_and_ignore(lun(0), 0xa, true).is_ok()
+    });
+    wait_until("a write", || write(&mut guest).is_ok());
+    guest.clear_unit_attentions(lun(1)).unwrap();
+    assert!(holds(&mut guest, 1, 16 * MIB, 1));
+    fill(&mut guest, 1, MIB, 3);
+
+    a.restart(&PORTAL);
+    wait_until("the old site closes", || {
+        run(&a, "replica show web")["role"] == "superseded"
+    });
+    wait_until("its disks are gone", || !sees_disks(&a));
+    assert_eq!(problems(&a), ["replica-conflict:web"]);
+    let rejoined = run(&a, "replica rejoin web");
+    assert_eq!(rejoined["diverged_bytes"], 2 * MIB);
+    let group = run(&b, "replica sync web");
+    assert!(
+        group["sent_bytes"].as_u64().unwrap() < 2 * MIB as u64,
+        "{group}"
+    );
+    assert_same([&a, &b], &format!("log@{}", last_point(&group)));
+    let kept = run(
+        &a,
+        &format!(
+            "volume create kept --from log@{} --view",
+            rejoined["snapshot"].as_str().unwrap()
+        ),
+    );
+    run(&a, "grant kept * ro");
+    let (mut reader, number) = (connect(&a, "reader"), kept["lun"].as_u64().unwrap() as u16);
+    reader.clear_unit_attentions(lun(number)).unwrap();
+    assert!(holds(&mut reader, number, 2 * MIB, 2));
+}
+
+#[test]
+fn an_older_point_is_drilled_and_promoted_and_only_named_initiators_keep_access() {
+    let (a, b) = sites();
+    let mut guest = log_in(&a, "vm1");
+    fill(&mut guest, 0, 4 * MIB, 1);
+    run(&a, "replica create db,log --to b --every 1d");
+    let good = last_point(&run(&a, "replica sync db")).to_owned();
+    assert_eq!(
+        run(&b, "replica test db --grant iqn.x:tester")["test_volumes"],
+        json!(["db-test", "log-test"])
+    );
+    fill(&mut guest, 0, 4 * MIB, 0xba);
+    let newer = last_point(&run(&a, "replica sync db")).to_owned();
+    let (clone, mut tester) = (run(&b, "volume show db-test"), connect(&b, "tester"));
+    let number = clone["lun"].as_u64().unwrap() as u16;
+    tester.clear_unit_attentions(lun(number)).unwrap();
+    assert!(
+        holds(&mut tester, number, 4 * MIB, 1) && clone["naa"] != run(&a, "volume show db")["naa"]
+    );
+    fill(&mut tester, number, MIB, 7);
+    assert!(refusal(&b, "replica test db --end").contains("--force"));
+    assert_eq!(
+        run(&b, "replica test db --end --force")["test_volumes"],
+        json!([])
+    );
+    log_out(&b, tester);
+
+    let promoted = run(
+        &b,
+        &format!("replica promote db --force --at {good} --members iqn.x:vm4"),
+    );
+    assert_eq!(promoted["suspended"][0]["initiator"], "*");
+    assert!(!sees_disks(&b) && run(&b, &format!("snapshot show db@{newer}"))["state"] == "good");
+    wait_until("the rollback", || {
+        run(&b, "volume show db")["snapshots"]["rollback"].is_null()
+    });
+    assert!(holds(&mut log_in(&b, "vm4"), 0, 4 * MIB, 1));
+
+    // The site that was serving continues, and both say what to do.
+    wait_until("both know", || {
+        [&a, &b]
+            .iter()
+            .all(|site| problems(site) == ["replica-conflict:db"])
+    });
+    write(&mut guest).unwrap();
+    assert!(
+        refusal(&a, "replica rejoin db").contains("iqn.x:vm1")
+            && refusal(&a, "replica sync db").contains("rejoin")
+    );
+}

@@ -1,0 +1,208 @@
+//! Creates and removes the domain of a replica group, when the group changes sites.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::failure::{Code, Failure};
+use api::protocol::QuorumLocation;
+use fencing::mailbox::MAILBOX_BYTES;
+use fencing::{Domain, QuorumPlace};
+use replication::Mailbox;
+use uuid::Uuid;
+use volume_manager::{CreateVolume, PoolError, VolumeIdentity};
+
+use super::super::lock;
+use super::create::{mailbox_name, most_copies};
+use crate::domains::{KIND, parse};
+use crate::explain::explain;
+use crate::operations::{Base, DomainOps};
+
+/// How long a fence or a race may take before its domain is stopped. The other site then completes it.
+const IDLE_PATIENCE: Duration = Duration::from_secs(5);
+const LOOK: Duration = Duration::from_millis(50);
+
+impl Base {
+    /// Whether a domain is about to leave for another site, or has not yet arrived.
+    pub(in crate::operations) fn is_changing_sites(&self, domain: &Domain) -> bool {
+        let mut volumes = domain
+            .volumes
+            .iter()
+            .filter_map(|uuid| self.pool.volume_with(*uuid));
+        volumes.any(|volume| volume.record().replica.is_some())
+    }
+}
+
+impl DomainOps {
+    pub(super) fn check_stays(&self, domain: &Domain) -> Result<(), Failure> {
+        match self.is_changing_sites(domain) {
+            false => Ok(()),
+            true => Err(Failure::refused(format!(
+                "fence domain {} is changing sites",
+                domain.name
+            ))
+            .with_code(Code::TryAgain)
+            .advise("'ringfence replica list' shows which site serves it")),
+        }
+    }
+
+    /// Why a domain from another site could not be created here. It takes no lock.
+    pub(in crate::operations) fn obstacle_to(
+        &self,
+        domain: &Domain,
+        own_mailbox: Option<Uuid>,
+    ) -> Option<String> {
+        let mut others = self.domains.documents();
+        others.retain(|other| {
+            api::names::tenant::of(&other.name).is_none() && Some(other.mailbox) != own_mailbox
+        });
+        let alone = Domain {
+            volumes: Default::default(),
+            mailbox: Uuid::nil(),
+            ..domain.clone()
+        };
+        if others.iter().any(|other| other.uuid == domain.uuid) {
+            return Some(format!("it has fence domain {} already", domain.name));
+        }
+        if let Err(error) = alone.check_beside(others.iter().map(AsRef::as_ref)) {
+            return Some(error.to_string());
+        }
+        let name = mailbox_name(&domain.name);
+        let is_taken = self
+            .pool
+            .volume(&name)
+            .is_ok_and(|it| Some(it.uuid()) != own_mailbox);
+        is_taken.then(|| {
+            format!("volume {name} has the name of the domain's mailbox, and must be renamed")
+        })
+    }
+
+    fn stored_domain(&self, uuid: Uuid) -> Result<Option<Domain>, Failure> {
+        let pool = Arc::clone(&self.pool);
+        // The commits of a domain run on that reactor too, so none is overtaken.
+        let found = self.on_control(move || async move {
+            pool.documents().find(KIND, |it| it.uuid == uuid).await
+        })?;
+        found
+            .map_err(|error| explain(&error))?
+            .first()
+            .map(parse)
+            .transpose()
+    }
+
+    /// See [`replication::Services::stop_domain`].
+    pub(in crate::operations) fn stop_for_other_site(
+        &self,
+        uuid: Uuid,
+    ) -> Result<Option<Domain>, Failure> {
+        let _changing = lock(&self.turn);
+        if let Some(running) = self
+            .domains
+            .all()
+            .into_iter()
+            .find(|it| it.domain().uuid == uuid)
+        {
+            let begun = Instant::now();
+            while !self.domains.stop(&running, begun.elapsed() > IDLE_PATIENCE) {
+                if begun.elapsed() > 3 * IDLE_PATIENCE {
+                    return Err(Failure::failed(format!(
+                        "fence domain {} does not stop",
+                        running.domain().name
+                    )));
+                }
+                std::thread::sleep(LOOK);
+            }
+        }
+        self.stored_domain(uuid)
+    }
+
+    /// See [`replication::Services::remove_domain`].
+    pub(in crate::operations) fn remove_for_other_site(
+        &self,
+        uuid: Uuid,
+        mailbox: Uuid,
+    ) -> Result<(), Failure> {
+        let _changing = lock(&self.turn);
+        if let Some(domain) = self.stored_domain(uuid)? {
+            let (pool, domains) = (Arc::clone(&self.pool), Arc::clone(&self.domains));
+            let removing = move || async move {
+                domains.let_go(&domain).await;
+                domains.forget_boots(uuid).await?;
+                pool.documents().remove(uuid).await
+            };
+            self.on_control(removing)?
+                .map_err(|error| explain(&error))?;
+        }
+        self.pool
+            .volume_with(mailbox)
+            .map_or(Ok(()), |it| self.delete_mailbox(&it.record().name))
+    }
+
+    /// See [`replication::Services::create_domain`].
+    pub(in crate::operations) fn create_from_other_site(
+        &self,
+        domain: Domain,
+        known: Option<Mailbox>,
+    ) -> Result<(), Failure> {
+        let _changing = lock(&self.turn);
+        if let Some(obstacle) = self.obstacle_to(&domain, None) {
+            return Err(Failure::refused(format!(
+                "fence domain {} cannot be created: {obstacle}",
+                domain.name
+            )));
+        }
+        self.check(&domain)?;
+        let quorum = match domain.quorum.as_ref().map(|it| &it.place) {
+            Some(QuorumPlace::Device { device, .. }) => {
+                Some(QuorumLocation::Device(self.device_names()?.name(*device)))
+            }
+            _ => None,
+        };
+        let (name, volumes) = (
+            mailbox_name(&domain.name),
+            Vec::from_iter(
+                domain
+                    .volumes
+                    .iter()
+                    .filter_map(|it| self.pool.volume_with(*it)),
+            ),
+        );
+        let mut request = CreateVolume {
+            uuid: Some(domain.mailbox),
+            size_bytes: MAILBOX_BYTES,
+            is_mailbox: true,
+            mirrors: most_copies(&volumes),
+            lun: known.as_ref().map(|it| it.lun),
+            identity: known.map(|Mailbox { naa, serial, .. }| VolumeIdentity { naa, serial }),
+            name,
+            ..CreateVolume::default()
+        };
+        let pool = Arc::clone(&self.pool);
+        // Nodes find their mailbox by its content, so a takeover does not depend on its LUN.
+        let creating = move || async move {
+            loop {
+                match pool.volume_create(request.clone()).await {
+                    Err(PoolError::LunTaken { .. }) if request.lun.is_some() => request.lun = None,
+                    Err(PoolError::IdentityTaken { .. }) if request.identity.is_some() => {
+                        request.identity = None
+                    }
+                    Err(PoolError::TooFewDevices { .. } | PoolError::NoSpace { .. })
+                        if request.mirrors > 1 =>
+                    {
+                        request.mirrors -= 1
+                    }
+                    created => return created,
+                }
+            }
+        };
+        let mailbox = self.run(creating)?.map_err(|error| {
+            explain(&error).about("the mailbox of the fence domain cannot be created")
+        })?;
+        let running = self.make_durable(quorum.as_ref(), domain).map_err(|failure| match quorum {
+            Some(_) => failure.advise("choose another quorum device with 'ringfence replica set GROUP --quorum-device DEVICE', or none with --no-quorum"),
+            None => failure,
+        })?;
+        let domains = Arc::clone(&self.domains);
+        self.on_control(move || async move { domains.take_in(running).await })?;
+        self.serving.bring_in_line(&mailbox).map(drop)
+    }
+}

@@ -1,0 +1,174 @@
+//! Replica groups as the API and a backup show them.
+
+use api::commands::ReplicaCreate;
+use api::failure::Failure;
+use api::model::{Lack, LackLevel, PromotedSite, RecoveryPoint, ReplicaGroup, ReplicaRole};
+use api::protocol::Backup;
+use api::time::seconds_text;
+use jiff::Timestamp;
+use replication::{Group, Role, Services};
+
+use super::ReplicaOps;
+
+pub(super) fn time_of(milliseconds: i64) -> Timestamp {
+    Timestamp::from_millisecond(milliseconds).unwrap_or_default()
+}
+
+fn lack(lack: replication::Lack) -> Lack {
+    let level = match lack.level {
+        replication::LackLevel::Note => LackLevel::Note,
+        replication::LackLevel::Warning => LackLevel::Warning,
+        replication::LackLevel::Blocking => LackLevel::Blocking,
+    };
+    Lack {
+        level,
+        what: lack.what,
+    }
+}
+
+/// What a restore says about the sites and the groups of a backup.
+pub(in crate::operations) fn left_out(backup: &Backup) -> impl Iterator<Item = String> {
+    let sites = backup.sites.iter().map(|site| {
+        let (name, quota) = (&site.name, site.quota_bytes.map(|bytes| format!(" --quota {bytes}")).unwrap_or_default());
+        format!("site {name} ({}) is not paired: run 'ringfence site invite NAME' there, and 'ringfence site add {name}{quota} --invitation ...' here", site.addresses.join(","))
+    });
+    let groups = backup.replicas.iter().map(|group| {
+        let subject = group.domain.as_ref().map_or_else(|| group.volumes.join(","), |domain| format!("domain:{domain}"));
+        let options = [
+            group.name.as_ref().map(|name| format!(" --name {name}")),
+            group.every.as_ref().map(|every| format!(" --every {every}")),
+            group.rate_bytes_per_second.map(|rate| format!(" --rate {rate}")),
+            (group.compress == Some(false)).then(|| " --compress off".to_owned()),
+            group.thin.then(|| " --thin".to_owned()),
+        ];
+        format!(
+            "{subject} is not replicated. If site {0} has the only data, follow 'When a site is rebuilt' in docs/operators/disaster-recovery.md. Otherwise run: ringfence replica create {subject} --to {0}{1}",
+            group.site,
+            String::from_iter(options.into_iter().flatten())
+        )
+    });
+    sites.chain(groups)
+}
+
+impl ReplicaOps {
+    fn describe_group(&self, group: &Group, test_volumes: Option<Vec<String>>) -> ReplicaGroup {
+        let (activity, (failure, wire_bytes)) = (
+            self.replicator.activity(&group.name),
+            self.attempts.of(group),
+        );
+        let own = group
+            .own_domain
+            .and_then(|own| self.replicator.services().domain(own.uuid));
+        let domain = own.as_ref().or(group.domain.as_ref().map(|it| &it.domain));
+        let mut volumes = Vec::from_iter(
+            self.replicator
+                .volumes(group)
+                .iter()
+                .map(|it| it.record().name.clone()),
+        );
+        volumes.sort();
+        let last_ms = group.last_point().map(|point| point.taken_ms);
+        let (lacks, refusal) = match group.role {
+            Role::Replica => (self.replicator.lacks(group), activity.refusal),
+            _ => (activity.lacks, None),
+        };
+        ReplicaGroup {
+            name: group.name.clone(),
+            site: group.site.clone(),
+            role: match group.role {
+                Role::Primary => ReplicaRole::Primary,
+                Role::Leaving { .. } => ReplicaRole::Leaving,
+                Role::Offering => ReplicaRole::HandingOver,
+                Role::Replica => ReplicaRole::Replica,
+                Role::Superseded => ReplicaRole::Superseded,
+            },
+            epoch: group.epoch,
+            conflict: group.rival.map(|_| {
+                if group.is_superseded() {
+                    PromotedSite::Other
+                } else {
+                    PromotedSite::This
+                }
+            }),
+            volumes,
+            domain: domain.map(|it| it.name.clone()),
+            members: domain
+                .iter()
+                .flat_map(|it| it.members.keys().cloned())
+                .collect(),
+            every_s: group.settings.every_s,
+            rate_bytes_per_second: group.settings.rate_bytes_per_second,
+            compress: group.settings.compress,
+            keep_s: group.settings.keep_s,
+            last_point: last_ms.map(time_of),
+            age_s: Timestamp::now()
+                .duration_since(time_of(last_ms.unwrap_or(group.created_ms)))
+                .as_secs()
+                .try_into()
+                .unwrap_or(0),
+            left_bytes: activity.left_bytes,
+            sent_bytes: activity.sent_bytes,
+            wire_bytes,
+            received_bytes: activity.received_bytes,
+            contact: activity.contact_ms.map(time_of),
+            failure: refusal.or(failure),
+            lacks: lacks.into_iter().map(lack).collect(),
+            points: Vec::new(),
+            test_volumes: test_volumes.unwrap_or_default(),
+        }
+    }
+
+    /// It waits for nothing, and costs nothing in a pool without groups.
+    pub(in crate::operations) fn replica_list(&self) -> Vec<ReplicaGroup> {
+        let groups = self.replicator.groups();
+        let mut drills = if groups.is_empty() {
+            Default::default()
+        } else {
+            self.drills()
+        };
+        groups
+            .iter()
+            .map(|group| self.describe_group(group, drills.remove(&group.name)))
+            .collect()
+    }
+
+    pub(super) fn replica_show(&self, name: &str) -> Result<ReplicaGroup, Failure> {
+        let group = self.group(name)?;
+        let points = group.points.iter().map(|point| RecoveryPoint {
+            name: point.name.clone(),
+            time: time_of(point.taken_ms),
+            usable: self.replicator.volumes_at(&group, point).is_some(),
+        });
+        Ok(ReplicaGroup {
+            points: points.collect(),
+            ..self.describe_group(&group, self.drills().remove(name))
+        })
+    }
+
+    /// The requests that create the groups which this site serves.
+    pub(in crate::operations) fn to_back_up(&self) -> Vec<ReplicaCreate> {
+        let served = self
+            .replicator
+            .groups()
+            .into_iter()
+            .filter(|group| group.role == Role::Primary);
+        let request = |group: std::sync::Arc<Group>| {
+            let it = self.describe_group(&group, None);
+            ReplicaCreate {
+                name: Some(it.name),
+                volumes: if it.domain.is_some() {
+                    Vec::new()
+                } else {
+                    it.volumes
+                },
+                domain: it.domain,
+                site: it.site,
+                every: Some(seconds_text(it.every_s)),
+                rate_bytes_per_second: it.rate_bytes_per_second,
+                compress: Some(it.compress),
+                thin: group.settings.thin,
+            }
+        };
+        served.map(request).collect()
+    }
+}

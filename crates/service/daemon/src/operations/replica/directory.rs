@@ -1,0 +1,257 @@
+//! The pool's document of other sites, and the port on which they call.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use api::failure::Failure;
+use api::protocol::BackupSite;
+use jiff::Timestamp;
+use links::Identity;
+use parking_lot::Mutex;
+use sites::{Directory, Handler, Listener, Site, checked_addresses};
+use volume_manager::Feature;
+use volume_manager::config::DocumentKind;
+
+use crate::explain::explain;
+use crate::operations::{Base, ServerOps};
+
+const KIND: DocumentKind<Directory> = DocumentKind::new("sites");
+const NAME: &str = "sites";
+/// The most addresses of this server that another site is told by default.
+const OWN_ADDRESSES: usize = 4;
+
+/// The pool's document with its key in a usable form.
+pub(super) struct Known {
+    pub(super) directory: Directory,
+    pub(super) identity: Arc<Identity>,
+}
+
+/// The document of the sites, and the port for them.
+pub(in crate::operations) struct SiteOps {
+    base: Arc<Base>,
+    pub(super) servers: Arc<ServerOps>,
+    /// Held while the document is read, changed and written.
+    editing: Mutex<()>,
+    known: Mutex<Option<Arc<Known>>>,
+    port: Mutex<Option<Port>>,
+    unreadable: Mutex<Option<Failure>>,
+}
+
+struct Port {
+    wanted: SocketAddr,
+    identity: Arc<Identity>,
+    listener: Result<Listener, String>,
+}
+
+derefs_to_base!(SiteOps);
+
+pub(super) fn no_site(name: &str) -> Failure {
+    Failure::not_found(format!("there is no site {name}"))
+        .advise("'ringfence site list' shows the sites, and 'ringfence site add' adds one")
+}
+
+impl SiteOps {
+    pub(super) fn new(base: &Arc<Base>, servers: &Arc<ServerOps>) -> Self {
+        Self {
+            base: Arc::clone(base),
+            servers: Arc::clone(servers),
+            editing: Mutex::new(()),
+            known: Mutex::new(None),
+            port: Mutex::new(None),
+            unreadable: Mutex::new(None),
+        }
+    }
+
+    pub(super) fn known(&self) -> Option<Arc<Known>> {
+        self.known.lock().clone()
+    }
+
+    /// A site, and what this one shows to it.
+    pub(super) fn site(&self, name: &str) -> Result<(Site, Arc<Identity>), Failure> {
+        let found = self.known().and_then(|known| {
+            Some((
+                known.directory.sites.get(name)?.clone(),
+                Arc::clone(&known.identity),
+            ))
+        });
+        found.ok_or_else(|| no_site(name))
+    }
+
+    pub(in crate::operations) fn failure(&self) -> Option<String> {
+        self.unreadable
+            .lock()
+            .as_ref()
+            .map(Failure::to_string)
+            .or_else(|| self.port_failure())
+    }
+
+    pub(super) fn port_failure(&self) -> Option<String> {
+        self.port.lock().as_ref()?.listener.as_ref().err().cloned()
+    }
+
+    pub(super) fn note_unreadable(&self, failure: Option<Failure>) {
+        *self.unreadable.lock() = failure.map(|it| it.about("nothing is replicated"));
+    }
+
+    fn read(&self) -> Result<Option<Directory>, Failure> {
+        let pool = Arc::clone(&self.pool);
+        let read = self.run(move || async move { pool.documents_of(KIND).load(NAME).await })?;
+        read.map_err(|error| {
+            Failure::failed(format!("the pool's list of sites cannot be read: {error}"))
+        })
+    }
+
+    fn remember(&self, directory: Option<Directory>) -> Result<(), Failure> {
+        let before = self.known();
+        if before.as_ref().map(|it| &it.directory) != directory.as_ref() {
+            let known = directory.map(|directory| {
+                let identity = Arc::new(directory.identity()?);
+                let same = before
+                    .map(|it| Arc::clone(&it.identity))
+                    .filter(|it| it.fingerprint == identity.fingerprint);
+                Ok::<_, Failure>(Arc::new(Known {
+                    directory,
+                    identity: same.unwrap_or(identity),
+                }))
+            });
+            *self.known.lock() = known.transpose()?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn load(&self) -> Result<(), Failure> {
+        let _editing = self.editing.lock();
+        self.remember(self.read()?)
+    }
+
+    /// Changes the document. Without a site or an invitation it is removed, and older versions can open the pool again.
+    pub(super) fn edit<T>(
+        &self,
+        change: impl FnOnce(&mut Directory) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let (_pool, _editing) = (self.shared()?, self.editing.lock());
+        let mut directory = self.read()?.map_or_else(Directory::new, Ok)?;
+        let result = change(&mut directory)?;
+        let directory = directory.expire(Timestamp::now()).then_some(directory);
+        let (pool, stored) = (Arc::clone(&self.pool), directory.clone());
+        let storing = move || async move {
+            let Some(directory) = stored else {
+                pool.documents_of(KIND).remove(NAME).await?;
+                let has_groups = !pool
+                    .documents()
+                    .list(replication::GROUP_KIND)
+                    .await
+                    .is_empty();
+                return pool.set_needed(Feature::Replicas, has_groups).await;
+            };
+            if !pool.is_needed(Feature::Replicas).await {
+                pool.require(Feature::Replicas, "replication")?;
+                pool.set_needed(Feature::Replicas, true).await?;
+            }
+            pool.documents_of(KIND).store(NAME, &directory).await
+        };
+        self.run(storing)?.map_err(|error| explain(&error))?;
+        self.remember(directory).map(|()| result)
+    }
+
+    /// Removes the invitations that have expired.
+    pub(super) fn expire(&self) -> Result<(), Failure> {
+        let is_due = self.known().is_some_and(|known| {
+            let mut directory = known.directory.clone();
+            !directory.expire(Timestamp::now()) || directory != known.directory
+        });
+        if is_due {
+            self.edit(|_| Ok(()))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Opens, moves or closes the port, as the document says. Without a handler it closes it.
+    pub(super) fn follow_port(&self, handler: Option<Arc<dyn Handler>>) {
+        let mut port = self.port.lock();
+        let known = self.known().filter(|_| !self.timer.has_stopped());
+        let Some(((known, wanted), handler)) = known
+            .and_then(|it| it.directory.listen.map(|wanted| (it, wanted)))
+            .zip(handler)
+        else {
+            *port = None;
+            return;
+        };
+        if !port.as_ref().is_some_and(|it| {
+            it.wanted == wanted && Arc::ptr_eq(&it.identity, &known.identity) && it.listener.is_ok()
+        }) {
+            // The new address may overlap the old one.
+            *port = None;
+            let listener = Listener::open(wanted, Arc::clone(&known.identity), handler);
+            let listener = listener.map_err(|error| {
+                format!("the port for other sites, {wanted}, cannot be opened: {error}")
+            });
+            *port = Some(Port {
+                wanted,
+                identity: Arc::clone(&known.identity),
+                listener,
+            });
+        }
+    }
+
+    /// Where another site reaches this one, unless the operator says so.
+    fn own_addresses(&self, listen: SocketAddr) -> Vec<String> {
+        let of_pool = self.servers.address_list();
+        let mut addresses = match listen.ip() {
+            ip if !ip.is_unspecified() => vec![ip],
+            _ if !of_pool.is_empty() => of_pool.iter().map(|it| it.address).collect(),
+            _ => heads::addresses::of_this_machine(&[]),
+        };
+        addresses.retain(|ip| ip.is_ipv4() || listen.is_ipv6());
+        addresses
+            .iter()
+            .take(OWN_ADDRESSES)
+            .map(|ip| SocketAddr::new(*ip, listen.port()).to_string())
+            .collect()
+    }
+
+    /// The addresses that the other site is told. Those without a port get the one that this site listens on.
+    pub(super) fn advertised(
+        &self,
+        typed: &[String],
+        listen: SocketAddr,
+    ) -> Result<Vec<String>, Failure> {
+        if typed.is_empty()
+            && listen.ip().is_unspecified()
+            && self.servers.is_shared()
+            && self.servers.address_list().is_empty()
+        {
+            return Err(Failure::usage("this pool has several servers and no pool address, so the other site has to know each server")
+                .advise("name their addresses with --advertise ADDRESS,ADDRESS"));
+        }
+        match typed {
+            [] => Ok(self.own_addresses(listen)),
+            typed => checked_addresses(typed, listen.port()),
+        }
+    }
+
+    pub(in crate::operations) fn to_back_up(&self) -> Vec<BackupSite> {
+        let sites = self
+            .known()
+            .map(|it| it.directory.sites.clone())
+            .unwrap_or_default();
+        sites
+            .into_iter()
+            .map(
+                |(
+                    name,
+                    Site {
+                        addresses,
+                        quota_bytes,
+                        ..
+                    },
+                )| BackupSite {
+                    name,
+                    addresses,
+                    quota_bytes,
+                },
+            )
+            .collect()
+    }
+}

@@ -1,0 +1,162 @@
+//! A drill: clones of a recovery point, which guests can use while replication continues.
+
+use std::collections::BTreeMap;
+
+use api::events::Operator;
+use api::events::replica::ReplicaEvent;
+use api::failure::{Code, Failure};
+use api::model::{AccessRight, ReplicaGroup};
+use api::protocol::{Shape, VolumeCreate};
+use replication::Group;
+use volume_manager::config::Reader;
+use volume_manager::pool::NewClone;
+
+use super::ReplicaOps;
+use crate::operations::Operations;
+use crate::operations::grant::names::check_new;
+use crate::operations::volume::{Content, with_prefixes};
+
+/// The label of a clone. Its value is the name of the group.
+const LABEL: &str = "ringfence/drill";
+
+api::handles! { Operations (self, operator, sink):
+    ReplicaTest { name, at, initiators } => self.replicas.begin_drill(name, at, &initiators, operator),
+    ReplicaTestEnd { name, force } => self.replicas.end_drill(&name, force, operator),
+}
+
+impl ReplicaOps {
+    /// The names of the clones of all drills, by group.
+    pub(super) fn drills(&self) -> BTreeMap<String, Vec<String>> {
+        let mut drills = BTreeMap::<String, Vec<String>>::new();
+        for record in self
+            .pool
+            .volumes()
+            .iter()
+            .map(|volume| volume.record())
+            .filter(|it| it.replica.is_none())
+        {
+            if let Some(group) = record.labels.get(LABEL) {
+                drills
+                    .entry(group.clone())
+                    .or_default()
+                    .push(record.name.clone());
+            }
+        }
+        drills
+    }
+
+    fn clones_of(&self, group: &Group) -> Vec<String> {
+        let mut clones = self.drills().remove(&group.name).unwrap_or_default();
+        // The other site chooses the labels of its volumes.
+        let groups = self.replicator.groups();
+        clones.retain(|name| {
+            self.volume(name).is_ok_and(|volume| {
+                groups
+                    .iter()
+                    .all(|it| !it.volumes.contains(&volume.record().public_uuid()))
+            })
+        });
+        clones
+    }
+
+    fn begin_drill(
+        &self,
+        name: String,
+        at: Option<String>,
+        initiators: &[String],
+        operator: &Operator,
+    ) -> Result<ReplicaGroup, Failure> {
+        check_new(initiators.iter())?;
+        let group = self.group(&name)?;
+        if !self.clones_of(&group).is_empty() {
+            return Err(
+                Failure::exists(format!("a drill of group {name} is running"))
+                    .advise(format!("end it with 'ringfence replica test {name} --end'")),
+            );
+        }
+        let point = at.as_ref().map_or(group.last_point(), |at| {
+            group.points.iter().find(|it| it.name == *at)
+        });
+        let (point, volumes) = point
+            .and_then(|point| Some((point, self.replicator.volumes_at(&group, point)?)))
+            .ok_or_else(|| {
+                Failure::not_found(format!(
+                    "group {name} has no usable recovery point{}",
+                    at.map(|at| format!(" {at}")).unwrap_or_default()
+                ))
+                .advise(format!("'ringfence replica show {name}' lists its points"))
+            })?;
+        for volume in volumes {
+            let record = volume.record();
+            let new = VolumeCreate {
+                name: format!("{:.58}-test", record.name),
+                thin: Some(true),
+                shape: Shape {
+                    mirrors: Some(self.pool.snapshots().thin_copies(&record.name).unwrap_or(1)),
+                    ..Shape::default()
+                },
+                block_size_bytes: record.block_size.bytes(),
+                writes: volume_manager::Writes::Durable.into(),
+                labels: [(LABEL.to_owned(), name.clone())].into(),
+                grants: initiators
+                    .iter()
+                    .map(|it| (it.clone(), AccessRight::ReadWrite))
+                    .collect(),
+                size_bytes: 0,
+                on: Vec::new(),
+                keys_on: Vec::new(),
+                persist_always: record.persist == volume_manager::Persist::Always,
+                chunk_bytes: None,
+                lun: None,
+                iops: None,
+                rate_bytes_per_second: None,
+                provider_limits: None,
+                uuid: None,
+                checksums: None,
+                verify_every: None,
+                identity: None,
+                registrants: None,
+                prefix_grants: BTreeMap::new(),
+            };
+            let clone = NewClone {
+                volume: record.name.clone(),
+                snapshot: point.name.clone(),
+                reader: Reader::Clone,
+            };
+            if let Err(failure) = self.snapshots.volumes.create_volume(
+                with_prefixes(new),
+                Content::Clone(clone),
+                operator,
+            ) {
+                self.end_drill(&name, true, operator)?;
+                return Err(failure);
+            }
+        }
+        self.record_of_replica(ReplicaEvent::ReplicaTested {
+            group: name.clone(),
+            point: point.name.clone(),
+            by: operator.clone(),
+        });
+        self.replica_show(&name)
+    }
+
+    fn end_drill(
+        &self,
+        name: &str,
+        force: bool,
+        operator: &Operator,
+    ) -> Result<ReplicaGroup, Failure> {
+        for clone in self.clones_of(&*self.group(name)?) {
+            self.snapshots
+                .volumes
+                .volume_delete(&clone, force, true, operator)
+                .map_err(|failure| match failure.code {
+                    Code::InUse if !force => failure.advise(
+                        "stop the guests of the drill and delete its fence domain, or add --force",
+                    ),
+                    _ => failure,
+                })?;
+        }
+        self.replica_show(name)
+    }
+}

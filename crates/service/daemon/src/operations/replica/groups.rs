@@ -1,0 +1,252 @@
+//! Creates, changes and removes replica groups.
+
+use std::sync::Arc;
+
+use api::commands::{ReplicaCreate, ReplicaSet};
+use api::events::Operator;
+use api::events::replica::ReplicaEvent;
+use api::failure::Failure;
+use api::model::{ReplicaGroup, Volume, replica_keep, replica_period, replica_rate};
+use api::size::HumanSize;
+use api::time::seconds_text;
+use fencing::Quorum;
+use replication::{NewGroup, Role, Settings, Subject};
+
+use super::{ReplicaOps, failure};
+use crate::operations::Operations;
+
+/// The period of a new group, in seconds.
+const DEFAULT_PERIOD_S: u64 = 300;
+
+api::handles! { Operations (self, operator, sink):
+    ReplicaCreate(wanted) => self.replicas.replica_create(wanted, operator),
+    ReplicaList {} => Ok(self.replicas.replica_list()),
+    ReplicaShow { name } => self.replicas.replica_show(&name),
+    ReplicaSet(wanted) => self.replicas.replica_set(wanted, operator),
+    ReplicaRemove { name, force } => self.replicas.replica_remove(name, force, operator),
+    ReplicaAdopt { volume, site } => self.replicas.replica_adopt(volume, site, operator),
+    ReplicaRelease { volume } => self.replicas.replica_release(volume, operator),
+}
+
+/// Reads a setting that may be left out.
+fn read<T, U>(
+    given: Option<T>,
+    parse: impl FnOnce(T) -> Result<U, String>,
+) -> Result<Option<U>, Failure> {
+    given.map(parse).transpose().map_err(Failure::usage)
+}
+
+impl ReplicaOps {
+    /// Refuses volumes whose fences would stay behind.
+    fn check_in_no_domain(&self, volumes: &[String]) -> Result<(), Failure> {
+        for name in volumes {
+            if let Some(domain) = self.domains.of_volume(self.volume(name)?.uuid()) {
+                return Err(Failure::refused(format!(
+                    "volume {name} belongs to fence domain {}",
+                    domain.name
+                ))
+                .advise(format!(
+                    "replicate the whole domain: ringfence replica create domain:{} --to SITE",
+                    domain.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn replica_create(
+        &self,
+        wanted: ReplicaCreate,
+        operator: &Operator,
+    ) -> Result<ReplicaGroup, Failure> {
+        let settings = Settings {
+            every_s: read(wanted.every.as_deref(), replica_period)?.unwrap_or(DEFAULT_PERIOD_S),
+            rate_bytes_per_second: read(wanted.rate_bytes_per_second, replica_rate)?.flatten(),
+            compress: wanted.compress.unwrap_or(true),
+            thin: wanted.thin,
+            keep_s: Settings::DEFAULT_KEEP_S,
+        };
+        let _pool = self.shared()?;
+        let (first, subject) = match (wanted.volumes.first(), wanted.domain) {
+            (None, Some(name)) => (
+                name.clone(),
+                Subject::Domain(self.domain(&name)?.domain().uuid),
+            ),
+            (Some(first), None) => self
+                .check_in_no_domain(&wanted.volumes)
+                .map(|()| (first.clone(), Subject::Volumes(wanted.volumes.clone())))?,
+            _ => {
+                return Err(Failure::usage(
+                    "a replica group has either volumes or a fence domain",
+                ));
+            }
+        };
+        let (name, site) = (wanted.name.unwrap_or(first), wanted.site);
+        let (new, client) = (
+            NewGroup {
+                name: name.clone(),
+                site: site.clone(),
+                subject,
+                settings,
+            },
+            self.client(&name, &site)?,
+        );
+        self.replicate(async move |it| it.create(new, &client).await)?;
+        self.record_of_replica(ReplicaEvent::ReplicaCreated {
+            group: name.clone(),
+            site,
+            by: operator.clone(),
+        });
+        self.retry_now();
+        self.replica_show(&name)
+    }
+
+    fn replica_set(
+        &self,
+        wanted: ReplicaSet,
+        operator: &Operator,
+    ) -> Result<ReplicaGroup, Failure> {
+        let (every_s, keep_s) = (
+            read(wanted.every.as_deref(), replica_period)?,
+            read(wanted.keep.as_deref(), replica_keep)?,
+        );
+        let rate = read(wanted.rate_bytes_per_second, replica_rate)?;
+        let (_pool, group, name) = (
+            self.shared()?,
+            self.group(&wanted.name)?,
+            wanted.name.clone(),
+        );
+        if every_s.is_some() {
+            group.check_primary().map_err(failure)?;
+        }
+        let sets_quorum = wanted.quorum.is_some() || wanted.no_quorum;
+        if sets_quorum && (group.role == Role::Primary || group.domain.is_none()) {
+            return Err(Failure::refused(format!(
+                "group {name} has no fence domain that this site would take over"
+            ))
+            .advise("'ringfence domain quorum' changes a domain that is served here"));
+        }
+        if wanted
+            .mirrors
+            .is_some_and(|it| !(1..=volume_manager::config::MAX_PLEXES).contains(&it))
+        {
+            return Err(Failure::usage(format!(
+                "a volume has 1 to {} copies",
+                volume_manager::config::MAX_PLEXES
+            )));
+        }
+        let quorum = self
+            .fence_domains
+            .quorum_place(wanted.quorum.as_ref())?
+            .map(|place| Quorum { place, votes: None });
+        self.check_in_no_domain(if group.own_domain.is_none() {
+            &wanted.add
+        } else {
+            &[]
+        })?;
+        let mirrors = wanted.mirrors;
+        self.replicate(async move |it| {
+            let setting = it.set(
+                &wanted.name,
+                &wanted.add,
+                &wanted.remove,
+                |settings, local| {
+                    settings.every_s = every_s.unwrap_or(settings.every_s);
+                    settings.keep_s = keep_s.unwrap_or(settings.keep_s);
+                    settings.rate_bytes_per_second = rate.unwrap_or(settings.rate_bytes_per_second);
+                    settings.compress = wanted.compress.unwrap_or(settings.compress);
+                    if sets_quorum {
+                        local.quorum = quorum;
+                    }
+                },
+            );
+            setting.await
+        })?;
+        let now = self.replica_show(&name)?;
+        let rate = now
+            .rate_bytes_per_second
+            .map_or_else(|| "none".to_owned(), |it| format!("{}/s", HumanSize(it)));
+        let settings = format!(
+            "every {}, keep {}, rate {rate}, volumes {}",
+            seconds_text(now.every_s),
+            seconds_text(now.keep_s),
+            now.volumes.len()
+        );
+        self.record_of_replica(ReplicaEvent::ReplicaChanged {
+            group: name,
+            settings,
+            by: operator.clone(),
+        });
+        self.retry_now();
+        for volume in &now.volumes {
+            if mirrors.is_some_and(|mirrors| {
+                self.volume(volume)
+                    .is_ok_and(|it| it.record().plexes.len() < mirrors)
+            }) {
+                self.snapshots
+                    .volumes
+                    .volume_add_mirror(volume, Vec::new(), None, operator)?;
+            }
+        }
+        Ok(now)
+    }
+
+    fn replica_remove(
+        &self,
+        name: String,
+        force: bool,
+        operator: &Operator,
+    ) -> Result<(), Failure> {
+        let (_pool, group) = (self.shared()?, name.clone());
+        self.replicate(async move |it| it.remove(&name, force).await)?;
+        self.record_of_replica(ReplicaEvent::ReplicaRemoved {
+            group,
+            by: operator.clone(),
+        });
+        // With its last site and its last group, the pool no longer needs replication.
+        if self.sites.known().is_none() {
+            self.sites.edit(|_| Ok(()))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn replica_adopt(
+        &self,
+        volume: String,
+        site: String,
+        operator: &Operator,
+    ) -> Result<Volume, Failure> {
+        let (_changing, found) = (self.change_volumes([&*volume])?, self.volume(&volume)?);
+        self.sites.site(&site)?;
+        if let Some(domain) = self.domains.of_volume(found.uuid()) {
+            return Err(Failure::refused(format!("volume {volume} belongs to fence domain {}", domain.name))
+                .advise(format!("the domain comes from the other site; delete this one with 'ringfence domain delete {}'", domain.name)));
+        }
+        let is_served = found.record().replica.is_none();
+        let _closed = is_served
+            .then(|| {
+                self.snapshots
+                    .close_unused(&[Arc::clone(&found)], "become a replica")
+            })
+            .transpose()?;
+        let (name, other) = (volume.clone(), site.clone());
+        self.replicate(async move |it| it.adopt(&name, &other).await)?;
+        self.record_of_replica(ReplicaEvent::ReplicaAdopted {
+            volume,
+            site,
+            by: operator.clone(),
+        });
+        self.snapshots.volumes.described(&found)
+    }
+
+    fn replica_release(&self, volume: String, operator: &Operator) -> Result<Volume, Failure> {
+        let (_changing, name) = (self.change_volumes([&*volume])?, volume.clone());
+        self.replicate(async move |it| it.release(&name).await)?;
+        self.record_of_replica(ReplicaEvent::ReplicaReleased {
+            volume: volume.clone(),
+            by: operator.clone(),
+        });
+        self.snapshots.volumes.volume_show(&volume)
+    }
+}

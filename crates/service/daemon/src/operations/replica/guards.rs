@@ -1,0 +1,126 @@
+//! Keeps other commands from changing what belongs to replication.
+
+use api::failure::{Code, Failure};
+use disks::disk::Disk;
+use volume_manager::Volume;
+
+use super::ReplicaOps;
+
+/// Refuses a replica. `instead` says what to do at the other site.
+pub(in crate::operations) fn check_not_replica(
+    volume: &Volume<Disk>,
+    instead: &str,
+) -> Result<(), Failure> {
+    let record = volume.record();
+    let Some(replica) = &record.replica else {
+        return Ok(());
+    };
+    Err(
+        Failure::refused(format!("volume {} is a replica", record.name)).advise(
+            match replica.group {
+                Some(_) => format!(
+                    "{instead} at site {}, or clone one of its snapshots here",
+                    replica.site
+                ),
+                None => format!(
+                    "make it an ordinary volume first: ringfence replica release {}",
+                    record.name
+                ),
+            },
+        ),
+    )
+}
+
+impl ReplicaOps {
+    /// Refuses the snapshots that a promotion would serve.
+    pub(in crate::operations) fn check_not_last_point(
+        &self,
+        volumes: &[String],
+        snapshot: &str,
+    ) -> Result<(), Failure> {
+        let groups = self.replicator.groups();
+        let last = Vec::from_iter(
+            groups
+                .iter()
+                .filter(|it| !it.role.has_own_data())
+                .filter_map(|it| Some(it.points.last()?.uuid)),
+        );
+        let is_last = |name: &&String| {
+            self.pool
+                .snapshots()
+                .get(name, snapshot)
+                .is_ok_and(|(_, it)| it.group.is_some_and(|point| last.contains(&point)))
+        };
+        volumes.iter().find(is_last).map_or(Ok(()), |name| {
+            Err(Failure::refused(format!(
+                "snapshot {name}@{snapshot} is the last recovery point"
+            ))
+            .with_code(Code::InUse)
+            .advise("wait for the next point, or remove the group with 'ringfence replica remove'"))
+        })
+    }
+
+    /// Refuses to delete a replica that its group needs. One that has left its group is taken out of the older points.
+    pub(in crate::operations) fn prepare_deletion(&self, name: &str) -> Result<(), Failure> {
+        let (is_replica, name) = (
+            self.volume(name)
+                .is_ok_and(|it| it.record().replica.is_some()),
+            name.to_owned(),
+        );
+        if is_replica {
+            self.replicate(async move |it| it.separate(&name).await)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Refuses volumes for a fence domain if they are replicated without it.
+    pub(in crate::operations) fn check_may_join(
+        &self,
+        domain: &str,
+        volumes: &[String],
+    ) -> Result<(), Failure> {
+        let own = self.domains.named(domain).map(|it| it.domain().uuid);
+        let mut groups = self.replicator.groups();
+        groups.retain(|group| own.is_none() || group.own_domain.map(|it| it.uuid) != own);
+        for record in volumes
+            .iter()
+            .filter_map(|name| Some(self.volume(name).ok()?.record()))
+            .filter(|it| it.replica.is_none())
+        {
+            if let Some(group) = groups
+                .iter()
+                .find(|group| group.volumes.contains(&record.public_uuid()))
+            {
+                return Err(Failure::refused(format!("volume {} is in replica group {}, and the fences of domain {domain} would not follow it", record.name, group.name))
+                    .with_code(Code::InUse)
+                    .advise("take it out of the group or remove the group, and then replicate the domain"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses to delete the domain of a group.
+    pub(in crate::operations) fn check_not_replicated(&self, domain: &str) -> Result<(), Failure> {
+        let Some(uuid) = self.domains.named(domain).map(|it| it.domain().uuid) else {
+            return Ok(());
+        };
+        match self
+            .replicator
+            .groups()
+            .iter()
+            .find(|group| group.own_domain.is_some_and(|it| it.uuid == uuid))
+        {
+            None => Ok(()),
+            Some(group) => Err(Failure::refused(format!(
+                "fence domain {domain} is replicated to site {}",
+                group.site
+            ))
+            .with_code(Code::InUse)
+            .advise(format!(
+                "run 'ringfence replica remove {}' first",
+                group.name
+            ))),
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! The commands that send a group now, or change which site serves it.
+
+use std::cell::Cell;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use api::commands::ReplicaPromote;
+use api::events::Operator;
+use api::events::replica::ReplicaEvent;
+use api::failure::{Code, Failure};
+use api::model::{Promotion, RecoveryPoint, Rejoined, ReplicaGroup, SuspendedGrant};
+use api::protocol::Sink;
+use replication::{Frame, Group, Peer, ReplicaError, Reply, Request, Role};
+
+use super::describe::time_of;
+use super::sending::Turn;
+use super::{ReplicaOps, failure};
+use crate::operations::grant::right;
+use crate::operations::{Operations, telling};
+
+/// How long a site that starts waits for the other one.
+const ASK_PATIENCE: Duration = Duration::from_secs(10);
+const ASK_PAUSE: Duration = Duration::from_millis(250);
+
+api::handles! { Operations (self, operator, sink):
+    ReplicaSync { name } => self.replicas.with_progress(&name, sink, ReplicaOps::sync),
+    ReplicaSwitch { name } => {
+        let operator = operator.clone();
+        self.replicas.with_progress(&name, sink, move |this, turn| this.switch(turn, operator))
+    },
+    ReplicaPromote(wanted) => self.replicas.promote(wanted, operator),
+    ReplicaRejoin { name } => self.replicas.rejoin(name, operator),
+}
+
+impl ReplicaOps {
+    /// Runs a transfer, and tells the client its progress. It continues if the client goes away.
+    fn with_progress(
+        self: &Arc<Self>,
+        name: &str,
+        sink: &mut dyn Sink,
+        work: impl FnOnce(&Self, &Turn) -> Result<(), Failure> + Send + 'static,
+    ) -> Result<ReplicaGroup, Failure> {
+        let ((report, result), this, turn) = (
+            mpsc::channel(),
+            Arc::clone(self),
+            self.turn(self.group(name)?),
+        );
+        let working = move || drop(report.send(this.shared().and_then(|_pool| work(&this, &turn))));
+        std::thread::Builder::new()
+            .name("replica".to_owned())
+            .spawn(working)
+            .map_err(|error| Failure::failed(format!("a thread cannot be started: {error}")))?;
+        let total = Cell::new(0);
+        let reached = || {
+            let left_bytes = self.replicator.activity(name).left_bytes.unwrap_or(0);
+            total.set(total.get().max(left_bytes));
+            (total.get() - left_bytes, total.get())
+        };
+        telling::wait(&result, sink, (name, "replication"), reached)?
+            .ok_or_else(|| Failure::failed("the transfer did not finish"))??;
+        self.replica_show(name)
+    }
+
+    fn sync(&self, turn: &Turn) -> Result<(), Failure> {
+        turn.group.check_primary().map_err(failure)?;
+        let (name, client) = (
+            turn.group.name.clone(),
+            self.client(&turn.group.name, &turn.group.site)?,
+        );
+        turn.note(self.replicate(async move |it| it.sync(&name, &client).await))
+    }
+
+    /// Keeps the data of a group from all guests, unless one is logged in.
+    fn close_unused(&self, group: &Group, what: &str) -> Result<impl Sized + use<>, Failure> {
+        let domain = group
+            .own_domain
+            .and_then(|own| self.domains.of_volume(own.mailbox));
+        let volumes = match domain {
+            Some(domain) => domain
+                .volumes
+                .iter()
+                .filter_map(|it| self.pool.volume_with(*it))
+                .collect(),
+            None => self.replicator.volumes(group),
+        };
+        self.snapshots
+            .close_unused(&volumes, what)
+            .map_err(|failure| match failure.code {
+                Code::InUse => failure
+                    .advise("stop the cluster, and then shut its guests down or log them out"),
+                _ => failure,
+            })
+    }
+
+    fn switch(&self, turn: &Turn, by: Operator) -> Result<(), Failure> {
+        let (name, what) = (&turn.group.name, "change sites");
+        if !matches!(turn.group.role, Role::Leaving { .. } | Role::Offering) {
+            turn.group.check_primary().map_err(failure)?;
+            drop(self.close_unused(&turn.group, what)?);
+            self.sync(turn)?;
+            let (_domains, owned) = (self.fence_domains.hold_changes(), name.clone());
+            let _closed = self.close_unused(&*self.group(name)?, what)?;
+            self.replicate(async move |it| it.leave(&owned).await)?;
+            self.record_of_replica(ReplicaEvent::ReplicaSwitching {
+                group: name.clone(),
+                site: turn.group.site.clone(),
+                by,
+            });
+        }
+        turn.step().map_err(|failure| {
+            Failure::failed(format!("the switch has not finished: {failure}"))
+                .advise(format!("'ringfence replica show {name}' shows this site's role; a switch that is not cancelled continues by itself"))
+        })
+    }
+
+    fn promote(&self, wanted: ReplicaPromote, operator: &Operator) -> Result<Promotion, Failure> {
+        let ReplicaPromote {
+            name,
+            force,
+            at,
+            members,
+            clear_keys,
+        } = wanted;
+        let members = members
+            .iter()
+            .map(|it| api::pasted::pasted_initiator(it).to_owned())
+            .collect();
+        let (_pool, before, owned) = (self.shared()?, self.group(&name)?, name.clone());
+        let promoted = self.replicate(async move |it| {
+            it.promote(
+                &owned,
+                &replication::Promotion {
+                    force,
+                    at,
+                    members,
+                    clear_keys,
+                },
+            )
+            .await
+        })?;
+        let group = self.replica_show(&name)?;
+        self.record_of_replica(ReplicaEvent::ReplicaPromoted {
+            group: name,
+            forced: group.epoch > before.epoch,
+            data: promoted
+                .point
+                .as_ref()
+                .map_or_else(|| "its own data".to_owned(), |it| it.name.clone()),
+            fenced: promoted.fenced.clone(),
+            by: operator.clone(),
+        });
+        self.retry_now();
+        let suspended = promoted
+            .suspended
+            .into_iter()
+            .map(|(volume, initiator, access)| SuspendedGrant {
+                volume,
+                initiator,
+                access: right(access),
+            });
+        Ok(Promotion {
+            group,
+            point: promoted.point.map(|it| RecoveryPoint {
+                time: time_of(it.taken_ms),
+                name: it.name,
+                usable: true,
+            }),
+            fenced: promoted.fenced,
+            suspended: suspended.collect(),
+            recovered: promoted.recovered,
+        })
+    }
+
+    fn rejoin(&self, name: String, operator: &Operator) -> Result<Rejoined, Failure> {
+        let (_pool, group) = (self.shared()?, self.group(&name)?);
+        if group.role.has_own_data() {
+            // The other site may have rejoined meanwhile, and then no site would serve.
+            let (client, owned) = (self.client(&name, &group.site)?, name.clone());
+            let asked = self.replicate(async move |it| it.ask_standing(&owned, &client).await);
+            asked.or_else(|failure| {
+                if group.rival.is_some() {
+                    Ok(())
+                } else {
+                    Err(failure)
+                }
+            })?;
+        }
+        let (group, owned) = (self.group(&name)?, name.clone());
+        let is_in_use = group.role == Role::Primary && group.rival.is_some();
+        let _closed = is_in_use
+            .then(|| self.close_unused(&group, "become a replica"))
+            .transpose()?;
+        let diverged = self.replicate(async move |it| it.rejoin(&owned).await)?;
+        self.record_of_replica(ReplicaEvent::ReplicaRejoined {
+            group: name.clone(),
+            snapshot: diverged.snapshot.clone(),
+            by: operator.clone(),
+        });
+        Ok(Rejoined {
+            group: self.replica_show(&name)?,
+            snapshot: diverged.snapshot,
+            diverged_bytes: diverged.bytes,
+        })
+    }
+
+    /// Closes the data of each group that this site serves, until the other site has said whether it was promoted. It waits for
+    /// nothing. If that site does not answer in time, the group is served.
+    pub(crate) fn ask_before_serving(self: &Arc<Self>) {
+        self.refresh();
+        for group in self
+            .replicator
+            .groups()
+            .into_iter()
+            .filter(|it| it.role == Role::Primary)
+        {
+            // A volume that cannot be served has no data to close.
+            let closed = Vec::from_iter(
+                self.replicator
+                    .volumes(&group)
+                    .iter()
+                    .filter_map(|it| it.close_data().ok()),
+            );
+            let (client, replicator, turn) = (
+                self.client(&group.name, &group.site),
+                Arc::clone(&self.replicator),
+                self.turn(group),
+            );
+            let asking = move || async move {
+                let name = &turn.group.name;
+                let asked = match client {
+                    Ok(client) => replicator.ask_standing(name, &Awaited(client)).await,
+                    Err(failure) => Err(ReplicaError::Unreachable(failure.message)),
+                };
+                if let Err(error) = asked {
+                    tracing::warn!(group = name, %error, "it is not known whether the other site was promoted");
+                }
+                // The data stays closed until that is durable.
+                while let Err(error) = replicator.close_if_superseded(name).await {
+                    if !replicator
+                        .group(name)
+                        .is_ok_and(|it| it.role == Role::Primary && it.is_superseded())
+                    {
+                        break;
+                    }
+                    tracing::warn!(group = name, %error, "the group cannot be marked as superseded yet");
+                    reactor::sleep(ASK_PATIENCE).await;
+                }
+                drop(closed);
+            };
+            drop(self.threads.background.spawn(asking));
+        }
+    }
+}
+
+/// A site that is called again and again for [`ASK_PATIENCE`]. The network of a server that has just booted may not be up yet.
+struct Awaited(sites::Client);
+
+impl Peer for Awaited {
+    async fn call(&self, request: Request, _: Vec<Frame>) -> Result<Reply, String> {
+        let mut last = Err("it has not answered in time".to_owned());
+        let calling = async {
+            loop {
+                last = self.0.call(request.clone(), Vec::new()).await;
+                if !matches!(last, Err(_) | Ok(Reply::Busy(_))) {
+                    return;
+                }
+                reactor::sleep(ASK_PAUSE).await;
+            }
+        };
+        // The last error says more than the timeout.
+        let _ = reactor::timeout(ASK_PATIENCE, calling).await;
+        last
+    }
+}

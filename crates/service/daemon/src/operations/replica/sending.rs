@@ -1,0 +1,295 @@
+//! When each group is sent, and the threads that wait for it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use api::events::replica::ReplicaEvent;
+use api::failure::{Code, Failure};
+use parking_lot::Mutex;
+use replication::{Group, Role};
+use sites::{Client, Sending, Tuning};
+use uuid::Uuid;
+
+use super::ReplicaOps;
+use crate::timer::{Next, Task};
+
+/// The time between two looks at the groups.
+const LOOK: Duration = Duration::from_secs(1);
+/// The same in a pool without another site.
+const IDLE_LOOK: Duration = Duration::from_secs(10);
+/// The pause after a first failure. It doubles up to the second time.
+const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+/// How often a site that takes no points removes old ones.
+const UPKEEP: Duration = Duration::from_secs(60);
+/// The most groups that the schedule sends to one site at a time.
+const AT_ONCE: usize = 16;
+
+/// What is known of the attempts for each group, by its identity.
+#[derive(Default)]
+pub(super) struct Attempts(Mutex<BTreeMap<Uuid, Attempt>>);
+
+#[derive(Default)]
+struct Attempt {
+    /// The transfers and commands that are running.
+    running: usize,
+    /// When the last one ended, and the epoch and the role that the group had then.
+    ended: Option<(Instant, u64, Role)>,
+    /// Why it failed, and the pause after it.
+    failed: Option<(String, Duration)>,
+    /// The event log has a failure, and no success since.
+    is_logged: bool,
+    wire_bytes: Arc<AtomicU64>,
+}
+
+impl Attempt {
+    /// When the last one ended, if the group had its present epoch and role then.
+    fn ended_in(&self, group: &Group) -> Option<Instant> {
+        self.ended
+            .filter(|it| (it.1, it.2) == (group.epoch, group.role))
+            .map(|it| it.0)
+    }
+
+    fn is_due(&self, group: &Group, now: Instant, now_ms: i64) -> bool {
+        // After a start or a change of the role, the other site is asked at once.
+        let Some(ended) = self.ended_in(group) else {
+            return true;
+        };
+        let age_ms = group
+            .last_point()
+            .and_then(|point| u64::try_from(now_ms.saturating_sub(point.taken_ms)).ok());
+        match (&self.failed, group.role) {
+            (Some((_, pause)), _) => now >= ended + *pause,
+            (None, Role::Primary) => {
+                group.sending.is_some()
+                    || age_ms.is_none_or(|age_ms| age_ms / 1000 >= group.settings.every_s)
+            }
+            (None, Role::Replica | Role::Superseded) => now >= ended + UPKEEP,
+            (None, Role::Leaving { .. } | Role::Offering) => true,
+        }
+    }
+}
+
+impl Attempts {
+    /// Why the last attempt of a group has failed, and what it has sent on the network.
+    pub(super) fn of(&self, group: &Group) -> (Option<String>, u64) {
+        let all = self.0.lock();
+        all.get(&group.uuid).map_or((None, 0), |it| {
+            (
+                it.failed
+                    .clone()
+                    .filter(|_| it.ended_in(group).is_some())
+                    .map(|(why, _)| why),
+                it.wire_bytes.load(Relaxed),
+            )
+        })
+    }
+}
+
+/// Keeps the schedule from sending a group, until it is dropped.
+pub(super) struct Turn {
+    ops: Arc<ReplicaOps>,
+    pub(super) group: Arc<Group>,
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        self.ops
+            .attempts
+            .0
+            .lock()
+            .entry(self.group.uuid)
+            .and_modify(|it| it.running -= 1);
+    }
+}
+
+impl Turn {
+    /// Notes the result of a transfer.
+    pub(super) fn note(&self, result: Result<(), Failure>) -> Result<(), Failure> {
+        let (Turn { ops, group }, failure) = (self, result.as_ref().err());
+        let now = ops.group(&group.name).unwrap_or_else(|_| Arc::clone(group));
+        let mut attempts = ops.attempts.0.lock();
+        let attempt = attempts.entry(group.uuid).or_default();
+        attempt.ended = Some((Instant::now(), now.epoch, now.role));
+        let pause = attempt
+            .failed
+            .as_ref()
+            .map_or(RETRY.0, |(_, pause)| (*pause * 2).min(RETRY.1));
+        attempt.failed = failure.map(|it| (it.to_string(), pause));
+        let group = group.name.clone();
+        match failure {
+            Some(failure) if failure.code == Code::TryAgain || ops.timer.has_stopped() => {}
+            Some(failure) if !std::mem::replace(&mut attempt.is_logged, true) => {
+                ops.record_of_replica(ReplicaEvent::ReplicaFailed {
+                    group,
+                    reason: failure.to_string(),
+                });
+            }
+            None if std::mem::take(&mut attempt.is_logged) && now.role == Role::Primary => {
+                ops.record_of_replica(ReplicaEvent::ReplicaResumed { group })
+            }
+            _ => {}
+        }
+        result
+    }
+
+    /// Does what the role of the group asks for.
+    pub(super) fn step(&self) -> Result<(), Failure> {
+        let (ops, name) = (&self.ops, self.group.name.clone());
+        let stepped = match self.group.role {
+            Role::Replica => ops.replicate(async move |it| it.tidy(&name).await),
+            _ => ops
+                .client(&name, &self.group.site)
+                .and_then(|client| ops.replicate(async move |it| it.step(&name, &client).await)),
+        };
+        self.note(stepped)
+    }
+}
+
+impl ReplicaOps {
+    pub(super) fn turn(self: &Arc<Self>, group: Arc<Group>) -> Turn {
+        self.attempts
+            .0
+            .lock()
+            .entry(group.uuid)
+            .or_default()
+            .running += 1;
+        Turn {
+            ops: Arc::clone(self),
+            group,
+        }
+    }
+
+    /// The connections of a group, which need not exist yet.
+    pub(super) fn client(&self, name: &str, site: &str) -> Result<Client, Failure> {
+        let (known, identity) = self.sites.site(site)?;
+        let counter = self.group(name).map(|group| {
+            Arc::clone(
+                &self
+                    .attempts
+                    .0
+                    .lock()
+                    .entry(group.uuid)
+                    .or_default()
+                    .wire_bytes,
+            )
+        });
+        let (replicator, name) = (Arc::clone(&self.replicator), name.to_owned());
+        let tuning = move || {
+            let settings = replicator.group(&name).map(|group| group.settings);
+            settings.map_or(Tuning::default(), |it| Tuning {
+                rate_bytes_per_second: it.rate_bytes_per_second,
+                compress: it.compress,
+            })
+        };
+        Ok(Client::new(
+            identity,
+            site,
+            known,
+            Sending {
+                tuning: Box::new(tuning),
+                wire_bytes: counter.unwrap_or_default(),
+            },
+        ))
+    }
+
+    /// Ends the pauses after failures, because their cause may be gone.
+    pub(super) fn retry_now(&self) {
+        self.attempts
+            .0
+            .lock()
+            .values_mut()
+            .filter(|it| it.failed.is_some())
+            .for_each(|it| it.ended = None);
+        self.timer.wake(Task::Replicas);
+    }
+
+    pub(in crate::operations) fn start(self: &Arc<Self>) -> std::io::Result<()> {
+        self.refresh();
+        let this = Arc::clone(self);
+        self.timer
+            .add(Task::Replicas, Next::After(Duration::ZERO), move |_| {
+                // An import reads the documents itself.
+                let Ok(_pool) = this.shared() else {
+                    return Next::After(LOOK);
+                };
+                if this.sites.failure().is_some()
+                    || this.sites.known().is_some() && this.has_no_pool()
+                {
+                    this.refresh();
+                }
+                if let Err(failure) = this.sites.expire() {
+                    crate::operations::chores::report(&failure);
+                }
+                this.follow_port();
+                this.start_due();
+                Next::After(if this.sites.known().is_some() {
+                    LOOK
+                } else {
+                    IDLE_LOOK
+                })
+            })
+    }
+
+    fn has_no_pool(&self) -> bool {
+        let pool = Arc::clone(&self.pool);
+        self.run(move || async move { pool.uuid().await })
+            .is_ok_and(|uuid| uuid.is_none())
+    }
+
+    /// Closes the port, and lets the transfers end.
+    pub(in crate::operations) fn stop(&self) {
+        self.sites.follow_port(None);
+        let replicator = Arc::clone(&self.replicator);
+        drop(
+            self.threads
+                .background
+                .spawn(move || async move { replicator.end_transfers().await }),
+        );
+    }
+
+    fn due(&self) -> Vec<Arc<Group>> {
+        let (mut groups, mut attempts) = (self.replicator.groups(), self.attempts.0.lock());
+        let (now, now_ms) = (Instant::now(), jiff::Timestamp::now().as_millisecond());
+        attempts
+            .retain(|uuid, it| it.running > 0 || groups.iter().any(|group| group.uuid == *uuid));
+        // The running ones come first, and then those that have waited longest.
+        groups.sort_by_key(|group| {
+            attempts
+                .get(&group.uuid)
+                .map(|it| (it.running == 0, it.ended.map(|ended| ended.0)))
+                .unwrap_or((true, None))
+        });
+        let mut running = BTreeMap::<String, usize>::new();
+        groups.retain(|group| {
+            let (attempt, count) = (
+                attempts.entry(group.uuid).or_default(),
+                running.entry(group.site.clone()).or_default(),
+            );
+            let starts =
+                attempt.running == 0 && *count < AT_ONCE && attempt.is_due(group, now, now_ms);
+            *count += usize::from(starts || attempt.running > 0);
+            starts
+        });
+        groups
+    }
+
+    fn start_due(self: &Arc<Self>) {
+        for turn in self.due().into_iter().map(|group| self.turn(group)) {
+            let sending = std::thread::Builder::new()
+                .name("replica".to_owned())
+                .spawn(move || {
+                    // The turn has noted a failure for health and for the event log.
+                    if turn.ops.shared().and_then(|_pool| turn.step()).is_ok() {
+                        let ops = Arc::clone(&turn.ops);
+                        drop(turn);
+                        ops.timer.wake(Task::Replicas);
+                    }
+                });
+            if let Err(error) = sending {
+                tracing::warn!(%error, "a thread for a transfer cannot be started");
+            }
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! What the replicator needs of the daemon.
+
+use std::sync::Arc;
+
+use api::events::replica::ReplicaEvent;
+use api::failure::Failure;
+use fencing::Domain;
+use futures_channel::oneshot;
+use replication::{Group, Happening, Lack, LackLevel, Mailbox, Services, SiteFacts};
+use uuid::Uuid;
+use volume_manager::{CreateVolume, Writes};
+
+use crate::operations::{Base, DomainOps, VolumeOps};
+
+#[derive(Clone)]
+pub(super) struct DaemonServices {
+    base: Arc<Base>,
+    volumes: Arc<VolumeOps>,
+    fence_domains: Arc<DomainOps>,
+}
+
+derefs_to_base!(DaemonServices);
+
+impl DaemonServices {
+    pub(super) fn new(
+        base: &Arc<Base>,
+        volumes: &Arc<VolumeOps>,
+        fence_domains: &Arc<DomainOps>,
+    ) -> Self {
+        Self {
+            base: Arc::clone(base),
+            volumes: Arc::clone(volumes),
+            fence_domains: Arc::clone(fence_domains),
+        }
+    }
+
+    /// Runs something that waits for the reactors. It gets its own thread, because the reactor's threads may do its I/O.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, String> {
+        let ((report, result), this) = (oneshot::channel(), self.clone());
+        let thread = std::thread::Builder::new().name("replica-roles".to_owned());
+        thread
+            .spawn(move || drop(report.send(work(&this))))
+            .map_err(|error| format!("a thread cannot be started: {error}"))?;
+        result
+            .await
+            .map_err(|_| "the operation did not finish".to_owned())?
+            .map_err(|failure| failure.to_string())
+    }
+}
+
+impl Services for DaemonServices {
+    fn now_ms(&self) -> i64 {
+        jiff::Timestamp::now().as_millisecond()
+    }
+
+    async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, String> {
+        reactor::unblock(work)
+            .await
+            .map_err(|error| error.to_string())
+    }
+
+    async fn follow(&self, volumes: Vec<Uuid>) -> Result<(), String> {
+        self.blocking(move |this| {
+            this.serving.bring_all_in_line(
+                volumes
+                    .iter()
+                    .filter_map(|it| this.pool.volume_with(*it))
+                    .collect(),
+            )
+        })
+        .await
+    }
+
+    async fn adapt(&self, mut request: CreateVolume) -> Result<CreateVolume, String> {
+        request.mirrors = request
+            .mirrors
+            .max(self.pool.servers().default_mirrors(&[]).await);
+        if self
+            .volumes
+            .servers
+            .check_writes(Some(request.writes.into()))
+            .is_err()
+        {
+            request.writes = Writes::Durable;
+        }
+        request.luns_held = self.volumes.luns_held(&request.name);
+        request.lun = request.lun.filter(|lun| !request.luns_held.contains(lun));
+        Ok(request)
+    }
+
+    fn domain(&self, uuid: Uuid) -> Option<Domain> {
+        self.domains
+            .documents()
+            .into_iter()
+            .find(|it| it.uuid == uuid)
+            .map(Arc::unwrap_or_clone)
+    }
+
+    async fn stop_domain(&self, uuid: Uuid) -> Result<Option<Domain>, String> {
+        self.blocking(move |this| this.fence_domains.stop_for_other_site(uuid))
+            .await
+    }
+
+    async fn remove_domain(&self, uuid: Uuid, mailbox: Uuid) -> Result<(), String> {
+        self.blocking(move |this| this.fence_domains.remove_for_other_site(uuid, mailbox))
+            .await
+    }
+
+    async fn create_domain(&self, domain: Domain, mailbox: Option<Mailbox>) -> Result<(), String> {
+        self.blocking(move |this| this.fence_domains.create_from_other_site(domain, mailbox))
+            .await
+    }
+
+    fn facts(&self) -> SiteFacts {
+        SiteFacts {
+            has_chap: self.credentials.chap().is_some(),
+            has_nvme: !self.service.nvme_portals().is_empty(),
+        }
+    }
+
+    fn lacks(&self, group: &Group) -> Vec<Lack> {
+        let (here, mut lacks) = (self.facts(), Vec::new());
+        let mut note = |applies: bool, level, what: String| {
+            lacks.extend(applies.then_some(Lack { level, what }))
+        };
+        note(
+            group.source.has_nvme && !here.has_nvme,
+            LackLevel::Warning,
+            "it has no NVMe portal (start its daemon with --nvme)".to_owned(),
+        );
+        note(
+            group.source.has_chap && !here.has_chap,
+            LackLevel::Warning,
+            "it has no CHAP accounts (add them with 'ringfence chap add')".to_owned(),
+        );
+        note(
+            here.has_chap && !group.source.has_chap,
+            LackLevel::Note,
+            "it requires CHAP, and the primary does not".to_owned(),
+        );
+        if let Some(shared) = &group.domain {
+            let (name, domain) = (&group.name, &shared.domain.name);
+            if let Some(obstacle) = self
+                .fence_domains
+                .obstacle_to(&shared.domain, group.own_domain.map(|it| it.mailbox))
+            {
+                note(
+                    true,
+                    LackLevel::Blocking,
+                    format!("fence domain {domain} cannot be created: {obstacle}"),
+                );
+            }
+            let what = format!(
+                "fence domain {domain} has no quorum device (choose one with 'ringfence replica set {name} --quorum-device DEVICE')"
+            );
+            note(
+                shared.had_quorum && group.local.quorum.is_none(),
+                LackLevel::Warning,
+                what,
+            );
+            let members = shared
+                .had_methods
+                .iter()
+                .filter(|it| !group.local.methods.contains_key(*it));
+            let members = api::names::first_few(members.map(String::as_str));
+            note(
+                !members.is_empty(),
+                LackLevel::Note,
+                format!(
+                    "{members} would be fenced by reservations alone, because fence agents and 'fabric' do not follow"
+                ),
+            );
+        }
+        lacks
+    }
+
+    fn record(&self, group: &Group, happening: Happening) {
+        let (group, site) = (group.name.clone(), group.site.clone());
+        self.record_of_replica(match happening {
+            Happening::Accepted => ReplicaEvent::ReplicaAccepted { group, site },
+            Happening::Compared(volume) => ReplicaEvent::ReplicaCompared { group, volume },
+            Happening::RivalFound => ReplicaEvent::ReplicaConflict { group, site },
+            Happening::Closed => ReplicaEvent::ReplicaClosed { group, site },
+            Happening::HandedOver => ReplicaEvent::ReplicaHandedOver { group, site },
+            Happening::TakenOver => ReplicaEvent::ReplicaTakenOver { group, site },
+        });
+    }
+}

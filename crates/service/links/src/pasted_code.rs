@@ -1,0 +1,34 @@
+//! The text of an invitation, which an operator pastes: a prefix, and bytes with a check sum in Base64.
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use sha2::{Digest, Sha256};
+
+const CHECK_BYTES: usize = 3;
+
+/// The text for `bytes`.
+pub fn encode(prefix: &str, mut bytes: Vec<u8>) -> String {
+    let check = Sha256::digest(&bytes);
+    bytes.extend(&check[..CHECK_BYTES]);
+    format!("{prefix}{}", URL_SAFE_NO_PAD.encode(bytes))
+}
+
+/// The bytes of a text. It may be broken over lines, be quoted, or follow the rest of a command.
+pub fn decode(prefix: &str, text: &str) -> Option<Vec<u8>> {
+    let letters = text
+        .split_once(prefix)?
+        .1
+        .chars()
+        .filter(|c| !c.is_whitespace() && !"'\"\\\u{feff}".contains(*c));
+    let bytes = URL_SAFE_NO_PAD.decode(letters.collect::<String>()).ok()?;
+    let (bytes, check) = bytes.split_last_chunk::<CHECK_BYTES>()?;
+    Sha256::digest(bytes)
+        .starts_with(check)
+        .then(|| bytes.to_vec())
+}
+
+/// The bytes of a fingerprint or of a secret.
+pub fn from_hexadecimal(text: &str) -> impl Iterator<Item = u8> {
+    let pairs = text.as_bytes().chunks(2);
+    pairs.filter_map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok())
+}

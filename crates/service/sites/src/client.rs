@@ -1,0 +1,317 @@
+//! Calls another site.
+
+use std::collections::VecDeque;
+use std::io::{self, BufWriter};
+use std::net::{Shutdown, TcpStream, ToSocketAddrs};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use api::failure::Failure;
+use api::plain::plain;
+use futures_channel::oneshot;
+use links::Identity;
+use parking_lot::{Condvar, Mutex};
+use replication::wire::{Codec, read_short};
+use replication::{Frame, Peer, Reply, Request};
+use rustls::pki_types::ServerName;
+use rustls::{ClientConnection, StreamOwned};
+
+use crate::connection::{GREETING_BYTES, Greeting, PATIENCE, Pairing, Socket, Welcome, handshake};
+use crate::directory::Site;
+use crate::pace::{Pace, Paced};
+
+/// The most connections of one client.
+const CONNECTIONS: usize = 4;
+/// How long one address may take to accept a connection.
+const CONNECT_PATIENCE: Duration = Duration::from_secs(4);
+/// Small frames are collected into TLS records of a useful size.
+const WRITE_BYTES: usize = 64 << 10;
+
+type Stream = StreamOwned<ClientConnection, Socket>;
+
+/// How data is sent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tuning {
+    /// The most bytes per second, after compression.
+    pub rate_bytes_per_second: Option<u64>,
+    /// Whether it is compressed.
+    pub compress: bool,
+}
+
+/// What a [`Client`] needs to know of its group.
+pub struct Sending {
+    /// The settings now. They may change during a transfer.
+    pub tuning: Box<dyn Fn() -> Tuning + Send + Sync>,
+    /// Counts the bytes that are sent, after compression.
+    pub wire_bytes: Arc<AtomicU64>,
+}
+
+/// The calls of one group to its other site. Dropping it closes its connections.
+pub struct Client(Arc<Shared>);
+
+struct Shared {
+    identity: Arc<Identity>,
+    name: String,
+    site: Site,
+    sending: Sending,
+    pace: Pace,
+    /// The position of the address that has worked last.
+    preferred: AtomicUsize,
+    queue: Mutex<Queue>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct Queue {
+    calls: VecDeque<Call>,
+    threads: usize,
+    idle_threads: usize,
+    sockets: Vec<Weak<TcpStream>>,
+    is_closed: bool,
+}
+
+struct Call {
+    request: Request,
+    frames: Vec<Frame>,
+    reply: oneshot::Sender<Result<Reply, String>>,
+}
+
+struct Connection {
+    stream: Stream,
+    codec: Codec,
+    /// The handle by which it is closed from another thread.
+    socket: Arc<TcpStream>,
+    used: Instant,
+}
+
+fn connect_to(identity: &Identity, site: &Site, address: &str) -> io::Result<Connection> {
+    let mut connected = Err(io::Error::other("the name has no address"));
+    for address in address.to_socket_addrs()? {
+        connected = connected.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_PATIENCE));
+    }
+    let socket = connected?;
+    let name = ServerName::IpAddress(socket.peer_addr()?.ip().into());
+    let tls =
+        ClientConnection::new(Arc::clone(&identity.client), name).map_err(io::Error::other)?;
+    let (stream, fingerprint) = handshake(tls, socket.try_clone()?)?;
+    match fingerprint == site.fingerprint {
+        true => Ok(Connection {
+            stream,
+            codec: Codec::new()?,
+            socket: Arc::new(socket),
+            used: Instant::now(),
+        }),
+        false => Err(io::Error::other("it has the key of another site")),
+    }
+}
+
+/// Tries the addresses of a site, beginning with the `preferred` one.
+fn connect(
+    identity: &Identity,
+    site: &Site,
+    preferred: &AtomicUsize,
+    greeting: &Greeting,
+) -> Result<Connection, Failure> {
+    let mut errors = Vec::new();
+    for (position, address) in site
+        .addresses
+        .iter()
+        .enumerate()
+        .cycle()
+        .skip(preferred.load(Relaxed))
+        .take(site.addresses.len())
+    {
+        let greeted = connect_to(identity, site, address).and_then(|mut connection| {
+            connection.codec.write(
+                &mut BufWriter::new(&mut connection.stream),
+                greeting,
+                &[],
+                false,
+            )?;
+            connection.stream.sock.set_patience(PATIENCE)?;
+            Ok((
+                read_short::<Welcome>(&mut connection.stream, GREETING_BYTES)?,
+                connection,
+            ))
+        });
+        match greeted {
+            Ok((Ok(()), connection)) => {
+                preferred.store(position, Relaxed);
+                return Ok(connection);
+            }
+            Ok((Err(refusal), _)) => {
+                return Err(Failure::refused(format!(
+                    "the other site says: {:.1000}",
+                    plain(&refusal.to_string())
+                )));
+            }
+            Err(error) => errors.push(format!("{address}: {}", in_words(&error))),
+        }
+    }
+    Err(Failure::failed(match errors.is_empty() {
+        true => "it has no address".to_owned(),
+        false => errors.join("; "),
+    }))
+}
+
+fn in_words(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof => "it has closed the connection".to_owned(),
+        _ => error.to_string(),
+    }
+}
+
+/// Uses an invitation of `site`.
+///
+/// # Errors
+/// The site cannot be reached, or refuses.
+pub fn pair(identity: &Identity, site: &Site, pairing: Pairing) -> Result<(), Failure> {
+    connect(
+        identity,
+        site,
+        &AtomicUsize::new(0),
+        &Greeting::Pair(pairing),
+    )
+    .map(drop)
+}
+
+impl Client {
+    /// A client for the site with this name. It connects at its first call.
+    pub fn new(identity: Arc<Identity>, name: &str, site: Site, sending: Sending) -> Self {
+        Client(Arc::new(Shared {
+            identity,
+            name: name.to_owned(),
+            site,
+            sending,
+            pace: Pace::default(),
+            preferred: AtomicUsize::new(0),
+            queue: Mutex::default(),
+            changed: Condvar::new(),
+        }))
+    }
+}
+
+impl Peer for Client {
+    async fn call(&self, request: Request, frames: Vec<Frame>) -> Result<Reply, String> {
+        let (reply, replied) = oneshot::channel();
+        {
+            let mut queue = self.0.queue.lock();
+            if queue.calls.len() >= queue.idle_threads && queue.threads < CONNECTIONS {
+                let (shared, thread) = (
+                    Arc::clone(&self.0),
+                    std::thread::Builder::new().name("site-send".to_owned()),
+                );
+                thread.spawn(move || shared.work()).map_err(|error| {
+                    format!("a thread for the transfer cannot be started: {error}")
+                })?;
+                queue.threads += 1;
+            }
+            queue.calls.push_back(Call {
+                request,
+                frames,
+                reply,
+            });
+        }
+        self.0.changed.notify_one();
+        replied
+            .await
+            .unwrap_or_else(|_| Err("the thread of the transfer has ended".to_owned()))
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        let mut queue = self.0.queue.lock();
+        queue.is_closed = true;
+        for socket in queue.sockets.iter().filter_map(Weak::upgrade) {
+            // The other end may have closed it first.
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+        self.0.changed.notify_all();
+    }
+}
+
+impl Shared {
+    fn next_call(&self) -> Option<Call> {
+        let mut queue = self.queue.lock();
+        queue.idle_threads += 1;
+        self.changed.wait_while(&mut queue, |queue| {
+            queue.calls.is_empty() && !queue.is_closed
+        });
+        queue.idle_threads -= 1;
+        queue.calls.pop_front().filter(|_| !queue.is_closed)
+    }
+
+    fn work(&self) {
+        let mut connection = None;
+        while let Some(call) = self.next_call() {
+            if call.reply.is_canceled() {
+                continue;
+            }
+            let result = self.exchange(&mut connection, &call.request, call.frames);
+            if result.is_err() {
+                // They would fail in the same way, one after the other.
+                for waiting in self.queue.lock().calls.drain(..) {
+                    let _ = waiting.reply.send(result.clone());
+                }
+            }
+            // The caller may have been interrupted.
+            let _ = call.reply.send(result);
+        }
+    }
+
+    fn exchange(
+        &self,
+        kept: &mut Option<Connection>,
+        request: &Request,
+        frames: Vec<Frame>,
+    ) -> Result<Reply, String> {
+        let name = &self.name;
+        // The other site closes a connection that is idle.
+        let mut connection = match kept.take().filter(|it| it.used.elapsed() < PATIENCE / 2) {
+            Some(connection) => connection,
+            None => {
+                let connection = connect(
+                    &self.identity,
+                    &self.site,
+                    &self.preferred,
+                    &Greeting::Replicate,
+                )
+                .map_err(|failure| format!("site {name} cannot be reached: {failure}"))?;
+                let mut queue = self.queue.lock();
+                if queue.is_closed {
+                    return Err("the transfer has ended".to_owned());
+                }
+                queue.sockets.retain(|socket| socket.strong_count() > 0);
+                queue.sockets.push(Arc::downgrade(&connection.socket));
+                connection
+            }
+        };
+        let broken = |error| {
+            format!(
+                "the connection to site {name} has failed: {}",
+                in_words(&error)
+            )
+        };
+        let (tuning, Connection { stream, codec, .. }) = (&self.sending.tuning, &mut connection);
+        let paced = Paced {
+            output: &mut *stream,
+            pace: &self.pace,
+            rate: || tuning().rate_bytes_per_second,
+        };
+        let mut output = BufWriter::with_capacity(WRITE_BYTES, paced);
+        let written = codec.write(&mut output, request, &frames, tuning().compress);
+        // Dropping the buffer would write its rest after an error.
+        drop((output.into_parts(), frames));
+        self.sending
+            .wire_bytes
+            .fetch_add(written.map_err(broken)?, Relaxed);
+        let reply = read_short(stream, replication::wire::REPLY_MAX_BYTES).map_err(broken)?;
+        *kept = Some(Connection {
+            used: Instant::now(),
+            ..connection
+        });
+        Ok(reply)
+    }
+}

@@ -1,0 +1,115 @@
+//! A connection between two sites, and its first messages.
+//!
+//! After the TLS handshake the caller sends a [`Greeting`], and gets a [`Welcome`]. Then it sends one request at a time.
+
+use std::io::{self, BufReader, IoSlice, Read, Write};
+use std::net::TcpStream;
+use std::ops::DerefMut;
+use std::time::Duration;
+
+use api::failure::Failure;
+use links::Fingerprint;
+use rustls::{ConnectionCommon, SideData, StreamOwned};
+use serde::{Deserialize, Serialize};
+
+/// The name of the protocol in the TLS handshake.
+pub(crate) const PROTOCOL: &[u8] = b"ringfence-site/1";
+/// The longest greeting or welcome.
+pub(crate) const GREETING_BYTES: usize = 16 << 10;
+/// How long a connection may be silent until its greeting is answered.
+pub(crate) const GREETING_PATIENCE: Duration = Duration::from_secs(10);
+/// How long it may be silent afterwards.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// A site that is still at work says so this often.
+pub(crate) const STILL_WORKING_EVERY: Duration = Duration::from_secs(5);
+/// The buffer below TLS, which would read 4 KiB at a time.
+const READ_BYTES: usize = 256 << 10;
+
+/// Why a site calls.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Greeting {
+    Pair(Pairing),
+    Replicate,
+}
+
+/// The answer to a greeting.
+pub(crate) type Welcome = Result<(), Failure>;
+
+/// What a site says when it uses an invitation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pairing {
+    /// The secret of the invitation.
+    pub secret: String,
+    /// The name that it proposes for itself.
+    pub name: String,
+    /// Where it listens. The address `0.0.0.0` stands for the one that it calls from.
+    pub addresses: Vec<String>,
+}
+
+/// A socket whose reads are buffered.
+pub(crate) struct Socket(BufReader<TcpStream>);
+
+impl Socket {
+    pub(crate) fn new(socket: TcpStream) -> io::Result<Self> {
+        socket.set_nodelay(true)?;
+        let socket = Socket(BufReader::with_capacity(READ_BYTES, socket));
+        socket.set_patience(GREETING_PATIENCE).map(|()| socket)
+    }
+
+    pub(crate) fn set_patience(&self, patience: Duration) -> io::Result<()> {
+        self.0.get_ref().set_read_timeout(Some(patience))?;
+        self.0.get_ref().set_write_timeout(Some(patience))
+    }
+}
+
+/// TLS takes the error of a timeout for a socket that is not ready, and would try again.
+fn timed_out(error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::WouldBlock => io::Error::new(io::ErrorKind::TimedOut, "no answer in time"),
+        _ => error,
+    }
+}
+
+impl Read for Socket {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).map_err(timed_out)
+    }
+}
+
+impl Write for Socket {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.get_mut().write(bytes).map_err(timed_out)
+    }
+
+    fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.0.get_mut().write_vectored(parts).map_err(timed_out)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Completes the handshake. Returns the stream, and the fingerprint of the other end.
+pub(crate) fn handshake<C, S>(
+    mut tls: C,
+    socket: TcpStream,
+) -> io::Result<(StreamOwned<C, Socket>, Fingerprint)>
+where
+    C: DerefMut<Target = ConnectionCommon<S>>,
+    S: SideData,
+{
+    let mut socket = Socket::new(socket)?;
+    while tls.is_handshaking() {
+        tls.complete_io(&mut socket)?;
+    }
+    let shown = tls
+        .peer_certificates()
+        .and_then(<[_]>::first)
+        .filter(|_| tls.alpn_protocol() == Some(PROTOCOL));
+    let fingerprint = Fingerprint::of(
+        shown.ok_or_else(|| io::Error::other("it is not the port of a ringfence site"))?,
+    );
+    Ok((StreamOwned::new(tls, socket), fingerprint))
+}

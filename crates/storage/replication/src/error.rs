@@ -1,0 +1,98 @@
+//! Why an operation on a group has failed.
+
+use thiserror::Error;
+use volume_manager::pool::SnapshotError;
+use volume_manager::volume::SnapshotReadError;
+use volume_manager::{PoolError, PrivateRegionError, VolumeError};
+
+/// An error of replication.
+#[derive(Debug, Error)]
+pub enum ReplicaError {
+    /// This site has no such group.
+    #[error("there is no replica group {0}")]
+    NoGroup(String),
+    /// The state of the group does not allow it.
+    #[error("{what}")]
+    Refused {
+        /// What is in the way.
+        what: String,
+        /// What the operator can do.
+        advice: String,
+    },
+    /// The other site has sent something that no version of ringfence sends.
+    #[error("the other site has sent an invalid message: {0}")]
+    Invalid(String),
+    /// A replica is being prepared. It ends by itself.
+    #[error("{0}")]
+    Busy(String),
+    /// The other site did not answer.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The other site has refused a request, with this reason.
+    #[error("the other site says: {0}")]
+    Remote(String),
+    /// A command has stopped the round.
+    #[error("another command or a cancelled job has interrupted the transfer")]
+    Interrupted,
+    /// The daemon could not do its part.
+    #[error("{0}")]
+    Service(String),
+    /// An error of the pool.
+    #[error(transparent)]
+    Pool(#[from] PoolError),
+}
+
+impl ReplicaError {
+    pub(crate) fn refused(what: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self::Refused {
+            what: what.into(),
+            advice: advice.into(),
+        }
+    }
+
+    pub(crate) fn invalid(what: impl Into<String>) -> Self {
+        Self::Invalid(what.into())
+    }
+
+    pub(crate) fn unreadable(volume: &str, source: SnapshotReadError) -> Self {
+        PoolError::from(SnapshotError::Unreadable {
+            volume: volume.to_owned(),
+            source,
+        })
+        .into()
+    }
+
+    /// Whether the snapshot that is being sent can never be read.
+    pub(crate) fn is_of_bad_snapshot(&self) -> bool {
+        use SnapshotReadError::{Damaged, FailsChecksum};
+        matches!(
+            self,
+            Self::Pool(PoolError::Snapshot(SnapshotError::Unreadable {
+                source: Damaged { .. } | FailsChecksum { .. },
+                ..
+            }))
+        )
+    }
+
+    /// The message with its advice.
+    pub fn in_full(&self) -> String {
+        match self {
+            Self::Refused { what, advice } => format!("{what}; {advice}"),
+            other => other.to_string(),
+        }
+    }
+}
+
+impl From<VolumeError> for ReplicaError {
+    fn from(error: VolumeError) -> Self {
+        PoolError::from(error).into()
+    }
+}
+
+impl From<PrivateRegionError> for ReplicaError {
+    fn from(error: PrivateRegionError) -> Self {
+        PoolError::from(error).into()
+    }
+}
+
+pub(crate) type Result<T, E = ReplicaError> = std::result::Result<T, E>;

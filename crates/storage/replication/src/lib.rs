@@ -1,0 +1,42 @@
+//! Replication of groups of volumes to another site. `docs/decisions/0025-replication.md` has the rules and their reasons.
+//!
+//! A [`Replicator`] is one site's side of all its groups. It opens no socket: it calls the other site through a [`Peer`], and
+//! [answers](Replicator::answer) that site's calls. What it needs of the daemon is in [`Services`]. Its futures run on the thread
+//! of the pool's keeper.
+//!
+//! | module | subject |
+//! | --- | --- |
+//! | `group`, `retention` | what both sites store about a group, and which recovery points they keep |
+//! | `manifest`, `keys`, `domain` | what follows the data |
+//! | `protocol`, [`wire`] | the requests between sites, and their bytes |
+//! | `send`, `receive` | the two ends of a round |
+//! | `roles` | the planned switch, the forced promotion, and the way back |
+//! | `manage` | creating, changing and removing groups |
+#![forbid(unsafe_code)]
+
+mod domain;
+mod error;
+mod group;
+mod hashes;
+mod keys;
+mod manage;
+mod manifest;
+mod protocol;
+mod receive;
+mod replicator;
+mod retention;
+mod roles;
+mod send;
+mod services;
+pub mod wire;
+
+pub use domain::{LocalDomain, Mailbox, SharedDomain};
+pub use error::ReplicaError;
+pub use group::{GROUP_KIND, Group, Point, Role, Settings};
+pub use manage::{NewGroup, Subject};
+pub use manifest::{MAX_VOLUMES, SiteFacts};
+pub use protocol::{Frame, Lack, LackLevel, Reply, Request};
+pub use receive::Caller;
+pub use replicator::{Activity, Replicator};
+pub use roles::{Diverged, Promoted, Promotion};
+pub use services::{Happening, Peer, Services};

@@ -1,0 +1,407 @@
+//! Creating, changing and removing groups.
+
+use std::collections::BTreeSet;
+
+use block::BlockDevice;
+use pool_device::fresh_uuid::fresh_uuid;
+use uuid::Uuid;
+use volume_manager::config::{Basis, ReplicaRecord};
+use volume_manager::pool::GroupChange;
+use volume_manager::{PoolError, VolumeRecord};
+
+use crate::domain::LocalDomain;
+use crate::error::{ReplicaError, Result};
+use crate::group::{Group, GroupId, OwnDomain, Role, Settings};
+use crate::manifest::{MAX_VOLUMES, is_plain_name};
+use crate::protocol::{Ask, Reply};
+use crate::replicator::{Replicator, Volumes, snapshot_of};
+use crate::send::{Link, unexpected};
+use crate::services::{Peer, Services};
+
+/// What a group replicates.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// The volumes with these names.
+    Volumes(Vec<String>),
+    /// The volumes that this fence domain has at each point, and the domain itself.
+    Domain(Uuid),
+}
+
+/// A group to create.
+#[derive(Clone, Debug)]
+pub struct NewGroup {
+    /// Its name at both sites.
+    pub name: String,
+    /// The other site.
+    pub site: String,
+    /// Its volumes.
+    pub subject: Subject,
+    /// Its settings.
+    pub settings: Settings,
+}
+
+fn ungroup(record: &mut VolumeRecord) -> Result<(), PoolError> {
+    record
+        .replica
+        .iter_mut()
+        .for_each(|replica| replica.group = None);
+    Ok(())
+}
+
+impl<D: BlockDevice, S: Services> Replicator<D, S> {
+    /// Creates a group at both sites, with empty replicas at the other one.
+    ///
+    /// # Errors
+    /// [`ReplicaError`], also if the other site has no room or has a volume with the same name or identity.
+    pub async fn create(&self, new: NewGroup, peer: &impl Peer) -> Result<()> {
+        let name = &new.name;
+        if !is_plain_name(name) {
+            let advice = "give up to 64 letters, digits, '-', '_' and '.' with --name, beginning with a letter or digit";
+            return Err(ReplicaError::refused(
+                format!("{name:?} cannot be the name of a replica group"),
+                advice,
+            ));
+        }
+        let slot = self.slot(name);
+        let _turn = slot.interrupt().await;
+        let id = GroupId {
+            uuid: fresh_uuid(),
+            name: name.clone(),
+        };
+        let mut group = Group::new(
+            id,
+            &new.site,
+            Role::Primary,
+            new.settings,
+            self.services.now_ms(),
+        );
+        let volumes = match &new.subject {
+            Subject::Volumes(names) => self.find(&self.public_uuids(names)?),
+            Subject::Domain(uuid) => {
+                group.own_domain = self.services.domain(*uuid).map(|it| OwnDomain {
+                    uuid: it.uuid,
+                    mailbox: it.mailbox,
+                });
+                self.present_volumes(&mut group)?
+            }
+        };
+        group.set_volumes(
+            volumes
+                .iter()
+                .map(|volume| volume.record().public_uuid())
+                .collect(),
+        );
+        let check = async || {
+            if self.load(name).await?.is_some() {
+                return Err(ReplicaError::refused(
+                    format!("replica group {name} exists already"),
+                    "choose another name with --name",
+                ));
+            }
+            self.check_new_group(group.uuid)?;
+            self.check_may_join(name, &volumes)
+        };
+        check().await?;
+        let ask = Ask::Create {
+            settings: new.settings,
+            manifest: Box::new(self.manifest(&group, &volumes, None)?),
+        };
+        match (Link {
+            replicator: self,
+            slot: &slot,
+            name,
+            peer,
+        })
+        .call(&group, ask, Vec::new())
+        .await?
+        {
+            Reply::Standing(..) => {}
+            other => return Err(unexpected(&other)),
+        }
+        // No lock is held during the call, so that two sites which call each other never wait for each other.
+        let (_round, _joining) = (slot.take_round().await, self.joining.lock().await);
+        check().await?;
+        self.store(&group).await
+    }
+
+    fn public_uuids(&self, names: &[String]) -> Result<BTreeSet<Uuid>> {
+        names
+            .iter()
+            .map(|name| Ok(self.pool.own_volume(name)?.record().public_uuid()))
+            .collect()
+    }
+
+    /// Refuses volumes that cannot be in the group `name`.
+    pub(crate) fn check_may_join(&self, name: &str, volumes: &Volumes<D>) -> Result<()> {
+        if volumes.len() > MAX_VOLUMES {
+            return Err(ReplicaError::refused(
+                format!("a replica group has at most {MAX_VOLUMES} volumes"),
+                "create several groups",
+            ));
+        }
+        let groups = self.groups();
+        for record in volumes.iter().map(|volume| volume.record()) {
+            let other = groups
+                .iter()
+                .find(|it| it.name != name && it.volumes.contains(&record.public_uuid()));
+            let (what, advice) = match other {
+                Some(other) => (
+                    format!("is in replica group {}", other.name),
+                    "a volume can be in only one group",
+                ),
+                None if record.replica.is_some() => (
+                    "is a replica".to_owned(),
+                    "replicate it from the site that serves it",
+                ),
+                None if record.tenant().is_some() => (
+                    "belongs to a tenant".to_owned(),
+                    "copy it with 'ringfence snapshot send'",
+                ),
+                None if record.is_view() => (
+                    "is a view of a snapshot".to_owned(),
+                    "replicate the volume of that snapshot",
+                ),
+                None => continue,
+            };
+            return Err(ReplicaError::refused(
+                format!("volume {} {what}", record.name),
+                advice,
+            ));
+        }
+        Ok(())
+    }
+
+    /// Changes the settings of a group at this site, and its volumes from the next point on.
+    ///
+    /// # Errors
+    /// [`ReplicaError`]. Only the primary changes the volumes, and only of a group without a domain.
+    pub async fn set(
+        &self,
+        name: &str,
+        added: &[String],
+        removed: &[String],
+        change: impl FnOnce(&mut Settings, &mut LocalDomain),
+    ) -> Result<()> {
+        let slot = self.slot(name);
+        let mut locked = self.lock(&slot, name).await?;
+        let (group, _joining) = (&mut locked.group, self.joining.lock().await);
+        if !added.is_empty() || !removed.is_empty() {
+            group.check_primary()?;
+            if group.own_domain.is_some() {
+                let what = format!("group {name} has the volumes of its fence domain");
+                return Err(ReplicaError::refused(
+                    what,
+                    "change those with 'ringfence domain volume add' and 'remove'",
+                ));
+            }
+            let uuids =
+                &(&group.volumes | &self.public_uuids(added)?) - &self.public_uuids(removed)?;
+            let volumes = self.find(&uuids);
+            if volumes.is_empty() {
+                return Err(ReplicaError::refused(
+                    "a group needs a volume",
+                    format!("run 'ringfence replica remove {name}'"),
+                ));
+            }
+            self.check_may_join(name, &volumes)?;
+            group.set_volumes(uuids);
+        }
+        change(&mut group.settings, &mut group.local);
+        self.prune(group).await?;
+        self.store(group).await
+    }
+
+    /// Removes a group from this site. A primary deletes its points. Any other site keeps its volumes as replicas, with theirs.
+    ///
+    /// # Errors
+    /// [`ReplicaError`]. A site that has stopped serving for a switch needs `force`.
+    pub async fn remove(&self, name: &str, force: bool) -> Result<()> {
+        let slot = self.slot(name);
+        let _turn = slot.interrupt().await;
+        let mut locked = self.lock(&slot, name).await?;
+        if !force && !matches!(locked.group.role, Role::Primary | Role::Replica) {
+            return Err(ReplicaError::refused(
+                format!(
+                    "no site may be serving group {name}, and its volumes would stay closed here"
+                ),
+                format!(
+                    "first run 'ringfence replica promote {name}' or 'ringfence replica rejoin {name}', or add --force"
+                ),
+            ));
+        }
+        *locked.round = None;
+        self.discard(locked.group).await?;
+        *slot.activity.lock() = Default::default();
+        Ok(())
+    }
+
+    /// Removes a group, and its replicas that have never had data.
+    pub(crate) async fn discard(&self, mut group: Group) -> Result<()> {
+        self.retire_domain(&mut group).await?;
+        // The other site may use these volumes for a new group.
+        if group.role != Role::Primary && group.role.has_own_data() {
+            self.become_replica(&mut group).await?;
+        }
+        if group.role == Role::Primary {
+            let volumes = self.find(&(&group.volumes | &group.others));
+            for point in &group.points {
+                self.delete_point(&group, &volumes, point).await?;
+            }
+        }
+        let mut kept = Vec::new();
+        for volume in self.pool.volumes() {
+            let record = volume.record();
+            match record
+                .replica
+                .as_ref()
+                .filter(|replica| replica.group == Some(group.uuid))
+            {
+                Some(it) if it.basis == Basis::Zeroes && it.arriving.is_none() => {
+                    self.pool.volume_delete(&record.name).await?
+                }
+                Some(_) => kept.push(volume),
+                None => {}
+            }
+        }
+        self.store_with(&group, &kept, &ungroup).await?;
+        self.pool.documents().remove(group.document).await?;
+        self.remember(&group.name, None);
+        Ok(())
+    }
+
+    /// Separates a replica that has left its group from that group. The older points stay usable without it, and no transfer
+    /// writes to it any more. Other volumes are left alone.
+    ///
+    /// # Errors
+    /// [`ReplicaError`], also if it still is in a group.
+    pub async fn separate(&self, volume: &str) -> Result<()> {
+        let volumes = vec![self.pool.own_volume(volume)?];
+        let owner = volumes[0].record().replica.as_ref().and_then(|it| it.group);
+        let Some(name) = self
+            .groups()
+            .iter()
+            .find(|it| Some(it.uuid) == owner)
+            .map(|it| it.name.clone())
+        else {
+            return Ok(());
+        };
+        let mut locked = self.lock(&self.slot(&name), &name).await?;
+        let (group, record) = (&mut locked.group, volumes[0].record());
+        if group.volumes.contains(&record.public_uuid()) {
+            return Err(ReplicaError::refused(
+                format!("volume {volume} is a replica of group {name}"),
+                format!(
+                    "take it out of the group at site {}, or run 'ringfence replica remove {name}' here",
+                    group.site
+                ),
+            ));
+        }
+        *locked.round = None;
+        if group.others.remove(&record.public_uuid()) {
+            let its_points = group
+                .points
+                .iter_mut()
+                .filter(|point| snapshot_of(&record, point.uuid).is_some());
+            its_points.for_each(|point| point.volumes = point.volumes.saturating_sub(1));
+        }
+        self.store_with(group, &volumes, &ungroup).await
+    }
+
+    /// Closes a volume of this site, and offers it as the first copy of the other site's volume with the same name. Only the
+    /// differences are sent then.
+    ///
+    /// # Errors
+    /// [`ReplicaError`].
+    pub async fn adopt(&self, volume: &str, site: &str) -> Result<()> {
+        self.separate(volume).await?;
+        let _joining = self.joining.lock().await;
+        let volumes = vec![self.pool.own_volume(volume)?];
+        if volumes[0]
+            .record()
+            .replica
+            .as_ref()
+            .is_none_or(|replica| replica.group.is_some())
+        {
+            self.check_may_join("", &volumes)?;
+        }
+        let offer = |record: &mut VolumeRecord| {
+            record.replica = Some(ReplicaRecord {
+                is_offered: true,
+                ..ReplicaRecord::new(site, None, Basis::Unknown)
+            });
+            Ok(())
+        };
+        self.pool
+            .replicas()
+            .change(
+                &volumes,
+                GroupChange {
+                    edit: &offer,
+                    document: None,
+                },
+            )
+            .await?;
+        self.services
+            .follow(vec![volumes[0].uuid()])
+            .await
+            .map_err(ReplicaError::Service)
+    }
+
+    /// Serves a replica again that belongs to no group, with the data that it has.
+    ///
+    /// # Errors
+    /// [`ReplicaError`], also if it has only a part of a point.
+    pub async fn release(&self, volume: &str) -> Result<()> {
+        self.separate(volume).await?;
+        let _joining = self.joining.lock().await;
+        let volumes = vec![self.pool.own_volume(volume)?];
+        let record = volumes[0].record();
+        let Some(replica) = record.replica.as_ref().filter(|it| it.group.is_none()) else {
+            let what = format!("volume {volume} is not a replica that has left its group");
+            return Err(ReplicaError::refused(
+                what,
+                "'ringfence replica promote' serves a whole group",
+            ));
+        };
+        if replica.arriving.is_some() {
+            let is_point = |name: &&String| name.starts_with("replica-");
+            let Some(snapshot) = record
+                .good_snapshots()
+                .map(|it| &it.name)
+                .filter(is_point)
+                .last()
+            else {
+                return Err(ReplicaError::refused(
+                    format!("volume {volume} has never arrived completely"),
+                    "delete it",
+                ));
+            };
+            Box::pin(self.pool.snapshots().roll_back(
+                std::slice::from_ref(&record.name),
+                snapshot,
+                None,
+            ))
+            .await?;
+        }
+        crate::roles::set_keys(&volumes[0], crate::keys::recovered).await?;
+        // The other site may serve the same identity, so nobody has access until an operator grants it.
+        let serve = |record: &mut VolumeRecord| {
+            (record.replica, record.grants, record.prefix_grants) = Default::default();
+            Ok(())
+        };
+        self.pool
+            .replicas()
+            .change(
+                &volumes,
+                GroupChange {
+                    edit: &serve,
+                    document: None,
+                },
+            )
+            .await?;
+        self.services
+            .follow(vec![record.uuid])
+            .await
+            .map_err(ReplicaError::Service)
+    }
+}

@@ -1,0 +1,163 @@
+//! The requests of the sending site, and their replies. Any of them may be lost, or arrive late.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+use volume_manager::config::Basis;
+
+use crate::group::{GroupId, Settings, Standing};
+use crate::keys::Keys;
+use crate::manifest::Manifest;
+
+/// The most data of one frame, and the data of one hash.
+pub(crate) const FRAME_BYTES: u64 = 1 << 20;
+/// The most data of one request.
+pub(crate) const BATCH_BYTES: u64 = 4 << 20;
+/// The most zeroes of one request.
+pub(crate) const BATCH_ZEROES_BYTES: u64 = 1 << 30;
+/// The most frames of one request.
+pub(crate) const BATCH_FRAMES: usize = 1024;
+/// The most data whose hashes one request asks for.
+pub(crate) const HASHED_BYTES: u64 = 64 << 20;
+
+/// A place in the data of a round. Volumes are numbered as in its manifest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Cursor {
+    pub(crate) volume: usize,
+    pub(crate) offset_bytes: u64,
+}
+
+/// A request about one group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request {
+    pub(crate) group: GroupId,
+    /// The sender's.
+    pub(crate) standing: Standing,
+    pub(crate) ask: Ask,
+}
+
+/// What is asked for. A `round` is the identity that the last `Begin` has returned.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Ask {
+    /// Creates the group and its replicas.
+    Create {
+        settings: Settings,
+        manifest: Box<Manifest>,
+    },
+    /// Asks for the receiver's standing.
+    Status,
+    /// Begins to send a point, or continues. It ends any earlier round.
+    Begin {
+        point: Uuid,
+        manifest: Box<Manifest>,
+    },
+    /// Writes the frames of the request.
+    Write { round: Uuid },
+    /// Asks for the hashes of what a replica has.
+    Hashes {
+        round: Uuid,
+        from: Cursor,
+        length_bytes: u64,
+    },
+    /// Makes everything before the cursor durable.
+    Checkpoint { round: Uuid, done: Cursor },
+    /// Makes the point complete.
+    Finish {
+        round: Uuid,
+        taken_ms: i64,
+        every_s: u64,
+        manifest: Box<Manifest>,
+        keys: Vec<Keys>,
+    },
+    /// Offers the group with the sender's epoch. The point has its last data and keys.
+    Handover { point: Uuid },
+}
+
+/// The answer to a [`Request`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Reply {
+    /// It is done.
+    Done,
+    /// The receiver's role, and what it lacks for a takeover. It is also the answer of a site that takes no data.
+    Standing(Standing, Vec<Lack>),
+    /// The round has begun, with a plan for each volume.
+    Begun(Uuid, Vec<Plan>),
+    /// The receiver has the point.
+    HasPoint(Vec<Lack>),
+    /// The SHA-256 of each MiB, or nothing for zeroes.
+    Hashes(Vec<Option<[u8; 32]>>),
+    /// The request may succeed in a moment.
+    Busy(String),
+    /// Why the request has failed.
+    Refused(String),
+}
+
+/// Something that a site lacks for a takeover.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lack {
+    /// How much it matters.
+    pub level: LackLevel,
+    /// What it is, and what to do at that site.
+    pub what: String,
+}
+
+/// How much a [`Lack`] matters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum LackLevel {
+    /// It is a difference that guests may notice.
+    Note,
+    /// Some guests would not work, or would be less protected.
+    Warning,
+    /// The site cannot serve the group.
+    Blocking,
+}
+
+/// What a replica needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    pub(crate) basis: Basis,
+    pub(crate) done_bytes: u64,
+}
+
+/// A range of a volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Frame {
+    pub(crate) at: Cursor,
+    pub(crate) length_bytes: u64,
+    /// `None` for zeroes.
+    pub(crate) data: Option<Bytes>,
+}
+
+impl Request {
+    /// What it asks for, in one word.
+    pub fn kind(&self) -> &'static str {
+        match self.ask {
+            Ask::Create { .. } => "create",
+            Ask::Status => "status",
+            Ask::Begin { .. } => "begin",
+            Ask::Write { .. } => "write",
+            Ask::Hashes { .. } => "hashes",
+            Ask::Checkpoint { .. } => "checkpoint",
+            Ask::Finish { .. } => "finish",
+            Ask::Handover { .. } => "handover",
+        }
+    }
+}
+
+impl Frame {
+    /// The bytes of data that it carries.
+    pub fn data_bytes(&self) -> u64 {
+        self.data.as_ref().map_or(0, |data| data.len() as u64)
+    }
+}
+
+/// A text of the other site, as it may be shown.
+pub(crate) fn shown(text: &str) -> String {
+    text.chars()
+        .take(1000)
+        .map(|letter| if letter.is_control() { ' ' } else { letter })
+        .collect()
+}

@@ -1,0 +1,269 @@
+//! Answers the other site. It is not trusted: it may write only to its own replicas, and cannot delete a point.
+
+mod round;
+mod volumes;
+
+use block::BlockDevice;
+
+use crate::error::{ReplicaError, Result};
+use crate::group::{Group, GroupId, Role, Settings, Standing};
+use crate::manifest::{Manifest, is_plain_name};
+use crate::protocol::{Ask, Frame, Lack, LackLevel, Reply, Request};
+use crate::replicator::{Locked, Replicator, Slot};
+use crate::services::{Happening, Services};
+
+/// The most groups of a pool.
+pub(crate) const MAX_GROUPS: usize = 256;
+/// How far the other site's epoch may be ahead. Without a limit, it could leave no higher one for a promotion.
+const EPOCH_LEAD: u64 = 1 << 20;
+/// The longest period that the other site may name.
+const LONGEST_PERIOD_S: u64 = 366 * 86_400;
+
+/// The site that has sent a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Caller {
+    /// This site's name for it.
+    pub site: String,
+    /// The most space that its replicas and their points may take.
+    pub quota_bytes: Option<u64>,
+}
+
+impl<D: BlockDevice, S: Services> Replicator<D, S> {
+    /// Carries a request of another site out. The future must run to its end.
+    pub async fn answer(&self, caller: &Caller, request: Request, frames: Vec<Frame>) -> Reply {
+        let Request {
+            group: id,
+            standing,
+            ask,
+        } = request;
+        let is_own = self
+            .group(&id.name)
+            .is_ok_and(|group| group.uuid == id.uuid && group.site == caller.site);
+        let result = match ask {
+            Ask::Create { settings, manifest } => {
+                Box::pin(self.accept(caller, id, settings, *manifest)).await
+            }
+            _ if !is_own => Err(unknown(&id)),
+            ask => {
+                let (slot, is_status) = (self.slot(&id.name), ask == Ask::Status);
+                let result =
+                    Box::pin(self.carry_out(&slot, caller, &id, standing, ask, frames)).await;
+                let mut activity = slot.activity.lock();
+                activity.contact_ms = Some(self.services.now_ms());
+                match &result {
+                    Ok(Reply::HasPoint(_)) => activity.refusal = None,
+                    Err(error) if !is_status && !matches!(error, ReplicaError::Busy(_)) => {
+                        activity.refusal = Some(error.in_full())
+                    }
+                    _ => {}
+                }
+                result
+            }
+        };
+        result.unwrap_or_else(|error| match error {
+            ReplicaError::Busy(why) => Reply::Busy(why),
+            error => Reply::Refused(error.in_full()),
+        })
+    }
+
+    async fn carry_out(
+        &self,
+        slot: &Slot<D>,
+        caller: &Caller,
+        id: &GroupId,
+        standing: Standing,
+        ask: Ask,
+        frames: Vec<Frame>,
+    ) -> Result<Reply> {
+        match ask {
+            Ask::Write { round } => return self.write(slot, caller, round, frames).await,
+            Ask::Hashes {
+                round,
+                from,
+                length_bytes,
+            } => return self.hashes(slot, round, from, length_bytes).await,
+            Ask::Checkpoint { round, done } => return self.checkpoint(slot, round, done).await,
+            _ => {}
+        }
+        let mut locked = self.lock(slot, &id.name).await?;
+        if locked.group.uuid != id.uuid || locked.group.site != caller.site {
+            return Err(unknown(id));
+        }
+        self.meet(&mut locked.group, standing, false).await?;
+        let takes_data = locked.group.role == Role::Replica && standing.epoch >= locked.group.epoch;
+        match ask {
+            Ask::Begin { point, manifest } if takes_data && standing.has_own_data => {
+                locked.group.epoch = standing.epoch;
+                Box::pin(self.begin(&mut locked, caller, point, manifest.checked()?)).await
+            }
+            Ask::Finish {
+                round,
+                taken_ms,
+                every_s,
+                manifest,
+                keys,
+            } if takes_data => {
+                locked.group.settings.every_s = every_s.clamp(1, LONGEST_PERIOD_S);
+                Box::pin(self.finish(&mut locked, round, taken_ms, manifest.checked()?, &keys))
+                    .await
+            }
+            Ask::Handover { point } if takes_data && standing.epoch > locked.group.epoch => {
+                Box::pin(self.take_over(&mut locked, standing.epoch, point)).await?;
+                Ok(self.standing_reply(&locked.group))
+            }
+            _ => Ok(self.standing_reply(&locked.group)),
+        }
+    }
+
+    /// Takes in the other site's standing, durably.
+    pub(crate) async fn meet(
+        &self,
+        group: &mut Group,
+        other: Standing,
+        is_answer: bool,
+    ) -> Result<()> {
+        if other.epoch > group.epoch.saturating_add(EPOCH_LEAD) {
+            return Err(ReplicaError::invalid("an impossible epoch"));
+        }
+        let (role, rival) = (group.role, group.rival);
+        group.meet(other, is_answer);
+        if (role, rival) != (group.role, group.rival) {
+            self.store(group).await?;
+        }
+        if rival.is_none() && group.rival.is_some() {
+            self.services.record(group, Happening::RivalFound);
+        }
+        if role == Role::Offering && group.role == Role::Replica {
+            self.services.record(group, Happening::HandedOver);
+        }
+        Ok(())
+    }
+
+    fn standing_reply(&self, group: &Group) -> Reply {
+        Reply::Standing(group.standing(), self.lacks(group))
+    }
+
+    /// What this site lacks to serve a group. Nothing, unless it is the replica.
+    pub fn lacks(&self, group: &Group) -> Vec<Lack> {
+        if group.role != Role::Replica {
+            return Vec::new();
+        }
+        let mut lacks = self.services.lacks(group);
+        let faults = self
+            .volumes(group)
+            .into_iter()
+            .filter_map(|it| Some((it.record().name.clone(), it.fault()?)));
+        lacks.extend(faults.take(8).map(|(name, why)| Lack {
+            level: LackLevel::Blocking,
+            what: format!("volume {name} cannot be used: {why}"),
+        }));
+        lacks.extend(group.differences.iter().map(|what| Lack {
+            level: LackLevel::Note,
+            what: what.clone(),
+        }));
+        lacks
+    }
+
+    /// Creates a group for the other site, with its volumes.
+    async fn accept(
+        &self,
+        caller: &Caller,
+        id: GroupId,
+        settings: Settings,
+        manifest: Manifest,
+    ) -> Result<Reply> {
+        let manifest = manifest.checked()?;
+        if !is_plain_name(&id.name) {
+            return Err(ReplicaError::invalid("the name of a group"));
+        }
+        let (slot, name) = (self.slot(&id.name), id.name.clone());
+        let mut round = slot.take_round().await;
+        match self.load(&name).await? {
+            // The other site may have missed the answer, and tries again with a new identity.
+            Some(old)
+                if old.site == caller.site
+                    && old.role == Role::Replica
+                    && old.points.is_empty() =>
+            {
+                *round = None;
+                self.discard(old).await?;
+            }
+            Some(_) => {
+                let advice = format!(
+                    "choose another name with --name, or run 'ringfence replica remove {name}' at that site"
+                );
+                return Err(ReplicaError::refused(
+                    format!("replica group {name} exists there already"),
+                    advice,
+                ));
+            }
+            None => {}
+        }
+        self.check_new_group(id.uuid)?;
+        let settings = Settings {
+            every_s: settings.every_s.clamp(1, LONGEST_PERIOD_S),
+            keep_s: Settings::DEFAULT_KEEP_S,
+            ..settings
+        };
+        let group = Group::new(
+            id,
+            &caller.site,
+            Role::Replica,
+            settings,
+            self.services.now_ms(),
+        );
+        let mut locked = Locked { group, round };
+        locked.group.domain.clone_from(&manifest.domain);
+        locked.group.source = manifest.source;
+        self.check_room(json_bytes(&manifest.domain)).await?;
+        self.store(&locked.group).await?;
+        if let Err(error) = self
+            .give_replicas(&mut locked.group, caller, &manifest)
+            .await
+        {
+            self.discard(locked.group).await?;
+            return Err(error);
+        }
+        locked.group.set_volumes(manifest.uuids());
+        self.store(&locked.group).await?;
+        self.services.record(&locked.group, Happening::Accepted);
+        Ok(self.standing_reply(&locked.group))
+    }
+
+    pub(crate) fn check_new_group(&self, uuid: uuid::Uuid) -> Result<()> {
+        let groups = self.groups();
+        if groups.iter().any(|group| group.uuid == uuid) {
+            return Err(ReplicaError::invalid("the identity of another group"));
+        }
+        match groups.len() < MAX_GROUPS {
+            true => Ok(()),
+            false => Err(ReplicaError::refused(
+                format!("a pool has at most {MAX_GROUPS} replica groups"),
+                "put several volumes into one",
+            )),
+        }
+    }
+
+    async fn check_room(&self, more_bytes: usize) -> Result<()> {
+        match self.pool.replicas().has_room(more_bytes).await {
+            true => Ok(()),
+            false => Err(ReplicaError::refused(
+                "the configuration of the receiving pool is three quarters full",
+                "delete volumes or snapshots there, or keep fewer points with 'ringfence replica set GROUP --keep TIME'",
+            )),
+        }
+    }
+}
+
+/// About what something takes in the pool's configuration.
+fn json_bytes(value: &impl serde::Serialize) -> usize {
+    serde_json::to_vec(value).map_or(0, |json| json.len())
+}
+
+fn unknown(id: &GroupId) -> ReplicaError {
+    let advice = format!(
+        "remove the group with 'ringfence replica remove {}', and create it again",
+        id.name
+    );
+    ReplicaError::refused(format!("it has no replica of group {}", id.name), advice)
+}

@@ -1,0 +1,405 @@
+//! Receives one point.
+//!
+//! | step | a crash after it leaves |
+//! | --- | --- |
+//! | 1. A replica that has other data than a common point is rolled back to that point | a replica whose basis is unknown |
+//! | 2. One commit notes the arriving point in each replica | the same plan |
+//! | 3. Frames are written. A checkpoint flushes, and then commits the position | the data before that position |
+//! | 4. All replicas are flushed, and get their keys | keys that are newer than the last point |
+//! | 5. One commit takes the snapshots, and stores the settings and the domain | the point |
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use block::join::{boxed, join_all};
+use block::{BlockDevice, aligned_buffer};
+use futures_util::{StreamExt, stream};
+use pool_device::fresh_uuid::fresh_uuid;
+use uuid::Uuid;
+use volume_manager::config::{Arriving, Basis, ReplicaRecord};
+use volume_manager::job_engine::in_background;
+use volume_manager::pool::GroupChange;
+use volume_manager::volume::Layer;
+use volume_manager::{PoolError, Volume, VolumeRecord, Writer};
+
+use super::{Caller, json_bytes};
+use crate::error::{ReplicaError, Result};
+use crate::hashes::hash;
+use crate::keys::Keys;
+use crate::manifest::{BLOCK_BYTES, Manifest, VolumeManifest};
+use crate::protocol::{Cursor, FRAME_BYTES, Frame, HASHED_BYTES, Plan, Reply};
+use crate::replicator::{Locked, Replicator, Round, Slot, snapshot_of};
+use crate::services::Services;
+
+/// The writes of one request that are in flight at a time, and the same for the commits of keys.
+const IN_FLIGHT: usize = 8;
+/// The quota is checked again after so much data.
+const QUOTA_STEP_BYTES: u64 = 256 << 20;
+/// The most differences that a group lists.
+const DIFFERENCES: usize = 8;
+
+/// What a replica needs for `point`, and the snapshot that it has to be rolled back to first.
+fn plan(record: &VolumeRecord, wanted: &VolumeManifest, point: Uuid) -> (Plan, Option<String>) {
+    let is_common = |base: Uuid| {
+        wanted.bases.contains(&base) && snapshot_of(record, base).is_some_and(|it| it.is_good())
+    };
+    let (basis, arriving) = record
+        .replica
+        .as_ref()
+        .map_or((Basis::Unknown, None), |it| (it.basis, it.arriving));
+    let is_usable = match basis {
+        Basis::Point(base) => is_common(base),
+        Basis::Zeroes => true,
+        Basis::Unknown => arriving.is_some(),
+    };
+    if is_usable && arriving.is_none_or(|it| it.point == point) {
+        return (
+            Plan {
+                basis,
+                done_bytes: arriving.map_or(0, |it| it.done_bytes),
+            },
+            None,
+        );
+    }
+    let common = record
+        .snapshots
+        .iter()
+        .rev()
+        .find_map(|it| Some((it.group.filter(|base| is_common(*base))?, it.name.clone())));
+    let (base, snapshot) = common.unzip();
+    (
+        Plan {
+            basis: base.map_or(Basis::Unknown, Basis::Point),
+            done_bytes: 0,
+        },
+        snapshot,
+    )
+}
+
+fn changed(record: &VolumeRecord) -> PoolError {
+    PoolError::UnderWay {
+        what: format!("replica {} has changed during the transfer", record.name),
+    }
+}
+
+/// The progress of a replica, unless a rollback or a reverted disk has ended it.
+fn arriving_of(record: &mut VolumeRecord, point: Uuid) -> Result<&mut Arriving, PoolError> {
+    let error = changed(record);
+    let arriving = record
+        .replica
+        .as_mut()
+        .and_then(|replica| replica.arriving.as_mut());
+    arriving.filter(|it| it.point == point).ok_or(error)
+}
+
+fn current<D>(round: Option<&Round<D>>, id: Uuid) -> Result<&Round<D>> {
+    round
+        .filter(|round| round.id == id)
+        .ok_or_else(|| ReplicaError::Busy("the receiving site has ended this transfer".into()))
+}
+
+impl<D: BlockDevice> Round<D> {
+    /// The replica that has this range of the sender's volume.
+    fn volume(&self, at: Cursor, length_bytes: u64) -> Result<&Arc<Volume<D>>> {
+        let is_aligned = (at.offset_bytes | length_bytes).is_multiple_of(BLOCK_BYTES);
+        let found = self.volumes.get(at.volume).filter(|(_, size_bytes)| {
+            is_aligned
+                && at
+                    .offset_bytes
+                    .checked_add(length_bytes)
+                    .is_some_and(|end| end <= *size_bytes)
+        });
+        found
+            .map(|(volume, _)| volume)
+            .ok_or_else(|| ReplicaError::invalid("a range outside its volume"))
+    }
+}
+
+async fn flush<D: BlockDevice>(volumes: &[Arc<Volume<D>>]) -> Result<()> {
+    let flushes = join_all(volumes.iter().map(|volume| boxed(volume.flush())));
+    Ok(in_background(flushes)
+        .await
+        .into_iter()
+        .collect::<Result<(), _>>()?)
+}
+
+impl<D: BlockDevice, S: Services> Replicator<D, S> {
+    pub(super) async fn begin(
+        &self,
+        locked: &mut Locked<D>,
+        caller: &Caller,
+        point: Uuid,
+        manifest: Manifest,
+    ) -> Result<Reply> {
+        let group = &mut locked.group;
+        if group.point(point).is_some() {
+            return Ok(Reply::HasPoint(self.lacks(group)));
+        }
+        *locked.round = None;
+        self.retire_domain(group).await?;
+        self.prune(group).await?;
+        self.check_room(0).await?;
+        let volumes = self.give_replicas(group, caller, &manifest).await?;
+        let (mut plans, mut rollbacks) = (BTreeMap::new(), BTreeMap::<String, Vec<String>>::new());
+        for (volume, wanted) in volumes.iter().zip(&manifest.volumes) {
+            let record = volume.record();
+            let (plan, snapshot) = plan(&record, wanted, point);
+            let mut expected = record.replica.clone();
+            if let Some(snapshot) = snapshot {
+                rollbacks
+                    .entry(snapshot)
+                    .or_default()
+                    .push(record.name.clone());
+                expected = Some(ReplicaRecord::new(
+                    &group.site,
+                    Some(group.uuid),
+                    Basis::Unknown,
+                ));
+            }
+            plans.insert(record.uuid, (plan, expected));
+        }
+        for (snapshot, names) in &rollbacks {
+            Box::pin(self.pool.snapshots().roll_back(names, snapshot, None)).await?;
+        }
+        let note = |record: &mut VolumeRecord| {
+            let (plan, expected) = &plans[&record.uuid];
+            if record.replica != *expected {
+                return Err(changed(record));
+            }
+            let arriving = Some(Arriving {
+                point,
+                done_bytes: plan.done_bytes,
+            });
+            record.replica = expected.clone().map(|replica| ReplicaRecord {
+                basis: plan.basis,
+                arriving,
+                ..replica
+            });
+            Ok(())
+        };
+        self.store_with(group, &volumes, &note).await?;
+        let mut round = Round {
+            id: fresh_uuid(),
+            point,
+            volumes: Vec::new(),
+            unchecked_bytes: AtomicU64::new(0),
+        };
+        for (volume, wanted) in volumes.iter().zip(&manifest.volumes) {
+            let (record, size_bytes) = (volume.record(), wanted.size_bytes());
+            if record.restoring.is_some() {
+                return Err(ReplicaError::Busy(format!(
+                    "replica {} is being rolled back to the last common point",
+                    record.name
+                )));
+            }
+            // A volume never shrinks, so a replica that has grown at this site is larger than the sender's volume.
+            if plans[&record.uuid].0.basis == Basis::Unknown && record.size_bytes > size_bytes {
+                volume
+                    .snapshots()
+                    .deallocate(size_bytes, record.size_bytes - size_bytes, Writer::Patient)
+                    .await?;
+            }
+            round.volumes.push((volume.clone(), size_bytes));
+        }
+        let reply = Reply::Begun(
+            round.id,
+            volumes
+                .iter()
+                .map(|volume| plans[&volume.uuid()].0)
+                .collect(),
+        );
+        *locked.round = Some(round);
+        Ok(reply)
+    }
+
+    pub(super) async fn write(
+        &self,
+        slot: &Slot<D>,
+        caller: &Caller,
+        id: Uuid,
+        frames: Vec<Frame>,
+    ) -> Result<Reply> {
+        let round = slot.share_round().await;
+        let round = current(round.as_ref(), id)?;
+        let data_bytes = frames.iter().map(Frame::data_bytes).sum();
+        if round.unchecked_bytes.fetch_add(data_bytes, Relaxed) >= QUOTA_STEP_BYTES {
+            self.check_quota(caller, 0).await?;
+            round.unchecked_bytes.store(0, Relaxed);
+        }
+        let write = async |Frame {
+                               at,
+                               length_bytes,
+                               data,
+                           }| {
+            let layer = round.volume(at, length_bytes)?.snapshots();
+            Ok(match data {
+                Some(data) => layer.write(at.offset_bytes, data, Writer::Patient).await,
+                None => {
+                    layer
+                        .deallocate(at.offset_bytes, length_bytes, Writer::Patient)
+                        .await
+                }
+            }?)
+        };
+        let writes = stream::iter(frames)
+            .map(|frame| boxed(write(frame)))
+            .buffer_unordered(IN_FLIGHT);
+        let written: Vec<Result<()>> = in_background(writes.collect()).await;
+        written
+            .into_iter()
+            .collect::<Result<()>>()
+            .map_err(|error| match error {
+                ReplicaError::Pool(PoolError::Device(error)) if error.is_full() => {
+                    ReplicaError::refused(
+                        "the receiving pool is full",
+                        "add a device there, or keep fewer points",
+                    )
+                }
+                error => error,
+            })?;
+        slot.activity.lock().received_bytes += data_bytes;
+        Ok(Reply::Done)
+    }
+
+    pub(super) async fn hashes(
+        &self,
+        slot: &Slot<D>,
+        id: Uuid,
+        from: Cursor,
+        length_bytes: u64,
+    ) -> Result<Reply> {
+        let round = slot.share_round().await;
+        let volume = current(round.as_ref(), id)?.volume(from, length_bytes)?;
+        if length_bytes > HASHED_BYTES {
+            return Err(ReplicaError::invalid("too many hashes"));
+        }
+        let (end, mut hashes) = (from.offset_bytes + length_bytes, Vec::new());
+        for at in (from.offset_bytes..end).step_by(FRAME_BYTES as usize) {
+            let length_bytes = FRAME_BYTES.min(end - at);
+            let run = volume.allocation(at, length_bytes).await?;
+            if !run.allocated && run.length_bytes == length_bytes {
+                hashes.push(None);
+                continue;
+            }
+            let (read, data) = in_background(boxed(
+                volume.read_data(at, aligned_buffer(length_bytes as usize)),
+            ))
+            .await;
+            hashes.push(match read {
+                // No data has this hash, so the sender replaces the damaged blocks.
+                Err(volume_manager::VolumeError::Damaged { .. }) => Some([0; 32]),
+                read => read.map(|()| hash(&self.services, data.freeze()))?.await?,
+            });
+        }
+        Ok(Reply::Hashes(hashes))
+    }
+
+    pub(super) async fn checkpoint(&self, slot: &Slot<D>, id: Uuid, done: Cursor) -> Result<Reply> {
+        let round = slot.share_round().await;
+        let round = current(round.as_ref(), id)?;
+        round.volume(done, 0)?;
+        let (mut volumes, mut positions) = (Vec::new(), BTreeMap::new());
+        for (number, (volume, size_bytes)) in round.volumes[..=done.volume].iter().enumerate() {
+            let done_bytes = if number == done.volume {
+                done.offset_bytes
+            } else {
+                *size_bytes
+            };
+            let stored = volume.record().replica.as_ref().and_then(|it| it.arriving);
+            if stored.is_none_or(|it| it.done_bytes < done_bytes) {
+                volumes.push(volume.clone());
+                positions.insert(volume.uuid(), done_bytes);
+            }
+        }
+        flush(&volumes).await?;
+        let edit = |record: &mut VolumeRecord| {
+            let done_bytes = positions[&record.uuid];
+            arriving_of(record, round.point).map(|it| it.done_bytes = it.done_bytes.max(done_bytes))
+        };
+        self.pool
+            .replicas()
+            .change(
+                &volumes,
+                GroupChange {
+                    edit: &edit,
+                    document: None,
+                },
+            )
+            .await?;
+        Ok(Reply::Done)
+    }
+
+    pub(super) async fn finish(
+        &self,
+        locked: &mut Locked<D>,
+        id: Uuid,
+        taken_ms: i64,
+        manifest: Manifest,
+        keys: &[Keys],
+    ) -> Result<Reply> {
+        let round = current(locked.round.as_ref(), id)?;
+        let (point, group) = (round.point, &mut locked.group);
+        let volumes = Vec::from_iter(round.volumes.iter().map(|(volume, _)| volume.clone()));
+        let uuids = volumes.iter().map(|volume| volume.record().public_uuid());
+        if keys.len() != volumes.len() || !uuids.eq(manifest.volumes.iter().map(|it| it.uuid)) {
+            return Err(ReplicaError::invalid(
+                "other volumes than those of the round",
+            ));
+        }
+        let states = keys.iter().map(Keys::state).collect::<Result<Vec<_>>>()?;
+        *locked.round = None;
+        let growth = |(volume, wanted): (&Arc<Volume<D>>, &VolumeManifest)| {
+            let mut record = VolumeRecord::clone(&volume.record());
+            let before = json_bytes(&record);
+            wanted.apply_to(&mut record);
+            json_bytes(&record).saturating_sub(before)
+        };
+        let of_domain = json_bytes(&manifest.domain).saturating_sub(json_bytes(&group.domain));
+        self.check_room(
+            of_domain
+                + volumes
+                    .iter()
+                    .zip(&manifest.volumes)
+                    .map(growth)
+                    .sum::<usize>(),
+        )
+        .await?;
+        flush(&volumes).await?;
+        let commits = stream::iter(volumes.iter().zip(&states))
+            .map(|(volume, state)| boxed(crate::roles::set_keys(volume, |_| state.clone())));
+        let committed: Vec<Result<()>> = commits.buffer_unordered(IN_FLIGHT).collect().await;
+        committed.into_iter().collect::<Result<()>>()?;
+
+        // A clock that is ahead must not hide a late copy.
+        let now_ms = self.services.now_ms();
+        let mut new = self.new_point(group, &volumes, "replica", point, taken_ms.clamp(0, now_ms));
+        new.span = Some(now_ms.into());
+        group.end_spans(now_ms);
+        group.points.push(new.clone());
+        group.set_volumes(manifest.uuids());
+        let differences = volumes
+            .iter()
+            .zip(&manifest.volumes)
+            .flat_map(|(volume, wanted)| Vec::from_iter(wanted.differences(&volume.record())));
+        group.differences = differences.take(DIFFERENCES).collect();
+        (group.base, group.domain, group.source) = (Some(point), manifest.domain, manifest.source);
+        let wanted: BTreeMap<Uuid, _> = manifest.volumes.iter().map(|it| (it.uuid, it)).collect();
+        let complete = |record: &mut VolumeRecord| {
+            arriving_of(record, point)?;
+            record.replica = Some(ReplicaRecord::new(
+                &group.site,
+                Some(group.uuid),
+                Basis::Point(point),
+            ));
+            wanted[&record.public_uuid()].apply_to(record);
+            Ok(())
+        };
+        self.store_with_snapshots(group, &volumes, &new, &complete)
+            .await?;
+        if self.prune(group).await? {
+            self.store(group).await?;
+        }
+        Ok(Reply::HasPoint(self.lacks(group)))
+    }
+}

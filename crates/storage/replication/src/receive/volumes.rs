@@ -1,0 +1,269 @@
+//! Finds, adopts or creates the replicas of a manifest.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use block::BlockDevice;
+use uuid::Uuid;
+use volume_manager::config::{Basis, ReplicaRecord};
+use volume_manager::{HumanSize, PoolError, Volume, VolumeRecord};
+
+use super::Caller;
+use crate::error::{ReplicaError, Result};
+use crate::group::Group;
+use crate::manifest::{Manifest, VolumeManifest};
+use crate::replicator::{Replicator, Volumes};
+use crate::services::Services;
+
+/// Whether the other site of a group may write to this volume.
+fn is_open_to(record: &VolumeRecord, group: &Group) -> bool {
+    let replica = record.replica.as_ref();
+    replica
+        .is_some_and(|it| it.site == group.site && it.group.is_none_or(|uuid| uuid == group.uuid))
+}
+
+fn clash(wanted: &VolumeManifest, other: &VolumeRecord, what: &str, advice: &str) -> ReplicaError {
+    ReplicaError::refused(
+        format!(
+            "volume {} at the receiving site has the {what} of volume {}",
+            other.name, wanted.name
+        ),
+        advice,
+    )
+}
+
+impl<D: BlockDevice, S: Services> Replicator<D, S> {
+    /// The replicas of a manifest, in its order and large enough. They are among the group's volumes or its others afterwards.
+    pub(super) async fn give_replicas(
+        &self,
+        group: &mut Group,
+        caller: &Caller,
+        manifest: &Manifest,
+    ) -> Result<Volumes<D>> {
+        let _joining = self.joining.lock().await;
+        let existing = self.find(&manifest.uuids()).into_iter();
+        let existing: BTreeMap<Uuid, _> = existing
+            .map(|volume| (volume.record().public_uuid(), volume))
+            .collect();
+        let mut more_bytes = 0u64;
+        for wanted in &manifest.volumes {
+            let present = existing.get(&wanted.uuid).map(|volume| volume.record());
+            if let Some(record) = &present {
+                check_same(group, wanted, record)?;
+            }
+            let (size_bytes, copies) =
+                present.map_or((0, wanted.copies), |it| (it.size_bytes, it.plexes.len()));
+            more_bytes = more_bytes.saturating_add(
+                wanted
+                    .size_bytes()
+                    .saturating_sub(size_bytes)
+                    .saturating_mul(copies as u64),
+            );
+        }
+        self.check_quota(caller, more_bytes).await?;
+        let mut replicas = Vec::new();
+        for wanted in &manifest.volumes {
+            let volume = match existing.get(&wanted.uuid) {
+                Some(volume) => self.rename(group, volume, wanted).await?,
+                None => Box::pin(self.new_replica(group, wanted)).await?,
+            };
+            if !group.volumes.contains(&wanted.uuid) {
+                group.others.insert(wanted.uuid);
+            }
+            let record = volume.record();
+            if record.restoring.is_some() {
+                return Err(ReplicaError::Busy(format!(
+                    "replica {} is being rolled back to the last common point",
+                    record.name
+                )));
+            }
+            if record.capacity_bytes() < wanted.capacity_bytes {
+                Box::pin(
+                    self.pool
+                        .filling()
+                        .grow(&record.name, wanted.capacity_bytes),
+                )
+                .await?;
+            }
+            replicas.push(self.pool.volume_with(record.uuid).unwrap_or(volume));
+        }
+        let owner = Some(group.uuid);
+        let own = |record: &mut VolumeRecord| {
+            record
+                .replica
+                .iter_mut()
+                .for_each(|replica| replica.group = owner);
+            Ok(())
+        };
+        self.store_with(group, &replicas, &own).await?;
+        Ok(replicas)
+    }
+
+    /// Refuses `more_bytes` for a site that would then have more than its quota.
+    pub(super) async fn check_quota(&self, caller: &Caller, more_bytes: u64) -> Result<()> {
+        let Some(quota_bytes) = caller.quota_bytes else {
+            return Ok(());
+        };
+        let used_bytes = self.used_by(&caller.site).await.saturating_add(more_bytes);
+        if used_bytes <= quota_bytes {
+            return Ok(());
+        }
+        let (site, used, quota) = (&caller.site, HumanSize(used_bytes), HumanSize(quota_bytes));
+        Err(ReplicaError::refused(
+            format!("the replicas and their points need {used}, and the quota is {quota}"),
+            format!(
+                "at the receiving site, run 'ringfence site set {site} --quota SIZE', or keep fewer points"
+            ),
+        ))
+    }
+
+    /// The space of the replicas that a site may write to and of the groups that it has created, with their points.
+    pub async fn used_by(&self, site: &str) -> u64 {
+        let (mut used_bytes, mut groups) = (0u64, self.groups());
+        groups.retain(|group| group.is_accepted && group.site == site);
+        for volume in self.pool.volumes() {
+            let record = volume.record();
+            let is_accepted = groups
+                .iter()
+                .any(|group| group.volumes.contains(&record.public_uuid()));
+            if is_accepted
+                || record
+                    .replica
+                    .as_ref()
+                    .is_some_and(|replica| replica.site == site)
+            {
+                used_bytes =
+                    used_bytes.saturating_add(self.pool.replicas().used_bytes(&volume).await);
+            }
+        }
+        used_bytes
+    }
+
+    /// Follows a rename. The replica keeps its name if a volume of this site has the new one.
+    async fn rename(
+        &self,
+        group: &Group,
+        volume: &Arc<Volume<D>>,
+        wanted: &VolumeManifest,
+    ) -> Result<Arc<Volume<D>>> {
+        let name = volume.record().name.clone();
+        if name != wanted.name && self.free_name(group, &wanted.name).await?.is_none() {
+            self.pool.volume_rename(&name, &wanted.name).await?;
+        }
+        Ok(volume.clone())
+    }
+
+    /// Takes a name from an earlier replica of the group. Returns the volume that keeps it.
+    async fn free_name(&self, group: &Group, name: &str) -> Result<Option<Arc<Volume<D>>>> {
+        let Ok(other) = self.pool.volume(name) else {
+            return Ok(None);
+        };
+        let record = other.record();
+        if !is_open_to(&record, group) || record.replica.as_ref().is_some_and(|it| it.is_offered) {
+            return Ok(Some(other));
+        }
+        let suffix = record.uuid.as_fields().0;
+        self.pool
+            .volume_rename(name, &format!("{name:.51}-old-{suffix:08x}"))
+            .await?;
+        Ok(None)
+    }
+
+    async fn new_replica(&self, group: &Group, wanted: &VolumeManifest) -> Result<Arc<Volume<D>>> {
+        if let Some(other) = self.free_name(group, &wanted.name).await? {
+            return self.adopt_offered(group, other, wanted).await;
+        }
+        self.check_room(0).await?;
+        if self.pool.replicas().is_taken(wanted.uuid).await? {
+            return Err(ReplicaError::invalid(format!(
+                "the identity of volume {}",
+                wanted.name
+            )));
+        }
+        let replica = ReplicaRecord::new(&group.site, Some(group.uuid), Basis::Zeroes);
+        let mut request = self
+            .services
+            .adapt(wanted.request(replica))
+            .await
+            .map_err(ReplicaError::Service)?;
+        // The group lists both as differences.
+        loop {
+            match Box::pin(self.pool.volume_create(request.clone())).await {
+                Err(PoolError::LunTaken { .. }) if request.lun.is_some() => request.lun = None,
+                Err(PoolError::TooFewDevices { .. }) if request.mirrors > 1 => request.mirrors -= 1,
+                Err(PoolError::IdentityTaken { name }) => {
+                    return Err(clash(
+                        wanted,
+                        &self.pool.volume(&name)?.record(),
+                        "identity",
+                        ADOPT,
+                    ));
+                }
+                created => return Ok(created?),
+            }
+        }
+    }
+
+    /// Gives a volume that an operator has offered the identity of the other site's volume.
+    async fn adopt_offered(
+        &self,
+        group: &Group,
+        volume: Arc<Volume<D>>,
+        wanted: &VolumeManifest,
+    ) -> Result<Arc<Volume<D>>> {
+        let record = volume.record();
+        if !is_open_to(&record, group) {
+            return Err(clash(wanted, &record, "name", ADOPT));
+        }
+        if record.block_size != wanted.block_size || record.capacity_bytes() > wanted.capacity_bytes
+        {
+            let what = format!(
+                "volume {} at the receiving site is larger, or has another block size",
+                record.name
+            );
+            return Err(ReplicaError::refused(what, "delete it there"));
+        }
+        let has_identity = |other: &VolumeRecord| {
+            other.uuid != record.uuid && (other.naa == wanted.naa || other.serial == wanted.serial)
+        };
+        if let Some(other) = self
+            .pool
+            .volumes()
+            .iter()
+            .map(|it| it.record())
+            .find(|it| has_identity(it))
+        {
+            return Err(clash(wanted, &other, "identity", "delete it there"));
+        }
+        let adopt = |record: &mut VolumeRecord| {
+            record.replica = Some(ReplicaRecord::new(
+                &group.site,
+                Some(group.uuid),
+                Basis::Unknown,
+            ));
+            (record.known_as, record.persist) = (Some(wanted.uuid), wanted.persist);
+            (record.naa, record.serial) = (wanted.naa.clone(), wanted.serial.clone());
+            Ok(())
+        };
+        self.store_with(group, std::slice::from_ref(&volume), &adopt)
+            .await?;
+        Ok(volume)
+    }
+}
+
+const ADOPT: &str = "rename or delete it there. If it is a copy of this volume, run 'ringfence replica adopt VOLUME --from SITE' there";
+
+fn check_same(group: &Group, wanted: &VolumeManifest, record: &VolumeRecord) -> Result<()> {
+    if !is_open_to(record, group) {
+        return Err(clash(wanted, record, "identity", ADOPT));
+    }
+    match (&record.naa, &record.serial, record.block_size)
+        == (&wanted.naa, &wanted.serial, wanted.block_size)
+    {
+        true => Ok(()),
+        false => Err(ReplicaError::invalid(format!(
+            "another identity for volume {}",
+            wanted.name
+        ))),
+    }
+}

@@ -1,0 +1,409 @@
+//! The site that calls: it takes points, sends them, and hands the group over.
+
+mod batches;
+mod transfer;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use block::BlockDevice;
+use pool_device::fresh_uuid::fresh_uuid;
+use uuid::Uuid;
+
+use self::transfer::Transfer;
+use crate::domain::{Mailbox, SharedDomain};
+use crate::error::{ReplicaError, Result};
+use crate::group::{Group, Point, Role};
+use crate::keys::Keys;
+use crate::manifest::{Manifest, VolumeManifest};
+use crate::protocol::{Ask, Frame, Lack, Reply, Request, shown};
+use crate::replicator::{Replicator, Slot, Volumes};
+use crate::services::{Peer, Services};
+
+/// How long the sender waits before it asks a busy site again.
+const BUSY_PAUSE: Duration = Duration::from_millis(250);
+/// How often it does so before the attempt counts as failed.
+const BUSY_TRIES: usize = 240;
+/// The most lacks of the other site that are shown.
+const LACKS: usize = 32;
+
+/// The calls of one group to the other site. Its owner has the turn to send.
+pub(crate) struct Link<'a, D, S, P> {
+    pub(crate) replicator: &'a Replicator<D, S>,
+    pub(crate) slot: &'a Slot<D>,
+    pub(crate) name: &'a str,
+    pub(crate) peer: &'a P,
+}
+
+impl<D: BlockDevice, S: Services> Replicator<D, S> {
+    /// Does what the role of a group asks for: it sends one point, or continues a switch, or only removes what a crash has left.
+    ///
+    /// # Errors
+    /// [`ReplicaError`]. The next call continues.
+    pub async fn step(&self, name: &str, peer: &impl Peer) -> Result<()> {
+        let slot = self.slot(name);
+        let _turn = slot.turn_to_send().await;
+        Box::pin(
+            Link {
+                replicator: self,
+                slot: &slot,
+                name,
+                peer,
+            }
+            .step(),
+        )
+        .await
+        .map(drop)
+    }
+
+    /// Removes old points, and what a crash has left. This is all that a step does at a replica.
+    ///
+    /// # Errors
+    /// [`ReplicaError`].
+    pub async fn tidy(&self, name: &str) -> Result<()> {
+        self.tidied(&self.slot(name), name).await.map(drop)
+    }
+
+    async fn tidied(&self, slot: &Slot<D>, name: &str) -> Result<Group> {
+        let mut locked = self.lock(slot, name).await?;
+        self.retire_domain(&mut locked.group).await?;
+        if self.prune(&mut locked.group).await? {
+            self.store(&locked.group).await?;
+        }
+        Ok(locked.group)
+    }
+
+    /// Sends a point that is taken after this call.
+    ///
+    /// # Errors
+    /// [`ReplicaError`], also if this site is not the primary.
+    pub async fn sync(&self, name: &str, peer: &impl Peer) -> Result<()> {
+        let slot = self.slot(name);
+        let _turn = slot.interrupt().await;
+        let link = Link {
+            replicator: self,
+            slot: &slot,
+            name,
+            peer,
+        };
+        let group = self.lock(&slot, name).await?.group;
+        group.check_primary()?;
+        // The first step may only complete an older point.
+        while Box::pin(link.step()).await? == group.sending {
+            self.group(name)?.check_primary()?;
+        }
+        Ok(())
+    }
+
+    /// Asks the other site whether it was promoted.
+    ///
+    /// # Errors
+    /// It does not answer, or the answer cannot be stored.
+    pub async fn ask_standing(&self, name: &str, peer: &impl Peer) -> Result<()> {
+        let slot = self.slot(name);
+        let _turn = slot.interrupt().await;
+        let group = self.lock(&slot, name).await?.group;
+        Link {
+            replicator: self,
+            slot: &slot,
+            name,
+            peer,
+        }
+        .meet(&group, Ask::Status)
+        .await
+        .map(drop)
+    }
+
+    /// What follows the data of these volumes.
+    pub(crate) fn manifest(
+        &self,
+        group: &Group,
+        volumes: &Volumes<D>,
+        point: Option<Uuid>,
+    ) -> Result<Manifest> {
+        let domain = match group.own_domain {
+            Some(own) => Some(
+                self.shared_domain(
+                    &self
+                        .services
+                        .domain(own.uuid)
+                        .ok_or_else(|| no_domain(group))?,
+                ),
+            ),
+            None => group.domain.clone(),
+        };
+        let volumes = volumes
+            .iter()
+            .map(|volume| VolumeManifest::of(&volume.record(), point, group.settings.thin));
+        Ok(Manifest {
+            volumes: volumes.collect(),
+            domain,
+            source: self.services.facts(),
+        })
+    }
+
+    pub(crate) fn shared_domain(&self, domain: &fencing::Domain) -> SharedDomain {
+        let mailbox = self
+            .pool
+            .volume_with(domain.mailbox)
+            .map(|volume| volume.record());
+        let mailbox = mailbox.map(|it| Mailbox {
+            naa: it.naa.clone(),
+            serial: it.serial.clone(),
+            lun: it.lun,
+        });
+        SharedDomain::of(domain, mailbox)
+    }
+
+    /// Follows the volumes of the group's domain, and drops those that were deleted.
+    pub(crate) fn present_volumes(&self, group: &mut Group) -> Result<Volumes<D>> {
+        let volumes = match group.own_domain {
+            Some(own) => {
+                let domain = self
+                    .services
+                    .domain(own.uuid)
+                    .ok_or_else(|| no_domain(group))?;
+                let found = domain
+                    .volumes
+                    .iter()
+                    .filter_map(|uuid| self.pool.volume_with(*uuid));
+                self.find(&found.map(|volume| volume.record().public_uuid()).collect())
+            }
+            None => self.volumes(group),
+        };
+        if volumes.is_empty() {
+            let advice = format!("remove it with 'ringfence replica remove {}'", group.name);
+            return Err(ReplicaError::refused(
+                format!("all volumes of replica group {} were deleted", group.name),
+                advice,
+            ));
+        }
+        let uuids = BTreeSet::from_iter(volumes.iter().map(|volume| volume.record().public_uuid()));
+        if uuids != group.volumes {
+            self.check_may_join(&group.name, &self.find(&(&uuids - &group.volumes)))?;
+            group.set_volumes(uuids);
+        }
+        Ok(volumes)
+    }
+}
+
+fn no_domain(group: &Group) -> ReplicaError {
+    let advice = format!(
+        "remove the group with 'ringfence replica remove {}'",
+        group.name
+    );
+    ReplicaError::refused(
+        format!(
+            "the fence domain of replica group {} was deleted",
+            group.name
+        ),
+        advice,
+    )
+}
+
+pub(crate) fn unexpected(reply: &Reply) -> ReplicaError {
+    match reply {
+        Reply::Standing(..) => ReplicaError::Busy("the other site has changed its role".into()),
+        _ => ReplicaError::invalid("an unexpected reply"),
+    }
+}
+
+impl<D: BlockDevice, S: Services, P: Peer> Link<'_, D, S, P> {
+    pub(crate) async fn call(&self, group: &Group, ask: Ask, frames: Vec<Frame>) -> Result<Reply> {
+        // A server that has lost its pool may have read data that the next one has changed.
+        if !self
+            .replicator
+            .pool
+            .servers()
+            .lease()
+            .is_in_force(self.replicator.clock.now())
+        {
+            return Err(ReplicaError::Busy(
+                "this server does not reach a majority of its devices".into(),
+            ));
+        }
+        let calling = self.peer.call(
+            Request {
+                group: group.id(),
+                standing: group.standing(),
+                ask,
+            },
+            frames,
+        );
+        let reply = self
+            .slot
+            .unless_interrupted(async { calling.await.map_err(ReplicaError::Unreachable) })
+            .await?;
+        let mut activity = self.slot.activity.lock();
+        activity.contact_ms = Some(self.replicator.services.now_ms());
+        if let Reply::Standing(_, lacks) | Reply::HasPoint(lacks) = &reply {
+            activity.lacks = lacks
+                .iter()
+                .take(LACKS)
+                .map(|it| Lack {
+                    level: it.level,
+                    what: shown(&it.what),
+                })
+                .collect();
+        }
+        match reply {
+            Reply::Busy(why) => Err(ReplicaError::Busy(shown(&why))),
+            Reply::Refused(why) => Err(ReplicaError::Remote(shown(&why))),
+            reply => Ok(reply),
+        }
+    }
+
+    /// Sends a request that is answered with the other site's standing. Returns the group afterwards.
+    async fn meet(&self, group: &Group, ask: Ask) -> Result<Group> {
+        let standing = match self.call(group, ask, Vec::new()).await? {
+            Reply::Standing(standing, _) => standing,
+            other => return Err(unexpected(&other)),
+        };
+        let mut locked = self.replicator.lock(self.slot, self.name).await?;
+        self.replicator
+            .meet(&mut locked.group, standing, true)
+            .await?;
+        Ok(locked.group)
+    }
+
+    /// Returns the point that the other site has confirmed.
+    async fn step(&self) -> Result<Option<Uuid>> {
+        let mut tries = 1..BUSY_TRIES;
+        loop {
+            let result = Box::pin(self.attempt()).await;
+            self.slot.activity.lock().left_bytes = None;
+            if !matches!(result, Err(ReplicaError::Busy(_))) || tries.next().is_none() {
+                return result;
+            }
+            let pause = async {
+                self.replicator.clock.sleep(BUSY_PAUSE).await;
+                Ok(())
+            };
+            self.slot.unless_interrupted(pause).await?;
+        }
+    }
+
+    async fn attempt(&self) -> Result<Option<Uuid>> {
+        let (this, mut confirmed) = (self.replicator, None);
+        let mut group = this.tidied(self.slot, self.name).await?;
+        // No point is taken for a site that cannot take it.
+        if group.role.has_own_data() {
+            group = self.meet(&group, Ask::Status).await?;
+            group.check_no_rival()?;
+        }
+        while matches!(group.role, Role::Leaving { .. })
+            || group.role == Role::Primary && confirmed.is_none()
+        {
+            let point = Box::pin(self.round()).await?;
+            (group, confirmed) = (self.confirm(point).await?, Some(point));
+        }
+        if let (Role::Offering, Some(point)) = (group.role, group.base)
+            && self.meet(&group, Ask::Handover { point }).await?.role == Role::Offering
+        {
+            return Err(ReplicaError::Remote(
+                "it does not take the group over".into(),
+            ));
+        }
+        Ok(confirmed)
+    }
+
+    /// The point that is being sent, or else a new one.
+    async fn point_to_send(&self) -> Result<(Group, Point, Volumes<D>)> {
+        let this = self.replicator;
+        let mut locked = this.lock(self.slot, self.name).await?;
+        let group = &mut locked.group;
+        group.check_no_rival()?;
+        if let Some(point) = group.sending.and_then(|uuid| group.point(uuid))
+            && let Some(volumes) = this.volumes_at(group, point)
+        {
+            return Ok((group.clone(), point.clone(), volumes));
+        }
+        group.sending = None;
+        this.prune(group).await?;
+        let _joining = this.joining.lock().await;
+        let volumes = this.present_volumes(group)?;
+        let point = this.new_point(
+            group,
+            &volumes,
+            "replica",
+            fresh_uuid(),
+            this.services.now_ms(),
+        );
+        group.points.push(point.clone());
+        group.sending = Some(point.uuid);
+        if let Role::Leaving { last } = &mut group.role {
+            *last = Some(point.uuid);
+        }
+        this.store_with_snapshots(group, &volumes, &point, &|_| Ok(()))
+            .await?;
+        Ok((locked.group, point, volumes))
+    }
+
+    /// Returns a point that the other site has now.
+    async fn round(&self) -> Result<Uuid> {
+        let this = self.replicator;
+        let (group, point, volumes) = self.point_to_send().await?;
+        let manifest = || {
+            this.manifest(&group, &volumes, Some(point.uuid))
+                .map(Box::new)
+        };
+        let (round, plans) = match self
+            .call(
+                &group,
+                Ask::Begin {
+                    point: point.uuid,
+                    manifest: manifest()?,
+                },
+                Vec::new(),
+            )
+            .await?
+        {
+            Reply::HasPoint(_) => return Ok(point.uuid),
+            Reply::Begun(round, plans) if plans.len() == volumes.len() => (round, plans),
+            other => return Err(unexpected(&other)),
+        };
+        if let Err(error) = Box::pin(Transfer::run(
+            self, &group, round, point.uuid, &volumes, &plans,
+        ))
+        .await
+        {
+            if error.is_of_bad_snapshot() {
+                // A guest may have overwritten the damaged block by the time of the next point.
+                let mut locked = this.lock(self.slot, self.name).await?;
+                locked.group.sending = None;
+                this.store(&locked.group).await?;
+            }
+            return Err(error);
+        }
+        let mut keys = Vec::new();
+        for volume in &volumes {
+            keys.push(Keys::from(&volume.private_region()?.load().await?));
+        }
+        let every_s = this.group(self.name)?.settings.every_s;
+        let finish = Ask::Finish {
+            round,
+            taken_ms: point.taken_ms,
+            every_s,
+            manifest: manifest()?,
+            keys,
+        };
+        match self.call(&group, finish, Vec::new()).await? {
+            Reply::HasPoint(_) => Ok(point.uuid),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Notes that the other site has a point. After the last one of a switch, this site can no longer serve without force.
+    async fn confirm(&self, point: Uuid) -> Result<Group> {
+        let this = self.replicator;
+        let mut locked = this.lock(self.slot, self.name).await?;
+        let group = &mut locked.group;
+        (group.base, group.sending) = (Some(point), None);
+        this.prune(group).await?;
+        match group.role == (Role::Leaving { last: Some(point) }) {
+            true => this.offer(group, point).await?,
+            false => this.store(group).await?,
+        }
+        Ok(locked.group)
+    }
+}

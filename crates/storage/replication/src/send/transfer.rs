@@ -1,0 +1,310 @@
+//! Sends the data of one point, with several requests in flight.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use async_lock::Mutex;
+use block::BlockDevice;
+use block::join::{boxed, join_all};
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use uuid::Uuid;
+use volume_manager::config::Basis;
+use volume_manager::job_engine::{Job, Permit, in_background};
+
+use super::batches::{Batch, Batches, Piece, Source, Work};
+use super::{Link, unexpected};
+use crate::error::{ReplicaError, Result};
+use crate::group::Group;
+use crate::hashes::hash;
+use crate::protocol::{Ask, BATCH_BYTES, Cursor, FRAME_BYTES, Frame, Plan, Reply};
+use crate::replicator::Volumes;
+use crate::services::{Happening, Peer, Services};
+
+/// The batches in flight. Together they have 32 MiB.
+const WORKERS: usize = 8;
+/// The reads of one batch that are in flight at a time.
+const READS: usize = 4;
+/// The receiver stores the position after so much data, or after so much time.
+const CHECKPOINT_BYTES: u64 = 256 << 20;
+const CHECKPOINT_TIME: Duration = Duration::from_secs(10);
+/// The unit in which data that is all zeroes is not sent.
+const ZEROES_UNIT: usize = 64 << 10;
+
+pub(super) struct Transfer<'a, D, S, P> {
+    link: &'a Link<'a, D, S, P>,
+    group: &'a Group,
+    round: Uuid,
+    sources: &'a [Source<D>],
+    job: Job,
+    /// The batches, and the number of the next one.
+    batches: Mutex<(Batches<'a, D>, u64)>,
+    progress: RefCell<Progress>,
+    has_failed: Cell<bool>,
+}
+
+/// Which batches the receiver has confirmed. They end in any order.
+#[derive(Default)]
+struct Progress {
+    /// All before this number are done.
+    next: u64,
+    /// The ends of later ones that are done.
+    ahead: BTreeMap<u64, Cursor>,
+    unsaved_bytes: u64,
+    saved_at: Duration,
+}
+
+impl Progress {
+    /// Notes the end of a batch. Returns the position that the receiver should store now, if any.
+    fn note(&mut self, number: u64, batch: &Batch, now: Duration) -> Option<Cursor> {
+        self.ahead.insert(number, batch.end);
+        self.unsaved_bytes += batch.read_bytes;
+        let mut done = None;
+        while let Some(end) = self.ahead.remove(&self.next) {
+            (done, self.next) = (Some(end), self.next + 1);
+        }
+        let is_due =
+            self.unsaved_bytes >= CHECKPOINT_BYTES || now >= self.saved_at + CHECKPOINT_TIME;
+        done.filter(|_| is_due)
+            .inspect(|_| (self.unsaved_bytes, self.saved_at) = (0, now))
+    }
+}
+
+/// Adds the frames of some data. Zeroes from `zeroes_from` on need none.
+fn push_frames(frames: &mut Vec<Frame>, mut at: Cursor, mut data: Bytes, zeroes_from: u64) {
+    let zeroes = Vec::from_iter(data.chunks(ZEROES_UNIT).map(block::is_zero));
+    for run in zeroes.chunk_by(|one, next| one == next) {
+        let part = data.split_to(data.len().min(run.len() * ZEROES_UNIT));
+        let length_bytes = part.len() as u64;
+        if !run[0] || at.offset_bytes < zeroes_from {
+            frames.push(Frame {
+                at,
+                length_bytes,
+                data: (!run[0]).then_some(part),
+            });
+        }
+        at.offset_bytes += length_bytes;
+    }
+}
+
+impl<'a, D: BlockDevice, S: Services, P: Peer> Transfer<'a, D, S, P> {
+    /// Returns when the receiver has written all that the plans lack.
+    pub(super) async fn run(
+        link: &Link<'_, D, S, P>,
+        group: &Group,
+        round: Uuid,
+        point: Uuid,
+        volumes: &Volumes<D>,
+        plans: &[Plan],
+    ) -> Result<()> {
+        let this = link.replicator;
+        let sources = volumes
+            .iter()
+            .zip(plans)
+            .map(|(volume, plan)| Source::new(volume, point, *plan));
+        let sources = &sources.collect::<Result<Vec<_>>>()?;
+        for source in sources.iter().filter(|it| {
+            it.plan
+                == Plan {
+                    basis: Basis::Unknown,
+                    done_bytes: 0,
+                }
+        }) {
+            this.services.record(
+                group,
+                Happening::Compared(source.volume.record().name.clone()),
+            );
+        }
+        let total_bytes = Batches::new(sources).count().await?;
+        link.slot.activity.lock().left_bytes = Some(total_bytes);
+        let job = this.pool.transfers().register_send(&volumes[0]);
+        let _listed = job.leave_on_drop();
+        job.set_progress(0, total_bytes);
+        let transfer = Transfer {
+            link,
+            group,
+            round,
+            sources,
+            job: job.clone(),
+            batches: Mutex::new((Batches::new(sources), 0)),
+            progress: RefCell::new(Progress {
+                saved_at: this.clock.now(),
+                ..Progress::default()
+            }),
+            has_failed: Cell::new(false),
+        };
+        // Each runs to its end, because a read must not be dropped.
+        let worker = async || {
+            transfer
+                .work()
+                .await
+                .inspect_err(|_| transfer.has_failed.set(true))
+        };
+        join_all((0..WORKERS).map(|_| boxed(worker())))
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    async fn work(&self) -> Result<()> {
+        while !self.has_failed.get() {
+            let (batch, number) = {
+                let (batches, next) = &mut *self.batches.lock().await;
+                *next += 1;
+                (batches.next().await?, *next - 1)
+            };
+            let Some(batch) = batch else { break };
+            match &batch.pieces[..] {
+                [piece] if piece.work == Work::Compare => boxed(self.compare(piece)).await?,
+                _ => boxed(self.copy(&batch)).await?,
+            }
+            self.job.advance(batch.read_bytes);
+            if let Some(left_bytes) = &mut self.link.slot.activity.lock().left_bytes {
+                *left_bytes = left_bytes.saturating_sub(batch.read_bytes);
+            }
+            let done =
+                self.progress
+                    .borrow_mut()
+                    .note(number, &batch, self.link.replicator.clock.now());
+            if let Some(done) = done {
+                self.send(
+                    Ask::Checkpoint {
+                        round: self.round,
+                        done,
+                    },
+                    Vec::new(),
+                )
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn permit(&self, bytes: u64) -> Result<Permit> {
+        let waiting = async {
+            self.job
+                .permit(bytes)
+                .await
+                .map_err(|_| ReplicaError::Interrupted)
+        };
+        self.link.slot.unless_interrupted(waiting).await
+    }
+
+    async fn send(&self, ask: Ask, frames: Vec<Frame>) -> Result<()> {
+        let data_bytes: u64 = frames.iter().map(Frame::data_bytes).sum();
+        match self.link.call(self.group, ask, frames).await? {
+            Reply::Done => self.link.slot.activity.lock().sent_bytes += data_bytes,
+            other => return Err(unexpected(&other)),
+        }
+        Ok(())
+    }
+
+    async fn write(&self, frames: Vec<Frame>) -> Result<()> {
+        match frames.is_empty() {
+            true => Ok(()),
+            false => self.send(Ask::Write { round: self.round }, frames).await,
+        }
+    }
+
+    async fn copy(&self, batch: &Batch) -> Result<()> {
+        let permit = self.permit(batch.read_bytes).await?;
+        let read = async |piece: &Piece| match piece.work {
+            Work::Zero => Ok(None),
+            _ => self.sources[piece.volume]
+                .read(&piece.range)
+                .await
+                .map(Some),
+        };
+        let reads = stream::iter(&batch.pieces)
+            .map(|piece| boxed(read(piece)))
+            .buffered(READS);
+        let contents: Vec<Result<Option<Bytes>>> = in_background(reads.collect()).await;
+        drop(permit);
+        let mut frames = Vec::new();
+        for (Piece { volume, range, .. }, content) in batch.pieces.iter().zip(contents) {
+            let at = Cursor {
+                volume: *volume,
+                offset_bytes: range.start,
+            };
+            match content? {
+                Some(data) => push_frames(&mut frames, at, data, self.sources[*volume].zeroes_from),
+                None => frames.push(Frame {
+                    at,
+                    length_bytes: range.end - range.start,
+                    data: None,
+                }),
+            }
+        }
+        self.write(frames).await
+    }
+
+    /// Sends the MiBs of a range whose hashes differ.
+    async fn compare(&self, Piece { volume, range, .. }: &Piece) -> Result<()> {
+        let (source, length_bytes) = (&self.sources[*volume], range.end - range.start);
+        let from = Cursor {
+            volume: *volume,
+            offset_bytes: range.start,
+        };
+        let theirs = match self
+            .link
+            .call(
+                self.group,
+                Ask::Hashes {
+                    round: self.round,
+                    from,
+                    length_bytes,
+                },
+                Vec::new(),
+            )
+            .await?
+        {
+            Reply::Hashes(hashes) if hashes.len() as u64 == length_bytes.div_ceil(FRAME_BYTES) => {
+                hashes
+            }
+            other => return Err(unexpected(&other)),
+        };
+        let parts = source.allocation(range.clone()).await?;
+        let is_hole = |it: &Range<u64>| {
+            parts.iter().any(|(part, work)| {
+                *work == Work::Zero && part.start <= it.start && it.end <= part.end
+            })
+        };
+        let mut frames = Vec::new();
+        for (offset_bytes, theirs) in range.clone().step_by(FRAME_BYTES as usize).zip(theirs) {
+            let (at, piece) = (
+                Cursor {
+                    offset_bytes,
+                    ..from
+                },
+                offset_bytes..range.end.min(offset_bytes + FRAME_BYTES),
+            );
+            if is_hole(&piece) {
+                frames.extend(theirs.map(|_| Frame {
+                    at,
+                    length_bytes: piece.end - piece.start,
+                    data: None,
+                }));
+                continue;
+            }
+            let permit = self.permit(FRAME_BYTES).await?;
+            let data = in_background(boxed(source.read(&piece))).await?;
+            drop(permit);
+            if hash(&self.link.replicator.services, data.clone()).await? != theirs {
+                push_frames(
+                    &mut frames,
+                    at,
+                    data,
+                    if theirs.is_none() { 0 } else { u64::MAX },
+                );
+            }
+            if frames.iter().map(|frame| frame.length_bytes).sum::<u64>() + FRAME_BYTES
+                > BATCH_BYTES
+            {
+                self.write(std::mem::take(&mut frames)).await?;
+            }
+        }
+        self.write(frames).await
+    }
+}

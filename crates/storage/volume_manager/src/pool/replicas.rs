@@ -1,0 +1,121 @@
+//! The commits of replication. Each changes all volumes of a group and the group's document together.
+
+use std::sync::Arc;
+
+use block::BlockDevice;
+use pool_config::{Change, Config, DocumentRecord, VolumeRecord};
+use uuid::Uuid;
+use volume::Volume;
+
+use super::parts::Replicas;
+use super::{NewSnapshot, PoolError};
+
+/// What a commit of a group changes.
+#[derive(Clone, Copy)]
+pub struct GroupChange<'a> {
+    /// Changes the record of each volume. It must not change sizes or places.
+    pub edit: &'a dyn Fn(&mut VolumeRecord) -> Result<(), PoolError>,
+    /// A document without extents, which is created or replaced.
+    pub document: Option<&'a DocumentRecord>,
+}
+
+impl GroupChange<'_> {
+    /// The change of the document, unless the configuration has it already.
+    pub(super) fn of_document(&self, config: &Config) -> Result<Option<Change>, PoolError> {
+        let Some(document) = self
+            .document
+            .filter(|it| config.documents.get(&it.uuid) != Some(it))
+        else {
+            return Ok(None);
+        };
+        super::documents::check(config, document)?;
+        Ok(Some(Change::Document(Box::new(document.clone()))))
+    }
+}
+
+impl<D: BlockDevice> Replicas<'_, D> {
+    /// Makes a change with one commit.
+    ///
+    /// # Errors
+    /// [`PoolError`]. Nothing or everything has changed then.
+    pub async fn change(
+        self,
+        volumes: &[Arc<Volume<D>>],
+        change: GroupChange<'_>,
+    ) -> Result<(), PoolError> {
+        let mut inner = self.pool.settled().await?;
+        let edits = volumes
+            .iter()
+            .map(|volume| self.pool.edit(&inner, volume, change.edit));
+        let edits = edits.collect::<Result<_, _>>()?;
+        let document = change.of_document(inner.config()?)?;
+        self.pool
+            .commit(&mut inner, edits, Vec::from_iter(document))
+            .await
+    }
+
+    /// Takes a snapshot of each volume at one instant, and makes a change with the same commit. The snapshots get `point` as their
+    /// group, and are in the records when those are edited.
+    ///
+    /// # Errors
+    /// [`PoolError`]. Nothing has changed then.
+    pub async fn take_point(
+        self,
+        volumes: &[Arc<Volume<D>>],
+        point: Uuid,
+        new: &NewSnapshot,
+        change: GroupChange<'_>,
+    ) -> Result<(), PoolError> {
+        let names = Vec::from_iter(volumes.iter().map(|volume| volume.record().name.clone()));
+        // A rename may give a name to another volume meanwhile.
+        let edit =
+            |record: &mut VolumeRecord| match volumes.iter().any(|it| it.uuid() == record.uuid) {
+                true => (change.edit)(record),
+                false => Err(PoolError::UnderWay {
+                    what: format!("volume {} was renamed", record.name),
+                }),
+            };
+        let change = GroupChange {
+            edit: &edit,
+            ..change
+        };
+        self.pool
+            .snapshots()
+            .create_with(&names, new, Some((point, change)))
+            .await
+    }
+
+    /// Whether any record of the configuration has this identity.
+    ///
+    /// # Errors
+    /// The outcome of the last commit is not known.
+    pub async fn is_taken(self, uuid: Uuid) -> Result<bool, PoolError> {
+        let inner = self.pool.settled().await?;
+        let config = inner.config()?;
+        Ok(uuid.is_nil()
+            || config.pool.uuid == uuid
+            || config.devices.contains_key(&uuid)
+            || config.volumes.contains_key(&uuid)
+            || config.documents.contains_key(&uuid)
+            || config.branches.values().any(|branch| branch.uuid == uuid))
+    }
+
+    /// Whether another site may add `more_bytes` to the configuration. The last quarter is kept for fences and repairs.
+    pub async fn has_room(self, more_bytes: usize) -> bool {
+        self.pool.tenants().is_config_below(75, more_bytes).await
+    }
+
+    /// The space of a volume and its snapshots, on all copies.
+    pub async fn used_bytes(self, volume: &Volume<D>) -> u64 {
+        let record = volume.record();
+        let one_copy = match record.thin {
+            // A family whose tables cannot be read takes no writes either.
+            Some(thin) => {
+                let usage = self.pool.thin().map().usage(thin.branch).await;
+                usage.map_or(0, |it| it.stored_bytes).max(record.size_bytes)
+            }
+            None => record.size_bytes + self.pool.snapshots().status(volume).store_bytes,
+        };
+        one_copy.saturating_mul(record.plexes.len() as u64)
+    }
+}
