@@ -21,6 +21,7 @@ const SHORT: &[&[&str]] = &[
     &["--kept", "--histories=30"],
     &["--thin", "--kept", "--histories=24"],
     &["--checksums", "--histories=8"],
+    &["--sites", "--histories=12"],
 ];
 const SHORT_RACES: &[&[&str]] = &[
     &["--domains", "--histories=4000"],
@@ -32,6 +33,7 @@ const PARTS: &[&str] = &[
     "--domains",
     "--thin",
     "--checksums",
+    "--sites",
     "--histories",
     "--replay",
     "--plant",
@@ -141,12 +143,12 @@ pub fn short_run(seed: Option<u64>) -> Result<String> {
     each_short(seed, SHORT)
 }
 
-/// 100,000 crash points of volumes with checksums, on disks that damage data.
+/// 100,000 crash points of the simulation that `option` selects.
 ///
 /// # Errors
 /// As for [`short_run`].
-pub fn long_checksums(seed: Option<u64>) -> Result<String> {
-    run_for(seed, &["--checksums"], LONG_LIMIT)
+pub fn long_run(seed: Option<u64>, option: &str) -> Result<String> {
+    run_for(seed, &[option], LONG_LIMIT)
 }
 
 /// Races of fence domains for less than half a minute.

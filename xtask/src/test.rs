@@ -101,7 +101,10 @@ fn cargo_steps<'a>(simulation_seed: Option<u64>, seed: u64) -> Vec<Step<'a>> {
         name,
         about,
         work,
-        is_long: matches!(name, "sim-checksums" | "fuzz" | "demo" | "deny"),
+        is_long: matches!(
+            name,
+            "sim-checksums" | "sim-sites" | "fuzz" | "demo" | "deny"
+        ),
     };
     vec![
         step("fmt", "the code is formatted", Box::new(formatted)),
@@ -113,7 +116,12 @@ fn cargo_steps<'a>(simulation_seed: Option<u64>, seed: u64) -> Vec<Step<'a>> {
         step(
             "sim-checksums",
             "100,000 crash points of volumes with checksums, on disks that damage data",
-            Box::new(move || sim::long_checksums(simulation_seed)),
+            Box::new(move || sim::long_run(simulation_seed, "--checksums")),
+        ),
+        step(
+            "sim-sites",
+            "100,000 crash points of two sites that replicate, switch and are promoted",
+            Box::new(move || sim::long_run(simulation_seed, "--sites")),
         ),
         step(
             "races",

@@ -26,9 +26,11 @@ mod plan;
 mod process_cost;
 mod qcow2;
 mod release;
+mod replication;
 mod reservations;
 mod servers;
 mod session;
+mod slow_link;
 mod snapshots;
 mod spdk;
 mod subjects;
@@ -332,6 +334,7 @@ fn measure(arguments: &Arguments, part: Part, disk: &Path, binary: &Path) -> Res
         Part::Snapshots => snapshots::measure(disk, binary, plan),
         Part::Thin => thin::measure(memory, disk, binary, spdk, plan),
         Part::Checksums => checksums::measure(disk, binary, plan),
+        Part::Replication => replication::measure(disk, binary, &plan.at_most(3)),
         Part::Moves => volumes::moves::measure(disk, binary, &plan.at_most(3)),
         Part::Conditions => conditions::measure(memory, binary, many, plan),
         Part::Cores => cores::measure(memory, binary, plan),

@@ -29,6 +29,8 @@ pub enum Part {
     Thin,
     /// A mirror with checksums, compared with the same mirror without
     Checksums,
+    /// Replication to another site, compared with qemu-img over NBD, and on a slow link
+    Replication,
     /// Migration, new copies and resynchronization compared with dd, and the effect of a migration on a client
     Moves,
     /// The cost of digests, many sessions, many volumes and a large volume
@@ -87,6 +89,7 @@ impl Part {
             | Self::Snapshots
             | Self::Thin
             | Self::Checksums
+            | Self::Replication
             | Self::Moves
             | Self::Network
             | Self::Layer

@@ -16,6 +16,7 @@ mod mailbox;
 mod nvme_queue;
 mod parameters;
 mod private_region;
+mod site;
 mod stream;
 mod thin_table;
 
@@ -37,6 +38,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("nvme", nvme_queue::run),
     ("parameters", parameters::run),
     ("private_region", private_region::run),
+    ("site", site::run),
     ("stream", stream::run),
     ("thin_table", thin_table::run),
 ];

@@ -3,12 +3,14 @@
 //! - [`volumes`]: the volume manager on simulated disks, with clients, an operator, disks in trouble and crashes.
 //! - [`thin`]: thin volumes with their snapshots and clones, compared with a shadow copy after crashes.
 //! - [`thin::checksums`]: the same with checksums and more thick volumes, on disks that damage data silently.
+//! - [`sites`]: two pools that replicate a group, with crashes, a bad network, switches and forced promotions.
 //! - [`domains`]: races between the members of fence domains; small clusters also exhaustively.
 //! - [`Search`] runs them; `cargo xtask sim` is its command line.
 #![forbid(unsafe_code)]
 
 pub mod domains;
 mod search;
+pub mod sites;
 pub mod thin;
 pub mod volumes;
 

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, ValueEnum};
 use simulation::domains::Races;
+use simulation::sites::Sites;
 use simulation::thin::checksums::Checksums;
 use simulation::thin::{self, Thin};
 use simulation::volumes::kept::{KEPT, Kept};
@@ -20,7 +21,7 @@ const RACES: u64 = 100_000;
 #[command(
     name = "cargo xtask sim",
     about = "Histories that follow from a seed: the volume manager on simulated disks, or races of fence domains",
-    after_help = "Without --domains, --thin, --checksums, --histories, --replay and --plant, the unit tests of the volume manager and of reservations run first, \
+    after_help = "Without --domains, --thin, --checksums, --sites, --histories, --replay and --plant, the unit tests of the volume manager and of reservations run first, \
         with all their seeds.\n\n--machines simulates two servers and a witness instead; see --machines --help."
 )]
 struct Arguments {
@@ -36,6 +37,9 @@ struct Arguments {
     /// Volumes with checksums, on disks that flip bits, and lose and misdirect writes
     #[arg(long, conflicts_with_all = ["domains", "thin", "kept"])]
     checksums: bool,
+    /// Two pools that replicate a group, and change their roles
+    #[arg(long, conflicts_with_all = ["domains", "thin", "checksums", "kept"])]
+    sites: bool,
     /// Go on until so many crashes were made, opened and checked; by default 100,000, or all of --histories
     #[arg(long, conflicts_with = "domains")]
     crash_points: Option<u64>,
@@ -129,6 +133,15 @@ fn main() -> ExitCode {
             trace: arguments.trace,
         };
         arguments.run(&races, Vec::new(), arguments.histories.or(Some(RACES)))
+    } else if arguments.sites {
+        arguments.run(
+            &Sites {
+                plant: arguments.plant(),
+                crash_points,
+            },
+            Vec::new(),
+            arguments.histories,
+        )
     } else if arguments.checksums {
         let checksums = Checksums {
             plant: arguments.plant(),

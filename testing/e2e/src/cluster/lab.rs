@@ -40,7 +40,7 @@ pub struct Cluster {
     disks: Vec<Disk>,
     seats: Vec<Seat>,
     image: Image,
-    /// The scenarios on two servers need nothing of ringfence in the guests.
+    /// The scenarios on two servers or two sites need nothing of ringfence in the guests.
     tools: Option<Tools>,
     accelerator: Accelerator,
     start: Instant,
@@ -67,7 +67,7 @@ impl Cluster {
         let image = Image::obtain()?;
         let folder = context.folder(name)?;
         let portal = Storage::portal(kind);
-        let tools = (kind != Kind::Servers)
+        let tools = matches!(kind, Kind::Daemon | Kind::Heads)
             .then(|| Tools::make(context, &folder, portal.ip()))
             .transpose()?;
         let start = Instant::now();

@@ -7,6 +7,7 @@ mod lab;
 mod node;
 mod pacemaker;
 mod records;
+mod sites;
 mod storage;
 mod story;
 mod tools;
@@ -30,6 +31,7 @@ fn kind_of(name: &str) -> Kind {
     match name.split('-').next() {
         Some("takeover") => Kind::Heads,
         Some("servers") => Kind::Servers,
+        Some("sites") => Kind::Sites,
         _ => Kind::Daemon,
     }
 }
@@ -74,6 +76,11 @@ const SCENARIOS: &[Scenario] = &[
         "takeover-node",
         "ringfence node alone, while heads take over from each other",
         node::run,
+    ),
+    (
+        "sites-fence-scsi",
+        "Pacemaker with fence_scsi moves to a second site and back, and then fences a node",
+        sites::run,
     ),
     (
         "servers-fence-scsi",

@@ -1,5 +1,5 @@
-//! What the guests of a cluster connect to: one daemon, two heads, or two servers with a witness. Where there are two heads, the
-//! one that serves dies while a node is fenced.
+//! What the guests of a cluster connect to: one daemon, two sites, two heads, or two servers with a witness. Where there are two
+//! heads, the one that serves dies while a node is fenced.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -22,6 +22,8 @@ const FOLDER: &str = "target";
 pub enum Kind {
     /// See [`Storage::Daemon`].
     Daemon,
+    /// See [`Storage::Sites`].
+    Sites,
     /// See [`Storage::Heads`].
     Heads,
     /// See [`Storage::Servers`].
@@ -36,6 +38,13 @@ pub enum Storage {
         daemon: Box<Ringfence>,
         /// Where it keeps its devices.
         folder: PathBuf,
+        /// The guests' network.
+        network: Network,
+    },
+    /// Two daemons with a pool each.
+    Sites {
+        /// The one that serves, and the other one.
+        daemons: Box<[Ringfence; 2]>,
         /// The guests' network.
         network: Network,
     },
@@ -54,7 +63,7 @@ impl Storage {
     /// Where the guests find it.
     pub fn portal(kind: Kind) -> SocketAddr {
         match kind {
-            Kind::Daemon => network::portal(0),
+            Kind::Daemon | Kind::Sites => network::portal(0),
             Kind::Heads | Kind::Servers => pool_portal(),
         }
     }
@@ -80,6 +89,16 @@ impl Storage {
             .in_namespace(network.name())
             .with_arguments(arguments);
         daemon.start()?;
+        if kind == Kind::Sites {
+            let portals = vec![SocketAddr::new(Self::portal(kind).ip(), 3270)];
+            let mut other = Ringfence::new(context.ringfence()?, &folder.join("other"), portals)?
+                .in_namespace(network.name());
+            other.start()?;
+            return Ok(Self::Sites {
+                daemons: Box::new([daemon, other]),
+                network,
+            });
+        }
         Ok(Self::Daemon {
             daemon: Box::new(daemon),
             folder,
@@ -91,6 +110,7 @@ impl Storage {
     pub fn daemons(&self) -> Vec<&Daemon> {
         match self {
             Self::Daemon { daemon, .. } => vec![daemon],
+            Self::Sites { daemons, .. } => vec![&daemons[0]],
             Self::Heads(heads) => heads.heads().iter().map(|head| &**head).collect(),
             Self::Servers { lab, .. } => lab
                 .servers
@@ -103,7 +123,7 @@ impl Storage {
     /// The name of the target.
     pub fn target_name(&self) -> &'static str {
         match self {
-            Self::Daemon { .. } | Self::Heads(_) => TARGET_NAME,
+            Self::Daemon { .. } | Self::Sites { .. } | Self::Heads(_) => TARGET_NAME,
             Self::Servers { .. } => heads::guest::TARGET,
         }
     }
@@ -115,6 +135,7 @@ impl Storage {
     pub fn serving(&self) -> Result<&Daemon> {
         match self {
             Self::Daemon { daemon, .. } => Ok(daemon),
+            Self::Sites { daemons, .. } => Ok(&daemons[0]),
             Self::Heads(heads) => Ok(heads.head()?),
             // A standby passes commands on to the serving head.
             Self::Servers { lab, lost } => {
@@ -126,7 +147,7 @@ impl Storage {
     /// The network of the guests.
     pub fn network(&self) -> &Network {
         match self {
-            Self::Daemon { network, .. } => network,
+            Self::Daemon { network, .. } | Self::Sites { network, .. } => network,
             Self::Heads(heads) => heads.network().hub(),
             Self::Servers { lab, .. } => lab.network.hub(),
         }
@@ -138,7 +159,9 @@ impl Storage {
     /// The kernel refuses an interface.
     pub fn seat(&self, guest: u8) -> Result<Seat> {
         match self {
-            Self::Daemon { network, .. } => network.cluster_seat(guest),
+            Self::Daemon { network, .. } | Self::Sites { network, .. } => {
+                network.cluster_seat(guest)
+            }
             Self::Heads(heads) => self
                 .network()
                 .join_cluster(guest, heads.network().seat(guest)?),
@@ -155,6 +178,7 @@ impl Storage {
     pub fn create_volume(&mut self, name: &str, size_mib: u32) -> Result<u16> {
         match self {
             Self::Daemon { daemon, .. } => daemon.create_volume(name, size_mib, 512),
+            Self::Sites { daemons, .. } => daemons[0].create_volume(name, size_mib, 512),
             Self::Heads(_) | Self::Servers { .. } => {
                 let (head, size) = (self.serving()?, format!("{size_mib}M"));
                 let created = head.cli_json(&["volume", "create", name, "--size", &size])?;
@@ -185,6 +209,9 @@ impl Storage {
                     lab.machines[server].path(&format!("{device}.img"))
                 })
             }
+            Self::Sites { daemons, .. } => Place::new(volume, &map, |device| {
+                daemons[0].path(&format!("{device}.img"))
+            }),
             Self::Daemon { folder, .. } => {
                 Place::new(volume, &map, |device| folder.join(format!("{device}.img")))
             }
@@ -209,7 +236,7 @@ impl Storage {
     /// The other head does not take over.
     pub fn lose_head(&mut self) -> Result<bool> {
         match self {
-            Self::Daemon { .. } => return Ok(false),
+            Self::Daemon { .. } | Self::Sites { .. } => return Ok(false),
             Self::Heads(heads) => heads.strike(Blow::Kill, || ())?,
             Self::Servers { lab, lost } => {
                 let roles = lab.wait_until_well()?;

@@ -91,7 +91,7 @@ pub fn run(cluster: &mut Cluster, software: &impl Software, fates: &[(usize, Fat
 }
 
 /// Ends the writers and checks every record on every volume.
-fn settle(cluster: &mut Cluster) -> Result<()> {
+pub fn settle(cluster: &mut Cluster) -> Result<()> {
     let mut ends = Vec::new();
     for index in 0..NODES {
         ends.push(records::stop_writer(cluster, index)?);

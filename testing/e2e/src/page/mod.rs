@@ -4,6 +4,7 @@ pub mod browser;
 mod checks;
 mod heads;
 pub mod proxy;
+mod replicas;
 mod space;
 mod tour;
 mod typed;
@@ -98,6 +99,9 @@ fn operate(context: &Context, tour: &Tour) -> Result<String> {
     typed::fields_take_what_the_command_line_takes(&daemon, browser).context("typed values")?;
     tenant(&daemon, tour).context("a tenant")?;
     drop((sessions, daemon));
+    let there = start("site-b")?;
+    replicas::two_sites(&start("site-a")?, &there, tour).context("replication")?;
+    drop(there);
     heads::look(context, tour).context("heads")?;
     heads::grow(context, tour).context("servers")?;
     // The browser also reports each request that finds no daemon, that is refused on purpose, or that comes just

@@ -63,8 +63,17 @@ pub fn run_plan(
     seed: u64,
     plan: impl FnOnce(&mut Random) -> Plan + Send + 'static,
 ) -> Result<Summary, Failure> {
-    let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
-    let running = thread.spawn(move || run_here(seed, plan));
+    on_large_stack(seed, move || run_here(seed, plan))
+}
+
+/// Runs a history whose copies run within it.
+pub(crate) fn on_large_stack(
+    seed: u64,
+    history: impl FnOnce() -> Result<Summary, Failure> + Send + 'static,
+) -> Result<Summary, Failure> {
+    let running = std::thread::Builder::new()
+        .stack_size(STACK_BYTES)
+        .spawn(history);
     let ended = running.ok().and_then(|thread| thread.join().ok());
     ended.unwrap_or_else(|| {
         Err(Failure {
@@ -268,6 +277,13 @@ async fn last_life(life: &Rc<Life>) {
         }
     }
     life.is_ending.set(true);
+    // The ending expects every write to succeed.
+    if let Some(volume) = life.pool.volumes().first() {
+        volume
+            .mirror()
+            .checksum_memory()
+            .set_changed_bytes(64 << 20);
+    }
     let crashing = async {
         look(life, life.plan.looks / 2).await;
         std::future::pending().await

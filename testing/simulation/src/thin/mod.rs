@@ -21,7 +21,9 @@ mod shadow;
 mod shared;
 mod silent;
 
+pub(crate) use history::on_large_stack;
 pub use history::run;
+pub(crate) use life::{must, source};
 pub use plan::Plant;
 
 use crate::volumes::kept::Kept;

@@ -1,0 +1,65 @@
+//! Two pools that replicate a group, compared with a record of the guests' writes.
+//!
+//! A guest writes a rising counter across all volumes, wherever they are served. Operators send points, switch, promote and
+//! rejoin. The network loses requests and replies, and delivers some late. Either site loses its power. At random moments a copy of
+//! the history crashes at both sites, and is opened and checked. `docs/simulation.md` lists what must hold.
+
+mod check;
+mod guest;
+mod history;
+mod life;
+mod network;
+mod operator;
+mod site;
+
+pub use history::run;
+
+use crate::volumes::{Summary, Volumes};
+use crate::{Failure, Simulation};
+
+/// A defect that is built into the test, and must be found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Plant {
+    /// The disks of the second site acknowledge flushes without doing them.
+    LyingFlush,
+    /// The network drops the last frame of some requests.
+    LostFrame,
+    /// A domain that arrives has no fences.
+    ForgottenFence,
+    /// An operator uses force, and the oracle is not told.
+    SecretForce,
+}
+
+/// Histories of two sites.
+#[derive(Clone, Copy, Debug)]
+pub struct Sites {
+    /// A defect that is built into the test.
+    pub plant: Option<Plant>,
+    /// The number of crash points that is enough.
+    pub crash_points: u64,
+}
+
+impl Simulation for Sites {
+    type Summary = Summary;
+
+    #[inline] // Otherwise the build of the unit tests has to optimize all that this calls.
+    fn run(&self, seed: u64) -> Result<Summary, Failure> {
+        run(seed, self.plant)
+    }
+
+    fn add(all: &mut Summary, one: &Summary) {
+        all.add(one);
+    }
+
+    fn progress(all: &Summary) -> String {
+        Volumes::progress(all)
+    }
+
+    fn is_enough(&self, all: &Summary) -> bool {
+        all.crash_points >= self.crash_points
+    }
+
+    fn replay(&self) -> String {
+        "cargo xtask sim --sites".into()
+    }
+}
