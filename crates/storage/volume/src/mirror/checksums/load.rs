@@ -209,8 +209,12 @@ impl<D: BlockDevice> Mirror<D> {
             if !merged.is_uniform && state.unwritten.insert(number) {
                 drop(state);
                 self.mark_changed();
-                // Checksums that were just turned on have no directory yet.
-                if !self.record.load().is_computing_checksums() {
+                // Checksums that were just turned on have no directory yet. They may also have been turned off during the read.
+                let record = self.record.load();
+                if record.checksums.is_some()
+                    && !record.is_computing_checksums()
+                    && !table.is_retired()
+                {
                     let start = number * ENTRIES as u64 * LEAF_COVERS_BYTES;
                     self.report_lost(&layout, &merged.lost, start, LEAF_COVERS_BYTES);
                 }

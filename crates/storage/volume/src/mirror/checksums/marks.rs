@@ -25,14 +25,18 @@ impl<D: BlockDevice> Mirror<D> {
 impl<D: BlockDevice> MarksDamage for Mirror<D> {
     async fn mark_damaged(&self, bytes: Range<u64>) -> Result<(), VolumeError> {
         let length_bytes = bytes.end - bytes.start;
-        let table = {
+        let table = loop {
             let layout = self
                 .admit_change(bytes.start, length_bytes, Writer::Patient)
                 .await?
                 .counted();
             self.bounds(&layout, bytes.start, length_bytes)?;
             let _locked = self.table.take(bytes.clone(), Use::Write).await;
-            let tracker = layout.tracker.as_ref().filter(|it| !it.is_retired());
+            let tracker = layout.tracker.as_ref();
+            if tracker.is_some_and(|it| it.is_retired()) {
+                // The volume has changed its size meanwhile, and has a new layout.
+                continue;
+            }
             let table = layout.checksums.clone().filter(|it| it.is_active());
             let Some((tracker, table)) = tracker.zip(table) else {
                 return Err(damage_error(self.record().name.clone(), bytes));
@@ -50,7 +54,7 @@ impl<D: BlockDevice> MarksDamage for Mirror<D> {
             .await?;
             table.fill(&bytes, Sum::DAMAGED, Store::Soon);
             self.note_damaged(&table, std::slice::from_ref(&bytes));
-            table
+            break table;
         };
         Layer::flush(self).await?;
         self.write_back_within(&table, leaves_in(&bytes))
