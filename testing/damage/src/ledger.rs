@@ -68,9 +68,13 @@ pub struct Ledger {
     pub(crate) hit_pages: BTreeSet<Address>,
     /// The ranges that were reported as unprotected, until their volume has all checksums again.
     pub(crate) unprotected: Vec<(Uuid, Range<u64>)>,
+    /// Those that were unprotected at a crash. The pool learns that they lack checksums only when it reads their leaf.
+    pub(crate) unprotected_at_crash: Vec<(Uuid, Range<u64>)>,
     /// The blocks that have got data of guests.
     pub(crate) written: BTreeSet<Address>,
     pub(crate) has_refused: bool,
+    /// Whether a write was refused because too many checksums were not stored, in this life or an earlier one.
+    pub was_ever_crowded: bool,
     /// It is emptied whenever a wound is exposed.
     pub(crate) replacements: OnceCell<Rc<Replacements>>,
 }

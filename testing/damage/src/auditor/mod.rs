@@ -106,8 +106,9 @@ impl Auditor {
         world: &SimWorld,
         scene: Rc<dyn Scene>,
         faults: Option<Faults>,
-        ledger: Ledger,
+        mut ledger: Ledger,
     ) -> Rc<Auditor> {
+        ledger.unprotected_at_crash.append(&mut ledger.unprotected);
         Rc::new(Auditor {
             world: world.clone(),
             scene,

@@ -30,6 +30,7 @@ impl Auditor {
         let (kind, plexes) = match verdict {
             Verdict::Crowded => {
                 self.was_crowded.set(true);
+                self.ledger.borrow_mut().was_ever_crowded = true;
                 return self.scene.count("too many changes", 1);
             }
             Verdict::Found(FindingKind::Unprotected) => return self.judge_loss(seen),

@@ -49,6 +49,7 @@ impl Auditor {
         let is_reported = ledger
             .unprotected
             .iter()
+            .chain(&ledger.unprotected_at_crash)
             .any(|(uuid, range)| *uuid == record.uuid && range.contains(&at));
         // Copies that differed while checksums were computed have got none.
         let is_left_out = ledger

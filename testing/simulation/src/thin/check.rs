@@ -266,8 +266,9 @@ pub async fn snapshot(life: &Life, number: u32, name: &str) {
         is_damage,
     )
     .await;
-    let may_lose =
-        life.has_met_damage() || life.auditor.was_crowded() || life.model.borrow().has_evacuated;
+    let may_lose = life.has_met_damage()
+        || life.auditor.ledger().was_ever_crowded
+        || life.model.borrow().has_evacuated;
     let may_lack_an_answer = life.may_lack_an_answer();
     let checked = life.note(number, |shadow, _| {
         let Some(snapshot) = shadow.snapshots.get_mut(name) else {

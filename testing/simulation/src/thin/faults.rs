@@ -122,6 +122,10 @@ async fn repair(life: &Life) {
     life.world.clear_faults(disk);
     life.world.resume(disk);
     life.world.revive(disk);
+    if life.plan.faults.is_some() {
+        // A read that has just failed on this disk is judged while the disk still counts as failed.
+        life.world.clock().sleep(Duration::from_secs(1)).await;
+    }
     let obstacle = async || {
         for device in life.pool.devices().list().await {
             if device.name == format!("d{disk}")
