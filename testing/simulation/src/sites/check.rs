@@ -16,11 +16,22 @@ use crate::volumes::violation::violation;
 pub const MEMBERS: [&str; 3] = ["vm1", "vm2", "vm3"];
 
 /// The number of the write whose data this is.
-fn write_in(data: &[u8], what: &str) -> u32 {
-    match data.first_chunk() {
-        Some(first) if data[4..] == data[..data.len() - 4] => u32::from_le_bytes(*first),
-        _ => violation(&format!("{what} has a mixture of writes in one slot")),
-    }
+fn whole_write_in(data: &[u8]) -> Option<u32> {
+    let first = data.first_chunk()?;
+    (data[4..] == data[..data.len() - 4]).then(|| u32::from_le_bytes(*first))
+}
+
+/// The same for a slot. A part of a write that was under way when a point was taken counts as not written.
+fn write_in(life: &Life, slot: usize, data: &[u8], what: &str) -> u32 {
+    whole_write_in(data).unwrap_or_else(|| {
+        let found = BTreeSet::from_iter(data.chunks(512).map(whole_write_in));
+        let model = life.model.borrow();
+        let mut overlapping = model.overlapping.iter().filter(|it| it.slot == slot);
+        match overlapping.find(|it| found == [Some(it.old), Some(it.new)].into()) {
+            Some(torn) => torn.old,
+            None => violation(&format!("{what} has the writes {found:?} in slot {slot}")),
+        }
+    })
 }
 
 /// Reads the snapshots with this group, or else the volumes.
@@ -57,7 +68,7 @@ async fn read(life: &Life, site: &Site, group: Option<Uuid>) -> Data {
                     must(&what, result.map(|()| bytes))
                 }
             };
-            data.push(write_in(&bytes, &what));
+            data.push(write_in(life, data.len(), &bytes, &what));
         }
     }
     Rc::new(data)

@@ -6,7 +6,7 @@ use fencing::{FenceCause, FencedMember, Method};
 use reservation::{InitiatorPort, Key, Nexus, Registrant};
 
 use super::check::{self, MEMBERS};
-use super::life::{Cluster, Life, SLOTS, VOLUME_BYTES};
+use super::life::{Cluster, Life, Overwrite, SLOTS, VOLUME_BYTES};
 use super::site::Site;
 use crate::thin::must;
 
@@ -98,7 +98,16 @@ async fn apply(
                 .await?;
             }
             let (volume, length) = (site.pool.volume(&name)?, range.end - range.start);
-            match next.data[number * SLOTS + slot] {
+            let slot = number * SLOTS + slot;
+            let overwrite = Overwrite {
+                slot,
+                old: before.data[slot],
+                new: next.data[slot],
+            };
+            let newest = || volume.record().snapshots.last().map(|it| it.uuid);
+            let newest_before = newest();
+            life.model.borrow_mut().overlapping.push(overwrite);
+            match overwrite.new {
                 0 => volume.write_zeroes(range.start, length, true).await?,
                 write => {
                     volume
@@ -107,6 +116,17 @@ async fn apply(
                             write.to_le_bytes().repeat(length as usize / 4).into(),
                         )
                         .await?
+                }
+            }
+            let is_sending = life
+                .active
+                .borrow()
+                .iter()
+                .any(|kind| matches!(*kind, "step" | "sync"));
+            if !is_sending && newest() == newest_before {
+                let overlapping = &mut life.model.borrow_mut().overlapping;
+                if let Some(at) = overlapping.iter().rposition(|it| *it == overwrite) {
+                    overlapping.remove(at);
                 }
             }
             volume.flush().await?;

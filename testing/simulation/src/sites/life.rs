@@ -122,6 +122,14 @@ pub struct SiteModel {
     pub forced: Option<Forced>,
 }
 
+/// The numbers of the writes that a slot has before and after a write. Slots are counted across all volumes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Overwrite {
+    pub slot: usize,
+    pub old: u32,
+    pub new: u32,
+}
+
 /// What outlives a crash.
 #[derive(Clone, Default)]
 pub struct Model {
@@ -129,6 +137,9 @@ pub struct Model {
     pub states: Vec<Data>,
     /// The data that each point had when it was first read, at either site.
     pub points: BTreeMap<Uuid, Data>,
+    /// The writes that were under way while a point may have been taken. It may have a part of such a write, as a disk may after
+    /// a power cut.
+    pub overlapping: Vec<Overwrite>,
     pub sites: [SiteModel; 2],
     /// An operator has used force since the sites last agreed.
     pub may_be_split: bool,

@@ -1,8 +1,8 @@
 //! Two pools that replicate a group, compared with a record of the guests' writes.
 //!
 //! A guest writes a rising counter across all volumes, wherever they are served. Operators send points, switch, promote and
-//! rejoin. The network loses requests and replies, and delivers some late. Either site loses its power. At random moments a copy of
-//! the history crashes at both sites, and is opened and checked. `docs/simulation.md` lists what must hold.
+//! rejoin. The network loses requests and replies, and delivers some late. Either site loses its power. At random moments a copy
+//! of the history crashes at both sites, and is opened and checked. `docs/simulation.md` lists what must hold.
 
 mod check;
 mod guest;
