@@ -31,6 +31,7 @@ declare global {
     copied_from?: { head: string };
     volume?: string | null;
     domain?: string;
+    group?: string;
     initiator?: string | null;
     address?: string;
     tenant?: string;

@@ -50,7 +50,7 @@ Afterwards the other site serves it, and replicates it to this one."
     },
     /// Serve a group here, because the other site is lost
     #[command(after_help = "Example:
-  ringfence replica promote web --force --members vm3,vm4
+  ringfence replica promote web --force --members vm1,vm2
 
 Make sure that the guests at the other site are off. Writes since the last recovery point are missing. All members of the fence \
 domain start fenced, except those that you name, because this site cannot know who was fenced since that point.")]
@@ -62,7 +62,7 @@ domain start fenced, except those that you name, because this site cannot know w
         /// The group
         #[arg(value_parser = object_name)]
         name: String,
-        /// Also in the middle of a switch, which leaves the volumes closed
+        /// Also during a conflict, or during a switch, which leaves the volumes closed
         #[arg(long)]
         force: bool,
     },
@@ -269,6 +269,7 @@ pub fn run(context: &Context, command: ReplicaCommand) -> Result<(), Failure> {
             cancel: false,
         } => return show_after_progress(context, commands::ReplicaSwitch { name }),
         ReplicaCommand::Switch { name, cancel: true } => {
+            check_leaving(context, &name)?;
             context
                 .ask(commands::ReplicaPromote {
                     name,
@@ -305,6 +306,26 @@ pub fn run(context: &Context, command: ReplicaCommand) -> Result<(), Failure> {
         }
     };
     output.show(&group, text::describe)
+}
+
+/// Refuses to cancel what is no switch, or has gone too far.
+fn check_leaving(context: &Context, name: &str) -> Result<(), Failure> {
+    let group = context.ask(commands::ReplicaShow {
+        name: name.to_owned(),
+    })?;
+    let advice = match group.role {
+        ReplicaRole::Leaving => return Ok(()),
+        ReplicaRole::Primary => "this site still serves it".to_owned(),
+        ReplicaRole::HandingOver => format!(
+            "site {} may be serving it already. If that site is lost, run 'ringfence replica promote {name} --force'",
+            group.site
+        ),
+        _ => format!("'ringfence replica show {name}' shows this site's role"),
+    };
+    Err(Failure::refused(format!(
+        "group {name} has no switch that can be cancelled here"
+    ))
+    .advise(advice))
 }
 
 fn show_after_progress(

@@ -141,9 +141,10 @@ fn connect(
                 return Ok(connection);
             }
             Ok((Err(refusal), _)) => {
+                let said = Vec::from_iter([refusal.message].into_iter().chain(refusal.advice));
                 return Err(Failure::refused(format!(
                     "the other site says: {:.1000}",
-                    plain(&refusal.to_string())
+                    plain(&said.join("; "))
                 )));
             }
             Err(error) => errors.push(format!("{address}: {}", in_words(&error))),

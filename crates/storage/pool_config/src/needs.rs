@@ -73,7 +73,7 @@ pub(super) const THIN: &str = "thin";
 /// Only encrypted devices may be added. A reader that ignored this would put data on a plain one.
 const REQUIRED_ENCRYPTION: &str = "required-encryption";
 
-/// The pool has another site, or the volume is a replica. A reader that ignored this would serve a disk that the other site serves.
+/// The pool has another site, or the volume is a replica. A reader that ignored this would serve the other site's disk.
 const REPLICAS: &str = "replicas";
 /// All names that are known.
 const KNOWN: [&str; 22] = [

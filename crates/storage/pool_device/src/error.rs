@@ -75,8 +75,8 @@ pub enum VolumeError {
         /// The reason.
         reason: String,
     },
-    /// Its data is not served until a rollback to a snapshot has ended.
-    #[error("volume {volume} is being rolled back to a snapshot")]
+    /// Its data is not served until a rollback to a snapshot, or a change of sites, has ended.
+    #[error("volume {volume} is being rolled back to a snapshot, or waits for another site")]
     RollingBack {
         /// The volume.
         volume: String,

@@ -1,7 +1,7 @@
 //! A fence domain on its way between sites.
 //!
-//! Members, votes and fences follow. The quorum device and the methods that reach beyond the domain's volumes do not: a fence agent
-//! is a program that runs as root, and `fabric` refuses logins to the whole pool.
+//! Members, votes and fences follow. The quorum device and the methods that reach beyond the domain's volumes do not: a fence
+//! agent is a program that runs as root, and `fabric` refuses logins to the whole pool.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -143,7 +143,7 @@ pub(crate) fn fence_all_but(domain: &mut Domain, admitted: &[String]) -> Result<
     let mut heirs = Vec::new();
     for name in admitted {
         let member = domain.member(name).map_err(|error| {
-            ReplicaError::refused(error.to_string(), "name those with --members")
+            ReplicaError::refused(error.to_string(), "name only members with --members. Add new guests afterwards, with 'ringfence domain member add'")
         })?;
         heirs.extend(member.initiators.iter().cloned());
     }

@@ -10,7 +10,7 @@
 //! | `manifest`, `keys`, `domain` | what follows the data |
 //! | `protocol`, [`wire`] | the requests between sites, and their bytes |
 //! | `send`, `receive` | the two ends of a round |
-//! | `roles` | the planned switch, the forced promotion, and the way back |
+//! | `roles`, `promotion` | how a site stops and begins to serve |
 //! | `manage` | creating, changing and removing groups |
 #![forbid(unsafe_code)]
 
@@ -21,6 +21,7 @@ mod hashes;
 mod keys;
 mod manage;
 mod manifest;
+mod promotion;
 mod protocol;
 mod receive;
 mod replicator;
@@ -35,8 +36,9 @@ pub use error::ReplicaError;
 pub use group::{GROUP_KIND, Group, Point, Role, Settings};
 pub use manage::{NewGroup, Subject};
 pub use manifest::{MAX_VOLUMES, SiteFacts};
+pub use promotion::{Promoted, Promotion};
 pub use protocol::{Frame, Lack, LackLevel, Reply, Request};
 pub use receive::Caller;
 pub use replicator::{Activity, Replicator};
-pub use roles::{Diverged, Promoted, Promotion};
+pub use roles::Diverged;
 pub use services::{Happening, Peer, Services};

@@ -214,7 +214,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     /// Removes a group from this site. A primary deletes its points. Any other site keeps its volumes as replicas, with theirs.
     ///
     /// # Errors
-    /// [`ReplicaError`]. A site that has stopped serving for a switch needs `force`.
+    /// [`ReplicaError`]. A switch that has not finished, or a conflict, needs `force`.
     pub async fn remove(&self, name: &str, force: bool) -> Result<()> {
         let slot = self.slot(name);
         let _turn = slot.interrupt().await;
@@ -226,6 +226,16 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                 ),
                 format!(
                     "first run 'ringfence replica promote {name}' or 'ringfence replica rejoin {name}', or add --force"
+                ),
+            ));
+        }
+        if !force && locked.group.rival.is_some() {
+            return Err(ReplicaError::refused(
+                format!(
+                    "both sites have their own data of group {name}, and both would keep serving the same disks"
+                ),
+                format!(
+                    "first run 'ringfence replica rejoin {name}' at the site that is to give way, or add --force"
                 ),
             ));
         }

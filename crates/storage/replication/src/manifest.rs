@@ -167,11 +167,15 @@ impl VolumeManifest {
     pub(crate) fn differences(&self, record: &VolumeRecord) -> impl Iterator<Item = String> {
         let (name, copies) = (&self.name, record.plexes.len());
         [
-            (record.name != *name)
-                .then(|| format!("volume {name} is called {} there", record.name)),
+            (record.name != *name).then(|| {
+                format!(
+                    "volume {name} is called {} at the receiving site",
+                    record.name
+                )
+            }),
             (record.lun != self.lun).then(|| {
                 format!(
-                    "volume {name} has LUN {} there, and not {}",
+                    "volume {name} has LUN {} at the receiving site, and not {}",
                     record.lun, self.lun
                 )
             }),

@@ -242,9 +242,11 @@ pub(super) fn rejoined(
         |bytes| HumanSize(bytes).to_string(),
     );
     format!(
-        "this site is now the replica of group {}, and site {} sends the differences within a minute\n\
+        "this site is now the replica of group {name}\n\
+         site {site} sends the differences while it serves the group; 'ringfence replica list' there shows whether it does\n\
          written here since the last common point: {amount}\n\
          each volume keeps that data in the held snapshot {snapshot}",
-        group.name, group.site
+        name = group.name,
+        site = group.site
     )
 }

@@ -5,11 +5,10 @@ use std::path::Path;
 use serde_json::Value;
 
 /// Words that are no longer used, and what to write instead.
-const RETIRED: [(&str, &str); 6] = [
+const RETIRED: [(&str, &str); 5] = [
     ("head", "server"),
     ("machine", "server, guest or computer"),
     ("plex", "copy"),
-    ("replica", "copy"),
     ("mirror", "copy, or mirrored volume"),
     ("vm", "guest"),
 ];

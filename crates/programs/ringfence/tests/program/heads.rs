@@ -50,6 +50,8 @@ impl Head {
             &self.http,
         ];
         self.daemon.restart(&options);
+        // A standby announces no portal.
+        self.daemon.portals = vec![self.portal.clone()];
     }
 
     /// What this head says of the head `name`, or nothing.

@@ -27,8 +27,15 @@ fn run(daemon: &Daemon, line: &str) -> Value {
         .unwrap()
 }
 
+/// The message and the advice of a command that must fail with this exit code.
+fn failure(daemon: &Daemon, code: i32, line: &str) -> String {
+    let output = daemon.run(&Vec::from_iter(line.split(' ')));
+    assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
+    String::from_utf8(output.stderr).unwrap()
+}
+
 fn refusal(daemon: &Daemon, line: &str) -> String {
-    daemon.fails(6, &Vec::from_iter(line.split(' ')))
+    failure(daemon, 6, line)
 }
 
 fn problems(daemon: &Daemon) -> Vec<String> {
@@ -135,9 +142,10 @@ fn each_point_has_the_data_of_the_source_and_only_changes_are_sent() {
     let mut sent = run(&a, "replica sync db")["sent_bytes"].as_u64().unwrap();
     assert!(!sees_disks(&b) && run(&b, "volume show db")["replica_of"] == "a");
     for (round, length) in [(2, 5 * MIB), (3, MIB), (4, 0)] {
-        [0, 2]
-            .into_iter()
-            .for_each(|number| fill(&mut guest, number, length, round));
+        for number in [0, 2] {
+            guest.clear_unit_attentions(lun(number)).unwrap();
+            fill(&mut guest, number, length, round);
+        }
         let group = run(&a, "replica sync db");
         let before = std::mem::replace(&mut sent, group["sent_bytes"].as_u64().unwrap());
         assert_eq!(sent - before, 2 * length as u64);
@@ -354,6 +362,8 @@ fn an_older_point_is_drilled_and_promoted_and_only_named_initiators_keep_access(
             .all(|site| problems(site) == ["replica-conflict:db"])
     });
     write(&mut guest).unwrap();
+    assert!(refusal(&a, "replica remove db").contains("both sites"));
+    assert!(refusal(&a, "replica switch db --cancel").contains("no switch"));
     assert!(
         refusal(&a, "replica rejoin db").contains("iqn.x:vm1")
             && refusal(&a, "replica sync db").contains("rejoin")

@@ -21,7 +21,7 @@ use volume_manager::config::{Arriving, Basis, ReplicaRecord};
 use volume_manager::job_engine::in_background;
 use volume_manager::pool::GroupChange;
 use volume_manager::volume::Layer;
-use volume_manager::{PoolError, Volume, VolumeRecord, Writer};
+use volume_manager::{PoolError, Volume, VolumeError, VolumeRecord, Writer};
 
 use super::{Caller, json_bytes};
 use crate::error::{ReplicaError, Result};
@@ -256,6 +256,10 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                         "add a device there, or keep fewer points",
                     )
                 }
+                ReplicaError::Pool(PoolError::Device(VolumeError::NotServed { volume, reason })) => ReplicaError::refused(
+                    format!("the replica of volume {volume} cannot be written: {reason}"),
+                    "see 'ringfence health' at the receiving site. If its pool is full, add a device there, or keep fewer points",
+                ),
                 error => error,
             })?;
         slot.activity.lock().received_bytes += data_bytes;

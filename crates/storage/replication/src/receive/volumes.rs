@@ -190,13 +190,17 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         loop {
             match Box::pin(self.pool.volume_create(request.clone())).await {
                 Err(PoolError::LunTaken { .. }) if request.lun.is_some() => request.lun = None,
-                Err(PoolError::TooFewDevices { .. }) if request.mirrors > 1 => request.mirrors -= 1,
+                Err(PoolError::TooFewDevices { .. } | PoolError::NoSpace { .. })
+                    if request.mirrors > 1 =>
+                {
+                    request.mirrors -= 1
+                }
                 Err(PoolError::IdentityTaken { name }) => {
                     return Err(clash(
                         wanted,
                         &self.pool.volume(&name)?.record(),
                         "identity",
-                        ADOPT,
+                        &format!("delete it there. {ADOPT}"),
                     ));
                 }
                 created => return Ok(created?),
@@ -213,7 +217,12 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     ) -> Result<Arc<Volume<D>>> {
         let record = volume.record();
         if !is_open_to(&record, group) {
-            return Err(clash(wanted, &record, "name", ADOPT));
+            return Err(clash(
+                wanted,
+                &record,
+                "name",
+                &format!("rename or delete it there. {ADOPT}"),
+            ));
         }
         if record.block_size != wanted.block_size || record.capacity_bytes() > wanted.capacity_bytes
         {
@@ -251,7 +260,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     }
 }
 
-const ADOPT: &str = "rename or delete it there. If it is a copy of this volume, run 'ringfence replica adopt VOLUME --from SITE' there";
+const ADOPT: &str =
+    "If it is a copy of this volume, run 'ringfence replica adopt VOLUME --from SITE' there";
 
 fn check_same(group: &Group, wanted: &VolumeManifest, record: &VolumeRecord) -> Result<()> {
     if !is_open_to(record, group) {

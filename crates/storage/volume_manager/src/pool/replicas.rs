@@ -54,8 +54,8 @@ impl<D: BlockDevice> Replicas<'_, D> {
             .await
     }
 
-    /// Takes a snapshot of each volume at one instant, and makes a change with the same commit. The snapshots get `point` as their
-    /// group, and are in the records when those are edited.
+    /// Takes a snapshot of each volume at one instant, and makes a change with the same commit. The snapshots get `point` as
+    /// their group, and are in the records when those are edited.
     ///
     /// # Errors
     /// [`PoolError`]. Nothing has changed then.

@@ -13,7 +13,7 @@ commands! { $
         /// Where this pool listens for other sites, like `0.0.0.0:3265`, or `none`. The default is the present setting.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         listen: Option<String>,
-        /// How the other site reaches this one, as `HOST[:PORT]`. The default is the pool's addresses, or else those of the server.
+        /// How the other site reaches this one, as `HOST[:PORT]`. The default is the addresses of the pool or of the server.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         advertise: Vec<String>,
         /// The most space that the replicas of the other site may take here.
@@ -37,7 +37,7 @@ commands! { $
         /// Where this pool listens for other sites, like `0.0.0.0:3265`, or `none`. The default is the present setting.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         listen: Option<String>,
-        /// How the other site reaches this one, as `HOST[:PORT]`. The default is the pool's addresses, or else those of the server.
+        /// How the other site reaches this one, as `HOST[:PORT]`. The default is the addresses of the pool or of the server.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         advertise: Vec<String>,
         /// The most space that the replicas of the other site may take here.
@@ -220,13 +220,13 @@ commands! { $
     ReplicaRemove {
         /// The group.
         name: String,
-        /// Also in the middle of a switch, which leaves the volumes closed.
+        /// Also during a conflict, or during a switch, which leaves the volumes closed.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         force: bool,
     } -> (),
     route: DELETE "/replicas/{name}", role: Operate, runs_on: Serving, rules: { fn link_version(&self) -> u8 { 3 } };
 
-    /// Closes a volume, and offers it as the first copy of another site's volume with the same name. That site may then overwrite it.
+    /// Closes a volume, and offers it as the first copy of another site's volume with the same name. That site overwrites it.
     ReplicaAdopt {
         /// The volume.
         volume: String,

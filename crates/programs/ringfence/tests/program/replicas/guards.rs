@@ -100,10 +100,7 @@ fn an_invitation_works_once_and_a_sender_needs_no_port() {
         refusal(&c, &line).contains("another site has used it")
             && run(&c, "site list")["sites"] == json!([])
     );
-    assert!(
-        b.fails(2, &Vec::from_iter(line.split(' ')))
-            .contains("at the other site")
-    );
+    assert!(super::failure(&b, 2, &line).contains("at the other site"));
     assert_eq!(run(&b, "site list")["listen"], invitation["addresses"][0]);
     run(&a, "replica create db --to b");
     assert_eq!(

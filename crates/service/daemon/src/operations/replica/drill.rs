@@ -42,6 +42,7 @@ impl ReplicaOps {
                     .push(record.name.clone());
             }
         }
+        drills.values_mut().for_each(|clones| clones.sort());
         drills
     }
 
@@ -129,7 +130,12 @@ impl ReplicaOps {
                 operator,
             ) {
                 self.end_drill(&name, true, operator)?;
-                return Err(failure);
+                return Err(match failure.code {
+                    Code::Exists => {
+                        failure.advise("the drill needs that name; rename the volume that has it")
+                    }
+                    _ => failure,
+                });
             }
         }
         self.record_of_replica(ReplicaEvent::ReplicaTested {

@@ -52,6 +52,13 @@ fn listen_address(text: &str) -> Result<Option<SocketAddr>, Failure> {
     }
 }
 
+/// An invitation that is stored in the pool.
+struct Recorded {
+    secret: String,
+    /// What the site listened on before.
+    listen_before: Option<SocketAddr>,
+}
+
 impl ReplicaOps {
     /// Opens the port for a new document. The command fails if that is not possible.
     fn check_port(self: &Arc<Self>) -> Result<(), Failure> {
@@ -62,32 +69,40 @@ impl ReplicaOps {
         })
     }
 
-    /// Records an invitation, and returns its secret and what this site listens on. That also keeps a new key in the pool.
+    /// Records an invitation, and returns it with what this site listens on. That also keeps a new key in the pool.
     fn invite(
         self: &Arc<Self>,
         listen: Option<&str>,
         terms: Invited,
-    ) -> Result<(String, Arc<Known>), Failure> {
+    ) -> Result<(Recorded, Arc<Known>), Failure> {
         if self.device_infos()?.is_empty() {
             return Err(Failure::refused("there is no pool yet")
                 .advise("add a device first: ringfence device add NAME PATH"));
         }
         let listen = listen.map(listen_address).transpose()?;
-        let secret = self.sites.edit(|directory| {
-            directory.listen = listen.unwrap_or(directory.listen);
-            directory.invite(terms)
+        let recorded = self.sites.edit(|directory| {
+            let listen_before = directory.listen;
+            directory.listen = listen.unwrap_or(listen_before);
+            let secret = directory.invite(terms)?;
+            Ok(Recorded {
+                secret,
+                listen_before,
+            })
         })?;
         let known = self
             .sites
             .known()
             .ok_or_else(|| Failure::failed("the invitation has expired"))?;
-        Ok((secret, known))
+        Ok((recorded, known))
     }
 
-    /// Withdraws an invitation that nobody was given.
-    fn withdraw(self: &Arc<Self>, secret: &str) {
+    /// Withdraws an invitation that nobody was given. A command that `has_failed` leaves the port as it was.
+    fn withdraw(self: &Arc<Self>, recorded: &Recorded, has_failed: bool) {
         let withdrawn = self.sites.edit(|directory| {
-            directory.withdraw(secret);
+            directory.withdraw(&recorded.secret);
+            if has_failed {
+                directory.listen = recorded.listen_before;
+            }
             Ok(())
         });
         if let Err(failure) = withdrawn {
@@ -108,7 +123,7 @@ impl ReplicaOps {
             .transpose()
             .map_err(Failure::usage)?;
         let expires = expiry(wanted.valid_seconds.unwrap_or(VALID_S))?;
-        let (secret, known) = self.invite(
+        let (recorded, known) = self.invite(
             wanted.listen.as_deref(),
             Invited {
                 name,
@@ -128,13 +143,13 @@ impl ReplicaOps {
                     .advise("name one with --advertise")
             })
         });
-        let addresses = addresses.inspect_err(|_| self.withdraw(&secret))?;
+        let addresses = addresses.inspect_err(|_| self.withdraw(&recorded, true))?;
         self.record_of_replica(ReplicaEvent::SiteInvited {
             by: operator.clone(),
         });
         let invitation = Invitation {
             fingerprint: known.identity.fingerprint.clone(),
-            secret,
+            secret: recorded.secret,
             addresses: addresses.clone(),
         };
         Ok(SiteInvitation {
@@ -217,7 +232,7 @@ impl ReplicaOps {
             // The other site may have added this one. The same key must be there for the next attempt.
             Err(failure) if failure.kind == FailureKind::Failed => return Err(failure),
             paired => {
-                self.withdraw(&placeholder);
+                self.withdraw(&placeholder, paired.is_err());
                 paired?;
             }
         }

@@ -18,7 +18,7 @@ const rateField = (now) => text("rate", "Send at most, per second", { kind: "rat
 
 /** @param {Group} group */
 const pointField = ({ points = [] }) => select("at", "Recovery point", [
-  ["", "The last one"], ...points.filter((it) => it.usable).reverse().map((it) => /** @type {Choice} */ ([it.name, moment(it.time)])),
+  ["", "The last one"], ...points.filter((it) => it.usable).reverse().map((it) => /** @type {import("../form.js").Choice} */ ([it.name, moment(it.time)])),
 ]);
 
 /** @type {(sites: string[]) => Action} */
