@@ -206,7 +206,8 @@ impl<D: BlockDevice> Mirror<D> {
                 .pages
                 .insert(table.directory_key(number), page.clone());
             state.count_missing(number, &page, layout.map.size_bytes());
-            if !merged.is_uniform && state.unwritten.insert(number) {
+            if !merged.is_uniform {
+                state.unwritten.insert(number);
                 drop(state);
                 self.mark_changed();
                 // Checksums that were just turned on have no directory yet. They may also have been turned off during the read.

@@ -59,7 +59,7 @@ pub(super) struct State {
     pub(super) due: BTreeSet<u64>,
     /// The leaves that are being written, or whose write has failed.
     pub(super) staged: BTreeMap<u64, (Link, Option<Arc<Page>>)>,
-    /// The directory pages of those leaves, and those that are being written.
+    /// The directory pages of those leaves, and those that are about to be written.
     pub(super) held: BTreeMap<u64, Arc<Page>>,
     /// The directory pages that some copy lacks.
     pub(super) unwritten: BTreeSet<u64>,

@@ -290,6 +290,8 @@ impl<D: BlockDevice> Mirror<D> {
                 .is_some_and(|page| page.entries != stored.page.entries)
         {
             state.unwritten.insert(number);
+            // The page in memory may be the only intact one, so the cache must not drop it.
+            state.held.extend(page.clone().map(|page| (number, page)));
         }
         if let Some(page) = page {
             state.count_missing(number, &page, layout.map.size_bytes());

@@ -64,6 +64,23 @@ fn a_copy_gets_its_checksums_back_from_the_other() {
 }
 
 #[test]
+fn a_directory_that_only_the_cache_has_is_stored_again() {
+    let lab = written(1);
+    lab.world.run(async {
+        let (_devices, volume) = lab.volume(false).await;
+        volume.sweep().await.unwrap();
+        wipe(&lab, 0, 0..2);
+        let compared = volume.compare_region(0, Repair::No, &[], &Unpaced).await;
+        assert_eq!(compared.unwrap(), Compared::default());
+        lab.reports.checksum_memory.empty_cache();
+        volume.sweep().await.unwrap();
+        assert_eq!(findings(&lab), []);
+        rot(&lab, 0, AT);
+        assert!(is_refused(&volume, AT).await);
+    });
+}
+
+#[test]
 fn a_lost_write_of_any_page_never_calls_good_data_damaged() {
     for (copies, number) in [1, 2]
         .into_iter()

@@ -182,6 +182,8 @@ impl<D: BlockDevice> Computation<'_, D> {
         }
         progress.attachments.clone_from(&before);
         let waits = match record.thin {
+            // Its own copies have areas for checksums, and have data too.
+            Some(_) if !before.is_empty() => Some("its conversion"),
             Some(_) => self.wait_for_slabs(&record),
             None if before.is_empty() => None,
             None => in_background(boxed(self.compute_missing(progress))).await?,
