@@ -305,9 +305,9 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         let is_any_out = config.devices.values().any(|record| {
             record.role == DeviceRole::Data
                 && is_allowed(&record.uuid)
-                && !inner.is_usable(record.uuid)
+                && (record.closed || !inner.is_usable(record.uuid))
         });
-        // A slab gets fewer copies while a server or a disk is down, but never for lack of room.
+        // A slab gets fewer copies while a server or a disk is down or evacuated, but never for lack of room.
         let copies = match is_any_out {
             true => shape.copies.min(places.len()),
             false => shape.copies,
