@@ -58,8 +58,13 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             .last_point()
             .filter(|last| last.uuid == point)
             .cloned();
-        let last =
-            last.ok_or_else(|| ReplicaError::invalid("an offer of a point that is not the last"))?;
+        // The request may have been delayed since an earlier switch.
+        let last = last.ok_or_else(|| {
+            ReplicaError::refused(
+                "the offered point is not the last one at this site",
+                "promote one of the sites with 'ringfence replica promote --force'",
+            )
+        })?;
         self.open(locked, epoch, Some(last), None).await?;
         self.services.record(&locked.group, Happening::TakenOver);
         Ok(())

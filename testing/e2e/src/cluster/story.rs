@@ -69,8 +69,9 @@ const REFUSED: u64 = 100;
 /// # Errors
 /// When a node is not fenced, a write lands that must not, one is lost, or a survivor cannot write.
 pub fn run(cluster: &mut Cluster, software: &impl Software, fates: &[(usize, Fate)]) -> Result<()> {
+    // First, because a cluster that is configured already fences a node that starts late.
+    (0..NODES).try_for_each(|index| cluster.login(index))?;
     for index in 0..NODES {
-        cluster.login(index)?;
         records::start_witness(cluster, index)?;
         software.start(cluster, index)?;
     }
