@@ -59,11 +59,18 @@ impl<D: BlockDevice> Store<D> {
         // A failed batch may have left writes in a cache. Flush them before anything that is read is trusted.
         store.volume.flush().await?;
         let last_batch = store.read_table().await?;
+        // The devices may still have a newer entry that no snapshot reads. It would take the place of an entry that is erased.
+        let is_newest = |entry: &Entry| store.newest_entry(entry.chunk) == entry.generation;
+        let erasable = last_batch.iter().filter(|(_, entry)| is_newest(entry));
+        let erasable =
+            BTreeSet::from_iter(erasable.map(|(_, entry)| (entry.chunk, entry.generation)));
         store.take_used_slots(points).await?;
         let mut lost = BTreeSet::new();
         for (piece, entry, has_damaged_block) in store.without_content(last_batch).await? {
+            let is_erased = erasable.contains(&(entry.chunk, entry.generation))
+                && store.erase_entry(owner, piece, entry).await?;
             // A block that fails its own checksum costs only itself.
-            if !store.erase_entry(owner, piece, entry).await? && !has_damaged_block {
+            if !is_erased && !has_damaged_block {
                 let table = store.table.lock();
                 let reads_it = |generation: &u32| {
                     table
@@ -208,9 +215,7 @@ impl<D: BlockDevice> Store<D> {
         piece: u32,
         entry: Entry,
     ) -> Result<bool, StoreError> {
-        let is_in_volume = self.newest_entry(entry.chunk) == entry.generation
-            && crc32c::crc32c(&self.old_content(owner, entry.chunk).await?.data) == entry.crc;
-        if !is_in_volume {
+        if crc32c::crc32c(&self.old_content(owner, entry.chunk).await?.data) != entry.crc {
             return Ok(false);
         }
         let slot = self.table.lock().pieces[piece as usize].slot;

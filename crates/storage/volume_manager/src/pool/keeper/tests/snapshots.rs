@@ -550,6 +550,35 @@ fn damage_in_the_store_is_never_read_as_data() {
 }
 
 #[test]
+fn a_damaged_slot_does_not_give_a_snapshot_the_data_of_a_deleted_one() {
+    case(&[48], 1, &["d0"], async |case| {
+        for (name, number) in [("s", 2), ("deleted", 3)] {
+            case.take(name).await;
+            case.v.write(0, numbered(number, BLOCK)).await.unwrap();
+        }
+        // Then the volume has the same data as the slot.
+        let only = names(&["v"]);
+        case.pool
+            .snapshots()
+            .roll_back(&only, "s", None)
+            .await
+            .unwrap();
+        until(&case.world, 60, "the rollback", || !case.v.is_restoring()).await;
+        case.delete("deleted").await.unwrap();
+        case.world.overwrite(0, case.in_store(CHUNK), &filled(9));
+        let check = async |case: &Case| {
+            let found = content(&case.v, "s").await.unwrap_or_default();
+            assert!(found.iter().all(|number| *number == 1), "{found:?}");
+        };
+        case.after_restart(async |case| {
+            check(&case).await;
+            case.after_restart(async |case| check(&case).await).await;
+        })
+        .await;
+    });
+}
+
+#[test]
 fn the_empty_keys_of_a_store_cost_no_snapshot() {
     both(&[48; 3], 1, &["d0"], async |case| {
         case.take("s").await;
