@@ -123,6 +123,11 @@ impl Ledger {
         is_mark(sector) && self.exposed().any(|wound| wound.cause == Cause::Mark)
     }
 
+    /// Whether a sector is one that exposed damage has left on a disk.
+    pub fn is_exposed_damage(&self, sector: &[u8]) -> bool {
+        self.exposed_sectors().any(|(bad, _)| bad == sector)
+    }
+
     /// What each block that a fault has damaged should have.
     pub fn replaced_blocks(&self) -> impl Iterator<Item = &[u8]> {
         self.wounds

@@ -278,7 +278,11 @@ pub async fn snapshot(life: &Life, number: u32, name: &str) {
             Ok(_) if snapshot.is_lost => Err("it was lost, and is back".to_owned()),
             Ok(data) => {
                 let found = life.values_of(&data, 0, |at, value| snapshot.may_have(at, value))?;
-                snapshot.compare(found)
+                // The next read may find the other side of exposed damage, so this one does not decide what the snapshot has.
+                match life.plan.faults.is_some() && life.may_be_excused(&data, 0) {
+                    true => snapshot.clone().compare(found),
+                    false => snapshot.compare(found),
+                }
             }
             Err(SnapshotReadError::Lost(_)) if snapshot.is_lost => Ok(()),
             // The snapshot store of a thick volume has its own simulation.

@@ -65,7 +65,14 @@ pub async fn fail_disks(life: Rc<Life>) {
         if !life.next_turn(100_000).await {
             return;
         }
-        if weakness(&life).await.is_some()
+        // A slab that was added while a disk was out may have one copy.
+        let stores = life.pool.volumes_and_stores();
+        let has_weak_slab = stores
+            .iter()
+            .any(|it| it.key().is_slab() && it.record().plexes.len() == 1);
+        drop(stores);
+        if has_weak_slab
+            || weakness(&life).await.is_some()
             || life
                 .active
                 .borrow()

@@ -17,6 +17,7 @@ use super::plan::{Hardship, Plan};
 use super::shadow::{REFUSED, Shadow, value_of, values_of};
 use super::shared::History;
 use super::silent::{Stage, excuses};
+use crate::volumes::content::{self, Sector};
 use crate::volumes::health::describe;
 use crate::volumes::register::{Moment, Value};
 use crate::volumes::violation::{trace, violation};
@@ -215,7 +216,7 @@ impl Life {
 
     /// Whether a snapshot store may have damage that only its own checksums notice. It then gives a snapshot up.
     ///
-    /// The same follows if a crash has torn a saved chunk, and exposed damage has changed that chunk in the volume.
+    /// The same follows if a crash has torn a saved chunk, and damage has changed that chunk in the volume.
     pub fn may_lose_snapshots(&self) -> bool {
         let ledger = self.auditor.ledger();
         let has_torn_chunk = |volume: &Arc<Volume<SimDevice>>| {
@@ -225,7 +226,7 @@ impl Life {
                 .iter()
                 .any(|it| it.state == SnapshotState::Damaged);
             (is_recorded || volume.snapshots().look(|state| !state.damaged.is_empty()))
-                && ledger.has_exposed(volume.uuid())
+                && (ledger.has_exposed(volume.uuid()) || ledger.has_refused())
         };
         ledger.has_exposed_snapshot_store() || self.pool.volumes().iter().any(has_torn_chunk)
     }
@@ -277,10 +278,16 @@ impl Life {
             if plain.as_ref().is_ok_and(|value| fits(number, *value)) {
                 return plain;
             }
+            // No guest has written such a sector, so it hides no lost write.
+            let is_exposed = || {
+                ledger.is_exposed_mark(sector)
+                    || matches!(content::decode(sector), Sector::Strange)
+                        && ledger.is_exposed_damage(sector)
+            };
             let excuse = excuses(&ledger, sector, address)
                 .into_iter()
                 .find(|value| fits(number, *value))
-                .or(ledger.is_exposed_mark(sector).then_some(REFUSED));
+                .or_else(|| is_exposed().then_some(REFUSED));
             is_excused |= excuse.is_some();
             excuse.map_or(plain, Ok)
         };
