@@ -39,12 +39,7 @@ fn refusal(daemon: &Daemon, line: &str) -> String {
 }
 
 fn problems(daemon: &Daemon) -> Vec<String> {
-    let health: Value = serde_json::from_slice(&daemon.run(&["health", "--json"]).stdout).unwrap();
-    let ids = health["problems"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|it| it["id"].as_str().unwrap().to_owned());
+    let ids = crate::alerts::problems(daemon).into_iter();
     ids.filter(|id| id != "crash").collect()
 }
 

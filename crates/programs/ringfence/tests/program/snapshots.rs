@@ -79,12 +79,7 @@ pub(crate) fn holds(session: &mut Session, number: u16, length: usize, byte: u8)
 }
 
 fn problems(daemon: &Daemon) -> Vec<String> {
-    let health: Value = serde_json::from_slice(&daemon.run(&["health", "--json"]).stdout).unwrap();
-    let ids = health["problems"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|it| it["id"].as_str().unwrap().to_owned());
+    let ids = crate::alerts::problems(daemon).into_iter();
     ids.filter(|id| id.starts_with("snapshot") || id.starts_with("rollback"))
         .collect()
 }
