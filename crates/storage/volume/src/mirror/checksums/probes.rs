@@ -138,11 +138,7 @@ mod active {
     impl<D: BlockDevice> Mirror<D> {
         /// Whether a copy that has returned may still lack the directory of the checksums. The next sweep writes it.
         pub fn lacks_directory(&self) -> bool {
-            let table = self
-                .layout()
-                .ok()
-                .and_then(|layout| layout.checksums.clone());
-            table.is_some_and(|table| {
+            self.checksum_table().is_some_and(|table| {
                 let state = table.lock();
                 state.surveyed != Some(state.shapes)
             })

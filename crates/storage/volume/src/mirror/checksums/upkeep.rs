@@ -154,7 +154,7 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    fn checksum_table(&self) -> Option<Arc<Table>> {
+    pub(super) fn checksum_table(&self) -> Option<Arc<Table>> {
         self.layout().ok()?.checksums.clone()
     }
 
