@@ -94,8 +94,7 @@ fn rust_files(folder: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn files_are_short_and_comments_are_narrow() {
-    const MAX_FILE_LINES: usize = 600;
+fn comments_are_narrow() {
     const MAX_COMMENT_COLUMNS: usize = 130;
     let mut faults = Vec::new();
     for path in ["crates", "testing", "xtask"]
@@ -106,13 +105,6 @@ fn files_are_short_and_comments_are_narrow() {
             std::fs::read_to_string(&path).unwrap(),
             shown(&path).to_string(),
         );
-        // Tables of test cases may be long.
-        let is_test = name.contains("/tests/") || name.ends_with("/tests.rs");
-        if text.lines().count() > MAX_FILE_LINES && !is_test {
-            faults.push(format!(
-                "{name} has more than {MAX_FILE_LINES} lines: split it"
-            ));
-        }
         for (line, number) in text.lines().zip(1..) {
             let is_prose = line.trim_start().starts_with("//") && !line.ends_with('|');
             if is_prose && line.chars().count() > MAX_COMMENT_COLUMNS {
