@@ -1,7 +1,6 @@
-//! The storage machine loses its power, and its initiators live on: a guest is the machine, a client outside of it writes
-//! and never asks for a flush. Of the machine's disks only what a flush had covered is there when it comes up again
-//! ([`crate::vm::disk_log`]). All that a durable volume has answered must be among it; of a cached volume, written in the same
-//! way, something must be lost, or the test would show nothing.
+//! An emulated server loses power, while clients outside of it write and never ask for a flush. Its disks have volatile caches,
+//! and keep only what a flush or FUA has covered ([`crate::vm::disk_log`]). Each way to make a write durable has a volume, which
+//! must keep every acknowledged write. A cached volume must lose something, or the test would show nothing.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -20,15 +19,17 @@ use tools::guest_image::Image;
 
 /// Name, options of `volume create`, and whether its writes are answered when they are on the medium. The device of the cached
 /// one is its own: a flush of another volume on it would help it.
-const VOLUMES: [(&str, &[&str], bool); 4] = [
+const VOLUMES: [(&str, &[&str], bool); 6] = [
     ("file", &["--on", "d1"], true),
     ("disk", &["--on", "d2"], true),
+    ("direct", &["--on", "d4", "--checksums"], true),
+    ("fua", &["--on", "d5", "--checksums"], true),
     ("mirror", &["--on", "d1,d2", "--mirrors", "2"], true),
     ("cached", &["--on", "d3", "--writes", "cached"], false),
 ];
 const VOLUME_MIB: u64 = 8;
-/// The disk with a file system for state, `d1` and `d3`, and the one that is `d2`.
-const DISKS_MIB: [u64; 2] = [400, 128];
+/// The disk with a file system for state, `d1` and `d3`, and those that are `d2`, `d4` and `d5`. The last one has FUA.
+const DISKS_MIB: [u64; 4] = [400, 128, 128, 128];
 const TARGET: &str = "iqn.2026-11.dev.ringfence:storage";
 const KEY: u64 = 0x0c07;
 /// How long the clients write.
@@ -82,7 +83,8 @@ impl Machine {
         self.serve(&mut guest)?;
         guest.ok(&format!(
             "set -e; {CLI} device add d1 /srv/d1.img --size 120M; {CLI} device add d2 /dev/vdd; \
-             {CLI} device add d3 /srv/d3.img --size 120M"
+             {CLI} device add d3 /srv/d3.img --size 120M; {CLI} device add d4 /dev/vde --direct; \
+             {CLI} device add d5 /dev/sda --direct"
         ))?;
         let mut clients = Vec::new();
         for (index, (name, options, _)) in VOLUMES.into_iter().enumerate() {
@@ -152,7 +154,12 @@ impl Machine {
             }
             let log = self.disk(index, &format!("{which}.log"));
             std::fs::File::create(&log)?;
-            disks.push(GuestDisk::Logged { image, log });
+            let has_fua = index + 1 == DISKS_MIB.len();
+            disks.push(GuestDisk::Logged {
+                image,
+                log,
+                has_fua,
+            });
         }
         let mut guest = Guest::start(
             &self.image,
@@ -164,6 +171,12 @@ impl Machine {
             &disks,
         )?;
         guest.wait_ready()?;
+        let queue = "cat /sys/block/sda/queue/write_cache /sys/block/sda/queue/fua /sys/block/sda/queue/rotational";
+        guest.wait_until(
+            &format!("test -b /dev/sda && {queue} | xargs | grep -x 'write back 1 0'"),
+            20,
+            queue,
+        )?;
         // Nothing is written back by itself, as on a machine that has just received it.
         guest.ok("tar -C / -xf /dev/vdb && cd /proc/sys/vm && echo 0 > dirty_writeback_centisecs && echo 360000 > dirty_expire_centisecs")?;
         Ok(guest)

@@ -485,6 +485,10 @@ fn qemu(
             GuestDisk::Emulated {
                 controller, device, ..
             } => (*controller, *device),
+            GuestDisk::Logged { has_fua: true, .. } => (
+                Some("virtio-scsi-pci,id=fua"),
+                "scsi-hd,bus=fua.0,dpofua=on,rotation_rate=1",
+            ),
             _ => (None, "virtio-blk-pci"),
         };
         qemu.args(controller.into_iter().flat_map(|it| ["-device", it]));

@@ -27,6 +27,8 @@ pub enum GuestDisk {
         image: PathBuf,
         /// The log, made anew.
         log: PathBuf,
+        /// It is a SCSI SSD with FUA instead of a virtio disk. A guest can have one such disk.
+        has_fua: bool,
     },
 }
 
@@ -65,7 +67,7 @@ impl GuestDisk {
                     image.display()
                 ),
             ],
-            Self::Logged { image, log } => [
+            Self::Logged { image, log, .. } => [
                 "-blockdev".into(),
                 format!(
                     "driver=blklogwrites,node-name=disk{index},file.driver=file,file.filename={},log.driver=file,log.filename={}",

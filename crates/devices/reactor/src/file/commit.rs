@@ -4,7 +4,6 @@
 //! of them has ended. Batches that end during a flush share the next one. A disk with FUA needs neither batches nor flushes.
 //!
 //! No task leads a batch, so any of its writes may be dropped at any time. Decision 11 has the reasons.
-//! reasons.
 
 use std::collections::HashMap;
 use std::io;
