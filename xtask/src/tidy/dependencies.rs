@@ -16,6 +16,7 @@ const LAYERS: [&str; 6] = [
 #[rustfmt::skip]
 const ALLOWED: &[(&str, &str)] = &[
     // core
+    ("advice", ""),
     ("buffers", ""),
     ("fencing", "iscsi_name"),
     ("figures", ""),
@@ -77,8 +78,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("ringfence", "api cli daemon disks fence_agent host initiator iscsi nvme scsi"),
 ];
 
-/// Every crate may depend on this one. A release has none of its code.
-const FOR_ALL: &str = "planted";
+/// Every crate may depend on these.
+const FOR_ALL: [&str; 2] = ["advice", "planted"];
 
 /// Programs that only talk to a daemon.
 const CLIENTS: [&str; 3] = ["cli", "csi", "fence_agent"];
@@ -117,7 +118,8 @@ fn faults(products: &[Product], table: &[(&str, &str)]) -> Vec<String> {
                 faults.push(format!(
                     "{name} depends on {used}, which is in a higher layer: move what it needs into a lower crate"
                 ));
-            } else if used != FOR_ALL && !allowed.split(' ').any(|it| it == used) {
+            } else if !FOR_ALL.contains(&used.as_str()) && !allowed.split(' ').any(|it| it == used)
+            {
                 faults.push(format!(
                     "{name} may not depend on {used}: if the dependency is intended, add it to ALLOWED in {here}"
                 ));
